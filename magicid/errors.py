@@ -9,6 +9,7 @@ MagicIDError
 ├── StorageError         a location that cannot be read or written
 ├── BackboneError        a video model folder that cannot be loaded or does not fit the recipe
 ├── GenerationError      a clip that could not be generated
+├── GpuMemoryError       a GPU that is too small for the recipe, or ran out of memory
 ├── RewardError          a reward model that cannot be loaded, or failed on a clip
 ├── SelectionError       no pairs can be made
 ├── TrainingError        training cannot go on
@@ -67,6 +68,10 @@ class BackboneError(MagicIDError):
 
 class GenerationError(MagicIDError):
     """A clip that could not be generated."""
+
+
+class GpuMemoryError(MagicIDError):
+    """A GPU is too small for the recipe, or it ran out of memory."""
 
 
 class RewardError(MagicIDError):

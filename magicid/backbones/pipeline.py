@@ -24,7 +24,7 @@ from diffusers import FlowMatchEulerDiscreteScheduler
 from torch import Tensor, nn
 
 from magicid import video_models
-from magicid.backbones import adapter_slot, faster
+from magicid.backbones import adapter_slot, faster, offload
 from magicid.backbones.base import Steers, TextEmbeddings, stack_text
 from magicid.backbones.experts import Experts
 from magicid.backbones.mixed_lora import LoraWeights, MixedLora
@@ -122,10 +122,17 @@ class PipelineBackbone:
         for component in pipeline.components.values():
             if isinstance(component, nn.Module):
                 component.eval().requires_grad_(False)
+        self._prepare(pipeline)
+        return pipeline
+
+    def _prepare(self, pipeline: Any) -> None:
+        """Apply the recipe's speed and memory settings to a loaded pipeline, and move it to the device."""
         self.model.prepare(pipeline)
+        if self.recipe.backbone.tile_vae and pipeline.vae is not None:
+            pipeline.vae.enable_tiling()
         for transformer in self._transformers(pipeline):
             faster.apply(transformer, self.recipe.backbone, only_clips=self.only_clips)
-        return pipeline.to(self.device)
+        offload.move_to_device(pipeline, self.recipe, self.device)
 
     def _transformers(self, pipeline: Any) -> list[Any]:
         """Those in memory."""
@@ -268,7 +275,7 @@ class PipelineBackbone:
         vae = self._need("vae")
         latents = self.model.to_vae_scale(latents_BCFHW.float(), self._config("vae"))
         scaled = latents.to(vae.dtype)
-        with convolutions_for(scaled):
+        with convolutions_for(scaled), offload.saved_activations(self.recipe):
             video = vae.decode(scaled, return_dict=False)[0].float()
         if vae.dtype == torch.float16 and video.requires_grad:
             _keep_small_gradients(latents, video)
@@ -284,13 +291,14 @@ class PipelineBackbone:
         """
         latents = latents_BCFHW.to(self.transformer.dtype)
         positive = {name: tensor.to(latents) for name, tensor in text.items() if not name.startswith(_NEGATIVE)}
-        return self.transformer(
-            hidden_states=latents,
-            timestep=self.model.timesteps(1000 * sigma_B.to(latents.device, torch.float32), latents),
-            return_dict=False,
-            **positive,
-            **self.model.guidance_inputs(self._config("transformer"), guidance_scale, latents),
-        )[0].float()
+        with offload.saved_activations(self.recipe):
+            return self.transformer(
+                hidden_states=latents,
+                timestep=self.model.timesteps(1000 * sigma_B.to(latents.device, torch.float32), latents),
+                return_dict=False,
+                **positive,
+                **self.model.guidance_inputs(self._config("transformer"), guidance_scale, latents),
+            )[0].float()
 
     def sample(
         self,

@@ -22,7 +22,7 @@ ATTENTION = (  # diffusers' names, of AttentionBackendName, for NVIDIA's cards a
 
 FACE_WORLD_PERSON = 48  # px: `person_width` of the shipped model
 
-OPTIONAL = (*SAVINGS, "person_width")  # keys of `backbone` that recipes are written without where they are not used
+OPTIONAL = (*SAVINGS, "tile_vae", "person_width")  # keys of `backbone` that a stored recipe omits unless they are used
 
 
 class Backbone(Section):
@@ -38,7 +38,14 @@ class Backbone(Section):
     max_sequence_length: int = Field(256, ge=8, le=1024, description="text tokens; not given: the model's own")
     licence: str = Field("", description="what a user must accept, shown by `magicid check`; not given: the model's")
     storage_dtype: Literal["", "float8"] = Field(
-        "", description="float8: the frozen transformer takes half the memory, for cards of 40 and 48 GB; empty: dtype"
+        "",
+        description="float8 stores the frozen transformer in half the memory and changes results. Empty uses `dtype`. "
+        "If not given, float8 is the last resort for a small GPU.",
+    )
+    tile_vae: bool = Field(
+        False,
+        description="Encode and decode Wan clips in overlapping tiles, which changes pixels slightly. HunyuanVideo "
+        "always uses tiles. If not given, it is enabled when the GPU requires it.",
     )
     attention: str = Field(
         "",

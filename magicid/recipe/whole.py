@@ -17,6 +17,7 @@ from magicid.errors import RecipeError
 from magicid.recipe.clips import Prompts, Repository, Rewards, Selection
 from magicid.recipe.cluster import Fleet, Resources
 from magicid.recipe.evaluation import Evaluation
+from magicid.recipe.memory import Memory
 from magicid.recipe.people import Identities
 from magicid.recipe.section import Section
 from magicid.recipe.training import Hpo, Lora, Sft, Trainer, Training
@@ -27,7 +28,7 @@ from magicid.storage import sha256_json
 IDENTITY_SECTIONS = ("sft", "hpo", "selection")
 
 
-NO_CONTENT = ("resources", "fleet", "training")  # sections that change nothing of what a run makes
+NO_CONTENT = ("resources", "memory", "fleet", "training")  # sections that change nothing of what a run makes
 
 
 S = TypeVar("S", bound=Section)
@@ -57,6 +58,7 @@ class Recipe(Section):
     trainer: Trainer = Field(Trainer(), validate_default=True)
     training: Training = Training()
     resources: Resources = Resources()
+    memory: Memory = Memory()
     fleet: Fleet = Fleet()
     evaluation: Evaluation = Evaluation()
 

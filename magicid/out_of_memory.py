@@ -1,0 +1,69 @@
+"""Turns a GPU's out-of-memory error into one that names the stage and the settings that help."""
+
+from __future__ import annotations
+
+import sys
+import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Literal
+
+from magicid.errors import GpuMemoryError, RecipeError
+from magicid.recipe import Recipe
+
+Stage = Literal["generation", "decoding", "text encoding", "training", "steering", "motion", "semantics", "evaluation"]
+
+_TEXT_ENCODER = ("memory.offload_text_encoder", True)
+_ACTIVATIONS = ("memory.offload_activations", True)
+_WHOLE_GPU = ("resources.generator.gpus", 1)
+_FLOAT8 = ("backbone.storage_dtype", "float8")
+_SETTINGS: dict[Stage, tuple[tuple[str, object], ...]] = {  # lossless settings first
+    "generation": (_TEXT_ENCODER, _WHOLE_GPU, _FLOAT8),
+    "decoding": (_TEXT_ENCODER, _WHOLE_GPU, ("backbone.tile_vae", True), _FLOAT8),
+    "text encoding": (_TEXT_ENCODER, _WHOLE_GPU, _FLOAT8),
+    "training": (_ACTIVATIONS, ("trainer.gradient_checkpointing", True), _FLOAT8),
+    "steering": (_ACTIVATIONS, _TEXT_ENCODER, ("sampling.steering", 0)),
+    "motion": (("resources.motion.gpus", 1),),
+    "semantics": (("resources.semantics.gpus", 1),),
+    "evaluation": (("resources.motion.gpus", 1),),
+}
+
+
+@contextmanager
+def explained(stage: Stage, recipe: Recipe) -> Iterator[None]:
+    """Convert `torch.OutOfMemoryError` into `GpuMemoryError`, and free the tensors of the failed attempt.
+
+    Raises:
+        GpuMemoryError: the code in the block ran out of GPU memory.
+    """
+    try:
+        yield
+    except Exception as error:
+        original = _out_of_memory_cause(error)
+        if original is None:
+            raise
+        for raised in (error, original):
+            traceback.clear_frames(raised.__traceback__)  # their local variables hold the tensors
+        detail = ". ".join(str(original).split(". ")[:2]).rstrip(".")
+        raise GpuMemoryError(f"the GPU ran out of memory during {stage} ({detail})", _advice(stage, recipe)) from None
+
+
+def _out_of_memory_cause(error: BaseException | None) -> BaseException | None:
+    """Return torch's error, also if the code in the block wrapped it in one of its own."""
+    torch = sys.modules.get("torch")  # a process without torch cannot raise its errors
+    while torch is not None and error is not None:
+        if isinstance(error, torch.OutOfMemoryError):
+            return error
+        error = error.__cause__
+    return None
+
+
+def _advice(stage: Stage, recipe: Recipe) -> str:
+    """Name the first setting that would help and is not in use yet."""
+    otherwise = "check that no other process uses the GPU, or use a larger one; finished work is kept"
+    for key, value in _SETTINGS[stage]:
+        with suppress(RecipeError):  # the setting conflicts with another one
+            if (changed := recipe.with_overrides({key: value})) != recipe:
+                where = " in a new run directory, because it changes results" if changed.changes(recipe) else ""
+                return f"set --{key}={str(value).lower()}{where}; otherwise {otherwise}"
+    return otherwise
