@@ -8,6 +8,9 @@ from hypothesis import settings
 settings.register_profile("same", derandomize=True, deadline=None)  # the same examples every time
 settings.load_profile("same")
 
+# The simulated GPU needs a C++ compiler and changes torch for the whole process, so it is collected only by name.
+collect_ignore = ["simulated_gpu"]
+
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """A file stays on one worker, for its fixtures. All that starts Ray is on the same one, and comes first."""

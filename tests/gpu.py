@@ -37,10 +37,15 @@ def unfit() -> str:
     return f"the {name} has {free:.1f} GiB free, and the tests need {MEMORY}" if free < MEMORY else ""
 
 
+def gpu_test_files() -> list[str]:
+    """Return the files with tests marked `gpu`, except those that need the simulated GPU."""
+    files = [file for file in sorted(Path("tests").rglob("test_*.py")) if "simulated_gpu" not in file.parts]
+    return [str(file) for file in files if "pytest.mark.gpu" in file.read_text()]
+
+
 def arguments() -> list[str]:
-    """pytest's: conftest.py files import Ray and the endpoint, which need not be installed here."""
-    files = [str(file) for file in sorted(Path("tests").rglob("test_*.py")) if "pytest.mark.gpu" in file.read_text()]
-    return ["--noconftest", "-p", "tests.backbones.conftest", "-m", "gpu", "-rs", *files]
+    """Return pytest's arguments. They leave out the conftest.py files, which need Ray and the endpoint's packages."""
+    return ["--noconftest", "-p", "tests.backbones.conftest", "-m", "gpu", "-rs", *gpu_test_files()]
 
 
 if __name__ == "__main__":

@@ -33,9 +33,10 @@ from magicid import recipe
 from magicid.devices import device_name
 from magicid.world.text_encoders import clip_tokenizer, llama_tokenizer
 
-DEVICE = torch.device(device_name())  # where tests marked `gpu` run models: the card, or the CPU without one
-torch.backends.cudnn.allow_tf32 = False  # or convolutions in "float32" keep ten bits
-ROUNDING = 1e-5 if DEVICE.type == "cpu" else 1e-3  # of clips: a card adds in another order, each step carries it on
+DEVICE = torch.device(device_name())  # Tests marked `gpu` run their models here: on the GPU, or else on the CPU.
+torch.backends.cudnn.allow_tf32 = False  # TF32 would leave float32 convolutions only ten bits of mantissa.
+GPU_ROUNDING = 1e-3  # A GPU sums in a different order, and each sampling step carries the difference forward.
+ROUNDING = 1e-5 if DEVICE.type == "cpu" else GPU_ROUNDING  # The absolute tolerance for comparing clips.
 
 WORDS = [
     "a",
