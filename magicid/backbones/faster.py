@@ -8,6 +8,7 @@ import torch
 from diffusers import FirstBlockCacheConfig
 from diffusers.hooks import HookRegistry
 from huggingface_hub import constants
+from torch import Tensor, nn
 
 from magicid import recipe
 from magicid.errors import BackboneError
@@ -15,6 +16,7 @@ from magicid.errors import BackboneError
 ONLY_FORWARD = ("sage", "_flash")  # attention backends of which some or all have no gradient
 COMPILER = "inductor"  # backend of torch.compile
 CACHE_THRESHOLD = 0.05  # diffusers' default: HunyuanVideo and Wan keep their quality there (its pull request 11180)
+_QUERY_AND_KEY_NORMS = (".norm_q", ".norm_k", ".norm_added_q", ".norm_added_k")
 
 
 def apply(transformer: Any, settings: recipe.Backbone, *, only_clips: bool) -> None:
@@ -40,6 +42,23 @@ def apply(transformer: Any, settings: recipe.Backbone, *, only_clips: bool) -> N
             ) from error
     if settings.compile and only_clips:
         compile_blocks(transformer)
+    if not only_clips:
+        _keep_attention_dtype(transformer)
+
+
+def _keep_attention_dtype(transformer: nn.Module) -> None:
+    """Make the norms of queries and keys return the dtype of their input.
+
+    CUDA's autocast runs `RMSNorm` in float32, which would leave queries and keys in float32 beside bfloat16 values.
+    FlashAttention rejects that, and the other backends spend twice the memory on the rotary embedding.
+    """
+    for name, module in transformer.named_modules():
+        if name.endswith(_QUERY_AND_KEY_NORMS):
+            module.register_forward_hook(_cast_to_input_dtype)
+
+
+def _cast_to_input_dtype(module: nn.Module, inputs: tuple[Tensor, ...], output: Tensor) -> Tensor:
+    return output.to(inputs[0].dtype)
 
 
 def compile_blocks(transformer: Any) -> None:
