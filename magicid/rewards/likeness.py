@@ -7,6 +7,7 @@ person, not a flaw of this recogniser.
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -52,13 +53,17 @@ def look(landmarks_F52: NDArray[np.float32], temporal: int, random: torch.Genera
         landmarks_F52: of a clip's first frames, NaN without a face; one frame at least has one.
         temporal: frames of a latent frame; the first one has a single frame.
     """
-    faces = np.flatnonzero(~np.isnan(landmarks_F52).any((1, 2)))
+    faces = _frames_with_face(landmarks_F52)
     latents = -(-faces // temporal)
     there = np.unique(latents)
     latent = int(there[int(torch.randint(len(there), (), generator=random))])
     frames = faces[latents == latent]
     places = tuple(int(frame) - latent * temporal - 1 for frame in frames)
     return Look(latent, places, _moved(landmarks_F52[frames], random), random)
+
+
+def _frames_with_face(landmarks_F52: NDArray[np.float32]) -> NDArray[np.intp]:
+    return np.flatnonzero(~np.isnan(landmarks_F52).any((1, 2)))
 
 
 def _moved(landmarks_N52: NDArray[np.float32], random: torch.Generator) -> NDArray[np.float32]:
@@ -106,39 +111,56 @@ class Likeness:
         self.autoencoder, self.recogniser = autoencoder, recogniser
         self.temporal, self.spatial = autoencoder.compression()
 
-    def look(self, clip_id: str, landmarks_F52: NDArray[np.float32], seed: int, number: int) -> Look:
-        """The faces of a clip that its visit `number` looks at: a pure function of its arguments."""
-        return look(self._affordable(landmarks_F52), self.temporal, generator(seed, "face", clip_id, number))
+    def look(self, clip_id: str, landmarks_F52: NDArray[np.float32], seed: int, number: int) -> Look | None:
+        """Choose the faces of a clip to compare at its visit `number`. This is a pure function of its arguments.
+
+        Returns:
+            None, for every seed and visit, if no face can be decoded within `FACE_PIXELS`. That happens for a close-up
+            that appears late, because all frames before it have to be decoded too.
+        """
+        landmarks = self._affordable(landmarks_F52)
+        if not len(_frames_with_face(landmarks)):
+            return None
+        return look(landmarks, self.temporal, generator(seed, "face", clip_id, number))
 
     def look_through(self, landmarks_F52: NDArray[np.float32], random: torch.Generator) -> Look | None:
-        """One face in three frames of a whole clip, or of as much of it as `FACE_PIXELS` allow.
+        """Choose every third face of a clip, from its start and as far as `FACE_PIXELS` allows.
 
-        None without a face, and for a close-up that is seen late only: all frames before it would be decoded too.
+        Returns:
+            None if the clip has no face, or only a close-up that appears late.
         """
-        seen = np.flatnonzero(~np.isnan(landmarks_F52).any((1, 2)))[::3]
-        while len(seen) and seen[-1] > 0 and self._pixels(landmarks_F52[seen], int(seen[-1])) > FACE_PIXELS:
-            seen = seen[:-1]
-        if not len(seen):
+        frames = _frames_with_face(landmarks_F52)[::3].tolist()
+        while frames and not self._fits(landmarks_F52, frames):
+            frames.pop()
+        if not frames:
             return None
-        last = -(-int(seen[-1]) // self.temporal)
-        return Look(last, tuple(seen.tolist()), _moved(landmarks_F52[seen], random), random)
+        return Look(self._latent_frame(frames[-1]), tuple(frames), _moved(landmarks_F52[frames], random), random)
 
-    def _pixels(self, landmarks_N52: NDArray[np.float32], frame: int) -> float:
-        """What is decoded, in all frames, to see these faces, the last of them in this frame."""
-        x1, y1, x2, y2 = self.recogniser.region(landmarks_N52)
-        before, around = -(-frame // self.temporal) * self.temporal + 1, 2 * MARGIN * self.spatial
-        return before * (x2 - x1 + around) * (y2 - y1 + around)
+    def _latent_frame(self, frame: int) -> int:
+        """Return the latent frame that holds a video frame. Latent frame 0 holds frame 0 alone."""
+        return -(-frame // self.temporal)
+
+    def _fits(self, landmarks_F52: NDArray[np.float32], frames: list[int]) -> bool:
+        """Return whether the faces of these frames, in ascending order, can be decoded within `FACE_PIXELS`.
+
+        Frame 0 always counts as fitting, because `_window` trims it to the limit.
+        """
+        x1, y1, x2, y2 = self.recogniser.region(landmarks_F52[frames])
+        decoded_frames, margin = self._latent_frame(frames[-1]) * self.temporal + 1, 2 * MARGIN * self.spatial
+        return frames[-1] == 0 or decoded_frames * (x2 - x1 + margin) * (y2 - y1 + margin) <= FACE_PIXELS
 
     def _affordable(self, landmarks_F52: NDArray[np.float32]) -> NDArray[np.float32]:
-        """Without the faces for which more than `FACE_PIXELS` would be decoded: a close-up is seen in the first frames.
+        """Return the landmarks with NaN for the faces that cannot be decoded within `FACE_PIXELS`.
 
-        The first face stays in any case.
+        The faces of one latent frame share a window, so a face that moves quickly needs a larger one.
         """
-        seen = np.flatnonzero(~np.isnan(landmarks_F52).any((1, 2)))
         kept = np.full_like(landmarks_F52, np.nan)
-        for frame in seen:
-            if frame == seen[0] or self._pixels(landmarks_F52[frame, None], int(frame)) <= FACE_PIXELS:
-                kept[frame] = landmarks_F52[frame]
+        for _, frames in itertools.groupby(_frames_with_face(landmarks_F52).tolist(), self._latent_frame):
+            chosen: list[int] = []
+            for frame in frames:
+                if self._fits(landmarks_F52, [*chosen, frame]):
+                    chosen.append(frame)
+            kept[chosen] = landmarks_F52[chosen]
         return kept
 
     def __call__(self, clean_BCFHW: Tensor, looks: Sequence[Look], person_BD: Tensor) -> Tensor:
@@ -171,25 +193,36 @@ class Likeness:
         return torch.stack([found[row] for row in range(len(looks))])
 
     def _window(self, of: Look, height: int, width: int) -> tuple[slice, slice, slice]:
-        """The latents to decode: frames, rows and columns."""
+        """Return the frames, rows and columns of the latents to decode, which never exceed `FACE_PIXELS`."""
         x1, y1, x2, y2 = (side / self.spatial for side in self.recogniser.region(of.landmarks))
 
-        def within(first: float, last: float, size: int) -> slice:
+        def within(first: float, last: float, size: int) -> range:
             start = min(max(0, math.floor(first) - MARGIN), size - 1)
-            return slice(start, max(start + 1, min(size, math.ceil(last) + MARGIN)))
+            return range(start, max(start + 1, min(size, math.ceil(last) + MARGIN)))
 
-        return slice(0, of.latent + 1), within(y1, y2, height), within(x1, x2, width)
+        sides = [within(y1, y2, height), within(x1, x2, width)]
+        # Random jitter and rounding to whole latents can enlarge a window that `_fits` accepted. Trim its edges.
+        limit = max(1, FACE_PIXELS // ((of.latent * self.temporal + 1) * self.spatial**2))
+        while len(sides[0]) * len(sides[1]) > limit:
+            longer = int(len(sides[1]) > len(sides[0]))
+            sides[longer] = sides[longer][1:] if len(sides[longer]) % 2 else sides[longer][:-1]
+        rows, columns = (slice(side.start, side.stop) for side in sides)
+        return slice(0, of.latent + 1), rows, columns
 
 
 @contextmanager
 def _untiled(vae: Any) -> Iterator[None]:
-    """Tiles overlap, and all would be kept for the backward pass."""
-    before = getattr(vae, "use_tiling", False)
-    vae.use_tiling = False
+    """Switch off the VAE's spatial and temporal tiles, which overlap and would all be kept for the backward pass."""
+    switches = {name: getattr(vae, name) for name in ("use_tiling", "use_framewise_decoding") if hasattr(vae, name)}
+    for name in switches:
+        setattr(vae, name, False)
     try:
         yield
     finally:
-        vae.use_tiling = before
+        for name, value in switches.items():
+            setattr(vae, name, value)
+        if hasattr(vae, "clear_cache"):  # After an error, Wan's cache of frames would keep the whole graph alive.
+            vae.clear_cache()
 
 
 def person_of(photos_ND: Sequence[Sequence[float]] | NDArray[np.float32]) -> Tensor:

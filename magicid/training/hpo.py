@@ -11,7 +11,6 @@ hold the motion, the recogniser's gradient gives the likeness.
 
 from __future__ import annotations
 
-import itertools
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -26,7 +25,7 @@ from magicid.backbones.base import TextEmbeddings, VideoBackbone, stack_text
 from magicid.storage import sha256_json
 from magicid.training.checkpoint import CheckpointStore, ReferenceErrors
 from magicid.training.engine import Engine
-from magicid.training.likeness import Followed, levels_with_faces, likeness_gradients
+from magicid.training.likeness import Followed, levels_with_faces, likeness_gradients, with_decodable_faces
 from magicid.training.loop import LogRow, Progress, TrainingResult, noise_levels, to_device, velocity_errors
 from magicid.training.lora import POLICY, REFERENCE, LoraState, state_sha256
 from magicid.training.loss import HpoLoss, hpo_loss_from_errors
@@ -135,15 +134,19 @@ def train_hpo(
         return pair.winner.shape, pair.loser.shape
 
     levels = levels_with_faces(trainer) if followed else None
-    logged = LOGGED + FOLLOWED if levels else LOGGED
+    followed = progress.together(partial(with_decodable_faces, followed)) if followed and levels else None
+    logged = LOGGED + FOLLOWED if followed else LOGGED
+    short_of_memory = trainer.gradient_checkpointing
     for step in range(start, settings.steps):
         began = time.perf_counter()
         sums = torch.zeros(len(logged), dtype=torch.float64)
         for part in progress.together(partial(progress.shares, order.batch(step), shapes)):
             batch = progress.together(partial(load_batch, engine, pairs, part, settings, trainer))
-            kept = reference_errors(engine, backbone, batch, guidance_scale, progress.reference_errors)
+            kept = reference_errors(
+                engine, backbone, batch, guidance_scale, progress.reference_errors, short_of_memory=short_of_memory
+            )
             loss = pair_gradients(
-                engine, backbone, batch, kept, settings, guidance_scale, short_of_memory=trainer.gradient_checkpointing
+                engine, backbone, batch, kept, settings, guidance_scale, short_of_memory=short_of_memory
             )
             sums[: len(LOGGED)] += _weighted(loss, batch.weights)
             if not settings.noise_draws:
@@ -176,16 +179,9 @@ def rate_factor(settings: recipe.Hpo, step: int) -> float:
 def _shares_followed(
     progress: Progress, followed: Followed, settings: recipe.Hpo, step: int
 ) -> list[list[tuple[Visit, float]]]:
-    """This worker's micro-batches of the clips in which the face is followed, read by then."""
+    """Return this worker's micro-batches of the clips for the face-identity loss."""
     visits = visits_of_step(list(followed.clips), settings.batch_size, settings.seed, step)
-
-    def read() -> list[list[tuple[Visit, float]]]:
-        shares = progress.shares(visits, lambda visit: followed.clips[visit.pair_id].latents.shape)
-        for visit, _ in itertools.chain(*shares):
-            followed.clips[visit.pair_id]
-        return shares
-
-    return progress.together(read)
+    return progress.shares(visits, lambda visit: followed.clips[visit.pair_id].latents.shape)
 
 
 def load_batch(
@@ -211,13 +207,25 @@ def load_batch(
 
 
 def reference_errors(
-    engine: Engine, backbone: VideoBackbone, batch: PairBatch, guidance_scale: float, kept: ReferenceErrors
+    engine: Engine,
+    backbone: VideoBackbone,
+    batch: PairBatch,
+    guidance_scale: float,
+    kept: ReferenceErrors,
+    *,
+    short_of_memory: bool = False,
 ) -> tuple[Tensor, Tensor]:
-    """The reference's errors (B,), (B,) of a batch, from `kept`; computed and added where one is missing.
+    """Return the reference's errors on the winners (B,) and losers (B,). Missing ones are computed and added to `kept`.
 
-    With several workers all compute when one must, and in equally many passes: under ZeRO-3 each needs all of them.
+    If one worker has to compute, all do, in equally many passes: under ZeRO-3 every pass needs all workers.
+
+    Args:
+        short_of_memory: the value that `pair_gradients` gets. The reference must see the clips in the same batches as
+            the policy, because rounding depends on the batch, and beta turns that difference into a random preference.
     """
-    wanted = [float(any(key not in kept for key in batch.keys)), float(batch.apart)]
+    # Errors from one batch layout, such as those in an older checkpoint, are not valid for the other layout.
+    keys = [f"{key}/alone" for key in batch.keys] if short_of_memory else batch.keys
+    wanted = [float(any(key not in kept for key in keys)), float(short_of_memory or batch.apart)]
     missing, apart = (engine.sum_over_workers(torch.tensor(wanted)) > 0).tolist()
     if missing:
         engine.use(REFERENCE)
@@ -226,9 +234,9 @@ def reference_errors(
                 winner, loser = _both_errors(engine, backbone, batch, guidance_scale, apart=apart)
         finally:
             engine.use(POLICY)
-        for key, *both in zip(batch.keys, winner.tolist(), loser.tolist()):
+        for key, *both in zip(keys, winner.tolist(), loser.tolist()):
             kept.setdefault(key, (both[0], both[1]))
-    values = torch.tensor([kept[key] for key in batch.keys], device=engine.device)
+    values = torch.tensor([kept[key] for key in keys], device=engine.device)
     return values[:, 0], values[:, 1]
 
 

@@ -17,9 +17,10 @@ Source: Xu et al., ImageReward (reward feedback learning), arXiv:2304.05977; Li 
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 import torch
@@ -28,6 +29,7 @@ from torch import Tensor
 
 from magicid import recipe
 from magicid.backbones.base import TextEmbeddings, VideoBackbone, add_noise, stack_text
+from magicid.errors import TrainingError
 from magicid.rewards.likeness import FaceNetwork as FaceNetwork
 from magicid.rewards.likeness import Likeness
 from magicid.rewards.likeness import Look as Look
@@ -41,6 +43,7 @@ from magicid.training.loss import velocity_error
 from magicid.training.pairs import Visit, draws, read_latents, read_text
 
 MOST_NOISE = 0.9  # above it the predicted clip is a blur in which no face can be told
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -97,6 +100,26 @@ class Followed:
     person: Tensor  # unit embedding (D,)
 
 
+def with_decodable_faces(followed: Followed) -> Followed | None:
+    """Leave out the clips whose faces cannot be decoded within the memory limit. Return None if no clip remains.
+
+    Raises:
+        StorageError: a clip cannot be read.
+    """
+    clips = {
+        clip_id: clip
+        for clip_id, clip in followed.clips.items()
+        if followed.likeness.look(clip_id, clip.landmarks, 0, 0) is not None
+    }
+    if skipped := len(followed.clips) - len(clips):
+        _log.warning(
+            "The face-identity loss skips %d of %d clips, whose close-up appears too late to be decoded.",
+            skipped,
+            len(followed.clips),
+        )
+    return replace(followed, clips=clips) if clips else None
+
+
 def levels_with_faces(trainer: recipe.Trainer) -> tuple[float, float] | None:
     """The levels at which a face can be told; None for an expert that sees hardly any of them."""
     low, high = trainer.noise_range[0], min(trainer.noise_range[1], MOST_NOISE)
@@ -121,9 +144,21 @@ def likeness_gradients(
 
     Returns:
         Weighted sums of the cosine and of the squared distance to the reference's velocity, (2,) float64 on the CPU.
+
+    Raises:
+        TrainingError: a clip is one that `with_decodable_faces` leaves out.
     """
     device = engine.device
     clips = [followed.clips[visit.pair_id] for visit, _ in part]
+    looks = []
+    for clip, (visit, _) in zip(clips, part):
+        faces = followed.likeness.look(clip.clip_id, clip.landmarks, settings.seed, visit.number)
+        if faces is None:
+            raise TrainingError(
+                f"clip {clip.clip_id} has no face that can be decoded within the memory limit",
+                "select the clips with `with_decodable_faces` first",
+            )
+        looks.append(faces)
     clean = torch.stack([clip.latents for clip in clips]).to(device)
     keys = [(visit.pair_id, visit.number) for visit, _ in part]
     drawn = draws(settings.seed, keys, clean.shape[1:], shift, levels)
@@ -137,10 +172,6 @@ def likeness_gradients(
         finally:
             engine.use(POLICY)
         velocity = backbone.predict_velocity(noisy, sigma, text, guidance_scale)
-    looks = [
-        followed.likeness.look(clip.clip_id, clip.landmarks, settings.seed, visit.number)
-        for clip, (visit, _) in zip(clips, part)
-    ]
     predicted = noisy - sigma.view(-1, 1, 1, 1, 1) * velocity
     cosine = followed.likeness(predicted, looks, followed.person.to(device).expand(len(part), -1))
     distance = velocity_error(velocity, held)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+
 import numpy as np
 import pytest
 import torch
@@ -10,6 +12,7 @@ from magicid import recipe
 from magicid.backbones import load_backbone
 from magicid.backbones.base import generator
 from magicid.models.locations import resolve
+from magicid.rewards import FACE_PIXELS
 from magicid.rewards.identity import IdentityReward
 from magicid.rewards.likeness import Likeness, Look, look
 from magicid.rewards.recogniser import Recogniser
@@ -49,8 +52,30 @@ def test_of_a_close_up_only_the_first_frames_are_decoded(world) -> None:
     for size, latents in ((1, {0, 1, 2}), (10, {0, 1}), (18, {0})):
         landmarks = np.repeat(size * face[None], 9, axis=0)
         assert {likeness.look("clip", landmarks, 0, visit).latent for visit in range(30)} == latents
-    landmarks[:8] = np.nan
-    assert likeness.look("clip", landmarks, 0, 0).latent == 2  # there is no other
+    landmarks[0] = np.nan
+    assert likeness.look("clip", landmarks, 0, 0) is None
+
+
+def test_no_face_makes_the_decoder_exceed_the_planned_pixels(world, monkeypatch) -> None:
+    """This holds for large, late and fast faces, after their random jitter, in training and in steering."""
+    likeness, _, _ = world
+    face = np.array([[-5, -5], [5, -5], [0, 0], [-4, 5], [4, 5]], np.float32)
+    latents, shares = torch.empty(1, 1, 4, 1280 // likeness.spatial, 1280 // likeness.spatial), []
+
+    def record_size(window):
+        frames = likeness.temporal * (window.shape[2] - 1) + 1
+        shares.append(frames * window[0, 0, 0].numel() * likeness.spatial**2 / FACE_PIXELS)
+        raise InterruptedError
+
+    monkeypatch.setattr(likeness.autoencoder, "pixels", record_size)
+    for seed, (size, first, speed) in enumerate(itertools.product((6, 9, 35), (0, 1, 5), (0, 40))):
+        landmarks = np.stack([size * face + 500 + speed * frame for frame in range(9)])
+        landmarks[:first] = np.nan
+        for faces in (likeness.look("clip", landmarks, seed, 0), likeness.look_through(landmarks, generator(seed))):
+            if faces is not None:
+                with pytest.raises(InterruptedError):
+                    likeness(latents, [faces], torch.ones(1, 128))
+    assert 0.95 < max(shares) <= 1
 
 
 def test_a_look_through_a_clip_costs_no_more(world) -> None:
