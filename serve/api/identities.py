@@ -55,6 +55,7 @@ def delete_identity(
     # longer found and an interrupted removal could not be asked for again (only by an admin where no manifest is whole:
     # the run's record of the owner is gone by then). Then the records that came meanwhile: each process of the API
     # believes what it last saw of the adapters for a while, and takes in videos of them.
+    _revoke(call, identity_id)
     videos = _purge(call, identity_id, owners)
     files = erase_person(run, identity_id)
     try:
@@ -65,8 +66,8 @@ def delete_identity(
         asked = pool.submit(same_photos.kept_with, Run(run), identity_id)
         sleep(call.context.parts.catalog.published.refresh_s)
         kept = asked.result()  # the audit log names whose photos are there under another id
-    videos += _purge(call, identity_id, owners)
     _revoke(call, identity_id)
+    videos += _purge(call, identity_id, owners)
     counts = {"files": len(files), "videos": videos, **({"photos_kept_with": kept} if kept else {})}
     counts |= {"pushed_to": copies} if copies else {}
     call.note("identity.delete", identity_id, owners=sorted(owners), adapters=removed, **counts)

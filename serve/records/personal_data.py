@@ -1,0 +1,90 @@
+"""Declare which columns of each database table identify people, and delete a person by that declaration.
+
+`magicid.runs.layout` is the same declaration for the files of a run. A test fails for a table that is missing here.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+import sqlalchemy as sa
+
+from magicid import ids
+from serve.database import audit, grants, jobs, metadata, outbox, verified
+from serve.schema import MAX_ADAPTERS
+
+VIDEO_PEOPLE: list[tuple[sa.ColumnElement[Any], sa.ColumnElement[Any]]] = [
+    (jobs.c.identity_id, jobs.c.owner),
+    *(
+        (
+            jobs.c.further[(place, "target", "identity_id")].as_string(),
+            jobs.c.further[(place, "target", "owner")].as_string(),
+        )
+        for place in range(MAX_ADAPTERS - 1)
+    ),
+]
+"""The identity id and the owner of each adapter that a video can use."""
+
+
+@dataclass(frozen=True)
+class TablePeople:
+    """How the rows of one table identify people. The default declares a table without personal data.
+
+    Attributes:
+        columns: Columns that hold an identity id. A row belongs to every person whom one of them names.
+        video: The column that holds a video's id. Such rows are removed together with that video, by
+            `JobStore.purge_identity`, whose caller also removes the video's files.
+        retained: Why deletion keeps the rows. Empty if it removes them.
+    """
+
+    columns: tuple[sa.ColumnElement[Any], ...] = ()
+    video: sa.ColumnElement[Any] | None = None
+    retained: str = ""
+
+
+NO_PEOPLE = TablePeople()
+
+TABLES: dict[str, TablePeople] = {
+    "jobs": TablePeople(tuple(identity for identity, _ in VIDEO_PEOPLE), video=jobs.c.id),
+    "outbox": TablePeople(video=outbox.c.job_id),
+    "verified": TablePeople((verified.c.identity_id,)),
+    "grants": TablePeople((grants.c.identity_id,)),
+    "audit": TablePeople(
+        (audit.c.subject, audit.c.detail["identity"].as_string()),
+        retained="The audit log is append-only, and it is the evidence of the deletion.",
+    ),
+    "tenants": NO_PEOPLE,
+    "former_keys": NO_PEOPLE,
+    "retired_keys": NO_PEOPLE,
+    "shares": NO_PEOPLE,
+    "usage": NO_PEOPLE,
+    "secrets": NO_PEOPLE,
+    "alembic_version": NO_PEOPLE,
+}
+
+
+def stored_ids(connection: sa.Connection, identity_id: str) -> set[str]:
+    """Return every spelling of a person's id in the rows that deletion removes; empty if there are no such rows."""
+    columns = [column for people in TABLES.values() if not people.retained for column in people.columns]
+    query = sa.union(*(sa.select(column).where(_names(column, identity_id)) for column in columns))
+    return set(connection.execute(query).scalars())
+
+
+def remove_videos(connection: sa.Connection, job_ids: list[str]) -> None:
+    """Remove the rows of these videos from every table, in the caller's transaction."""
+    for name, people in reversed(TABLES.items()):  # The rows that refer to a job go before the job.
+        if people.video is not None and not people.retained:
+            connection.execute(sa.delete(metadata.tables[name]).where(people.video.in_(job_ids)))
+
+
+def remove_person(connection: sa.Connection, identity_id: str) -> None:
+    """Remove a person's rows from the tables that do not belong to a video, in the caller's transaction."""
+    for name, people in TABLES.items():
+        if people.columns and people.video is None and not people.retained:
+            theirs = sa.or_(*(_names(column, identity_id) for column in people.columns))
+            connection.execute(sa.delete(metadata.tables[name]).where(theirs))
+
+
+def _names(column: sa.ColumnElement[Any], identity_id: str) -> sa.ColumnElement[bool]:
+    return sa.func.lower(column) == ids.key(identity_id)
