@@ -16,10 +16,10 @@ export TOKENIZERS_PARALLELISM := false
 export RAY_USAGE_STATS_ENABLED := 0
 export HF_HUB_OFFLINE := 1
 
-.PHONY: setup demo serve test test-jobs test-slow test-studies test-all test-gpu soak lint bench lab lab-full world clean help
+.PHONY: setup demo serve test test-simulated-gpu test-jobs test-slow test-studies test-all test-gpu soak lint bench lab lab-full world clean help
 
 help:  ## what there is
-	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/' | expand -t 14
+	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/' | expand -t 20
 
 setup: $(READY)  ## the virtual environment, with the locked packages; again after a change of the lock
 
@@ -47,6 +47,9 @@ serve: $(READY)  ## the demo's adapters behind http://127.0.0.1:8000
 test: $(READY)  ## the tests that start no Ray and train nothing; PYTEST="-k name" for some
 	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest $(SHARED) $(PYTEST)
 
+test-simulated-gpu: $(READY)  ## GPU behaviour and memory on a simulated device; needs a C++ compiler
+	@OMP_NUM_THREADS=1 $(BIN)/python -m tests.simulated_gpu $(SHARED) $(PYTEST)
+
 test-jobs: $(READY)  ## whole jobs, some of which lose processes and machines, and all else that is slow
 	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m slow $(SHARED) $(PYTEST)
 
@@ -56,7 +59,7 @@ test-studies: $(READY)  ## the shipped networks' figures and small studies; `mak
 	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m studies $(SHARED) $(PYTEST)
 	@$(if $(PYTEST),,$(BIN)/python -m tests.studies)
 
-test-all: lint test-studies test test-jobs  ## all of that, before a release
+test-all: lint test-studies test test-simulated-gpu test-jobs  ## all of that, before a release
 
 test-gpu: $(READY)  ## whether this machine's GPU is fit, and how fast it runs RECIPE=wan-480p
 	@$(BIN)/python -m tests.gpu && $(BIN)/magicid rehearse --recipe $(RECIPE)

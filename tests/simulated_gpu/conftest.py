@@ -50,3 +50,5 @@ def deepspeed_on_device(monkeypatch):
     monkeypatch.setattr(accelerator, "device_name", lambda index=None: DEVICE.type if index is None else str(DEVICE))
     monkeypatch.setattr(accelerator, "current_device_name", lambda: str(DEVICE))
     monkeypatch.setattr(accelerator, "on_accelerator", lambda tensor: tensor.device == DEVICE)
+    # ZeRO stage 3 replaces this function for the rest of the process. monkeypatch restores it for later tests.
+    monkeypatch.setattr(torch.nn.functional, "linear", torch.nn.functional.linear)
