@@ -75,7 +75,7 @@ jobs = sa.Table(
     sa.Column("further_fence", sa.Integer, nullable=False, server_default="0"),
     # Of videos that show several people, the fence of the last claim by a version that makes them; null for all others.
     sa.Column("people_fence", sa.Integer),
-    # The same of videos with several candidates, or that must show the person.
+    # The same for videos with candidates, require_verified or steering, which were all released together.
     sa.Column("candidates_fence", sa.Integer),
     # Which clip was delivered, and how much it is its people.
     sa.Column("made", sa.JSON(none_as_null=True)),
@@ -136,6 +136,15 @@ former_keys = sa.Table(
     sa.Column("ends_at", sa.Double, nullable=False),
 )
 
+# Keys that were rotated, or whose tenant was removed. The rows are permanent, so that no restart accepts a key again.
+retired_keys = sa.Table(
+    "retired_keys",
+    metadata,
+    sa.Column("key_hash", sa.LargeBinary, primary_key=True),
+    sa.Column("key_prefix", sa.String, nullable=False, index=True),
+    sa.Column("key_salt", sa.LargeBinary, nullable=False),
+)
+
 grants = sa.Table(
     "grants",
     metadata,
@@ -174,7 +183,7 @@ for _dialect, _statements in _APPEND_ONLY.items():
     for _statement in _statements:
         sa.event.listen(audit, "after_create", sa.DDL(_statement).execute_if(dialect=_dialect))
 
-# What each tenant has had on each day of UTC.
+# Each tenant's completed videos and GPU time, by UTC day.
 usage = sa.Table(
     "usage",
     metadata,
@@ -182,6 +191,8 @@ usage = sa.Table(
     sa.Column("day", sa.Date, primary_key=True),
     sa.Column("videos", sa.Integer, nullable=False),
     sa.Column("gpu_seconds", sa.Double, nullable=False),
+    # The sum of `VideoRequest.work` over the clips of the completed videos. Earlier versions leave it at 0.
+    sa.Column("work", sa.Double, nullable=False, server_default="0"),
 )
 
 # How many finished videos of a tenant were compared with a person's photos, and how many of them were verified.

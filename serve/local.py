@@ -11,9 +11,7 @@ from __future__ import annotations
 import argparse
 import logging
 import math
-import os
 import re
-import shlex
 import socket
 import sys
 import time
@@ -24,9 +22,9 @@ from magicid import adapters, storage
 from magicid.errors import MagicIDError, StorageError
 from magicid.recipe import load as load_recipe
 from ray_jobs import ray_start
+from serve.local_access import open_door
 from serve.middleware import proxy
-from serve.parts import check, open_tenants
-from serve.records.tenants import EVERYBODY
+from serve.parts import check
 from serve.settings import API_CPUS, DISPATCHER_CPUS, ServeSettings, load
 
 HOST = "127.0.0.1"
@@ -95,36 +93,6 @@ def check_room(settings: ServeSettings) -> None:
         if (wanted := settings.min_replicas * each) > there:
             problem = f"min_replicas={settings.min_replicas} and {setting}={each:g} want {wanted:g} {name}s"
             raise MagicIDError(f"{problem}: this machine has {there:g} for them", f"lower {setting} or min_replicas")
-
-
-def open_door(settings: ServeSettings, identities: list[str]) -> str:
-    """See that somebody may use the identities, and say which key does it. Keys that there are stay as they are.
-
-    The tenant is whose key is given, else the people's owner, or `local` where there are several.
-    """
-    given, tenants = os.environ.get("MAGICID_API_KEY"), open_tenants(settings)
-    owners = {
-        str(adapters.read_manifest(ref.location).get("owner") or "local")
-        for identity_id in identities
-        for ref in adapters.list_versions(settings.adapters, identity_id)
-    }
-    owners.discard(EVERYBODY)
-    name, key = owners.pop() if len(owners) == 1 else "local", "the one in MAGICID_API_KEY"
-    if given and (known := tenants.authenticate(given)):
-        if known.admin:  # who may use everything
-            return key
-        name = known.name
-    elif not any(tenant.name == name for tenant in tenants.list()):
-        made = tenants.add(name, key=given)
-        key = key if given else made
-    elif given:
-        tenants.admit(name, given)
-    else:
-        where = "database=..." if settings.database else f"data={settings.data}"  # the URL may hold a password
-        key = f"that of {name!r}, as before; for another: magicid admin rotate {shlex.quote(name)} {where}"
-    for identity_id in identities:
-        tenants.grant(name, identity_id)
-    return key
 
 
 def tell(text: str) -> None:

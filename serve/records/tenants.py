@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
-import hmac
 import math
 import secrets
 import threading
@@ -17,14 +15,14 @@ import sqlalchemy as sa
 
 from magicid import ids
 from magicid.errors import MagicIDError
-from serve.database import Database, former_keys, grants, jobs, shares, tenants, usage, verified
-from serve.records import budget
+from serve.database import Database, audit, former_keys, grants, jobs, shares, tenants, usage, verified
+from serve.records import budget, keys
 from serve.records.audit import AuditLog
 from serve.records.budget import TenantBudget
 
 EVERYBODY = "*"  # the owner of adapters that every tenant may use, such as styles
-_PREFIX_LENGTH = 12  # of a key: stored in the clear to find its row; too little of it to be of use
 _SHORTEST_KEY = 32
+_KEYS_RETIRED = {"keys_retired": True}  # marks the audit entries of versions that record retired keys
 BELIEVED_S = 1.0  # what a process knows of a key; a removed one works this long in others than the remover's
 
 # The tenants once for each key that opens them at a time `now`, as if it were their only one.
@@ -63,6 +61,21 @@ class Tenant:
     seal: bytes = field(default=b"", repr=False, compare=False)
 
 
+@dataclass(frozen=True)
+class Revocations:
+    """The access that operators have taken from a tenant name. A restart must not restore any of it.
+
+    Attributes:
+        removed: a tenant of this name was removed.
+        identities: the `magicid.ids.key` of each identity whose grant was revoked.
+        unrecorded_keys: an earlier version ended keys of this tenant without recording them, so any key may be one.
+    """
+
+    removed: bool
+    identities: frozenset[str]
+    unrecorded_keys: bool
+
+
 def may_use(tenant: Tenant, identity_id: str, owner: str | None) -> bool:
     """Whether a tenant may make videos of an identity."""
     granted = ids.known_as(identity_id, tenant.grants) in tenant.grants
@@ -70,10 +83,7 @@ def may_use(tenant: Tenant, identity_id: str, owner: str | None) -> bool:
 
 
 class TenantStore:
-    """All tenants. Of a key only a salted hash is kept: a key is long and random, so one SHA-256 is enough.
-
-    Each change is one transaction with its line in the audit log.
-    """
+    """All tenants. Each change is one transaction that includes its entry in the audit log."""
 
     def __init__(self, database: Database, clock: Callable[[], float] | None = None) -> None:
         self._database = database
@@ -145,6 +155,7 @@ class TenantStore:
         ends_at = now + keep_s
         with self._database.session() as connection:
             _require(connection, name)
+            keys.retire(connection, name)
             columns = ["tenant", *hashed, "ends_at"]
             current = sa.select(tenants.c.name, *(tenants.c[column] for column in hashed), sa.literal(ends_at))
             connection.execute(sa.insert(former_keys).from_select(columns, current.where(tenants.c.name == name)))
@@ -154,7 +165,7 @@ class TenantStore:
             connection.execute(sa.delete(former_keys).where(its, former_keys.c.ends_at <= now))
             connection.execute(sa.update(tenants).where(tenants.c.name == name).values(hashed))
             until = {"old_key_until": datetime.fromtimestamp(ends_at, UTC).isoformat(timespec="seconds")}
-            self._log.write("tenant.rotate", subject=name, detail=until, connection=connection)
+            self._log.write("tenant.rotate", subject=name, detail=until | _KEYS_RETIRED, connection=connection)
         self._forget()
         return key
 
@@ -208,14 +219,14 @@ class TenantStore:
         """The tenant whose key this is, as it was at most a second ago; None: nobody's."""
         if not _is_plain(key):
             return None
-        name, now = _hash(b"", key), time.monotonic()
+        name, now = keys.digest(key), time.monotonic()
         until, known = self._known.get(name, (0.0, None))
         if known is not None and now < until:
             return known
         with self._database.reading() as connection:
-            query = sa.select(_BY_KEY).where(_BY_KEY.c.key_prefix == key[:_PREFIX_LENGTH])
+            query = sa.select(_BY_KEY).where(_BY_KEY.c.key_prefix == keys.prefix(key))
             for row in connection.execute(query, {"now": self._clock()}).mappings().all():
-                if hmac.compare_digest(_hash(row["key_salt"], key), row["key_hash"]):
+                if keys.matches(key, row):
                     found = _tenant(row, _granted(connection, row["name"]))
                     with self._lock:
                         self._known = {k: v for k, v in self._known.items() if v[0] > now}
@@ -251,10 +262,30 @@ class TenantStore:
         """
         with self._database.session() as connection:
             _require(connection, name)
+            keys.retire(connection, name)
             connection.execute(sa.delete(tenants).where(tenants.c.name == name))
-            detail = {"queue": queue} if queue else {}
+            detail = ({"queue": queue} if queue else {}) | _KEYS_RETIRED
             self._log.write("tenant.remove", subject=name, detail=detail, connection=connection)
         self._forget()
+
+    def is_retired(self, key: str) -> bool:
+        """Return whether an operator has rotated this key or removed its tenant."""
+        with self._database.reading() as connection:
+            return _is_plain(key) and keys.is_retired(connection, key)
+
+    def revocations(self, name: str) -> Revocations:
+        """Read from the audit log which access operators have taken from a tenant name."""
+        actions = ("tenant.rotate", "tenant.remove", "tenant.revoke")
+        query = sa.select(audit.c.action, audit.c.detail).where(audit.c.subject == name, audit.c.action.in_(actions))
+        with self._database.reading() as connection:
+            entries = connection.execute(query).all()
+        revoked = [detail["identity"] for action, detail in entries if action == "tenant.revoke"]
+        key_changes = [detail for action, detail in entries if action != "tenant.revoke"]
+        return Revocations(
+            removed=any(action == "tenant.remove" for action, _ in entries),
+            identities=frozenset(map(ids.key, revoked)),
+            unrecorded_keys=not all(_KEYS_RETIRED.keys() <= detail.keys() for detail in key_changes),
+        )
 
     def _forget(self) -> None:
         with self._lock:
@@ -337,8 +368,7 @@ def _hashed(name: str, key: str | None) -> tuple[str, dict[str, Any]]:
             "leave it out to have one made",
         )
     key = key or f"mid_{secrets.token_urlsafe(32)}"
-    salt = secrets.token_bytes(16)
-    return key, {"key_prefix": key[:_PREFIX_LENGTH], "key_salt": salt, "key_hash": _hash(salt, key)}
+    return key, keys.to_columns(key)
 
 
 def _set_aside(connection: sa.Connection, name: str, now: float) -> None:
@@ -352,10 +382,6 @@ def _set_aside(connection: sa.Connection, name: str, now: float) -> None:
 
 def _is_plain(key: str) -> bool:
     return key.isascii() and key.isprintable()
-
-
-def _hash(salt: bytes, key: str) -> bytes:
-    return hashlib.sha256(salt + key.encode()).digest()
 
 
 def _require(connection: sa.Connection, name: str) -> None:

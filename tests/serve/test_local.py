@@ -13,7 +13,7 @@ from magicid import adapters, recipe
 from magicid.errors import MagicIDError
 from magicid.runs.directory import Run
 from serve import local
-from serve.local import open_door
+from serve.local_access import open_door
 from serve.parts import open_database, open_tenants
 from serve.records.audit import AuditLog
 from serve.settings import ServeSettings, load

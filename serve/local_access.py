@@ -1,0 +1,69 @@
+"""The tenant, key and grants that `magicid serve` sets up at each start, without undoing an operator's changes."""
+
+from __future__ import annotations
+
+import os
+import shlex
+
+from magicid import adapters, ids
+from serve.parts import open_tenants
+from serve.records.tenants import EVERYBODY
+from serve.settings import ServeSettings
+
+_KEY_VARIABLE = "MAGICID_API_KEY"
+
+
+def open_door(settings: ServeSettings, identities: list[str]) -> str:
+    """Give one tenant access to the identities, and return the text that tells the user which key to use.
+
+    The tenant is the holder of the key in $MAGICID_API_KEY, otherwise the identities' owner, or `local` if they have
+    several owners. Existing keys keep working. Rotated keys, revoked grants and removed tenants are not restored.
+
+    Raises:
+        TenantError: $MAGICID_API_KEY is too short to be a key.
+        StorageError: the run or the database cannot be read.
+    """
+    given, tenants = os.environ.get(_KEY_VARIABLE) or None, open_tenants(settings)
+    holder = tenants.authenticate(given) if given else None
+    key_text = f"the one in {_KEY_VARIABLE}"
+    if holder and holder.admin:  # an admin needs no grants
+        return key_text
+
+    name = holder.name if holder else _owner(settings.adapters, identities)
+    revocations = tenants.revocations(name)
+    exists = any(tenant.name == name for tenant in tenants.list())
+    if revocations.removed and not exists:
+        return f"none, because tenant {name!r} was removed; to add it again: {_command('add', name, settings)}"
+
+    warning = ""
+    if given and not holder and (tenants.is_retired(given) or revocations.unrecorded_keys):
+        reason = "was retired" if tenants.is_retired(given) else "may have been retired by an earlier version"
+        given, warning = None, f" (the key in {_KEY_VARIABLE} {reason} and is not accepted)"
+    if not exists:
+        new_key = tenants.add(name, key=given)
+        key_text = key_text if given else new_key
+    elif not given:
+        key_text = f"the existing key of tenant {name!r}; for a new one: {_command('rotate', name, settings)}"
+    elif not holder:
+        tenants.admit(name, given)
+
+    for identity_id in identities:
+        if ids.key(identity_id) not in revocations.identities:
+            tenants.grant(name, identity_id)
+    return key_text + warning
+
+
+def _owner(run: str, identities: list[str]) -> str:
+    """Return the tenant that owns all the identities, or `local` if there is no such tenant."""
+    owners = {
+        str(adapters.read_manifest(ref.location).get("owner") or "local")
+        for identity_id in identities
+        for ref in adapters.list_versions(run, identity_id)
+    }
+    owners.discard(EVERYBODY)
+    return owners.pop() if len(owners) == 1 else "local"
+
+
+def _command(verb: str, tenant: str, settings: ServeSettings) -> str:
+    database = "database=..." if settings.database else f"data={settings.data}"  # the URL may hold a password
+    return f"magicid admin {verb} {shlex.quote(tenant)} {database}"

@@ -1,0 +1,24 @@
+"""Add retired keys and the work behind a tenant's GPU time, and keep open steered videos from old replicas."""
+
+from __future__ import annotations
+
+import sqlalchemy as sa
+from alembic import op
+
+revision = "0009"
+down_revision = "0008"
+
+
+def upgrade() -> None:
+    op.create_table(
+        "retired_keys",
+        sa.Column("key_hash", sa.LargeBinary, primary_key=True),
+        sa.Column("key_prefix", sa.String, nullable=False, index=True),
+        sa.Column("key_salt", sa.LargeBinary, nullable=False),
+    )
+    op.add_column("usage", sa.Column("work", sa.Double, nullable=False, server_default="0"))
+    # A replica from before 0008 would ignore `steering`. It does not write `candidates_fence`, so the check rejects it.
+    columns = sa.column("request", sa.JSON), sa.column("status"), sa.column("fence"), sa.column("candidates_fence")
+    jobs = sa.table("jobs", *columns)
+    steered = jobs.c.status.in_(("queued", "in_progress")), jobs.c.request["steering"].as_float() > 0
+    op.execute(jobs.update().where(*steered).values(candidates_fence=jobs.c.fence))

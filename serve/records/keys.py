@@ -1,0 +1,53 @@
+"""How API keys are stored, and the record of keys that an operator has retired.
+
+Only a salted hash of a key is stored. Keys are long and random, so one round of SHA-256 is enough.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import secrets
+from typing import Any
+
+import sqlalchemy as sa
+
+from serve.database import former_keys, retired_keys, tenants
+
+_PREFIX_LENGTH = 12  # characters that are stored in the clear to find a key's row; too few to reveal the key
+
+
+def prefix(key: str) -> str:
+    """Return the part of a key by which its row is looked up."""
+    return key[:_PREFIX_LENGTH]
+
+
+def digest(key: str, salt: bytes = b"") -> bytes:
+    """Return the SHA-256 of a salted key."""
+    return hashlib.sha256(salt + key.encode()).digest()
+
+
+def to_columns(key: str) -> dict[str, Any]:
+    """Return the column values that store a key, with a new salt."""
+    salt = secrets.token_bytes(16)
+    return {"key_prefix": prefix(key), "key_salt": salt, "key_hash": digest(key, salt)}
+
+
+def matches(key: str, row: sa.RowMapping) -> bool:
+    """Return whether a row stores this key. The comparison takes constant time."""
+    return hmac.compare_digest(digest(key, row["key_salt"]), row["key_hash"])
+
+
+def retire(connection: sa.Connection, tenant: str) -> None:
+    """Record all of a tenant's keys as retired, in the transaction that replaces or removes them."""
+    names = retired_keys.c.keys()
+    for table, owner in ((tenants, tenants.c.name), (former_keys, former_keys.c.tenant)):
+        is_new = table.c.key_hash.not_in(sa.select(retired_keys.c.key_hash))
+        found = sa.select(*(table.c[name] for name in names)).where(owner == tenant, is_new)
+        connection.execute(sa.insert(retired_keys).from_select(names, found))
+
+
+def is_retired(connection: sa.Connection, key: str) -> bool:
+    """Return whether an operator has rotated this key or removed its tenant."""
+    query = sa.select(retired_keys).where(retired_keys.c.key_prefix == prefix(key))
+    return any(matches(key, row) for row in connection.execute(query).mappings().all())
