@@ -58,6 +58,16 @@ class VideoRequest:
         return replace(self, seed=(self.seed + number * MAX_TAKES) % (MAX_SEED + 1))
 
     @property
+    def work(self) -> float:
+        """The size of one clip as denoising steps times frames times pixels; its GPU time grows roughly with this."""
+        return float(self.steps * self.frames * self.height * self.width)
+
+    @property
+    def needs_rating(self) -> bool:
+        """Whether the likeness of a clip decides what is delivered."""
+        return self.candidates > 1 or self.require_verified
+
+    @property
     def seconds(self) -> str:
         """Length of the clip as the convention spells it."""
         return f"{self.frames / self.fps:g}"

@@ -1,87 +1,141 @@
-"""A tenant's GPU-seconds a month: what is left of them, and whether more videos fit. Months are those of UTC."""
+"""A tenant's monthly budget of GPU-seconds: how much is left, and whether more videos fit. Months are in UTC.
+
+Used GPU time is measured. Open videos reserve an estimate, which covers all the candidates that they may generate.
+"""
 
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
+from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from typing import Literal
 
 import sqlalchemy as sa
-from pydantic import BaseModel, Field
+from pydantic import BaseModel, Field, TypeAdapter
 
 from serve.database import jobs, usage
 from serve.records.job_limits import NoRoom, room_in_s
-from serve.schema import OPEN
+from serve.schema import OPEN, VideoRequest
+
+_REQUEST = TypeAdapter(VideoRequest)
 
 
 class TenantBudget(BaseModel):
-    """What a tenant may still have this month."""
+    """The GPU time that a tenant may still use this month."""
 
     object: Literal["budget"] = "budget"
     tenant: str
     gpu_seconds_per_month: float
-    gpu_seconds_left: float = Field(description="open videos are taken off already, each with the mean of earlier ones")
-    renewed_on: date = Field(description="first day of the next month, of UTC")
+    gpu_seconds_left: float = Field(description="The estimated time of open videos is already subtracted.")
+    renewed_on: date = Field(description="The first day of the next month, in UTC.")
 
 
 class BudgetSpent(NoRoom):
-    """This tenant has had its GPU-seconds of the month."""
+    """The requested videos do not fit into the tenant's budget."""
 
     code = "budget_spent"
 
 
+@dataclass(frozen=True)
+class _Rate:
+    """The GPU time of earlier videos: per unit of `VideoRequest.work`, or per clip if their work was not recorded."""
+
+    seconds: float
+    is_per_work: bool
+
+    def estimate(self, request: VideoRequest) -> float:
+        """Return the GPU-seconds of a video if it uses all its candidates."""
+        return request.candidates * self.seconds * (request.work if self.is_per_work else 1)
+
+
+@dataclass(frozen=True)
+class _Account:
+    """A tenant's current month.
+
+    Attributes:
+        used: GPU-seconds so far, including those of running videos.
+        reserved: estimated GPU-seconds that the open videos still need.
+        rate: None until the endpoint has completed its first video.
+    """
+
+    used: float
+    reserved: float
+    has_open_videos: bool
+    rate: _Rate | None
+
+
 def look(connection: sa.Connection, tenant: str, per_month: float, now: float) -> TenantBudget:
-    """A tenant's budget at a time in Unix seconds."""
+    """Return a tenant's budget at a time in Unix seconds."""
     today = datetime.fromtimestamp(now, UTC).date()
-    had, each, waiting = _account(connection, tenant, today)
-    left = max(0.0, per_month - had - waiting * each)
+    account = _account(connection, tenant, today)
+    left = max(0.0, per_month - account.used - account.reserved)
     return TenantBudget(
         tenant=tenant, gpu_seconds_per_month=per_month, gpu_seconds_left=left, renewed_on=_next_month(today)
     )
 
 
 def check_budget(
-    connection: sa.Connection, tenant: str, per_month: float, *, wanted: int, now: float, longest_s: float
+    connection: sa.Connection,
+    tenant: str,
+    per_month: float,
+    requests: Sequence[VideoRequest],
+    *,
+    now: float,
+    longest_s: float,
 ) -> None:
-    """See that so many more videos fit into what a tenant may have: all of them or none.
+    """Check that all the videos of one POST fit into the tenant's budget.
 
-    What a video takes is an estimate, so a single one may always begin while something is left.
+    Their cost is only an estimate, so a single clip is accepted while any time is left and no other video is open.
+    While there is no estimate at all, one POST is accepted at a time.
 
     Args:
-        longest_s: what is said at most about when to come back, where only open videos are in the way.
+        longest_s: the longest Retry-After when only open videos are in the way.
 
     Raises:
-        BudgetSpent: they do not.
+        BudgetSpent: the videos do not fit.
     """
     if math.isinf(per_month):
         return
     today = datetime.fromtimestamp(now, UTC).date()
-    had, each, waiting = _account(connection, tenant, today)
-    left = per_month - had
-    if left > 0 and (waiting + wanted == 1 or (waiting + wanted) * each <= left):
-        return
-    if left > 0 and (wanted == 1 or wanted * each <= left):
-        wait_s = room_in_s(connection, 1, now, longest_s)
-        raise BudgetSpent(f"{left:g} GPU-seconds are left this month, and your open videos may need them", wait_s)
-    renewed_on = _next_month(today)
-    fewer = "ask for fewer videos, or wait: " if left > 0 else ""
-    wait_s = datetime.combine(renewed_on, time(), UTC).timestamp() - now
-    problem = f"{max(0.0, left):g} of your {per_month:g} GPU-seconds a month are left"
-    raise BudgetSpent(problem, wait_s, f"{fewer}the next month begins on {renewed_on} (UTC)")
+    account = _account(connection, tenant, today)
+    left = per_month - account.used
+    needed = sum(map(account.rate.estimate, requests)) if account.rate else 0.0
+    is_single_clip = sum(request.candidates for request in requests) == 1
+    if left <= 0 or (needed > left and not is_single_clip):
+        renewed_on = _next_month(today)
+        problem = f"{max(0.0, left):g} of your {per_month:g} GPU-seconds a month are left"
+        action = f"the next month begins on {renewed_on} (UTC)"
+        if left > 0:
+            problem += f", and this request may need {math.ceil(needed)}"
+            action = f"request fewer videos or candidates, or wait: {action}"
+        raise BudgetSpent(problem, datetime.combine(renewed_on, time(), UTC).timestamp() - now, action)
+    if account.has_open_videos and (account.rate is None or account.reserved + needed > left):
+        problem = f"{left:g} GPU-seconds are left this month, and your open videos may need them"
+        raise BudgetSpent(problem, room_in_s(connection, 1, now, longest_s))
 
 
-def _account(connection: sa.Connection, tenant: str, today: date) -> tuple[float, float, int]:
-    """A tenant's GPU-seconds of this month, what a video takes, and how many are open.
+def _account(connection: sa.Connection, tenant: str, today: date) -> _Account:
+    this_month = (usage.c.tenant == tenant, usage.c.day >= today.replace(day=1))
+    used = connection.execute(sa.select(sa.func.sum(usage.c.gpu_seconds)).where(*this_month)).scalar() or 0.0
+    query = sa.select(jobs.c.request, jobs.c.progress).where(jobs.c.tenant == tenant, jobs.c.status.in_(OPEN))
+    open_videos = connection.execute(query).all()
+    rate, reserved = _rate(connection, tenant), 0.0
+    if rate is not None:
+        for request, progress in open_videos:
+            reserved += rate.estimate(_REQUEST.validate_python(request)) * (100 - progress) / 100
+    return _Account(float(used), reserved, bool(open_videos), rate)
 
-    A video takes the mean of the tenant's earlier ones, or of everybody's where there is none.
-    """
-    this_month = sa.func.sum(usage.c.gpu_seconds).filter(usage.c.day >= today.replace(day=1))
-    sums = sa.select(this_month, sa.func.sum(usage.c.gpu_seconds), sa.func.sum(usage.c.videos))
-    had, seconds, videos = connection.execute(sums.where(usage.c.tenant == tenant)).one()
-    if not videos:
-        _, seconds, videos = connection.execute(sums).one()
-    count = sa.select(sa.func.count()).select_from(jobs).where(jobs.c.tenant == tenant, jobs.c.status.in_(OPEN))
-    return float(had or 0), float(seconds / videos) if videos else 0.0, connection.execute(count).scalar_one()
+
+def _rate(connection: sa.Connection, tenant: str) -> _Rate | None:
+    """Measure the rate on the tenant's completed videos, or on all tenants' if it has none."""
+    for amount in (usage.c.work, usage.c.videos):
+        totals = sa.select(sa.func.sum(usage.c.gpu_seconds), sa.func.sum(amount)).where(amount > 0)
+        for query in (totals.where(usage.c.tenant == tenant), totals):
+            seconds, total = connection.execute(query).one()
+            if total:
+                return _Rate(seconds / float(total), is_per_work=amount is usage.c.work)
+    return None
 
 
 def _next_month(today: date) -> date:

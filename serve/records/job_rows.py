@@ -16,6 +16,13 @@ from serve.schema import IN_PROGRESS, MAX_ADAPTERS, Job
 BY_AGE = (jobs.c.created_at, jobs.c.id)
 _JOB = TypeAdapter(Job)
 
+# Requests that earlier versions stored lack these fields.
+NEEDS_RATING = sa.or_(
+    sa.func.coalesce(jobs.c.request["candidates"].as_integer(), 1) > 1,
+    jobs.c.request["require_verified"].as_boolean().is_(True),
+)
+NEEDS_STEERING = sa.func.coalesce(jobs.c.request["steering"].as_float(), 0) > 0
+
 # Identity and owner of each adapter that a video may have.
 _IDENTITIES = [(jobs.c.identity_id, jobs.c.owner)] + [
     (

@@ -11,7 +11,7 @@ import dataclasses
 import math
 import re
 import secrets
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 import sqlalchemy as sa
@@ -24,6 +24,8 @@ from serve.records.fair_order import COUNT_BEFORE, FAIR_ORDER, RECORD_AND_PLACE,
 from serve.records.job_limits import check_room
 from serve.records.job_rows import (
     BY_AGE,
+    NEEDS_RATING,
+    NEEDS_STEERING,
     announce,
     has_identity,
     held,
@@ -155,8 +157,7 @@ class JobStore:
                 return to_job(rows(connection, takes_of(found[0]["id"]))[0]), False
             takes = [request, *others]
             check_room(connection, tenant, limit, self._max_queued, wanted=len(takes), now=now, longest_s=self._lease_s)
-            per_month = gpu_seconds_per_month
-            check_budget(connection, tenant, per_month, wanted=len(takes), now=now, longest_s=self._lease_s)
+            check_budget(connection, tenant, gpu_seconds_per_month, takes, now=now, longest_s=self._lease_s)
             start, weight = start_tag(connection, tenant)
             made = []
             for number, take in enumerate(takes):
@@ -184,7 +185,7 @@ class JobStore:
                     "takes": len(takes),
                     "further": [dataclasses.asdict(each) for each in further] or None,
                     "people_fence": 0 if take.people else None,
-                    "candidates_fence": 0 if take.candidates > 1 or take.require_verified else None,
+                    "candidates_fence": 0 if take.needs_rating or take.steering else None,
                 }
                 start = finish
                 made.append(to_job(rows(connection, sa.insert(jobs).values(values).returning(jobs))[0]))
@@ -241,17 +242,25 @@ class JobStore:
         with self._database.reading() as connection:
             return connection.execute(COUNT_BEFORE, {"job_id": job.id}).scalar()
 
-    def claim(self, worker: str, *, resident: Collection[str] = ()) -> Job | None:
+    def claim(
+        self, worker: str, *, resident: Collection[str] = (), can_rate: bool = True, can_steer: bool = True
+    ) -> Job | None:
         """Take the next job in the fair order, which is given to one worker only; None: nothing waits.
 
         Args:
             resident: adapter locations that the worker holds; a job with one of these passes those less than its own
                 steps before it, so that nobody waits for ever.
+            can_rate: if false, jobs with `VideoRequest.needs_rating` are left for other workers.
+            can_steer: if false, jobs with steering are left for other workers.
         """
         now = self._clock()
         ahead = jobs.c.start_tag - sa.case((jobs.c.location.in_(resident), jobs.c.steps), else_=0)
         order = (ahead, *FAIR_ORDER) if resident else FAIR_ORDER
         query = sa.select(jobs).where(jobs.c.status == QUEUED).order_by(*order).limit(1)
+        if not can_rate:
+            query = query.where(~NEEDS_RATING)
+        if not can_steer:
+            query = query.where(~NEEDS_STEERING)
         with self._database.session() as connection:
             found = rows(connection, query.with_for_update(skip_locked=True))
             if not found:
@@ -284,6 +293,20 @@ class JobStore:
                     stop.add(job_id)
         return stop
 
+    def record_gpu_time(self, seconds: Mapping[tuple[str, str], float]) -> None:
+        """Add GPU time to the tenants' usage, whatever has become of the jobs that used it.
+
+        Args:
+            seconds: GPU-seconds by (job id, tenant). The tenant given here counts if the job was deleted; otherwise
+                the job's row decides, because the jobs of a removed tenant can be renamed.
+        """
+        query = sa.select(jobs.c.id, jobs.c.tenant).where(jobs.c.id.in_([job_id for job_id, _ in seconds]))
+        with self._database.session() as connection:
+            current = {row.id: row.tenant for row in connection.execute(query)}
+            charges = [(current.get(job_id, tenant), used) for (job_id, tenant), used in seconds.items()]
+            for tenant, used in sorted(charges):  # all workers lock the rows in the same order
+                usage.note(connection, tenant, self._clock(), gpu_seconds=used)
+
     def complete(
         self,
         job_id: str,
@@ -297,7 +320,7 @@ class JobStore:
         """End a job with its video. False: the claim is old or the job was cancelled, and the video is not wanted.
 
         Args:
-            gpu_seconds: what this attempt took, for the tenant's usage.
+            gpu_seconds: GPU time of this attempt that was not passed to `record_gpu_time`.
         """
         values = {"progress": 100, "video_uri": video_uri, "video_sha256": video_sha256}
         return self._end_held(job_id, fence, gpu_seconds, COMPLETED, made, **values) == COMPLETED
@@ -472,7 +495,8 @@ class JobStore:
             values["made"] = dataclasses.asdict(made) if made else None
             job = to_job(self._end(connection, row, status, **values))
             videos = 1 if job.status == COMPLETED else 0
-            usage.note(connection, job.tenant, self._clock(), videos=videos, gpu_seconds=gpu_seconds)
+            work = videos * job.request.work * (job.made.candidates if job.made else 1)
+            usage.note(connection, job.tenant, self._clock(), gpu_seconds=gpu_seconds, videos=videos, work=work)
             if job.made:
                 verified.note(connection, job)
                 charge(connection, row, job.made.candidates - 1)

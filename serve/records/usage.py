@@ -1,4 +1,4 @@
-"""What each tenant has had, by day: finished videos and GPU time. It stays when the videos are gone."""
+"""Completed videos and GPU time of each tenant, by day. The totals remain after the videos are deleted."""
 
 from __future__ import annotations
 
@@ -13,25 +13,30 @@ from serve.database import Database, usage
 
 
 class TenantUsage(BaseModel):
-    """What a tenant has had."""
+    """A tenant's totals."""
 
     object: Literal["usage"] = "usage"
     tenant: str
-    videos: int = Field(description="finished ones, also those that are deleted by now")
-    gpu_seconds: float = Field(description="videos that were made together share the time")
+    videos: int = Field(description="Completed videos, including those that were deleted since.")
+    gpu_seconds: float = Field(
+        description="GPU time of all attempts, however they ended. Videos in one batch share its time."
+    )
 
 
-def note(connection: sa.Connection, tenant: str, at: float, *, videos: int, gpu_seconds: float) -> None:
-    """Add to a tenant's day, in the transaction that ends a video.
+def note(
+    connection: sa.Connection, tenant: str, at: float, *, gpu_seconds: float, videos: int = 0, work: float = 0.0
+) -> None:
+    """Add to a tenant's totals of one UTC day.
 
     Args:
-        at: Unix seconds; days are those of UTC.
-        gpu_seconds: of denoising and decoding, which videos of a batch share; a replica without a GPU counts as one.
+        at: Unix seconds.
+        gpu_seconds: a replica without a GPU counts as one GPU.
+        work: `VideoRequest.work` of all clips that were generated for the completed `videos`.
     """
     if not videos and not gpu_seconds:
         return
     values = {"tenant": tenant, "day": datetime.fromtimestamp(at, UTC).date()}
-    added = {"videos": videos, "gpu_seconds": gpu_seconds}
+    added = {"videos": videos, "gpu_seconds": gpu_seconds, "work": work}
     insert = postgresql.insert if connection.dialect.name == "postgresql" else sqlite.insert
     sums = {name: usage.c[name] + value for name, value in added.items()}
     statement = insert(usage).values(values | added)

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from datetime import UTC, date, datetime
 
 import httpx
 import pytest
 
 from serve.database import Database
+from serve.records import usage
 from serve.records.budget import BudgetSpent
 from serve.records.jobs import JobStore
 from serve.records.tenants import TenantStore
+from serve.schema import Made
 from tests.serve.calls import as_tenant, error_of, post
 from tests.serve.endpoint import Endpoint, Server
-from tests.serve.job_records import Clock, claim, make
+from tests.serve.job_records import ADA, REQUEST, Clock, claim, make
 
 NEW_YEARS_EVE = datetime(2029, 12, 31, 23, 59, 0, tzinfo=UTC).timestamp()
 
@@ -35,15 +38,15 @@ def test_a_month_holds_what_is_made_and_what_waits(database: Database, store: Jo
     finish(store, 500)  # another's
     make(store, "a", **mine)  # probably 40 more
     (budget,) = tenants.budgets(None)
-    assert (budget.tenant, budget.gpu_seconds_left, budget.renewed_on) == ("a", 20, date(2030, 1, 1))
+    assert (budget.tenant, budget.gpu_seconds_left, budget.renewed_on) == ("a", pytest.approx(20), date(2030, 1, 1))
     with pytest.raises(BudgetSpent, match=r"60 GPU-seconds are left this month, and your open videos") as spent:
         make(store, "a", **mine)
     assert spent.value.retry_after_s < 60, "not until the next month: these may be cancelled, or be cheaper"
     finish(store, 10)  # it was cheaper: 50 are left, and one takes 25
     make(store, "a", **mine)
-    assert tenants.budgets("a")[0].gpu_seconds_left == 25
+    assert tenants.budgets("a")[0].gpu_seconds_left == pytest.approx(25)
     clock.now += 60
-    assert tenants.budgets("a")[0].gpu_seconds_left == 75, "a new month; one video still waits"
+    assert tenants.budgets("a")[0].gpu_seconds_left == pytest.approx(75), "a new month; one video still waits"
     assert tenants.budgets("b") == []
 
 
@@ -61,6 +64,64 @@ def test_a_small_budget_has_its_one_video_a_month(database: Database, store: Job
     assert spent.value.retry_after_s == 60
     clock.now += 60
     make(store, "a", **small)
+
+
+def fits(store, videos=1, **changes):
+    """Return whether a POST fits into a budget of 110 GPU-seconds, and leave the queue as it was."""
+    request = replace(REQUEST, **changes)
+    call = {"request_id": "trial", "dedupe_key": "trial", "dedupe_s": 0, "gpu_seconds_per_month": 110}
+    try:
+        first, _ = store.create("t", ADA, request, others=[request] * (videos - 1), **call)
+    except BudgetSpent:
+        return False
+    for job_id in (*store.takes_beside(first), first.id):
+        store.delete(job_id, None)
+    return True
+
+
+def test_the_estimate_covers_all_candidates_and_the_size_of_each_clip(store):
+    make(store, candidates=4)
+    job = claim(store)  # two clips of 4.9 s each, so 100.2 s are left
+    store.complete(job.id, job.fence, video_uri="v", video_sha256="0", made=Made(7, 2, ()), gpu_seconds=9.8)
+    assert [fits(store, videos) for videos in (20, 21)] == [True, False]
+    assert [fits(store, videos, candidates=5) for videos in (4, 5)] == [True, False]
+    for size in ("steps", "frames", "height", "width"):
+        assert [fits(store, videos, **{size: 2 * getattr(REQUEST, size)}) for videos in (10, 11)] == [True, False]
+    assert [fits(store, steps=1000, candidates=count) for count in (1, 2)] == [True, False], "one clip may always start"
+
+    make(store, candidates=8)
+    assert [fits(store, videos) for videos in (12, 13)] == [True, False], "an open video reserves its candidates"
+    running = claim(store)
+    store.heartbeat("w", {running.id: (running.fence, 50)})
+    store.record_gpu_time({(running.id, "t"): 0.1})
+    assert [fits(store, videos) for videos in (16, 17)] == [True, False], "half of them are no longer reserved"
+
+
+def test_usage_from_an_earlier_version_gives_an_estimate_per_clip(database, store, clock):
+    with database.session() as connection:
+        usage.note(connection, "t", clock(), videos=1, gpu_seconds=10)
+    assert [fits(store, videos, candidates=2) for videos in (5, 6)] == [True, False]
+
+
+def test_without_any_estimate_one_post_is_open_at_a_time(store):
+    assert fits(store, 4)
+    make(store)
+    assert not fits(store)
+    finish(store, 1)
+    make(store)
+    assert fits(store)
+
+
+def test_gpu_time_stays_with_a_removed_tenant_when_its_name_is_reused(database, store, clock):
+    tenants = TenantStore(database, clock)
+    tenants.add("t")
+    make(store)
+    job = claim(store)
+    tenants.remove("t")
+    tenants.add("t")
+    store.record_gpu_time({(job.id, job.tenant): 3.0})
+    (total,) = usage.read(database, date.min, date.max, None)
+    assert (total.tenant[:2], total.gpu_seconds) == ("t~", 3.0)
 
 
 def test_a_tenant_sees_its_budget_and_is_told_when_it_is_spent(

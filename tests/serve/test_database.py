@@ -9,6 +9,8 @@ import re
 import threading
 import time
 from collections.abc import Callable
+from dataclasses import asdict, replace
+from datetime import date
 from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qsl
@@ -24,11 +26,12 @@ from magicid.errors import StorageError
 from serve import migrations
 from serve.api.links import Links
 from serve.database import Database, jobs, metadata, shares
+from serve.records import usage
 from serve.records.audit import AuditLog
 from serve.records.jobs import JobStore
 from serve.records.tenants import Tenant, TenantStore
 from serve.schema import VideoRequest
-from tests.serve.job_records import claim, make, open_store
+from tests.serve.job_records import ADA, REQUEST, claim, make, open_store
 from tests.serve.processes import in_processes
 
 _KEY = "a key from before that is long enough"
@@ -74,6 +77,15 @@ def _of_the_first_release(database_url: str) -> Database:
     return opened
 
 
+def _of_release(database_url: str, revision: str) -> Database:
+    opened, config = _of_the_first_release(database_url), Config()
+    config.set_main_option("script_location", str(Path(migrations.__file__).parent))
+    with opened.session() as connection:
+        config.attributes["connection"] = connection
+        command.upgrade(config, revision)
+    return opened
+
+
 def test_records_of_the_first_release_are_opened_whole(database_url: str) -> None:
     opened = _of_the_first_release(database_url)
     target = {"model": "base", "identity_id": None, "version": None, "location": None, "owner": None, "consent": None}
@@ -107,18 +119,66 @@ def test_records_of_the_first_release_are_opened_whole(database_url: str) -> Non
     opened.close()
 
 
-@pytest.mark.parametrize("release", ["0005", "0006"])
+@pytest.mark.parametrize("release", ["0005", "0006", "0008"])
 def test_tenants_of_the_last_releases_keep_their_keys(database_url: str, release: str) -> None:
-    opened, config = _of_the_first_release(database_url), Config()
-    config.set_main_option("script_location", str(Path(migrations.__file__).parent))
+    opened = _of_release(database_url, release)
     with opened.session() as connection:
-        config.attributes["connection"] = connection
-        command.upgrade(config, release)
         connection.execute(_insert_tenant, _TENANT)
+        connection.execute(sa.text("insert into usage values ('t', '2026-01-02', 3, 4.5)"))
     opened.migrate()
     with opened.reading() as connection:
         assert compare_metadata(MigrationContext.configure(connection), metadata) == []
     _check_tenant(opened)
+    assert usage.read(opened, date.min, date.max, "t") == [usage.TenantUsage(tenant="t", videos=3, gpu_seconds=4.5)]
+    opened.close()
+
+
+def _is_claimable_before_0008(database: Database, job_id: str) -> bool:
+    """Run the claim of a replica that knows neither candidates nor steering."""
+    values = {"status": "in_progress", "worker": "old", "fence": 1, "further_fence": 1}
+    try:
+        with database.session() as connection:
+            connection.execute(sa.update(jobs).where(jobs.c.id == job_id).values(values))
+    except sa.exc.IntegrityError:
+        return False
+    return True
+
+
+def test_an_old_replica_cannot_claim_a_video_with_a_field_that_it_would_ignore(database: Database) -> None:
+    later_fields = {"people": 2, "candidates": 2, "require_verified": True, "steering": 0.4}
+    first_fields = [
+        "prompt",
+        "frames",
+        "height",
+        "width",
+        "fps",
+        "steps",
+        "guidance_scale",
+        "seed",
+        "negative_prompt",
+        "lora_scale",
+    ]
+    assert set(asdict(REQUEST)) == {*first_fields, *later_fields}, "a new field needs a fence against old replicas"
+    store, call = open_store(database), {"request_id": "r", "dedupe_key": "k", "dedupe_s": 0}
+    for name, value in later_fields.items():
+        job, _ = store.create("t", ADA, replace(REQUEST, **{name: value}), **call)
+        assert not _is_claimable_before_0008(database, job.id), name
+        assert claim(store).id == job.id
+    assert _is_claimable_before_0008(database, make(store).id)
+
+
+def test_the_upgrade_keeps_steered_videos_that_are_already_open_from_old_replicas(database_url: str) -> None:
+    opened = _of_release(database_url, "0008")
+    store = open_store(opened)
+    running, steered, plain = (make(store) for _ in range(3))
+    assert claim(store).id == running.id
+    with opened.session() as connection:  # as the last release stored them: without a fence
+        request = asdict(replace(REQUEST, steering=0.4))
+        connection.execute(sa.update(jobs).where(jobs.c.id != plain.id).values(request=request))
+    opened.migrate()
+    assert [_is_claimable_before_0008(opened, job.id) for job in (steered, plain)] == [False, True]
+    assert store.complete(running.id, 1, video_uri="v", video_sha256="0")
+    assert claim(store).id == steered.id
     opened.close()
 
 
@@ -128,6 +188,7 @@ def _check_tenant(database: Database) -> None:
     tenant = store.authenticate(_KEY)
     assert tenant == Tenant("t", False, 2.0, 3, 60, frozenset(), math.inf)
     assert store.authenticate(store.rotate("t", keep_s=60)) == store.authenticate(_KEY) == tenant
+    assert store.is_retired(_KEY)
     assert store.change("t", gpu_seconds_per_month=5) == {"gpu_seconds_per_month": 5}
 
 
