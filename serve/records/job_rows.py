@@ -11,7 +11,8 @@ import sqlalchemy as sa
 from pydantic import TypeAdapter
 
 from serve.database import jobs, outbox
-from serve.schema import IN_PROGRESS, MAX_ADAPTERS, Job
+from serve.records.personal_data import VIDEO_PEOPLE
+from serve.schema import IN_PROGRESS, Job
 
 BY_AGE = (jobs.c.created_at, jobs.c.id)
 _JOB = TypeAdapter(Job)
@@ -22,15 +23,6 @@ NEEDS_RATING = sa.or_(
     jobs.c.request["require_verified"].as_boolean().is_(True),
 )
 NEEDS_STEERING = sa.func.coalesce(jobs.c.request["steering"].as_float(), 0) > 0
-
-# Identity and owner of each adapter that a video may have.
-_IDENTITIES = [(jobs.c.identity_id, jobs.c.owner)] + [
-    (
-        jobs.c.further[(place, "target", "identity_id")].as_string(),
-        jobs.c.further[(place, "target", "owner")].as_string(),
-    )
-    for place in range(MAX_ADAPTERS - 1)
-]
 
 
 def announce(connection: sa.Connection, row: sa.RowMapping) -> None:
@@ -66,27 +58,21 @@ def update(connection: sa.Connection, row: sa.RowMapping, **values: Any) -> sa.R
     return rows(connection, sa.update(jobs).where(jobs.c.id == row["id"]).values(values).returning(jobs))[0]
 
 
-def remove(connection: sa.Connection, ids: Sequence[str]) -> None:
-    """Remove records, and what was still to be told about them."""
-    connection.execute(sa.delete(outbox).where(outbox.c.job_id.in_(ids)))
-    connection.execute(sa.delete(jobs).where(jobs.c.id.in_(ids)))
-
-
 def has_identity(identity_id: str) -> sa.ColumnElement[bool]:
     """Whether one of a video's adapters is this identity's."""
-    return sa.or_(*(identity == identity_id for identity, _ in _IDENTITIES))
+    return sa.or_(*(identity == identity_id for identity, _ in VIDEO_PEOPLE))
 
 
 def of_identity(identity_id: str, owner: str) -> sa.Select[Any]:
     """The records of one owner's identity, oldest first, whichever of a video's adapters it is."""
-    same = [sa.and_(identity == identity_id, owns == owner) for identity, owns in _IDENTITIES]
+    same = [sa.and_(identity == identity_id, owns == owner) for identity, owns in VIDEO_PEOPLE]
     return sa.select(jobs).where(sa.or_(*same)).order_by(*BY_AGE)
 
 
 def owners_of(identity_id: str) -> sa.CompoundSelect[Any]:
     """Whose identity this is by its records."""
     return sa.union(
-        *(sa.select(owns).where(identity == identity_id, owns.is_not(None)) for identity, owns in _IDENTITIES)
+        *(sa.select(owns).where(identity == identity_id, owns.is_not(None)) for identity, owns in VIDEO_PEOPLE)
     )
 
 

@@ -18,7 +18,7 @@ import sqlalchemy as sa
 
 from magicid.errors import MagicIDError
 from serve.database import Database, jobs
-from serve.records import usage, verified
+from serve.records import personal_data, usage, verified
 from serve.records.budget import check_budget
 from serve.records.fair_order import COUNT_BEFORE, FAIR_ORDER, RECORD_AND_PLACE, advance_share, charge, start_tag
 from serve.records.job_limits import check_room
@@ -31,7 +31,6 @@ from serve.records.job_rows import (
     held,
     of_identity,
     owners_of,
-    remove,
     rows,
     takes_of,
     to_job,
@@ -407,7 +406,7 @@ class JobStore:
         """Remove a record and return it as it was; its file is the caller's to remove. Raises NotFound."""
         with self._database.session() as connection:
             row = _one(connection, job_id, tenant, lock=True)
-            remove(connection, [row["id"]])
+            personal_data.remove_videos(connection, [row["id"]])
             return to_job(row)
 
     def expired(self, limit: int = 100) -> Jobs:
@@ -419,7 +418,7 @@ class JobStore:
     def forget(self, ids: Collection[str]) -> None:
         """Remove finished records whose files are gone."""
         with self._database.session() as connection:
-            remove(connection, list(ids))
+            personal_data.remove_videos(connection, list(ids))
 
     def open_work(self) -> OpenWork:
         """How much is not finished."""
@@ -470,9 +469,14 @@ class JobStore:
         with self._database.session() as connection:
             by_id = of_identity(identity_id, owner).order_by(None).order_by(jobs.c.id)  # as heartbeats lock them
             found = rows(connection, by_id.with_for_update())
-            remove(connection, [row["id"] for row in found])
-            verified.forget(connection, identity_id)
+            personal_data.remove_videos(connection, [row["id"] for row in found])
+            personal_data.remove_person(connection, identity_id)
             return [to_job(row) for row in sorted(found, key=lambda row: row["created_at"])]
+
+    def stored_ids(self, identity_id: str) -> set[str]:
+        """Return every spelling of a person's id that the database still holds, outside the audit log."""
+        with self._database.reading() as connection:
+            return personal_data.stored_ids(connection, identity_id)
 
     def verified(self, tenant: str | None) -> Sequence[Verified]:
         """How many of a tenant's videos were verified as their people; None: of everybody's."""

@@ -43,8 +43,3 @@ def read(connection: sa.Connection, tenant: str | None) -> list[Verified]:
     if tenant is not None:
         query = query.where(verified.c.tenant == tenant)
     return [Verified(*row) for row in connection.execute(query).all()]
-
-
-def forget(connection: sa.Connection, identity_id: str) -> None:
-    """Remove what there is of a person."""
-    connection.execute(sa.delete(verified).where(verified.c.identity_id == identity_id))
