@@ -1,8 +1,8 @@
-"""What is left of a person in a run, after `erasure`: every remaining file is looked at, by name and by content.
+"""Prove a deletion: search the name and content of every file that is left in a run, and report what names the person.
 
-Tables, JSON and text are read whole; of safetensors the header, which holds all names; pictures and clips tell nothing
-but their names, which are content addresses. What was made of the person is known by the hashes the person's own files
-gave before they were removed (`erasure.traces_of`).
+The proof changes nothing, and it does not rely on `magicid.runs.layout` to choose files, so it also finds data that the
+declaration misses. It reads tables, JSON and text completely, the header of safetensors files, and only the names of
+images and videos.
 """
 
 from __future__ import annotations
@@ -16,31 +16,39 @@ import pyarrow as pa
 
 from magicid import storage
 from magicid.errors import StorageError
-from magicid.operations.erasure import AT_ONCE, HEX, TOMBSTONES, files, mentions, named, names_in_path, row_of
+from magicid.operations.erasure_search import files, mentions, named, names_in_path, row_of
+from magicid.operations.erasure_traces import AT_ONCE, HEX
+from magicid.runs import layout
 from magicid.runs.directory import Run
+from magicid.runs.tombstones import TOMBSTONES
 
-_SENTENCES = (".html", ".txt", ".md", ".log", ".csv")
-_HEADER = 1 << 16
-# Of the run, not of people, and hashed before anybody is read: a recipe may well say "hpo" where somebody has that id.
-_OF_THE_RUN = frozenset({"recipe.toml", "run.json", "prompts.parquet"})
+_TEXT_SUFFIXES = (".html", ".txt", ".md", ".log", ".csv")
+_HEADER_BYTES = 1 << 16
+# These files are written before any person is read, so a word in them that equals an id is a coincidence.
+_SETTINGS_FILES = frozenset({"recipe.toml", "run.json", "prompts.parquet"})
 
 
 @dataclass(frozen=True)
 class Proof:
-    """What a scan saw: files by how they were looked at, and those that still name the person, each with the reason."""
+    """The result of a scan.
+
+    Attributes:
+        scanned: The number of files, by how they were examined.
+        found: The path of each file that still names the person, and the reason.
+    """
 
     scanned: Counter[str] = field(default_factory=Counter)
     found: list[tuple[str, str]] = field(default_factory=list)
 
 
 def scan(location: str, identity_id: str, marks: set[str]) -> Proof:
-    """Look at every file of a run.
+    """Search every file of a run for a person.
 
     Args:
-        marks: hashes of what was made of the person, from before the erasure.
+        marks: The hashes of the person's clips, pairs and adapters (`erasure.traces_of`).
 
     Raises:
-        StorageError: the run cannot be listed.
+        StorageError: The run cannot be listed.
     """
     run, proof = Run(location), Proof()
 
@@ -48,7 +56,7 @@ def scan(location: str, identity_id: str, marks: set[str]) -> Proof:
         try:
             return (*_look(run, name, identity_id, marks), "its content")
         except (StorageError, ValueError, pa.ArrowException) as error:
-            return "", run.has(name), f"it cannot be read: {error}"  # unless it went meanwhile
+            return "", run.has(name), f"it cannot be read: {error}"  # It may have been removed in the meantime.
 
     names = files(run)
     with ThreadPoolExecutor(AT_ONCE) as pool:
@@ -63,29 +71,30 @@ def scan(location: str, identity_id: str, marks: set[str]) -> Proof:
 
 
 def _look(run: Run, name: str, identity_id: str, marks: set[str]) -> tuple[str, bool]:
+    """Return how a file was examined, and whether its content names the person."""
     location = run.path(name)
-    if name.startswith(f"{TOMBSTONES}/"):  # hashes, of an id and of clips that must not come back
+    if name.startswith(f"{TOMBSTONES}/"):  # A tombstone holds the marks on purpose.
         return "names alone", False
-    if name in _OF_THE_RUN:
+    if name in _SETTINGS_FILES:
         data = storage.read_bytes(location)
         return "read", not marks.isdisjoint(HEX.findall(data.decode(errors="replace")))
     if name.endswith(".parquet"):
-        return "tables", any(named(row, identity_id, marks) for row in storage.read_table(location))
+        return "tables", any(row_of(name, row, identity_id, marks) for row in storage.iter_table(location))
     if name.endswith((".json", ".jsonl")):
         text = storage.read_bytes(location).decode()
-        values = [json.loads(line) for line in text.splitlines() if line] if name.endswith("l") else [json.loads(text)]
+        values = [json.loads(line) for line in text.split("\n") if line] if name.endswith("l") else [json.loads(text)]
         return "JSON", any(row_of(name, value, identity_id, marks) for value in values)
-    if name.endswith(_SENTENCES):
+    if name.endswith(_TEXT_SUFFIXES):
         text = storage.read_bytes(location).decode(errors="replace")
         return "texts", mentions(text, identity_id) or not marks.isdisjoint(HEX.findall(text))
     if name.endswith(".safetensors"):
-        return "safetensors headers", named(_header(location), identity_id, marks)
+        return "safetensors headers", named(_header(location), identity_id, marks, in_keys=not layout.match(name))
     return "names alone", False
 
 
 def _header(location: str) -> list[object]:
-    """The tensor names and metadata of a safetensors file, JSON inside the metadata read as such."""
-    data = storage.read_bytes(location, _HEADER)
+    """Return the tensor names and the metadata values of a safetensors file, parsing the values that are JSON."""
+    data = storage.read_bytes(location, _HEADER_BYTES)
     length = int.from_bytes(data[:8], "little")
     if 8 + length > storage.file_size(location):
         raise ValueError("not a whole safetensors file")

@@ -1,27 +1,7 @@
-"""A run directory: everything one job makes, under one fsspec URL. The only place where its layout is spelled.
+"""A run directory: everything that one job stores, under one fsspec URL.
 
-recipe.toml  run.json                       the resolved recipe and what made the run
-prompts.parquet
-identities/<id>/                            identity.parquet (one row) photo-N.png
-clips/<c2>/<clip_id>.mp4 .safetensors       content-addressed clips and their latents; of V_t also those of the first
-clips/<c2>/<clip_id>-still.safetensors      frame held still, V_still
-text/<hash>.safetensors                     text embeddings, one file per prompt; of photos' captions one per clip
-scored/<id>/part-*.parquet                  clips with their rewards; <id> is _shared for V_s
-rewards/<id>.parquet                        what selection saw: raw rewards, 1..10, fronts
-training/<id>/<stage>/                      checkpoints, log.parquet, lora.safetensors; steps/, adapters on the way
-training/<id>/hpo/candidates.parquet        how good they are, and which is published
-pairs/<id>.parquet  pairs/<id>.rejected.parquet
-adapters/<id>/<version>/                    published adapters
-evaluation/<id>/part-*.parquet              metric rows
-made/part-*.parquet                         held-out clips of the base model, measured against each identity
-rejected.parquet  report.html
-ledger/                                     how every identity stands: snapshot-*.parquet, events-*.jsonl
-driver/                                     who drives the run: lease and heartbeat, by fence
-consent/                                    who was said to agree no longer, or again, since the run began
-erased/                                     who was deleted, by a hash of the id
-commands/                                   what `magicid cancel` and `magicid retry` ask of the driver
-sent.jsonl  sent/<id>/                      a list that `magicid submit` has sent, and its photos
-attempts/<start>/  ray_train/               while the job runs: tries of each clip; Ray Train's own files
+This module builds the paths and reads and writes the tables. `magicid.runs.layout` declares every kind of file and the
+people it belongs to, and docs/storage.md describes the files.
 """
 
 from __future__ import annotations

@@ -9,10 +9,9 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from magicid.errors import MagicIDError
-from magicid.operations import erasure
 from magicid.people.manifests import ManifestRow
 from magicid.recipe import Recipe
-from magicid.runs import ledger
+from magicid.runs import layout, ledger
 from magicid.runs.directory import Run
 from magicid.runs.ledger import Ledger
 from magicid.schema import Identity, Made, Rejected, to_row
@@ -185,11 +184,13 @@ class Accounts:
             self.set_aside("identity", identity_id, error)
 
     def forget(self, identity_id: str) -> None:
-        """Drop what is kept of a person who was deleted."""
+        """Drop the ledger record, the trace and the rejections of a person who was deleted."""
         try:
             self.ledger.forget(identity_id)
         finally:  # a storage may be away
             self.traces.end(identity_id, "deleted")
             clips = self._clips_of.pop(identity_id, set())
             with self._lock:
-                self.rejected = [row for row in self.rejected if not erasure.named(to_row(row), identity_id, clips)]
+                self.rejected = [
+                    row for row in self.rejected if not layout.REJECTED.row_names(to_row(row), identity_id, clips)
+                ]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import re
 import shutil
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -106,7 +107,7 @@ def test_nothing_of_a_person_is_left_and_all_of_the_others(where: str, bucket: s
         assert name.startswith("erased/") or not any(mark.encode() in data for mark in marks)
     changed = {name for name in before if before[name] != after.get(name, before[name])}
     assert changed == {"rejected.parquet", *(n for n in before if n.startswith("ledger/") and n in after)}
-    of_others = {n for n in before if "bruno" in n or ("ada-2" in n and not n.startswith("attempts"))}
+    of_others = {n for n in before if "bruno" in n or re.search(r"ada-2\b", n)}
     assert len(of_others) > 15
     assert of_others <= after.keys()
     assert sorted(ledger.read(run)) == others
@@ -326,5 +327,5 @@ def test_a_deletion_does_not_list_what_is_not_the_persons(tmp_path: Path, monkey
     file_sizes = storage.file_sizes
     monkeypatch.setattr(storage, "file_sizes", lambda place: listed.append(place) or file_sizes(place))
     erasure.erase_person(run.location, "ada")
-    others = {Path(place).name for place in listed if "ada" not in Path(place).parts}
-    assert others <= {"attempts", "ledger", "driver", "commands", "made", "consent"}
+    others = {Path(place).name for place in listed if "ada" not in re.split(r"[/.]", place)}
+    assert others <= {"attempts", "ledger", "commands", "made", "consent"}

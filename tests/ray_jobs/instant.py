@@ -18,7 +18,7 @@ from rich.console import Console
 from magicid import adapters, recipe, storage
 from magicid.people.originals import settings_sha256
 from magicid.recipe import Recipe
-from magicid.runs import ledger
+from magicid.runs import layout, ledger
 from magicid.runs.directory import Run, identity_uri, training_uri
 from magicid.runs.lease import Lease
 from magicid.runs.ledger import Record
@@ -146,4 +146,5 @@ def start(
     finally:
         lease.release()
         outcome.records = ledger.read(run)
+    assert layout.undeclared(storage.list_relative(run.location)) == [], "declare them in magicid/runs/layout.py"
     return outcome

@@ -1,0 +1,146 @@
+"""Remove one person's rows from a Parquet, JSON Lines or JSON file that several people share."""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import posixpath
+import threading
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from magicid import storage
+from magicid.errors import StorageError
+from magicid.runs import layout
+from magicid.runs.directory import Run
+
+_VIDEO_SUFFIXES = (".mp4", ".mov", ".mkv", ".webm", ".avi")
+# An endpoint deletes people in parallel threads. Two rewrites of one file at once would restore each other's rows.
+_rewriting = threading.Lock()
+
+
+@dataclass(frozen=True)
+class _Content:
+    """The rows of a file, and a function that encodes the file again with the rows that a mask selects."""
+
+    rows: list[dict[str, Any]]
+    encode: Callable[[list[bool]], bytes]
+
+
+@dataclass(frozen=True)
+class SharedTable:
+    """A file that is declared with `Deletion.ROWS`, and the person to remove from it.
+
+    Attributes:
+        name: The file's path relative to the run.
+        clip_ids: The ids of the person's clips.
+    """
+
+    run: Run
+    name: str
+    declared: layout.Match
+    identity_id: str
+    clip_ids: Collection[str]
+
+    def needs_change(self) -> bool:
+        """Return whether the file has rows of the person, or is damaged and might have some. Raises StorageError."""
+        content = self._read()
+        return content is None or any(map(self._is_theirs, content.rows))
+
+    def is_damaged(self) -> bool:
+        """Return whether the file cannot be parsed. Raises StorageError."""
+        return self._read() is None
+
+    def remove_rows(self) -> list[str]:
+        """Remove the person's rows and the videos that they name, and return a description of each change.
+
+        Raises:
+            StorageError: The file is damaged, or cannot be read or written.
+        """
+        with _rewriting:
+            content, kind = self._read(), self.declared.kind
+            if content is None:
+                if self.declared.is_partial:
+                    return self._remove(self.name)
+                problem = f"{storage.public_name(self.run.path(self.name))} is damaged and may name {self.identity_id}"
+                raise StorageError(problem, "restore or remove that file, then delete the person again")
+            keep = [not self._is_theirs(row) for row in content.rows]
+            if all(keep):
+                return []
+            videos = [self._video_of(row) for row, kept in zip(content.rows, keep) if not kept]
+            changes = [name for video in dict.fromkeys(videos) if video for name in self._remove_video(video)]
+            # An empty manifest or ledger file still has a meaning, but an empty command or result file has none.
+            is_useless = not any(keep) and (kind.pattern.endswith(".json") or kind in layout.EVALUATION_FILES)
+            if is_useless or self.declared.is_partial:
+                return changes + self._remove(self.name)
+            storage.write_bytes(self.run.path(self.name), content.encode(keep))
+            return [*changes, f"{self.name}: {keep.count(False)} rows"]
+
+    def _is_theirs(self, row: dict[str, Any]) -> bool:
+        return self.declared.kind.row_names(row, self.identity_id, self.clip_ids)
+
+    def _read(self) -> _Content | None:
+        """Read the file, or return None if it is one of the run's own Parquet files and is damaged."""
+        kind, empty = self.declared.kind, _Content([], lambda _: b"")
+        try:
+            data = storage.read_bytes(self.run.path(self.name))
+        except StorageError as error:
+            if storage.is_missing(error):  # A driver has replaced it with a newer file.
+                return empty
+            raise
+        if not kind.pattern.endswith(".parquet"):
+            records = data.splitlines(keepends=True) if kind.pattern.endswith(".jsonl") else [data]
+            return _Content(
+                [_json_row(record) for record in records],
+                lambda keep: b"".join(record for record, kept in zip(records, keep) if kept),
+            )
+        columns = {*(column.name for column in kind.people), *kind.required, "kind", kind.video}
+        try:
+            rows = pq.ParquetFile(io.BytesIO(data)).read(sorted(columns - {""})).to_pylist()
+        except (pa.ArrowException, OSError):
+            return empty if kind in layout.EVALUATION_FILES else None  # The former may be any file of the user's.
+        return _Content(rows, lambda keep: _filter_parquet(data, keep))
+
+    def _video_of(self, row: dict[str, Any]) -> str | None:
+        """Return the path of a row's video if it is inside the run. Files of `layout.RUN_FILES` have their own rule."""
+        kind = self.declared.kind
+        path = str(row.get(kind.video) or "")
+        if kind.video_beside:
+            path = posixpath.join(posixpath.dirname(self.name), path)
+        for prefix in (self.run.location, os.path.abspath(self.run.location)):
+            path = path.removeprefix(f"{prefix}/")
+        name = posixpath.normpath(path)
+        is_inside = "://" not in path and not name.startswith(("/", "../"))
+        is_video = name.lower().endswith(_VIDEO_SUFFIXES) and layout.match(name) is None
+        return name if is_inside and is_video and self.run.has(name) else None
+
+    def _remove_video(self, name: str) -> list[str]:
+        """Remove a video, and its folder if that is empty now, because the folder is named after its people."""
+        removed, folder = self._remove(name), posixpath.dirname(name)
+        if folder and not storage.list_names(self.run.path(folder)):
+            self._remove(folder)
+        return removed
+
+    def _remove(self, name: str) -> list[str]:
+        storage.remove(self.run.path(name))
+        return [name]
+
+
+def _json_row(record: bytes) -> dict[str, Any]:
+    """Parse one JSON object. Anything else becomes an empty row, which is kept and which the proof reports."""
+    try:
+        row = json.loads(record)
+    except ValueError:
+        return {}
+    return row if isinstance(row, dict) else {}
+
+
+def _filter_parquet(data: bytes, keep: list[bool]) -> bytes:
+    buffer = io.BytesIO()
+    pq.write_table(pq.ParquetFile(io.BytesIO(data)).read().filter(pa.array(keep)), buffer)
+    return buffer.getvalue()
