@@ -1,17 +1,17 @@
-"""The routes of models and identities: what a key may use, and the removal of a person."""
+"""Routes that list the models that an API key may use, and delete a person."""
 
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from itertools import product
 from time import sleep
 from typing import Annotated
 
 from fastapi import APIRouter, Path
 
 from magicid import adapters, ids
-from magicid.errors import AdapterError
-from magicid.operations.erasure import erase_person, pushed_to
+from magicid.operations import erasure
 from magicid.people import same_photos
 from magicid.runs.directory import Run, identity_uri
 from magicid.runs.tombstones import erased, tombstone
@@ -42,31 +42,25 @@ def retrieve_model(call: Authorized, model: Annotated[str, Path(description="a n
 def delete_identity(
     call: Authorized, identity_id: Annotated[str, Path(description="`identity` of a model")]
 ) -> IdentityDeleted:
-    """Remove a person: adapters, photos, embeddings, training files, and every video of them, whoever asked for it.
+    """Delete a person: adapters, photos, embeddings, training files, grants, and every tenant's videos of them.
 
-    For the identity's owner and for admins. What is in progress is stopped. Where no manifest of an adapter is
-    whole, the owner is whom the run's record names; where that is missing too, only an admin may.
+    The identity's owner and admins may call this. Videos in progress are stopped. If no adapter manifest is readable,
+    the run's record of the person names the owner. After a deletion from the run, the remaining videos name the owner.
+    If nothing names the owner, only an admin may delete the person.
     """
     run = call.context.settings.adapters
-    identity_id = ids.known_as(identity_id, adapters.list_folders(run))
-    owners = _owners(call, identity_id)
-    copies = pushed_to(run, identity_id)
-    # Records first, so that nothing more is made of what is there; adapters last, for without them the identity is no
-    # longer found and an interrupted removal could not be asked for again (only by an admin where no manifest is whole:
-    # the run's record of the owner is gone by then). Then the records that came meanwhile: each process of the API
-    # believes what it last saw of the adapters for a while, and takes in videos of them.
-    _revoke(call, identity_id)
+    identity_id, owners = _authorize(call, identity_id)
+    copies = erasure.pushed_to(run, identity_id)
+    # The database goes first, so that no more videos are generated. The adapters go last, because they name the owner,
+    # who must be able to repeat an interrupted request. Other API processes accept requests until their catalog is
+    # refreshed, so the database is purged once more after that time.
     videos = _purge(call, identity_id, owners)
-    files = erase_person(run, identity_id)
-    try:
-        removed = adapters.delete(run, identity_id)
-    except AdapterError:  # the same removal, asked for twice at once
-        removed = []
-    with ThreadPoolExecutor(1) as pool:  # a record of everybody is read meanwhile
-        asked = pool.submit(same_photos.kept_with, Run(run), identity_id)
+    files = erasure.erase_person(run, identity_id)
+    removed = [path.rpartition("/")[2] for path in erasure.delete_adapters(run, identity_id)]
+    with ThreadPoolExecutor(1) as pool:  # Comparing everyone's photos is slow, so it runs during the wait.
+        comparison = pool.submit(same_photos.kept_with, Run(run), identity_id)
         sleep(call.context.parts.catalog.published.refresh_s)
-        kept = asked.result()  # the audit log names whose photos are there under another id
-    _revoke(call, identity_id)
+        kept = comparison.result()  # Only the audit log names these people, who may belong to other tenants.
     videos += _purge(call, identity_id, owners)
     counts = {"files": len(files), "videos": videos, **({"photos_kept_with": kept} if kept else {})}
     counts |= {"pushed_to": copies} if copies else {}
@@ -82,7 +76,7 @@ def delete_identity(
 
 
 def _models(call: Call) -> list[Model]:
-    """What the key may use, and how often it came out as the person."""
+    """List the models that the key may use, with the number of their videos that passed face verification."""
     counts = {(each.identity_id, each.version): each for each in call.jobs.verified(call.scope)}
     models = call.context.parts.catalog.models(call.tenant)
     for model in models:
@@ -91,59 +85,63 @@ def _models(call: Call) -> list[Model]:
     return models
 
 
-def _owners(call: Call, identity_id: str) -> set[str]:
-    """To whom the identity's adapters belong, of this base model and of others.
+def _authorize(call: Call, requested_id: str) -> tuple[str, set[str]]:
+    """Check that the key may delete an identity, and return the id as it is stored and the identity's owners.
 
     Raises:
-        ApiError: 404 alike for an unknown identity and one that this key may not use; 403 for a guest.
+        ApiError: 404 both for an unknown identity and for one that this key may not use; 403 for a grantee.
     """
-    run = call.context.settings.adapters
+    run, tenant = call.context.settings.adapters, call.tenant
     unknown = ApiError(
         404,
         "identity_not_found",
         "no such identity, or this key may not use it: GET /v1/models lists those it may",
         param="identity_id",
     )
-    if identity_id not in adapters.list_folders(run):  # looked up, never made part of a path before that
-        # Whoever was deleted from the run first has videos here all the same.
-        left = call.jobs.owners_of(identity_id) if tombstone(identity_id) in erased(run) else set()
-        if left and (call.tenant.admin or left == {call.tenant.name}):
-            return left
+    folders = adapters.list_folders(run)
+    identity_id = ids.known_as(requested_id, folders)
+    if identity_id not in folders:  # The id is only looked up here. It does not become part of a path.
+        # A person who was deleted from the run first still has rows in the database.
+        stored = call.jobs.stored_ids(identity_id) if tombstone(identity_id) in erased(run) else set()
+        owners = {owner for spelling in stored for owner in call.jobs.owners_of(spelling)}
+        if stored and (tenant.admin or owners == {tenant.name}):
+            return ids.known_as(identity_id, sorted(stored)), owners
         raise unknown
     refs = adapters.list_versions(run, identity_id)
     published = {str(adapters.read_manifest(ref.location).get("owner") or "") for ref in refs}
-    owners = published or _trained_for(run, identity_id)
-    if call.tenant.admin:
-        return owners or call.jobs.owners_of(identity_id)
-    if owners == {call.tenant.name}:
-        return owners
-    if any(may_use(call.tenant, identity_id, owner) for owner in published):
+    owners = published or _recorded_owners(run, identity_id)
+    if tenant.admin:
+        return identity_id, owners or call.jobs.owners_of(identity_id)
+    if owners == {tenant.name}:
+        return identity_id, owners
+    if any(may_use(tenant, identity_id, owner) for owner in published):
         raise ApiError(403, "not_the_owner", "only the identity's owner or an admin may delete it", param="identity_id")
     raise unknown
 
 
-def _trained_for(run: str, identity_id: str) -> set[str]:
-    """Whose the identity is by the run's own record of it, where every manifest is damaged; empty: not known."""
+def _recorded_owners(run: str, identity_id: str) -> set[str]:
+    """Return the owner that the run's record of the person names, or an empty set if there is no record."""
     found = Run(run)
     return {found.identity(identity_id).owner} if found.has(identity_uri(identity_id)) else set()
 
 
-def _revoke(call: Call, identity_id: str) -> None:
-    """Take back who else might use the identity: whoever has the id next is somebody else."""
+def _purge(call: Call, identity_id: str, owners: set[str]) -> int:
+    """Remove the person's videos and all rows that `serve.records.personal_data` declares; count the videos."""
+    _revoke_grants(call, identity_id)
+    removed, location = 0, call.context.settings.clips_location
+    # Without an owner there are no videos, but the other tables may still have rows.
+    for spelling, owner in product(call.jobs.stored_ids(identity_id), owners or {""}):
+        remove_all(location, *call.jobs.of_identity(spelling, owner))  # The rows say where the files are.
+        purged = call.jobs.purge_identity(spelling, owner)
+        remove_all(location, *purged)  # Videos may have finished in between.
+        removed += len(purged)
+    return removed
+
+
+def _revoke_grants(call: Call, identity_id: str) -> None:
+    """Revoke all grants of the identity through the tenant store, which writes the audit log and clears its cache."""
     tenants = call.context.parts.tenants
     for tenant in tenants.list():
         if ids.known_as(identity_id, tenant.grants) in tenant.grants:
-            with suppress(TenantError):  # the tenant was removed meanwhile
+            with suppress(TenantError):  # The tenant was removed in the meantime.
                 tenants.revoke(tenant.name, identity_id)
-
-
-def _purge(call: Call, identity_id: str, owners: set[str]) -> int:
-    """Remove the identity's videos and their records; returns how many there were."""
-    removed, location = 0, call.context.settings.clips_location
-    for owner in owners or {""}:  # also where no video is left: the counts are
-        before = call.jobs.of_identity(identity_id, owner)
-        remove_all(location, *before)  # while the records still say where they are
-        purged = call.jobs.purge_identity(identity_id, owner)
-        remove_all(location, *purged)  # those finished in between
-        removed += len(purged)
-    return removed

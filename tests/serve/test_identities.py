@@ -15,9 +15,11 @@ from magicid.recipe import Identities
 from magicid.runs.directory import clip_uri
 from magicid.schema import MetricRow, ScoredClip
 from serve.api import identities
+from serve.database import metadata
+from serve.schema import Likeness, Made
 from tests.report.fake_run import fill
 from tests.serve.calls import as_tenant, error_of, finished, post
-from tests.serve.endpoint import BASE, Endpoint, Server
+from tests.serve.endpoint import BASE, Endpoint, Server, publish
 
 
 def test_a_deleted_person_leaves_nothing(tmp_path: Path) -> None:
@@ -137,6 +139,52 @@ def test_whoever_is_deleted_from_the_run_first_is_deleted_here_afterwards(tmp_pa
         assert owner.delete("/v1/identities/ada").json()["videos"] == 1
         assert not storage.exists(endpoint.file(job))
         error_of(owner.delete("/v1/identities/ada"), 404)
+
+
+@pytest.mark.parametrize("spelling", ["ada", "ADA"])
+def test_an_admin_purges_a_person_who_was_deleted_from_the_run_after_their_videos_expired(
+    spelling: str, tmp_path: Path
+) -> None:
+    endpoint = Endpoint(tmp_path)
+    endpoint.tenants.grant("team-b", "Ada")
+    endpoint.tenants.grant("team-a", "bruno")
+    with (
+        Server(endpoint.app) as server,
+        as_tenant(server, endpoint, "team-b") as guest,
+        as_tenant(server, endpoint, "root") as admin,
+    ):
+        for name in ("ada", "bruno"):
+            post(guest, model=f"{BASE}:{name}")
+            job = endpoint.finish(endpoint.claim(), Made(1, 1, (Likeness(0.1, False),)))
+            endpoint.jobs.forget([job.id])  # as the dispatcher does after `retention_s`
+        erasure.delete(endpoint.run, "ada")
+        error_of(guest.delete(f"/v1/identities/{spelling}"), 404)
+        assert admin.delete(f"/v1/identities/{spelling}").status_code == 200
+        error_of(admin.delete(f"/v1/identities/{spelling}"), 404)
+    assert [row.identity_id for row in endpoint.jobs.verified(None)] == ["bruno"]
+    assert [grant for tenant in endpoint.tenants.list() for grant in tenant.grants] == ["bruno"]
+    assert "tenant.revoke" in [line.action for line in endpoint.audit.read(subject="team-b")]
+
+
+def test_no_table_but_the_audit_log_names_a_deleted_person(tmp_path: Path) -> None:
+    endpoint = Endpoint(tmp_path)
+    publish(endpoint.run, "chidi", "team-a")
+    endpoint.tenants.grant("team-b", "chidi")
+    with Server(endpoint.app) as server, as_tenant(server, endpoint, "team-a") as owner:
+        for lora in ([{"name": "chidi"}], [{"name": "ada"}, {"name": "chidi"}], [{"name": "ada"}]):
+            post(owner, model=BASE, lora=lora)
+            endpoint.finish(endpoint.claim(), Made(1, 1, (Likeness(0.9, True),) * len(lora)))
+        assert tables_that_name(endpoint, "chidi") == {"jobs", "verified", "grants", "audit"}
+        assert owner.delete("/v1/identities/chidi").json()["videos"] == 2
+    assert tables_that_name(endpoint, "chidi") == {"audit"}
+    assert tables_that_name(endpoint, "adapters/ada") == {"jobs"}
+
+
+def tables_that_name(endpoint: Endpoint, text: str) -> set[str]:
+    """Search every cell of the database, without the declaration."""
+    with endpoint.database.reading() as connection:
+        rows = {name: connection.execute(table.select()).all() for name, table in metadata.tables.items()}
+    return {name for name in rows if any(text in str(cell) for row in rows[name] for cell in row)}
 
 
 def test_a_video_accepted_by_an_api_that_has_not_seen_the_removal_goes_too(
