@@ -30,6 +30,7 @@ from magicid.adapters.versions import (
     read_manifest,
     to_bytes,
     verify,
+    version_order,
     whole_versions,
 )
 
@@ -61,5 +62,6 @@ __all__ = [
     "set_alias",
     "to_bytes",
     "verify",
+    "version_order",
     "whole_versions",
 ]

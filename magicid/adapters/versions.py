@@ -1,12 +1,14 @@
 """Published adapters: `adapters/<identity>/<version>/`, a LoRA file for the pipeline's own loader, and a manifest.
 
-The version is the start of the file's SHA-256: the same weights are one version, whose newest manifest counts.
+The version is the start of the file's SHA-256, so identical weights are one version. The `sequence` in the manifests
+orders an identity's versions; `created` is the publishing machine's time and is only displayed.
 """
 
 from __future__ import annotations
 
 import json
 import re
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
@@ -69,8 +71,9 @@ def publish(
     weights: bytes,
     manifest: AdapterManifest,
 ) -> AdapterRef:
-    """Write an adapter and its manifest under `run`, as the identity's newest; the manifest comes last and marks it
-    whole. Nothing changes where the newest one is this very one.
+    """Publish an adapter under `run` as the identity's newest version. Nothing changes if it already is.
+
+    The manifest is written last and marks the version as complete.
 
     Args:
         weights: a file made by `to_bytes`.
@@ -88,11 +91,23 @@ def publish(
             return ref
     except AdapterError:  # not there yet, or damaged
         write_bytes(ref.weights, weights)
+    sequence = 1 + max((version_order(other, "")[0] for _, other in _manifests(run, identity_id)), default=0)
     created = datetime.now(UTC).isoformat(timespec="milliseconds")
-    write_json(
-        join(ref.location, MANIFEST_NAME), content | {"created": created, "magicid_version": magicid.__version__}
-    )
+    stamp = {"sequence": sequence, "created": created, "magicid_version": magicid.__version__}
+    write_json(join(ref.location, MANIFEST_NAME), content | stamp)
     return ref
+
+
+def version_order(manifest: Mapping[str, Any], version: str) -> tuple[int, str, str]:
+    """Return the key that sorts an identity's versions, oldest first.
+
+    Manifests of earlier releases have no sequence. They come first, in the order of their creation times. Versions
+    that were published concurrently may share a sequence; their names then decide, identically in every process.
+    """
+    sequence = manifest.get("sequence")
+    if isinstance(sequence, int) and sequence > 0:
+        return sequence, "", version
+    return 0, str(manifest.get("created") or ""), version
 
 
 def to_bytes(published: dict[str, Tensor], rank: int, alpha: float) -> bytes:
@@ -229,10 +244,15 @@ def list_identities(run: str) -> list[str]:
 
 
 def list_versions(run: str, identity_id: str) -> list[AdapterRef]:
-    """The published adapters of an identity, oldest first; those with a damaged manifest are left out.
+    """List the published adapters of an identity, oldest first, without those whose manifest is damaged.
 
     Raises StorageError when one of them cannot be read.
     """
+    found = sorted(_manifests(run, identity_id), key=lambda item: version_order(item[1], item[0].version))
+    return [ref for ref, _ in found]
+
+
+def _manifests(run: str, identity_id: str) -> list[tuple[AdapterRef, dict[str, Any]]]:
     found = []
     for version in whole_versions(listing(run, identity_id).get(identity_id, {})):
         location = join(folder_of(run, identity_id), version)
@@ -240,9 +260,8 @@ def list_versions(run: str, identity_id: str) -> list[AdapterRef]:
             manifest = read_manifest(location)
         except AdapterError:  # `verify` says why
             continue
-        created = str(manifest.get("created", ""))
-        found.append((created, AdapterRef(identity_id, version, location, manifest["sha256"])))
-    return [ref for _, ref in sorted(found, key=lambda item: (item[0], item[1].version))]
+        found.append((AdapterRef(identity_id, version, location, manifest["sha256"]), manifest))
+    return found
 
 
 def pushed_to(run: str, identity_id: str, version: str | None = None) -> list[str]:

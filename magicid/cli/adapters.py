@@ -229,12 +229,14 @@ def add_adapter(
     """Publish a LoRA of another tool, such as a style, so that the endpoint serves it."""
     from magicid.adapters import lora_files
     from magicid.errors import IdentityError
-    from magicid.people.lists.consent import ACTION, is_refusal
+    from magicid.people.lists.consent import is_refusal
     from magicid.people.lists.photo_paths import short
     from magicid.recipe import load
 
     if is_refusal(consent):
-        raise IdentityError(f"--consent {short(consent)} is no consent", ACTION)
+        raise IdentityError(
+            f"--consent {short(consent)} is no consent", 'give a form number, date, file or URL, such as "form 12"'
+        )
     ref = lora_files.add(run, name, files, load(recipe), owner=owner, consent=consent)
     typer.echo(f"{ref.identity_id}@{ref.version} is in {run}")
 
@@ -258,7 +260,7 @@ def published(run: str) -> list[Adapter]:
         raise AdapterError(
             f"run {run} has no published adapter", "let the run finish; `magicid report` shows how far it came"
         )
-    return sorted(found, key=lambda adapter: (adapter.identity_id, adapter.created, adapter.version))
+    return sorted(found, key=lambda each: (each.identity_id, adapters.version_order(each.manifest, each.version)))
 
 
 def alias_names(run: str, identity_id: str) -> dict[str, list[str]]:

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Any, TypeVar
 
-from magicid import storage
+from magicid import adapters, storage
 from magicid.errors import MagicIDError
 from magicid.evaluation.results import grouped
 from magicid.people import permission
@@ -106,7 +106,10 @@ def read(run: Run, limit: int) -> Contents:
             validation=[(c.step, c.video_uri) for c in candidates if c.video_uri] or steps,
             undecoded=undecoded,
             evaluation=_held_out(attempt(lambda: run.read_parts(f"evaluation/{name}", MetricRow), [])),
-            manifests=sorted((m for m in manifests if isinstance(m, dict) and m), key=lambda m: str(m.get("created"))),
+            manifests=sorted(
+                (m for m in manifests if isinstance(m, dict) and m),
+                key=lambda m: adapters.version_order(m, str(m.get("version"))),
+            ),
             candidates=candidates,
         )
 

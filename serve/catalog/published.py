@@ -188,7 +188,7 @@ class PublishedAdapters:
         def content(name: str) -> Any:
             return self._files.get(self._location(identity_id, name), ("", None))[1]
 
-        versions = []
+        versions: dict[tuple[int, str, str], Version] = {}
         for version in adapters.whole_versions(listed):
             manifest = content(f"{version}/{MANIFEST_NAME}")
             if manifest is None or manifest["base_sha256"] != self._base_sha256:
@@ -196,6 +196,9 @@ class PublishedAdapters:
             owner = str(manifest.get("owner") or "")
             if may_use(tenant, identity_id, owner):
                 consent, created = str(manifest.get("consent") or "") or None, str(manifest.get("created") or "")
-                versions.append(Version(version, self._location(identity_id, version), owner, consent, created))
-        versions.sort(key=lambda version: (version.created, version.version))
-        return Person(identity_id, tuple(versions), content(ALIASES_NAME) if ALIASES_NAME in listed else {})
+                location = self._location(identity_id, version)
+                versions[adapters.version_order(manifest, version)] = Version(
+                    version, location, owner, consent, created
+                )
+        oldest_first = tuple(versions[order] for order in sorted(versions))
+        return Person(identity_id, oldest_first, content(ALIASES_NAME) if ALIASES_NAME in listed else {})

@@ -15,6 +15,7 @@ import torch
 
 from magicid import adapters, storage
 from magicid.adapters import AdapterManifest
+from magicid.cli.adapters import published
 from magicid.errors import StorageError
 from serve.catalog import Alias, Catalog, Model, UnknownModel
 from serve.records.tenants import Tenant
@@ -40,6 +41,27 @@ def publish(run: str, identity_id: str, seed: int, *, owner: str = "studio", bas
     created = f"2026-11-{day or seed:02d}T00:00:00+00:00"
     storage.write_json(file, storage.read_json(file) | {"created": created})
     return ref.version
+
+
+def test_versions_are_ordered_by_sequence_after_those_of_earlier_releases(tmp_path: Path) -> None:
+    run = str(tmp_path)
+    old = [publish(run, "ada", seed, day=day) for seed, day in ((1, 28), (2, 27))]
+    for version in old:
+        file = f"{run}/adapters/ada/{version}/{adapters.MANIFEST_NAME}"
+        storage.write_json(file, {key: value for key, value in storage.read_json(file).items() if key != "sequence"})
+    ahead, behind = publish(run, "ada", 3, day=20), publish(run, "ada", 4, day=10)  # the clocks of two nodes
+
+    def orders() -> list[list[str]]:
+        return [
+            Catalog(run, "face-world", BASE).models(STUDIO)[1].versions,
+            [ref.version for ref in adapters.list_versions(run, "ada")],
+            [adapter.version for adapter in published(run)],
+        ]
+
+    assert orders() == [[old[1], old[0], ahead, behind]] * 3
+    assert adapters.find(run, "ada").version == behind
+    publish(run, "ada", 2, day=1)
+    assert orders() == [[old[0], ahead, behind, old[1]]] * 3, "publishing a version again makes it the newest"
 
 
 @dataclass
