@@ -1,6 +1,6 @@
-"""Who takes part in a run: rows of the list, commands, deletions, consent.
+"""Track which people take part in a run, from the manifest, commands, deletions and consent.
 
-All of it may change while the run works. New and corrected rows count from the next wave, all else from the next stage.
+All of these may change during the run. New and corrected rows count from the next wave, the rest from the next stage.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from magicid.errors import MagicIDError, ManifestError, StorageError
 from magicid.operations import erasure
 from magicid.people import manifests, permission, same_photos
 from magicid.people.manifests import ManifestRow
-from magicid.runs import commands, ledger, tombstones
+from magicid.runs import commands, ledger
 from magicid.schema import ScoredClip
 from ray_jobs.clips.rows import failure
 from ray_jobs.monitoring.accounts import Accounts
@@ -51,7 +51,7 @@ class Arrivals:
         self.making: dict[str, list[str]] = {}
         self._in_hand: set[str] = set()  # of a wave that is under way
         self._fingerprint = ""
-        self._erased: set[str] = set()
+        self._deletions = permission.Refusals(self.run.location)
         self._refusals = permission.Refusals(self.run.location)
         self._swept: set[str] = set()  # who was deleted, until no wave has them in hand
         self._lock = threading.RLock()
@@ -103,15 +103,16 @@ class Arrivals:
             self._sweep()
 
     def still_wanted(self, names: Iterable[str]) -> set[str]:
-        """Who of these goes on at the begin of a stage: neither cancelled nor deleted, and they agree as before."""
+        """Return the people who may start the next stage: they are not cancelled or deleted, and still consent."""
         self.look()
-        refusals, wanted = self._permitted(), set[str]()
+        names = list(names)
+        refusals, wanted = self._read_permission(names), set[str]()
         for name in names:
             record, row = self.ledger.records.get(name), self.rows.get(name)
             if record is None or row is None or record.state != ledger.RUNNING:
                 continue
             if (refused := refusals.why(name)) is not None:
-                try:  # which also tells what is left of them
+                try:  # its error also names the data that is left
                     permission.check_row(row, self.accounts.recipe.identities, self.run.location)
                 except MagicIDError as error:
                     self.accounts.failed(name, refused if isinstance(error, StorageError) else error)
@@ -119,26 +120,26 @@ class Arrivals:
             wanted.add(name)
         return wanted
 
-    def _permitted(self) -> permission.Refusals:
-        """Who may not be used; waits while nobody can know it. A driver without storage loses its lease meanwhile."""
+    def _read_permission(self, names: list[str]) -> permission.Refusals:
+        """Read these people's permission, waiting while storage is unavailable. The lease may expire meanwhile."""
         while True:
             try:
-                return permission.read(self.run.location, self._refusals)
+                return permission.read(self.run.location, only=names)
             except StorageError as error:
-                self.accounts.display.say(f"nobody goes on until it is known who agrees: {error}", "yellow")
+                self.accounts.display.say(f"work is paused until consent can be read: {error}", "yellow")
                 time.sleep(PAUSE_S)
 
     # ---- the list ---------------------------------------------------------------------------------------------
 
     def _read(self) -> None:
-        self._let_go(tombstones.erased(self.run.location))
+        self._let_go(permission.read_deletions(self.run.location))
         fingerprint = manifests.fingerprint(self.people)
         if fingerprint == self._fingerprint:
             return
         rows, unreadable = manifests.read_manifest(self.people)
-        rows = permission.rows_as_known(rows, list(self.ledger.records), self._erased)
+        rows = permission.read(self.run.location, self._refusals).resolve_rows(rows, list(self.ledger.records))
         self._refusals = permission.note(self.run.location, rows, self.accounts.recipe.identities)
-        self.accounts.set_aside_rows([row for row in unreadable if tombstones.tombstone(row.name) not in self._erased])
+        self.accounts.set_aside_rows([row for row in unreadable if not self._deletions.is_deleted(row.name)])
         new = [row for row in rows if self.rows.get(row.id) != row]
         # Rows that come together keep their order, so that who began first is finished first.
         now = self.accounts.clock()
@@ -150,7 +151,7 @@ class Arrivals:
 
     def _arrive(self, row: ManifestRow, now: float) -> None:
         """A row of the list: somebody new, somebody known, a corrected row, or another person under a known id."""
-        if tombstones.tombstone(row.id) in self._erased:
+        if self._deletions.is_deleted(row.id):
             advice = "take the row out of the manifest, or give a new id"  # said, and kept nowhere
             self.accounts.display.say(f"{row.id} was deleted from this run: {advice}", "yellow")
             return
@@ -182,17 +183,17 @@ class Arrivals:
 
     # ---- deletions and commands -------------------------------------------------------------------------------
 
-    def _let_go(self, erased: set[str]) -> None:
+    def _let_go(self, deletions: permission.Refusals) -> None:
         """Forget people who were deleted; what is under way for them ends with its stage, and is removed then."""
-        new = erased - self._erased
-        if new:  # a tombstone is a hash: thousands of them are not made for nothing
-            for name in [name for name in self.ledger.records if tombstones.tombstone(name) in new]:
+        new = permission.Refusals(self.run.location, deletions.deleted - self._deletions.deleted)
+        if new.deleted:  # avoids hashing every id when nothing has changed
+            for name in [name for name in self.ledger.records if new.is_deleted(name)]:
                 self._swept.add(name)
                 self.rows.pop(name, None)
                 with suppress(StorageError):  # then a driver that dies in this moment leaves files without a name
                     erasure.keep_in_hand(self.run.location, name, self.making.get(name, []))
                 self.accounts.forget(name)
-        self._erased = erased  # last: whom a broken storage cut off is let go at the next look
+        self._deletions = deletions  # last: whom a broken storage cut off is let go at the next look
         self._sweep()
 
     def _sweep(self) -> None:
@@ -221,6 +222,8 @@ class Arrivals:
             self.accounts.end(name, state=ledger.CANCELLED)
             self.accounts.display.say(f"cancelled {name}", "yellow")
         if command.action == commands.RETRY and record.state in (ledger.FAILED, ledger.CANCELLED) and name in self.rows:
+            # A grant by command since the manifest was read fills in empty consent cells.
+            (self.rows[name],) = permission.read(self.run.location, only=[name]).resolve_rows([self.rows[name]], [name])
             self._forget_tries(name)
             self.ledger.update(name, **ANEW)
 

@@ -100,7 +100,7 @@ def check_may_enter(run: str, name: str, owner: str, consent: str = "") -> str:
         raise AdapterError(
             f"{name} is there already, of {min(owners - {owner})!r}", "choose another name, or that owner"
         )
-    if refused := permission.read(run).why(name, consent):
+    if refused := permission.read(run, only=[name]).why(name, consent):
         raise AdapterError(refused.problem, f"choose another name, or {refused.action}")
     return name
 

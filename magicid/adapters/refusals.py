@@ -42,7 +42,7 @@ def check(location: str) -> None:
     """
     run, _, identity_id, _ = location.rstrip("/").rsplit("/", 3)
     consent = str(adapters.read_manifest(location).get("consent") or "")
-    now = permission.read(run)
+    now = permission.read(run, only=[identity_id])
     if not now.may_be_served(identity_id, consent) and (error := now.why(identity_id, consent)):
         raise error
 

@@ -12,6 +12,7 @@ magicid check --recipe wan-480p --out s3://bucket/run --hpo.steps=2000
 magicid identities examples/identities --recipe face-world
 magicid identities check people.csv --recipe face-world --out people.html
 magicid identities caption people.jsonl --out captioned.jsonl --recipe face-world
+magicid identities withdraw ID --run RUN | grant ID --run RUN --reference TEXT | history [ID] --run RUN
 magicid identities delete ID --run RUN (or a folder of runs) --proof FILE
 magicid adapters list RUN | show RUN IDENTITY (or IDENTITY@VERSION) | verify RUN
 magicid adapters alias RUN IDENTITY@VERSION ALIAS | rollback RUN IDENTITY ALIAS | delete RUN IDENTITY (or @VERSION)
@@ -40,6 +41,7 @@ from magicid import moved
 from magicid.cli import (
     adapters,
     captions,
+    consent,
     evaluation,
     identities,
     models,
@@ -82,10 +84,11 @@ study.register(app)
 provenance.register(app)
 
 people = typer.Typer(
-    cls=ListByDefault, no_args_is_help=True, help="What a manifest holds, and the removal of a person from runs."
+    cls=ListByDefault, no_args_is_help=True, help="Check manifests, manage consent and delete people from runs."
 )
 identities.register(people)
 captions.register(people)
+consent.register(people)
 app.add_typer(people, name="identities")
 
 folders = typer.Typer(cls=ListByDefault, help="The model folders that a recipe reads, and their download.")

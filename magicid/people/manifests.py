@@ -18,8 +18,8 @@ from typing import Any
 from magicid import ids
 from magicid.errors import ManifestError, StorageError
 from magicid.people.lists import folders
-from magicid.people.lists.columns import COLUMNS, HELP, OVERRIDE_PREFIX
-from magicid.people.lists.consent import is_refusal
+from magicid.people.lists.columns import COLUMNS, CONSENT_COLUMNS, HELP, OVERRIDE_PREFIX, STROKE, STRUCK_ROW, UNSEEN
+from magicid.people.lists.consent import WITHDRAWN
 from magicid.people.lists.photo_paths import short
 from magicid.people.lists.rows import ManifestRow, read_refusal, read_row
 from magicid.people.lists.sidecars import is_metadata
@@ -42,9 +42,9 @@ def read_manifest(location: str) -> tuple[list[ManifestRow], list[Rejected]]:
     """Read a list of people: usable rows in its order, and the rows set aside.
 
     Columns: id and photos (a list; in one cell separated by ";"; relative to the list), and where wanted captions (what
-    each photo shows, as many as photos), owner, class_word, consent, priority (higher is earlier), deadline (ISO 8601)
-    and overrides (a mapping, or columns `recipe.<dotted key>`). Rows of one photo each and the same id are one person;
-    one row of theirs whose consent is none stops them.
+    each photo shows, as many as photos), owner, class_word, consent_status, consent, priority (higher is earlier),
+    deadline (ISO 8601) and overrides (a mapping, or columns `recipe.<dotted key>`). Rows with one photo each and the
+    same id are one person. If one of a person's rows denies consent, the person's row denies it.
     A folder is read through the one list in it; without one, each folder in it is a person named like the folder.
     docs/people.md says what else is understood.
 
@@ -66,7 +66,7 @@ def read_manifest(location: str) -> tuple[list[ManifestRow], list[Rejected]]:
             people.take(enumerate(folders.people(location, files), start=1), shown, None)
     except StorageError as error:
         raise ManifestError(f"cannot read the manifest: {error.problem}", error.action) from error
-    rows = list(people.rows.values())
+    rows = people.finish()
     if not rows and not people.rejected:
         raise ManifestError(f"{shown} names no identity", f"add a row for each person; {HELP}")
     if lists and files:
@@ -97,6 +97,14 @@ class _People:
         self.rows: dict[str, ManifestRow] = {}
         self.rejected: list[Rejected] = []
         self._in_parts: set[str] = set()  # people of whom each row names one photo
+        self._struck: dict[str, tuple[ManifestRow, Rejected]] = {}  # rows that are struck out with their consent
+
+    def finish(self) -> list[ManifestRow]:
+        """Return the rows. A row that is struck out with its consent withdraws it, unless another row replaces it."""
+        withdrawals = {key: found for key, found in self._struck.items() if key not in self.rows}
+        accepted = {id(rejection) for _, rejection in withdrawals.values()}
+        self.rejected = [rejection for rejection in self.rejected if id(rejection) not in accepted]
+        return [*self.rows.values(), *(row for row, _ in withdrawals.values())]
 
     def take(self, found: Iterable[tuple[int, dict[str, Any] | Rejected]], shown: str, base: str | None) -> None:
         """Take the numbered records of a file or folder, called so in messages; `base` as `read_row` has it."""
@@ -110,6 +118,8 @@ class _People:
                 name = str(record.get("id") or f"row {number}").encode(errors="backslashreplace").decode()
                 problem = f"{posixpath.basename(shown.rstrip('/'))} row {number}: {public_text(error.problem)}"
                 self.rejected.append(Rejected("identity", name[:_LONGEST_NAME], problem, error.action))
+                if row := _struck_consent(record):
+                    self._struck[ids.key(row.id)] = (row, self.rejected[-1])
 
     def _add(self, row: ManifestRow) -> None:
         """Take a person, or another photo of a known one. Raises ManifestError: it is neither."""
@@ -117,8 +127,9 @@ class _People:
         known = self.rows.setdefault(key, row)
         if known is row:
             return
-        if refusal := next((each.consent for each in (known, row) if is_refusal(each.consent or "")), None):
-            self.rows[key] = replace(known, consent=refusal)  # one row that says no stops the person
+        if denials := [each for each in (known, row) if each.denies_consent]:
+            denial = max(denials, key=lambda each: each.declared_status(required=False) == WITHDRAWN)
+            self.rows[key] = replace(known, consent=denial.consent, consent_status=denial.consent_status)
             return
         if known.id != row.id:
             problem = f"id {row.id!r} is there twice, before as {known.id!r}"
@@ -127,7 +138,7 @@ class _People:
         if not one_each or row.photos[0] in known.photos:
             action = "give each person an id of their own; the first is used"
             raise ManifestError(f"id {row.id!r} is there twice", action)
-        for column in ("owner", "class_word", "consent", "priority", "overrides", "deadline"):
+        for column in ("owner", "class_word", *CONSENT_COLUMNS, "priority", "overrides", "deadline"):
             value, before, usual = (getattr(each, column) for each in (row, known, _PLAIN))
             if value not in (before, usual):
                 raise ManifestError(
@@ -149,9 +160,19 @@ def _read(record: dict[str, Any], base: str | None) -> ManifestRow:
     try:
         return _with_folder(read_row(record, base))
     except ManifestError:
-        if refusing := read_refusal(record):
-            return refusing
+        if not _struck_consent(record) and (denial := read_refusal(record)):
+            return denial
         raise
+
+
+def _struck_consent(record: dict[str, Any]) -> ManifestRow | None:
+    """Return the denial of a record whose id and consent are both struck out, or None for any other record."""
+    if record.get(UNSEEN) != STRUCK_ROW or not any(STROKE in str(record.get(name)) for name in CONSENT_COLUMNS):
+        return None
+    try:
+        return read_refusal(record)
+    except ManifestError:  # the id is invalid
+        return None
 
 
 def _with_folder(row: ManifestRow) -> ManifestRow:

@@ -1,127 +1,171 @@
-"""Whether somebody may be used: trained, measured, served, sent or published. Whatever does one of these asks here.
+"""Decide whether a person may be trained, measured, served, sent or published. All code that does so asks here.
 
-Three things say no, and each is enough:
+Each of these denies permission:
 
-    a cell                     the list's column `consent`, or what an adapter's manifest quotes of it, is no agreement
-    consent/<time>-*.jsonl     what lists have said since: a withdrawal counts from then on, also after a run's end
-    erased/                    the person was deleted (runs/tombstones.py)
+    erased/      the person was deleted (runs/tombstones.py)
+    consent/     the person's last consent event is a withdrawal, or consent was never confirmed (consent.py)
+    a manifest   the row does not grant consent, or an adapter quotes a denial and no grant was recorded since
 
-Where the storage does not answer, nobody knows: its StorageError goes to the caller, who waits or refuses.
+If the storage is unavailable, the caller gets a StorageError and must wait or deny.
 """
 
 from __future__ import annotations
 
-import json
 import time
-import uuid
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 from magicid import ids, storage
 from magicid.errors import IdentityError, StorageError
-from magicid.people.lists.consent import ACTION, is_missing, is_refusal, says_no
+from magicid.people import consent_log
+from magicid.people.consent import record_manifest, with_recorded_grant
+from magicid.people.consent_log import Snapshot
+from magicid.people.lists.consent import ACTION, GRANTED, WITHDRAWN, is_missing, is_refusal, says_no
 from magicid.people.lists.photo_paths import short
 from magicid.people.lists.rows import ManifestRow
 from magicid.recipe import Identities
+from magicid.runs import tombstones
 from magicid.runs.directory import SENT_PHOTOS
-from magicid.runs.tombstones import TOMBSTONES, erased, tombstone
+from magicid.runs.tombstones import TOMBSTONES, tombstone
 
-FOLDER = "consent"
+FOLDER = consent_log.FOLDER
 DELETED = "was deleted from this run"
+_WITHDRAWN_BY = {
+    consent_log.COMMAND: "consent was withdrawn by command",
+    consent_log.DELETION: "the person withdrew consent and was deleted",
+    consent_log.DAMAGED: "the last consent event is damaged, which counts as a withdrawal",
+}
 _LEFT = {SENT_PHOTOS: "sent photos", "identities": "photos", "scored": "clips", "training": "training files"}
 
 
 @dataclass(frozen=True)
 class Refusals:
-    """Who may not be used in a run, at one moment.
+    """The people who may not be used in a run, at one moment. Its methods do not read storage.
 
     Attributes:
-        deleted: tombstones.
-        withdrawn: `ids.key` -> what the list said; empty where it says nothing any more and the recipe wants a word.
-        parts: the files that `withdrawn` was read from, none of which ever changes.
+        deleted: The hashes of the deleted people's ids.
+        withdrawn: The denial reason by `ids.key`. For a denial by a manifest it is the cell's text, which may be empty.
+        parts: The consent files of earlier versions that hold a person's last event.
+        snapshot: The last consent events.
     """
 
     run: str
     deleted: frozenset[str] = frozenset()
     withdrawn: Mapping[str, str] = field(default_factory=dict)
     parts: tuple[str, ...] = ()
+    snapshot: Snapshot = field(default_factory=Snapshot, repr=False)
+
+    def is_deleted(self, identity_id: str) -> bool:
+        """Return whether the person was deleted from the run."""
+        return tombstone(identity_id) in self.deleted
 
     def said(self, identity_id: str, consent: str = "") -> str | None:
-        """What says no to somebody: `DELETED`, or the words of a list; None: they may be used.
+        """Return the denial reason, which is `DELETED` or a text for `told`, or None if the person may be used.
 
         Args:
-            consent: what the list or an adapter's manifest says; empty: nothing, as for a style.
+            consent: The reference that an adapter's manifest quotes. It is empty if there is none, as for a style.
         """
-        if tombstone(identity_id) in self.deleted:
+        person = tombstone(identity_id)
+        if person in self.deleted:
             return DELETED
+        event = self.snapshot.current(person)
+        if event and event.denies:
+            return _denial_reason(event)
+        if event and event.status == GRANTED and event.sequence:  # a recorded grant outranks the quoted text
+            return None
         return self.withdrawn.get(ids.key(identity_id), consent if is_refusal(consent) else None)
 
     def may_be_served(self, identity_id: str, consent: str) -> bool:
-        """Whether a published adapter may make videos, and those that it made be shown.
+        """Return whether a published adapter may generate videos, and whether its videos may be shown.
 
         Args:
-            consent: as its manifest quotes the list. Earlier versions trained on words that are no agreement today;
-                `said` names those people, and they are served on unless the words plainly say no.
+            consent: The reference that the adapter's manifest quotes. Earlier versions trained on texts that are not a
+                grant today. `said` reports those people, but they are still served unless the text plainly says no.
         """
         return self.said(identity_id, consent if says_no(consent) else "") is None
 
     def why(self, identity_id: str, consent: str = "") -> IdentityError | None:
-        """`said` as an error, with the next action."""
-        said, run = self.said(identity_id, consent), storage.public_name(self.run)
-        delete = f"magicid identities delete {identity_id} --run {run}"
-        if said is None:
+        """Return the result of `said` as an error with the next action."""
+        reason, run = self.said(identity_id, consent), storage.public_name(self.run)
+        if reason is None:
             return None
-        if said == DELETED:
-            anew = f"to allow the id again, remove {TOMBSTONES}/{tombstone(identity_id)}.json there"
-            return IdentityError(f"{identity_id} was deleted from {run}", f"remove what is back: {delete}; {anew}")
-        anew = "if they agree again, write it into the list and submit that"
-        return IdentityError(f"{identity_id} has not consented: {told(said)}", f"{delete}; {anew}")
+        delete = f"magicid identities delete {identity_id} --run {run}"
+        if reason == DELETED:
+            allow = f"to allow the id again, remove {TOMBSTONES}/{tombstone(identity_id)}.json there"
+            return IdentityError(f"{identity_id} was deleted from {run}", f"remove what is back: {delete}; {allow}")
+        grant = f"magicid identities grant {identity_id} --run {run} --reference REFERENCE"
+        return IdentityError(f"{identity_id} has not consented: {told(reason)}", f"{delete}; if they consent: {grant}")
+
+    def resolve_rows(self, rows: Iterable[ManifestRow], known: Iterable[str]) -> list[ManifestRow]:
+        """Apply `rows_as_known`, and fill in the empty consent cells of people who have a grant by command."""
+        renamed = rows_as_known(rows, known, self.deleted)
+        return [with_recorded_grant(row, self.snapshot.current(tombstone(row.id))) for row in renamed]
 
 
 def told(said: str) -> str:
-    """What a list said, in a sentence."""
-    return f"the list said {short(said)}" if said else "the list names none any more"
+    """Format a denial reason for a message."""
+    if said in _WITHDRAWN_BY.values():
+        return said
+    return f"the manifest said {short(said)}" if said else "the manifest gave no consent reference"
 
 
-def read(run: str, before: Refusals | None = None) -> Refusals:
-    """Who may not be used in a run now.
+def read(run: str, before: Refusals | None = None, *, only: Collection[str] | None = None) -> Refusals:
+    """Read which people may not be used in a run now.
 
     Args:
-        before: an earlier answer, from which is taken what cannot have changed.
+        before: An earlier result. Event files that it has read are not read again.
+        only: Identity ids. The result is then valid only for them, and its cost does not grow with the run.
 
     Raises:
-        StorageError: it cannot be known.
+        StorageError: The run cannot be read.
     """
-    deleted, parts = frozenset(erased(run)), tuple(storage.list_folder(storage.join(run, FOLDER))[0])
-    parts = tuple(name for name in parts if name.endswith(".jsonl"))
-    if before is not None and before.parts == parts:
-        return Refusals(run, deleted, before.withdrawn, parts)
-    withdrawn: dict[str, str] = {}
-    for name in parts:  # the oldest first
-        for line in storage.read_bytes(storage.join(run, FOLDER, name)).decode().splitlines():
-            row = json.loads(line)
-            withdrawn.pop(ids.key(row["identity_id"]), None)
-            if row["refused"]:
-                withdrawn[ids.key(row["identity_id"])] = row["consent"]
-    return Refusals(run, deleted, withdrawn, parts)
+    # Events come first: a deletion writes its tombstone before it removes events, so one of the two is always seen.
+    snapshot = consent_log.read(run, before.snapshot if before else None, only)
+    if only is None:
+        deleted = frozenset(tombstones.erased(run))
+    else:
+        found = consent_log.in_parallel(lambda identity_id: is_deleted(run, identity_id), only)
+        deleted = frozenset(tombstone(identity_id) for identity_id, gone in zip(only, found) if gone)
+    current = filter(None, map(snapshot.current, {*snapshot.events, *snapshot.legacy}))
+    withdrawn = {
+        ids.key(each.identity_id): _denial_reason(each) for each in current if each.denies and each.identity_id
+    }
+    parts = tuple(sorted({event.legacy_file for event in snapshot.legacy.values()}))
+    return Refusals(run, deleted, withdrawn, parts, snapshot)
+
+
+def read_deletions(run: str) -> Refusals:
+    """Read only the deletions of a run, for `Refusals.is_deleted`. Raises StorageError."""
+    return Refusals(run, frozenset(tombstones.erased(run)))
 
 
 def check(run: str, identity_id: str, consent: str = "") -> None:
-    """`Refusals.why` for one person. Raises IdentityError: they may not be used; StorageError: it cannot be known."""
-    if error := read(run).why(identity_id, consent):
+    """Check one person, with a number of storage requests that does not grow with the run.
+
+    Raises:
+        IdentityError: The person may not be used.
+        StorageError: The run cannot be read.
+    """
+    if error := read(run, only=[identity_id]).why(identity_id, consent):
         raise error
+
+
+def is_deleted(run: str, identity_id: str) -> bool:
+    """Return whether a person was deleted from a run. Raises StorageError."""
+    return tombstones.exists(run, identity_id)
 
 
 def rows_as_known(
     rows: Iterable[ManifestRow], known: Iterable[str], deleted: Collection[str] = ()
 ) -> list[ManifestRow]:
-    """Rows of a list whose ids are written as a run has them: a list that changes capitals is about the same people.
+    """Spell the ids of manifest rows as the run does, so that a change of case does not create new people.
 
-    So is one whose cells show 0007, which earlier versions read as 7, unless it has a 7 as well.
+    Earlier versions read a cell that shows 0007 as 7. Such a row keeps the id 7 unless the manifest also has a 7.
 
     Args:
-        deleted: tombstones of the run.
+        known: The ids in the run.
+        deleted: The hashes of the deleted people's ids.
     """
     listed, written = list(rows), {ids.key(each): each for each in known}
     names = {row.id for row in listed}
@@ -137,85 +181,79 @@ def rows_as_known(
 
 
 def check_consent(row: ManifestRow, limits: Identities) -> None:
-    """Refuse a person who has not plainly agreed, by the row of the list alone.
-
-    An empty cell is refused where `require_consent` is set; any other that is no agreement, by every recipe.
+    """Check that a manifest row grants consent, without asking a run.
 
     Raises:
-        IdentityError: quotes what the manifest has instead, and says what to write there.
+        IdentityError: It does not. The error quotes the cell and says what to write there.
     """
+    if row.declared_status(required=limits.require_consent) == GRANTED:
+        return
+    if row.consent_status not in (None, GRANTED):
+        problem = f"{row.id} has not consented: the manifest's column consent_status says {short(row.consent_status)}"
+        action = f"write {GRANTED} or {WITHDRAWN} there"
+        if row.consent_status == WITHDRAWN:
+            action = f"if they consent again, write {GRANTED} there and run magicid identities grant"
+        raise IdentityError(problem, action)
     text = (row.consent or "").strip()
-    said = f"the manifest's column consent says {short(text)}"
-    if is_refusal(text):
-        raise IdentityError(f"{row.id} has not consented: {said}", ACTION)
-    if limits.require_consent and is_missing(text):
+    quoted = f"the manifest's column consent says {short(text)}"
+    if is_missing(text):
         raise IdentityError(
-            f"{row.id} has no consent reference" + (f": {said}" if text else ""),
+            f"{row.id} has no consent reference" + (f": {quoted}" if text else ""),
             "name the person's consent in the manifest's column consent, or set identities.require_consent = false",
         )
+    if row.consent_status == GRANTED:
+        problem = f"{row.id} has not consented: {quoted}, although consent_status is {GRANTED}"
+        raise IdentityError(problem, "write only the reference into the column consent, or correct consent_status")
+    raise IdentityError(f"{row.id} has not consented: {quoted}", ACTION)
 
 
 def check_row(row: ManifestRow, limits: Identities, run: str) -> None:
-    """Refuse a person by the row of the list, or by what the run knows: before each stage of a training.
+    """Check a manifest row and the run's record of the person, as the driver does before each stage.
 
     Raises:
-        IdentityError: it also names what the run has of the person by now, with the command that removes it.
-        StorageError: it cannot be known.
+        IdentityError: The person may not be used. The error names the data that the run still holds of the person.
+        StorageError: The run cannot be read.
     """
     try:
         check_consent(row, limits)
     except IdentityError as error:
         left: list[str] = []
-        with suppress(StorageError):  # the refusal counts, also where nobody can tell what is left
+        with suppress(StorageError):  # the denial holds even if the remaining data cannot be listed
             left = [
                 what for folder, what in _LEFT.items() if any(storage.list_folder(storage.join(run, folder, row.id)))
             ]
         if not left:
             raise
-        delete = f"magicid identities delete {row.id} --run {storage.public_name(run)}"
-        problem = f"{error.problem}; the run still has {' and '.join(left)} of {row.id}"
-        raise IdentityError(problem, f"remove them: {delete}; or {error.action}") from error
+        where = f"{row.id} --run {storage.public_name(run)}"
+        raise IdentityError(
+            f"{error.problem}; the run still has {' and '.join(left)} of {row.id}",
+            f"remove them: magicid identities delete {where}; if they consent, correct the row and run "
+            f"magicid identities grant {where} --reference REFERENCE",
+        ) from error
     check(run, row.id)
 
 
 def note(run: str, rows: Iterable[ManifestRow], limits: Identities) -> Refusals:
-    """Keep in the run what a list says now: who of its people agree no longer, and who agree again.
+    """Record a manifest's first grants and withdrawals, and return the people who may not be used from now on.
 
-    People whom the list does not name stay as they are: a row that was taken out is no consent.
-
-    Returns:
-        Who may not be used from now on.
+    A manifest never reverses a withdrawal. People whom it does not name keep their status.
 
     Raises:
-        StorageError: the run cannot be read or written.
+        StorageError: The run cannot be read or written.
     """
-    known, changes = read(run), []
-    for row in rows:
-        before, said = known.withdrawn.get(ids.key(row.id)), _refusal(row, limits)
-        if said != before:
-            changes.append({"identity_id": row.id, "refused": said is not None, "consent": said or row.consent or ""})
-    if not changes:
-        return known
-    name = f"{time.time_ns():020d}-{uuid.uuid4().hex[:8]}.jsonl"
-    text = "".join(json.dumps(change, sort_keys=True) + "\n" for change in changes)
-    storage.write_bytes(storage.join(run, FOLDER, name), text.encode())
+    record_manifest(run, rows, limits)
     return read(run)
 
 
-def _refusal(row: ManifestRow, limits: Identities) -> str | None:
-    """What the row says in place of a consent; None: the person agrees."""
-    try:
-        check_consent(row, limits)
-    except IdentityError:
-        return (row.consent or "").strip()
-    return None
+def _denial_reason(event: consent_log.ConsentEvent) -> str:
+    return _WITHDRAWN_BY.get(event.source, event.reference)
 
 
 class Watch:
-    """`read` for somebody who asks again and again, such as an endpoint. Safe for several threads.
+    """A cached `read` for a process that asks often, such as an endpoint. It is thread-safe.
 
     Args:
-        clock: monotonic seconds.
+        clock: Returns monotonic seconds.
     """
 
     def __init__(self, run: str, clock: Callable[[], float] = time.monotonic) -> None:
@@ -223,7 +261,7 @@ class Watch:
         self._known: tuple[float, Refusals] | None = None
 
     def now(self, refresh_s: float) -> Refusals:
-        """Who may not be used, by an answer that is no older. Raises StorageError: it cannot be known."""
+        """Return a result that is less than `refresh_s` seconds old. Raises StorageError."""
         known, now = self._known, self._clock()
         if known is None or now - known[0] >= refresh_s:
             known = self._known = (now, read(self._run, known[1] if known else None))

@@ -1,9 +1,9 @@
-"""A list of people on this machine, sent with its photos into a run that a cluster works on.
+"""Send a local manifest and its photos into a run that a cluster works on.
 
-    sent.jsonl                   the list; a run at work takes up what changes in it
-    sent/<id>/<hash>-<name>      photos, named by their content: what is there is not sent again
+    sent.jsonl                   the manifest; a running job picks up changes to it
+    sent/<id>/<hash>-<name>      photos, named by their content, so that none is sent twice
 
-Photos of people who have not consented stay here, and so does everybody who was deleted from the run.
+Photos of people who have not consented, have withdrawn or were deleted from the run are not sent.
 """
 
 from __future__ import annotations
@@ -13,19 +13,18 @@ import os
 import re
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from magicid import storage
-from magicid.errors import IdentityError, ManifestError, StorageError
+from magicid.errors import ManifestError, StorageError
 from magicid.people import permission
+from magicid.people.lists.consent import GRANTED
 from magicid.people.lists.rows import ManifestRow, record
 from magicid.people.manifests import read_manifest
 from magicid.recipe import Identities
 from magicid.runs.directory import SENT_LIST, SENT_PHOTOS
-from magicid.runs.tombstones import erased, tombstone
 from magicid.schema import Rejected
 
 MOST_GB = 2.0  # of a list's photos
@@ -42,7 +41,7 @@ class Sent:
         people, photos: how many.
         rejected: rows that could not be read.
         missing: photos that the list names and this machine does not have.
-        held_back: people who have not consented; their photos stayed here.
+        held_back: people whose row or consent record denies consent; their photos were not sent.
         deleted: people who were deleted from the run.
         absent: people whom the run's last list had and this one has not.
     """
@@ -73,24 +72,29 @@ def send(people: str, run: str, limits: Identities) -> Sent:
     sent = Sent(storage.join(run, SENT_LIST), rejected=rejected)
     try:
         before = _listed(sent.location)
-        rows = permission.rows_as_known(rows, before, erased(run))
-        sent.held_back = [row.id for row in rows if not _agreed(row, limits)]
+        refusals = permission.read(run)
+        rows = refusals.resolve_rows(rows, before)
+        granting = {row.id for row in rows if row.declared_status(required=limits.require_consent) == GRANTED}
+        # Withdrawals take effect at once, even if the rest of the manifest cannot be sent.
+        if denying := [row for row in rows if row.id not in granting]:
+            permission.note(run, denying, limits)
         here = {row.id: [_path(photo) for photo in row.photos if "://" not in _path(photo)] for row in rows}
         sent.missing = [photo for photos in here.values() for photo in photos if not _is_readable(photo)]
-        _check_size(people, [photo for name in here.keys() - {*sent.held_back} for photo in here[name]])
-        permission.note(run, rows, limits)  # who withdraws is refused at once, and not when a cluster has time
-        gone = erased(run)
+        _check_size(people, [photo for name in granting for photo in here[name]])
+        refusals = permission.note(run, rows, limits)
         there = storage.file_sizes(storage.join(run, SENT_PHOTOS))
-        going = [row for row in rows if tombstone(row.id) not in gone]
+        going = [row for row in rows if not refusals.is_deleted(row.id)]
+        sent.held_back = [row.id for row in going if row.id not in granting or refusals.said(row.id) is not None]
+        held_back = set(sent.held_back)
         with ThreadPoolExecutor(_AT_ONCE) as pool:
-            names = list(pool.map(lambda row: _photos(row, run, there, row.id in sent.held_back), going))
+            names = list(pool.map(lambda row: _photos(row, run, there, row.id in held_back), going))
         lines = {row.id: {**record(row), "photos": photos} for row, photos in zip(going, names)}
-        for name in before.keys() & lines.keys() - {*sent.held_back}:
+        for name in before.keys() & lines.keys() - held_back:
             if not {*here[name]}.isdisjoint(sent.missing):  # a photo that went from here is no correction
                 lines[name] = before[name]
-        gone = erased(run)  # somebody may have been deleted while photos were on their way
-        sent.deleted = [row.id for row in rows if tombstone(row.id) in gone]
-        lines = {name: line for name, line in lines.items() if name not in sent.deleted}
+        refusals = permission.read(run, refusals)  # a person may have been deleted during the upload
+        sent.deleted = [row.id for row in rows if refusals.is_deleted(row.id)]
+        lines = {name: line for name, line in lines.items() if not refusals.is_deleted(name)}
         if lines != before or not storage.exists(sent.location):
             text = "".join(json.dumps(line) + "\n" for line in lines.values())
             storage.write_bytes(sent.location, text.encode())
@@ -104,7 +108,7 @@ def send(people: str, run: str, limits: Identities) -> Sent:
     except StorageError as error:
         raise StorageError(f"{people} cannot be sent: {error.problem}", f"{error.action}; {_ELSEWHERE}") from error
     sent.people, sent.photos = len(lines), len(kept)
-    sent.absent = sorted(name for name in before.keys() - {row.id for row in rows} if tombstone(name) not in gone)
+    sent.absent = sorted(name for name in before.keys() - {row.id for row in rows} if not refusals.is_deleted(name))
     return sent
 
 
@@ -127,13 +131,6 @@ def _listed(location: str) -> dict[str, dict[str, Any]]:
     """The list that was sent before, by id."""
     lines = storage.read_bytes(location).decode().splitlines() if storage.exists(location) else []
     return {str(line["id"]): line for line in map(json.loads, lines)}
-
-
-def _agreed(row: ManifestRow, limits: Identities) -> bool:
-    with suppress(IdentityError):
-        permission.check_consent(row, limits)
-        return True
-    return False
 
 
 def _photos(row: ManifestRow, run: str, there: dict[str, int], held_back: bool) -> list[str]:

@@ -1,4 +1,7 @@
-"""Whom a run must not take up again: `erased/<sha256 of the id>.json`, which names nobody and knows what was theirs."""
+"""Tombstones mark deleted people: `erased/<sha256 of the id>.json` holds hashes of their data, but not their id.
+
+Deletion writes tombstones. All other code asks `magicid.people.permission` instead of reading them.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ TOMBSTONES = "erased"
 
 
 def tombstone(identity_id: str) -> str:
-    """What `erased` says of an id: SHA-256 of what it is compared by."""
+    """Return the name of a person's tombstone: the SHA-256 of the id in lower case."""
     return storage.sha256_bytes(ids.key(identity_id).encode())
 
 
@@ -45,7 +48,18 @@ def remember(run: str, identity_id: str, **found: Iterable[str]) -> None:
         storage.write_json(storage.join(run, TOMBSTONES, f"{tombstone(identity_id)}.json"), now)
 
 
+def exists(run: str, identity_id: str) -> bool:
+    """Return whether a person has a tombstone. Raises StorageError."""
+    try:  # `storage.exists` returns False for a local folder that may not be read
+        storage.file_size(storage.join(run, TOMBSTONES, f"{tombstone(identity_id)}.json"))
+    except StorageError as error:
+        if storage.is_missing(error) or isinstance(error.__cause__, NotADirectoryError):
+            return False
+        raise
+    return True
+
+
 def erased(run: str) -> set[str]:
-    """The tombstones of a run: whose `tombstone` is among them may not be taken up, or go on. Raises StorageError."""
+    """Return the names of all tombstones of a run. Raises StorageError."""
     names, _ = storage.list_folder(storage.join(run, TOMBSTONES))
     return {name.removesuffix(".json") for name in names if name.endswith(".json")}

@@ -34,7 +34,7 @@ PHOTO_SIZE = 96
 def write_examples(out: Path) -> list[dict[str, Any]]:
     """Write ``out/<name>/NN.png`` and ``out/manifest.jsonl``; returns the manifest's rows.
 
-    Columns: id, owner, photos (paths relative to the manifest), captions, class_word, consent, priority.
+    Columns: id, owner, photos (relative to the manifest), captions, class_word, consent_status, consent, priority.
     """
     rows: list[dict[str, Any]] = []
     for rank, ((name, seed), count) in enumerate(zip(EXAMPLE_PEOPLE, PHOTO_COUNTS, strict=True)):
@@ -54,6 +54,7 @@ def write_examples(out: Path) -> list[dict[str, Any]]:
                     caption(None, int(place), class_word="{class_word}") for place in photo_places(count, seed)
                 ],
                 "class_word": CLASS_WORD,
+                "consent_status": "granted",
                 "consent": f"synthetic:face-world/{seed}",
                 "priority": len(EXAMPLE_PEOPLE) - rank,
             }

@@ -10,11 +10,10 @@ from magicid import storage
 from magicid.devices import device_name
 from magicid.errors import IdentityError, MagicIDError, described
 from magicid.models.locations import resolve
-from magicid.people import identities
+from magicid.people import identities, permission
 from magicid.people.manifests import ManifestRow
 from magicid.recipe import Recipe
 from magicid.rewards.identity import IdentityReward
-from magicid.runs import tombstones
 from magicid.runs.attempts import Attempts
 from magicid.runs.directory import Run, identity_uri
 from magicid.schema import Identity
@@ -78,5 +77,5 @@ class PhotoChecker:
         with self.attempts.trying(f"PhotoChecker-{row.id}-photos"), limit:
             person = identities.check_identity(row, self.recipe, self.faces, self.metric_faces, self.run.location)
         self.run.write(identity_uri(row.id), [person], Identity)
-        if tombstones.tombstone(row.id) in tombstones.erased(self.run.location):  # deleted meanwhile
+        if permission.is_deleted(self.run.location, row.id):  # the deletion may have missed these files
             storage.remove(self.run.path("identities", row.id))

@@ -34,7 +34,7 @@ def test_the_commands_name_them(run: str) -> None:
     assert shown.exit_code == 1
     status = CliRunner().invoke(app, ["status", run], env={"COLUMNS": "300"}).output
     for output in (shown.output, status):
-        assert f"ada has an adapter and has not consented: the list said {SAID!r}" in output
+        assert f"ada has an adapter and has not consented: the manifest said {SAID!r}" in output
         assert f"magicid identities delete ada --run {run}" in output
         assert "bob has" not in output
         assert "ink has" not in output

@@ -72,7 +72,7 @@ def test_nothing_else_is_consent_in_any_recipe(cell: str) -> None:
         with pytest.raises(IdentityError, match=r"^ada has not consented: ") as caught:
             check_consent(ManifestRow("ada", [], consent=cell), limits)
         assert repr(cell) in caught.value.problem
-        assert "write yes, or only its form number" in caught.value.action
+        assert "write granted or withdrawn into the column consent_status" in caught.value.action
 
 
 @pytest.mark.parametrize("cell", cells(EMPTY))

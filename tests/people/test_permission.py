@@ -12,7 +12,7 @@ from magicid.adapters import refusals
 from magicid.errors import AdapterError, IdentityError, StorageError
 from magicid.evaluation import resumable
 from magicid.operations import erasure
-from magicid.people import permission
+from magicid.people import consent, permission
 from magicid.people.manifests import ManifestRow
 from magicid.recipe import Identities
 from magicid.report import reading
@@ -24,21 +24,7 @@ LIMITS = Identities()
 
 
 def rows(**consents: str) -> list[ManifestRow]:
-    return [ManifestRow(name, ["1.png"], consent=consent) for name, consent in consents.items()]
-
-
-def test_a_withdrawal_counts_from_then_on_and_until_the_list_says_otherwise(tmp_path: Path) -> None:
-    run = str(tmp_path)
-    assert permission.note(run, rows(ada="form-1", bo="form-2"), LIMITS).withdrawn == {}
-    assert not (tmp_path / "consent").exists(), "who agrees needs no note"
-    permission.note(run, rows(ada="withdrawn 3 May", bo=""), LIMITS)
-    permission.note(run, rows(cy="yes"), LIMITS)  # a row that is gone is no consent
-    now = permission.read(run)
-    assert [now.said(name) for name in ("ada", "ADA", "bo", "cy")] == ["withdrawn 3 May", "withdrawn 3 May", "", None]
-    with pytest.raises(IdentityError, match=r"ada has not consented: the list said 'withdrawn 3 May' — magicid ident"):
-        permission.check(run, "ada")
-    permission.note(run, rows(Ada="form-3"), LIMITS)
-    permission.check(run, "ada")
+    return [ManifestRow(name, ["1.png"], consent=text) for name, text in consents.items()]
 
 
 def test_an_outage_is_no_consent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -60,7 +46,7 @@ def test_who_asks_again_and_again_reads_what_is_new(tmp_path: Path, monkeypatch:
     permission.note(run, rows(ada="no"), LIMITS)
     watch = permission.Watch(run, lambda: clock.now)
     assert watch.now(2).said("ada") == "no"
-    permission.note(run, rows(ada="yes"), LIMITS)
+    consent.grant(run, "ada", "form-2")
     assert watch.now(2).said("ada") == "no"
     clock.now = 2
     assert watch.now(2).said("ada") is None
@@ -69,8 +55,8 @@ def test_who_asks_again_and_again_reads_what_is_new(tmp_path: Path, monkeypatch:
     assert watch.now(2).said("ada") is None
 
 
-def publish(run: str, name: str, consent: str = "form-1") -> adapters.AdapterRef:
-    manifest = adapters.AdapterManifest("b" * 64, "c" * 64, rank=1, alpha=1, owner="studio", consent=consent)
+def publish(run: str, name: str, reference: str = "form-1") -> adapters.AdapterRef:
+    manifest = adapters.AdapterManifest("b" * 64, "c" * 64, rank=1, alpha=1, owner="studio", consent=reference)
     return adapters.publish(run, name, name.encode(), manifest)
 
 
@@ -91,8 +77,8 @@ def test_adapters_of_people_who_may_not_be_used_are_named_and_kept_out(tmp_path:
 
 def test_words_that_an_earlier_version_took_are_named_and_served_unless_they_plainly_say_no() -> None:
     known = permission.Refusals("run")
-    for consent, served in (("form of ada", True), ("I do not agree", False), ("nein", False), ("", True)):
-        assert known.may_be_served("ada", consent) == served, consent
+    for text, served in (("form of ada", True), ("I do not agree", False), ("nein", False), ("", True)):
+        assert known.may_be_served("ada", text) == served, text
     assert known.said("ada", "form of ada") == "form of ada"
 
 

@@ -54,7 +54,7 @@ def test_what_is_there_is_not_sent_again(tmp_path: Path, monkeypatch: pytest.Mon
     people, run, written = write(tmp_path, ada="form-1", bo="form-2"), str(tmp_path / "run"), []
     write_bytes = storage.write_bytes
     monkeypatch.setattr(storage, "write_bytes", lambda place, data: written.append(place) or write_bytes(place, data))
-    for expected in (5, 0):
+    for expected in (6, 0):  # four photos, the manifest and the first grants
         sending.send(people, run, LIMITS)
         assert len(written) == expected
         written.clear()

@@ -214,7 +214,7 @@ HIDDEN_COLUMN = xlsx(
 )
 HIDDEN_CONSENT = xlsx(ROWS, lambda sheet: setattr(sheet.column_dimensions["C"], "hidden", True))
 HIDDEN = {"ada": "row 1: the row is hidden in the sheet", "bob": BOB}
-OUT = {"ada": "row 1: the row is struck out in the sheet", "bob": BOB}
+OUT = {"ada": {"photos": [], "consent": struck("form-1")}, "bob": BOB}
 
 Expected = Mapping[str, Mapping[str, Any] | str] | str
 """By id what the columns hold, or the problem for which somebody is set aside; or the error that ends it."""

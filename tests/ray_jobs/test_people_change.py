@@ -16,6 +16,7 @@ from magicid import storage
 from magicid.errors import LeaseError, MagicIDError, StorageError
 from magicid.operations import erasure, status
 from magicid.operations.erasure_proof import scan
+from magicid.people import consent
 from magicid.people.manifests import ManifestRow, read_manifest
 from magicid.people.originals import settings_sha256, stamp
 from magicid.runs import commands, ledger
@@ -153,13 +154,28 @@ def test_consent_may_be_withdrawn_until_the_end(tmp_path: Path) -> None:
     ada, delete = found.records["ada"], f"magicid identities delete ada --run {out}"
     left = "photos and clips and training files"
     assert (ada.state, ada.problem) == (ledger.FAILED, f"ada has no consent reference; the run still has {left} of ada")
-    assert f"remove them: {delete}; or name the person's consent" in str(ada.action)
+    assert f"remove them: {delete}; if they consent, correct the row and run" in str(ada.action)
+    stale = start(manifest(tmp_path, rows), out, made)
+    assert (stale.published, stale.records["ada"].state) == ([], ledger.FAILED)
+    consent.grant(str(out), "ada", "form-2")
     assert start(manifest(tmp_path, rows), out, made).published == ["ada"]
     # a no after the end is told with the way to delete the adapter
     found = start(manifest(tmp_path, [rows[0], {**rows[1], "photos": [], "consent": "no"}]), out, made)
     (told,) = found.rejected
-    assert told.problem == "bo has an adapter and has not consented: the list said 'no'"
+    assert told.problem == "bo has an adapter and has not consented: the manifest said 'no'"
     assert told.action == f"magicid identities delete bo --run {out}"
+
+
+def test_a_withdrawal_by_command_stops_a_running_job_whose_manifest_still_grants(tmp_path: Path) -> None:
+    out, rows = tmp_path / "run", [person(name, consent_status="granted", consent="form-1") for name in ("ada", "bo")]
+
+    def withdraw(*_: object) -> None:
+        consent.withdraw(str(out), "ada")
+        manifest(tmp_path, [{**rows[0], "consent": "form-22"}, rows[1]])
+
+    found = start(manifest(tmp_path, rows), out, at={"sft": withdraw})
+    assert (found.published, "ada/hpo" in found.trained) == (["bo"], False)
+    assert found.records["ada"].problem == "ada has not consented: consent was withdrawn by command"
 
 
 def test_who_left_the_list_is_not_waited_for(tmp_path: Path) -> None:

@@ -13,7 +13,10 @@ from typing import Any
 
 from magicid.errors import ManifestError
 
-COLUMNS = ("id", "owner", "photos", "captions", "class_word", "consent", "priority", "deadline", "overrides")
+COLUMNS = (
+    "id", "owner", "photos", "captions", "class_word", "consent_status", "consent", "priority", "deadline", "overrides",
+)  # fmt: skip
+CONSENT_COLUMNS = ("consent_status", "consent")
 OVERRIDE_PREFIX = "recipe."  # a column `recipe.hpo.beta` is one override
 NEEDED = ("id", "photos")
 UNSEEN = ""  # no column's name: why a row is no part of what people see of a list
@@ -22,8 +25,10 @@ HELP = f"the columns are {', '.join(COLUMNS)} and {OVERRIDE_PREFIX}<key>; id and
 _PHOTO = re.compile(r"photos?([_.]?\d+)?")  # one column for each photo
 _INDEX = re.compile(r"|unnamed:_\d+|__index_level_\d+__|level_\d+|index")  # what pandas adds
 _TYPO = 0.8  # how alike a name is to a known one that was surely meant
+_STATUS_TYPO = 0.92  # stricter, because existing manifests have columns such as consent_start, which are ignored
 _NAMED = 12  # columns or cells in a message
 STROKE = "\u0336"  # follows each letter that is struck out
+STRUCK_ROW = "is struck out in the sheet"  # a value of UNSEEN
 _STRUCK = re.compile(f".{STROKE}", re.DOTALL)
 # What spreadsheets of all languages show for a formula without a value, alone or as one of several captions.
 _FAILED = re.compile(r"(?:^|(?<=[;\n]))\s*(#[^\s;#a-z]{2,16}[!?]|#[^\W\d]/[^\W\d]|#NV|Err:\d+)\s*(?=$|[;\n])")
@@ -61,8 +66,8 @@ class Columns:
         return set(self.needed) <= {self.known(cell) for cell in cells if isinstance(cell, str)}
 
     def hide(self, given: str) -> str:
-        """The name of a hidden column, which is not used; who a row means, and whether they agreed, counts anyway."""
-        return given if self.known(given) in ("id", "consent") else f"(hidden) {given}"
+        """Rename a hidden column so that it is ignored. The id and the consent columns count even when hidden."""
+        return given if self.known(given) in ("id", *CONSENT_COLUMNS) else f"(hidden) {given}"
 
     def record(self, cells: Iterable[tuple[str, Any]]) -> dict[str, Any]:
         """One row's values by known columns, without what is struck out; several columns of photos are one list.
@@ -86,8 +91,12 @@ class Columns:
                 record[name] = [*(before if isinstance(before, list) else [before]), value]
         who = str(record.get(self.needed[0]))
         if STROKE in who:
-            letters = {name: value.replace(STROKE, "") for name, value in record.items() if isinstance(value, str)}
-            return {**record, **letters, UNSEEN: "is struck out in the sheet"}
+            letters = {
+                name: value.replace(STROKE, "")
+                for name, value in record.items()
+                if isinstance(value, str) and name not in CONSENT_COLUMNS
+            }
+            return {**record, **letters, UNSEEN: STRUCK_ROW}
         if len(self._lost) < _NAMED:
             self._lost += [f"{cell} of {who}" for cell in lost]
         return record
@@ -112,10 +121,17 @@ class Columns:
     def _learn(self, given: str) -> str | None:
         """The known column of a name that was not met yet; None: it is left out."""
         name = self.known(given)
-        if name is None and (near := difflib.get_close_matches(plain_name(given), self.names, 1, cutoff=_TYPO)):
-            raise ManifestError(f"{self.shown} has an unknown column {given!r}", f"did you mean {near[0]!r}? {HELP}")
+        if name is None and (near := self._misspelt(plain_name(given))):
+            raise ManifestError(f"{self.shown} has an unknown column {given!r}", f"did you mean {near!r}? {HELP}")
         self._known[given] = name
         return name
+
+    def _misspelt(self, plain: str) -> str | None:
+        """Return the known column of which a name is probably a misspelling."""
+        for near in difflib.get_close_matches(plain, self.names, cutoff=_TYPO):
+            if near != "consent_status" or difflib.get_close_matches(plain, [near], cutoff=_STATUS_TYPO):
+                return near
+        return None
 
 
 def struck(text: str) -> str:
@@ -152,11 +168,11 @@ def _seen(name: str, value: Any, lost: list[str]) -> Any:
             value = value.decode()
     if not isinstance(value, str):
         return value
-    if value in _NOTHING and name not in ("id", "photos", "consent"):  # where it may be a name, or an answer
+    if value in _NOTHING and name not in ("id", "photos", *CONSENT_COLUMNS):  # where it may be a name, or an answer
         return None
     if STROKE in value:
         visible = _STRUCK.sub("", value).strip()
-        if name == "consent" or (name == "id" and not visible):
+        if name in CONSENT_COLUMNS or (name == "id" and not visible):
             return value
         lost.append(f"what is struck out in {name}")
         return visible or None

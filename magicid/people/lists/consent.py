@@ -1,6 +1,8 @@
-"""Whether a manifest's `consent` says that a person agreed: by a reference to their consent, or in plain words.
+"""Read the consent that a manifest row declares.
 
-What is neither is not taken for consent: nobody can list all the ways in which people say no, not yet, or not for this.
+The column `consent_status` holds the decision, and `consent` holds the reference to its evidence. For manifests without
+a status, the decision is inferred from the reference: only a plain yes or a recognised reference grants consent. That
+parser is frozen. A text that it does not accept needs `consent_status`, not another word or pattern.
 """
 
 from __future__ import annotations
@@ -13,7 +15,43 @@ import unicodedata
 from magicid.people.lists.consent_words import AGREEMENTS, NAMING
 from magicid.people.lists.dates import MONTHS
 
-ACTION = 'write yes, or only its form number, date, file or URL, such as "form 12"; take out who does not agree'
+GRANTED, WITHDRAWN = "granted", "withdrawn"  # the values of `consent_status`
+UNCONFIRMED = "unconfirmed"  # a row that neither grants consent nor plainly withdraws it
+ACTION = f"write {GRANTED} or {WITHDRAWN} into the column consent_status, and the reference into the column consent"
+
+
+def declared_status(status: str | None, reference: str | None, *, required: bool) -> str:
+    """Return GRANTED, WITHDRAWN or UNCONFIRMED for the cells `consent_status` and `consent` of a row.
+
+    Args:
+        required: Whether a grant needs a reference.
+    """
+    text = (reference or "").strip()
+    if status not in (None, GRANTED):
+        return WITHDRAWN if is_plain_withdrawal(status or "") else UNCONFIRMED
+    if status == GRANTED:
+        # File names and URLs are only evidence. A "no" in words contradicts the status, and the withdrawal wins.
+        denies = is_refusal(text) and (_is_struck(text) or says_no(_without_locations(text)))
+    else:
+        denies = is_refusal(text)
+    if denies:
+        return WITHDRAWN if is_plain_withdrawal(text) else UNCONFIRMED
+    return UNCONFIRMED if required and is_missing(text) else GRANTED
+
+
+def is_plain_withdrawal(text: str) -> bool:
+    """Return whether a cell is struck out or says no, as opposed to a grant that is awaited or not understood."""
+    decided = _AWAITED.sub(" ", _plain(text))
+    return _is_struck(text) or (says_no(text) and (decided == _plain(text) or says_no(decided)))
+
+
+def _without_locations(text: str) -> str:
+    """Remove URLs and file names. A title with spaces stays, because it cannot be told from a sentence."""
+    return _FILE.sub(" ", _LOCATION.sub(" ", text))
+
+
+def _is_struck(text: str) -> bool:
+    return _STRUCK.search(unicodedata.normalize("NFD", text)) is not None
 
 
 def is_refusal(text: str) -> bool:
@@ -35,7 +73,7 @@ def is_missing(text: str) -> bool:
 @functools.lru_cache(maxsize=10_000)  # one answer stands for many people
 def is_agreement(text: str) -> bool:
     """Whether a cell is a plain yes or a reference, with nothing beside it but its name: "form 17, signed 3 May"."""
-    if _STRUCK.search(unicodedata.normalize("NFD", text)):
+    if _is_struck(text):
         return False
     letters = _without(("Cf", "Sk"), unicodedata.normalize("NFKC", text.replace("№", "#").replace("’", "'")))
     letters = _LOCATION.sub(_location, _TICK.sub(" yes ", html.unescape(letters)))
@@ -105,8 +143,9 @@ _LOCATION = re.compile(
 _ENDING = r"\w\.(?:pdf|docx?|odt|rtf|txt|html?|jpe?g|png|tiff?|heic|webp|eml|msg|zip|xlsx?|p7m|pages)\b"
 _FILE = re.compile(rf"[^\s,;()]*{_ENDING}", re.IGNORECASE)
 _TITLED_FILE = re.compile(rf"(?:^|(?<=[,;]))[^\n,;()]*{_ENDING}(?=\s*(?:$|[,;(]))", re.IGNORECASE)
+_AWAITED = re.compile(r"\b(?:unsigned|blank|template|draft|missing|pending)\b")  # no decision has been made yet
 _OPPOSITE = re.compile(
-    r"\b(?:no(?! \d)|not|non|without|unsigned|blank|template|draft|opt out|void|missing|pending|nicht|ohne|sans|sin"
+    rf"{_AWAITED.pattern}|\b(?:no(?! \d)|not|non|without|opt out|void|nicht|ohne|sans|sin"
     r"|senza|(?:kein|withdr|revo|refus|declin|reject|deni|disagr|widerr|abgelehn|ablehn|retir|rechaz|rifiut|cancel|expir)\w*)\b"
 )
 _CODE = re.compile(

@@ -8,7 +8,7 @@ import math
 import re
 import sys
 import unicodedata
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from typing import Any
@@ -16,7 +16,7 @@ from typing import Any
 from magicid.clips.prompts import PEOPLE, TOKEN
 from magicid.errors import ManifestError
 from magicid.people.lists.columns import COLUMNS, OVERRIDE_PREFIX, UNSEEN
-from magicid.people.lists.consent import is_refusal
+from magicid.people.lists.consent import GRANTED, declared_status, is_missing
 from magicid.people.lists.dates import MONTHS, readings
 from magicid.people.lists.photo_paths import listed, locate, short, split_photos
 
@@ -41,7 +41,8 @@ _SAYS_WHO = re.compile(rf"{re.escape(TOKEN)}|\b({'|'.join(PEOPLE)})\b", re.IGNOR
 class ManifestRow:
     """One person as the manifest names them; `photos` are full locations, `overrides` dotted recipe keys -> TOML.
 
-    `captions` say what each photo shows, in its order, empty where that is not said; or there are none.
+    `captions` describe the photos in their order, with an empty text for a photo without one, or the list is empty.
+    `consent_status` is the cell in lower case, which may be invalid, and `consent` is the reference to the evidence.
     """
 
     id: str
@@ -53,6 +54,16 @@ class ManifestRow:
     overrides: dict[str, str] = field(default_factory=dict)
     deadline: float | None = None  # Unix seconds
     captions: list[str] = field(default_factory=list)
+    consent_status: str | None = None
+
+    def declared_status(self, *, required: bool) -> str:
+        """Return `granted`, `withdrawn` or `unconfirmed`. `required` says whether a grant needs a reference."""
+        return declared_status(self.consent_status, self.consent, required=required)
+
+    @property
+    def denies_consent(self) -> bool:
+        """Whether the consent cells hold something other than a grant. Empty cells do not deny consent."""
+        return self.declared_status(required=False) != GRANTED
 
 
 def read_row(record: dict[str, Any], base: str | None) -> ManifestRow:
@@ -77,7 +88,8 @@ def read_row(record: dict[str, Any], base: str | None) -> ManifestRow:
         photos=photos,
         owner=sys.intern(_text(record, "owner") or "default"),  # one object for all its people
         class_word=sys.intern(class_word),
-        consent=_consent(record),
+        consent=_consent(record, "consent"),
+        consent_status=_consent_status(record),
         priority=_priority(record),
         deadline=_deadline(record),
         overrides=_overrides(record),
@@ -93,13 +105,14 @@ def read_row(record: dict[str, Any], base: str | None) -> ManifestRow:
 
 
 def read_refusal(record: dict[str, Any]) -> ManifestRow | None:
-    """Whoever does not agree in a record of which nothing else may be usable: a row without photos. None: they do.
+    """Return a row without photos if an otherwise unusable record denies consent, and None if it does not.
 
     Raises:
-        ManifestError: it does not say who.
+        ManifestError: The record has no valid id.
     """
-    text = (_consent(record) or "").encode(errors="backslashreplace").decode()
-    return ManifestRow(_identity(record), [], consent=text) if is_refusal(text) else None
+    text = _consent(record, "consent")
+    row = ManifestRow("", [], consent=text and _encodable(text), consent_status=_consent_status(record))
+    return replace(row, id=_identity(record)) if row.denies_consent else None
 
 
 def record(row: ManifestRow) -> dict[str, Any]:
@@ -132,13 +145,22 @@ def _limited(name: str, text: str, most: int = LONGEST_TEXT) -> str:
     return text
 
 
-def _consent(record: dict[str, Any]) -> str | None:
-    """As text; also a false of a database, which is an answer, and the bits that MySQL writes for it."""
-    value = record.get("consent")
+def _encodable(text: str) -> str:
+    return text.encode(errors="backslashreplace").decode()
+
+
+def _consent_status(record: dict[str, Any]) -> str | None:
+    text = _consent(record, "consent_status") or ""
+    return None if is_missing(text) else _encodable(text).lower()
+
+
+def _consent(record: dict[str, Any], column: str) -> str | None:
+    """Return a consent cell as text. This includes a database's booleans and the bits that MySQL writes for them."""
+    value = record.get(column)
     if value in ("\0", "\1"):
         value = value == "\1"
     is_text = isinstance(value, str | int | float | date | None) and not isinstance(value, bool)
-    return _text(record, "consent") if is_text else _limited("consent", str(value))
+    return _text(record, column) if is_text else _limited(column, str(value))
 
 
 def _identity(record: dict[str, Any]) -> str:

@@ -1,0 +1,140 @@
+"""`magicid identities withdraw`, `grant` and `history`: change and show the consent that runs have recorded."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+
+import typer
+
+from magicid.terminal import show, told_plainly
+
+_IDENTITIES = typer.Argument(..., metavar="ID...", help="The ids of one or more people.")
+_RUNS = typer.Option(..., "--run", help="A run directory, or a folder of runs. May be repeated.")
+
+
+def register(app: typer.Typer) -> None:
+    """Add the commands."""
+    app.command("withdraw")(withdraw)
+    app.command("grant")(grant)
+    app.command("history")(history)
+
+
+@told_plainly
+def withdraw(
+    identities: list[str] = _IDENTITIES,
+    runs: list[str] = _RUNS,
+    reference: str = typer.Option("", help="The evidence, such as the name of a letter."),
+) -> None:
+    """Withdraw consent, so that a person is no longer trained, served or exported. No data is removed.
+
+    Only `magicid identities grant` reverses a withdrawal. The exit code is 1 if a withdrawal could not be recorded, or
+    if none of the runs knows an id; the withdrawal of an unknown id is still recorded.
+    """
+    from magicid import ids
+    from magicid.people import consent
+
+    found: set[str] = set()
+
+    def withdraw_one(run: str, name: str, is_known: bool) -> str:
+        event = consent.withdraw(run, name, reference)
+        if is_known or event is None:
+            found.add(ids.key(name))
+        return f"{name} was already deleted" if event is None else f"consent of {name} is withdrawn"
+
+    succeeded = _for_each(runs, identities, withdraw_one)
+    unknown = [name for name in identities if ids.key(name) not in found] if succeeded else []
+    for name in unknown:
+        typer.echo(f"{name} is not in any of these runs yet: check the spelling of the id", err=True)
+    if unknown or not succeeded:
+        raise typer.Exit(1)
+
+
+@told_plainly
+def grant(
+    identities: list[str] = _IDENTITIES,
+    runs: list[str] = _RUNS,
+    reference: str = typer.Option(..., help="The evidence, such as a form number, file name or URL."),
+) -> None:
+    """Grant consent, which reverses a person's earlier withdrawals.
+
+    Correct the manifest first: a row that still denies consent withdraws it again when the manifest is next read.
+    The exit code is 1 if a grant could not be recorded.
+    """
+    from magicid.people import consent
+
+    def grant_one(run: str, name: str, is_known: bool) -> str:
+        consent.grant(run, name, reference)
+        return f"consent of {name} is granted" + ("" if is_known else ", but the run has no other record of this id")
+
+    if not _for_each(runs, identities, grant_one):
+        raise typer.Exit(1)
+    typer.echo("A manifest row that still denies consent will withdraw it again. To resume training, submit again.")
+
+
+@told_plainly
+def history(
+    identity: str = typer.Argument("", metavar="[ID]", help="A person's id. The default is all people."),
+    runs: list[str] = _RUNS,
+    as_json: bool = typer.Option(False, "--json", help="Print one JSON object per event."),
+) -> None:
+    """List the grants and withdrawals of one person or of all people, oldest first."""
+    from magicid import storage
+    from magicid.people import consent, permission
+
+    columns = ("identity_id", "sequence", "status", "source", "recorded_at", "reference")
+    for run in _find_runs(runs):
+        shown = storage.public_name(run)
+        rows = [{name: getattr(event, name) for name in columns} for event in consent.history(run, identity or None)]
+        if as_json:
+            for row in rows:
+                typer.echo(json.dumps({"run": shown, **row}))
+            continue
+        typer.echo(f"{shown}: {len(rows)} consent event{'s' * (len(rows) != 1)}")
+        if rows:
+            headers = ["identity", "sequence", "status", "source", "recorded at", "reference"]
+            show(headers, [[str(value) or "-" for value in row.values()] for row in rows])
+        if identity and (denial := permission.read(run, only=[identity]).why(identity)):
+            typer.echo(denial.problem)
+
+
+def _find_runs(locations: list[str]) -> list[str]:
+    from magicid.operations import erasure
+
+    return list(dict.fromkeys(run for location in locations for run in erasure.find_runs(location)))
+
+
+def _for_each(locations: list[str], identities: list[str], change: Callable[[str, str, bool], str]) -> bool:
+    """Apply a change to each person in each run, and continue after errors. Return whether all changes succeeded.
+
+    Args:
+        change: Takes the run, the id and whether the run knows the id, and returns the line to print.
+    """
+    from magicid import ids, storage
+    from magicid.errors import MagicIDError
+    from magicid.people import consent
+
+    errors: list[MagicIDError] = []
+
+    def report(error: MagicIDError) -> None:
+        errors.append(error)
+        typer.echo(str(error), err=True)
+
+    runs: list[str] = []
+    for location in locations:
+        try:
+            runs += _find_runs([location])
+        except MagicIDError as error:
+            report(error)
+    for run in dict.fromkeys(runs):
+        try:
+            known = consent.known_people(run)
+        except MagicIDError as error:
+            report(error)
+            known = set()
+        for name in identities:
+            try:
+                typer.echo(f"{storage.public_name(run)}: {change(run, name, ids.key(name) in known)}")
+            except MagicIDError as error:
+                report(error)
+    return not errors

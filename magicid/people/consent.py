@@ -1,0 +1,253 @@
+"""Record grants and withdrawals of consent in a run. To ask whether a person may be used, see `permission`.
+
+A manifest can give a person's first grant, and it can withdraw consent. It cannot reverse a withdrawal, because a
+manifest that was edited back to `granted` is identical to a stale copy. Only `grant` reverses a withdrawal.
+"""
+
+from __future__ import annotations
+
+import functools
+import re
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from datetime import UTC, datetime
+
+from magicid import ids, storage
+from magicid.errors import IdentityError
+from magicid.people import consent_log
+from magicid.people.consent_log import COMMAND, DELETION, ERASED, MANIFEST, ConsentEvent, Snapshot
+from magicid.people.lists.consent import GRANTED, UNCONFIRMED, WITHDRAWN, is_missing, is_refusal
+from magicid.people.lists.photo_paths import short
+from magicid.people.lists.rows import LONGEST_TEXT, ManifestRow
+from magicid.recipe import Identities
+from magicid.runs import tombstones
+from magicid.runs.directory import SENT_PHOTOS
+from magicid.runs.tombstones import tombstone
+
+__all__ = [
+    "ConsentEvent",
+    "forget",
+    "grant",
+    "history",
+    "known_people",
+    "record_manifest",
+    "with_recorded_grant",
+    "withdraw",
+]
+
+_ID = re.compile(r"[A-Za-z0-9_-]+")
+
+
+def withdraw(run: str, identity_id: str, reference: str = "") -> ConsentEvent | None:
+    """Withdraw a person's consent. The run does not have to know the person yet.
+
+    An event is stored even if consent is already withdrawn, so that a concurrent `grant` fails.
+
+    Args:
+        reference: The evidence, such as the name of a letter.
+
+    Returns:
+        The stored event, or None if the person was deleted. The withdrawal is then stored without id and reference.
+
+    Raises:
+        IdentityError: The id or the reference is invalid.
+        StorageError: The run cannot be read or written.
+    """
+    _check_arguments(identity_id, reference)
+    while not tombstones.exists(run, identity_id):
+        snapshot = consent_log.read(run, only=[identity_id])
+        if event := _append(run, snapshot, identity_id, WITHDRAWN, COMMAND, reference.strip()):
+            return event
+    _anonymize(run, identity_id, withdraws=True)
+    return None
+
+
+def grant(run: str, identity_id: str, reference: str) -> ConsentEvent:
+    """Grant a person's consent, which reverses all withdrawals that were recorded before this call.
+
+    Args:
+        reference: The evidence, such as a form number or URL. It is stored and not interpreted.
+
+    Raises:
+        IdentityError: The id or the reference is invalid, the person was deleted, or a withdrawal was recorded during
+            this call.
+        StorageError: The run cannot be read or written.
+    """
+    _check_arguments(identity_id, reference)
+    if is_missing(reference):
+        raise IdentityError(f"the grant for {identity_id} has no reference", "name the evidence, such as a form number")
+    snapshot = consent_log.read(run, only=[identity_id])
+    while not tombstones.exists(run, identity_id):
+        if event := _append(run, snapshot, identity_id, GRANTED, COMMAND, reference.strip()):
+            return event
+        snapshot = consent_log.read(run, only=[identity_id])
+        current = snapshot.current(tombstone(identity_id))
+        if current and current.status == WITHDRAWN and current.source != DELETION:
+            raise IdentityError(
+                f"consent of {identity_id} was withdrawn while this grant was being recorded, and the withdrawal wins",
+                f"see magicid identities history {identity_id} --run {storage.public_name(run)}",
+            )
+    raise IdentityError(f"{identity_id} was deleted from {storage.public_name(run)}", "enrol the person with a new id")
+
+
+def history(run: str, identity_id: str | None = None) -> list[ConsentEvent]:
+    """Return the events of one person or of all people, by id, each person's oldest event first.
+
+    Raises:
+        StorageError: The run cannot be read.
+    """
+    return consent_log.all_events(run, identity_id)
+
+
+def record_manifest(run: str, rows: Iterable[ManifestRow], limits: Identities) -> None:
+    """Record the first grants and withdrawals of a manifest. Recording the same rows again changes nothing.
+
+    People whom the manifest does not name keep their status, and nothing is stored about deleted people.
+
+    Raises:
+        StorageError: The run cannot be read or written.
+    """
+    deleted = tombstones.erased(run)
+    listed = {person: row for row in rows if (person := tombstone(row.id)) not in deleted}
+    snapshot, first = consent_log.read(run), consent_log.first_grants(run)
+    with_data = functools.cache(lambda: {tombstone(name) for name in _people_with_data(run)})
+
+    def change(person: str, known: Snapshot) -> str | None:
+        return _next_status(
+            listed[person], limits, known.current(person), lambda: person in first or person in with_data()
+        )
+
+    def record(person: str) -> None:
+        row, known = listed[person], snapshot
+        while (status := change(person, known)) and not tombstones.exists(run, row.id):
+            if _append(run, known, row.id, status, MANIFEST, _evidence(row)):
+                return
+            known = consent_log.read(run, only=[row.id])
+
+    changed = {person for person in listed if change(person, snapshot)}
+    consent_log.in_parallel(record, changed)  # withdrawals come first, in case the caller is interrupted
+    new = [
+        ConsentEvent(row.id, 0, GRANTED, MANIFEST, row.consent or "", _now())
+        for person, row in listed.items()
+        if person not in first and person not in changed and snapshot.current(person) is None
+        if row.declared_status(required=True) == GRANTED
+    ]
+    consent_log.add_first_grants(run, new)
+    if new:  # a deletion that ran meanwhile has not seen the new file
+        for person in tombstones.erased(run) & listed.keys():
+            forget(run, listed[person].id)
+
+
+def with_recorded_grant(row: ManifestRow, current: ConsentEvent | None) -> ManifestRow:
+    """Fill in a row whose consent cells are empty, if the event that counts is a grant by command."""
+    is_empty = not row.consent_status and is_missing(row.consent or "")
+    if is_empty and current and (current.status, current.source) == (GRANTED, COMMAND):
+        return replace(row, consent_status=GRANTED, consent=f"consent record {current.sequence}")
+    return row
+
+
+def forget(run: str, identity_id: str) -> list[str]:
+    """Remove a deleted person's id and references from the consent record. Call it after writing the tombstone.
+
+    If the person has events, an anonymous event replaces them. It keeps a withdrawal in force, and it keeps sequence
+    numbers from being used twice. Calling the function again finishes an interrupted call.
+
+    Returns:
+        The files that were removed or rewritten, relative to the run.
+
+    Raises:
+        StorageError: The run cannot be read or written.
+    """
+    return consent_log.remove_personal_data(run, identity_id, _anonymize(run, identity_id, withdraws=False))
+
+
+def known_people(run: str) -> set[str]:
+    """Return the `ids.key` of each person whom a manifest has named or of whom the run holds data.
+
+    Raises:
+        StorageError: The run cannot be read.
+    """
+    named = {event.identity_id for event in history(run) if event.source != COMMAND}
+    return {ids.key(name) for name in named | _people_with_data(run) if name}
+
+
+def _people_with_data(run: str) -> set[str]:
+    """Return the ids of the people of whom the run holds photos or adapters. Raises StorageError."""
+    folders = (SENT_PHOTOS, "identities", "adapters")
+    return {name for folder in folders for name in storage.list_folder(storage.join(run, folder))[1]}
+
+
+def _anonymize(run: str, identity_id: str, *, withdraws: bool) -> int:
+    """Make a deleted person's last event an anonymous one. Return its sequence number, or 0 if none is needed."""
+    person = tombstone(identity_id)
+    while True:
+        snapshot = consent_log.read(run, only=[identity_id])
+        current = snapshot.current(person)
+        if current is None and not withdraws:
+            return 0
+        status = WITHDRAWN if withdraws or (current and current.status == WITHDRAWN) else ERASED
+        if current and (current.source, current.status) == (DELETION, status):
+            return current.sequence
+        consent_log.append(run, person, ConsentEvent("", status=status, source=DELETION, **snapshot.position(person)))
+
+
+def _next_status(
+    row: ManifestRow, limits: Identities, current: ConsentEvent | None, was_accepted: Callable[[], bool]
+) -> str | None:
+    """Return the status of the sequenced event that a manifest row causes, or None if it causes none.
+
+    Args:
+        was_accepted: Whether the run has a first grant or data of the person. Earlier versions stored no first grants.
+    """
+    status = current.status if current else None
+    if status == WITHDRAWN:
+        return None
+    row = with_recorded_grant(row, current)
+    declared = row.declared_status(required=limits.require_consent)
+    if declared == WITHDRAWN:
+        return WITHDRAWN
+    if declared == UNCONFIRMED:
+        # An operator who replaces a grant with other text means to stop the person, whatever the words are.
+        if status == GRANTED or (status != ERASED and was_accepted()):
+            return WITHDRAWN
+        return None if status == UNCONFIRMED else UNCONFIRMED
+    if status == UNCONFIRMED:
+        return None if was_accepted() else GRANTED
+    if status == ERASED:
+        return GRANTED
+    # The adapter will quote the reference. If that text is not itself a grant, permission checks need the event.
+    return GRANTED if is_refusal(row.consent or "") and not (current and current.sequence) else None
+
+
+def _append(
+    run: str, snapshot: Snapshot, identity_id: str, status: str, source: str, reference: str
+) -> ConsentEvent | None:
+    """Store the event that follows a snapshot. Return None if another writer or a deletion came first."""
+    person = tombstone(identity_id)
+    position = snapshot.position(person)
+    event = ConsentEvent(identity_id, status=status, source=source, reference=reference, recorded_at=_now(), **position)
+    if not consent_log.append(run, person, event):
+        return None
+    if tombstones.exists(run, identity_id):  # the deletion may not have seen this event
+        forget(run, identity_id)
+        return None
+    return event
+
+
+def _evidence(row: ManifestRow) -> str:
+    """Return the text that an event quotes from a row."""
+    reference = (row.consent or "").strip()
+    return (
+        reference if row.consent_status in (None, GRANTED) else ", ".join(filter(None, [row.consent_status, reference]))
+    )
+
+
+def _check_arguments(identity_id: str, reference: str) -> None:
+    if not _ID.fullmatch(identity_id):
+        raise IdentityError(f"{short(identity_id)} is not an identity's id", "use letters, digits, - and _")
+    if len(reference) > LONGEST_TEXT:
+        raise IdentityError(f"the reference has more than {LONGEST_TEXT} characters", "give a shorter one")
+
+
+def _now() -> str:
+    return datetime.now(UTC).isoformat(timespec="seconds")

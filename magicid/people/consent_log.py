@@ -1,0 +1,293 @@
+"""The files in which a run stores consent events. Only `consent` and `permission` use this module.
+
+    consent/events/<hash>/<sequence>.json   one event of one person; the event with the highest sequence counts
+    consent/first-grants/<random>.jsonl     the first grants that one manifest gave, one row per person
+    consent/<time>-<random>.jsonl           events of earlier versions, in the order of their names
+
+`<hash>` is the name of the person's tombstone. An event file is created exclusively and never changes. Of several
+writers that want the same sequence number only one succeeds, so all processes see one order without using a clock.
+
+First grants are stored in batches because a manifest may name thousands of people. They are history only: permission
+checks do not read them, so they cannot reverse a withdrawal.
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+import re
+import uuid
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import asdict, dataclass, field
+from typing import Any, TypeVar
+
+from magicid import ids, storage
+from magicid.errors import StorageError
+from magicid.people.lists.consent import GRANTED, UNCONFIRMED, WITHDRAWN, is_plain_withdrawal
+from magicid.runs.tombstones import tombstone
+
+FOLDER = "consent"
+EVENTS, FIRST_GRANTS = f"{FOLDER}/events", f"{FOLDER}/first-grants"
+
+ERASED = "erased"  # status of the event that a deletion leaves when no withdrawal was in force
+COMMAND, MANIFEST, EARLIER_VERSION, DELETION, DAMAGED = (
+    "command", "manifest", "earlier version", "deletion", "damaged file",
+)  # fmt: skip
+
+_EVENT_FILE = re.compile(r"(\d+)\.json")
+_THREADS = 16  # object stores need tens of milliseconds per request
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+
+@dataclass(frozen=True)
+class ConsentEvent:
+    """One change of a person's consent.
+
+    Attributes:
+        identity_id: Empty in the event that a deletion leaves, and for a damaged file.
+        sequence: Position among the person's events, from 1. It is 0 for first grants and events of earlier versions.
+        status: `granted`, `withdrawn`, `unconfirmed` or `erased`.
+        source: `command`, `manifest`, `earlier version`, `deletion` or `damaged file`.
+        reference: The evidence, such as a form number or the text of the manifest's cell.
+        recorded_at: ISO 8601 time on the writer's clock. It is for display and never orders events.
+        legacy_file: The last file of an earlier version that named the person when this event was written.
+    """
+
+    identity_id: str
+    sequence: int
+    status: str
+    source: str
+    reference: str = ""
+    recorded_at: str = ""
+    legacy_file: str = ""
+
+    @property
+    def denies(self) -> bool:
+        """Whether the person may not be used while this event counts."""
+        return self.status not in (GRANTED, ERASED)
+
+
+@dataclass(frozen=True)
+class Snapshot:
+    """The last events of a run's people, by the hash of their id.
+
+    Attributes:
+        events: The event with the highest sequence.
+        legacy: The last event that an earlier version wrote.
+    """
+
+    events: Mapping[str, ConsentEvent] = field(default_factory=dict)
+    legacy: Mapping[str, ConsentEvent] = field(default_factory=dict)
+
+    def current(self, person: str) -> ConsentEvent | None:
+        """Return the event that counts for the hash of an id, or None if there is none.
+
+        An earlier version may still be writing during an upgrade. Its denial counts unless a sequenced event was
+        written in knowledge of it. Its grant never reverses a sequenced denial.
+        """
+        event, legacy = self.events.get(person), self.legacy.get(person)
+        if event is None or legacy is None:
+            return event or legacy
+        is_unseen_denial = legacy.denies and legacy.legacy_file != event.legacy_file
+        return legacy if is_unseen_denial and event.status != WITHDRAWN else event
+
+    def position(self, person: str) -> dict[str, Any]:
+        """Return the `sequence` and `legacy_file` of the event that follows this snapshot for the hash of an id."""
+        event, legacy = self.events.get(person), self.legacy.get(person)
+        return {"sequence": event.sequence + 1 if event else 1, "legacy_file": legacy.legacy_file if legacy else ""}
+
+
+def read(run: str, before: Snapshot | None = None, only: Collection[str] | None = None) -> Snapshot:
+    """Read the last event of every person, or of some people.
+
+    Args:
+        before: An earlier snapshot of the run. Its event files are not read again.
+        only: Identity ids. The cost then does not depend on how many other people have sequenced events.
+
+    Raises:
+        StorageError: The run cannot be read.
+    """
+    people = None if only is None else {tombstone(identity_id) for identity_id in only}
+    known = before.events if before else {}
+    last = {person: max(sequences) for person, sequences in _sequences(run, people).items() if sequences}
+    events = {person: known[person] for person in last if person in known and known[person].sequence == last[person]}
+    unread = [person for person in last if person not in events]
+    for person, event in zip(unread, in_parallel(lambda each: _read_last(run, each, last[each]), unread)):
+        if event is not None:
+            events[person] = event
+    legacy = _legacy_events(run)
+    named = legacy.keys() if people is None else [person for person in people if person in legacy]
+    return Snapshot(events, {person: legacy[person][-1] for person in named})
+
+
+def append(run: str, person: str, event: ConsentEvent) -> bool:
+    """Store an event under the hash of an id. Return False if another writer took its sequence number.
+
+    Raises:
+        StorageError: The run cannot be written.
+    """
+    return storage.create_bytes(_event_file(run, person, event.sequence), _line(event).encode())
+
+
+def first_grants(run: str) -> dict[str, ConsentEvent]:
+    """Read the first grants by the hash of the id. Raises StorageError."""
+    batches = in_parallel(_rows, _batch_files(run, FIRST_GRANTS))
+    return {
+        tombstone(row["identity_id"]): ConsentEvent(
+            row["identity_id"], 0, GRANTED, MANIFEST, row.get("reference", ""), row.get("recorded_at", "")
+        )
+        for rows in batches
+        for row in rows
+    }
+
+
+def add_first_grants(run: str, events: Sequence[ConsentEvent]) -> None:
+    """Store first grants as one file. Raises StorageError."""
+    if events:
+        text = "".join(_line(event) for event in events)
+        storage.write_bytes(storage.join(run, FIRST_GRANTS, f"{uuid.uuid4().hex}.jsonl"), text.encode())
+
+
+def all_events(run: str, identity_id: str | None = None) -> list[ConsentEvent]:
+    """Read every event of one person or of all people. Each person's events are adjacent and in order.
+
+    Raises:
+        StorageError: The run cannot be read.
+    """
+    people = None if identity_id is None else {tombstone(identity_id)}
+    legacy, first, sequences = _legacy_events(run), first_grants(run), _sequences(run, people)
+
+    def events_of(person: str) -> list[ConsentEvent]:
+        stored = (_read_event(run, person, sequence) for sequence in sorted(sequences.get(person, [])))
+        return [*legacy.get(person, []), *filter(None, [first.get(person), *stored])]
+
+    found = [events for events in in_parallel(events_of, people or {*legacy, *first, *sequences}) if events]
+    return [event for events in sorted(found, key=lambda each: ids.key(each[0].identity_id)) for event in events]
+
+
+def remove_personal_data(run: str, identity_id: str, before_sequence: int) -> list[str]:
+    """Remove a person's events below a sequence number, and the person's rows from the shared files.
+
+    Returns:
+        The files that were removed or rewritten, relative to the run.
+
+    Raises:
+        StorageError: The run cannot be read or written.
+    """
+    person, changed = tombstone(identity_id), []
+    for sequence in sorted(_sequences(run, {person})[person]):
+        if sequence < before_sequence:
+            changed.append(_event_file(run, person, sequence))
+            storage.remove(changed[-1])
+    folder = storage.join(run, EVENTS, person)
+    for name in storage.list_folder(folder)[0]:
+        if name.endswith(".partial"):  # left by a writer that was killed
+            changed.append(storage.join(folder, name))
+            storage.remove(changed[-1])
+    files = [*_batch_files(run, FOLDER), *_batch_files(run, FIRST_GRANTS)]
+    for file, rows in zip(files, in_parallel(_rows, files)):
+        kept = [row for row in rows if ids.key(row["identity_id"]) != ids.key(identity_id)]
+        if len(kept) < len(rows):
+            storage.write_bytes(file, "".join(json.dumps(row, sort_keys=True) + "\n" for row in kept).encode())
+            changed.append(file)
+    return [file.removeprefix(storage.join(run, "")) for file in changed]
+
+
+def in_parallel(function: Callable[[T], R], items: Iterable[T]) -> list[R]:
+    """Apply a function that waits for storage to all items, and return the results in order."""
+    listed = list(items)
+    if len(listed) <= 1:
+        return [function(item) for item in listed]
+    with ThreadPoolExecutor(_THREADS) as pool:
+        return list(pool.map(function, listed))
+
+
+def _line(event: ConsentEvent) -> str:
+    return json.dumps({name: value for name, value in asdict(event).items() if value != ""}, sort_keys=True) + "\n"
+
+
+def _event_file(run: str, person: str, sequence: int) -> str:
+    return storage.join(run, EVENTS, person, f"{sequence:08d}.json")
+
+
+def _sequences(run: str, people: Collection[str] | None) -> dict[str, list[int]]:
+    """List the stored sequence numbers of these hashes, or of all people."""
+    names: dict[str, list[str]] = {}
+    if people is None:
+        for file in storage.file_sizes(storage.join(run, EVENTS)):
+            person, _, name = file.partition("/")
+            names.setdefault(person, []).append(name)
+    else:
+        listed = in_parallel(lambda person: storage.list_folder(storage.join(run, EVENTS, person))[0], people)
+        names = dict(zip(people, listed))
+    return {
+        person: [int(found[1]) for name in files if (found := _EVENT_FILE.fullmatch(name))]
+        for person, files in names.items()
+    }
+
+
+def _read_last(run: str, person: str, sequence: int) -> ConsentEvent | None:
+    """Read a person's last event. A deletion may have replaced it with a later event since it was listed."""
+    while (event := _read_event(run, person, sequence)) is None:
+        later = [each for each in _sequences(run, {person})[person] if each > sequence]
+        if not later:
+            return None
+        sequence = max(later)
+    return event
+
+
+def _read_event(run: str, person: str, sequence: int) -> ConsentEvent | None:
+    """Read one event, or None if it is gone. A damaged file may have been a withdrawal, so it counts as one."""
+    try:
+        row = json.loads(storage.read_bytes(_event_file(run, person, sequence)))
+        texts = {name: str(row.get(name, "")) for name in ("identity_id", "reference", "recorded_at", "legacy_file")}
+        return ConsentEvent(sequence=sequence, status=str(row["status"]), source=str(row["source"]), **texts)
+    except (ValueError, KeyError, AttributeError):
+        return ConsentEvent("", sequence, WITHDRAWN, DAMAGED)
+    except StorageError as error:
+        if storage.is_missing(error):
+            return None
+        raise
+
+
+def _batch_files(run: str, folder: str) -> list[str]:
+    names = storage.list_folder(storage.join(run, folder))[0]
+    return [storage.join(run, folder, name) for name in names if name.endswith(".jsonl")]
+
+
+def _rows(file: str) -> list[dict[str, Any]]:
+    """Read a file with one row per person. Raises StorageError, also if the file is damaged."""
+    try:
+        rows = [json.loads(line) for line in storage.read_bytes(file).decode().splitlines()]
+        return [row | {"identity_id": str(row["identity_id"])} for row in rows]
+    except (ValueError, KeyError, TypeError) as error:
+        problem = f"the consent file {storage.public_name(file)} is damaged: {error}"
+        raise StorageError(problem, "restore it from a backup") from error
+
+
+def _legacy_events(run: str) -> Mapping[str, Sequence[ConsentEvent]]:
+    """Return the events that earlier versions wrote, oldest first, by the hash of the id."""
+    files = _batch_files(run, FOLDER)
+    # A deletion rewrites these files, so their names alone do not identify their content.
+    return _parse_legacy_files(tuple(zip(files, in_parallel(storage.file_version, files)))) if files else {}
+
+
+@functools.lru_cache(maxsize=8)
+def _parse_legacy_files(versioned_files: tuple[tuple[str, str], ...]) -> Mapping[str, Sequence[ConsentEvent]]:
+    events: dict[str, list[ConsentEvent]] = {}
+    files = [file for file, _ in versioned_files]
+    for file, rows in zip(files, in_parallel(_rows, files)):
+        for row in rows:
+            earlier, text = events.setdefault(tombstone(row["identity_id"]), []), str(row.get("consent") or "")
+            if not row.get("refused", True):
+                status = GRANTED
+            elif is_plain_withdrawal(text) or (earlier and earlier[-1].status != UNCONFIRMED):
+                status = WITHDRAWN
+            else:
+                status = UNCONFIRMED
+            name = file.rpartition("/")[2]
+            earlier.append(ConsentEvent(row["identity_id"], 0, status, EARLIER_VERSION, text, legacy_file=name))
+    return events

@@ -1,0 +1,71 @@
+"""`magicid identities withdraw`, `grant` and `history`."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from magicid import storage
+from magicid.cli import app
+from magicid.people import permission
+from magicid.people.manifests import ManifestRow
+from magicid.recipe import Identities
+from magicid.runs import tombstones
+
+
+def identities(*arguments: object):
+    return CliRunner().invoke(app, ["identities", *map(str, arguments)], env={"COLUMNS": "200"})
+
+
+@pytest.fixture
+def runs(tmp_path: Path) -> list[str]:
+    found = [str(tmp_path / name) for name in ("one", "two")]
+    for run in found:
+        storage.write_json(f"{run}/run.json", {})
+        permission.note(run, [ManifestRow(name, [], consent="form-1") for name in ("ada", "bo")], Identities())
+    return found
+
+
+def test_withdraw_and_grant_change_runs_and_history_lists_the_events(tmp_path: Path, runs: list[str]) -> None:
+    assert identities("withdraw", "ADA", "--run", tmp_path, "--reference", "[b]letter.pdf").exit_code == 0
+    assert [list(permission.read(run).withdrawn) for run in runs] == [["ada"], ["ada"]]
+    assert identities("grant", "ada", "--run", runs[0], "--reference", "form-2").exit_code == 0
+    assert [list(permission.read(run).withdrawn) for run in runs] == [[], ["ada"]]
+    events = [json.loads(line) for line in identities("history", "--run", runs[0], "--json").output.splitlines()]
+    assert [(e["identity_id"], e["sequence"], e["status"], e["source"], e["reference"]) for e in events] == [
+        ("ada", 0, "granted", "manifest", "form-1"),
+        ("ADA", 1, "withdrawn", "command", "[b]letter.pdf"),
+        ("ada", 2, "granted", "command", "form-2"),
+        ("bo", 0, "granted", "manifest", "form-1"),
+    ]
+    table = identities("history", "ada", "--run", runs[1]).output
+    assert "[b]letter.pdf" in table
+    assert table.endswith("ada has not consented: consent was withdrawn by command\n")
+
+
+def test_a_misspelt_id_is_reported_every_time(runs: list[str]) -> None:
+    for _ in range(2):
+        result = identities("withdraw", "aad", "--run", runs[0])
+        assert result.exit_code == 1
+        assert "aad is not in any of these runs yet" in result.output
+    assert list(permission.read(runs[0]).withdrawn) == ["aad"]
+
+
+def test_bad_input_does_not_keep_other_withdrawals_from_being_recorded(tmp_path: Path, runs: list[str]) -> None:
+    result = identities("withdraw", "../x", "bo", "--run", tmp_path / "missing", "--run", runs[0])
+    assert result.exit_code == 1
+    assert "is no run directory" in result.output
+    assert "'../x' is not an identity's id" in result.output
+    assert list(permission.read(runs[0]).withdrawn) == ["bo"]
+    assert not (tmp_path / "missing").exists()
+
+
+def test_a_grant_needs_a_reference_and_a_person_who_was_not_deleted(runs: list[str]) -> None:
+    tombstones.remember(runs[0], "bo")
+    for name, reference, problem in (("ada", " ", "has no reference"), ("bo", "form-2", "bo was deleted")):
+        result = identities("grant", name, "--run", runs[0], "--reference", reference)
+        assert result.exit_code == 1
+        assert problem in result.output
