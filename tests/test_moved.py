@@ -60,3 +60,12 @@ def test_functions_of_the_command_line_are_found_where_it_was_one_module() -> No
             assert all(getattr(importlib.import_module(package), name) for name in names.split())
     with pytest.raises(AttributeError):
         cli.no_such_name  # noqa: B018
+
+
+def test_released_constants_are_importable_from_their_released_modules() -> None:
+    """Both are defined elsewhere now, so removing an import that looks unused would break programs that use them."""
+    from magicid.erasure import TOMBSTONES
+    from magicid.selection import USED
+
+    assert TOMBSTONES == "erased"
+    assert {name: len(rewards) for name, rewards in USED.items()} == {"id": 1, "id+dy": 2, "all": 3}

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from magicid.backbones.base import Steers, TextEmbeddings
 from magicid.backbones.pipeline import PipelineBackbone
-from magicid.clips.mp4 import inflate_photo
+from magicid.clips.mp4 import inflate_photo, pan_photo
 from magicid.laboratory.tokens import TOKENS, with_tokens
 from magicid.training.lora import LoraState
 
@@ -58,3 +58,13 @@ class Sampler:
         s = self.backbone.recipe.sampling
         inflated = np.stack([inflate_photo(photo, s.frames, s.height, s.width) for photo in photos])
         return self.backbone.encode_video(inflated)
+
+    def moving(self, photos: NDArray[np.uint8], copies: int) -> Tensor:
+        """Return latents (P * copies, C, F, H, W) of clips that pan, rotate and zoom across each photo."""
+        sampling = self.backbone.recipe.sampling
+        clips = [
+            pan_photo(photo, sampling.frames, sampling.height, sampling.width, seed=1000 * photo_index + copy_index)
+            for photo_index, photo in enumerate(photos)
+            for copy_index in range(copies)
+        ]
+        return self.backbone.encode_video(np.stack(clips))

@@ -22,7 +22,7 @@ class Variant:
     Attributes:
         method: its name in the tables.
         overrides: dotted recipe keys that differ from the recipe: of repository, hpo and selection, and the steps,
-            captions and single pictures of sft.
+            captions, moving copies and single pictures of sft.
         named: whether results name what differs; not where `method` alone says it.
         steps: measured after these, beyond the SFT; empty: after those of the plan.
     """
@@ -120,6 +120,28 @@ DEV_CAPTIONS = Plan(
     ),
     hpo_steps=(50,),
     sft_steps=(20, 40, 60, 120, 170, 240, 360),
+    overrides=PREFERENCES,
+)
+
+# The strength of preference training, after an SFT that uses moving copies of the photos instead of captions.
+DEV_MOVING = Plan(
+    variants=(
+        Variant("hpo"),
+        *(Variant("hpo", {"hpo.learning_rate": rate}) for rate in (3e-5, 3e-4)),
+        *(Variant("hpo", {"hpo.beta": beta}) for beta in (50.0, 500.0)),
+        Variant("hpo", {"hpo.anchor": 1.0}),
+        Variant("hpo", NO_COPIES),
+    ),
+    hpo_steps=(25, 50, 100),
+    sft_steps=(20, 40, 60, 120),
+    overrides={**PREFERENCES, "sft.moving": 2, "sft.captions": False},
+)
+
+# How few HPO steps are enough at a higher learning rate.
+DEV_STEPS = Plan(
+    variants=(Variant("hpo"), *(Variant("hpo", {"hpo.learning_rate": rate}) for rate in (2e-4, 4e-4))),
+    hpo_steps=(6, 12, 25, 50),
+    sft_steps=(120,),
     overrides=PREFERENCES,
 )
 
@@ -228,7 +250,9 @@ SMALL = Plan(
 PLANS = {
     "small": SMALL,
     "dev": DEV,
+    "dev-moving": DEV_MOVING,
     "dev-captions": DEV_CAPTIONS,
+    "dev-steps": DEV_STEPS,
     "dev-cheaper": DEV_CHEAPER,
     "dev-likeness": DEV_LIKENESS,
     "cheaper": CHEAPER,

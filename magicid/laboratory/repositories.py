@@ -36,6 +36,7 @@ class Start(NamedTuple):
         steps: of the SFT.
         pictures: share of them on single frames.
         clips, sampling_steps: of V_t; None, the recipe's.
+        moving: number of moving copies of each photo that the SFT also trained on.
     """
 
     captions: bool
@@ -43,17 +44,18 @@ class Start(NamedTuple):
     pictures: float = 0.0
     clips: int | None = None
     sampling_steps: int | None = None
+    moving: int = 0
 
     @classmethod
     def of(cls, settings: Recipe) -> Start:
         """Of a variant's settings."""
         sft, steps = settings.sft, sampling_steps(settings, schema.TRAINED_CLIP)
-        return cls(sft.captions, sft.steps, sft.pictures, settings.repository.trained_clips, steps)
+        return cls(sft.captions, sft.steps, sft.pictures, settings.repository.trained_clips, steps, sft.moving)
 
     @property
     def method(self) -> str:
         """The SFT, as the tables name it."""
-        return "sft" + "_captions" * self.captions
+        return "sft" + "_moving" * bool(self.moving) + "_captions" * self.captions
 
 
 class Repositories:
@@ -108,7 +110,9 @@ class Repositories:
         number = start.clips or settings.trained_clips
         prompts = [self.prompts[i % len(self.prompts)] for i in range(number)]
         seeds = [settings.seed + TRAINED_SEED + i for i in range(number)]
-        training = f"{'-'.join(map(str, start))}/{self.seed}/{self.recipe.sft.learning_rate:g}"
+        # Clip ids decide the order of pairs, so the ids behind the published results must not name `moving`.
+        named = start if start.moving else start[:-1]
+        training = f"{'-'.join(map(str, named))}/{self.seed}/{self.recipe.sft.learning_rate:g}"
         clips, latents = [], []
         for person, adapter, photos in zip(self.people, trained, static):
             clips += wanted(schema.TRAINED_CLIP, person.name, prompts, seeds, training=training)

@@ -161,12 +161,18 @@ class Study:
     def _self_reconstruction(self, static: Sequence[Tensor]) -> dict[Start, list[LoraState]]:
         """SFT on photos held still under one caption, the paper's, and all others that variants begin with."""
         starts, found = self._starts(self.plan.variants), dict[Start, list[LoraState]]()
-        papers = {(False, 0.0)} if self.plan.sft_steps else set()
-        for captions, pictures in sorted({*papers, *((start.captions, start.pictures) for start in starts)}):
-            mine = [start for start in starts if (start.captions, start.pictures) == (captions, pictures)]
-            method, steps = Start(captions, 0).method, [start.steps for start in mine]
-            trained = self._sft(method, static, self.plan.sft_steps, steps, captions, pictures=pictures)
-            found |= {start: trained[start.steps] for start in mine}
+        # Starts with the same training data share one SFT. The paper's is measured even if no variant starts from it.
+        by_data: dict[tuple[int, bool, float], list[Start]] = {(0, False, 0.0): []} if self.plan.sft_steps else {}
+        for start in starts:
+            by_data.setdefault((start.moving, start.captions, start.pictures), []).append(start)
+        for (moving, captions, pictures), sharing in sorted(by_data.items()):
+            clips = [
+                torch.cat([still, self.sampler.moving(person.photos, moving)]) if moving else still
+                for person, still in zip(self.people, static)
+            ]
+            method, steps = Start(captions, 0, moving=moving).method, [start.steps for start in sharing]
+            trained = self._sft(method, clips, self.plan.sft_steps, steps, captions, pictures=pictures)
+            found |= {start: trained[start.steps] for start in sharing}
         return found
 
     def _true_clips(self, at: Sequence[int]) -> None:
@@ -205,7 +211,10 @@ class Study:
                 return {s: [{key: both[key][k] for key in both} for k in everybody] for s, both in found.items()}
         settings, trained = self.recipe.sft.model_copy(update={"pictures": pictures}), []
         for person, own in zip(self.people, clips):
-            texts = [self.sampler.text(told) for told in prompts or captions_of(self.recipe, person, captions)]
+            clip_prompts = list(prompts or captions_of(self.recipe, person, captions))
+            # Moving copies come last and use the plain prompt, because a caption describes a person who stands still.
+            clip_prompts += [for_class(self.recipe.sft.prompt, CLASS_WORD)] * (len(own) - len(clip_prompts))
+            texts = [self.sampler.text(prompt) for prompt in clip_prompts]
             train = self._tokens if method == "magicme" else self._trainer.sft
             trained.append(train(f"{method} of {person.name}", own, texts, settings, at))
         adapters = {step: [each[step] for each in trained] for step in at}

@@ -41,6 +41,12 @@ from magicid.schema import (
 )
 from magicid.storage import sha256_json
 
+# USED is defined in magicid.recipe.needed, and was released under this module's name.
+__all__ = [
+    "DYNAMIC_PAIR", "LOOKED_AT", "STATIC_PAIR", "STILL_PAIR", "USED", "Selection", "dominates", "lower_front",
+    "select_pairs", "upper_front", "with_faces", "with_identity_reward", "with_stills",
+]  # fmt: skip
+
 STATIC_PAIR, DYNAMIC_PAIR, STILL_PAIR = "P_id", "P_dy", "P_still"
 # Frames of a clip in which HPO follows a face: one is decoded with all before it, so later ones cost more.
 LOOKED_AT = 9

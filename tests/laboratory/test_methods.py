@@ -43,3 +43,8 @@ def test_a_plan_changes_what_recipes_have_and_tells_its_variants_apart(name: str
     for variant in plan.variants:
         settings.with_overrides(dict(variant.overrides))
     assert len({(variant.method, variant.setting) for variant in plan.variants}) == len(plan.variants)
+
+
+def test_released_plans_remain_available() -> None:
+    released = "small dev dev-moving dev-captions dev-steps dev-cheaper dev-likeness cheaper likeness pairs full"
+    assert set(released.split()) <= PLANS.keys()

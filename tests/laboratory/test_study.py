@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -11,6 +12,7 @@ from magicid import recipe
 from magicid.laboratory.measuring import Measuring, measuring
 from magicid.laboratory.methods import Plan, Variant
 from magicid.laboratory.study import Study
+from magicid.laboratory.training import Trainer
 from magicid.recipe import Recipe
 from magicid.schema import MetricRow
 
@@ -85,3 +87,19 @@ def test_a_study_goes_on_where_it_was(tmp_path: Path) -> None:
             for name, value in columns.items():
                 rounded = isinstance(value, (float, list))
                 assert others[name] == (pytest.approx(value, rel=1e-3, abs=1e-3) if rounded else value), name
+
+
+@pytest.mark.studies
+def test_moving_copies_of_the_photos_are_trained_on(tmp_path: Path) -> None:
+    settings = recipe.load("face-world", {**SMALLEST, "sft.moving": 2, "sft.captions": False})
+    plan = Plan(variants=(Variant("hpo"),), hpo_steps=(1,), people=1, prompts=1)
+    with (
+        measuring(settings, 1) as pool,
+        mock.patch.object(Trainer, "sft", autospec=True, side_effect=Trainer.sft) as sft,
+    ):
+        rows = Study(plan, 0, settings, pool, tmp_path).run()
+    assert {row.method for row in rows} == {"base", "renderer", "sft_moving", "hpo"}
+    _, _, latents, texts, *_ = sft.call_args.args
+    assert len(latents) == len(texts) == 6 + 2 * 6  # Six photos, and two copies of each.
+    change_over_time = latents[:, :, 1:].diff(dim=2).abs().flatten(1).mean(1)
+    assert change_over_time[6:].min() > change_over_time[:6].max()
