@@ -1,23 +1,99 @@
-"""The studies, which `make test` leaves out, passed with what they measure as it is now."""
+"""The studies, which `make test` leaves out, must run again when the code or models behind them change."""
 
 from __future__ import annotations
+
+import hashlib
 
 import pytest
 
 from tests import studies
 
+MODULE = b'''
+"""A module."""
+WIDTH = 8
+"""In pixels."""
 
-def test_what_they_measure_has_not_changed_since() -> None:
+def loss(error, weight=None):
+    """Return the loss."""
+    steps = Field(3, description="Number of steps.")
+    return f"{error * 2:>{WIDTH}} {'mean'!r}", -steps  # A comment.
+'''
+
+
+def fingerprint(name: str, content: bytes) -> str:
+    return hashlib.sha256(studies.significant_content(name, content)).hexdigest()
+
+
+@pytest.fixture(scope="module")
+def source_names() -> set[str]:
+    return {path.relative_to(studies.ROOT).as_posix() for path in studies.sources()}
+
+
+def test_the_studies_passed_with_the_current_sources() -> None:
     assert studies.passed(), studies.CHANGED
 
 
+def test_everything_that_computes_a_result_is_covered(source_names: set[str]) -> None:
+    assert source_names >= {
+        "magicid/training/loss.py",
+        "magicid/rewards/selection.py",
+        "magicid/backbones/pipeline.py",
+        "magicid/video_models/wan21.py",
+        "magicid/clips/steering.py",
+        "magicid/evaluation/metrics/faces.py",
+        "magicid/recipe/training.py",
+        "magicid/recipes/face-world.toml",
+        "magicid/world/weights/identity/recognizer.onnx",
+        "magicid/laboratory/study.py",
+        "tests/laboratory/test_study.py",
+        "cluster/requirements.lock",
+    }
+
+
+def test_code_that_computes_no_result_is_not_covered(source_names: set[str]) -> None:
+    unrelated = ("serve/", "ray_jobs/", "magicid/cli/", "magicid/storage.py", "magicid/world/README.md")
+    assert [name for name in source_names if name.startswith(unrelated)] == []
+
+
+def test_the_digest_follows_the_content_of_a_source(tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
+    source = tmp_path / "loss.py"
+    monkeypatch.setattr(studies, "ROOT", tmp_path)
+    monkeypatch.setattr(studies, "sources", lambda: [source])
+    digests = []
+    for content in (MODULE, MODULE + b"# A comment.", MODULE + b"WIDTH = 9"):
+        source.write_bytes(content)
+        digests.append(studies.digest())
+    assert digests[0] == digests[1] != digests[2]
+
+
 @pytest.mark.parametrize(
-    "name",
-    ["magicid/world/weights/identity/recognizer.onnx", "magicid/laboratory/study.py", "tests/laboratory/test_study.py"],
+    ("name", "content", "old", "new", "matters"),
+    [
+        ("a.py", MODULE, b"A module.", b"The module.", False),
+        ("a.py", MODULE, b'"""In pixels."""', b"", False),
+        ("a.py", MODULE, b'"""Return the loss."""', b"", False),
+        ("a.py", MODULE, b"Number of steps.", b"Steps.", False),
+        ("a.py", MODULE, b"(error, weight=None)", b"(\n    error,\n    weight=None,\n)", False),
+        ("a.py", MODULE, b"* 2", b"* 2.0", True),
+        ("a.py", MODULE, b"Field(3", b"Field(4", True),
+        ("a.py", MODULE, b"mean", b"sum", True),
+        ("a.py", MODULE, b"weight=None", b"weight", True),
+        ("a.py", MODULE, b"-steps", b"+steps", True),
+        ("a.toml", b"steps = 60  # enough", b"enough", b"plenty", False),
+        ("a.toml", b"steps = 60  # enough", b"60", b"50", True),
+        ("a.lock", b"torch==2.15.0 \\\n    --hash=sha256:ab\n    # via peft", b"peft", b"magicid", False),
+        ("a.lock", b"torch==2.15.0 \\\n    --hash=sha256:ab\n    # via peft", b"2.15", b"2.16", True),
+        ("a.onnx", b"# weights", b"weights", b"others", True),
+    ],
+    ids=lambda value: "module" if value is MODULE else None,
 )
-def test_a_change_is_noticed(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    path = studies.ROOT / name
-    assert path in studies.sources()
-    before, others = studies.digest(), [other for other in studies.sources() if other != path]
-    monkeypatch.setattr(studies, "sources", lambda: others)
-    assert studies.digest() != before
+def test_only_edits_that_can_change_a_result_matter(
+    name: str, content: bytes, old: bytes, new: bytes, matters: bool
+) -> None:
+    assert old in content
+    assert (fingerprint(name, content) != fingerprint(name, content.replace(old, new))) == matters
+
+
+def test_the_fingerprint_is_the_same_on_every_python_version() -> None:
+    """CPython 3.11.7, 3.12.1 and 3.13.0 all gave this value."""
+    assert fingerprint("a.py", MODULE)[:16] == "b14b4b4c401e1ed4"
