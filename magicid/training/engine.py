@@ -65,6 +65,7 @@ class Engine:
         self.shapes = {name: tuple(parameter.shape) for name, parameter in self._policy.items()}
         self.on_update: Callable[[], None] = lambda: None
         self._sum: list[Tensor] | None = None
+        self._has_gradient = False  # whether any gradient in `_sum` was non-zero before it was weighted
         self._max_grad_norm, self._learning_rate, self._weight_decay = 1.0, 0.0, 0.0
         self._optimizer = torch.optim.AdamW(list(self._policy.values()), lr=0.0, betas=BETAS, eps=EPSILON)
         self._build()
@@ -87,8 +88,13 @@ class Engine:
     # --- gradients ---------------------------------------------------------------------------------------------
 
     def gradients(self, value: Tensor) -> list[Tensor]:
-        """Gradient of a scalar by each LoRA tensor, in this worker only; the graph is freed."""
-        found = torch.autograd.grad(value, list(self._policy.values()), allow_unused=True)
+        """Return this worker's gradient of a scalar for each LoRA tensor, and free the graph.
+
+        A tensor that the scalar does not depend on gets zeros. If that is true of all of them, `step` raises an error.
+        """
+        found: Sequence[Tensor | None] = [None] * len(self._policy)
+        if value.requires_grad:
+            found = torch.autograd.grad(value, list(self._policy.values()), allow_unused=True)
         shapes = self.shapes.values()
         return [
             torch.zeros(shape, device=self.device) if gradient is None else gradient.float()
@@ -97,6 +103,7 @@ class Engine:
 
     def accumulate(self, gradients: Sequence[Tensor], weight: float = 1.0) -> None:
         """Add weighted gradients to this worker's sum; `step` takes the mean of the sums over the workers."""
+        self._has_gradient = self._has_gradient or any(bool(gradient.any()) for gradient in gradients)
         if self._sum is None:
             self._sum = [gradient * weight for gradient in gradients]
         else:
@@ -109,7 +116,7 @@ class Engine:
 
     def discard(self) -> None:
         """Forget the gradients of the step."""
-        self._sum = None
+        self._sum, self._has_gradient = None, False
 
     def finite(self) -> bool:
         """Whether all gradients of this worker are finite."""
@@ -117,12 +124,26 @@ class Engine:
 
     # --- update ------------------------------------------------------------------------------------------------
 
-    def step(self, rate: float = 1.0) -> float:
-        """Average over workers, clip, update at `rate` times the learning rate; returns the gradient norm before
-        clipping."""
+    def step(self, rate: float = 1.0, *, saturated: bool = False) -> float:
+        """Average the gradients over the workers, clip them and update the LoRA. Return their norm before clipping.
+
+        Args:
+            rate: factor on the learning rate.
+            saturated: the loss is so flat that its gradient may underflow to zero, which is then no error.
+
+        Raises:
+            TrainingError: the gradient is zero for every LoRA tensor on every worker. All workers raise it together,
+                and nothing is updated. Single tensors may have none: A has none while B is still zero.
+        """
         if self._sum is None:
             raise TrainingError("a step without gradients", "call backward first")
-        gradients, self._sum = self._sum, None
+        gradients, workers_with_gradient = self._sum, self.sum_over_workers(torch.tensor([float(self._has_gradient)]))
+        self.discard()
+        if not workers_with_gradient and not saturated:
+            raise TrainingError(
+                "no gradient reached the adapter, so training would not change it",
+                "check that the adapter is active, and that no hook or attention backend detaches its layers",
+            )
         self._set_hyperparameters(rate * self._learning_rate, self._weight_decay)
         norm = self._update(gradients)
         self.on_update()

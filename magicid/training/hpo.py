@@ -42,6 +42,7 @@ LOGGED = (
     "reference_loser",
 )
 FOLLOWED = ("likeness", "held")  # logged too where a face is followed: its cosine, the distance to the reference
+_SATURATED = 1e-12  # Below this mean gradient factor all pairs are learned, and their gradient may underflow to zero.
 
 
 class Pairs(Protocol):
@@ -109,7 +110,8 @@ def train_hpo(
     Raises:
         NonFiniteLossError: on all workers together; the last checkpoint is kept.
         ReferenceMovedError: a checkpoint was pinned to another reference.
-        TrainingError: no pairs, or a checkpoint of other settings or pairs.
+        TrainingError: no pairs, a checkpoint of other settings or pairs, or a step in which no gradient reaches the
+            adapter.
         Exception: what loading a pair, `validate` or `on_log` raised on one worker, on all workers together.
     """
     order = PairOrder(pairs.kinds, settings.batch_size, settings.static_share, settings.seed)
@@ -157,8 +159,8 @@ def train_hpo(
                     engine, backbone, followed, own, settings, levels, trainer.shift, guidance_scale
                 )
         means = progress.agree(sums / settings.batch_size, step)
-        norm = engine.step(rate_factor(settings, step))
         row = dict(zip(logged, means.tolist()))
+        norm = engine.step(rate_factor(settings, step), saturated=row["gradient_factor"] < _SATURATED)
         row |= {"gradient_norm": norm, "steps_per_second": 1 / (time.perf_counter() - began)}
         # Before the checkpoint: one that is there says that its validation is done. Every draw of the training has a
         # generator of its own, so that what the validation draws changes nothing.

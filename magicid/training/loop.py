@@ -91,9 +91,12 @@ class Progress:
             value = call()
         except Exception as error:
             problem = error
-        for found in self.engine.gather(problem and _sendable(problem)):
-            if found is not None:
-                raise found from problem
+        try:
+            for found in self.engine.gather(problem and _sendable(problem)):
+                if found is not None:
+                    raise found from problem
+        finally:
+            found = problem = None  # Otherwise the error and this frame form a cycle that keeps the call's tensors.
         return value  # type: ignore[return-value]  # no worker has a problem, so there is a value
 
     def shares(self, visits: Sequence[Visit], shape: Callable[[Visit], object]) -> list[list[tuple[Visit, float]]]:

@@ -46,7 +46,7 @@ def train_sft(
 
     Raises:
         NonFiniteLossError: on all workers together; the last checkpoint is kept.
-        TrainingError: no clips, or a checkpoint of other settings.
+        TrainingError: no clips, a checkpoint of other settings, or a step in which no gradient reaches the adapter.
     """
     if not clips:
         raise TrainingError("there are no photo clips to train on", "check the identity's photos")

@@ -8,6 +8,7 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
+import pytest
 import safetensors.torch
 import torch
 import torch.distributed as dist
@@ -24,7 +25,7 @@ from tiny_backbone import (
 from torch import Tensor
 
 from magicid import recipe
-from magicid.errors import NonFiniteLossError, StorageError
+from magicid.errors import NonFiniteLossError, StorageError, TrainingError
 from magicid.training import lora
 from magicid.training.engine import Engine
 from magicid.training.engines import create_engine
@@ -124,6 +125,9 @@ def stop_together() -> None:
                 raise
         else:
             raise AssertionError(f"nothing stopped worker {engine.rank}")
+    backbone.transformer.proj_out.register_forward_hook(lambda module, args, output: output.detach())
+    with pytest.raises(TrainingError, match="no gradient reached the adapter"):
+        train_hpo(engine, backbone, MemoryPairs(), reference_for(engine), settings(), trainer, 6.0)
     assert [float(x) for x in engine.sum_over_workers(torch.ones(2))] == [2.0, 2.0]  # the workers are still in step
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 from typing import ClassVar
 
@@ -29,9 +30,9 @@ from magicid.training import lora
 from magicid.training.checkpoint import CheckpointStore
 from magicid.training.engine import Engine
 from magicid.training.engines import create_engine
-from magicid.training.hpo import LOGGED, rate_factor, train_hpo
+from magicid.training.hpo import LOGGED, load_batch, rate_factor, reference_errors, train_hpo
 from magicid.training.loop import Progress
-from magicid.training.pairs import draw
+from magicid.training.pairs import Visit, draw
 from magicid.training.sft import shown_in_step, train_sft
 
 CLIPS = {f"photo{i}": torch.randn(SHAPE, generator=torch.Generator().manual_seed(i)) for i in range(3)}
@@ -343,6 +344,30 @@ def test_bfloat16_follows_float32_with_float32_adapters() -> None:
         assert all(tensor.dtype == torch.float32 for tensor in results[-1].lora_state.values())
     losses = [[row["loss"] for row in result.history] for result in results]
     assert losses[1] == pytest.approx(losses[0], rel=0.05)
+
+
+@pytest.mark.parametrize("skipped", [{"own1"}, {"own0", "own1", "own2"}])
+def test_hpo_skips_clips_whose_face_is_too_large_to_decode(skipped: set[str], caplog) -> None:
+    engine, backbone, trainer = make()
+    faces, settings, reference = followed(), hpo_settings(steps=1, likeness=1.0), reference_of(engine)
+    usable = {name: clip for name, clip in faces.clips.items() if name not in skipped}
+    without = replace(faces, clips=usable) if usable else None
+    expected = train_hpo(engine, backbone, MemoryPairs(), reference, settings, trainer, 6.0, followed=without)
+    faces.likeness.look = lambda clip_id, landmarks, seed, number: None if clip_id in skipped else number
+    result = train_hpo(engine, backbone, MemoryPairs(), reference, settings, trainer, 6.0, followed=faces)
+    assert equal(result.lora_state, expected.lora_state)
+    assert f"skips {len(skipped)} of 3 clips" in caplog.text
+
+
+def test_reference_errors_of_another_batch_layout_are_not_reused() -> None:
+    """Checkpoints of earlier versions hold errors of both clips in one batch, although the policy saw each alone."""
+    engine, backbone, trainer = make()
+    batch = load_batch(engine, MemoryPairs(), [(Visit("dy0", 0), 1.0)], hpo_settings(), trainer)
+    kept = {"dy0/0": (-1.0, -1.0)}
+    assert reference_errors(engine, backbone, batch, 6.0, kept)[0] == -1
+    for _ in range(2):
+        assert reference_errors(engine, backbone, batch, 6.0, kept, short_of_memory=True)[0] > 0
+    assert backbone.calls == 2  # once for each clip, and then from the cache
 
 
 def test_wrong_lora_tensors_and_modules_are_errors() -> None:
