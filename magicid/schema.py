@@ -240,6 +240,7 @@ class MetricRow:
     face_consistency: float | None = None  # mean cosine between the faces of two frames, metric recogniser
     siglip_t: float | None = None  # as clip_t and clip_i, by SigLIP
     siglip_i: float | None = None
+    model_revision: int = 0  # `VideoModel.revision` of the code that sampled the clip
 
 
 T = TypeVar("T")

@@ -1,8 +1,8 @@
 """A diffusers pipeline of which only some parts are loaded; what is particular to a model is in its own file of
 `video_models`.
 
-Prompts, sampling and LoRA loading go through the pipeline's own code, so that a published adapter behaves here exactly
-as it will in anybody's plain `pipeline(...)`.
+Prompts, sampling and LoRA loading go through the pipeline's own code, so that a published adapter has the same effect
+here as in a plain `pipeline(...)`. The module `scheduler` lists where sampling follows the model's authors instead.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import copy
 import inspect
 import logging
 from collections.abc import Callable, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +24,7 @@ from diffusers import FlowMatchEulerDiscreteScheduler
 from torch import Tensor, nn
 
 from magicid import video_models
-from magicid.backbones import adapter_slot, faster, offload
+from magicid.backbones import adapter_slot, autoencoder, faster, offload
 from magicid.backbones.base import Steers, TextEmbeddings, stack_text
 from magicid.backbones.experts import Experts
 from magicid.backbones.mixed_lora import LoraWeights, MixedLora
@@ -32,6 +32,7 @@ from magicid.backbones.onednn import convolutions_for
 from magicid.backbones.people import Apart, Origins, People, attending
 from magicid.backbones.prompt_length import prompt_length
 from magicid.backbones.regions import Grid
+from magicid.backbones.scheduler import EvenStepsScheduler, float32_velocity
 from magicid.errors import BackboneError
 from magicid.models.face_detector import FaceDetector
 from magicid.models.locations import base_sha256, resolve
@@ -256,30 +257,46 @@ class PipelineBackbone:
 
     @torch.no_grad()
     def encode_video(self, frames_BFHWC: np.ndarray) -> Tensor:
-        """uint8 RGB clips (B, F, H, W, 3) -> float32 latents (B, C, F', H', W') on the device: the posterior's mode."""
-        vae = self._need("vae")
-        video = torch.from_numpy(np.ascontiguousarray(frames_BFHWC)).to(self.device).permute(0, 4, 1, 2, 3)
-        video = (video.float() / 127.5 - 1).to(vae.dtype)
-        with convolutions_for(video):
-            latents = vae.encode(video).latent_dist.mode()
-        return self.model.to_transformer_scale(latents.float(), self._config("vae"))
+        """Encode uint8 RGB clips (B, F, H, W, 3) as float32 latents (B, C, F', H', W'), the posterior's mode.
+
+        Raises:
+            GenerationError: the encoder's result is not finite, even in float32.
+        """
+        frames = torch.from_numpy(np.ascontiguousarray(frames_BFHWC)).to(self.device).permute(0, 4, 1, 2, 3)
+
+        def encode(vae: Any) -> Tensor:
+            video = (frames.float() / 127.5 - 1).to(vae.dtype)
+            with convolutions_for(video), autoencoder.releasing_cache(vae):
+                return vae.encode(video).latent_dist.mode().float()
+
+        latents = autoencoder.finite_result(self._need("vae"), encode, frames, "encoder")
+        return self.model.to_transformer_scale(latents, self._config("vae"))
 
     @torch.no_grad()
     def decode(self, latents_BCFHW: Tensor) -> np.ndarray:
-        """Latents -> uint8 RGB clips (B, F, H, W, 3)."""
-        pixels = self.pixels(latents_BCFHW.to(self.device)).round().to(torch.uint8)
+        """Decode latents (B, C, F', H', W') as uint8 RGB clips (B, F, H, W, 3).
+
+        Raises:
+            GenerationError: the latents are not finite, or the decoder's result is not, even in float32.
+        """
+        latents = latents_BCFHW.to(self.device)
+        video = autoencoder.finite_result(self._need("vae"), partial(self._decode_with, latents), latents, "decoder")
+        pixels = video.div_(2).add_(0.5).clamp_(0, 1).mul_(255).round_().to(torch.uint8)  # `pixels`, without copies
         return pixels.permute(0, 2, 3, 4, 1).cpu().numpy()
 
     def pixels(self, latents_BCFHW: Tensor) -> Tensor:
-        """Latents -> RGB clips float32 (B, 3, F, H, W), 0..255. Differentiable."""
-        vae = self._need("vae")
+        """Decode latents as float32 RGB clips (B, 3, F, H, W), 0..255, with a gradient. NaN is passed on."""
+        return (self._decode_with(latents_BCFHW, self._need("vae")) / 2 + 0.5).clamp(0, 1) * 255
+
+    def _decode_with(self, latents_BCFHW: Tensor, vae: Any) -> Tensor:
+        """Return the decoder's output, float32 (B, 3, F, H, W), about -1..1."""
         latents = self.model.to_vae_scale(latents_BCFHW.float(), self._config("vae"))
         scaled = latents.to(vae.dtype)
-        with convolutions_for(scaled), offload.saved_activations(self.recipe):
+        with convolutions_for(scaled), offload.saved_activations(self.recipe), autoencoder.releasing_cache(vae):
             video = vae.decode(scaled, return_dict=False)[0].float()
         if vae.dtype == torch.float16 and video.requires_grad:
-            _keep_small_gradients(latents, video)
-        return (video / 2 + 0.5).clamp(0, 1) * 255
+            autoencoder.keep_small_gradients(latents, video)
+        return video
 
     def predict_velocity(
         self, latents_BCFHW: Tensor, sigma_B: Tensor, text: TextEmbeddings, guidance_scale: float | Tensor
@@ -436,17 +453,18 @@ class PipelineBackbone:
         self.pipeline.scheduler = self.new_scheduler()
         for transformer in self._transformers(self.pipeline):
             faster.begin_clip(transformer, self.recipe.backbone.cache if cached else "")
-        latents = self.pipeline(
-            height=sampling.height,
-            width=sampling.width,
-            num_frames=sampling.frames,
-            num_inference_steps=sampling.steps,
-            latents=self._noise(seeds),
-            output_type="latent",
-            return_dict=False,
-            callback_on_step_end=after_step,
-            **self.call_arguments({name: t.to(self.device, self.transformer.dtype) for name, t in text.items()}),
-        )[0]
+        with float32_velocity(self._transformers(self.pipeline)):
+            latents = self.pipeline(
+                height=sampling.height,
+                width=sampling.width,
+                num_frames=sampling.frames,
+                num_inference_steps=sampling.steps,
+                latents=self._noise(seeds),
+                output_type="latent",
+                return_dict=False,
+                callback_on_step_end=after_step,
+                **self.call_arguments({name: t.to(self.device, self.transformer.dtype) for name, t in text.items()}),
+            )[0]
         return latents.float()
 
     def _noise(self, seeds: Sequence[int]) -> Tensor:
@@ -459,12 +477,12 @@ class PipelineBackbone:
         return self.model.call_arguments(text, self.recipe.sampling)
 
     def new_scheduler(self) -> FlowMatchEulerDiscreteScheduler:
-        """A scheduler of its own for one call: schedulers are stateful."""
+        """Return a scheduler with the recipe's shift. Schedulers are stateful, so each clip needs a new one."""
         shift = self.recipe.sampling.shift
         settings = copy.deepcopy(dict(self.pipeline.scheduler.config))
         if isinstance(self.pipeline.scheduler, FlowMatchEulerDiscreteScheduler):
-            return FlowMatchEulerDiscreteScheduler.from_config(settings, shift=shift)
-        return FlowMatchEulerDiscreteScheduler(shift=shift)
+            return EvenStepsScheduler.from_config(settings, shift=shift)
+        return EvenStepsScheduler(shift=shift)
 
     def with_sampling(self, **changes: Any) -> PipelineBackbone:
         """The same model under other sampling settings, with a memory of prompts of its own.
@@ -531,18 +549,6 @@ def _face_detector(folder: Path, size: int, threshold: float) -> FaceDetector:
 def part_dtypes(model: VideoModel, dtype: torch.dtype) -> dict[str, torch.dtype]:
     """The dtype of each of a pipeline's parts, `default` for those not named, where the transformer's is `dtype`."""
     return {part: _DTYPES[name] for part, name in model.dtypes(str(dtype).removeprefix("torch.")).items()}
-
-
-def _keep_small_gradients(latents: Tensor, video: Tensor) -> None:
-    """Between the two gradients have a largest value of 1: float16 rounds those of a clip's single pixels to 0."""
-    peaks: list[Tensor] = []
-
-    def down(gradient: Tensor) -> Tensor:
-        peaks.append(gradient.abs().amax().clamp_min(torch.finfo(torch.float32).tiny))
-        return gradient / peaks[-1]
-
-    video.register_hook(down)
-    latents.register_hook(lambda gradient: gradient * peaks[-1])
 
 
 HunyuanBackbone = WanBackbone = PipelineBackbone  # earlier names, by which programs may import it

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from tokenizers import Tokenizer
 
+from magicid import video_models
 from magicid.models.locations import resolve
 from magicid.recipe import Recipe
 
@@ -45,8 +46,9 @@ def prompt_length(recipe: Recipe, text: str) -> PromptLength:
     tokenizer = _tokenizer(resolve(settings.path) / "tokenizer")
     # HunyuanVideo's own template is cropped from the embeddings but for one token: as many as begin a bare text.
     template = settings.prompt_template or "{}"
-    tokens = len(tokenizer.encode(text, add_special_tokens=False).ids)
-    around = len(tokenizer.encode(template.format(text)).ids) - tokens
+    cleaned = video_models.get(settings.kind).cleaned
+    tokens = len(tokenizer.encode(cleaned(text), add_special_tokens=False).ids)
+    around = len(tokenizer.encode(cleaned(template.format(text))).ids) - tokens
     return PromptLength(tokens, settings.max_sequence_length - around)
 
 

@@ -10,7 +10,7 @@ import itertools
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from magicid import schema
+from magicid import schema, video_models
 from magicid.clips.prompts import for_class
 from magicid.recipe import Recipe
 from magicid.recipe.needed import needs_still
@@ -76,6 +76,8 @@ def static_clips(recipe: Recipe, base_sha256: str, identity: Identity) -> list[C
     """V_id: each reference photo inflated to a clip, under its own caption if the manifest has one, else the SFT's."""
     captions = identity.captions if recipe.sft.captions else []
     pixels = {key: getattr(recipe.sampling, key) for key in ("frames", "height", "width", "fps")}
+    # The model's revision is no part of these ids. Photo clips are not sampled and never leave their run, and an SFT
+    # checkpoint resumes only with the caption embeddings that it started from.
     clips = []
     for photo_uri, caption in itertools.zip_longest(identity.photos, captions, fillvalue=""):
         prompt = for_class(caption or recipe.sft.prompt, identity.class_word)
@@ -113,6 +115,36 @@ def sampling_steps(recipe: Recipe, kind: str) -> int:
     return own or recipe.sampling.steps
 
 
+def text_settings_sha256(recipe: Recipe, base_sha256: str) -> str:
+    """Return a hash of everything besides the prompt that decides a prompt's stored text embeddings."""
+    backbone, revision = recipe.backbone, video_models.get(recipe.backbone.kind).revision
+    settings = [base_sha256, backbone.prompt_template, backbone.max_sequence_length]
+    return sha256_json([*settings, revision] if revision else settings)
+
+
+def earlier_ids(recipe: Recipe, base_sha256: str, clip: Clip) -> list[str]:
+    """Return the ids that a wanted clip had under earlier revisions of the video model (`VideoModel.revision`).
+
+    Such clips are never reused, but an older run may still hold them, and deleting a person has to find them.
+    """
+    if clip.kind == schema.STATIC_CLIP:
+        return []
+    return [
+        _clip_id(base_sha256, clip.adapter_sha256, clip.prompt, clip.seed, _settings(recipe, clip.kind, revision))
+        for revision in range(video_models.get(recipe.backbone.kind).revision)
+    ]
+
+
+def _settings(recipe: Recipe, kind: str, revision: int) -> dict[str, object]:
+    """Return the settings that decide a sampled clip. Revision 0 is left out, because its ids predate revisions."""
+    sampling = recipe.sampling.model_dump(mode="json") | {"steps": sampling_steps(recipe, kind)}
+    return {**sampling, **recipe.backbone.of_clips(), **({"revision": revision} if revision else {})}
+
+
+def _clip_id(base_sha256: str, adapter_sha256: str | None, prompt: str, seed: int, settings: dict[str, object]) -> str:
+    return sha256_json(["sampled", base_sha256, adapter_sha256, prompt, seed, settings])[:32]
+
+
 def _sampled(
     recipe: Recipe,
     base_sha256: str,
@@ -127,16 +159,14 @@ def _sampled(
     step: int = 0,
 ) -> list[Clip]:
     """`count` clips over the prompts in turn; the seed is the clip's number, so no (prompt, seed) comes twice."""
-    sampling = recipe.sampling.model_dump(mode="json") | {"steps": sampling_steps(recipe, kind)}
-    settings = {**sampling, **recipe.backbone.of_clips()}
+    settings = _settings(recipe, kind, video_models.get(recipe.backbone.kind).revision)
     clips = []
     for number in range(count):
         prompt = prompts[number % len(prompts)]
         text, seed = for_class(prompt.text, class_word), first_seed + number
-        key = ["sampled", base_sha256, adapter.sha256 if adapter else None, text, seed, settings]
         clips.append(
             Clip(
-                clip_id=sha256_json(key)[:32],
+                clip_id=_clip_id(base_sha256, adapter.sha256 if adapter else None, text, seed, settings),
                 kind=kind,
                 identity_id=identity_id,
                 method=method,

@@ -59,6 +59,7 @@ def read(locations: Iterable[str]) -> list[MetricRow]:
     with the name, but for the base model's and the renderer's, which are everybody's.
 
     A clip that comes again under the same method, setting, step, training seed and identity counts once, the last one.
+    Rows that `without_superseded` drops do not count.
 
     Raises:
         StorageError: nothing there, or a file without the columns.
@@ -76,7 +77,19 @@ def read(locations: Iterable[str]) -> list[MetricRow]:
                     row = dataclasses.replace(row, setting=f"{name}, {row.setting}" if row.setting else name)
                 key = (row.identity_id, row.method, row.setting, row.step, row.train_seed, row.clip_id)
                 rows[key] = row
-    return [row for row in rows.values() if row.method != "validation"]
+    return without_superseded([row for row in rows.values() if row.method != "validation"])
+
+
+def without_superseded(rows: Sequence[MetricRow]) -> list[MetricRow]:
+    """Drop a person's rows from an earlier revision of a video model if the person has rows from a later one.
+
+    A run that resumes after a correction of the sampler makes the evaluation clips of its unfinished people again.
+    """
+    newest: dict[tuple[str, str, str], int] = {}
+    keys = [(row.identity_id, row.base_sha256, row.setting) for row in rows]
+    for key, row in zip(keys, rows):
+        newest[key] = max(row.model_revision, newest.get(key, 0))
+    return [row for key, row in zip(keys, rows) if row.model_revision == newest[key]]
 
 
 def _named(given: str) -> tuple[str, str]:

@@ -21,6 +21,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from magicid.backbones.base import generator
+from magicid.backbones.offload import saved_activations
 from magicid.rewards import FACE_PIXELS
 
 if TYPE_CHECKING:
@@ -184,7 +185,7 @@ class Likeness:
                 pictures += [clip[:, frame] for frame in looks[row].frames]
                 landmarks.append(looks[row].landmarks - corner)
             counts = [len(looks[row].frames) for row in members]
-            with torch.autocast(clean_BCFHW.device.type, enabled=False):
+            with torch.autocast(clean_BCFHW.device.type, enabled=False), saved_activations(self.autoencoder.recipe):
                 faces = self.recogniser.align(torch.stack(pictures), np.concatenate(landmarks)).split(counts)
                 seen = torch.cat([_photographed(own, looks[row].random) for row, own in zip(members, faces)])
                 embeddings = F.normalize(self.recogniser.embed_crops(seen))
@@ -221,8 +222,6 @@ def _untiled(vae: Any) -> Iterator[None]:
     finally:
         for name, value in switches.items():
             setattr(vae, name, value)
-        if hasattr(vae, "clear_cache"):  # After an error, Wan's cache of frames would keep the whole graph alive.
-            vae.clear_cache()
 
 
 def person_of(photos_ND: Sequence[Sequence[float]] | NDArray[np.float32]) -> Tensor:

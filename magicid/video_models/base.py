@@ -18,6 +18,14 @@ Layers = Mapping[str, tuple[str, ...]]
 """Layer of the original model -> diffusers' modules in it, from its first row to its last."""
 
 
+def unshifted_sigmas(steps: int) -> list[float]:
+    """Return the noise levels at which the sampling steps begin, before the shift: 1, 1 - 1/steps, ..., 1/steps.
+
+    The authors of Wan and of HunyuanVideo both space their steps like this, and few-step LoRAs are trained for it.
+    """
+    return [1 - step / steps for step in range(steps)]
+
+
 class TextSettings(Protocol):
     """What a model reads of a recipe's `backbone`."""
 
@@ -107,6 +115,8 @@ class VideoModel(ABC):
         licence: of those weights; what a user must accept.
         text_tokens: the longest text that the model was trained on.
         sampling: the authors' own settings; a recipe that does not set a key takes it from here.
+        revision: counts the corrections that changed this model's clips or text embeddings by more than rounding. It is
+            part of their ids, so that cached results of an earlier revision are not reused.
         frame_step, pixel_step: clips have 1 more than a multiple of so many frames, and sides of a multiple in px.
         comfyui: diffusers' list of blocks -> the original one and its layers, as ComfyUI knows them.
         text_layers: a regular expression, searched in the names of the transformer's layers: those that see the text
@@ -129,6 +139,7 @@ class VideoModel(ABC):
     licence: str
     text_tokens: int
     sampling: Mapping[str, Any]
+    revision: int = 0
     frame_step: int = 4
     pixel_step: int = 16
     comfyui: Mapping[str, tuple[str, Layers]]
@@ -154,6 +165,10 @@ class VideoModel(ABC):
         return {"default": dtype} | {part: name for part, name in own.items() if name and dtype != "float32"}
 
     # ---- text and guidance ---------------------------------------------------------------------------------------
+
+    def cleaned(self, text: str) -> str:
+        """Return a text as the tokenizer gets it from the pipeline. This does not import torch."""
+        return text
 
     @abstractmethod
     def encode_prompt(self, pipeline: Any, prompt: str, settings: TextSettings, device: torch.device) -> TextEmbeddings:
@@ -188,8 +203,8 @@ class VideoModel(ABC):
         return timesteps
 
     def set_steps(self, scheduler: Any, steps: int) -> None:
-        """Give a flow-match scheduler the noise levels of so many steps, as the pipeline does."""
-        scheduler.set_timesteps(steps)
+        """Give a flow-match scheduler the authors' noise levels for this number of steps."""
+        scheduler.set_timesteps(sigmas=unshifted_sigmas(steps))
 
     # ---- latents -------------------------------------------------------------------------------------------------
 

@@ -10,8 +10,6 @@ import logging
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
-
 from magicid.video_models.base import (
     AdaptedLayers,
     Flops,
@@ -134,10 +132,6 @@ class HunyuanVideo(VideoModel):
             return {}
         guidance = torch.as_tensor(guidance_scale, device=latents.device, dtype=latents.dtype)
         return {"guidance": 1000 * guidance.expand(len(latents))}
-
-    def set_steps(self, scheduler: Any, steps: int) -> None:
-        """The pipeline names its own noise levels, before the shift."""
-        scheduler.set_timesteps(sigmas=np.linspace(1, 0, steps + 1)[:-1])
 
     def prepare(self, pipeline: Any) -> None:
         """Decode in tiles, attend without a mask where no text is padded, and keep prompts out of the log."""

@@ -1,12 +1,13 @@
 """Wan 2.1 text-to-video (arXiv 2503.20314), 14 and 1.3 billion parameters.
 
 Wan has no embedded guidance: `guidance_scale` is classifier-free guidance (two forwards per step when above 1). It is
-sampled with flow-match Euler like HunyuanVideo, not with the folder's UniPC scheduler, so that all models share the
-noise levels that training draws.
+sampled at its authors' timesteps, but with Euler steps instead of their default solver UniPC: steering changes the
+latents between steps, which a multistep solver's history does not allow for, and few-step LoRAs expect Euler.
 """
 
 from __future__ import annotations
 
+import html
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -83,6 +84,7 @@ class Wan21(VideoModel):
         "畸形的，毁容的，形态畸形的肢体，手指融合，"
         "静止不动的画面，杂乱的背景，三条腿，背景人很多，倒着走",
     }
+    revision = 1  # Revision 0 sampled at other timesteps than the authors, and did not clean prompts with ftfy.
     comfyui: Mapping[str, tuple[str, Layers]] = {"blocks": ("blocks", _LAYERS)}
     text_layers = r"condition_embedder|attn2\.to_[kv]"
 
@@ -90,6 +92,12 @@ class Wan21(VideoModel):
         """Wan 2.2 has the same class, with a second transformer or a timestep for each token."""
         later = index.get("boundary_ratio") is not None or index.get("expand_timesteps")
         return super().holds(index) and not later
+
+    def cleaned(self, text: str) -> str:
+        """Repair Unicode, resolve HTML entities and collapse whitespace, as the authors' tokenizer wrapper does."""
+        import ftfy  # This fails if ftfy is missing, whereas diffusers would silently encode another text.
+
+        return " ".join(html.unescape(html.unescape(ftfy.fix_text(text))).split())
 
     def encode_prompt(self, pipeline: Any, prompt: str, settings: TextSettings, device: torch.device) -> TextEmbeddings:
         """Tokens from UMT5, zeros behind the text."""

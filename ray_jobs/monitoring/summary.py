@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from magicid import storage
 from magicid.errors import MagicIDError, cause
-from magicid.evaluation import table
+from magicid.evaluation import results, table
 from magicid.runs import ledger
 from magicid.runs.directory import Run
 from magicid.schema import MetricRow, Rejected
@@ -57,7 +57,7 @@ def summarise(accounts: Accounts, manifest: str, report: str) -> int:
         raise MagicIDError(f"no identity of {manifest} can be used", "correct what was set aside above")
     shown = done[: accounts.recipe.fleet.report_identities]
     measured = [row for r in shown for row in accounts.run.read_parts(f"evaluation/{r.identity_id}", MetricRow)]
-    measured = [row for row in measured if row.method != "validation"]
+    measured = results.without_superseded([row for row in measured if row.method != "validation"])
     if measured:
         console.print(table.render(measured))
     for record in shown:

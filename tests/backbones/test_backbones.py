@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +26,10 @@ def plain_pipeline(recipe: Any) -> Any:
     cls = HunyuanVideoPipeline if recipe.backbone.kind == "hunyuan" else WanPipeline
     pipeline = cls.from_pretrained(recipe.backbone.path, dtype=torch.float32)
     pipeline.set_progress_bar_config(disable=True)
-    pipeline.scheduler = FlowMatchEulerDiscreteScheduler(shift=recipe.sampling.shift)
+    pipeline.scheduler = scheduler = FlowMatchEulerDiscreteScheduler(shift=recipe.sampling.shift)
+    if cls is WanPipeline:  # It takes no noise levels. Those of its authors are in test_as_published.py.
+        levels = np.linspace(1, 0, recipe.sampling.steps + 1)[:-1]
+        scheduler.set_timesteps = partial(scheduler.set_timesteps, sigmas=levels)
     return pipeline
 
 
@@ -155,10 +159,7 @@ def test_euler_steps_along_the_predicted_velocity_are_the_sampler(folders: dict[
     shape = backbone.latent_shape()
     x = torch.stack([torch.randn(shape, generator=torch.Generator().manual_seed(seed)) for seed in SEEDS])
     scheduler = FlowMatchEulerDiscreteScheduler(shift=recipe.sampling.shift)
-    if name == "wan-480p":
-        scheduler.set_timesteps(recipe.sampling.steps)
-    else:
-        scheduler.set_timesteps(sigmas=np.linspace(1, 0, recipe.sampling.steps + 1)[:-1])
+    scheduler.set_timesteps(sigmas=np.linspace(1, 0, recipe.sampling.steps + 1)[:-1])
     for now, after in zip(scheduler.sigmas[:-1], scheduler.sigmas[1:]):
         with torch.no_grad():
             x = x + (after - now) * backbone.predict_velocity(x, now.repeat(2), text, recipe.sampling.guidance_scale)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from magicid import storage
+from magicid import storage, video_models
 from magicid.clips import generation
 from magicid.clips.generation import Generator
 from magicid.clips.wanted import AdapterFile, base_clips, trained_clips
@@ -58,6 +58,18 @@ def test_a_second_run_copies_what_shows_nobody(runs: Runs, tmp_path: Path) -> No
     assert [clip.video_sha256 for clip in copied[:2]] == [clip.video_sha256 for clip in first[:2]]
     assert all(storage.exists(second.path(str(clip.text_uri))) for clip in copied[:2])
     assert len(storage.list_files(shared)) == 4  # mp4 and latents of the base clips alone
+
+
+def test_clips_of_the_old_wan_schedule_are_kept_but_not_reused(runs: Runs, tmp_path: Path, monkeypatch) -> None:
+    shared = str(tmp_path / "shared")
+    with monkeypatch.context() as earlier_version:
+        earlier_version.setattr(type(video_models.get("wan")), "revision", 0)
+        run, old = runs.make("resumed", shared)
+    runs.sampled.clear()
+    _, new = runs.make("resumed", shared)
+    assert runs.sampled[:2] == ["base", "base"]
+    assert old[0].video_uri != new[0].video_uri
+    assert all(storage.exists(run.path(str(uri))) for uri in (old[0].latents_uri, old[0].text_uri))  # for stored pairs
 
 
 def test_a_damaged_or_missing_copy_is_made_again(runs: Runs, tmp_path: Path) -> None:

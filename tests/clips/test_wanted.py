@@ -2,15 +2,45 @@
 
 from __future__ import annotations
 
+import pytest
+
 from magicid import recipe as recipes
 from magicid import schema
-from magicid.clips.wanted import AdapterFile, sampling_steps, static_clips, trained_clips
+from magicid.clips.wanted import (
+    AdapterFile,
+    base_clips,
+    earlier_ids,
+    sampling_steps,
+    static_clips,
+    text_settings_sha256,
+    trained_clips,
+)
 from magicid.schema import Identity
 
 PERSON = Identity(
     "ada", "x", ["1.png", "2.png"], class_word="woman", captions=["a {class_word} stands in the snow", ""]
 )
 BASE = "0" * 64
+RELEASED_IDS = {  # of a sampled clip, a photo clip and the text settings, as commit 6610c1e computed them
+    "face-world": ("9d6c63036aa4f7bc753f02764a287832", "61b9d1e5a2d6", "a3299a7aa2ad"),
+    "hunyuan-480p": ("f3316d42e11d0c6123a20483b56fff31", "f283aa0c0661", "4fafc346b34d"),
+    "wan-480p": ("f38e91fdd1aca18055292195dfa45e4d", "47e1cb6534d9", "a63c4ec08c2c"),
+    "wan22-480p": ("84a3390f67a55ebc3943d1aa280707ec", "47e1cb6534d9", "a63c4ec08c2c"),
+    "wan22-5b": ("07922d9c0ad2c2ffc3c5503af9ce8839", "f283aa0c0661", "a63c4ec08c2c"),
+}
+
+
+@pytest.mark.parametrize("name", RELEASED_IDS)
+def test_only_wans_sampled_clips_and_embeddings_have_other_ids_than_before_its_correction(name: str) -> None:
+    sizes = {"sampling.frames": 17, "sampling.height": 64, "sampling.width": 64, "repository.sampling_steps": 4}
+    recipe, corrected = recipes.load(name, sizes), name.startswith("wan")
+    clip = base_clips(recipe, BASE, [schema.Prompt("1", "a {class_word} waves", "training")], "woman")[0]
+    photo = static_clips(recipe, BASE, PERSON)[0]
+    clip_id, photo_id, text_settings = RELEASED_IDS[name]
+    assert (clip.clip_id != clip_id) == corrected
+    assert earlier_ids(recipe, BASE, clip) == ([clip_id] if corrected else [])
+    assert (text_settings_sha256(recipe, BASE)[:12] != text_settings) == corrected
+    assert (photo.clip_id[:12], earlier_ids(recipe, BASE, photo)) == (photo_id, [])
 
 
 def test_captions_can_be_turned_off_and_another_caption_is_another_clip() -> None:

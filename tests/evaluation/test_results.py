@@ -87,3 +87,12 @@ def test_methods_are_compared_on_the_same_prompt_and_seed() -> None:
     assert one is not None
     assert one.clips == 16, "one training of each: a run whose SFT and HPO have seeds of their own"
     assert results.compare([dataclasses.replace(r, prompt="other") for r in first], base, "dynamic_magnitude") is None
+
+
+def test_rows_from_before_a_correction_of_the_sampler_count_only_until_they_are_made_again(tmp_path) -> None:
+    run, finished, old = Run(str(tmp_path)), row("1", "bob"), row("1", "ann")
+    new = dataclasses.replace(old, clip_id="sampled again", model_revision=1)
+    elsewhere = row("2", "ann", method="other", base_sha256="another model")
+    run.append("evaluation/bob", [finished], MetricRow)
+    run.append("evaluation/ann", [old, elsewhere, new], MetricRow)
+    assert sorted(results.read([run.location]), key=repr) == sorted([finished, elsewhere, new], key=repr)

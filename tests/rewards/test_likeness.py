@@ -90,6 +90,17 @@ def test_a_look_through_a_clip_costs_no_more(world) -> None:
     assert likeness.look_through(late, generator(0, "look")) is None
 
 
+def test_the_face_is_decoded_without_tiles_in_space_or_time(world) -> None:
+    """Overlapping tiles would keep 30% more for the backward pass than the plan counts."""
+    likeness, clip, embeddings = world
+    vae, latent_frames = likeness.autoencoder.pipeline.vae, []
+    latents = clip.latents[None, :, :1].repeat(1, 1, 6, 1, 1)  # longer than a temporal tile
+    with vae.decoder.register_forward_pre_hook(lambda module, inputs: latent_frames.append(inputs[0].shape[2])):
+        likeness(latents, [Look(5, (-1,), clip.landmarks[:1], generator(0))], torch.from_numpy(embeddings[:1]))
+    assert latent_frames == [6]
+    assert (vae.use_tiling, vae.use_framewise_decoding) == (True, True)
+
+
 def test_latents_around_the_face_are_enough(world, monkeypatch) -> None:
     """Against the whole clip, decoded as a clip is made."""
     monkeypatch.setattr("magicid.rewards.likeness._photographed", lambda faces, random: faces)

@@ -1,0 +1,77 @@
+"""Safeguards around a call of the video autoencoder (VAE): its cache of frames and the limits of float16."""
+
+from __future__ import annotations
+
+import copy
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from magicid.errors import GenerationError
+
+_log = logging.getLogger(__name__)
+
+
+@contextmanager
+def releasing_cache(vae: Any) -> Iterator[None]:
+    """Empty Wan's cache of frames afterwards. The VAE does that only after a call that succeeds.
+
+    After an error, the cache would keep its feature maps, and with them any autograd graph, until the next call.
+    """
+    try:
+        yield
+    finally:
+        if hasattr(vae, "clear_cache"):
+            vae.clear_cache()
+
+
+def finite_result(vae: Any, compute: Callable[[Any], Tensor], given: Tensor, part: str) -> Tensor:
+    """Return `compute(vae)`. If a float16 VAE overflows, repeat the call with a temporary float32 copy of it.
+
+    Args:
+        compute: returns a float32 tensor.
+        given: the input of `compute`.
+        part: "encoder" or "decoder", for messages.
+
+    Raises:
+        GenerationError: the input is not finite, or the result is not finite in float32 either.
+    """
+    result = compute(vae)
+    if _is_finite(result):
+        return result
+    if not _is_finite(given):
+        raise GenerationError(
+            f"the input of the VAE's {part} contains NaN or infinite values",
+            "check the adapters, lower their scales, or use another precision",
+        )
+    if vae.dtype == torch.float16:
+        _log.warning("The VAE's %s overflowed in float16, so it runs again in float32.", part)
+        del result
+        result = compute(copy.deepcopy(vae).float())
+        if _is_finite(result):
+            return result
+    raise GenerationError(
+        f"the VAE's {part} returned NaN or infinite values",
+        "check the adapters and their scales; if the base model fails too, download it again",
+    )
+
+
+def _is_finite(tensor: Tensor) -> bool:
+    """Test the sum, because an element-wise test would allocate further tensors of a whole video's size."""
+    return bool(tensor.sum(dtype=torch.float32).isfinite())
+
+
+def keep_small_gradients(latents: Tensor, video: Tensor) -> None:
+    """Scale the gradient to a maximum of 1 between `video` and `latents`: float16 would round a pixel's to zero."""
+    peaks: list[Tensor] = []
+
+    def normalize(gradient: Tensor) -> Tensor:
+        peaks.append(gradient.abs().amax().clamp_min(torch.finfo(torch.float32).tiny))
+        return gradient / peaks[-1]
+
+    video.register_hook(normalize)
+    latents.register_hook(lambda gradient: gradient * peaks[-1])
