@@ -42,11 +42,15 @@ class Steering:
         people: unit embeddings (K, D) of the clip's people, from left to right, by the recogniser of `likeness`.
         strength: how far the clean clip moves each time, as a part of its latents' size.
         seed: of what differs between the looks of the recogniser.
+
+    Attributes:
+        moved_toward: positions in `people` of the people whose gradient has moved the clip so far.
     """
 
     def __init__(self, likeness: Likeness, find: FindFaces, people: Tensor, strength: float, seed: int = 0) -> None:
         self._likeness, self._find, self._people, self._strength = likeness, find, people, strength
         self._levels, self._random = list(LEVELS), torch.Generator().manual_seed(seed)
+        self.moved_toward: set[int] = set()
 
     def is_due(self, sigma: float) -> bool:
         """Whether to move the clip before the step that begins at this noise level."""
@@ -56,18 +60,23 @@ class Steering:
         """Noisy latents (1, C, F, H, W) of a level, moved; `clean` is what the model predicts from them."""
         self._levels = [level for level in self._levels if level < sigma]
         looks = [self._likeness.look_through(face, self._random) for face in self._faces(clean)]
-        shown = [(look, person) for look, person in zip(looks, self._people) if look is not None]
-        if not shown:
-            return latents
+        contributed = set()
         with torch.inference_mode(False), torch.enable_grad():
             start = clean.clone().requires_grad_(True)
             gradient = torch.zeros_like(start)
-            for look, person in shown:  # one after another: memory is counted for one
+            for position, (look, person) in enumerate(zip(looks, self._people)):
+                if look is None:
+                    continue
+                # The memory plan allows for one person's graph at a time.
                 cosine = self._likeness(start, [look], person[None].to(start, copy=True))
-                gradient += torch.autograd.grad(cosine.sum(), start)[0]
+                (own,) = torch.autograd.grad(cosine.sum(), start)
+                if own.any():
+                    contributed.add(position)
+                    gradient += own
         size = gradient.square().mean().sqrt().clamp_min(torch.finfo(gradient.dtype).tiny)
-        if not size.isfinite():  # too large for an autoencoder in float16
+        if not contributed or not size.isfinite():  # A float16 autoencoder can overflow.
             return latents
+        self.moved_toward |= contributed
         return latents + (1 - sigma) * self._strength * gradient / size
 
     def _faces(self, clean: Tensor) -> Sequence[NDArray[np.float32]]:

@@ -2,7 +2,7 @@
 
 Each row has its own prompt, adapters, guidance, seed, number of steps and progress. Rows whose latents have one shape
 share a forward of the transformer, with two experts those on one side of their boundary; what a row becomes does not
-depend on the others. Every row is what the plain diffusers pipeline would make of it: the same noise, the same
+depend on the others. Every row equals the clip that `PipelineBackbone.sample` makes: the same noise, the same
 scheduler, the same true classifier-free guidance. Videos of several people are rows like all others; the linear layers
 see the whole batch, and only attention takes more calls for them.
 """
@@ -24,7 +24,8 @@ from magicid.backbones.base import Steers, TextEmbeddings, stack_text
 from magicid.backbones.mixed_lora import LoraWeights, MixedLora
 from magicid.backbones.people import People, attending
 from magicid.backbones.pipeline import PipelineBackbone
-from magicid.errors import GenerationError, MagicIDError
+from magicid.errors import GenerationError, GpuMemoryError, MagicIDError
+from magicid.out_of_memory import explained
 from serve.schema import VideoRequest
 
 _NEGATIVE = "negative_"  # prefix of the negative prompt's embeddings, as `encode_prompts` gives them
@@ -111,6 +112,7 @@ class BatchSampler:
             GenerationError: the key is in the batch.
             BackboneError: frames, height or width do not fit the model.
             AdapterError: an adapter has modules that are not adapted here.
+            GpuMemoryError: the prompt could not be encoded; the batch is unchanged.
         """
         with self._admitting:
             if key in self._rows:
@@ -126,7 +128,8 @@ class BatchSampler:
                 )
             for each in loras:
                 self._lora.check(each)
-            self._rows[key] = replace(self._make_row(key, request, loras), steering=steering)
+            with explained("text encoding", self._backbone.recipe):
+                self._rows[key] = replace(self._make_row(key, request, loras), steering=steering)
 
     @torch.inference_mode()
     def _make_row(self, key: str, request: VideoRequest, loras: tuple[LoraWeights, ...]) -> _Row:
@@ -168,52 +171,61 @@ class BatchSampler:
 
     def _step(self, rows: list[_Row]) -> list[Sample]:
         try:
-            velocity = self._guided_velocity(rows)
-        except torch.OutOfMemoryError as error:
-            if len(rows) > 1:  # too many at once need not be too large each
-                return [sample for row in rows for sample in self._step([row])]
-            problem = f"video {rows[0].key} does not fit into memory: {error}"
-            return self._leave(rows[0], Sample(rows[0].key, error=GenerationError(problem, "ask for a smaller one")))
-        finite = velocity.isfinite().flatten(1).all(1).tolist()
-        samples = []
-        for row, change, good in zip(rows, velocity.split(1), finite):
-            if not good:
-                problem = f"video {row.key} became NaN or infinite at step {row.done + 1} of {row.steps}"
-                failure = GenerationError(problem, "check the adapters, lower their scales, or use another precision")
-                samples += self._leave(row, Sample(row.key, error=failure))
-                continue
-            timestep = row.scheduler.timesteps[row.done]
-            row.latents = row.scheduler.step(change, timestep, row.latents, return_dict=False)[0]
-            row.done += 1
-            try:
-                self._look(row, change)
-            except MagicIDError as error:
-                samples += self._leave(row, Sample(row.key, error=error))
-                continue
-            if row.done == row.steps:
-                samples += self._leave(row, Sample(row.key, row.latents))
-        return samples
+            with explained("generation", self._backbone.recipe):
+                velocity = self._guided_velocity(rows)
+        except GpuMemoryError as error:
+            if len(rows) == 1:
+                return self._fail(rows[0], error)
+        else:
+            return [sample for row, own in zip(rows, velocity.split(1)) for sample in self._advance(row, own)]
+        # Each row may fit alone. The retry comes after the `except` block, whose exception refers to the failed batch.
+        return [sample for row in rows for sample in self._step([row])]
+
+    def _advance(self, row: _Row, velocity: Tensor) -> list[Sample]:
+        """Take one Euler step of a row. Return its sample if it is finished or has failed."""
+        try:
+            with explained("generation", self._backbone.recipe):
+                if not velocity.isfinite().all():
+                    raise GenerationError(
+                        f"video {row.key} became NaN or infinite at step {row.done + 1} of {row.steps}",
+                        "check the adapters, lower their scales, or use another precision",
+                    )
+                timestep = row.scheduler.timesteps[row.done]
+                row.latents = row.scheduler.step(velocity, timestep, row.latents, return_dict=False)[0]
+                row.done += 1
+                self._look(row, velocity)
+        except MagicIDError as error:
+            return self._fail(row, error)
+        return self._leave(row, Sample(row.key, row.latents)) if row.done == row.steps else []
 
     def _look(self, row: _Row, velocity: Tensor) -> None:
-        """See who stands where in the clip that the model predicts, and steer it, where that is due.
+        """Locate the people in the clip that the model predicts, and steer the clip, if either is due.
 
         Raises:
-            PeopleNotFound: not so many people are in it.
-            GenerationError: there is no memory for that.
+            PeopleNotFound: the clip shows too few people.
+            GenerationError: the predicted clip cannot be decoded.
+            GpuMemoryError: decoding or steering ran out of memory.
         """
-        sigma = float(row.scheduler.sigmas[row.done])
+        sigma, recipe = float(row.scheduler.sigmas[row.done]), self._backbone.recipe
         clean = row.latents - sigma * velocity
-        try:
-            if row.people is not None and row.people.is_due(sigma):
-                with self._decoding:
-                    frames = self._backbone.decode(clean)[0]
-                row.people.look(frames, sigma)
-            if row.steering is not None and row.steering.is_due(sigma):
-                with self._decoding:
-                    row.latents = row.steering.move(row.latents, clean, sigma)
-        except torch.OutOfMemoryError as error:
-            problem = f"there is no memory to look at video {row.key} while it is made: {error}"
-            raise GenerationError(problem, "ask for steering 0, or for a smaller one") from None
+        if row.people is not None and row.people.is_due(sigma):
+            with self._decoding, explained("decoding", recipe):
+                frames = self._backbone.decode(clean)[0]
+            row.people.look(frames, sigma)
+        if row.steering is not None and row.steering.is_due(sigma):
+            with self._decoding, explained("steering", recipe):
+                row.latents = row.steering.move(row.latents, clean, sigma)
+
+    def _fail(self, row: _Row, error: MagicIDError) -> list[Sample]:
+        """Take a row out with its error. The error loses its traceback, whose frames would keep tensors alive."""
+        if isinstance(error, GpuMemoryError):
+            smaller = "request a smaller video" + (" or steering 0" if row.steering else "")
+            error = GpuMemoryError(
+                f"video {row.key} does not fit into memory: {error.problem}",
+                f"{smaller}, or on the server {error.action}",
+            )
+        error.__traceback__ = error.__context__ = error.__cause__ = None
+        return self._leave(row, Sample(row.key, error=error))
 
     def _leave(self, row: _Row, sample: Sample) -> list[Sample]:
         """Take a row out; no sample of it when it was dropped meanwhile."""
@@ -265,14 +277,16 @@ class BatchSampler:
 
         On a GPU one after another: little would be gained, and memory is what limits the size of a batch.
 
-        Raises GenerationError when one has not the size asked for.
+        Raises:
+            GenerationError: a video is not finite or does not have the requested size.
+            GpuMemoryError: decoding ran out of memory.
         """
         groups: dict[tuple[int, ...], list[int]] = defaultdict(list)
         for number, (latents, _) in enumerate(finished):
             groups[tuple(latents.shape) if latents.device.type == "cpu" else (number,)].append(number)
         videos: dict[int, np.ndarray] = {}
         for numbers in groups.values():
-            with self._decoding:
+            with self._decoding, explained("decoding", self._backbone.recipe):
                 clips = self._backbone.decode(torch.cat([finished[number][0] for number in numbers]))
             videos |= dict(zip(numbers, clips))
         for number, (_, request) in enumerate(finished):

@@ -51,12 +51,15 @@ def test_another_recogniser_sees_more_of_the_person(likeness, clips) -> None:
     def cosine(made: torch.Tensor) -> float:
         return float(np.nanmean(metric.embed(likeness.autoencoder.decode(made)[0]) @ metric.embed(clips[1][:1]).T))
 
-    steered = moved(Steering(likeness, find, person, 0.05), latents, [0.8, 0.7, 0.5, 0.3])
+    steering = Steering(likeness, find, person, 0.05)
+    steered = moved(steering, latents, [0.8, 0.7, 0.5, 0.3])
+    assert steering.moved_toward == {0}
     assert cosine(steered) > cosine(latents) + 0.1
 
     lost = Steering(likeness, find, person * torch.nan, 0.2)
     assert not lost.is_due(0.0), "it is done"
     assert lost.move(latents, latents, 0.8) is latents, "a gradient that is not finite spoils no clip"
+    assert lost.moved_toward == set()
 
 
 @pytest.mark.parametrize("steps", [7, 12, 50])

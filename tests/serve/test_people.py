@@ -181,7 +181,7 @@ def test_a_video_of_two_people_is_a_row_of_the_batch(model: Model, monkeypatch: 
     monkeypatch.setattr(sampler._backbone, "decode", too_large)
     sampler.admit("both", both, model.loras[0], model.loras[1])
     (failed,) = [sample for _ in range(4) for sample in sampler.step()]
-    assert "no memory to look at video both" in str(failed.error), "and not an error that ends the replica"
+    assert "video both does not fit into memory" in str(failed.error), "and not an error that ends the replica"
 
 
 def test_a_compiled_model_makes_the_same(hunyuan: Model, monkeypatch: pytest.MonkeyPatch) -> None:
