@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 from magicid import adapters, storage
 from magicid.errors import MagicIDError
-from magicid.evaluation.results import grouped
+from magicid.evaluation.results import grouped, without_superseded
 from magicid.people import permission
 from magicid.runs.directory import Run, candidates_uri, training_uri
 from magicid.schema import STILL_CLIP, Candidate, Identity, MetricRow, Pair, Rejected, RewardRow
@@ -141,7 +141,8 @@ def _held_out(rows: list[MetricRow]) -> list[MetricRow]:
 
     A trainer's samples are shown beside the curves.
     """
-    clips = grouped([row for row in rows if row.method != "validation"], ["identity_id", "method", "prompt", "seed"])
+    current = without_superseded([row for row in rows if row.method != "validation"])
+    clips = grouped(current, ["identity_id", "method", "prompt", "seed"])
     kept = [next((row for row in tries if row.error is None), tries[-1]) for tries in clips.values()]
     return sorted(kept, key=lambda row: (row.identity_id, row.seed, row.prompt))
 
