@@ -18,9 +18,9 @@ from contextlib import suppress
 from magicid import adapters, ids, storage
 from magicid.errors import AdapterError, IdentityError, StorageError
 from magicid.operations.erasure_search import HEX, files, mentions, named, names_in_path, row_of
-from magicid.operations.erasure_tables import SharedTable
+from magicid.operations.erasure_tables import SharedTable, rewriting
 from magicid.operations.erasure_traces import AT_ONCE, list_folders, own_entries, traces_of
-from magicid.people import same_photos
+from magicid.people import consent, same_photos
 from magicid.runs import layout, tombstones
 from magicid.runs.directory import SENT_LIST, Run, caption_uri, clip_uri
 from magicid.runs.layout import PERSONAL_FOLDERS as PERSONAL
@@ -114,13 +114,16 @@ def erase_person(location: str, identity_id: str) -> list[str]:
     shared, entries = _shared_files(run), own_entries(run, identity_id)
     theirs = _clip_files(run, hashes) + [name for name in entries if not name.startswith(f"{_ADAPTERS}/")]
     theirs += [name for name, found in shared[Deletion.FILE] if found.belongs_to(identity_id, hashes)]
-    tables = [SharedTable(run, name, found, identity_id, hashes) for name, found in shared[Deletion.ROWS]]
+    with_rows = shared[Deletion.ROWS] + [(name, found) for name, found in shared[Deletion.CONSENT] if found.is_partial]
+    tables = [SharedTable(run, name, found, identity_id, hashes) for name, found in with_rows]
     with ThreadPoolExecutor(AT_ONCE) as pool:
         tables = [table for table, affected in zip(tables, pool.map(SharedTable.needs_change, tables)) if affected]
 
     # Summaries go first: once the rest is gone, a repeated deletion cannot know that they still show the person.
     removed = _remove(run, [name for name, _ in shared[Deletion.SUMMARY]]) if theirs or entries or tables else []
     removed += _remove(run, theirs)
+    with rewriting:
+        removed += consent.forget(location, identity_id)
     for table in sorted(tables, key=SharedTable.is_damaged):  # A damaged table raises, so it comes last.
         removed += table.remove_rows()
     return removed

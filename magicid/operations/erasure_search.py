@@ -81,7 +81,7 @@ def row_of(file: str, row: dict[str, Any], identity_id: str, marks: set[str]) ->
         return named(row, identity_id, marks)
     if found.kind.row_names(row, identity_id, marks):
         return True
-    if file == SENT_LIST:  # Its other columns hold the users' own captions and photo paths.
+    if file == SENT_LIST or found.kind.deletion is layout.Deletion.CONSENT:  # Their other columns quote the manifest.
         return False
     declared = {column.name for column in found.kind.people}
     return named({field: row[field] for field in row.keys() - declared}, identity_id, marks, in_keys=False)

@@ -21,7 +21,7 @@ from magicid.runs.directory import Run
 
 _VIDEO_SUFFIXES = (".mp4", ".mov", ".mkv", ".webm", ".avi")
 # An endpoint deletes people in parallel threads. Two rewrites of one file at once would restore each other's rows.
-_rewriting = threading.Lock()
+rewriting = threading.Lock()
 
 
 @dataclass(frozen=True)
@@ -34,7 +34,7 @@ class _Content:
 
 @dataclass(frozen=True)
 class SharedTable:
-    """A file that is declared with `Deletion.ROWS`, and the person to remove from it.
+    """A file whose declaration has `people` columns, and the person to remove from it.
 
     Attributes:
         name: The file's path relative to the run.
@@ -62,7 +62,7 @@ class SharedTable:
         Raises:
             StorageError: The file is damaged, or cannot be read or written.
         """
-        with _rewriting:
+        with rewriting:
             content, kind = self._read(), self.declared.kind
             if content is None:
                 if self.declared.is_partial:

@@ -177,7 +177,7 @@ RUN_FILES = (
     # Permission. A tombstone holds hashes instead of the id.
     StoredFile("consent/events/*/*.json", Deletion.CONSENT, people=_IDENTITY_ID),
     StoredFile("consent/first-grants/*.jsonl", Deletion.CONSENT, people=_IDENTITY_ID),
-    StoredFile("consent/*.jsonl", Deletion.ROWS, people=_IDENTITY_ID),  # Written by earlier versions.
+    StoredFile("consent/*.jsonl", Deletion.CONSENT, people=_IDENTITY_ID),  # Written by earlier versions.
     StoredFile("erased/*.json", Deletion.KEEP),
 )
 """What jobs and commands write into a run. The first matching pattern applies."""

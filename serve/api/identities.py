@@ -12,9 +12,8 @@ from fastapi import APIRouter, Path
 
 from magicid import adapters, ids
 from magicid.operations import erasure
-from magicid.people import same_photos
+from magicid.people import permission, same_photos
 from magicid.runs.directory import Run, identity_uri
-from magicid.runs.tombstones import erased, tombstone
 from serve.api.call import Authorized, Call
 from serve.api.errors import ApiError
 from serve.api.models import IdentityDeleted, ModelList
@@ -102,7 +101,7 @@ def _authorize(call: Call, requested_id: str) -> tuple[str, set[str]]:
     identity_id = ids.known_as(requested_id, folders)
     if identity_id not in folders:  # The id is only looked up here. It does not become part of a path.
         # A person who was deleted from the run first still has rows in the database.
-        stored = call.jobs.stored_ids(identity_id) if tombstone(identity_id) in erased(run) else set()
+        stored = call.jobs.stored_ids(identity_id) if permission.is_deleted(run, identity_id) else set()
         owners = {owner for spelling in stored for owner in call.jobs.owners_of(spelling)}
         if stored and (tenant.admin or owners == {tenant.name}):
             return ids.known_as(identity_id, sorted(stored)), owners

@@ -90,5 +90,7 @@ def test_an_unfinished_write_of_a_shared_table_goes_if_it_may_name_the_person(tm
     (tmp_path / ".sent.jsonl.0a.partial").write_text(json.dumps({"id": "ada"}) + '\n{"id": "bru')
     (tmp_path / ".sent.jsonl.0b.partial").write_text(json.dumps({"id": "bruno"}) + "\n")
     (tmp_path / ".rejected.parquet.0c.partial").write_bytes(b"PAR1 ada")
+    (tmp_path / "consent" / "first-grants").mkdir(parents=True)
+    (tmp_path / "consent" / "first-grants" / ".0d.jsonl.0d.partial").write_text(json.dumps({"identity_id": "ada"}))
     erasure.delete(str(tmp_path), "ada")
-    assert [file.name for file in tmp_path.glob(".*")] == [".sent.jsonl.0b.partial"]
+    assert [file.name for file in tmp_path.rglob(".*")] == [".sent.jsonl.0b.partial"]
