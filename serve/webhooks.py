@@ -30,6 +30,7 @@ from standardwebhooks.webhooks import Webhook
 import magicid
 from magicid.errors import MagicIDError, RecipeError, StorageError
 from serve.database import Database, jobs, outbox
+from serve.name_lookup import NameLookup
 from serve.settings import ServeSettings
 
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
@@ -55,6 +56,7 @@ class WebhookError(MagicIDError):
 class _Message:
     id: str
     job_id: str
+    tenant: str
     url: str
     body: str
     attempts: int
@@ -122,6 +124,7 @@ class WebhookSender:
         self._tls = httpx.create_ssl_context(trust_env=False)
         self._database = database
         self._policy = policy
+        self._names = NameLookup()
         self._backoff_s = tuple(backoff_s)
         self._attempt_s = attempt_s
         self._clock = clock or database.clock
@@ -144,9 +147,9 @@ class WebhookSender:
         return loop
 
     def _take(self) -> list[_Message]:
-        """The messages due, their next attempt put down beforehand: should this process die, it will be made.
+        """Return the due messages and schedule their next attempt now, so that it happens even if this process dies.
 
-        Each tenant has so many at once, so that whose receiver is slow delays nobody else's.
+        The number of messages is limited per tenant, so that a slow receiver does not delay other tenants.
         """
         now = self._clock()
         oldest_first = (outbox.c.due_at, outbox.c.id)
@@ -155,14 +158,15 @@ class WebhookSender:
         due = sa.select(outbox.c.id, place).outerjoin(jobs, jobs.c.id == outbox.c.job_id).where(outbox.c.due_at <= now)
         first = due.subquery()
         chosen = outbox.c.id.in_(sa.select(first.c.id).where(first.c.place <= _AT_ONCE))
-        query = sa.select(outbox).where(chosen, outbox.c.due_at <= now).order_by(*oldest_first)
+        query = sa.select(outbox, whose.label("tenant")).outerjoin(jobs, jobs.c.id == outbox.c.job_id)
+        query = query.where(chosen, outbox.c.due_at <= now).order_by(*oldest_first)
         taken = []
         with self._database.session() as connection:
-            for row in connection.execute(query.with_for_update(skip_locked=True)).all():
+            for row in connection.execute(query.with_for_update(of=outbox, skip_locked=True)).all():
                 wait = self._backoff_s[min(row.attempts, len(self._backoff_s) - 1)]
                 values = {"attempts": row.attempts + 1, "due_at": now + wait}
                 connection.execute(sa.update(outbox).where(outbox.c.id == row.id).values(values))
-                taken.append(_Message(row.id, row.job_id, row.url, row.body, row.attempts + 1))
+                taken.append(_Message(row.id, row.job_id, row.tenant, row.url, row.body, row.attempts + 1))
         return taken
 
     async def _deliver(self, message: _Message) -> bool:
@@ -212,7 +216,8 @@ class WebhookSender:
             "webhook-signature": self._signer.sign(message.id, now, message.body),
         }
         sni = {"sni_hostname": url.raw_host.decode("ascii")}  # the certificate is checked against the name
-        addresses = await self._resolve(url)
+        addresses = await self._names.addresses(message.tenant, url.host)
+        _check_addresses(addresses, self._policy)
         for place, address in enumerate(addresses):
             request = client.build_request(
                 "POST", url.copy_with(host=address), content=message.body, headers=headers, extensions=sni
@@ -226,13 +231,6 @@ class WebhookSender:
                 await response.aclose()  # the answer's body is of no interest
                 return response.status_code
         raise AssertionError("a name that resolves has an address")
-
-    async def _resolve(self, url: httpx.URL) -> list[str]:
-        loop = asyncio.get_running_loop()
-        found = await loop.getaddrinfo(url.host, url.port, type=socket.SOCK_STREAM)
-        addresses = [str(entry[4][0]) for entry in found]
-        _check_addresses(addresses, self._policy)
-        return addresses
 
 
 def _parse(url: str) -> httpx.URL:

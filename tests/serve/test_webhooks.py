@@ -291,6 +291,34 @@ def test_a_name_is_looked_up_once_and_all_its_addresses_are_checked(
     assert (len(receiver.requests), waiting(database)) == (1, 0)
 
 
+def test_a_slow_name_server_delays_no_other_tenant(database, clock, receiver, finish, monkeypatch):
+    slow_lookups, release = [], threading.Event()
+
+    def resolve(host, port, *_, **__):
+        if host.endswith(".slow.test"):
+            slow_lookups.append(host)
+            release.wait(60)
+            raise socket.gaierror("no response")
+        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", port))]
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
+    for number in range(32):
+        clock.now += 0.01
+        finish(f"http://{number // 2}.slow.test/", "slow")
+    clock.now += 0.01
+    finish(receiver.url.replace("127.0.0.1", "quick.test"), "quick")
+    *slow, quick = open_sender(database, clock, attempt_s=25).begin()
+    try:
+        assert quick.result(20)
+        assert not any(sent.done() for sent in slow)
+        assert len(slow_lookups) == len(set(slow_lookups)) <= 8, "a tenant's threads are bounded and shared by host"
+    finally:
+        release.set()
+        outcomes = [sent.result(30) for sent in slow]
+    assert outcomes == [False] * 32
+    assert waiting(database) == 32, "they are retried later"
+
+
 @pytest.mark.parametrize(
     ("address", "public"),
     [
