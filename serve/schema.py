@@ -7,6 +7,7 @@ word they do not know.
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from typing import Literal
 
 QUEUED, IN_PROGRESS, COMPLETED, FAILED = "queued", "in_progress", "completed", "failed"
 OPEN = (QUEUED, IN_PROGRESS)
@@ -19,6 +20,9 @@ MAX_TAKES = 50  # of one call
 MAX_CANDIDATES = 8  # for one video
 MAX_ADAPTERS = 4  # on one video
 MAX_PEOPLE = 3  # side by side in one video
+
+# Whether a clip was steered, and otherwise why not. `serve.api.models.Video.steering_status` explains the values.
+SteeringStatus = Literal["applied", "not_requested", "no_face", "no_photos", "blend", "other_recogniser", "unavailable"]
 
 
 @dataclass(frozen=True)
@@ -126,11 +130,15 @@ class Made:
         seed: of the delivered clip; of the likest where none is.
         candidates: clips that were made for it.
         people: of the person of each adapter, in their order; None for one without photos.
+        steering: whether that clip was steered. None if there is no clip, or if an earlier version generated it.
+        steered: the positions of the adapters toward whose people the clip was moved.
     """
 
     seed: int
     candidates: int
     people: tuple[Likeness | None, ...]
+    steering: SteeringStatus | None = None
+    steered: tuple[int, ...] = ()
 
     @property
     def likeness(self) -> float | None:

@@ -24,6 +24,7 @@ from serve.schema import (
     NOT_VERIFIED,
     PEOPLE_NOT_FOUND,
     Job,
+    SteeringStatus,
 )
 
 MAX_PROMPT = 4000  # characters; text encoders read a few hundred tokens
@@ -162,7 +163,21 @@ class Video(BaseModel):
     candidates: int = Field(1, description="as asked for")
     candidates_made: int | None = Field(None, description="clips that were made for this video")
     require_verified: bool = False
-    steering: float = 0.0
+    steering: float = Field(
+        0.0,
+        description="The strength that was applied to the clip, which is 0 if steering did not move it. While "
+        "`steering_status` is null, this is the requested strength.",
+    )
+    steering_requested: float = Field(0.0, description="The strength in the request, or else the recipe's default.")
+    steering_status: SteeringStatus | None = Field(
+        None,
+        description="`applied`, or why the clip was not steered. `not_requested`: the strength was 0. `no_face`: no "
+        "usable face was found at the steps that steer. `no_photos`: the run has no photos of the person. `blend`: "
+        "the adapters blend several people. `other_recogniser`: the run embedded the photos with a different model. "
+        "`unavailable`: the replica lacks the face models. Null until there is a clip, and for clips that an earlier "
+        "version generated.",
+    )
+    steered_toward: list[str] = Field([], description="The entries of `lora` toward whose people the clip was moved.")
     num_frames: int
     fps: int
     num_inference_steps: int
@@ -199,6 +214,7 @@ class Video(BaseModel):
             code = job.error_code or "internal_error"
             error = VideoError(code=code, message=job.error_message or REASONS.get(code, "the video failed"))
         made, names = job.made, [f"{each.target.identity_id}@{each.target.version}" for each in job.adapters]
+        steering_status = made.steering if made else None
         return cls.model_validate(
             {
                 "id": job.id,
@@ -222,7 +238,10 @@ class Video(BaseModel):
                 "candidates": job.request.candidates,
                 "candidates_made": made and made.candidates,
                 "require_verified": job.request.require_verified,
-                "steering": job.request.steering,
+                "steering": job.request.steering if steering_status in (None, "applied") else 0.0,
+                "steering_requested": job.request.steering,
+                "steering_status": steering_status,
+                "steered_toward": [names[position] for position in (made.steered if made else ())],
                 "num_frames": job.request.frames,
                 "fps": job.request.fps,
                 "num_inference_steps": job.request.steps,

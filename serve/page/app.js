@@ -450,6 +450,19 @@ const beside = (video) => (video.lora ?? []).slice(1);
 const neighbours = (video) => (video.people ?? []).slice(1);
 const styles = (video) => beside(video).slice(neighbours(video).length);
 const person = (video) => [video.model.split(":")[1] ?? "No one", ...beside(video).map(({ name }) => name)].map((name) => name.split("@")[0]).join(" + ");
+const NOT_STEERED = {
+  no_face: "no face was found",
+  no_photos: "there are no photos to steer toward",
+  blend: "the clip is a blend of people",
+  other_recogniser: "the run used a different face model",
+  unavailable: "the server lacks the face models",
+};
+
+function steering({ steering, steering_status: status, steered_toward: people }) {
+  if (status === "applied") return `${steering} toward ${people.map(who).join(" and ")}`;
+  return status in NOT_STEERED ? `not applied: ${NOT_STEERED[status]}` : null;
+}
+
 const likeness = (video) => (video.likenesses ?? []).filter((each) => each.likeness !== null).map((each) => {
   const verdict = { true: "verified, ", false: "not verified, " }[each.verified] ?? "";
   return `${video.people.length ? `${who(each.name)} ` : ""}${verdict}${each.likeness.toFixed(2)}`;
@@ -550,7 +563,7 @@ function showStage() {
   $("progress").value = video.progress;
   $("words").textContent = video.prompt;
   const added = styles(video).map(({ name, scale }) => `${name} (${scale.toFixed(2)})`).join(", ");
-  const rows = { Team: video.tenant, Who: person(video), Version: video.lora_version, With: added || null, Likeness: likeness(video) || null, Tries: video.candidates > 1 ? video.candidates_made : null, Length: `${video.seconds} s`, Size: video.size, Seed: video.seed };
+  const rows = { Team: video.tenant, Who: person(video), Version: video.lora_version, With: added || null, Likeness: likeness(video) || null, Steering: steering(video), Tries: video.candidates > 1 ? video.candidates_made : null, Length: `${video.seconds} s`, Size: video.size, Seed: video.seed };
   if (video.expires_at) rows["Kept until"] = new Date(1000 * video.expires_at).toLocaleDateString();
   const shown = Object.entries(rows).filter(([, value]) => value !== null);
   $("facts").replaceChildren(...shown.flatMap(([name, value]) => [element("dt", {}, name), element("dd", {}, String(value))]));
@@ -616,7 +629,8 @@ function useAgain(video) {
   const offered = [...$("version").options].some((option) => option.value === version);
   $("version").value = offered && version !== usualVersion(chosenModel()) ? version : "";
   $("prompt").value = video.prompt;
-  for (const [field, id] of Object.entries(FIELDS)) $(id).value = video[field] === state.limits.defaults[field] ? "" : (video[field] ?? "");
+  const requested = { ...video, steering: video.steering_requested };
+  for (const [field, id] of Object.entries(FIELDS)) $(id).value = requested[field] === state.limits.defaults[field] ? "" : (requested[field] ?? "");
   $("strict").checked = video.require_verified;
   $("strength").value = video.lora_scale ?? 1;
   $("strength").dispatchEvent(new Event("input", { bubbles: true }));

@@ -22,7 +22,9 @@ NEEDS_RATING = sa.or_(
     sa.func.coalesce(jobs.c.request["candidates"].as_integer(), 1) > 1,
     jobs.c.request["require_verified"].as_boolean().is_(True),
 )
-NEEDS_STEERING = sa.func.coalesce(jobs.c.request["steering"].as_float(), 0) > 0
+NEEDS_STEERING = sa.and_(
+    sa.func.coalesce(jobs.c.request["steering"].as_float(), 0) > 0, jobs.c.identity_id.is_not(None)
+)
 
 
 def announce(connection: sa.Connection, row: sa.RowMapping) -> None:

@@ -13,8 +13,10 @@ from typing import TYPE_CHECKING, Any
 
 import ray
 
-from magicid.errors import MagicIDError
+from magicid.errors import GpuMemoryError, MagicIDError, StorageError
+from magicid.out_of_memory import explained
 from serve import logs
+from serve.replica.optional_model import OptionalModel
 from serve.settings import ServeSettings
 
 if TYPE_CHECKING:
@@ -59,14 +61,21 @@ def is_alive(name: str) -> bool:
     return True
 
 
-def _steerer(backbone: PipelineBackbone) -> Steerer | None:
-    """What moves videos toward their people; where that cannot be, None, and the log says why."""
+def _load_steerer(backbone: PipelineBackbone) -> Steerer | None:
+    """Load the face models for steering. If they are missing or unusable, log why and return None.
+
+    Raises:
+        StorageError, GpuMemoryError: a later call may succeed.
+    """
     from magicid.clips.steering import Steerer
 
     try:
-        return Steerer(backbone)
+        with explained("steering", backbone.recipe):
+            return Steerer(backbone)
+    except (StorageError, GpuMemoryError):
+        raise
     except MagicIDError as error:
-        _log.warning("videos are made without steering: %s", error)
+        _log.warning("videos are generated without steering: %s", error)
         return None
 
 
@@ -103,9 +112,11 @@ class EngineReplica:
         sampler = BatchSampler(backbone, max_batch=self.settings.max_batch, compiler=self.settings.compiler)
         load = functools.partial(load_adapter, base_sha256=backbone.base_sha256, transformer=backbone.transformer)
         run = absolute(self.settings.adapters)
-        steerer = functools.cache(functools.partial(_steerer, backbone))
-        if loaded.sampling.steering:  # else most replicas never need it
-            steerer()
+        judge = OptionalModel("recogniser for likeness", functools.partial(Judge.of_recipe, loaded, run))
+        judge.preload()
+        steerer = OptionalModel("recogniser for steering", functools.partial(_load_steerer, backbone))
+        if loaded.sampling.steering:  # otherwise most replicas never need it
+            steerer.preload()
         self.worker = Worker(
             own_name(),
             sampler,
@@ -116,7 +127,7 @@ class EngineReplica:
             lease_s=self.settings.lease_s,
             gpus=self.settings.replica_gpus or 1.0,
             run=run,
-            judge=Judge.of_recipe(loaded, run),
+            judge=judge,
             steerer=steerer,
         )
         self.worker.start()
@@ -126,7 +137,7 @@ class EngineReplica:
         """Make one video, if one waits; returns when the next may take its place, perhaps before its clip is stored."""
         ending = await asyncio.to_thread(self.worker.take)
         if ending is not None:
-            await asyncio.wrap_future(ending.left)
+            await asyncio.wrap_future(ending.slot_freed)
 
     def check_health(self) -> None:
         """Raises what broke the sampler; Serve then replaces this replica."""

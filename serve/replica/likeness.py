@@ -1,18 +1,21 @@
-"""How much a finished clip is who was asked for, by a recogniser that no adapter was trained with.
+"""Finds the people in a video: whom to steer it toward, and how much the finished clip resembles them.
 
-The photos are read from the run for each clip and what is seen in them is kept nowhere, so whoever is deleted from the
-run is gone here too.
+The photos are read from the run for each clip and nothing derived from them is stored, so a deleted person is gone here
+too.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.typing import NDArray
 
-from magicid.errors import MagicIDError
+from magicid import storage
+from magicid.errors import MagicIDError, RecipeError, StorageError
 from magicid.models.locations import resolve
 from magicid.people.photos import read_image
 from magicid.recipe import Recipe
@@ -21,49 +24,93 @@ from magicid.rewards.identity import FloatArray, IdentityReward, identity_reward
 from magicid.rewards.several import likenesses
 from magicid.runs.directory import Run, identity_uri
 from magicid.schema import Identity
-from serve.schema import Job, Likeness, Target
+from serve.schema import Job, Likeness, SteeringStatus, Target
+
+if TYPE_CHECKING:
+    from magicid.clips.steering import Steering
 
 _FRAMES = 16  # of a clip, as for the metric face_sim
 _log = logging.getLogger("magicid.serve")
 
+Embeddings = list[list[float]]
+
+
+@dataclass(frozen=True)
+class SteeringTargets:
+    """The people toward whom a video is steered. Iterating yields their embeddings, from left to right.
+
+    Attributes:
+        embeddings: the embeddings (N, D) of each person's photos, by the position of their adapter in the job.
+        skipped: why the video is not steered, if `embeddings` is empty.
+    """
+
+    embeddings: Mapping[int, Embeddings] = field(default_factory=dict)
+    skipped: SteeringStatus = "not_requested"
+
+    def __iter__(self) -> Iterator[Embeddings]:
+        return iter(self.embeddings.values())
+
+    def outcome(self, steering: Steering | None) -> tuple[SteeringStatus, tuple[int, ...]]:
+        """Return `Made.steering` and `Made.steered` of a finished clip, from the object that steered it."""
+        if steering is None:
+            return self.skipped, ()
+        moved = tuple(adapter for person, adapter in enumerate(self.embeddings) if person in steering.moved_toward)
+        return "applied" if moved else "no_face", moved
+
 
 def person_of(run: str, target: Target) -> Identity | None:
-    """What the run knows of an adapter's person: photos, and `references`, their embeddings by the reward's recogniser.
+    """Return the run's record of an adapter's person, with their photos and the embeddings of these (`references`).
 
-    None: the adapter came from elsewhere, or the person was deleted. Raises StorageError.
+    Returns None for an imported adapter and for a deleted person. Raises StorageError.
     """
     found, identity_id = Run(run), str(target.identity_id)
     return found.identity(identity_id) if found.has(identity_uri(identity_id)) else None
 
 
-def steered_toward(run: str, job: Job, recogniser: str) -> list[list[list[float]]]:
-    """The people toward whom a video is steered, each by the embeddings of their photos.
+def steered_toward(run: str, job: Job, recogniser: str) -> SteeringTargets:
+    """Choose the people toward whom a video is steered.
 
-    None where one has no photos, or where the run's recipe embedded them with another recogniser than this one.
+    These are the request's `people`, or else the only person among the adapters, wherever that adapter stands in the
+    list. A blend of several people is not steered, because it is not meant to look like any one of them.
 
-    Raises StorageError.
+    Args:
+        recogniser: the location of the model that steers. The run's embeddings must come from the same model.
+
+    Raises:
+        StorageError: the run cannot be read.
     """
-    count = job.request.people or 1
-    found = [person_of(run, each.target) for each in job.adapters[:count]]
-    known = [person.references for person in found if person is not None and person.references]
-    return known if len(known) == count and _embeds_with(run, recogniser) else []
+    side_by_side = job.request.people
+    embeddings = {}
+    for position, adapter in enumerate(job.adapters[: side_by_side or None]):
+        person = person_of(run, adapter.target) if adapter.scale else None
+        if person is not None and person.references:
+            embeddings[position] = person.references
+    if len(embeddings) < (side_by_side or 1):
+        return SteeringTargets(skipped="no_photos")
+    if len(embeddings) > (side_by_side or 1):
+        return SteeringTargets(skipped="blend")
+    return SteeringTargets(embeddings) if _embeds_with(run, recogniser) else SteeringTargets(skipped="other_recogniser")
 
 
 def _embeds_with(run: str, recogniser: str) -> bool:
-    """Whether a run's `references` are this recogniser's; folders of one name are taken for the same."""
+    """Return whether the run's `references` come from this recogniser, judging by the folder name."""
     try:
         theirs = Run(run).recipe().rewards.identity
-    except MagicIDError:  # of an early version, or not there: nobody knows
+    except RecipeError:
+        return False
+    except StorageError as error:
+        if not storage.is_missing(error):
+            raise
         return False
     return theirs.rstrip("/").rpartition("/")[2] == recogniser.rstrip("/").rpartition("/")[2]
 
 
 class Judge:
-    """Compares clips with the photos of their people.
+    """Compares clips with the photos of their people, using a recogniser that no adapter was trained with.
 
     Args:
-        same_person: cosine from which on two faces are one person's; None: not known.
-        run: directory whose adapters are served.
+        same_person: the lowest cosine at which two faces count as the same person; None if it is unknown.
+        run: the location of the run whose adapters are served.
     """
 
     def __init__(self, faces: IdentityReward, same_person: float | None, run: str) -> None:
@@ -71,7 +118,11 @@ class Judge:
 
     @classmethod
     def of_recipe(cls, recipe: Recipe, run: str) -> Judge | None:
-        """With the recogniser of the recipe's table, on the CPU; where that cannot be, None, and the log says why."""
+        """Load the recogniser `evaluation.identity` on the CPU. If it is missing or unusable, log why and return None.
+
+        Raises:
+            StorageError: its storage did not respond, so a later call may succeed.
+        """
         wanted = recipe.evaluation
         try:
             if wanted.identity in ("", recipe.rewards.identity):
@@ -81,8 +132,10 @@ class Judge:
                 detection_size=wanted.detection_size or recipe.rewards.detection_size,
                 detection_threshold=recipe.identities.detection_threshold,
             )
+        except StorageError:
+            raise
         except MagicIDError as error:
-            _log.warning("videos are made, and nobody is told how much they are the person: %s", error)
+            _log.warning("videos are generated without a likeness rating: %s", error)
             return None
         return cls(faces, wanted.same_person, run)
 

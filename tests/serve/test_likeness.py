@@ -139,7 +139,7 @@ class Verdicts:
 def test_candidates_are_made_until_one_is_verified(
     bench: Bench, verdicts: list[float | None], asked: dict[str, Any], delivered: int, made: int
 ) -> None:
-    bench.worker.judge = Verdicts(*verdicts)
+    bench.restart(judge=Verdicts(*verdicts))
     job = bench.make(1, **asked)
     assert bench.take().result(30) == "completed"
     record = bench.record(job)
@@ -148,7 +148,7 @@ def test_candidates_are_made_until_one_is_verified(
     assert (record.made.seed, record.made.candidates, record.made.likeness) == (seed, made, verdicts[delivered])
     assert len(bench.figures.batches) == made * job.request.steps
     again = bench.make(1, seed=seed)
-    bench.worker.judge = None
+    bench.restart()
     assert bench.take().result(30) == "completed"
     clips = [bench.clips.kept[str(bench.record(each).video_uri)] for each in (job, again)]
     assert np.array_equal(*clips), "the seed that is told makes the same clip"
@@ -158,7 +158,7 @@ def test_candidates_are_made_until_one_is_verified(
 def test_another_face_is_not_delivered_where_only_the_person_will_do(
     bench: Bench, verdict: float | None, code: str
 ) -> None:
-    bench.worker.judge = Verdicts(verdict, verdict)
+    bench.restart(judge=Verdicts(verdict, verdict))
     job = bench.make(1, candidates=2, require_verified=True)
     assert bench.take().result(30) == code
     record = bench.record(job)
@@ -166,7 +166,7 @@ def test_another_face_is_not_delivered_where_only_the_person_will_do(
     assert record.made is not None
     assert record.made.candidates == (1 if verdict is None else 2)
 
-    bench.worker.judge = None
+    bench.restart()
     bench.make(1, require_verified=True)
     steps = len(bench.figures.batches)
     assert bench.take().result(30) == LIKENESS_UNKNOWN
@@ -183,7 +183,7 @@ def test_a_candidate_without_its_people_is_followed_by_another(bench: Bench, mon
         ]
 
     monkeypatch.setattr(bench.sampler, "step", without_people)
-    bench.worker.judge = Verdicts(0.3)
+    bench.restart(judge=Verdicts(0.3))
     job = bench.make(1, candidates=3)
     assert bench.take().result(30) == "completed"
     made = bench.record(job).made
@@ -195,7 +195,7 @@ def test_a_candidate_without_its_people_is_followed_by_another(bench: Bench, mon
 
 
 def test_a_lost_video_begins_with_its_first_candidate_again(bench: Bench) -> None:
-    bench.worker.judge = Verdicts(0.3, 0.6)
+    bench.restart(judge=(judge := Verdicts(0.3, 0.6)))
     bench.sampler.free.clear()
     job = bench.make(1, candidates=2)
     bench.take()
@@ -205,7 +205,7 @@ def test_a_lost_video_begins_with_its_first_candidate_again(bench: Bench) -> Non
     bench.stolen(job)
     bench.jobs.release(job.id, bench.record(job).fence)
     bench.sampler.free.set()
-    bench.worker.judge = Verdicts(0.6)
+    judge.left = [0.6]
     assert bench.take().result(30) == "completed"
     made = bench.record(job).made
     assert made is not None

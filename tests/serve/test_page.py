@@ -195,15 +195,20 @@ def test_a_clip_says_whether_it_is_the_person(endpoint: Endpoint, page: Page) ->
     page.get_by_text("More", exact=True).click()
     page.get_by_label("Tries for each").fill("3")
     page.get_by_label("Only if verified").check()
+    page.get_by_label("Steering").fill("0.3")
     page.get_by_role("button", name="Make the clip").click()
     expect(page.locator("#words")).to_have_text("a person nods")
     job = endpoint.claim()
     assert (job.request.candidates, job.request.require_verified) == (3, True)
-    endpoint.finish(job, Made(57, 2, (Likeness(0.31, False),)))
-    expect(page.locator("#facts")).to_contain_text("Likenessnot verified, 0.31Tries2")
+    endpoint.finish(job, Made(57, 2, (Likeness(0.31, False),), "no_face"))
+    expect(page.locator("#facts")).to_contain_text(
+        "Likenessnot verified, 0.31Steeringnot applied: no face was foundTries2"
+    )
     expect(page.locator("#state-note")).to_contain_text("may not look like the person")
     expect(page.locator(".card")).to_contain_text("not verified")
     photograph(page, "likeness")
+    page.get_by_role("button", name="Use again").click()
+    expect(page.get_by_label("Steering")).to_have_value("0.3")  # as requested, not as applied
     page.reload()
     expect(page.locator("#record")).to_have_text("0 of 1 clips were verified as ada.")
 

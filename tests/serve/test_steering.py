@@ -1,68 +1,139 @@
-"""Which videos are steered while they are made, and toward whom."""
+"""Toward whom a video is steered, and what it reports about that."""
 
-from __future__ import annotations
-
-from typing import Any
+from dataclasses import replace
 
 import pytest
 
-from magicid import storage
+from magicid import recipe, storage
+from magicid.errors import StorageError
 from magicid.runs.directory import Run, identity_uri
 from magicid.schema import Identity
-from serve.schema import ScaledTarget
-from tests.backbones.test_people import Watches
-from tests.serve.test_worker import Bench, bench, models, until
+from serve.replica.likeness import steered_toward
+from serve.schema import Made, ScaledTarget
+from tests.serve.calls import post
+from tests.serve.endpoint import BASE
+from tests.serve.test_likeness import Verdicts, job_of
+from tests.serve.test_worker import bench, models
 
 __all__ = ["bench", "models"]
 
 PHOTOS = {"person-0": [[1.0, 0.0], [0.6, 0.8]], "person-1": [[0.0, 1.0]]}
+RECOGNISER = "/elsewhere/auraface"
+
+
+def enrol(run, *names):
+    """Give the run a recipe with the steering recogniser, and these people's embeddings."""
+    trained_with = recipe.load("face-world").with_overrides({"rewards.identity": "models/auraface"})
+    storage.write_bytes(Run(run).path("recipe.toml"), trained_with.to_toml().encode())
+    for name in names:
+        Run(run).write(identity_uri(name), [Identity(name, "t", [], references=PHOTOS[name])], Identity)
 
 
 class Steerer:
-    """Keeps what it is asked for."""
+    """Records its calls. In each successive clip, it finds the faces of the next set of people."""
 
-    recogniser = "/elsewhere/auraface"
+    recogniser = RECOGNISER
 
-    def __init__(self) -> None:
-        self.asked: list[tuple[Any, float, int]] = []
+    def __init__(self, *faces):
+        self.faces, self.calls = list(faces), []
 
-    def clip(self, people: Any, strength: float, seed: int) -> Watches:
-        self.asked.append((people, strength, seed))
-        return Watches()
+    def clip(self, people, strength, seed):
+        self.calls.append((people, strength, seed))
+        return Steering(self.faces.pop(0))
+
+
+class Steering:
+    def __init__(self, faces):
+        self.faces, self.moved_toward = faces, set()
+
+    def is_due(self, sigma):
+        return sigma > 0
+
+    def move(self, latents, clean, sigma):
+        self.moved_toward |= self.faces
+        return latents
 
 
 @pytest.mark.parametrize(
-    ("known", "person", "asked", "toward", "recogniser"),
+    ("adapters", "side_by_side", "expected"),
     [
-        (["person-0"], 1, {"steering": 0.1}, ["person-0"], "models/auraface"),
-        (["person-0"], 1, {}, None, "models/auraface"),
-        (["person-1"], 1, {"steering": 0.1}, None, "models/auraface"),  # whose adapter came from elsewhere
-        (["person-0"], 0, {"steering": 0.1}, None, "models/auraface"),  # the base model alone
-        (["person-0", "person-1"], 1, {"steering": 0.1, "people": 2}, ["person-0", "person-1"], "models/auraface"),
-        (["person-0"], 1, {"steering": 0.1, "people": 2}, None, "models/auraface"),
-        (["person-0"], 1, {"steering": 0.1}, None, "models/antelopev2"),  # whose embeddings say nothing to another
+        (["person-0", "ink"], False, {0: "person-0"}),
+        (["ink", "person-0"], False, {1: "person-0"}),
+        (["person-1", "person-0"], True, {0: "person-1", 1: "person-0"}),
+        (["person-0", "person-1"], False, "blend"),
+        (["ink"], False, "no_photos"),
+        (["person-0", "imported"], True, "no_photos"),
     ],
 )
-def test_a_video_is_steered_toward_the_people_whose_photos_the_run_has(
-    bench: Bench, known: list[str], person: int, asked: dict[str, Any], toward: list[str] | None, recogniser: str
-) -> None:
-    made_with = bench.recipe.with_overrides({"rewards.identity": recogniser})
-    storage.write_bytes(Run(bench.run).path("recipe.toml"), made_with.to_toml().encode())
-    for name in known:
-        Run(bench.run).write(identity_uri(name), [Identity(name, "t", [], references=PHOTOS[name])], Identity)
-    steerer = Steerer()
-    bench.worker.steerer = lambda: steerer
-    further = [ScaledTarget(bench.targets[2], 1.0)] if "people" in asked else []
-    bench.make(person, further, **asked)
-    bench.take()
-    until(lambda: bench.worker.sampler.progress() or bench.figures.outcomes)
-    assert steerer.asked == ([] if toward is None else [([PHOTOS[name] for name in toward], 0.1, 7)])
+def test_the_people_in_the_request_are_steered_wherever_they_are_listed(tmp_path, adapters, side_by_side, expected):
+    enrol(str(tmp_path), *PHOTOS)
+    targets = steered_toward(str(tmp_path), job_of(*adapters, side_by_side=side_by_side), RECOGNISER)
+    if isinstance(expected, str):
+        assert (list(targets), targets.outcome(None)) == ([], (expected, ()))
+    else:
+        assert targets.embeddings == {position: PHOTOS[name] for position, name in expected.items()}
 
 
-def test_a_video_whose_people_cannot_be_read_keeps_no_adapter_in_memory(bench: Bench) -> None:
+def test_an_adapter_at_strength_0_is_not_part_of_a_blend(tmp_path):
+    enrol(str(tmp_path), *PHOTOS)
+    job = job_of("person-0", "person-1")
+    job = replace(job, request=replace(job.request, lora_scale=0.0))
+    assert steered_toward(str(tmp_path), job, RECOGNISER).embeddings == {1: PHOTOS["person-1"]}
+
+
+def test_embeddings_of_another_recogniser_are_not_used_and_an_outage_is_not_taken_for_that(tmp_path, monkeypatch):
+    enrol(str(tmp_path), "person-0")
+    assert steered_toward(str(tmp_path), job_of("person-0"), "models/antelopev2").skipped == "other_recogniser"
+    (tmp_path / "recipe.toml").unlink()
+    assert steered_toward(str(tmp_path), job_of("person-0"), RECOGNISER).skipped == "other_recogniser"
+
+    def unavailable(_):
+        raise StorageError("503 Slow Down", "try again")
+
+    monkeypatch.setattr(Run, "recipe", unavailable)
+    with pytest.raises(StorageError):
+        steered_toward(str(tmp_path), job_of("person-0"), RECOGNISER)
+
+
+def test_a_video_records_the_steering_of_the_clip_that_was_delivered(bench):
+    def steering_of(person, further=(), **request):
+        job = bench.make(person, further, steps=2, **request)
+        assert bench.take().result(30) == "completed"
+        made = bench.record(job).made
+        return made.steering, made.steered
+
+    enrol(bench.run, "person-1")
+    assert steering_of(2, steering=0.1) == ("unavailable", ())
+    bench.restart(steerer=(steerer := Steerer({0}, set())))
+    assert steering_of(2) == ("not_requested", ())
+    assert steering_of(0, steering=0.1) == steering_of(1, steering=0.1) == ("no_photos", ())
+    assert steering_of(1, [ScaledTarget(bench.targets[2], 1.0)], steering=0.1) == ("applied", (1,))
+    assert steerer.calls == [([PHOTOS["person-1"]], 0.1, 7)]
+    assert steering_of(2, steering=0.1) == ("no_face", ())
+
+    bench.restart(steerer=Steerer(set(), {0}), judge=Verdicts(0.4, 0.2))
+    assert steering_of(2, steering=0.1, candidates=2) == ("no_face", ()), "the first candidate was the better one"
+
+
+def test_a_video_whose_people_cannot_be_read_keeps_no_adapter_in_memory(bench):
     storage.write_bytes(Run(bench.run).path(identity_uri("person-0")), b"damaged")
-    bench.worker.steerer = Steerer
+    bench.restart(steerer=Steerer())
     job = bench.make(1, steering=0.1)
     assert bench.take().result(30) == "storage_failed"
     with pytest.raises(ValueError, match="not in use"):
         bench.worker.cache.release(str(job.target.location))
+
+
+def test_the_response_reports_the_steering_that_was_applied(endpoint, client):
+    def steering(video):
+        return [video[field] for field in ("steering", "steering_requested", "steering_status", "steered_toward")]
+
+    for made, expected in (
+        (Made(7, 1, (), "applied", (0,)), [0.3, 0.3, "applied", [f"ada@{endpoint.ada.version}"]]),
+        (Made(7, 1, (), "no_face"), [0.0, 0.3, "no_face", []]),
+        (Made(7, 1, ()), [0.3, 0.3, None, []]),  # as an earlier version stored it
+    ):
+        queued = post(client, model=f"{BASE}:ada", steering=0.3)
+        assert steering(queued) == [0.3, 0.3, None, []]
+        endpoint.finish(endpoint.claim(), made)
+        assert steering(client.get(f"/v1/videos/{queued['id']}").json()) == expected

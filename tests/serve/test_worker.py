@@ -26,8 +26,9 @@ from serve.database import Database
 from serve.records import usage
 from serve.records.jobs import EXHAUSTED, JobStore
 from serve.replica.adapter_cache import AdapterCache, load_adapter
+from serve.replica.claims import Ending
 from serve.replica.sampler import BatchSampler, Sample
-from serve.replica.worker import Ending, Worker
+from serve.replica.worker import Worker
 from serve.schema import CANCELLED, COMPLETED, FAILED, IN_PROGRESS, QUEUED, Job, ScaledTarget, Target, VideoRequest
 from tests.backbones.test_adapters import trained_lora
 from tests.tiny_models import tiny_hunyuan_folder, tiny_recipe
@@ -139,10 +140,16 @@ class Bench:
     def load(self, location: str) -> LoraWeights:
         return load_adapter(location, self.backbone.base_sha256, self.backbone.transformer)
 
-    def new_worker(self, name: str, jobs: JobStore, cache_bytes: int = 1 << 30) -> Worker:
+    def new_worker(self, name: str, jobs: JobStore, cache_bytes: int = 1 << 30, **models: Any) -> Worker:
         cache = AdapterCache(lambda location: self.load(location), cache_bytes)
         options = {"lease_s": LEASE_S, "run": self.run}
-        return Worker(name, self.sampler, cache, jobs, self.clips, self.figures, **options)
+        return Worker(name, self.sampler, cache, jobs, self.clips, self.figures, **options, **models)
+
+    def restart(self, **models: Any) -> None:
+        """Replace the worker with one that has this `judge` or `steerer`."""
+        self.worker.stop()
+        self.worker = self.new_worker("restarted", self.jobs, **models)
+        self.worker.start()
 
     def make(self, person: int = 0, further: Sequence[ScaledTarget] = (), **changes: Any) -> Job:
         request = replace(REQUEST, **changes)
@@ -295,11 +302,11 @@ def test_the_next_video_begins_while_a_clip_is_written(bench: Bench) -> None:
     first, second = bench.make(seed=1), bench.make(seed=2)
     bench.clips.gate.clear()
     written = bench.take()
-    written.left.result(30)
+    written.slot_freed.result(30)
     assert not written.done()
     waits = bench.take()
     until(lambda: bench.record(second).progress == 99)
-    assert not waits.left.done(), "its frames are made when the clip before it is stored: memory holds one at a time"
+    assert not waits.slot_freed.done(), "it is decoded only after the first clip is stored"
     assert bench.worker.take() is None
     bench.clips.gate.set()
     assert [written.result(30), waits.result(30)] == ["completed"] * 2
@@ -343,7 +350,7 @@ def test_a_video_that_went_to_another_is_dropped_and_its_record_left_alone(bench
 
 
 def test_a_clip_of_an_old_claim_is_removed(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bench.worker, "_beat", lambda: None)  # it hears of nothing until it writes
+    monkeypatch.setattr(bench.worker._claims, "renew_leases", lambda: None)  # it hears of nothing until it writes
     bench.clips.gate.clear()
     job = bench.make()
     future = bench.take()
@@ -360,7 +367,7 @@ def test_a_clip_of_an_old_claim_is_removed(bench: Bench, monkeypatch: pytest.Mon
 def test_a_lapsed_video_may_come_back_to_its_worker(
     bench: Bench, monkeypatch: pytest.MonkeyPatch, until_written: bool
 ) -> None:
-    monkeypatch.setattr(bench.worker, "_beat", lambda: None)  # as while it was stopped
+    monkeypatch.setattr(bench.worker._claims, "renew_leases", lambda: None)  # as while it was stopped
     (bench.clips.gate if until_written else bench.sampler.free).clear()
     job = bench.make(1)
     first = bench.take()

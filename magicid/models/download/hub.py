@@ -16,12 +16,16 @@ from huggingface_hub import HfApi, constants
 from huggingface_hub.errors import OfflineModeIsEnabled
 from huggingface_hub.hf_api import RepoFile
 
-from magicid.errors import BackboneError
+from magicid.errors import BackboneError, StorageError
 from magicid.models.inspection.loaders import check_configuration, configuration_of
 
 _READ = (".json", ".safetensors", ".txt", ".model", ".jinja")
 _VARIANT = re.compile(r"\.(fp16|bf16|fp32|non_ema)[.-]")  # the same weights again, under a name that no loader reads
 OLD_WEIGHTS = "pytorch_model.bin"
+
+
+class HubUnavailable(BackboneError, StorageError):
+    """A transfer from or to the hub failed. As after an object store's outage, a later attempt may succeed."""
 
 
 @dataclass(frozen=True)
@@ -106,7 +110,7 @@ def download(snapshot: Snapshot, folder: Path) -> None:
         with _told(snapshot.repository):
             huggingface_hub.hf_hub_download(snapshot.repository, name, revision=snapshot.commit, local_dir=folder)
         if not _is_there(folder / name, size):  # where the hub does not answer, the library takes what is there
-            raise BackboneError(f"{name} of {snapshot.repository} did not arrive whole", "run the same command again")
+            raise HubUnavailable(f"{name} of {snapshot.repository} did not arrive whole", "run the same command again")
 
 
 def upload(repository: str, files: Mapping[str, bytes], *, public: bool = False) -> None:
@@ -163,7 +167,7 @@ def _told(
             problem = f"{constants.ENDPOINT} has {lacks} {repository}, or gives you no access to it"
             raise BackboneError(problem, action) from error
         reason = str(error).strip().splitlines() or [type(error).__name__]
-        raise BackboneError(
+        raise HubUnavailable(
             f"{repository} did not come from {constants.ENDPOINT}: {reason[0]}",
             "run the same command again: whole files are kept",
         ) from error

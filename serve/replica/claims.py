@@ -1,0 +1,214 @@
+"""The jobs that a replica holds, and the ways in which a claim ends.
+
+The database decides who holds a job: every write carries the fence of its claim, and has no effect if that is outdated.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from concurrent.futures import Future, InvalidStateError
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+import numpy as np
+from sqlalchemy.exc import SQLAlchemyError
+
+from magicid.backbones.mixed_lora import LoraWeights
+from magicid.errors import AdapterError, IdentityError, StorageError
+from serve.logs import describe
+from serve.records.jobs import JobStore
+from serve.replica.gpu_time import GpuTime
+from serve.replica.job_adapters import JobAdapters
+from serve.replica.likeness import SteeringTargets
+from serve.replica.sampler import BatchSampler
+from serve.schema import CANCELLED, Job, Made, VideoRequest
+
+if TYPE_CHECKING:
+    from magicid.clips.steering import Steering
+    from serve.replica.metrics import EngineMetrics
+
+OUTAGE = (StorageError, SQLAlchemyError)
+LOST = "lost"  # the outcome of a claim whose job was deleted, went back to the queue or belongs to another worker
+_LAST_PERCENT = 99  # all steps are done, but the clip is not stored yet
+_log = logging.getLogger("magicid.serve")
+
+
+class Ending(Future[str]):
+    """The outcome of a claim: `completed`, an error code, or `lost`.
+
+    Attributes:
+        slot_freed: done as soon as another video may take this video's place in the batch.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.slot_freed: Future[None] = Future()
+        for future in (self, self.slot_freed):
+            future.set_running_or_notify_cancel()  # a caller that disconnects must not cancel the video
+
+
+@dataclass
+class Claim:
+    """One attempt at a job.
+
+    Attributes:
+        steering: steers the newest candidate; None if the video is not steered.
+        percent: the progress that was last reported.
+        candidates: the number of candidates that have left the batch.
+        best: the frames (F, H, W, 3) and the result of the candidate with the highest likeness.
+    """
+
+    job: Job
+    loras: list[LoraWeights] = field(default_factory=list)
+    steering_targets: SteeringTargets = field(default_factory=SteeringTargets)
+    steering: Steering | None = None
+    ending: Ending = field(default_factory=Ending)
+    started: float = field(default_factory=time.monotonic)
+    percent: int = 0
+    candidates: int = 0
+    best: tuple[np.ndarray, Made] | None = None
+
+    @property
+    def next_request(self) -> VideoRequest:
+        """The request with the seed of the next candidate."""
+        return self.job.request.candidate(self.candidates)
+
+    @property
+    def has_enough_candidates(self) -> bool:
+        """Whether the best candidate is verified or cannot be rated, or the request allows no more."""
+        is_final = self.best is not None and (self.best[1].verified or self.best[1].likeness is None)
+        return is_final or self.candidates >= self.job.request.candidates
+
+    def advance(self, candidate_percent: int) -> None:
+        """Update the job's progress from that of the candidate in the batch."""
+        overall = (100 * self.candidates + candidate_percent) // self.job.request.candidates
+        self.percent = max(self.percent, min(_LAST_PERCENT, overall))
+
+    def free_slot(self) -> None:
+        """Let another video take this video's place in the batch. Further calls do nothing."""
+        with suppress(InvalidStateError):
+            self.ending.slot_freed.set_result(None)
+
+    def log_context(self, error: Exception) -> dict[str, object]:
+        """Return the `extra` values of a log message about an error of this claim."""
+        return {"job": self.job.id, "request_id": self.job.request_id, "error": describe(error)}
+
+
+class Claims:
+    """All claims of one worker. Safe for several threads; the first call that ends a claim decides its outcome.
+
+    Args:
+        worker: the worker's name in the database.
+    """
+
+    def __init__(
+        self,
+        worker: str,
+        jobs: JobStore,
+        sampler: BatchSampler,
+        adapters: JobAdapters,
+        gpu_time: GpuTime,
+        metrics: EngineMetrics,
+    ) -> None:
+        self._worker, self._jobs, self._sampler = worker, jobs, sampler
+        self._adapters, self._gpu_time, self._metrics = adapters, gpu_time, metrics
+        self._held: dict[str, Claim] = {}
+        self._lock, self._renewing = threading.Lock(), threading.Lock()
+
+    def add(self, job: Job) -> Claim:
+        """Start to track a job that this worker has claimed in the database."""
+        if earlier := self.held().get(job.id):  # its lease lapsed, and this worker claimed the job again
+            self.close(earlier, LOST)
+        claim = Claim(job)
+        with self._lock:
+            self._held[job.id] = claim
+        return claim
+
+    def held(self) -> dict[str, Claim]:
+        """Return the open claims by job id."""
+        with self._lock:
+            return dict(self._held)
+
+    def is_held(self, claim: Claim) -> bool:
+        """Return whether the claim is still open."""
+        return self._held.get(claim.job.id) is claim
+
+    def attach_adapters(self, claim: Claim, loras: list[LoraWeights]) -> None:
+        """Keep acquired adapters until the claim ends. If it has ended already, release them now."""
+        with self._lock:
+            if self.is_held(claim):
+                claim.loras = loras
+                return
+        if loras:
+            self._adapters.release(claim.job)
+
+    def renew_leases(self) -> None:
+        """Report progress and renew the leases. End the claims of jobs that were cancelled, deleted or reassigned."""
+        with self._renewing:
+            progress, held = self._sampler.progress(), self.held()
+            if not held:
+                return
+            for job_id, claim in held.items():
+                claim.advance(progress.get(job_id, 0))
+            report = {job_id: (claim.job.fence, claim.percent) for job_id, claim in held.items()}
+            try:
+                for job_id in self._jobs.heartbeat(self._worker, report):
+                    was_cancelled = self._jobs.fail(job_id, held[job_id].job.fence, CANCELLED)
+                    self.close(held[job_id], CANCELLED if was_cancelled else LOST)
+            except OUTAGE as error:  # the database may be back before the leases lapse
+                _log.warning("leases could not be renewed: %s", type(error).__name__, extra={"error": describe(error)})
+
+    def fail(self, claim: Claim, code: str, error: Exception, made: Made | None = None) -> None:
+        """Fail the job permanently. The client sees only the code, because the error's text may name folders."""
+        _log.warning("job %s failed: %s", claim.job.id, code, extra=claim.log_context(error) | {"code": code})
+        try:
+            self._jobs.fail(claim.job.id, claim.job.fence, code, made=made)
+        except OUTAGE as outage:  # the lease lapses, and the job is retried
+            _log.warning("the failure of job %s could not be recorded", claim.job.id, extra=claim.log_context(outage))
+        self.close(claim, code)
+
+    def end_after_error(self, claim: Claim, error: Exception, *, default_code: str) -> None:
+        """Retry the job later if the error is an outage; otherwise fail it with the code that fits the error."""
+        if isinstance(error, OUTAGE):
+            self.retry_after_lease(claim, error)
+        elif isinstance(error, IdentityError):
+            self.fail(claim, "not_consented", error)
+        else:
+            self.fail(claim, "adapter_unusable" if isinstance(error, AdapterError) else default_code, error)
+
+    def retry_after_lease(self, claim: Claim, error: Exception) -> None:
+        """Let the lease lapse, which delays the next attempt during an outage. It counts toward `max_attempts`."""
+        message = "job %s is retried when its lease lapses, because the storage or the database is unavailable"
+        _log.warning(message, claim.job.id, extra=claim.log_context(error))
+        self.close(claim, "storage_failed")
+
+    def requeue(self, claim: Claim, *, broken: bool = False) -> None:
+        """Return the job to the queue now. With `broken`, it fails instead if it has used its `max_attempts`."""
+        try:
+            self._jobs.release(claim.job.id, claim.job.fence, broken=broken)
+        except OUTAGE as outage:  # the lease lapses instead
+            _log.warning("job %s could not be requeued", claim.job.id, extra=claim.log_context(outage))
+        self.close(claim, LOST)
+
+    def requeue_all(self, *, broken: bool = False) -> None:
+        """Call `requeue` for every open claim."""
+        for claim in self.held().values():
+            self.requeue(claim, broken=broken)
+
+    def close(self, claim: Claim, outcome: str) -> None:
+        """Free what the claim holds in this process and report its outcome. The job's row is not changed."""
+        with self._lock:
+            if not self.is_held(claim):
+                return
+            del self._held[claim.job.id]
+            self._sampler.drop(claim.job.id)
+        if claim.loras:
+            self._adapters.release(claim.job)
+        waited = max(0.0, (claim.job.started_at or claim.job.created_at) - claim.job.created_at)
+        self._metrics.ended(outcome, waited, time.monotonic() - claim.started)
+        claim.free_slot()
+        self._gpu_time.save()
+        claim.ending.set_result(outcome)

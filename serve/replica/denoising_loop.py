@@ -1,0 +1,121 @@
+"""Admits claimed jobs to the sampler's batch, runs its steps, and passes finished candidates to the finisher."""
+
+from __future__ import annotations
+
+import gc
+import queue
+import time
+from typing import TYPE_CHECKING
+
+from magicid.errors import MagicIDError
+from serve.replica.claims import Claim, Claims
+from serve.replica.finisher import OUT_OF_MEMORY, Denoised, Finisher
+from serve.replica.gpu_time import GpuTime
+from serve.replica.job_adapters import JobAdapters
+from serve.replica.optional_model import OptionalModel
+from serve.replica.sampler import BatchFull, BatchSampler
+
+if TYPE_CHECKING:
+    from magicid.clips.steering import Steerer
+    from serve.replica.metrics import EngineMetrics
+
+
+class DenoisingLoop:
+    """The body of the worker's main loop. One thread calls `run_once` repeatedly.
+
+    Args:
+        arrivals: claims whose next candidate is due. None ends a wait for them.
+    """
+
+    def __init__(
+        self,
+        *,
+        arrivals: queue.Queue[Claim | None],
+        claims: Claims,
+        sampler: BatchSampler,
+        adapters: JobAdapters,
+        steerer: OptionalModel[Steerer],
+        finisher: Finisher,
+        gpu_time: GpuTime,
+        metrics: EngineMetrics,
+    ) -> None:
+        self._arrivals, self._claims, self._sampler, self._adapters = arrivals, claims, sampler, adapters
+        self._steerer, self._finisher, self._gpu_time, self._metrics = steerer, finisher, gpu_time, metrics
+        self._waiting_for_memory: Claim | None = None
+
+    def run_once(self) -> None:
+        """Admit the claims that have arrived and run one step. Blocks while there is nothing to do.
+
+        An error of one video ends only that video. Any exception that escapes means that the sampler is broken.
+        """
+        if self._waiting_for_memory is None:
+            self._admit_arrivals()
+        elif not self._sampler.progress():  # nothing new was admitted, so the batch has drained
+            claim, self._waiting_for_memory = self._waiting_for_memory, None
+            self._finisher.wait_until_idle()
+            self._admit(claim, is_retry=True)
+        if self._sampler.progress():
+            self._step()
+            self._claims.renew_leases()
+
+    def _admit_arrivals(self) -> None:
+        block = not self._sampler.progress()
+        while self._waiting_for_memory is None:
+            try:
+                claim = self._arrivals.get(block=block)
+            except queue.Empty:
+                return
+            if claim is None:
+                return
+            block = False
+            self._admit(claim)
+
+    def _admit(self, claim: Claim, *, is_retry: bool = False) -> None:
+        """Add the claim's next candidate to the batch. If memory runs out, retry once when the GPU is idle."""
+        if not self._claims.is_held(claim):
+            return
+        ran_out_of_memory = False
+        try:
+            with self._finisher.gpu_turn, self._gpu_time.shared_by([claim.job]):
+                self._add_to_batch(claim)
+        except BatchFull:
+            self._claims.requeue(claim)
+        except (MagicIDError, *OUT_OF_MEMORY) as error:
+            ran_out_of_memory = isinstance(error, OUT_OF_MEMORY)
+            if ran_out_of_memory and not is_retry:
+                self._waiting_for_memory = claim
+            else:
+                self._finisher.submit_failure(claim, error)
+        if ran_out_of_memory:
+            gc.collect()  # reference cycles of the exception would keep the failed attempt's tensors
+        if not self._claims.is_held(claim):  # the claim ended while its prompt was encoded
+            self._sampler.drop(claim.job.id)
+
+    def _add_to_batch(self, claim: Claim) -> None:
+        request, people = claim.next_request, list(claim.steering_targets)
+        steerer = self._steerer.get() if people else None
+        claim.steering = steerer.clip(people, request.steering, request.seed) if steerer else None
+        self._sampler.admit(claim.job.id, request, *claim.loras, steering=claim.steering)
+
+    def _step(self) -> None:
+        held = self._claims.held()
+        batch = {job_id: held[job_id] for job_id in self._sampler.progress() if job_id in held}
+        with self._finisher.gpu_turn, self._gpu_time.shared_by([claim.job for claim in batch.values()]):
+            started, swaps = time.perf_counter(), self._sampler.swaps
+            samples = self._sampler.step()
+            seconds = time.perf_counter() - started
+        identities = {tuple(self._adapters.locations(claim.job)) for claim in batch.values()}
+        self._metrics.step(seconds, len(batch), len(identities), self._sampler.swaps - swaps)
+
+        denoised: list[Denoised] = []
+        for sample in samples:
+            claim = batch.get(sample.key)
+            if claim is None or not self._claims.is_held(claim):
+                continue
+            claim.candidates += 1
+            if sample.latents is not None:
+                denoised.append((claim, sample.latents))
+            else:
+                self._finisher.submit_failure(claim, sample.error or RuntimeError("the sampler returned no latents"))
+        if denoised:
+            self._finisher.submit(denoised)

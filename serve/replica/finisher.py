@@ -1,0 +1,201 @@
+"""Turns finished latents into delivered videos: decodes, rates, chooses among candidates and stores the clip."""
+
+from __future__ import annotations
+
+import gc
+import logging
+import threading
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from magicid import storage
+from magicid.backbones.people import PeopleNotFound
+from magicid.errors import GpuMemoryError, RewardError, StorageError
+from serve.records.jobs import JobStore
+from serve.replica.claims import LOST, Claim, Claims
+from serve.replica.gpu_time import GpuTime
+from serve.replica.job_adapters import JobAdapters
+from serve.replica.optional_model import OptionalModel
+from serve.replica.sampler import BatchSampler
+from serve.schema import COMPLETED, LIKENESS_UNKNOWN, NOT_VERIFIED, PEOPLE_NOT_FOUND, Job, Likeness, Made
+
+if TYPE_CHECKING:
+    from serve.replica.clip_writer import ClipWriter
+    from serve.replica.likeness import Judge
+    from serve.replica.metrics import EngineMetrics
+
+OUT_OF_MEMORY = (GpuMemoryError, torch.OutOfMemoryError)
+_GENERATION_FAILED = "generation_failed"
+_log = logging.getLogger("magicid.serve")
+
+Denoised = tuple[Claim, Tensor]  # a claim and the latents (1, C, F, H, W) of its newest candidate
+
+
+class Finisher:
+    """Works in a thread of its own, so that the denoising loop does not wait for decoding or storage.
+
+    Args:
+        generate_next: queues a claim's next candidate for the denoising loop.
+
+    Attributes:
+        gpu_turn: the denoising loop holds this lock while it computes. The finisher takes it to have the GPU alone.
+    """
+
+    def __init__(
+        self,
+        *,
+        claims: Claims,
+        jobs: JobStore,
+        sampler: BatchSampler,
+        adapters: JobAdapters,
+        judge: OptionalModel[Judge],
+        clips: ClipWriter,
+        gpu_time: GpuTime,
+        metrics: EngineMetrics,
+        generate_next: Callable[[Claim], None],
+    ) -> None:
+        self._claims, self._jobs, self._sampler, self._adapters = claims, jobs, sampler, adapters
+        self._judge, self._clips, self._gpu_time, self._metrics = judge, clips, gpu_time, metrics
+        self._generate_next = generate_next
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix="finish")
+        self.gpu_turn = threading.Lock()
+
+    def submit(self, denoised: Sequence[Denoised]) -> None:
+        """Queue candidates whose last step is done."""
+        self._thread.submit(self._finish, denoised)
+
+    def submit_failure(self, claim: Claim, error: Exception) -> None:
+        """Handle a candidate that could not be denoised."""
+        if self._survives(claim, error):  # another seed may show the people, but would not help with other errors
+            self._thread.submit(self._continue, claim, may_generate=isinstance(error, PeopleNotFound))
+
+    def wait_until_idle(self) -> None:
+        """Return when everything that was submitted so far is done."""
+        self._thread.submit(lambda: None).result()
+
+    def stop(self) -> None:
+        """Finish everything that was submitted, and end the thread."""
+        self._thread.shutdown()
+
+    def _survives(self, claim: Claim, error: Exception) -> bool:
+        """End the claim of a failed candidate, unless an earlier or a later candidate can take its place."""
+        lacks_people = isinstance(error, PeopleNotFound)
+        if isinstance(error, StorageError):
+            self._claims.retry_after_lease(claim, error)
+        elif claim.best is not None or (lacks_people and not claim.has_enough_candidates):
+            return True
+        else:
+            made = Made(claim.job.request.seed, claim.candidates, ()) if claim.candidates else None
+            self._claims.fail(claim, PEOPLE_NOT_FOUND if lacks_people else _GENERATION_FAILED, error, made)
+        return False
+
+    def _finish(self, denoised: Sequence[Denoised]) -> None:
+        decoded = self._decode_all(denoised)
+        for claim, _ in decoded:  # the batch need not wait until the clip is rated and stored
+            if claim.has_enough_candidates:
+                claim.free_slot()
+        for claim, frames in decoded:
+            try:
+                self._keep_if_best(claim, frames)
+            except Exception as error:
+                self._claims.end_after_error(claim, error, default_code=_GENERATION_FAILED)
+            else:
+                self._continue(claim)
+
+    def _decode_all(self, denoised: Sequence[Denoised]) -> list[tuple[Claim, np.ndarray]]:
+        """Return the frames of the candidates that can be decoded. A candidate that cannot affects no other video."""
+        if len(denoised) > 1:
+            with suppress(Exception):
+                return self._decode(denoised)
+            gc.collect()  # reference cycles of the exception would keep the failed attempt's tensors
+        decoded = []
+        for claim, latents in denoised:
+            try:
+                decoded += self._decode_with_retry((claim, latents))
+                continue
+            except Exception as error:
+                survives = self._survives(claim, error)
+            gc.collect()
+            if survives:
+                self._continue(claim, may_generate=False)
+        return decoded
+
+    def _decode_with_retry(self, candidate: Denoised) -> list[tuple[Claim, np.ndarray]]:
+        """Decode one candidate. If memory runs out, try once more while the denoising loop pauses."""
+        with suppress(*OUT_OF_MEMORY):
+            return self._decode([candidate])
+        gc.collect()
+        with self.gpu_turn:
+            return self._decode([candidate])
+
+    def _decode(self, denoised: Sequence[Denoised]) -> list[tuple[Claim, np.ndarray]]:
+        claims = [claim for claim, _ in denoised]
+        with self._gpu_time.shared_by([claim.job for claim in claims]):
+            clips = self._sampler.decode_all([(latents, claim.job.request) for claim, latents in denoised])
+        return list(zip(claims, clips, strict=True))
+
+    def _keep_if_best(self, claim: Claim, frames: np.ndarray) -> None:
+        """Rate the newest candidate and compare it with the best one so far. Raises as `_rate`."""
+        seed = claim.job.request.candidate(claim.candidates - 1).seed
+        status, steered = claim.steering_targets.outcome(claim.steering)
+        made = Made(seed, claim.candidates, self._rate(claim, frames), status, steered)
+        if claim.best is None or (made.likeness or 0) > (claim.best[1].likeness or 0):
+            claim.best = (frames, made)
+
+    def _rate(self, claim: Claim, frames: np.ndarray) -> tuple[Likeness | None, ...]:
+        """Return the likeness of each adapter's person, or nothing if the clip cannot be rated.
+
+        Raises:
+            StorageError: an outage prevents a rating that the request depends on.
+        """
+        try:
+            judge = self._judge.get()
+            return judge.rate(claim.job, frames) if judge else ()
+        except Exception as error:
+            if claim.job.request.needs_rating and isinstance(error, StorageError) and not storage.is_missing(error):
+                raise
+            _log.warning("the likeness of job %s could not be rated", claim.job.id, extra=claim.log_context(error))
+            return ()
+
+    def _continue(self, claim: Claim, *, may_generate: bool = True) -> None:
+        """Generate the next candidate or deliver the best one, provided that the people still consent."""
+        is_last = claim.has_enough_candidates or not may_generate
+        if is_last:
+            claim.free_slot()
+        try:
+            self._adapters.check_permission(claim.job)
+            if is_last:
+                self._deliver(claim)
+            else:
+                self._generate_next(claim)
+        except Exception as error:
+            self._claims.end_after_error(claim, error, default_code=_GENERATION_FAILED)
+
+    def _deliver(self, claim: Claim) -> None:
+        assert claim.best is not None, "a claim without a usable candidate has ended in `_survives`"
+        frames, made = claim.best
+        made = replace(made, candidates=claim.candidates)
+        if made.verified is not None:
+            self._metrics.verified(made.verified)
+        if claim.job.request.require_verified and not made.verified:
+            code = LIKENESS_UNKNOWN if made.verified is None else NOT_VERIFIED
+            error = RewardError(f"the best likeness is {made.likeness}", "request more candidates")
+            self._claims.fail(claim, code, error, made)
+        else:
+            self._claims.close(claim, COMPLETED if self._store(claim.job, frames, made) else LOST)
+
+    def _store(self, job: Job, frames: np.ndarray, made: Made) -> bool:
+        """Write the clip and then complete the job. Return False if it was deleted, cancelled or reassigned."""
+        uri, digest = self._clips.write(job, frames)
+        self._gpu_time.save()  # a client that sees the completed video also sees its usage
+        is_wanted = self._jobs.complete(job.id, job.fence, video_uri=uri, video_sha256=digest, made=made)
+        if not is_wanted:
+            self._clips.remove(uri)
+        return is_wanted

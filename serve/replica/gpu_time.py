@@ -1,0 +1,60 @@
+"""Measures the GPU time of a replica's videos and adds it to their tenants' usage."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
+from sqlalchemy.exc import SQLAlchemyError
+
+from magicid.errors import StorageError
+from serve.logs import describe
+from serve.records.jobs import JobStore
+from serve.schema import Job
+
+_log = logging.getLogger("magicid.serve")
+
+
+class GpuTime:
+    """Counts GPU time as it is used, so that it does not matter how an attempt ends. Safe for several threads.
+
+    Args:
+        gpus: the number of GPUs that the replica occupies; a replica without a GPU counts as one.
+    """
+
+    def __init__(self, jobs: JobStore, gpus: float) -> None:
+        self._jobs, self._gpus = jobs, gpus
+        self._unsaved: defaultdict[tuple[str, str], float] = defaultdict(float)  # by (job id, tenant)
+        self._lock, self._saving = threading.Lock(), threading.Lock()
+
+    @contextmanager
+    def shared_by(self, jobs: Sequence[Job]) -> Iterator[None]:
+        """Divide the duration of the block equally among these jobs, even if the block raises."""
+        started = time.perf_counter()
+        try:
+            yield
+        finally:
+            seconds = self._gpus * (time.perf_counter() - started)
+            self._add({(job.id, job.tenant): seconds / len(jobs) for job in jobs})
+
+    def save(self) -> None:
+        """Write the unsaved time to the database. If that is unavailable, keep the time for the next call."""
+        with self._saving:
+            with self._lock:
+                seconds, self._unsaved = self._unsaved, defaultdict(float)
+            if not seconds:
+                return
+            try:
+                self._jobs.record_gpu_time(seconds)
+            except (StorageError, SQLAlchemyError) as error:
+                _log.warning("GPU time could not be recorded and is kept for later", extra={"error": describe(error)})
+                self._add(seconds)
+
+    def _add(self, seconds: dict[tuple[str, str], float]) -> None:
+        with self._lock:
+            for key, used in seconds.items():
+                self._unsaved[key] += used

@@ -1,0 +1,75 @@
+"""The adapters of the jobs that a replica holds: permission to use them, and their place in the cache."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from magicid.adapters import refusals
+from magicid.backbones.mixed_lora import LoraWeights
+from magicid.storage import join
+from serve.replica.adapter_cache import AdapterCache, CacheFull
+from serve.schema import Job
+
+if TYPE_CHECKING:
+    from serve.replica.metrics import EngineMetrics
+
+
+class JobAdapters:
+    """Loads a job's adapters and keeps them in the cache until they are released.
+
+    Args:
+        run: the absolute location of the run whose adapters are served.
+        wait_s: the longest wait for room in the cache before `acquire` checks whether to give up.
+    """
+
+    def __init__(self, run: str, cache: AdapterCache, metrics: EngineMetrics, wait_s: float) -> None:
+        self._run, self._cache, self._metrics, self._wait_s = run, cache, metrics, wait_s
+        self._released = threading.Event()
+
+    def locations(self, job: Job) -> list[str]:
+        """Return the folders of the job's adapters. The run may have moved since the job was accepted."""
+        targets = [each.target for each in job.adapters]
+        return [join(self._run, "adapters", str(target.identity_id), str(target.version)) for target in targets]
+
+    def check_permission(self, job: Job) -> None:
+        """Check on storage that all the job's adapters may still be used, even if they are in memory.
+
+        Raises:
+            IdentityError: a person withdrew consent or was deleted.
+            AdapterError: an adapter was deleted.
+            StorageError: the storage did not respond.
+        """
+        for location in self.locations(job):
+            refusals.check(location)
+
+    def acquire(self, job: Job, should_give_up: Callable[[], bool]) -> list[LoraWeights]:
+        """Check the permission and return the job's adapters. Waits while other jobs use all room in the cache.
+
+        Raises:
+            CacheFull: `should_give_up` returned true during the wait.
+            IdentityError, AdapterError, StorageError: as in `check_permission`, or an adapter is damaged.
+        """
+        locations = self.locations(job)
+        if not locations:
+            return []
+        self.check_permission(job)
+        while True:
+            self._released.clear()
+            try:
+                loras = self._cache.acquire_all(locations)
+            except CacheFull:
+                if should_give_up():
+                    raise
+                self._released.wait(self._wait_s)
+            else:
+                self._metrics.cache(self._cache)
+                further = zip(loras[1:], job.further, strict=True)  # the sampler scales the first adapter
+                return [loras[0], *(lora.scaled(each.scale) for lora, each in further)]
+
+    def release(self, job: Job) -> None:
+        """Allow the cache to evict the adapters that `acquire` returned for this job."""
+        for location in self.locations(job):
+            self._cache.release(location)
+        self._released.set()

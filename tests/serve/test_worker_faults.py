@@ -1,0 +1,328 @@
+"""A worker under faults: outages, missing models, a full GPU, withdrawals, and the GPU time of unfinished videos.
+
+The sampler here computes nothing. `test_worker.py` runs the worker on a real one.
+"""
+
+import threading
+import weakref
+from dataclasses import replace
+from datetime import date
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+
+from magicid import adapters, recipe
+from magicid.adapters import AdapterManifest
+from magicid.backbones.mixed_lora import LoraWeights
+from magicid.backbones.people import PeopleNotFound
+from magicid.errors import GenerationError, GpuMemoryError, StorageError
+from magicid.models.download import hub
+from magicid.people import permission
+from magicid.people.manifests import ManifestRow
+from serve.database import Database
+from serve.records import usage
+from serve.replica import gpu_time, likeness
+from serve.replica.optional_model import OptionalModel
+from serve.replica.sampler import Sample
+from serve.replica.worker import Worker
+from serve.schema import FAILED, QUEUED, Likeness, Target
+from tests.serve.job_records import REQUEST, Clock, open_store
+from tests.serve.test_worker import Clips, Figures, until
+
+OUTAGE = StorageError("503 Slow Down", "try again")
+RECIPE = recipe.load("face-world")
+
+
+class Sampler:
+    """Each call takes one second of `clock`. The `on_*` hooks let a test inject faults."""
+
+    max_batch, swaps = 4, 0
+
+    def __init__(self):
+        self.clock, self.rows, self.admitted = 0.0, {}, []
+        self.on_admit = self.on_step = self.on_decode = lambda *_: None
+
+    def admit(self, key, request, *_, **__):
+        self.clock += 1
+        self.on_admit(request)
+        self.admitted.append(request.seed)
+        self.rows[key] = iter(range(request.steps - 1, -1, -1))  # steps left
+
+    def step(self):
+        self.clock += 1
+        error = self.on_step()
+        done = [key for key, steps_left in list(self.rows.items()) if not next(steps_left)]
+        for key in done:
+            self.drop(key)
+        return [Sample(key, None if error else torch.zeros(1), error) for key in done]
+
+    def decode_all(self, finished):
+        self.clock += 1
+        self.on_decode([request.seed for _, request in finished])
+        return [np.zeros((1, 2, 2, 3), np.uint8) for _ in finished]
+
+    def progress(self):
+        return dict.fromkeys(list(self.rows), 0)
+
+    def drop(self, key):
+        self.rows.pop(key, None)
+
+
+class Replica:
+    """A database, a run with ada's adapter, and a worker that `start` creates."""
+
+    def __init__(self, folder):
+        self.run, self.clock = str(folder), Clock()
+        self.database = Database(f"sqlite:///{folder}/records.sqlite")
+        self.database.migrate()
+        self.jobs, self.sampler, self.clips = open_store(self.database, self.clock), Sampler(), Clips()
+        tensors = {f"transformer.proj.lora_{side}.weight": torch.ones(1, 2) for side in "AB"}
+        manifest = AdapterManifest("b" * 64, "", 1, 1.0, consent="form 1")
+        version = adapters.publish(self.run, "ada", adapters.to_bytes(tensors, 1, 1.0), manifest).version
+        self.ada = Target("base:ada", "ada", version)
+
+    def queue(self, **changes):
+        request = replace(REQUEST, **{"steps": 2, "seed": 0, **changes})
+        return self.jobs.create("t", self.ada, request, request_id="r", dedupe_key="k", dedupe_s=0)[0]
+
+    def start(self, take=1, **models):
+        """Claim jobs before the threads start, so that they share a batch, and return their future outcomes."""
+        cache = SimpleNamespace(
+            resident=set,
+            acquire_all=lambda _: [LoraWeights({}, 1.0)],
+            release=lambda _: None,
+            stats=SimpleNamespace(bytes=1),
+        )
+        parts = self.sampler, cache, self.jobs, self.clips, Figures()
+        self.worker = Worker("one", *parts, lease_s=0.2, run=self.run, **models)
+        endings = [self.worker.take() for _ in range(take)]
+        self.worker.start()
+        return endings
+
+    def outcomes(self, take=1, **models):
+        return [ending.result(30) for ending in self.start(take, **models)]
+
+    def lapse_leases(self):
+        self.clock.now += 60
+        return [job.status for job in self.jobs.reclaim()]
+
+    def gpu_seconds(self):
+        return sum(total.gpu_seconds for total in usage.read(self.database, date.min, date.max, "t"))
+
+
+@pytest.fixture
+def replica(tmp_path, monkeypatch):
+    replica = Replica(tmp_path)
+    monkeypatch.setattr(gpu_time, "time", SimpleNamespace(perf_counter=lambda: replica.sampler.clock))
+    yield replica
+    replica.worker.stop()
+    replica.database.close()
+
+
+def raising(*errors):
+    """Return a function that raises each of the errors once, and does nothing from then on."""
+    left = list(errors)
+
+    def call(*_):
+        if left:
+            raise left.pop(0)
+
+    return call
+
+
+def judge_of(before_rating=lambda: None, verified=True):
+    return SimpleNamespace(rate=lambda *_: before_rating() or (Likeness(0.5, verified),))
+
+
+# ---- GPU time ------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("interruption", ["cancel", "delete", "erase", "lost lease", "broken device"])
+def test_the_gpu_time_of_an_interrupted_video_is_counted(replica, interruption):
+    job = replica.queue(steps=100)
+    interrupt = {
+        "cancel": lambda: replica.jobs.cancel(job.id, "t"),
+        "delete": lambda: replica.jobs.delete(job.id, "t"),
+        "erase": lambda: replica.jobs.purge_identity("ada", None),
+        "lost lease": lambda: replica.jobs.reclaim(dead=["one"]),
+        "broken device": raising(RuntimeError("the device is gone")),
+    }[interruption]
+
+    def in_the_third_step():
+        if replica.sampler.clock == 4:
+            interrupt()
+
+    replica.sampler.on_step = in_the_third_step
+    assert replica.outcomes() != ["completed"]
+    replica.worker.stop()
+    assert replica.gpu_seconds() == 4, "the prompt and three steps"
+
+
+def test_every_attempt_and_candidate_is_counted_once_even_if_the_database_fails(replica, monkeypatch):
+    record, fail_once = replica.jobs.record_gpu_time, raising(OUTAGE)
+    monkeypatch.setattr(replica.jobs, "record_gpu_time", lambda seconds: fail_once() or record(seconds))
+    replica.queue(candidates=2)
+    replica.clips.away = OUTAGE
+    assert replica.outcomes(judge=judge_of(verified=False)) == ["storage_failed"]
+    replica.clips.away = None
+    replica.lapse_leases()
+    assert replica.worker.take().result(30) == "completed"
+    assert replica.gpu_seconds() == 2 * 2 * 4, "attempts x candidates x (prompt, two steps and decoding)"
+
+
+def test_gpu_time_is_saved_while_a_video_runs_so_that_a_killed_replica_loses_little(replica):
+    resume = threading.Event()
+    replica.sampler.on_step = lambda: replica.sampler.clock == 3 and resume.wait(30) and None
+    replica.queue()
+    replica.start()
+    until(lambda: replica.gpu_seconds() == 2)
+    resume.set()
+
+
+# ---- outages -------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("request_fields", [{"require_verified": True}, {"candidates": 4}])
+def test_an_outage_during_the_rating_delays_a_video_that_depends_on_it(replica, request_fields):
+    job = replica.queue(**request_fields)
+    assert replica.outcomes(judge=judge_of(raising(OUTAGE))) == ["storage_failed"]
+    assert replica.lapse_leases() == [QUEUED]
+    assert replica.worker.take().result(30) == "completed"
+    assert replica.jobs.get(job.id, "t").made.verified
+
+
+def test_a_plain_video_is_delivered_without_its_rating(replica):
+    job = replica.queue()
+    assert replica.outcomes(judge=judge_of(raising(OUTAGE))) == ["completed"]
+    assert replica.jobs.get(job.id, "t").made.likeness is None
+
+
+def test_a_photo_that_is_gone_is_not_an_outage(replica):
+    replica.queue(require_verified=True)
+    judge = judge_of(lambda: likeness.read_image(f"{replica.run}/gone.png"))
+    assert replica.outcomes(judge=judge) == ["likeness_unknown"]
+
+
+def test_an_outage_while_the_face_detector_is_fetched_delays_the_video(replica):
+    replica.sampler.on_admit = raising(OUTAGE)
+    replica.queue()
+    assert replica.outcomes() == ["storage_failed"]
+    assert replica.lapse_leases() == [QUEUED]
+
+
+@pytest.mark.parametrize("outage", [OUTAGE, hub.HubUnavailable("503 from the hub", "try again")])
+def test_a_replica_leaves_videos_that_need_the_recogniser_to_others_until_it_is_loaded(replica, monkeypatch, outage):
+    is_back = threading.Event()
+
+    def resolve(_):
+        if not is_back.is_set():
+            raise outage
+
+    monkeypatch.setattr(likeness, "resolve", resolve)
+    monkeypatch.setattr(likeness.IdentityReward, "from_pretrained", lambda *_, **__: None)
+    monkeypatch.setattr(likeness.Judge, "rate", judge_of().rate)
+    judge = OptionalModel("recogniser", lambda: likeness.Judge.of_recipe(RECIPE, replica.run), retry_s=0.01)
+    judge.preload()
+    waiting = [replica.queue(require_verified=True), replica.queue(candidates=2)]
+    replica.queue()
+    assert replica.outcomes(judge=judge) == ["completed"]
+    assert replica.worker.take() is None
+    assert [replica.jobs.get(job.id, "t") for job in waiting] == waiting
+    is_back.set()
+    until(lambda: not judge.is_retrying)
+    assert [replica.worker.take().result(30) for _ in waiting] == ["completed"] * 2
+
+
+def test_an_outage_at_the_first_steered_video_does_not_switch_steering_off(replica):
+    is_back = threading.Event()
+
+    def load():
+        if not is_back.is_set():
+            raise OUTAGE
+        return SimpleNamespace(recogniser="auraface")
+
+    steerer = OptionalModel("steerer", load, retry_s=0.01)
+    steered = replica.queue(steering=0.3)
+    replica.queue()
+    assert replica.outcomes(take=2, steerer=steerer) == ["lost", "completed"]
+    assert (replica.jobs.get(steered.id, "t").status, replica.worker.take()) == (QUEUED, None)
+    is_back.set()
+    until(lambda: not steerer.is_retrying)
+    assert replica.worker.take().result(30) == "completed"
+    assert replica.jobs.get(steered.id, "t").made.steering == "no_photos", "not `unavailable`"
+
+
+# ---- GPU memory ----------------------------------------------------------------------------------------------------
+
+
+class Gpu:
+    """Fails while the tensor of an earlier failed attempt is alive, as a full GPU does."""
+
+    def __init__(self, error_type):
+        self.error_type, self.failed = error_type, []
+
+    def run(self, *, fits):
+        if not fits or any(tensor() is not None for tensor in self.failed):
+            activations = torch.zeros(1)
+            self.failed.append(weakref.ref(activations))
+            error = self.error_type("out of memory", "use a larger GPU")  # this variable creates a reference cycle
+            raise error
+
+
+@pytest.mark.parametrize("error_type", [torch.OutOfMemoryError, GpuMemoryError])
+def test_a_prompt_that_runs_out_of_memory_is_retried_on_an_idle_gpu_and_fails_only_its_video(replica, error_type):
+    gpu, sampler = Gpu(error_type), replica.sampler
+    needs_idle_gpu, never_fits = 1, 2
+    sampler.on_admit = lambda request: gpu.run(
+        fits=request.seed != never_fits and not (request.seed == needs_idle_gpu and sampler.rows)
+    )
+    for seed in range(4):
+        replica.queue(seed=seed)
+    assert replica.outcomes(take=4) == ["completed", "completed", "generation_failed", "completed"]
+    assert (replica.worker.failure, len(gpu.failed)) == (None, 3)
+
+
+@pytest.mark.parametrize("error_type", [torch.OutOfMemoryError, GpuMemoryError])
+def test_a_decode_is_retried_only_after_the_failed_attempt_is_freed(replica, error_type):
+    gpu, attempts = Gpu(error_type), []
+
+    def decode(seeds):
+        attempts.append(seeds)
+        is_alone = replica.worker._finisher.gpu_turn.locked()
+        gpu.run(fits=seeds == [2] or (seeds == [0] and is_alone))
+
+    replica.sampler.on_decode = decode
+    for seed in range(3):
+        replica.queue(seed=seed)
+    assert replica.outcomes(take=3) == ["completed", "generation_failed", "completed"]
+    assert attempts == [[0, 1, 2], [0], [0], [1], [1], [2]]
+
+
+def test_a_decode_that_gives_nan_fails_only_its_video_and_an_earlier_candidate_replaces_it(replica):
+    def decode(seeds):
+        if 0 in seeds or 52 in replica.sampler.admitted:  # 52 is the second candidate of seed 2
+            raise GenerationError("the decoder returned NaN", "use float32")
+
+    replica.sampler.on_decode = decode
+    *_, job = replica.queue(seed=0), replica.queue(seed=1), replica.queue(seed=2, candidates=3)
+    assert replica.outcomes(take=3, judge=judge_of(verified=False)) == ["generation_failed", "completed", "completed"]
+    made = replica.jobs.get(job.id, "t").made
+    assert (made.seed, made.candidates, replica.worker.failure) == (2, 2, None)
+
+
+# ---- consent -------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("candidates", "error"), [(1, None), (4, None), (4, PeopleNotFound("nobody", "try again"))])
+def test_a_withdrawal_stops_a_video_before_its_next_candidate_and_before_it_is_stored(replica, candidates, error):
+    def withdraw():
+        permission.note(replica.run, [ManifestRow("ada", ["1.png"], consent="no")], RECIPE.identities)
+        return error
+
+    replica.sampler.on_step = withdraw
+    job = replica.queue(candidates=candidates)
+    assert replica.outcomes(judge=judge_of(verified=False)) == ["not_consented"]
+    assert (replica.jobs.get(job.id, "t").status, replica.sampler.admitted, replica.clips.kept) == (FAILED, [0], {})
+    assert replica.gpu_seconds() == (3 if error else 4)
