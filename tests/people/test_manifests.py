@@ -296,3 +296,15 @@ def test_a_list_beside_the_folders_is_read(tmp_path: Path, caplog: pytest.LogCap
     assert any(
         "manifest.jsonl is read, and not budget.csv, customers.csv, more.csv" in said for said in caplog.messages
     )
+
+
+def test_videos_in_a_persons_folder_are_reported(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    (tmp_path / "people" / "ada").mkdir(parents=True)
+    for name in ("1.png", "talks.MOV", "walks.mp4"):
+        (tmp_path / "people" / "ada" / name).touch()
+    (tmp_path / "people.csv").write_text("id,photos\nada,people/ada/\n")
+    for location in ("people", "people.csv"):
+        caplog.clear()
+        (row,), _ = read_manifest(str(tmp_path / location))
+        assert len(row.photos) == 1
+        assert caplog.text.count("videos are not used for training (talks.MOV, walks.mp4)") == 1

@@ -20,6 +20,8 @@ from magicid.schema import Rejected
 
 _MACHINES_OWN = ("@eaDir", "__MACOSX", "$RECYCLE.BIN", "System Volume Information", "Thumbs.db", "desktop.ini")
 _IN_ICLOUD, _DOWNLOAD = ".icloud", "download them, in Finder with a right click on the folder"
+_VIDEO_ENDINGS = (".mp4", ".mov", ".m4v", ".mkv", ".webm", ".avi")
+_NAMED = 3  # videos in a warning
 _log = logging.getLogger(__name__)
 
 
@@ -87,8 +89,7 @@ def people(location: str, files: list[str]) -> Iterator[dict[str, Any] | Rejecte
             except ManifestError as error:  # one caption in an unknown code page ends nobody else
                 yield Rejected("identity", folder, error.problem, error.action)
                 continue
-            if waiting := _in_icloud(folders[folder]):
-                _log.warning("%s/%s: %s and are not used; %s", shown, folder, waiting, _DOWNLOAD)
+            _warn_of_unused_files(f"{shown}/{folder}", folders[folder])
             yield {"id": folder, "photos": photos[folder], "captions": found}
         elif folder not in inner and "/" not in folder:
             yield _without_photos(shown, folder, folders[folder])
@@ -103,8 +104,7 @@ def photos_of(location: str) -> tuple[list[str], list[str]]:
     """
     found = listing(location)
     files = [file for file, path in zip(found, relative(location, found)) if not _is_machines_own(path)]
-    if waiting := _in_icloud(files):
-        _log.warning("%s: %s and are not used; %s", storage.public_name(location), waiting, _DOWNLOAD)
+    _warn_of_unused_files(storage.public_name(location), files)
     photos = _photos(files)
     return photos, captions(photos, files)
 
@@ -128,6 +128,15 @@ def _photos(files: list[str]) -> list[str]:
     """The photos of a folder: by their endings, or those without any where no file has one."""
     named = [file for file in files if has_ending(file, PHOTO_ENDINGS)]
     return named or [file for file in files if not posixpath.splitext(file)[1] and not file.endswith("/")]
+
+
+def _warn_of_unused_files(folder: str, files: list[str]) -> None:
+    """Log the files in a person's folder that a user may expect to be trained on, but that are ignored."""
+    if waiting := _in_icloud(files):
+        _log.warning("%s: %s and are not used; %s", folder, waiting, _DOWNLOAD)
+    if videos := [posixpath.basename(file) for file in files if has_ending(file, _VIDEO_ENDINGS)]:
+        names = ", ".join(videos[:_NAMED]) + (f" and {len(videos) - _NAMED} more" if len(videos) > _NAMED else "")
+        _log.warning("%s: videos are not used for training (%s); export frames as photos to use them", folder, names)
 
 
 def _in_icloud(files: Iterable[str]) -> str:
