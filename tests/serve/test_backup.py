@@ -10,6 +10,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+from magicid import adapters, storage
+from magicid.adapters import refusals
+from magicid.operations import erasure
+from magicid.people import consent, permission
 from serve.database import Database
 from serve.records.tenants import TenantStore
 from tests.serve.job_records import make, open_store
@@ -66,11 +72,57 @@ def test_one_machine_comes_back_whole(tmp_path: Path) -> None:
     assert [file.read_text() for file in files] == [file.name for file in files]
 
 
+# A stand-in for the three AWS commands in the runbook, with the bucket `s3://NAME` as the folder `NAME`.
+AWS = """
+aws() {
+    local command=$2; shift 2
+    if [ "$1" = --delete ]; then shift; rm -rf "${2#s3://}"; fi
+    local source=${1#s3://} target=${2#s3://}
+    case $command in
+        ls) ls "$source" ;;
+        cp) mkdir -p "$(dirname "$target")"; cp "$source" "$target" ;;
+        sync) [ ! -e "$source" ] || { mkdir -p "$target"; cp -a "$source/." "$target"; } ;;
+    esac
+}
+"""
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+@pytest.mark.parametrize("place", ["runs/demo", "bucket/run-1"])
+def test_restoring_an_old_backup_keeps_later_withdrawals_and_deletions(tmp_path: Path, place: str, is_lost: bool):
+    location, blocks = str(tmp_path / place), commands("Back up and restore")
+    if place == "runs/demo":
+        save, restore = blocks[:2]
+        filled(f"sqlite:///{tmp_path}/runs/serve/records.sqlite")
+    else:
+        save, restore = (AWS + re.sub("    (pg_|psql).*", "", block) for block in blocks[2:])
+    for name in ("runs/serve/clips/v.mp4", "runs/serve/certificate/c", f"{place}/identities/bo/photo-1.png"):
+        storage.write_bytes(tmp_path / name, b"")
+    storage.write_json(f"{location}/run.json", {})
+    storage.write_bytes(f"{location}/recipe.toml", b"")
+    for name in ("ada", "bo", "cy", "di"):
+        adapters.publish(location, name, name.encode(), adapters.AdapterManifest("b" * 64, "", 1, 1.0))
+        consent.grant(location, name, "form-1")
+    run(f"date() {{ echo first; }}\n{save}", tmp_path)
+    consent.withdraw(location, "ada")
+    erasure.delete(location, "cy")
+    run(f"date() {{ echo second; }}\n{save}", tmp_path)
+    consent.withdraw(location, "di")
+    if is_lost:
+        shutil.rmtree(location)
+    run(restore, tmp_path, **{"day": "first", "from": "backup/first"})
+    assert adapters.list_identities(location) == ["ada", "bo", "cy", "di"]
+    denied = refusals.refused(location)
+    assert sorted(denied) == (["ada", "cy"] if is_lost else ["ada", "cy", "di"])
+    assert denied["cy"] == permission.DELETED
+    assert storage.exists(f"{location}/run.json")
+
+
 def test_postgresql_comes_back_whole_and_lends_its_tenants_to_another_model(tmp_path: Path, make_postgres) -> None:
     old, new = make_postgres(), make_postgres()
     plain = {"DATABASE": old.replace("+psycopg", ""), "NEW": new.replace("+psycopg", "")}
     key = filled(old)
-    save, restore = (re.sub("    for .*", "", block) for block in commands("Back up and restore")[2:])
+    save, restore = (re.sub("    for .*aws s3.*", "", block) for block in commands("Back up and restore")[2:])
     run(save, tmp_path, **plain)
     database = Database(old)
     TenantStore(database).remove("team-a")
