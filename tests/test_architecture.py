@@ -24,7 +24,7 @@ ORDER = {
     """,
     "serve": """
         database schema logs records middleware settings admin catalog clips page webhooks troubles
-        metrics api parts replica dispatcher app local migrations
+        metrics api parts replica dispatcher app local_access local migrations
     """,
 }
 """The packages' parts, from the ground up. `serve` may use `ray_jobs`, both use `magicid`."""
@@ -76,6 +76,25 @@ def test_no_files_need_each_other() -> None:
 def test_the_other_packages_stand_without_the_command_line() -> None:
     files = [file for package in ("ray_jobs", "serve") for file in (ROOT / package).rglob("*.py")]
     assert [str(file) for file in files if "magicid.cli" in parts_of(file)] == []
+
+
+def test_only_the_permission_module_decides_whether_a_person_may_be_used() -> None:
+    """Other code neither reads tombstones nor consent files. Deletion keeps its own notes in tombstones."""
+    permission = ("magicid/people/permission.py", "magicid/people/consent.py", "magicid/people/consent_log.py")
+    deletion = ("magicid/runs/", "magicid/operations/erasure", "magicid/people/same_photos.py")
+    allowed = {"magicid.runs.tombstones": (*permission, *deletion), "magicid.people.consent_log": permission}
+    wrong = []
+    for file in (file for package in ORDER for file in (ROOT / package).rglob("*.py")):
+        name = file.relative_to(ROOT).as_posix()
+        for module, users in allowed.items():
+            if not name.startswith(users) and any(f"{each}.".startswith(f"{module}.") for each in imported(file)):
+                wrong.append(f"{name} imports {module}")
+        if not name.startswith(allowed["magicid.runs.tombstones"]):  # erasure exports these names too
+            nodes = list(ast.walk(ast.parse(file.read_text())))
+            used = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
+            used |= {node.name for node in nodes if isinstance(node, ast.alias)}
+            wrong += [f"{name} uses {each}" for each in used & {"erased", "TOMBSTONES"}]
+    assert wrong == []
 
 
 def test_the_library_stands_without_its_doors() -> None:

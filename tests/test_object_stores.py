@@ -14,6 +14,7 @@ import pytest
 
 from magicid import storage
 from magicid.errors import StorageError
+from magicid.people import consent, permission
 from tests.object_store import gcs_bucket, s3_bucket
 
 ROOT = Path(__file__).parent.parent
@@ -138,3 +139,19 @@ def test_a_store_that_cannot_create_exclusively_says_so(tmp_path: Path, monkeypa
     with pytest.raises(StorageError, match="has no hard links"):
         storage.create_bytes(tmp_path / "lease", b"x")
     assert os.listdir(tmp_path) == []
+
+
+def test_a_consent_writer_that_is_overtaken_takes_the_next_number(store: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    run, create_bytes = f"{store}/consent-run", storage.create_bytes
+
+    def overtaken(location: str, data: bytes) -> bool:
+        monkeypatch.setattr(storage, "create_bytes", create_bytes)
+        consent.grant(run, "ada", "form-1")
+        return create_bytes(location, data)
+
+    monkeypatch.setattr(storage, "create_bytes", overtaken)
+    consent.withdraw(run, "ada")
+    assert [(event.sequence, event.status) for event in consent.history(run)] == [(1, "granted"), (2, "withdrawn")]
+    assert [list(permission.read(run, only=only).withdrawn) for only in (None, ["ada"])] == [["ada"]] * 2
+    consent.grant(run, "ada", "form-2")
+    permission.check(run, "ada")

@@ -158,7 +158,12 @@ def forget(run: str, identity_id: str) -> list[str]:
     Raises:
         StorageError: The run cannot be read or written.
     """
-    return consent_log.remove_personal_data(run, identity_id, _anonymize(run, identity_id, withdraws=False))
+    changed = consent_log.remove_events(run, identity_id, _anonymize(run, identity_id, withdraws=False))
+    # Concurrent deletions rewrite the same shared files and can restore each other's rows. Each of them therefore
+    # removes the rows of all deleted people, and checks again after every write.
+    while rewritten := _remove_rows_of_deleted_people(run):
+        changed += rewritten
+    return list(dict.fromkeys(changed))
 
 
 def known_people(run: str) -> set[str]:
@@ -175,6 +180,19 @@ def _people_with_data(run: str) -> set[str]:
     """Return the ids of the people of whom the run holds photos or adapters. Raises StorageError."""
     folders = (SENT_PHOTOS, "identities", "adapters")
     return {name for folder in folders for name in storage.list_folder(storage.join(run, folder))[1]}
+
+
+def _remove_rows_of_deleted_people(run: str) -> list[str]:
+    """Rewrite the shared files without deleted people, and return the files that changed."""
+    deleted = functools.cache(lambda: tombstones.erased(run))
+
+    def is_removable(identity_id: str) -> bool:
+        if tombstone(identity_id) not in deleted():
+            return False
+        _anonymize(run, identity_id, withdraws=False)  # the row may hold a withdrawal that must stay in force
+        return True
+
+    return consent_log.remove_rows(run, is_removable)
 
 
 def _anonymize(run: str, identity_id: str, *, withdraws: bool) -> int:

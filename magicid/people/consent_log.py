@@ -134,7 +134,7 @@ def append(run: str, person: str, event: ConsentEvent) -> bool:
 
 def first_grants(run: str) -> dict[str, ConsentEvent]:
     """Read the first grants by the hash of the id. Raises StorageError."""
-    batches = in_parallel(_rows, _batch_files(run, FIRST_GRANTS))
+    batches = in_parallel(_rows, _files(run, FIRST_GRANTS))
     return {
         tombstone(row["identity_id"]): ConsentEvent(
             row["identity_id"], 0, GRANTED, MANIFEST, row.get("reference", ""), row.get("recorded_at", "")
@@ -168,32 +168,39 @@ def all_events(run: str, identity_id: str | None = None) -> list[ConsentEvent]:
     return [event for events in sorted(found, key=lambda each: ids.key(each[0].identity_id)) for event in events]
 
 
-def remove_personal_data(run: str, identity_id: str, before_sequence: int) -> list[str]:
-    """Remove a person's events below a sequence number, and the person's rows from the shared files.
+def remove_events(run: str, identity_id: str, before_sequence: int) -> list[str]:
+    """Remove a person's events below a sequence number.
 
     Returns:
-        The files that were removed or rewritten, relative to the run.
+        The removed files, relative to the run.
 
     Raises:
         StorageError: The run cannot be read or written.
     """
-    person, changed = tombstone(identity_id), []
-    for sequence in sorted(_sequences(run, {person})[person]):
-        if sequence < before_sequence:
-            changed.append(_event_file(run, person, sequence))
-            storage.remove(changed[-1])
-    folder = storage.join(run, EVENTS, person)
-    for name in storage.list_folder(folder)[0]:
-        if name.endswith(".partial"):  # left by a writer that was killed
-            changed.append(storage.join(folder, name))
-            storage.remove(changed[-1])
-    files = [*_batch_files(run, FOLDER), *_batch_files(run, FIRST_GRANTS)]
+    person = tombstone(identity_id)
+    sequences = sorted(each for each in _sequences(run, {person})[person] if each < before_sequence)
+    files = [_event_file(run, person, sequence) for sequence in sequences]
+    for file in files:
+        storage.remove(file)
+    return [_relative(run, file) for file in files]
+
+
+def remove_rows(run: str, is_removable: Callable[[str], bool]) -> list[str]:
+    """Rewrite the shared files without the rows of the ids that `is_removable` accepts.
+
+    Returns:
+        The rewritten files, relative to the run.
+
+    Raises:
+        StorageError: The run cannot be read or written.
+    """
+    files, changed = [*_files(run, FOLDER), *_files(run, FIRST_GRANTS)], []
     for file, rows in zip(files, in_parallel(_rows, files)):
-        kept = [row for row in rows if ids.key(row["identity_id"]) != ids.key(identity_id)]
+        kept = [row for row in rows if not is_removable(row["identity_id"])]
         if len(kept) < len(rows):
             storage.write_bytes(file, "".join(json.dumps(row, sort_keys=True) + "\n" for row in kept).encode())
-            changed.append(file)
-    return [file.removeprefix(storage.join(run, "")) for file in changed]
+            changed.append(_relative(run, file))
+    return changed
 
 
 def in_parallel(function: Callable[[T], R], items: Iterable[T]) -> list[R]:
@@ -241,19 +248,31 @@ def _read_last(run: str, person: str, sequence: int) -> ConsentEvent | None:
 
 def _read_event(run: str, person: str, sequence: int) -> ConsentEvent | None:
     """Read one event, or None if it is gone. A damaged file may have been a withdrawal, so it counts as one."""
+    data = _read_if_present(_event_file(run, person, sequence))
+    if data is None:
+        return None
     try:
-        row = json.loads(storage.read_bytes(_event_file(run, person, sequence)))
+        row = json.loads(data)
         texts = {name: str(row.get(name, "")) for name in ("identity_id", "reference", "recorded_at", "legacy_file")}
         return ConsentEvent(sequence=sequence, status=str(row["status"]), source=str(row["source"]), **texts)
     except (ValueError, KeyError, AttributeError):
         return ConsentEvent("", sequence, WITHDRAWN, DAMAGED)
+
+
+def _read_if_present(file: str) -> bytes | None:
+    try:
+        return storage.read_bytes(file)
     except StorageError as error:
         if storage.is_missing(error):
             return None
         raise
 
 
-def _batch_files(run: str, folder: str) -> list[str]:
+def _relative(run: str, file: str) -> str:
+    return file.removeprefix(storage.join(run, ""))
+
+
+def _files(run: str, folder: str) -> list[str]:
     names = storage.list_folder(storage.join(run, folder))[0]
     return [storage.join(run, folder, name) for name in names if name.endswith(".jsonl")]
 
@@ -270,7 +289,7 @@ def _rows(file: str) -> list[dict[str, Any]]:
 
 def _legacy_events(run: str) -> Mapping[str, Sequence[ConsentEvent]]:
     """Return the events that earlier versions wrote, oldest first, by the hash of the id."""
-    files = _batch_files(run, FOLDER)
+    files = _files(run, FOLDER)
     # A deletion rewrites these files, so their names alone do not identify their content.
     return _parse_legacy_files(tuple(zip(files, in_parallel(storage.file_version, files)))) if files else {}
 

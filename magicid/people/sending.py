@@ -13,18 +13,19 @@ import os
 import re
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from magicid import storage
-from magicid.errors import ManifestError, StorageError
+from magicid.errors import ManifestError, RecipeError, StorageError
 from magicid.people import permission
 from magicid.people.lists.consent import GRANTED
 from magicid.people.lists.rows import ManifestRow, record
 from magicid.people.manifests import read_manifest
 from magicid.recipe import Identities
-from magicid.runs.directory import SENT_LIST, SENT_PHOTOS
+from magicid.runs.directory import SENT_LIST, SENT_PHOTOS, Run
 from magicid.schema import Rejected
 
 MOST_GB = 2.0  # of a list's photos
@@ -75,13 +76,14 @@ def send(people: str, run: str, limits: Identities) -> Sent:
         refusals = permission.read(run)
         rows = refusals.resolve_rows(rows, before)
         granting = {row.id for row in rows if row.declared_status(required=limits.require_consent) == GRANTED}
+        recorded_limits = _limits_of_run(run, limits)
         # Withdrawals take effect at once, even if the rest of the manifest cannot be sent.
         if denying := [row for row in rows if row.id not in granting]:
-            permission.note(run, denying, limits)
+            permission.note(run, denying, recorded_limits)
         here = {row.id: [_path(photo) for photo in row.photos if "://" not in _path(photo)] for row in rows}
         sent.missing = [photo for photos in here.values() for photo in photos if not _is_readable(photo)]
         _check_size(people, [photo for name in granting for photo in here[name]])
-        refusals = permission.note(run, rows, limits)
+        refusals = permission.note(run, rows, recorded_limits)
         there = storage.file_sizes(storage.join(run, SENT_PHOTOS))
         going = [row for row in rows if not refusals.is_deleted(row.id)]
         sent.held_back = [row.id for row in going if row.id not in granting or refusals.said(row.id) is not None]
@@ -110,6 +112,14 @@ def send(people: str, run: str, limits: Identities) -> Sent:
     sent.people, sent.photos = len(lines), len(kept)
     sent.absent = sorted(name for name in before.keys() - {row.id for row in rows} if not refusals.is_deleted(name))
     return sent
+
+
+def _limits_of_run(run: str, requested: Identities) -> Identities:
+    """Return the run's stored settings, if any: a stricter command must not turn empty cells into withdrawals."""
+    if Run(run).has("recipe.toml"):
+        with suppress(RecipeError):  # the job reports it
+            return Run(run).recipe().identities
+    return requested
 
 
 def _check_size(people: str, photos: Iterable[str]) -> None:

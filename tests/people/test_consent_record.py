@@ -12,7 +12,7 @@ import openpyxl
 import pytest
 from openpyxl.styles import Font
 
-from magicid import adapters, storage
+from magicid import adapters, recipe, storage
 from magicid.adapters import refusals
 from magicid.errors import IdentityError, ManifestError, StorageError
 from magicid.operations import erasure
@@ -195,6 +195,14 @@ def test_a_stale_manifest_sends_no_photos_of_a_person_who_withdrew(tmp_path: Pat
     assert storage.list_names(f"{run}/sent") == ["ada", "bo"]
 
 
+def test_a_submission_that_is_stricter_than_the_run_withdraws_nobody(tmp_path: Path, run: str) -> None:
+    people, lenient = write(tmp_path, ada=""), recipe.load("face-world")
+    sending.send(people, run, lenient.identities)
+    storage.write_bytes(f"{run}/recipe.toml", lenient.to_toml().encode())
+    assert sending.send(people, run, LIMITS).held_back == ["ada"]
+    assert is_served(run)
+
+
 @pytest.mark.parametrize(
     ("struck", "is_replaced", "served"),
     [("", False, True), ("C", False, False), ("D", False, False), ("ABCD", False, False), ("ABCD", True, True)],
@@ -272,7 +280,7 @@ def test_an_endpoint_agrees_with_the_run_after_a_deleted_id_is_allowed_again(run
     erasure.delete(run, "ada")
     storage.remove(f"{run}/erased/{tombstone('ada')}.json")
     note(run, "form-2")
-    assert watch.now(0).may_be_served("ada", "form-2") == is_served(run)
+    assert (watch.now(0).may_be_served("ada", "form-2"), is_served(run)) == (False, False)
     consent.grant(run, "ada", "form-2")
     assert watch.now(0).may_be_served("ada", "form-2")
     assert is_served(run)
@@ -303,6 +311,22 @@ def test_an_event_that_races_with_a_deletion_does_not_bring_the_id_back(run: str
     monkeypatch.setattr(consent_log, "append", lambda *given: tombstones.remember(run, "zelda") or append(*given))
     assert consent.withdraw(run, "zelda") is None
     assert "zelda" not in "".join(file.read_text() for file in Path(run).rglob("*.json"))
+
+
+def test_concurrent_deletions_leave_no_id_in_the_shared_files(run: str, monkeypatch) -> None:
+    permission.note(run, [ManifestRow(name, [], consent="form-1") for name in ("zelda", "yusuf", "bo")], LIMITS)
+    write_bytes = storage.write_bytes
+
+    def overtaken(location: str, data: bytes) -> str:
+        monkeypatch.setattr(storage, "write_bytes", write_bytes)
+        tombstones.remember(run, "yusuf")
+        consent.forget(run, "yusuf")
+        return write_bytes(location, data)
+
+    tombstones.remember(run, "zelda")
+    monkeypatch.setattr(storage, "write_bytes", overtaken)
+    consent.forget(run, "zelda")
+    assert [event.identity_id for event in consent.history(run)] == ["bo"]
 
 
 def test_a_damaged_event_denies_only_its_person_until_a_grant(run: str) -> None:
