@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import glob
 import json
 import math
 import os
 
 import ray
 
-from magicid.errors import ManifestError, StorageError
+from magicid.devices import device_name
+from magicid.errors import MagicIDError, ManifestError, StorageError
 from magicid.recipe import Recipe
 from ray_jobs.ray_start import start_ray
 
 KEPT_BYTES, MAPPED_BYTES = 1 << 28, 1 << 25  # glibc: free memory that a process keeps; larger blocks are mapped
+GPU_DEVICE_FILES = "/dev/nvidia[0-9]*"
 
 
 def connect(settings: Recipe) -> None:
@@ -38,16 +41,45 @@ def set_environment(recipe: Recipe) -> None:
 
 
 def with_shared_gpus(recipe: Recipe) -> Recipe:
-    """A laptop's recipe with shares of the cards that are there after all; they limit no memory.
+    """Give GPU shares to a recipe that requests none, if the cluster has GPUs. The shares limit no memory.
 
-    Ray hides GPUs from whoever asks for none. A process that makes clips and all that train get the same share.
+    A process uses a GPU only if it requests one (`own_device`). The generator and each trainer get the same share.
     """
     resources, gpus = recipe.resources, ray.cluster_resources().get("GPU", 0.0)
     if not gpus or resources.worker_gpus or resources.generator.gpus:
         return recipe
     trainers = max(1, resources.slots) * resources.workers_per_slot
-    share = int(1000 / math.ceil((1 + trainers) / gpus)) / 1000  # no share spans two cards
+    share = int(1000 / math.ceil((1 + trainers) / gpus)) / 1000  # no share spans two GPUs
     return recipe.with_overrides({"resources.generator.gpus": share, "resources.worker_gpus": share})
+
+
+def hide_gpus() -> None:
+    """Hide the node's GPUs from this process and its children. This has no effect once CUDA is initialised."""
+    os.environ["CUDA_VISIBLE_DEVICES"] = ""
+
+
+def own_device() -> str:
+    """Return the torch device of this process: `cuda` if Ray assigned it a GPU, and otherwise `cpu`.
+
+    Ray leaves all GPUs of the node visible to a worker that requested none, although their memory belongs to other
+    workers, so this function hides them. Ray's GPUs are only numbers: on a node without a real GPU they mean the CPU.
+    Outside a Ray worker, the process uses a GPU if there is one.
+
+    Raises:
+        MagicIDError: the node has a GPU that CUDA cannot use. On the CPU, a large model would never finish a step.
+    """
+    if not ray.is_initialized() or ray.get_runtime_context().worker.mode != ray.WORKER_MODE:
+        return device_name()
+    if not ray.get_gpu_ids():
+        hide_gpus()
+        return "cpu"
+    device = device_name()
+    if device == "cpu" and (files := sorted(glob.glob(GPU_DEVICE_FILES))):
+        raise MagicIDError(
+            f"CUDA does not work on node {ray.util.get_node_ip_address()}, which has {', '.join(files)}",
+            "run `nvidia-smi` there, and repair or remove the node",
+        )
+    return device
 
 
 def submission() -> str:

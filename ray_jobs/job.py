@@ -119,10 +119,9 @@ class Job:
         return self._do(rows, person)
 
     def make(self, stage: str, people: list[Person], wanted: Callable[[Job, Person], Sequence[Clip]]) -> list[Person]:
-        """Make the clips that these people need, with rewards or metrics, in one pass over the pools."""
-        # Both waves want the same clips of the base model, and scorers with cards of their own could take each other's.
-        alone = stage == "photo clips" or passes.takes_whole_cards(self.recipe)
-        with self._alone if alone else nullcontext():
+        """Generate the clips that these people need, with rewards or metrics, in one pass."""
+        # Both waves need the same clips of the base model, which only one of them should generate.
+        with self._alone if stage == "photo clips" else nullcontext():
             needs = dict(self._do(self._wanted(people), lambda person: (person.id, list(wanted(self, person)))))
             people = [person for person in people if person.id in needs]
             every = {passes.key(clip): clip for own in needs.values() for clip in own}
@@ -132,14 +131,13 @@ class Job:
                 self.arrivals.making[name] = [clip.clip_id for clip in own if clip.method != "base"]
                 self.accounts.progress(name, stage, done[name], total[name])
 
-            def show(made: list[Made]) -> None:
-                self.accounts.add_clips(made)
-                if (name := str(made[0].identity_id)) in needs:
-                    done[name] += len(made)
+            def generated(block: Sequence[Clip | Made]) -> None:
+                if (name := str(block[0].identity_id)) in needs:
+                    done[name] += len(block)
                     self.accounts.progress(name, stage, done[name], total[name])
 
             missing = [clip for key, clip in every.items() if key not in made]
-            made |= passes.make(self.recipe, self.run, self.name, missing, show)
+            made |= passes.make(self.recipe, self.run, self.name, missing, self.accounts.add_clips, generated)
         self.accounts.set_aside_clips(clip for clip in made.values() if clip.again is not None)
         for person in people:
             found = [made[passes.key(clip)] for clip in needs[person.id]]

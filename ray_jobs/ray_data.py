@@ -18,16 +18,16 @@ from magicid.recipe import Pool
 T = TypeVar("T")
 
 
-AT_ONCE = 8  # processes of a pool, where the recipe names no limit
-PAUSE_S = 5  # after a broken pass, longer after the next: a full disk may be seen to
-BROKEN_PASSES = 3  # passes in a row that ended with an error and no result before a run is given up
+AT_ONCE = 8  # processes of a pool for which the recipe sets no limit
+PAUSE_S = 5  # after the first broken pass, and longer after each further one, so that an outage can end
+BROKEN_PASSES = 3  # consecutive passes that fail without a result before the run stops
 
 
 def until_done(missing: Callable[[], Sequence[T]], work: Callable[[Sequence[T]], object], problem: str) -> None:
-    """Work on what is missing until nothing is. A pass that breaks is begun anew.
+    """Call `work` with the missing items until none is left. A pass that raises an error is restarted.
 
     Raises:
-        MagicIDError: several in a row broke and did nothing; `problem` says what that means.
+        MagicIDError: several consecutive passes failed without a result. The message starts with `problem`.
     """
     broken = 0
     while todo := missing():
@@ -36,9 +36,15 @@ def until_done(missing: Callable[[], Sequence[T]], work: Callable[[Sequence[T]],
         except Exception as error:
             broken = broken + 1 if len(missing()) == len(todo) else 1
             if broken == BROKEN_PASSES:
-                action = "see the worker's log and `magicid check`, then run the same command again"
-                raise MagicIDError(f"{problem}: {cause(error)}", action) from error
+                raise _explained(problem, error) from error
             time.sleep(PAUSE_S * broken)
+
+
+def _explained(problem: str, error: Exception) -> MagicIDError:
+    """Describe a failed pass. If a worker raised one of our errors, keep the action that it recommends."""
+    raised = error.cause if isinstance(error, ray.exceptions.RayTaskError) else error
+    action = raised.action if isinstance(raised, MagicIDError) else "see the worker's log and `magicid check`"
+    return MagicIDError(f"{problem}: {cause(raised)}", f"{action}; then run the same command again")
 
 
 def dataset_of(parts: Sequence[Sequence[Any]]) -> Dataset:
@@ -58,6 +64,9 @@ def configure() -> None:
     context.issue_detectors_config.detectors = []  # to wait for spot machines is no hang
     context.execution_no_progress_timeout_s = 10 * 365 * 86400
     context.max_errored_blocks = 0  # stages turn failures into rows; anything else is a defect and must be seen
+    context.raise_original_map_exception = True  # otherwise the driver cannot read a worker's error
+    # An actor has at most one task in flight, so the default threshold, which is above 1, would never be reached.
+    context.autoscaling_config.actor_pool_util_upscaling_threshold = 1.0
 
 
 def add_stage(
@@ -68,27 +77,28 @@ def add_stage(
     actors: int = 1,
     cpus: float = 0.0,
     gpus: float = 0.0,
-    place: Any = None,
+    on_demand: bool = False,
 ) -> Dataset:
-    """Append a stage, run by so many actors, each of which is called with one row at a time.
+    """Append a stage that a pool of actors runs, each of which is called with one row at a time.
 
-    One task in flight for each: a deeper queue leaves one idle while another has two rows, and a lost node loses two.
+    Each actor has one task in flight. With a deeper queue, one actor idles while another has two rows, and a lost node
+    loses both.
 
     Args:
-        arguments: of the stage's constructor.
-        cpus, gpus: of each actor.
-        place: a scheduling strategy of Ray; None: wherever there is room.
+        arguments: keyword arguments of the stage's constructor.
+        actors: size of the pool. All actors are requested at once, so that an autoscaler sees the whole demand.
+        cpus, gpus: resources of each actor.
+        on_demand: start with one actor instead, and let Ray Data grow the pool up to `actors` while rows are waiting.
     """
-    where = {"scheduling_strategy": place} if place else {}
+    pool = ActorPoolStrategy(min_size=1 if on_demand else actors, max_size=actors, max_tasks_in_flight_per_actor=1)
     return dataset.map_batches(
         stage,
         fn_constructor_kwargs=arguments,
-        compute=ActorPoolStrategy(size=actors, max_tasks_in_flight_per_actor=1),
+        compute=pool,
         num_cpus=cpus,
         num_gpus=gpus,
         batch_size=1,  # a pool with GPUs must name one, and with any other Ray Data would wait for more rows
         batch_format="pyarrow",
-        **where,
     )
 
 

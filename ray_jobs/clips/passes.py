@@ -1,9 +1,9 @@
-"""Wanted clips -> clips with rewards or metrics, on storage: a finite pass of Ray Data over plain actor pools.
+"""Turns wanted clips into stored clips with rewards or metrics, in one finite pass of Ray Data actor pools.
 
-    missing clips ─ GenerateClips ─ ScoreIdentity ─ ScoreMotion ─ ScoreSemantics ─ MeasureClips ─▶ scored/ evaluation/
+    missing clips ─ GenerateClips ─ ScoreMotion ─ ScoreSemantics ─ MeasureClips ─ ScoreIdentity ─▶ scored/ evaluation/
 
-Only pools that have work are there. What lies on storage is not made again, so a pass that breaks is begun anew with
-what is missing. On a laptop each process holds all models: to start one for each would cost more than the clips.
+Only the stages that have work run, in the phases that `layout.py` chooses. A phase that breaks is restarted with the
+clips that it has not finished. Generators store each clip at once, so an interrupted job never generates it again.
 """
 
 from __future__ import annotations
@@ -15,108 +15,79 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import ray
-from ray.util.placement_group import PlacementGroup, placement_group, remove_placement_group
-from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
-from magicid.recipe import Pool, Recipe
+from magicid.recipe import Recipe
 from magicid.runs.directory import Run, rows_folder
 from magicid.schema import Clip, Made, MetricRow, ScoredClip, from_row, to_row
-from ray_jobs.clips import stages
+from ray_jobs.clips import layout, stages
 from ray_jobs.clips.rows import best, failure, is_measured
 from ray_jobs.ray_data import add_stage, dataset_of, results, until_done
 
 Key = tuple[str | None, str]
-CLIPS_PER_BLOCK = 4  # clips that travel together; small, so that pools overlap and little is lost with a node
-READERS = 16  # folders of rows that are read at the same time
-WORTH_A_PROCESS = 24  # so many clips are worth loading the models once more
-GENERATORS_PER_SCORER = 4  # the recogniser takes 12 s for a clip that takes 40 s at least
-
-
-class AllStages(stages.ClipStage):
-    """Every stage that has work, in one process, one after the other."""
-
-    name = "AllStages"
-
-    def __init__(self, *, of: Sequence[type[stages.ClipStage]], **arguments: Any) -> None:
-        self._of = of
-        super().__init__(**arguments)
-
-    def setup(self) -> None:
-        unlimited = self.recipe.with_overrides({"fleet.memory_limit_gib": 0})  # until all models are there
-        self._stages = [stage(unlimited, self.run, self.job) for stage in self._of]
-
-    def process(self, clips: list[Any]) -> Iterator[ScoredClip]:
-        for stage in self._stages:
-            clips = list(stage.process(clips))
-        yield from clips
+CLIPS_PER_BLOCK = 4  # small, so that the pools overlap and a lost node loses little work
+READERS = 16  # threads that read folders of rows
+CLIPS_PER_CPU_PROCESS = 24  # without a GPU, fewer clips do not repay loading the models in another process
 
 
 def make(
-    recipe: Recipe, run: Run, job: str, wanted: Sequence[Clip], show: Callable[[list[Made]], None]
+    recipe: Recipe,
+    run: Run,
+    job: str,
+    wanted: Sequence[Clip],
+    finished: Callable[[list[Made]], None],
+    generated: Callable[[Sequence[Clip | Made]], None] = lambda _: None,
 ) -> dict[Key, Made]:
-    """Make all of these clips; those that were given up have their reason.
+    """Generate and score clips. The result for a clip that failed holds the reason.
 
     Args:
-        job: name of this start of the job, under which tries are counted.
-        show: told of the clips of each block as it comes.
+        job: name of this start of the job, under which attempts are counted.
+        finished: called with each block of clips once its rows are stored.
+        generated: called with each block of clips once it has left the first phase, which takes most of the time.
 
     Raises:
-        MagicIDError: the pools cannot work.
+        MagicIDError: a phase failed repeatedly without finishing a clip.
     """
-    done: dict[Key, Made] = {}
+    if not wanted:
+        return {}
+    phases = layout.phases(recipe, stages.with_work(recipe, wanted))
 
-    def work(missing: Sequence[Clip]) -> None:
-        for made in _pass(recipe, run, job, missing):
-            done.update({key(clip): clip for clip in made})
-            show(made)
+    def complete(phase: layout.Phase, clips: Sequence[Clip]) -> list[Any]:
+        done: dict[Key, Any] = {}
 
-    until_done(lambda: [clip for clip in wanted if key(clip) not in done], work, "the pools cannot work")
-    return done
+        def work(missing: Sequence[Clip]) -> None:
+            for block in _pass(phase, run, job, missing):
+                done.update({key(clip): clip for clip in block})
+                if phase is phases[0]:
+                    generated(block)
+                if phase.last:
+                    finished(block)
 
+        until_done(lambda: [clip for clip in clips if key(clip) not in done], work, "the pools cannot work")
+        return [done[key(clip)] for clip in clips]
 
-def _pass(recipe: Recipe, run: Run, job: str, clips: Sequence[Clip]) -> Iterator[list[Made]]:
-    """One pass over the pools; the clips of each block as they leave the last one."""
-    parts, each, resources = blocks(clips), stages.with_work(recipe, clips), recipe.resources
-    pools: list[Pool] = [getattr(resources, stage.pool) for stage in each]
-    arguments: dict[str, Any] = {"recipe": recipe, "run": run, "job": job}
-    cluster, place = ray.cluster_resources(), None
-    most = min(len(parts), resources.generator.max_size or len(parts))
-    if not all(pool.gpus for pool in pools) or (takes_whole_cards(recipe) and cluster.get("GPU", 0.0) < 2):
-        if not resources.generator.gpus:
-            most = min(most, math.ceil(len(clips) / WORTH_A_PROCESS), max(1, int(cluster.get("CPU", 1.0))))
-        arguments["of"], each, pools = each, [AllStages], pools[:1]
-    # Of generators there may be more than cards: those are what a growing cluster is asked for.
-    scorers = math.ceil(min(most, max(1.0, cluster.get("GPU", 0.0))) / GENERATORS_PER_SCORER)
-    if len(each) > 1 and takes_whole_cards(recipe):
-        place = _place(pools[1:], scorers)
-    try:
-        dataset = dataset_of(parts)
-        for number, (stage, pool) in enumerate(zip(each, pools)):
-            dataset = add_stage(
-                dataset, stage, {**arguments, "last": stage is each[-1]}, actors=scorers if number else most,
-                cpus=pool.cpus, gpus=pool.gpus,
-                place=PlacementGroupSchedulingStrategy(place) if number and place else None,
-            )  # fmt: skip
-        yield from results(dataset)
-    finally:
-        if place is not None:
-            remove_placement_group(place)
+    rows: list[Any] = list(wanted)
+    for phase in phases:
+        rows = complete(phase, rows)
+    return {key(row): row for row in rows}
 
 
-def takes_whole_cards(recipe: Recipe) -> bool:
-    """Whether scorers have no room beside a generator, and need cards of their own."""
-    return recipe.resources.generator.gpus >= 1
-
-
-def _place(pools: Sequence[Pool], size: int) -> PlacementGroup:
-    """Room for so many actors of each pool, one of each on a card; waits for it.
-
-    Generators take every card that is free, so scorers get theirs before.
-    """
-    room = {"CPU": sum(pool.cpus for pool in pools), "GPU": round(sum(pool.gpus for pool in pools), 3)}
-    place = placement_group([room] * size)
-    ray.get(place.ready())
-    return place
+def _pass(phase: layout.Phase, run: Run, job: str, clips: Sequence[Clip]) -> Iterator[list[Any]]:
+    """Yield each block as it leaves a phase: `ScoredClip` rows, or `Made` from the last phase, which stores them."""
+    recipe, parts, main = phase.recipe, blocks(clips), phase.processes[0]
+    dataset = dataset_of(parts)
+    for process in phase.processes:
+        with_work = [part for part in parts if set(stages.with_work(recipe, part)) & set(process.stages)]
+        actors = phase.pool_size(process, len(with_work))
+        if process is main and not main.gpus:
+            cpus = max(1, int(ray.cluster_resources().get("CPU", 1.0)))
+            actors = min(actors, math.ceil(len(clips) / CLIPS_PER_CPU_PROCESS), cpus)
+        last = phase.last and process is phase.processes[-1]
+        dataset = add_stage(
+            dataset, stages.StageGroup, {"recipe": recipe, "run": run, "job": job, "of": process.stages, "last": last},
+            actors=actors, cpus=process.cpus, gpus=process.gpus,
+            on_demand=process is not main,  # idle scorers must not take the CPUs that the main pool waits for
+        )  # fmt: skip
+    yield from results(dataset)
 
 
 def key(clip: Clip | Made) -> Key:

@@ -1,19 +1,21 @@
-"""One actor class per model. Every stage is one-to-one: a batch of clip rows in, the same clips out, with more columns.
+"""One stage per model. Every stage takes a block of clip rows and returns the same clips with more columns.
 
 | stage           | reads                     | adds                                                        |
 |-----------------|---------------------------|-------------------------------------------------------------|
 | GenerateClips   | prompt, seed, adapter_uri | video_uri, latents_uri, text_uri, attempts, error           |
-| ScoreIdentity   | video_uri                 | embeddings and landmarks of its faces, identity_error       |
 | ScoreMotion     | video_uri                 | motion_reward, motion_error                                 |
 | ScoreSemantics  | video_uri, prompt         | semantics_reward, semantics_error                           |
 | MeasureClips    | video_uri, prompt         | a MetricRow beside the clip                                 |
+| ScoreIdentity   | video_uri                 | embeddings and landmarks of its faces, identity_error       |
 
-The last of them writes the rows to the run and hands on what the driver needs to know (rows.py).
-Rewards look at the clips that pairs or an adapter are chosen by, metrics at the others; each passes on what is not its
-own, so one pass serves both and the video model is loaded once. A row that fails carries its reason on; it never ends
-the job. One that hangs, or eats memory, ends its process and is given up when its tries are used up. A storage that is
-full or away is no row's failure: the pass over the pools breaks and is begun again. Pixels stay in storage, rows carry
-URI + SHA-256. Each stage imports its model's libraries when it is set up: all of them cost a process seconds.
+The last stage writes the rows to the run and returns a summary to the driver (rows.py). Rewards are computed for the
+clips by which pairs or an adapter are chosen, and metrics for the others. Each scorer passes the other clips through,
+so one pass serves both kinds and loads the video model once. Pixels stay in storage; rows carry a URI and a SHA-256.
+
+A clip that fails carries the reason in its row and never ends the job. A clip that hangs or exhausts host memory ends
+its process, and is given up after its last attempt. A storage outage or a GPU that runs out of memory says nothing
+about the clip, so these errors break the pass, which is restarted. Each stage imports its model's libraries during
+setup, because importing all of them costs a process seconds.
 """
 
 from __future__ import annotations
@@ -22,16 +24,15 @@ import dataclasses
 import functools
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 import numpy as np
 import pyarrow as pa
 
-from magicid import storage, storage_errors
+from magicid import out_of_memory, storage, storage_errors
 from magicid.clips.mp4 import decode_mp4
-from magicid.devices import device_name
-from magicid.errors import MagicIDError, RewardError, StorageError, described
+from magicid.errors import GpuMemoryError, MagicIDError, RewardError, StorageError, described
 from magicid.models.locations import resolve
 from magicid.people.photos import read_image
 from magicid.recipe import Recipe
@@ -42,25 +43,38 @@ from magicid.runs.directory import Run
 from magicid.schema import STATIC_CLIP, Clip, ScoredClip
 from ray_jobs import process_limits
 from ray_jobs.clips.rows import MeasuredClip, is_measured, keep, metric_row
+from ray_jobs.cluster import own_device
 from ray_jobs.ray_data import packed, unpacked
 
 
 class ClipStage:
-    """Base of the stages: a block of clips in, the same ones out, in the same order.
+    """Base of the stages, which return the clips of a block in the order in which they received them.
 
     Args:
-        job: name of this start of the job, for the ledger of tries.
-        last: whether this is the last stage, which keeps the rows.
+        job: name of this start of the job, under which attempts are counted.
+        last: whether this is the last stage, which stores the rows.
     """
 
-    name = ""  # of the class: Ray Data makes a class of its own of it, so `type(self)` does not say
-    pool = ""  # the section of the recipe's resources that says what an actor takes
+    name = ""  # the class's name: Ray Data subclasses the class, so `type(self)` has another one
+    pool = ""  # the section of the recipe's `resources` that says what the stage needs
+    gpu_stage: out_of_memory.Stage | None = None  # its name in out-of-memory errors; None: torch runs none of it
 
     def __init__(self, recipe: Recipe, run: Run, job: str, last: bool = False) -> None:
         self.recipe, self.run, self.job, self.last = recipe, run, job, last
+        self.device = own_device()
         process_limits.limit_threads(recipe.resources.threads)
-        self.setup()
+        with self.on_gpu():
+            self.setup()
         process_limits.limit_memory(recipe.fleet.memory_limit_gib)
+
+    @classmethod
+    def gpu_share(cls, recipe: Recipe) -> float:
+        """Return the fraction of one GPU that the stage needs; 0 if it runs on the CPU."""
+        return float(getattr(recipe.resources, cls.pool).gpus)
+
+    def on_gpu(self) -> AbstractContextManager[None]:
+        """Return a context that turns torch's out-of-memory error into a `GpuMemoryError` about this stage."""
+        return out_of_memory.explained(self.gpu_stage, self.recipe) if self.gpu_stage else nullcontext()
 
     @contextmanager
     def timed(self, seconds: dict[str, float]) -> Iterator[None]:
@@ -101,13 +115,14 @@ class Scorer(ClipStage):
             if not self.concerns(self.recipe, clip):
                 yield clip
                 continue
-            seconds, key = dict(clip.seconds), f"{self.name}-{clip.identity_id or 'shared'}-{clip.clip_id}"
+            seconds, key = dict(clip.seconds), f"{self.name}-{clip.identity_id or '_shared'}-{clip.clip_id}"
             try:
-                with attempts.trying(key), self.timed(seconds):
+                with attempts.trying(key), self.timed(seconds), self.on_gpu():
                     scored = self.score(clip, *self._frames(clip))
-            except Exception as error:  # one clip's failure is a value with a reason
-                if isinstance(error, StorageError) and storage_errors.outage(error):
-                    raise  # that of the storage says nothing of the clip
+            except Exception as error:
+                outage = isinstance(error, StorageError) and storage_errors.outage(error)
+                if outage or isinstance(error, GpuMemoryError):
+                    raise  # the clip is not at fault, and must not be left out of the pairs
                 scored = self.failed(clip, described(error))
             yield dataclasses.replace(scored, seconds=seconds)
 
@@ -136,12 +151,12 @@ class Scorer(ClipStage):
 class GenerateClips(ClipStage):
     """Samples the clips that are wanted, or finds the finished ones in storage."""
 
-    name, pool = "GenerateClips", "generator"
+    name, pool, gpu_stage = "GenerateClips", "generator", "generation"
 
     def setup(self) -> None:
         from magicid.clips.generation import Generator
 
-        self.generator = Generator(self.recipe, self.run, job=self.job, device=device_name())
+        self.generator = Generator(self.recipe, self.run, job=self.job, device=self.device)
 
     def process(self, clips: list[Clip]) -> Iterator[ScoredClip]:
         for clip in clips:
@@ -172,13 +187,13 @@ class ScoreIdentity(Scorer):
 class ScoreMotion(Scorer):
     """R_dy: mean optical-flow magnitude, px per frame."""
 
-    name, pool, failure = "ScoreMotion", "motion", "motion_error"
+    name, pool, gpu_stage, failure = "ScoreMotion", "motion", "motion", "motion_error"
 
     def setup(self) -> None:
         from magicid.rewards.dynamics import MotionReward
 
         rewards = self.recipe.rewards
-        self.model = MotionReward.from_pretrained(resolve(rewards.motion), device_name(), rewards.motion_window)
+        self.model = MotionReward.from_pretrained(resolve(rewards.motion), self.device, rewards.motion_window)
 
     def score(self, clip: ScoredClip, frames: np.ndarray, fps: int) -> ScoredClip:
         return dataclasses.replace(clip, motion_reward=self.model.score(frames))
@@ -187,7 +202,7 @@ class ScoreMotion(Scorer):
 class ScoreSemantics(Scorer):
     """R_sem, 1..10, by the vision-language model."""
 
-    name, pool, failure = "ScoreSemantics", "semantics", "semantics_error"
+    name, pool, gpu_stage, failure = "ScoreSemantics", "semantics", "semantics", "semantics_error"
 
     def setup(self) -> None:
         from magicid.rewards.semantics import SemanticsReward
@@ -196,7 +211,7 @@ class ScoreSemantics(Scorer):
         self.model = SemanticsReward.from_pretrained(
             resolve(rewards.semantics),
             frames=rewards.semantics_frames,
-            device=device_name(),
+            device=self.device,
             question=rewards.semantics_question,
         )
 
@@ -212,12 +227,22 @@ class ScoreSemantics(Scorer):
 class MeasureClips(Scorer):
     """The table's metrics, by networks that no reward used, against the identity that the row names."""
 
-    name, pool = "MeasureClips", "identity"
+    name, pool, gpu_stage = "MeasureClips", "identity", "evaluation"
+
+    @classmethod
+    def gpu_share(cls, recipe: Recipe) -> float:
+        """Return the motion pool's share if the recipe names a torch network, and otherwise the face recogniser's."""
+        wanted, resources = recipe.evaluation, recipe.resources
+        in_torch = (
+            wanted.motion not in ("", "dis") or wanted.pose not in ("", "landmarks")
+            or wanted.vbench or wanted.clip or wanted.video or wanted.classifier
+        )  # fmt: skip
+        return max(resources.identity.gpus, resources.motion.gpus if in_torch else 0.0)
 
     def setup(self) -> None:
         from magicid.evaluation.metrics import Metrics
 
-        self.metrics = Metrics.from_recipe(self.recipe, device=device_name())
+        self.metrics = Metrics.from_recipe(self.recipe, device=self.device)
         self.base_sha256 = str(storage.read_json(self.run.path("run.json")).get("base_sha256", ""))
         self.person = functools.lru_cache(maxsize=1000)(self._person)
 
@@ -244,9 +269,34 @@ class MeasureClips(Scorer):
         return MeasuredClip(**vars(clip), metrics=metric_row(clip, {**values, **made_by}))
 
 
-STAGES: tuple[type[ClipStage], ...] = (GenerateClips, ScoreIdentity, ScoreMotion, ScoreSemantics, MeasureClips)
+class StageGroup(ClipStage):
+    """The actor of a pool, which runs the stages `of` one after the other."""
+
+    name = "StageGroup"
+
+    def __init__(self, *, of: Sequence[type[ClipStage]], **arguments: Any) -> None:
+        self._of = of
+        self._setup_error: MagicIDError | None = None
+        try:
+            super().__init__(**arguments)
+        except MagicIDError as error:  # Ray reports a constructor's error only as the text of a traceback
+            self._setup_error = error
+
+    def setup(self) -> None:
+        unlimited = self.recipe.with_overrides({"fleet.memory_limit_gib": 0})  # until all models are loaded
+        self._stages = [stage(unlimited, self.run, self.job) for stage in self._of]
+
+    def process(self, clips: list[Any]) -> Iterator[ScoredClip]:
+        if self._setup_error:
+            raise self._setup_error
+        for stage in self._stages:
+            clips = list(stage.process(clips))
+        yield from clips
+
+
+STAGES: tuple[type[ClipStage], ...] = (GenerateClips, ScoreMotion, ScoreSemantics, MeasureClips, ScoreIdentity)
 
 
 def with_work(recipe: Recipe, clips: Sequence[Clip]) -> list[type[ClipStage]]:
-    """The stages that have something to do with these clips, in order."""
+    """Return the stages that have work to do on these clips, in order."""
     return [stage for stage in STAGES if any(stage.concerns(recipe, clip) for clip in clips)]

@@ -6,7 +6,6 @@ train: a lost one takes one person's last steps along, not everybody's. On a lap
 
 from __future__ import annotations
 
-import glob
 import time
 from collections.abc import Callable, Sequence
 from concurrent import futures
@@ -17,7 +16,6 @@ import ray
 import ray.train
 import ray.train.collective
 import ray.train.torch
-import ray.util
 import torch
 from fsspec.implementations.local import LocalFileSystem
 from pyarrow.fs import FSSpecHandler, PyFileSystem
@@ -30,12 +28,11 @@ from magicid import storage, storage_errors
 from magicid.errors import MagicIDError, StorageError, TrainingError, cause, described
 from magicid.recipe import Recipe, Resources
 from magicid.runs.directory import Run
-from ray_jobs.cluster import set_environment
+from ray_jobs.cluster import own_device, set_environment
 from ray_jobs.training.turns import Ended, Training, Turn, Turns, View
 
 TELL_S = 1.0
 CONTROLLER_BYTES = 900 << 20  # what a trainer takes beside its workers
-CARDS = "/dev/nvidia[0-9]*"
 ALL = "all"  # the trainer that has all workers
 LEAVE_S = 120.0  # so long at most trainers take to end when everybody is trained
 NO_ROOM = 10  # minutes that it waits for room for all of them; a machine may be lost for good, and fewer begin then
@@ -181,7 +178,9 @@ def take_turns(config: dict[str, Any]) -> None:
     if not asked(begin):
         return
     try:
-        worker = TrainingWorker(recipe, config["run"], own_device())
+        # Ray Train alone would hand the node's first GPU to a worker that requested none.
+        device = torch.device("cpu") if own_device() == "cpu" else ray.train.torch.get_device()
+        worker = TrainingWorker(recipe, config["run"], device)
     except Exception as error:
         ray.get(turns.broken.remote(described(error)))
         if together:  # the others may wait for it
@@ -212,22 +211,3 @@ def take_turns(config: dict[str, Any]) -> None:
         else:
             if speaks:
                 ray.get(turns.end.remote(name, training.identity_id))
-
-
-def own_device() -> torch.device:
-    """The device that Ray gave this worker: a card of its own, or the CPU.
-
-    Ray's GPUs are numbers: on a machine without a card one of them means the CPU, and a worker that was given none must
-    not take a card that others have.
-
-    Raises:
-        TrainingError: there is a card, and CUDA cannot use it. On the CPU a large model would never end a step.
-    """
-    if torch.cuda.is_available():
-        return ray.train.torch.get_device()
-    if ray.get_gpu_ids() and (cards := sorted(glob.glob(CARDS))):
-        raise TrainingError(
-            f"CUDA does not work on node {ray.util.get_node_ip_address()}, which has {', '.join(cards)}",
-            "run `nvidia-smi` there, and mend the node or take it out",
-        )
-    return torch.device("cpu")

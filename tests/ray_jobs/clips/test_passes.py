@@ -55,7 +55,7 @@ def test_only_pools_with_work_are_there() -> None:
         return [stage.name for stage in with_work(recipe.load("hunyuan-paper"), [clip("a", kind=kind)])]
 
     assert names("evaluation") == ["GenerateClips", "MeasureClips"]
-    assert names("V_t") == ["GenerateClips", "ScoreIdentity", "ScoreMotion", "ScoreSemantics"]
+    assert names("V_t") == ["GenerateClips", "ScoreMotion", "ScoreSemantics", "ScoreIdentity"]
 
 
 def test_a_pass_that_breaks_is_begun_anew_until_it_does_nothing(monkeypatch: pytest.MonkeyPatch) -> None:

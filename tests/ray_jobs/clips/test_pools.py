@@ -1,75 +1,116 @@
-"""Pools on two GPUs that are numbers: whatever share of a card a process takes, two passes at once come to an end."""
+"""Passes on Ray's logical GPUs, on a cluster that starts without any and then grows to two."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
 
-import pyarrow as pa
 import pytest
 import ray
+from ray.cluster_utils import Cluster
 
 from magicid import recipe
+from magicid.errors import MagicIDError
 from magicid.runs.directory import Run
-from magicid.schema import Clip, Made
+from magicid.schema import Clip
+from ray_jobs import ray_data
 from ray_jobs.clips import passes, stages
-from ray_jobs.ray_data import packed, unpacked
+from tests.ray_jobs.clips import probes
+from tests.ray_jobs.job import NOT_AHEAD, ROOT
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("ray")]
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("ray"), pytest.mark.timeout(600)]
 
-
-class Quick:
-    """A stage that has nothing to load; each clip learns who has seen it."""
-
-    name, pool = "", "generator"
-
-    def __init__(self, recipe: Any, run: Any, job: str, last: bool = False) -> None:
-        self.last = last
-
-    @staticmethod
-    def concerns(recipe: Any, clip: Clip) -> bool:
-        return True
-
-    def __call__(self, batch: pa.Table) -> pa.Table:
-        clips = [
-            Made(c.clip_id, c.kind, c.identity_id, text_uri=f"{c.text_uri or ''}{self.pool} ") for c in unpacked(batch)
-        ]
-        return packed(clips)
-
-
-class Identity(Quick):
-    pool = "identity"
-
-
-class Motion(Quick):
-    pool = "motion"
-
-
-class Semantics(Quick):
-    pool = "semantics"
+SMALL_GPU = {"resources.generator.gpus": 1, "resources.motion.gpus": 0.3, "resources.semantics.gpus": 0.85}
+EVERY_STAGE = {stage.name for stage in probes.STAGES}
 
 
 @pytest.fixture(scope="module")
-def two_gpus() -> Iterator[None]:
-    ray.init(address="local", num_cpus=16, num_gpus=2, include_dashboard=False, log_to_driver=False)
-    yield
-    ray.shutdown()
+def grow_to():
+    """Start a head without resources, and return a function that adds nodes of one GPU until there are so many."""
+    with pytest.MonkeyPatch.context() as patch:
+        for name, value in {**NOT_AHEAD, "PYTHONPATH": str(ROOT)}.items():
+            patch.setenv(name, value)
+        patch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+        patch.setattr(stages, "STAGES", probes.STAGES)
+        cluster = Cluster(
+            initialize_head=True, head_node_args={"num_cpus": 0, "num_gpus": 0, "include_dashboard": False}
+        )
+
+        def grow(gpus):
+            while len(cluster.worker_nodes) < gpus:
+                cluster.add_node(num_cpus=4, num_gpus=1)
+
+        try:
+            ray.init(address=cluster.address, log_to_driver=False)
+            yield grow
+        finally:
+            ray.shutdown()
+            cluster.shutdown()
 
 
-@pytest.mark.usefixtures("two_gpus")
-@pytest.mark.parametrize("generator", [0.51, 1.0], ids=["scorers beside generators", "scorers on a card of their own"])
-def test_two_passes_at_once_end(generator: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(stages, "STAGES", (Quick, Identity, Motion, Semantics))
-    shares = {"generator": generator, "identity": 0.05, "motion": 0.1, "semantics": 0.25}
-    settings = recipe.load("hunyuan-480p", {f"resources.{pool}.gpus": gpus for pool, gpus in shares.items()})
+def make(settings, run, owner="ada", clips=8):
+    wanted = [Clip(f"{owner}{number}", "V_t", owner, "sft", "", "", 0) for number in range(clips)]
+    return list(passes.make(settings, run, "job", wanted, lambda made: None).values())
 
-    def one(owner: str) -> list[Made]:
-        wanted = [Clip(f"{owner}{n}", "V_t", owner, "sft", "", "", 0) for n in range(20)]
-        return list(passes.make(settings, Run(str(tmp_path)), "job", wanted, lambda made: None).values())
 
-    with ThreadPoolExecutor(2) as threads:
-        found = [made for own in (threads.map(one, "ab") if generator < 1 else map(one, "ab")) for made in own]
-    assert len(found) == 40
-    assert {clip.text_uri for clip in found} == {"generator identity motion semantics "}
+def wait_until(condition):
+    deadline = time.monotonic() + 180
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.1)
+
+
+def test_a_pass_that_starts_without_gpus_finishes_on_one_without_overfilling_it(grow_to, tmp_path):
+    run = Run(str(tmp_path))
+    with ThreadPoolExecutor() as threads:
+        running = threads.submit(make, recipe.load("wan22-5b", SMALL_GPU), run)
+        wait_until(
+            lambda: any("StageGroup" in actor["ActorClassName"] for actor in ray._private.state.actors().values())
+        )
+        grow_to(1)
+        made = running.result()
+    assert [set(clip.seconds) for clip in made] == [EVERY_STAGE] * 8
+    loads = probes.loads(run)
+    assert [load["stage"] for load in loads if load["gpus"]] == ["Generate", "Motion", "Semantics"]
+    assert max(load["resident"] for load in loads) <= 1
+    assert {load["visible"] for load in loads if load["stage"] == "Identity"} == {""}, "it requested no GPU"
+
+
+def test_a_model_that_does_not_fit_stops_the_pass_with_advice_and_frees_the_gpu(grow_to, tmp_path, monkeypatch):
+    grow_to(1)
+    monkeypatch.setattr(ray_data, "BROKEN_PASSES", 1)
+    run = Run(str(tmp_path))
+    Path(run.path("Semantics-load-fails")).touch()
+    with pytest.raises(MagicIDError) as raised:
+        make(recipe.load("hunyuan-480p"), run, clips=4)
+    assert "the GPU ran out of memory during semantics" in raised.value.problem
+    assert raised.value.action.startswith("set --resources.semantics.gpus=1")
+    wait_until(lambda: ray.available_resources().get("GPU") == ray.cluster_resources()["GPU"])
+
+
+def test_scorers_grow_with_the_generators_when_a_gpu_arrives_during_the_pass(grow_to, tmp_path):
+    grow_to(1)
+    run, hold = Run(str(tmp_path)), tmp_path / "Generate-waits"
+    hold.touch()
+
+    def count(stage):
+        return sum(load["stage"] == stage for load in probes.loads(run))
+
+    with ThreadPoolExecutor() as threads:
+        running = threads.submit(make, recipe.load("hunyuan-480p"), run)
+        try:
+            wait_until(lambda: count("Generate"))
+            grow_to(2)
+            wait_until(lambda: count("Generate") == count("Motion") == count("Semantics") == 2)
+        finally:
+            hold.unlink()
+        assert [set(clip.seconds) for clip in running.result()] == [EVERY_STAGE] * 8
+
+
+def test_the_passes_of_two_waves_finish_on_two_gpus(grow_to, tmp_path):
+    grow_to(2)
+    settings, run = recipe.load("wan22-480p"), Run(str(tmp_path))
+    with ThreadPoolExecutor() as threads:
+        made = [clip for own in threads.map(lambda owner: make(settings, run, owner), "ab") for clip in own]
+    assert [set(clip.seconds) for clip in made] == [EVERY_STAGE] * 16

@@ -1,0 +1,76 @@
+"""Divides the stages of a pass into phases, each of which fits on one GPU.
+
+A stage's GPU share is the fraction of one GPU's memory that it needs. Stages whose shares total at most 1 run in one
+process, which requests that total from Ray. The remaining stages run in later phases, after that process has ended.
+
+A phase has at most one pool with GPUs, so no process holds a GPU while it waits for another one. A phase therefore
+finishes on one GPU, uses every further GPU that appears, and cannot deadlock with the pass of another wave. The layout
+depends only on the recipe, because an autoscaled cluster may have no GPU yet when a pass starts.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from magicid.recipe import Recipe
+from ray_jobs.clips.stages import ClipStage
+
+BLOCKS_PER_SCORER = 4  # scoring a clip is several times faster than generating it
+
+
+@dataclass(frozen=True)
+class Process:
+    """Stages that run one after the other in one process, and the resources that the process requests."""
+
+    stages: tuple[type[ClipStage], ...]
+    cpus: float
+    gpus: float
+
+
+@dataclass(frozen=True)
+class Phase:
+    """Actor pools that run at the same time.
+
+    Attributes:
+        processes: the process of the main pool, and optionally that of a pool of CPU scorers, into which it streams.
+        last: whether this is the last phase, which stores the rows.
+    """
+
+    recipe: Recipe
+    processes: tuple[Process, ...]
+    last: bool
+
+    def pool_size(self, process: Process, blocks: int) -> int:
+        """Return how many processes to request for so many blocks of clips. Ray starts those that it has room for."""
+        generates = process.stages[0].pool == "generator"
+        wanted = blocks if generates else math.ceil(blocks / BLOCKS_PER_SCORER)
+        return max(1, min(wanted, self.recipe.resources.generator.max_size or wanted))
+
+
+def phases(recipe: Recipe, stages: Sequence[type[ClipStage]]) -> list[Phase]:
+    """Return the phases that run `stages`, of which the generator must be the first."""
+    resources = recipe.resources
+    if not (resources.identity.gpus or resources.motion.gpus or resources.semantics.gpus):
+        # Small models: starting a process for each of them would take longer than the clips do.
+        return [Phase(recipe, (Process(tuple(stages), resources.generator.cpus, resources.generator.gpus),), last=True)]
+
+    def process(group: Sequence[type[ClipStage]]) -> Process:
+        cpus = max(getattr(resources, stage.pool).cpus for stage in group)
+        return Process(tuple(group), cpus, round(sum(stage.gpu_share(recipe) for stage in group), 4))
+
+    generator, *scorers = stages
+    groups = [[generator]]
+    for scorer in (scorer for scorer in scorers if scorer.gpu_share(recipe)):
+        if process(groups[-1]).gpus and process([*groups[-1], scorer]).gpus <= 1:
+            groups[-1].append(scorer)
+        else:
+            groups.append([scorer])
+    *earlier, final = groups
+    # Face embeddings are large. They are computed in the last phase, which stores them, and never reach the driver.
+    on_cpu = [scorer for scorer in scorers if not scorer.gpu_share(recipe)]
+    return [
+        *(Phase(recipe, (process(group),), last=False) for group in earlier),
+        Phase(recipe, tuple(process(group) for group in (final, on_cpu) if group), last=True),
+    ]

@@ -1,0 +1,76 @@
+"""Stages without models, which record what Ray gives them. Files in the run directory make them fail or wait."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import os
+import time
+from pathlib import Path
+
+import psutil
+import ray
+
+from magicid.schema import ScoredClip
+from ray_jobs.clips.stages import ClipStage
+
+
+def loads(run):
+    """Return a record of each time that a stage loaded its model, oldest first."""
+    file = Path(run.path("loads.jsonl"))
+    return [json.loads(line) for line in file.read_text().splitlines()] if file.exists() else []
+
+
+def is_running(pid):
+    try:
+        return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return False
+
+
+class Probe(ClipStage):
+    def setup(self):
+        gpus, own = [str(gpu) for gpu in ray.get_gpu_ids()], self.gpu_share(self.recipe)
+        # The process stays alive for a moment after Ray has released its GPU; a real model takes longer to load.
+        deadline = time.monotonic() + 10
+        while (resident := own + self._share_of_others(gpus)) > 1 and time.monotonic() < deadline:
+            time.sleep(0.1)
+        record = {"stage": self.name, "pid": os.getpid(), "gpus": gpus, "share": own, "resident": resident}
+        with open(self.run.path("loads.jsonl"), "a") as file:
+            file.write(json.dumps({**record, "visible": os.environ.get("CUDA_VISIBLE_DEVICES")}) + "\n")
+        self._run_out_of_memory("load")
+
+    def _share_of_others(self, gpus):
+        return sum(load["share"] for load in loads(self.run) if load["gpus"] == gpus and is_running(load["pid"]))
+
+    def _run_out_of_memory(self, moment):
+        if self.run.has(f"{self.name}-{moment}-fails"):
+            import torch
+
+            raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 2.00 GiB. GPU 0 has")
+
+    def process(self, clips):
+        while self.run.has(f"{self.name}-waits"):
+            time.sleep(0.1)
+        for clip in clips:
+            row = clip if isinstance(clip, ScoredClip) else ScoredClip(**vars(clip))
+            yield dataclasses.replace(row, seconds={**row.seconds, self.name: 1.0})
+
+
+class Generate(Probe):
+    name, pool, gpu_stage = "Generate", "generator", "generation"
+
+
+class Motion(Probe):
+    name, pool, gpu_stage = "Motion", "motion", "motion"
+
+
+class Semantics(Probe):
+    name, pool, gpu_stage = "Semantics", "semantics", "semantics"
+
+
+class Identity(Probe):
+    name, pool = "Identity", "identity"
+
+
+STAGES = (Generate, Motion, Semantics, Identity)
