@@ -27,7 +27,8 @@ from magicid.recipe import Recipe
 from magicid.recipe.needed import needs_base
 from magicid.runs import ledger
 from magicid.runs.ledger import Record
-from ray_jobs.clips.passes import CLIPS_PER_BLOCK, GENERATORS_PER_SCORER
+from ray_jobs.clips.layout import BLOCKS_PER_SCORER
+from ray_jobs.clips.passes import CLIPS_PER_BLOCK
 from ray_jobs.waves import next_wave, wave_size, waves_at_once
 
 # Assumed, not measured. Seconds, but for the photos.
@@ -224,7 +225,7 @@ class Simulation:
             await made.wait()
             await asyncio.sleep(SCORED_S * CLIPS_PER_BLOCK)
 
-        sets = math.ceil(min(len(blocks), self.gpus) / GENERATORS_PER_SCORER)
+        sets = math.ceil(min(len(blocks), self.gpus) / BLOCKS_PER_SCORER)
         share = resources.motion.gpus + resources.semantics.gpus + 2 * resources.identity.gpus
         scorers = Pool(share, START_S, sets, deque(range(sets)), score)
         scored = asyncio.create_task(self.cards.run(scorers))

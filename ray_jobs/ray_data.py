@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import pickle
 import time
@@ -33,11 +34,16 @@ def until_done(missing: Callable[[], Sequence[T]], work: Callable[[Sequence[T]],
     while todo := missing():
         try:
             work(todo)
+            continue
         except Exception as error:
-            broken = broken + 1 if len(missing()) == len(todo) else 1
-            if broken == BROKEN_PASSES:
-                raise _explained(problem, error) from error
-            time.sleep(PAUSE_S * broken)
+            failure = _explained(problem, error)
+        # Ray Data ends an actor when its last handle is gone, and the error's traceback holds handles in reference
+        # cycles. Until they are collected, the actors keep the GPUs that the next pass needs.
+        gc.collect()
+        broken = broken + 1 if len(missing()) == len(todo) else 1
+        if broken == BROKEN_PASSES:
+            raise failure
+        time.sleep(PAUSE_S * broken)
 
 
 def _explained(problem: str, error: Exception) -> MagicIDError:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -55,7 +56,7 @@ def make(settings, run, owner="ada", clips=8):
 
 
 def wait_until(condition):
-    deadline = time.monotonic() + 180
+    deadline = time.monotonic() + 120
     while not condition():
         assert time.monotonic() < deadline
         time.sleep(0.1)
@@ -80,6 +81,8 @@ def test_a_pass_that_starts_without_gpus_finishes_on_one_without_overfilling_it(
 def test_a_model_that_does_not_fit_stops_the_pass_with_advice_and_frees_the_gpu(grow_to, tmp_path, monkeypatch):
     grow_to(1)
     monkeypatch.setattr(ray_data, "BROKEN_PASSES", 1)
+    # pytest keeps log records, and the traceback in Ray's record of the error would keep the actors alive.
+    monkeypatch.setattr(logging.root.manager, "disable", logging.CRITICAL)
     run = Run(str(tmp_path))
     Path(run.path("Semantics-load-fails")).touch()
     with pytest.raises(MagicIDError) as raised:
