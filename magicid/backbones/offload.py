@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from typing import Any
 
 import torch
 from diffusers.hooks import apply_group_offloading
 from torch import Tensor, nn
+from torch.utils.weak import WeakTensorKeyDictionary
 
 from magicid.recipe import Recipe
 
@@ -26,19 +28,28 @@ def move_to_device(pipeline: Any, recipe: Recipe, device: torch.device) -> None:
 def saved_activations(recipe: Recipe) -> AbstractContextManager[Any]:
     """Return a context for a forward pass, in which autograd saves activations where the recipe says.
 
-    This is `torch.autograd.graph.save_on_cpu` without its host copies of the weights, which stay on the GPU anyway.
+    Unlike `torch.autograd.graph.save_on_cpu`, it makes no host copy of the weights, and only one of a tensor that
+    every block receives. For Wan 2.2 5B these copies would double the host memory.
     """
     if recipe.memory.offload_activations and torch.is_grad_enabled():
-        return torch.autograd.graph.saved_tensors_hooks(_to_host, _to_device)
+        return torch.autograd.graph.saved_tensors_hooks(partial(_to_host, WeakTensorKeyDictionary()), _to_device)
     return nullcontext()
 
 
-def _to_host(tensor: Tensor) -> tuple[torch.device | None, Tensor]:
+def _to_host(copies: WeakTensorKeyDictionary, tensor: Tensor) -> tuple[torch.device, Tensor]:
     if isinstance(tensor, nn.Parameter) or isinstance(tensor._base, nn.Parameter):
-        return None, tensor
-    return tensor.device, tensor.detach().cpu()
+        return tensor.device, tensor
+    version, copy = copies.get(tensor, (None, None))
+    if version != tensor._version:  # not copied yet, or changed in place since
+        copy = _host_copy(tensor)
+        copies[tensor] = tensor._version, copy
+    return tensor.device, copy
 
 
-def _to_device(saved: tuple[torch.device | None, Tensor]) -> Tensor:
+def _host_copy(tensor: Tensor) -> Tensor:
+    return tensor.detach().cpu()
+
+
+def _to_device(saved: tuple[torch.device, Tensor]) -> Tensor:
     device, tensor = saved
-    return tensor if device is None else tensor.to(device)
+    return tensor.to(device)
