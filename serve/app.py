@@ -110,7 +110,7 @@ def app(arguments: dict[str, Any]) -> Application:
     """
     settings = load(arguments)
     os.environ[proxy.VARIABLE] = proxy.CALLBACK
-    plain = settings.model_dump(mode="json")
+    plain = settings.model_dump(mode="json", exclude_unset=True)  # a replica keeps what was set explicitly
     replicas = serve.deployment(
         name="Engine",
         max_ongoing_requests=settings.max_batch,

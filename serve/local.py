@@ -25,6 +25,7 @@ from ray_jobs import ray_start
 from serve.local_access import open_door
 from serve.middleware import proxy
 from serve.parts import check
+from serve.replica.gpu import fit_to_gpu
 from serve.settings import API_CPUS, DISPATCHER_CPUS, ServeSettings, load
 
 HOST = "127.0.0.1"
@@ -48,6 +49,7 @@ def main() -> None:
         check(settings)
         if not ray_start.cluster_address():  # there, an endpoint that runs is replaced
             check_port(options.port)
+            fit_to_gpu(settings)  # rejects a GPU that is too small or too old, before Ray starts
         identities = adapters.list_identities(settings.adapters)
         key = open_door(settings, identities)
         serve_until_interrupted(values, options.port, lambda: announce(settings, identities, key, options.port))
@@ -64,7 +66,7 @@ def as_trained(values: dict[str, str]) -> dict[str, str]:
     if "adapters" in values and "recipe" not in values and recipe.is_file():
         values["recipe"] = str(recipe)
         if gpus := load_recipe(recipe).resources.generator.gpus:
-            values |= {"replica_gpus": str(math.ceil(gpus)), "max_batch": "1", **values}  # as in config.yaml
+            values.setdefault("replica_gpus", str(math.ceil(gpus)))
     return values
 
 

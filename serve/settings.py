@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Literal
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationError, ValidationInfo, field_validator
+from pydantic import BaseModel, ConfigDict, Field, ValidationError, ValidationInfo, field_validator, model_validator
 
 from magicid.errors import RecipeError
 from serve.middleware.cross_origin import check_origin
@@ -28,9 +29,12 @@ class ServeSettings(BaseModel):
     database: str = Field("", description="SQLAlchemy URL; empty: SQLite in `data`")
     clips: str = Field("", description="where videos are kept; empty: in `data`")
 
-    max_batch: int = Field(4, ge=1, description="videos that one replica denoises together")
+    max_batch: int = Field(4, ge=1, description="Videos that one replica denoises together. The default is 1 on a GPU.")
     cache_bytes: int = Field(
-        2 << 30, ge=1, description="adapters kept in memory by one replica; those of one video may be more"
+        2 << 30,
+        ge=1,
+        description="Bytes of adapters that one replica keeps in memory; those of a single video may exceed it. If not "
+        "given, it is lowered when the GPU requires it.",
     )
     max_replicas: int = Field(1, ge=1)
     min_replicas: int = Field(0, ge=0)
@@ -77,6 +81,15 @@ class ServeSettings(BaseModel):
     private_key: str = Field("", description="PEM file of its key")
     log_level: Literal["DEBUG", "INFO", "WARNING", "ERROR"] = "INFO"
     log_prompts: bool = Field(False, description="write prompts to the logs")
+
+    @model_validator(mode="before")
+    @classmethod
+    def _one_video_per_gpu(cls, values: Any) -> Any:
+        """A single clip of a real model keeps a GPU busy, so a batch would only take more memory."""
+        with suppress(AttributeError, TypeError, ValueError):  # the field's own validation reports these
+            if float(values.get("replica_gpus", 0)):
+                return {"max_batch": 1, **values}
+        return values
 
     @field_validator("allowed_origins")
     @classmethod

@@ -18,3 +18,10 @@ def load_recipe(name: str, context: typer.Context) -> Recipe:
     from magicid import recipe
 
     return recipe.load(name, recipe.parse_overrides(context.args))
+
+
+def explicit_keys(name: str, context: typer.Context) -> set[str]:
+    """Return the dotted recipe keys that the user set, on the command line or in a recipe file."""
+    from magicid import recipe
+
+    return recipe.explicit_keys(name, recipe.parse_overrides(context.args))

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+import math
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import typer
 
-from magicid.cli.options import load_recipe
+from magicid.cli.options import explicit_keys, load_recipe
 from magicid.planning.cards import CARDS
 from magicid.terminal import OVERRIDES, show, told_plainly
 
@@ -43,25 +45,38 @@ def plan(
     from magicid.planning import plan as planning
 
     settings = load_recipe(recipe_name, context)
-    planned = planning.plan(settings, cards.get(gpu), share or planning.SHARE)
+    card, explicit = cards.get(gpu), explicit_keys(recipe_name, context)
+    card = replace(card, gib=settings.memory.gpu_gib or card.gib)
+    planned = planning.plan(settings, card, share or planning.SHARE, explicit)
     if as_json:
         typer.echo(json.dumps(planning.to_json(planned, people, gpus), indent=2))
         return
-    card = planned.card
     speed = f"{planned.share:.0%} of its {card.tflops:.0f} TFLOP/s"
     typer.echo(f"{settings.name}: {planned.source}. {card.title} at {speed}\n")
     show(["stage", "amount", "GPU-hours", "with cache"], _rows(planned, people))
     hours = planned.hours_on(gpus, people)
     typer.echo(f"\n{gpus} {card.title}{'s' if gpus > 1 else ''}: {_number(hours)} hours at least")
-    for name, need in planned.memory.items():
-        fits = {"yes": "", "maybe": ": it may not fit", "no": ": it does not fit"}[planned.fits(need)]
-        typer.echo(f"{name} takes about {need.total:.0f} of {card.gib:.0f} GiB{fits}")
-    if any(planned.fits(need) != "yes" for need in planned.memory.values()):
-        option = "" if settings.backbone.storage_dtype else "add --backbone.storage_dtype=float8, or "
-        typer.echo(f"for less memory {option}lower sampling.frames, height or width; --gpu names another card")
     typer.echo("Loading, the autoencoder and the reward models come on top.")
     factor = f"clips take 1/{planning.CACHE_FACTOR} of the time, as published for HunyuanVideo"
-    typer.echo(f"With cache: --backbone.cache=first-block; {factor}.")
+    typer.echo(f"With cache: --backbone.cache=first-block; {factor}.\n")
+    _show_memory(planned, explicit)
+
+
+def _show_memory(planned: Plan, explicit: set[str]) -> None:
+    from magicid.planning import fitting, memory
+    from magicid.planning.sizes import sizes
+
+    rows = [
+        [name, f"{need.total:.1f}", str(math.ceil(need.host)), planned.fits(need)]
+        for name, need in planned.memory.items()
+    ]
+    show(["process", "GPU GiB", "host GiB", f"fits {planned.card.gib:g} GiB"], rows)
+    typer.echo(f"\nGPU figures are estimates and include {memory.CUDA_OVERHEAD_GIB} GiB for CUDA itself.")
+    for title, fit in (("Job", planned.job), ("Endpoint", planned.endpoint)):
+        if fit and fit.fits:
+            typer.echo(" ".join([f"{title}: {fit.summary()}", *fit.warnings()]))
+        elif fit:
+            typer.echo(f"{title}: {fitting.rejection(fit, sizes(planned.recipe))}")
 
 
 @told_plainly

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import typer
 
-from magicid.cli.options import RECIPE, load_recipe
+from magicid.cli.options import RECIPE, explicit_keys, load_recipe
 from magicid.terminal import OVERRIDES, STATES, show, told_plainly
 
 if TYPE_CHECKING:
@@ -51,13 +51,13 @@ def check(
     recipe_name: str = RECIPE,
     out: str = typer.Option("", help="run directory to be written, on any fsspec URL"),
     cpus: float | None = typer.Option(None, help="CPUs of the whole cluster; without it: of this machine"),
-    gpu_gib: float | None = typer.Option(None, help="memory of one GPU in GiB; without it: of this machine's smallest"),
+    gpu_gib: float | None = typer.Option(None, help="Usable GiB of one GPU. Default: this machine's smallest GPU."),
 ) -> None:
     """Say what a run would lack, before hours are spent. Any recipe key can follow as --section.key=value."""
     settings = load_recipe(recipe_name, context)
     from magicid.operations.check import check as find
 
-    findings = find(settings, out or None, cpus=cpus, gpu_gib=gpu_gib)
+    findings = find(settings, out or None, cpus=cpus, gpu_gib=gpu_gib, explicit=explicit_keys(recipe_name, context))
     if findings:
         rows = [[finding.level, finding.subject, finding.problem, finding.action] for finding in findings]
         show(["level", "subject", "finding", "what to do"], rows, styles=STATES)

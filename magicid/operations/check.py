@@ -8,11 +8,8 @@ from __future__ import annotations
 import importlib.util
 import os
 import shutil
-import subprocess
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import Literal
 
@@ -25,15 +22,15 @@ from magicid.evaluation.paper import empty_columns
 from magicid.models.download import cache, sources
 from magicid.models.inspection.loaders import check_model, check_raft_file
 from magicid.models.locations import is_remote, model_locations, require, resolve
-from magicid.planning import memory
-from magicid.planning.costs import sizes
+from magicid.planning import fitting, memory
+from magicid.planning.detection import check_generation, local_gpus
+from magicid.planning.sizes import Sizes, sizes
 from magicid.recipe import Recipe, shipped
 from magicid.recipe.needed import rewarded
 from magicid.storage import check_creates_once, check_writable, public_name
 
 Level = Literal["ok", "warning", "error"]
 
-_SCORERS_GIB = 20.0  # what the reward models of the recipes for GPUs take, by estimate
 _LOW_DISK_GIB = 1
 
 
@@ -48,18 +45,24 @@ class Finding:
 
 
 def check(
-    recipe: Recipe, out: str | None = None, *, cpus: float | None = None, gpu_gib: float | None = None
+    recipe: Recipe,
+    out: str | None = None,
+    *,
+    cpus: float | None = None,
+    gpu_gib: float | None = None,
+    explicit: Collection[str] = (),
 ) -> list[Finding]:
     """Everything that can be said about a run beforehand.
 
     Args:
         out: the run directory, probed for writing; None: not looked at.
         cpus: of the whole cluster; None: this machine's.
-        gpu_gib: memory of one GPU; None: the smallest of this machine's GPUs, where there is one.
+        gpu_gib: usable memory of one GPU. None uses `memory.gpu_gib`, or else this machine's smallest GPU.
+        explicit: dotted recipe keys that the user set, which are not changed to fit the GPU.
     """
     findings = [*licences(recipe), *_weights(recipe), *_evaluation(recipe)]
     findings += _faster(recipe)
-    findings += _memory(recipe, gpu_gib)
+    findings += _memory(recipe, gpu_gib, explicit)
     findings += _cpus(recipe, cpus)
     findings += _prompts(recipe)
     if out is not None:
@@ -163,66 +166,59 @@ def _faster(recipe: Recipe) -> Iterator[Finding]:
 # ---- memory and CPUs ---------------------------------------------------------------------------------------------
 
 
-def _memory(recipe: Recipe, gpu_gib: float | None) -> Iterator[Finding]:
-    """Estimated memory per process against one GPU's, or against this machine's where the recipe wants no GPU."""
+def _memory(recipe: Recipe, gpu_gib: float | None, explicit: Collection[str]) -> Iterator[Finding]:
+    """Compare each process's estimated memory with one GPU's, or with this machine's if the recipe uses no GPU."""
     try:
         if recipe.backbone.path.startswith("world:"):
-            resolve(recipe.backbone.path)  # no published sizes stand for it where it is missing
+            resolve(recipe.backbone.path)  # a missing face-world model has no published sizes
         size = sizes(recipe)
-    except MagicIDError:  # what is wrong with the folder is said above
+    except MagicIDError:  # `_weights` reports what is wrong with the folder
         return
     resources = recipe.resources
-    training, sampling = memory.training_memory(recipe, size), memory.sampling_memory(recipe, size)
     if resources.worker_gpus or resources.generator.gpus:
-        available = gpu_gib if gpu_gib is not None else smallest_gpu_gib()
-        if share := min(resources.worker_gpus, 1):
-            savings = _savings(recipe, partial(memory.training_memory, size=size))
-            yield _compare("memory of a training worker", training, available and available * share, "GPU", savings)
-        if share := resources.generator.gpus:
-            savings = _savings(recipe, partial(memory.sampling_memory, size=size))
-            alone = share >= 1 or recipe.rewards.semantics.startswith("world:")  # the face world's are small
-            yield _compare("memory of a generator", sampling, available, "GPU", savings, 0.0 if alone else _SCORERS_GIB)
-    else:
-        workers = max(1, resources.slots) * resources.workers_per_slot
-        yield _compare("memory of the trainers", training, machine_gib() / workers, "worker")
-        yield _compare("memory of a generator", sampling, machine_gib(), "process")
+        yield from _gpu_memory(recipe, size, gpu_gib or recipe.memory.gpu_gib, explicit)
+        return
+    workers = max(1, resources.slots) * resources.workers_per_slot
+    action = "lower resources.slots, or sampling.frames, height or width"
+    yield _compare("memory of the trainers", memory.training_memory(recipe, size), machine_gib() / workers, action)
+    yield _compare("memory of a generator", memory.sampling_memory(recipe, size), machine_gib(), action)
 
 
-def _savings(recipe: Recipe, estimate: Callable[[Recipe], memory.MemoryNeed]) -> list[str]:
-    """Options that lower the need without another clip."""
-    need, found = estimate(recipe).total, []
-    for key, value in (("backbone.storage_dtype", "float8"), ("trainer.gradient_checkpointing", True)):
-        with suppress(RecipeError):  # it does not go with the others
-            if estimate(recipe.with_overrides({key: value})).total < need:
-                found.append(f"--{key}={str(value).lower()}")
-    return found
+def _gpu_memory(recipe: Recipe, size: Sizes, gpu_gib: float, explicit: Collection[str]) -> Iterator[Finding]:
+    gpus = [] if gpu_gib else local_gpus()
+    for gpu in dict.fromkeys(gpus):
+        try:
+            check_generation(recipe, gpu)
+        except MagicIDError as error:
+            yield Finding("error", "GPU", error.problem, error.action)
+    gpu_gib = gpu_gib or min((gpu.gib for gpu in gpus), default=0.0)
+    if not gpu_gib:
+        frugal = fitting.fit(recipe, size, 0.0, explicit=explicit).peak_gib
+        problem = f"this machine has no GPU to compare with; the job needs one with at least {frugal:.1f} GiB"
+        yield Finding("ok", "memory of the job", problem, "give the cluster's GPU size with --gpu-gib")
+        return
+    job, endpoint = fitting.fit_job_and_endpoint(recipe, size, gpu_gib, explicit)
+    for subject, found in (("memory of the job", job), ("memory of the endpoint", endpoint)):
+        if not found.fits:
+            error = fitting.rejection(found, size)
+            yield Finding("error" if found is job else "warning", subject, error.problem, error.action)
+            continue
+        yield Finding("ok", subject, found.summary(), "")
+        yield from (Finding("warning", subject, warning, "") for warning in found.warnings())
+    for name, need in job.needs.items():
+        subject = f"memory of {name.removesuffix(' of clips')}"
+        yield _compare(subject, need, gpu_gib, "see the memory of the job")
 
 
-def _compare(
-    subject: str,
-    need: memory.MemoryNeed,
-    available: float | None,
-    unit: str,
-    savings: Sequence[str] = (),
-    beside: float = 0.0,
-) -> Finding:
-    """Whether a process fits, and `beside` GiB of scorers on the same GPU."""
+def _compare(subject: str, need: memory.MemoryNeed, available_gib: float, action: str) -> Finding:
     parts = f"weights {need.weights:.1f}, adapters {need.adapters:.1f}, activations {need.activations:.1f}"
-    problem = f"about {need.total:.1f} GiB per {unit} ({parts})"
-    helps = [f"add {' and '.join(savings)}"] if savings else []
-    if beside:
-        problem += f", and {beside:g} for the scorers beside it"
-        helps.append("give the scorers GPUs of their own, --resources.generator.gpus=1")
-    action = ", ".join([*helps, "lower sampling.frames, height or width, or use a larger GPU"])
-    if available is None:
-        most = need.total * 1.2 + beside
-        return Finding("ok", subject, f"{problem}; no GPU here to compare with", f"use GPUs with {most:.0f} GiB")
-    available -= beside
-    if need.total > available:
-        return Finding("error", subject, f"{problem}, but there are {available:.1f}", action)
-    if need.total > 0.8 * available:  # the estimate is good to 20 %
-        return Finding("warning", subject, f"{problem}, close to the {available:.1f} there are", action)
-    return Finding("ok", subject, f"{problem} of {available:.1f}", "")
+    parts += f", CUDA {need.overhead:.1f}" if need.overhead else ""
+    problem = f"about {need.total:.1f} of {available_gib:.1f} GiB ({parts})"
+    return (
+        Finding("ok", subject, problem, "")
+        if need.total <= available_gib
+        else Finding("error", subject, problem, action)
+    )
 
 
 def machine_gib() -> float:
@@ -231,16 +227,8 @@ def machine_gib() -> float:
 
 
 def smallest_gpu_gib() -> float | None:
-    """Memory of this machine's smallest NVIDIA GPU, as its driver's tool says; None without one."""
-    tool = shutil.which("nvidia-smi")
-    if tool is None:
-        return None
-    query = [tool, "--query-gpu=memory.total", "--format=csv,noheader,nounits"]
-    try:
-        answer = subprocess.run(query, capture_output=True, text=True, timeout=20, check=True).stdout
-        return min(float(line) for line in answer.split()) / 1024  # MiB
-    except (OSError, ValueError, subprocess.SubprocessError):
-        return None
+    """Return the usable memory of this machine's smallest NVIDIA GPU, or None if it has none."""
+    return min((gpu.gib for gpu in local_gpus()), default=None)
 
 
 def _cpus(recipe: Recipe, cpus: float | None) -> Iterator[Finding]:

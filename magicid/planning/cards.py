@@ -1,7 +1,8 @@
-"""GPUs that runs are planned for: what they compute at best, and their memory. A new one is a line here."""
+"""The GPU models that `magicid plan` knows, with their peak speed and usable memory."""
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 
 from magicid.errors import MagicIDError
@@ -9,11 +10,11 @@ from magicid.errors import MagicIDError
 
 @dataclass(frozen=True)
 class Card:
-    """One kind of GPU.
+    """One GPU model.
 
     Attributes:
-        tflops: bfloat16 matrix products at best, without sparsity, 10^12 operations a second.
-        gib: memory; the driver keeps about 1 of it.
+        tflops: peak speed of dense bfloat16 matrix products, in 10^12 operations per second.
+        gib: memory that processes can use, in GiB.
     """
 
     title: str
@@ -21,24 +22,29 @@ class Card:
     gib: float
 
 
-# NVIDIA's data sheets of the H100, H200 and A100 Tensor Core GPUs, SXM boards. For the first two they give the peak
-# with sparsity, which is twice this.
+# The speeds are from NVIDIA's data sheets (SXM boards of the H100, H200 and A100). Where a sheet gives only the peak
+# with sparsity, the dense peak is half of it.
 CARDS = {
-    "h100": Card("H100", 989.4, 80),
-    "h200": Card("H200", 989.4, 141),
-    "a100": Card("A100", 312, 80),
+    "h100": Card("H100", 989.4, 79),
+    "h200": Card("H200", 989.4, 139),
+    "a100": Card("A100", 312, 79),
+    "l40s": Card("L40S", 362, 44),
+    "a6000": Card("A6000", 154.8, 44),
+    "rtx4090": Card("RTX 4090", 165.2, 22),
+    "l4": Card("L4", 121, 22),
+    "a10g": Card("A10G", 70, 22),
 }
 
 
 def get(name: str) -> Card:
-    """The card of that name, in any case of letters. Raises MagicIDError for an unknown one."""
+    """Return the GPU model of that name, ignoring case. Raises MagicIDError for an unknown name."""
     if name.lower() not in CARDS:
-        raise MagicIDError(f"nothing is known of a GPU {name!r}", f"give one of {', '.join(CARDS)}")
+        raise MagicIDError(f"the GPU {name!r} is unknown", f"give one of {', '.join(CARDS)}")
     return CARDS[name.lower()]
 
 
 def called(device: str) -> Card | None:
-    """The card of a device by its driver's name, as in "NVIDIA H100 80GB HBM3"; None for another board or card."""
+    """Return the model of a device name such as "NVIDIA H100 80GB HBM3", or None for another board or model."""
     if any(board in device.upper() for board in ("PCIE", "NVL")):
         return None
-    return next((card for card in CARDS.values() if card.title in device), None)
+    return next((card for card in CARDS.values() if re.search(rf"\b{card.title}\b", device)), None)

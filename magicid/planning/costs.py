@@ -6,47 +6,18 @@ autoencoder, the text encoders, the reward models and the LoRA's own products (u
 
 from __future__ import annotations
 
-import json
 from dataclasses import dataclass
 
 from magicid import schema, video_models
 from magicid.clips.wanted import sampling_steps
-from magicid.errors import BackboneError
-from magicid.models.locations import is_remote, resolve
-from magicid.planning.memory import Sizes, parameters
+from magicid.planning.sizes import Sizes
+from magicid.planning.sizes import sizes as sizes  # released under this module's name
 from magicid.recipe import Recipe
 from magicid.video_models.base import Flops
 
 # The backward pass of attention against its forward: five products to two, since the scores are not kept but made again
 # (FlashAttention-2, arXiv 2307.08691, section 4.1).
 ATTENTION_BACKWARD = 2.5
-
-
-def sizes(recipe: Recipe) -> Sizes:
-    """From the model folder, or as published where there is none on this machine; nothing is fetched.
-
-    Raises:
-        BackboneError: the folder is of another model, or its configuration cannot be read.
-    """
-    model = video_models.get(recipe.backbone.kind)
-    published = model.published_as(recipe.backbone.path)
-    transformer = {**model.configuration, **published.transformer}
-    known = Sizes(model, transformer, published.vae, published.parameters, f"{published.name}, published")
-    if is_remote(recipe.backbone.path):  # nobody waits for a download to hear what a run would cost
-        return known
-    try:
-        folder = resolve(recipe.backbone.path)
-    except BackboneError:
-        return known
-    video_models.check_folder(folder, model.kind)
-    try:
-        transformer, vae = (json.loads((folder / part / "config.json").read_text()) for part in ("transformer", "vae"))
-        counted = parameters(folder)
-    except (OSError, ValueError) as error:
-        raise BackboneError(f"{folder} does not tell its sizes: {error!r}", "download the model again") from error
-    if not counted.transformer:
-        counted = published.parameters
-    return Sizes(model, {**model.configuration, **transformer}, vae, counted, str(folder))
 
 
 def training_flops(forward: Flops, *, checkpointing: bool) -> float:

@@ -1,125 +1,151 @@
-"""How much memory training and sampling take, by estimate from sizes alone: nothing is loaded.
+"""Estimates the peak GPU memory of each process from model sizes alone, without loading anything.
 
-    tokens t     = latent frames x (height / 16) x (width / 16) + text tokens
-    weights      = parameters x bytes of the dtype, or of `backbone.storage_dtype`; under ZeRO-3 the workers of a slot
-                   share them
-    adapters     = 20 bytes per LoRA parameter: policy, its gradient, two Adam moments and the reference, in float32
-    activations  = one block's 34 t h bytes, and 2 t h bytes more for each block's kept input while training; without
-                   gradient checkpointing 34 t h for every block while training
+A process holds weights and adapters, plus the activations of its most demanding phase. The bytes per token and per
+pixel are in each video model's `MemoryProfile`. They were counted on a simulated GPU at the published model sizes, and
+tests/simulated_gpu/test_memory_estimates.py checks that each estimate lies between that count and 25 % above it.
 
-    face         = where HPO follows one, the autoencoder and what its decoder keeps of 9 frames of 256x256 pixels
-
-h is the transformer's width; activations double in float32. 34 s b h bytes per layer in 16-bit, attention scores not
-kept, is eq. 1 of Korthikanti et al., "Reducing Activation Recomputation in Large Transformer Models", arXiv 2205.05198.
-One clip is differentiated at a time, so the batch b is 1. HunyuanVideo's authors publish 60 GB for sampling 129 frames
-at 720x1280 and 45 GB at 544x960; this estimate gives 55 and 49. Take it as good to 20 %.
+The count covers live tensors only. `CUDA_OVERHEAD_GIB` is added for the rest; no real GPU has confirmed that value.
 """
 
 from __future__ import annotations
 
-import json
-from collections.abc import Mapping
 from dataclasses import dataclass
-from pathlib import Path
-from typing import Any
 
+from magicid.planning.sizes import Sizes
+from magicid.planning.sizes import parameter_count as parameter_count  # released under this module's name
+from magicid.planning.sizes import parameters as parameters
 from magicid.recipe import Recipe
-from magicid.rewards import FACE_PIXELS
-from magicid.video_models.base import Parameters, VideoModel
+from magicid.rewards import CORRELATION_VALUES, FACE_PIXELS, MAX_FLOW_BATCH
 
 GIB = 2**30
+CUDA_OVERHEAD_GIB = 1.5  # per process: the CUDA context, cuDNN's workspaces and fragmentation
+PROCESS_HOST_GIB = 4.0  # per process: Python, the libraries and a few clips
 
+_MARGIN = 1.02  # for rounded parameter counts and small tensors
 _BYTES = {"float32": 4, "bfloat16": 2, "float16": 2}
-_BLOCK_BYTES = 34  # per token and unit of width, 16-bit
-_ADAPTER_BYTES = 20
-# Kept by HunyuanVideo's decoder for the backward pass, per pixel and frame in 16-bit: counted on its real size. Wan's
-# keeps two thirds of it.
-_DECODED_BYTES = 15_800
-_ITEM_BYTES = {"F64": 8, "F32": 4, "F16": 2, "BF16": 2, "F8_E4M3": 1, "I64": 8, "I32": 4, "I8": 1, "U8": 1}
-
-
-@dataclass(frozen=True)
-class Sizes:
-    """Of a recipe's video model.
-
-    Attributes:
-        transformer, vae: their configurations; what is not named is as the class has it.
-        source: where they were read.
-    """
-
-    model: VideoModel
-    transformer: Mapping[str, Any]
-    vae: Mapping[str, Any]
-    parameters: Parameters
-    source: str
-
-    @property
-    def width(self) -> int:
-        """Of the transformer."""
-        return self.model.width(self.transformer)
-
-    @property
-    def blocks(self) -> int:
-        """Of the transformer, of all kinds."""
-        return sum(int(self.transformer[key]) for key in self.model.blocks)
-
-    @property
-    def temporal(self) -> int:
-        """Frames per latent frame."""
-        return int(self.vae.get("temporal_compression_ratio", self.vae.get("scale_factor_temporal", 4)))
-
-    @property
-    def patch(self) -> int:
-        """Pixels per token, along height and width."""
-        spatial = self.vae.get("spatial_compression_ratio", self.vae.get("scale_factor_spatial", 8))
-        patch = self.transformer.get("patch_size", 2)
-        return int(spatial * (patch if isinstance(patch, int) else patch[-1]))
-
-    def tokens(self, recipe: Recipe, frames: int = 0) -> tuple[int, int]:
-        """Of a clip of so many frames (0: the recipe's), and of its prompt."""
-        sampling = recipe.sampling
-        latent_frames = ((frames or sampling.frames) - 1) // self.temporal + 1
-        video = latent_frames * (sampling.height // self.patch) * (sampling.width // self.patch)
-        return video, recipe.backbone.max_sequence_length
+_TRAINED_ADAPTER_BYTES = 32  # per parameter: policy, reference, master copy, two Adam moments and three gradients
+_FEED_FORWARD_ADAPTERS = 2.2  # lora.layers = "all" makes an adapter at most this much larger
+_ZERO_3_LIVE_PARAMETERS = 1e9  # DeepSpeed's default for stage3_max_live_parameters
+_RECOGNISER_BYTES = 65e6 * 4  # ResNet-100 in float32
+_LARGEST_TEXT_LAYER = 0.19  # fraction of the text encoder: UMT5's embedding table
+_OFFLOADED_FACE = 0.3  # fraction of a decoded face's activations that is on the GPU at once while they are offloaded
+_CLIP_BYTES, _JOINED_TILES_BYTES = 24, 58  # per pixel and frame: a clip's copies beside the VAE, and while tiles blend
 
 
 @dataclass(frozen=True)
 class MemoryNeed:
-    """GiB of one process."""
+    """The estimated memory of one process, in GiB.
+
+    Attributes:
+        overhead: the allowance for CUDA itself.
+        host: host memory, which is not part of `total`. It includes the weights while they are loaded.
+    """
 
     weights: float
     adapters: float
     activations: float
+    overhead: float = 0.0
+    host: float = 0.0
 
     @property
     def total(self) -> float:
-        """All together."""
-        return self.weights + self.adapters + self.activations
+        """The peak on the process's device."""
+        return self.weights + self.adapters + self.activations + self.overhead
 
 
-def parameters(folder: Path) -> Parameters:
-    """Of a pipeline folder, from the headers of its safetensors files."""
-    text = sum(parameter_count(folder / name) for name in ("text_encoder", "text_encoder_2"))
-    return Parameters(parameter_count(folder / "transformer"), parameter_count(folder / "vae"), text)
+@dataclass(frozen=True)
+class Replica:
+    """The endpoint's settings that affect a replica's GPU memory. The defaults are those of a replica with a GPU."""
+
+    max_batch: int = 1
+    cache_bytes: int = 2 << 30
 
 
-def parameter_count(folder: Path) -> int:
-    """Numbers in the safetensors files of a folder, from their headers; 0 when there are none.
+def training_memory(recipe: Recipe, size: Sizes) -> MemoryNeed:
+    """Estimate a training worker in HPO, which needs more than SFT.
 
-    Raises ValueError for a file of another kind.
+    Its peak is either in the backward pass of one block, or where the face loss decodes the largest permitted face.
     """
-    total = 0
-    for file in sorted(folder.glob("*.safetensors")):
-        with file.open("rb") as stream:
-            length = int.from_bytes(stream.read(8), "little")
-            if length > file.stat().st_size:
-                raise ValueError(f"{file} is no safetensors file")
-            header = json.loads(stream.read(length))
-        for name, entry in header.items():
-            if name != "__metadata__":
-                start, end = entry["data_offsets"]
-                total += (end - start) // _ITEM_BYTES.get(entry["dtype"], 4)
-    return total
+    trainer, profile = recipe.trainer, size.model.memory_profile(size.transformer)
+    weights = loaded = _transformer_bytes(recipe, size)
+    if trainer.zero_stage == 3:
+        gathered = _ZERO_3_LIVE_PARAMETERS * _BYTES[recipe.backbone.dtype]
+        weights = min(weights, weights / recipe.resources.workers_per_slot + gathered)
+    unit = _activation_unit(recipe, size)
+    if trainer.gradient_checkpointing:
+        saved = 2 * size.blocks * unit  # each block's input, for one clip
+    else:
+        unit *= 2 * -(-recipe.hpo.batch_size // recipe.resources.workers_per_slot)  # all winners and losers at once
+        saved = profile.backward * size.blocks * unit
+    working = profile.backward * unit
+    if recipe.backbone.storage_dtype:  # the backward pass keeps one block's weights in 16 bits
+        working += size.parameters.transformer / size.blocks * _BYTES[recipe.backbone.dtype]
+    face = _face_bytes(recipe, size) if recipe.hpo.likeness else 0.0
+    if face:
+        weights += _vae_bytes(recipe, size) + _RECOGNISER_BYTES
+    if recipe.memory.offload_activations:
+        activations, offloaded = max(working, _OFFLOADED_FACE * face), saved + profile.forward / 2 * unit + face
+    else:  # the layers before and after the blocks keep at most half of a forward pass
+        activations, offloaded = saved + max(working, profile.forward / 2 * unit + face), 0.0
+    adapters = _adapter_parameters(recipe, size) * _TRAINED_ADAPTER_BYTES
+    host = max(loaded + _float8_source_bytes(recipe, size), offloaded)
+    return _need(weights, adapters, activations, host, on_gpu=recipe.resources.worker_gpus > 0)
+
+
+def sampling_memory(recipe: Recipe, size: Sizes) -> MemoryNeed:
+    """Estimate a generator, which encodes a prompt, denoises one clip and decodes it, one after the other."""
+    weights, text_encoding, host = _pipeline_bytes(recipe, size)
+    activations = max(text_encoding, _forward_bytes(recipe, size), _decoding_bytes(recipe, size))
+    return _need(weights, adapter_bytes(recipe, size), activations, host, on_gpu=recipe.resources.generator.gpus > 0)
+
+
+def replica_memory(recipe: Recipe, size: Sizes, replica: Replica) -> MemoryNeed:
+    """Estimate a serving replica on a GPU, with a full batch of two-person videos and a full adapter cache.
+
+    It decodes one video while it denoises the next batch. Steering, which any request may ask for, pauses both.
+    """
+    weights, text_encoding, host = _pipeline_bytes(recipe, size)
+    adapter = adapter_bytes(recipe, size)
+    # The cache loads a new adapter before it evicts an old one, and the batch has its own copy of each.
+    adapters = max(replica.cache_bytes, 2 * replica.max_batch * adapter) + (1 + 2 * replica.max_batch) * adapter
+    face = _face_bytes(recipe, size)
+    if recipe.memory.offload_activations:
+        offloaded_text = text_encoding / _LARGEST_TEXT_LAYER
+        host, face = max(host, offloaded_text + face), _OFFLOADED_FACE * face
+    generating = max(text_encoding, replica.max_batch * _forward_bytes(recipe, size)) + _decoding_bytes(recipe, size)
+    return _need(weights + _RECOGNISER_BYTES, adapters, max(generating, face), host, on_gpu=True)
+
+
+def motion_memory(recipe: Recipe) -> MemoryNeed:
+    """Estimate RAFT (large) on a GPU. It correlates all pairs of 8x8 cells, for a few pairs of frames at once."""
+    pixels = recipe.sampling.height * recipe.sampling.width
+    correlations = (pixels // 64) ** 2
+    batch = max(1, min(MAX_FLOW_BATCH, recipe.sampling.frames - 1, CORRELATION_VALUES // correlations))
+    activations = batch * max(13.4 * correlations + 70 * pixels, 480 * pixels)  # the correlation or the encoders
+    return _need(5.3e6 * 4, 0.0, activations, 0.0, on_gpu=True)
+
+
+def semantics_memory(recipe: Recipe, size: Sizes) -> MemoryNeed:
+    """Estimate the vision-language model on a GPU, in bfloat16. The activations are those of Qwen2.5-VL-7B."""
+    pixels = recipe.rewards.semantics_frames * recipe.sampling.height * recipe.sampling.width
+    weights = 2 * size.semantics_parameters
+    return _need(weights, 0.0, 150 * pixels, weights, on_gpu=True)
+
+
+def adapter_bytes(recipe: Recipe, size: Sizes) -> int:
+    """Return the size of one person's adapter, for all experts, when it is loaded for sampling."""
+    return int(len(size.model.experts) * _adapter_parameters(recipe, size) * _BYTES[recipe.backbone.dtype])
+
+
+def _need(weights: float, adapters: float, activations: float, host: float, *, on_gpu: bool) -> MemoryNeed:
+    """Convert bytes to a MemoryNeed."""
+    weights, adapters, activations, host = (part * _MARGIN / GIB for part in (weights, adapters, activations, host))
+    return MemoryNeed(weights, adapters, activations, CUDA_OVERHEAD_GIB * on_gpu, host + PROCESS_HOST_GIB)
+
+
+def _adapter_parameters(recipe: Recipe, size: Sizes) -> float:
+    attention = size.model.projections(size.transformer) * 2 * size.width * recipe.lora.rank
+    return attention * (_FEED_FORWARD_ADAPTERS if recipe.lora.layers == "all" else 1)
 
 
 def _transformer_bytes(recipe: Recipe, size: Sizes) -> float:
@@ -127,42 +153,56 @@ def _transformer_bytes(recipe: Recipe, size: Sizes) -> float:
     return size.parameters.transformer * (in_8_bits + (1 - in_8_bits) * _BYTES[recipe.backbone.dtype])
 
 
-def _vae_item(recipe: Recipe, size: Sizes) -> int:
-    """Bytes of a number in the autoencoder."""
-    dtypes = size.model.dtypes(recipe.backbone.dtype)
+def _float8_source_bytes(recipe: Recipe, size: Sizes) -> float:
+    """Return how much larger one transformer is in host memory before it is converted to float8."""
+    return size.parameters.transformer * _BYTES[recipe.backbone.dtype] - _transformer_bytes(recipe, size)
+
+
+def _pipeline_bytes(recipe: Recipe, size: Sizes) -> tuple[float, float, float]:
+    """Return a whole pipeline's weights on the GPU, what encoding a prompt adds to them, and its host memory."""
+    experts, text = len(size.model.experts), size.parameters.text * _BYTES[recipe.backbone.dtype]
+    video = experts * _transformer_bytes(recipe, size) + _vae_bytes(recipe, size)
+    host = video + text + experts * _float8_source_bytes(recipe, size)
+    if recipe.memory.offload_text_encoder:
+        return video, _LARGEST_TEXT_LAYER * text, host
+    return video + text, 0.0, host
+
+
+def _activation_unit(recipe: Recipe, size: Sizes) -> float:
+    """Return what a profile's bytes per token and hidden dimension are multiplied by for one clip."""
+    return sum(size.tokens(recipe)) * size.width * _BYTES[recipe.backbone.dtype] / 2
+
+
+def _forward_bytes(recipe: Recipe, size: Sizes) -> float:
+    return size.model.memory_profile(size.transformer).forward * _activation_unit(recipe, size)
+
+
+def _vae_item_bytes(dtype: str, size: Sizes) -> int:
+    dtypes = size.model.dtypes(dtype)
     return _BYTES[dtypes.get("vae", dtypes["default"])]
 
 
+def _vae_bytes(recipe: Recipe, size: Sizes) -> float:
+    return size.parameters.vae * _vae_item_bytes(recipe.backbone.dtype, size)
+
+
+def _vae_scale(recipe: Recipe, size: Sizes) -> float:
+    """Return how much wider the VAE's numbers are than those that the profile was counted with."""
+    return _vae_item_bytes(recipe.backbone.dtype, size) / _vae_item_bytes("bfloat16", size)
+
+
+def _decoding_bytes(recipe: Recipe, size: Sizes) -> float:
+    """Return the activations of decoding or encoding one clip. The VAEs work through it a few frames at a time."""
+    profile, pixels = size.model.memory_profile(size.transformer), recipe.sampling.height * recipe.sampling.width
+    tiled = recipe.backbone.tile_vae or profile.always_tiled
+    network = profile.decoding * _vae_scale(recipe, size) * (min(pixels, profile.tile_pixels) if tiled else pixels)
+    clip = recipe.sampling.frames * pixels
+    return max(network + _CLIP_BYTES * clip, _JOINED_TILES_BYTES * clip)
+
+
 def _face_bytes(recipe: Recipe, size: Sizes) -> float:
-    """What is kept of a face that is decoded with a gradient."""
-    face = min(FACE_PIXELS, recipe.sampling.frames * recipe.sampling.height * recipe.sampling.width)
-    return face * _DECODED_BYTES * _vae_item(recipe, size) / 2
-
-
-def training_memory(recipe: Recipe, size: Sizes) -> MemoryNeed:
-    """One training worker: the transformer, both adapters, one clip's activations; the face that HPO follows."""
-    trainer, item = recipe.trainer, _BYTES[recipe.backbone.dtype]
-    shards = recipe.resources.workers_per_slot if trainer.zero_stage == 3 else 1
-    adapted = size.model.projections(size.transformer) * 2 * size.width * recipe.lora.rank
-    block = sum(size.tokens(recipe)) * size.width * item / 2
-    if trainer.gradient_checkpointing:
-        activations = block * (2 * size.blocks + _BLOCK_BYTES)
-    else:
-        activations = block * _BLOCK_BYTES * size.blocks
-    weights = _transformer_bytes(recipe, size) / shards
-    if recipe.hpo.likeness:
-        weights += size.parameters.vae * _vae_item(recipe, size)
-        activations += _face_bytes(recipe, size)
-    return MemoryNeed(weights / GIB, adapted * _ADAPTER_BYTES / GIB, activations / GIB)
-
-
-def sampling_memory(recipe: Recipe, size: Sizes) -> MemoryNeed:
-    """One generator: all parts of the pipeline, one block's activations."""
-    item = _BYTES[recipe.backbone.dtype]
-    weights = (
-        len(size.model.experts) * _transformer_bytes(recipe, size) + (size.parameters.vae + size.parameters.text) * item
-    )
-    activations = sum(size.tokens(recipe)) * size.width * _BLOCK_BYTES * item / 2
-    if recipe.sampling.steering:  # between two forwards
-        activations = max(activations, _face_bytes(recipe, size))
-    return MemoryNeed(weights / GIB, 0.0, activations / GIB)
+    """Return the activations of decoding the largest permitted face with a gradient, in one frame or in several."""
+    profile, pixels = size.model.memory_profile(size.transformer), recipe.sampling.height * recipe.sampling.width
+    close_up = profile.first_frame_gradient * min(FACE_PIXELS, pixels)
+    several_frames = profile.frames_gradient * min(FACE_PIXELS, recipe.sampling.frames * pixels)
+    return max(close_up, several_frames) * _vae_scale(recipe, size)

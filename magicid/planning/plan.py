@@ -7,12 +7,13 @@ Operations are counted (costs.py); seconds are those of a card that reaches a st
 from __future__ import annotations
 
 import math
+from collections.abc import Collection
 from dataclasses import dataclass, replace
 from typing import Any
 
 from magicid import schema, video_models
 from magicid.errors import MagicIDError
-from magicid.planning import cards, memory
+from magicid.planning import cards, fitting
 from magicid.planning.cards import Card
 from magicid.planning.costs import Costs, new_draws, sizes
 from magicid.planning.memory import MemoryNeed
@@ -89,7 +90,8 @@ class Plan:
     Attributes:
         source: where the model's sizes were read.
         share: of the card's peak that is reached.
-        memory: GiB that one process of each kind takes, by estimate.
+        memory: process -> its estimated memory with the settings that are chosen for the GPU.
+        job, endpoint: those settings, for the job and for a serving replica.
     """
 
     recipe: Recipe
@@ -98,6 +100,8 @@ class Plan:
     card: Card
     share: float
     memory: dict[str, MemoryNeed]
+    job: fitting.Fit | None = None
+    endpoint: fitting.Fit | None = None
 
     def hours(self, *per: str) -> float:
         """GPU-hours of the stages that count so: PERSON, EVALUATION, CLASS_WORD."""
@@ -150,19 +154,25 @@ class Plan:
         return made[0] if made else math.inf
 
     def fits(self, need: MemoryNeed) -> str:
-        """Whether a process fits into the card: yes, maybe or no. Estimates of memory are good to 20 %."""
-        part = need.total / self.card.gib
-        return "yes" if part <= 0.8 else "maybe" if part <= 1 else "no"
+        """Return "yes" if a process fits on the GPU, and otherwise "no"."""
+        return "yes" if need.total <= self.card.gib else "no"
 
 
-def plan(recipe: Recipe, card: Card = cards.CARDS["h100"], share: float = SHARE) -> Plan:
-    """What a recipe costs. Raises BackboneError where its model folder is there and does not tell its sizes."""
+def plan(
+    recipe: Recipe, card: Card = cards.CARDS["h100"], share: float = SHARE, explicit: Collection[str] = ()
+) -> Plan:
+    """Estimate the GPU time and the memory of a recipe.
+
+    Args:
+        explicit: dotted recipe keys that the user set, which are not changed to fit the GPU.
+
+    Raises:
+        BackboneError: a model folder exists, but its sizes cannot be read.
+    """
     found = sizes(recipe)
-    needs = {
-        "a training worker": memory.training_memory(recipe, found),
-        "a generator of clips": memory.sampling_memory(recipe, found),
-    }
-    return Plan(recipe, found.source, stages(recipe, Costs(recipe, found)), card, share, needs)
+    job, endpoint = fitting.fit_job_and_endpoint(recipe, found, card.gib, explicit)
+    needs = {**job.needs, **endpoint.needs}
+    return Plan(recipe, found.source, stages(recipe, Costs(recipe, found)), card, share, needs, job, endpoint)
 
 
 def of_run(recipe: Recipe) -> Plan | None:
@@ -194,10 +204,12 @@ def to_json(planned: Plan, people: int, gpus: int) -> dict[str, Any]:
     gpu_hours_cached  the same with `backbone.cache`, by its published factor
     people, gpus      as asked
     hours             until all are done on so many GPUs, at least
-    memory_gib        kind of process -> estimate
-    fits              kind of process -> whether it fits into the card: yes, maybe or no
+    memory_gib        process -> estimated GPU memory with the chosen settings
+    host_memory_gib   process -> estimated host memory
+    fits              process -> whether it fits on the GPU: yes or no
+    chosen            {job, endpoint}: the memory-saving settings that would be enabled, by key
     """
-    card = planned.card
+    card, fits = planned.card, {"job": planned.job, "endpoint": planned.endpoint}
     return {
         "recipe": planned.recipe.name,
         "sizes": planned.source,
@@ -216,6 +228,8 @@ def to_json(planned: Plan, people: int, gpus: int) -> dict[str, Any]:
         "gpus": gpus,
         "hours": planned.hours_on(gpus, people),
         "memory_gib": {name: need.total for name, need in planned.memory.items()},
+        "host_memory_gib": {name: need.host for name, need in planned.memory.items()},
+        "chosen": {name: dict(fit.chosen) for name, fit in fits.items() if fit},
         "fits": {name: planned.fits(need) for name, need in planned.memory.items()},
     }  # fmt: skip
 

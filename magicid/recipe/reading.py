@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import difflib
 import tomllib
+from collections.abc import Iterator
 from importlib import resources
 from pathlib import Path
 from typing import Any
@@ -40,6 +41,21 @@ def load(name_or_path: str | Path, overrides: dict[str, Any] | None = None) -> R
         RecipeError: no such recipe, not TOML, an unknown key (the nearest known one is named), an impossible value.
     """
     return from_toml(_read(str(name_or_path)), str(name_or_path), overrides)
+
+
+def explicit_keys(name_or_path: str | Path, overrides: dict[str, Any] | None = None) -> set[str]:
+    """Return the dotted keys that the user set: the overrides, and the keys of a recipe file that is not shipped.
+
+    Call it after `load` has accepted the same arguments.
+    """
+    name = str(name_or_path)
+    own_values = {} if name in shipped() else tomllib.loads(_read(name))
+    return {*_dotted_keys(own_values), *_dotted_keys(overrides or {})}
+
+
+def _dotted_keys(values: dict[str, Any], prefix: str = "") -> Iterator[str]:
+    for key, value in values.items():
+        yield from _dotted_keys(value, f"{prefix}{key}.") if isinstance(value, dict) else [prefix + key]
 
 
 def from_toml(text: str, name: str, overrides: dict[str, Any] | None = None) -> Recipe:

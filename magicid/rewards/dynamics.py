@@ -20,11 +20,11 @@ from torch import Tensor, nn
 from magicid.errors import RewardError
 from magicid.models.download import raft_weights
 from magicid.models.inspection.choice import raft_file
+from magicid.rewards import CORRELATION_VALUES, MAX_FLOW_BATCH
 from magicid.rewards.frames import checked_frames
 
 SHORTEST_SIDE = 128  # px: RAFT's correlation pyramid has four levels on a grid of one eighth
 GRID = 8
-_CORRELATION_VALUES = 1 << 28  # of one forward pass, 1 GiB in float32
 
 
 class MotionReward:
@@ -88,7 +88,7 @@ class MotionReward:
         device = next(self.model.parameters()).device
         images = _network_input(frames)
         cells = (images.shape[-2] // GRID) * (images.shape[-1] // GRID)
-        batch = max(1, min(16, _CORRELATION_VALUES // cells**2))
+        batch = max(1, min(MAX_FLOW_BATCH, CORRELATION_VALUES // cells**2))
         parts = []
         try:
             for start in range(0, len(images) - 1, batch):

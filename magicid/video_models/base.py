@@ -81,6 +81,31 @@ class Flops:
 
 
 @dataclass(frozen=True)
+class MemoryProfile:
+    """The activations of a video model in bytes, as counted by tests/simulated_gpu/count_memory.py.
+
+    The defaults are HunyuanVideo's.
+
+    Attributes:
+        forward: peak of a forward pass without gradients, per token and hidden dimension, in 16 bits.
+        backward: peak of recomputing and differentiating one block, likewise.
+        decoding: peak of the VAE, per pixel of a frame or tile, in the dtype in which the authors run it.
+        tile_pixels: the pixels of a tile.
+        always_tiled: whether the VAE uses tiles regardless of `backbone.tile_vae`.
+        first_frame_gradient: peak of decoding only the first frame with a gradient, per pixel.
+        frames_gradient: peak of decoding five or more frames with a gradient, per pixel and frame.
+    """
+
+    forward: float = 37
+    backward: float = 73
+    decoding: float = 38_000
+    tile_pixels: int = 256 * 256
+    always_tiled: bool = True
+    first_frame_gradient: float = 26_500
+    frames_gradient: float = 16_500
+
+
+@dataclass(frozen=True)
 class Published:
     """One published set of weights.
 
@@ -231,6 +256,10 @@ class VideoModel(ABC):
 
         Only what grows with the clip and the number of blocks counts; the rest is below 1 % of a real model.
         """
+
+    def memory_profile(self, transformer: Mapping[str, Any]) -> MemoryProfile:
+        """Return the model's activation memory, given the transformer's configuration."""
+        return MemoryProfile()
 
     # ---- adapters ------------------------------------------------------------------------------------------------
 

@@ -16,6 +16,7 @@ from magicid.video_models.base import (
     Flops,
     Guidance,
     Layers,
+    MemoryProfile,
     Parameters,
     Published,
     TextEmbeddings,
@@ -147,6 +148,18 @@ class Wan21(VideoModel):
         video = video_tokens * (6 * width**2 + 2 * width * transformer["ffn_dim"])
         linear = 2 * blocks * (video + text_tokens * 2 * width**2)
         return Flops(linear, 4 * blocks * video_tokens * (video_tokens + text_tokens) * width)
+
+    def memory_profile(self, transformer: Mapping[str, Any]) -> MemoryProfile:
+        """Return the activation memory. A forward pass peaks in the attention or in the feed-forward layer."""
+        feed_forward = 4 * transformer["ffn_dim"] / self.width(transformer)
+        return MemoryProfile(
+            forward=max(23, 10 + feed_forward),
+            backward=67 + feed_forward,
+            decoding=19_300,
+            always_tiled=False,
+            first_frame_gradient=30_000,
+            frames_gradient=21_000,
+        )
 
     def lora_target_modules(self, lora: AdaptedLayers) -> str:
         """Self- and cross-attention projections of all blocks, with `lora.layers = "all"` the feed-forward layers too;

@@ -6,9 +6,10 @@ Its autoencoder makes 16x16 pixels one latent, and its transformer is told the n
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from magicid.video_models.base import Parameters, Published
+from magicid.video_models.base import MemoryProfile, Parameters, Published
 from magicid.video_models.wan21 import Wan21
 
 if TYPE_CHECKING:
@@ -51,6 +52,19 @@ class Wan22Small(Wan21):
     def holds(self, index: Mapping[str, Any]) -> bool:
         """A WanPipeline with a timestep for each token."""
         return index.get("_class_name") == self.pipeline and bool(index.get("expand_timesteps"))
+
+    def memory_profile(self, transformer: Mapping[str, Any]) -> MemoryProfile:
+        """Return the activation memory. Each token has its own modulation, which Wan 2.1 has once per clip."""
+        blocks = super().memory_profile(transformer)
+        return replace(
+            blocks,
+            forward=blocks.forward + 38,
+            backward=blocks.backward + 44,
+            decoding=21_400,
+            tile_pixels=92_000,  # encoding a tile of 512x512 takes as much as decoding so many pixels
+            first_frame_gradient=23_300,
+            frames_gradient=16_300,
+        )
 
     def timesteps(self, timesteps: Tensor, latents: Tensor) -> Tensor:
         """(B,) -> (B, tokens): without a first picture all tokens of a row have one noise level."""

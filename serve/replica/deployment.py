@@ -90,12 +90,12 @@ class EngineReplica:
         began = time.monotonic()
         import torch
 
-        from magicid import recipe
         from magicid.backbones import load_backbone
         from serve.catalog import absolute
         from serve.parts import open_jobs, open_signer, wait_for_database
         from serve.replica.adapter_cache import AdapterCache, load_adapter
         from serve.replica.clip_writer import ClipWriter
+        from serve.replica.gpu import fit_to_gpu
         from serve.replica.likeness import Judge
         from serve.replica.metrics import EngineMetrics
         from serve.replica.sampler import BatchSampler
@@ -106,9 +106,11 @@ class EngineReplica:
         if self.settings.threads:
             torch.set_num_threads(self.settings.threads)
         wait_for_database(self.settings)
-        loaded = recipe.load(self.settings.recipe)
+        device = own_device()
+        loaded, cache_bytes = fit_to_gpu(self.settings)
         metrics = EngineMetrics()
-        backbone = load_backbone(loaded, device=own_device(), only_clips=True)
+        with explained("generation", loaded):
+            backbone = load_backbone(loaded, device=device, only_clips=True)
         sampler = BatchSampler(backbone, max_batch=self.settings.max_batch, compiler=self.settings.compiler)
         load = functools.partial(load_adapter, base_sha256=backbone.base_sha256, transformer=backbone.transformer)
         run = absolute(self.settings.adapters)
@@ -120,7 +122,7 @@ class EngineReplica:
         self.worker = Worker(
             own_name(),
             sampler,
-            AdapterCache(load, self.settings.cache_bytes),
+            AdapterCache(load, cache_bytes),
             open_jobs(self.settings),
             ClipWriter(self.settings.clips_location, backbone.base_sha256, open_signer(self.settings)),
             metrics,

@@ -14,6 +14,7 @@ from huggingface_hub import constants
 from magicid import recipe
 from magicid.operations.check import Finding, check, licences
 from magicid.planning import costs, memory
+from tests.fake_gpus import fake_gpus  # noqa: F401
 from tests.rewards.folders import identity_folder, motion_folder, semantics_folder
 from tests.tiny_models import tiny_hunyuan_folder, tiny_recipe, tiny_wan_folder
 
@@ -145,45 +146,32 @@ def test_the_estimate_is_near_the_authors_figures(height: int, width: int, publi
     changes = {"sampling.frames": 129, "sampling.height": height, "sampling.width": width}
     settings = recipe.load("hunyuan-paper", changes)
     need = memory.sampling_memory(settings, costs.sizes(settings))
-    assert need.total * memory.GIB / 1e9 == pytest.approx(published_gb, rel=0.15)
+    assert (need.total - need.overhead) * memory.GIB / 1e9 == pytest.approx(published_gb, rel=0.15)
 
 
-def test_training_memory_follows_its_formula() -> None:
-    settings = recipe.load("hunyuan-paper")
-    size = costs.sizes(settings)
-    assert size.tokens(settings) == (57_600, 256)
-    need = memory.training_memory(settings, size)
-    assert need.weights == pytest.approx(12.8e9 * 2 / 2**30)
-    assert need.adapters == pytest.approx(280 * 2 * 3072 * 32 * 20 / 2**30)
-    assert need.activations == pytest.approx(57_856 * 3072 * (2 * 60 + 34) / 2**30)
-    shared = settings.with_overrides({"trainer.zero_stage": 3, "resources.workers_per_slot": 4})
-    assert memory.training_memory(shared, size).weights == pytest.approx(need.weights / 4)
-    plain = settings.with_overrides({"trainer.gradient_checkpointing": False})
-    assert memory.training_memory(plain, size).activations == pytest.approx(57_856 * 3072 * 34 * 60 / 2**30)
+def test_a_small_gpu_gets_memory_saving_settings_or_an_error() -> None:
+    findings = check(recipe.load("wan22-5b"), gpu_gib=22)
+    assert {finding.level for finding in findings if finding.subject.startswith("memory")} == {"ok"}
+    assert "backbone.tile_vae=true (changes results)" in only(findings, "memory of the job").problem
+    assert "host memory" in only(findings, "memory of the endpoint").problem
+    findings = check(recipe.load("wan-480p"), gpu_gib=22)
+    assert only(findings, "memory of a training worker").level == "error"
+    assert only(findings, "memory of the job").action.endswith("use the recipe wan22-5b")
 
 
-@pytest.mark.parametrize(("gpu_gib", "level"), [(24, "error"), (55, "warning"), (80, "ok")])
-def test_memory_is_compared_with_the_gpu(gpu_gib: float, level: str) -> None:
-    finding = only(check(recipe.load("hunyuan-paper"), gpu_gib=gpu_gib), "memory of a training worker")
-    assert finding.level == level
-    assert "about 50." in finding.problem
+def test_check_uses_the_gpus_of_this_machine(fake_gpus) -> None:  # noqa: F811
+    fake_gpus("NVIDIA L40S, 46068, 8.9", "Tesla T4, 15360, 7.5")
+    findings = check(recipe.load("wan22-5b"))
+    assert "Tesla T4 (compute capability 7.5)" in only(findings, "GPU").problem
+    assert "with 14.5 GiB" in only(findings, "memory of the job").problem
 
 
-def test_what_is_advised_against_too_little_memory_helps() -> None:
-    settings = recipe.load("hunyuan-480p", {"resources.generator.gpus": 1})
-    subjects = ("memory of a training worker", "memory of a generator")
-    for subject in subjects:
-        finding = only(check(settings, gpu_gib=48), subject)
-        assert finding.level == "warning"
-        assert "add --backbone.storage_dtype=float8, lower" in finding.action
-        assert (
-            only(check(settings.with_overrides({"backbone.storage_dtype": "float8"}), gpu_gib=48), subject).level
-            == "ok"
-        )
-    plain = settings.with_overrides({"trainer.gradient_checkpointing": False})
-    trainer, generator = (only(check(plain, gpu_gib=48), subject).action for subject in subjects)
-    assert "--trainer.gradient_checkpointing=true" in trainer
-    assert "--trainer.gradient_checkpointing=true" not in generator
+def test_without_a_gpu_check_names_the_size_that_is_needed(fake_gpus) -> None:  # noqa: F811
+    fake_gpus()
+    finding = only(check(recipe.load("wan-480p")), "memory of the job")
+    smallest = float(finding.problem.split()[-2])
+    levels = [only(check(recipe.load("wan-480p"), gpu_gib=smallest + more), finding.subject).level for more in (-1, 1)]
+    assert (finding.level, levels) == ("ok", ["error", "ok"])
 
 
 def test_what_faster_clips_need_is_looked_for(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -197,16 +185,6 @@ def test_what_faster_clips_need_is_looked_for(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(shutil, "which", lambda name: f"/usr/bin/{name}")
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
     assert not {"backbone.compile", "backbone.attention"} & {finding.subject for finding in check(settings, gpu_gib=80)}
-
-
-def test_a_generator_needs_room_for_the_scorers_beside_it() -> None:
-    def level(gpu_gib: float, **own: float) -> str:
-        settings = recipe.load("hunyuan-480p", {f"resources.{key}.gpus": value for key, value in own.items()})
-        return only(check(settings, gpu_gib=gpu_gib), "memory of a generator").level
-
-    assert [level(80), level(60), level(60, generator=1)] == ["ok", "error", "ok"]
-    small = recipe.load("face-world", {"resources.generator.gpus": 0.5, "resources.worker_gpus": 0.5})
-    assert only(check(small, gpu_gib=8), "memory of a generator").level == "ok"
 
 
 def test_what_would_never_begin_for_want_of_cpus_is_an_error() -> None:

@@ -159,7 +159,7 @@ def test_the_command_tells_hours_and_what_does_not_fit() -> None:
     assert "500 steps" in said.output
     assert "2 people of one class word" in said.output
     assert "not fit" not in said.output
-    large = ["plan", "--recipe", "hunyuan-paper", "--json", "--gpu", "a100", "--sampling.frames=257"]
+    large = ["plan", "--recipe", "hunyuan-paper", "--json", "--gpu", "a100", "--sampling.frames=513"]
     found = json.loads(cli.invoke(app, large).output)
     assert found["gpu"]["name"] == "A100"
     assert found["fits"]["a training worker"] == "no"

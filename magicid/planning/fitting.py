@@ -1,0 +1,233 @@
+"""Fits a recipe to a GPU: `fit` chooses the memory-saving settings for `plan`, `check`, the job and the endpoint."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import reduce
+from typing import Any
+
+from magicid import recipe as recipes
+from magicid.errors import GpuMemoryError, RecipeError
+from magicid.planning import memory
+from magicid.planning.memory import MemoryNeed, Replica
+from magicid.planning.sizes import Sizes, published_sizes
+from magicid.recipe import Recipe
+from magicid.recipe.needed import rewarded
+
+TRAINER, GENERATOR = "a training worker", "a generator of clips"  # keys of `magicid plan --json`
+MOTION, SEMANTICS, REPLICA = "the motion scorer", "the semantics scorer", "a serving replica"
+CACHE_BYTES = "cache_bytes"  # a setting of the endpoint, not of the recipe
+
+LOSSLESS: Mapping[str, Any] = {"memory.offload_text_encoder": True, "memory.offload_activations": True}
+LOSSY: Mapping[str, Any] = {"backbone.tile_vae": True, "backbone.storage_dtype": "float8"}
+"""Recipe keys and their memory-saving values, from the least to the most harmful."""
+
+_SHARE_KEYS = {
+    TRAINER: "resources.worker_gpus",
+    GENERATOR: "resources.generator.gpus",
+    MOTION: "resources.motion.gpus",
+    SEMANTICS: "resources.semantics.gpus",
+}
+
+
+@dataclass(frozen=True)
+class Fit:
+    """A recipe with the settings for one GPU size. If it does not fit, they are the most frugal ones.
+
+    Attributes:
+        recipe: with the chosen settings and GPU shares.
+        gpu_gib: usable memory of one GPU.
+        needs: process -> its estimated memory under these settings.
+        chosen: the memory-saving settings that `fit` enabled, by key.
+        replica: the endpoint's settings with the chosen cache size; None for a job.
+    """
+
+    recipe: Recipe
+    gpu_gib: float
+    needs: Mapping[str, MemoryNeed]
+    chosen: Mapping[str, Any]
+    replica: Replica | None = None
+
+    @property
+    def peak_gib(self) -> float:
+        """GPU memory of the largest process."""
+        return max(need.total for need in self.needs.values())
+
+    @property
+    def host_gib(self) -> float:
+        """Host memory for each GPU: that of the most demanding process."""
+        return max(need.host for need in self.needs.values())
+
+    @property
+    def fits(self) -> bool:
+        """Whether every process fits on the GPU."""
+        return self.peak_gib <= self.gpu_gib
+
+    @property
+    def lossy(self) -> dict[str, Any]:
+        """The chosen settings that change results. A run must store them."""
+        return {key: value for key, value in self.chosen.items() if key in LOSSY}
+
+    def summary(self) -> str:
+        """Say in one line what was enabled, and how much GPU and host memory that takes."""
+        enabled = ", ".join(
+            f"{key}={str(value).lower()}{' (changes results)' * (key in LOSSY)}" for key, value in self.chosen.items()
+        )
+        return (
+            f"{f'Enabled {enabled}' if enabled else 'No further memory-saving setting is needed'} for a GPU with "
+            f"{self.gpu_gib:g} GiB. The estimated peak is {self.peak_gib:.1f} GiB of GPU memory and "
+            f"{math.ceil(self.host_gib)} GiB of host memory per GPU."
+        )
+
+    def warnings(self) -> list[str]:
+        """Name the explicit settings with which the GPU may run out of memory, although each process fits."""
+        if self.replica is not None:
+            return [
+                f"max_batch={self.replica.max_batch} needs {self.peak_gib:.1f} GiB, but the GPU has {self.gpu_gib:g}. "
+                "A batch that runs out of memory is retried one video at a time; lower max_batch to avoid that."
+            ] * (not self.fits)
+        return [
+            f"{key}={share:g} reserves less than the {self.needs[name].total:.1f} of {self.gpu_gib:g} GiB that {name} "
+            "needs, so the processes on one GPU may run out of memory. Remove the setting to have it chosen."
+            for name, key in _SHARE_KEYS.items()
+            if name in self.needs and 0 < (share := _value(self.recipe, key)) < _share(self.needs[name], self.gpu_gib)
+        ]
+
+
+def fit(
+    recipe: Recipe, sizes: Sizes, gpu_gib: float, *, explicit: Collection[str] = (), replica: Replica | None = None
+) -> Fit:
+    """Choose the least harmful settings with which every process fits on one GPU. This is a pure function.
+
+    A setting is enabled only if no combination of less harmful ones is enough. For a job, each process's GPU share
+    is then raised to the fraction of the memory that it needs, so that Ray never overfills a GPU.
+
+    Args:
+        gpu_gib: usable memory of one GPU.
+        explicit: dotted keys that must keep their values. A `memory` setting that is not None is always kept.
+        replica: fit a serving replica with these settings instead of a job.
+
+    Returns:
+        The result, also if the recipe does not fit: see `Fit.fits` and `require_fit`.
+    """
+    techniques = {key: value for key, value in LOSSLESS.items() if _value(recipe, key) is None}
+    if replica is not None:
+        two_per_video = 2 * replica.max_batch * memory.adapter_bytes(recipe, sizes)
+        techniques[CACHE_BYTES] = min(replica.cache_bytes, two_per_video)
+    techniques |= {key: value for key, value in LOSSY.items() if not _value(recipe, key)}
+    techniques = {key: value for key, value in techniques.items() if key not in explicit}
+
+    tried = []
+    for candidate in _candidates(recipe, sizes, gpu_gib, techniques, replica):
+        if candidate.fits:
+            return candidate if replica else _with_shares(candidate, explicit)
+        tried.append(candidate)
+    return min(tried, key=lambda candidate: candidate.peak_gib)
+
+
+def fit_job_and_endpoint(
+    recipe: Recipe, sizes: Sizes, gpu_gib: float, explicit: Collection[str] = ()
+) -> tuple[Fit, Fit]:
+    """Call `fit` for a job, and for a replica with default settings that serves the recipe as that job stores it."""
+    job = fit(recipe, sizes, gpu_gib, explicit=explicit)
+    inherited = job.lossy if job.fits else {}
+    endpoint = fit(recipe.with_overrides(inherited), sizes, gpu_gib, explicit=explicit, replica=Replica())
+    return job, replace(endpoint, chosen={**endpoint.chosen, **inherited})
+
+
+def require_fit(
+    recipe: Recipe, sizes: Sizes, gpu_gib: float, *, explicit: Collection[str] = (), replica: Replica | None = None
+) -> Fit:
+    """Call `fit`, and reject a GPU that is too small.
+
+    A replica only has to fit a single video, because it splits a batch that runs out of memory. It never trades
+    results for a larger batch.
+
+    Raises:
+        GpuMemoryError: names the process that does not fit, and a setting or a shipped recipe that would.
+    """
+    single = replica and replace(replica, max_batch=1)
+    found = fit(recipe, sizes, gpu_gib, explicit=explicit, replica=single)
+    if not found.fits:
+        raise rejection(found, sizes)
+    if replica is None or replica == single:
+        return found
+    batched = fit(recipe.with_overrides(found.lossy), sizes, gpu_gib, explicit={*explicit, *LOSSY}, replica=replica)
+    return replace(batched, chosen={**batched.chosen, **found.lossy})
+
+
+def rejection(found: Fit, sizes: Sizes) -> GpuMemoryError:
+    """Return the error for a result that does not fit: the largest process, and what would fit instead."""
+    name = max(found.needs, key=lambda name: found.needs[name].total)
+    return GpuMemoryError(
+        f"recipe {found.recipe.name} does not fit a GPU with {found.gpu_gib:g} GiB: {name} needs an estimated "
+        f"{found.peak_gib:.1f} GiB with all permitted memory-saving settings",
+        _advice(found, sizes),
+    )
+
+
+def _candidates(
+    recipe: Recipe, sizes: Sizes, gpu_gib: float, techniques: Mapping[str, Any], replica: Replica | None
+) -> Iterator[Fit]:
+    """Yield every valid combination of the techniques. One is used only after all combinations of earlier ones."""
+    for used in itertools.product((False, True), repeat=len(techniques)):
+        chosen = dict(itertools.compress(techniques.items(), reversed(used)))
+        with suppress(RecipeError):  # float8 cannot be combined with ZeRO-3
+            changed = recipe.with_overrides({key: value for key, value in chosen.items() if key != CACHE_BYTES})
+            serving = replica and replace(replica, cache_bytes=chosen.get(CACHE_BYTES, replica.cache_bytes))
+            yield Fit(changed, gpu_gib, _needs(changed, sizes, serving), chosen, serving)
+
+
+def _needs(recipe: Recipe, sizes: Sizes, replica: Replica | None) -> dict[str, MemoryNeed]:
+    if replica is not None:
+        return {REPLICA: memory.replica_memory(recipe, sizes, replica)}
+    needs = {TRAINER: memory.training_memory(recipe, sizes), GENERATOR: memory.sampling_memory(recipe, sizes)}
+    if recipe.resources.motion.gpus:  # the evaluation's networks use this share too
+        needs[MOTION] = memory.motion_memory(recipe)
+    if recipe.resources.semantics.gpus and "semantics" in rewarded(recipe):
+        needs[SEMANTICS] = memory.semantics_memory(recipe, sizes)
+    return needs
+
+
+def _with_shares(found: Fit, explicit: Collection[str]) -> Fit:
+    shares = {
+        key: max(_value(found.recipe, key), _share(found.needs[name], found.gpu_gib))
+        for name, key in _SHARE_KEYS.items()
+        if name in found.needs and key not in explicit and _value(found.recipe, key)
+    }
+    return replace(found, recipe=found.recipe.with_overrides(shares))
+
+
+def _share(need: MemoryNeed, gpu_gib: float) -> float:
+    return min(1.0, math.ceil(100 * need.total / gpu_gib) / 100)
+
+
+def _advice(found: Fit, sizes: Sizes) -> str:
+    replica, options = found.replica, [f"use a GPU with {math.ceil(found.peak_gib)} GiB or more"]
+    unset = {key: None for key in LOSSLESS if _value(found.recipe, key) is False}
+    unrestricted = fit(found.recipe.with_overrides(unset), sizes, found.gpu_gib, replica=replica)
+    if unrestricted.fits:
+        keys = " and ".join(f"{key}={str(value).lower()}" for key, value in unrestricted.chosen.items())
+        options.append(f"set {keys}{' in a new run directory' * bool(unrestricted.lossy and replica is None)}")
+    if not found.recipe.trainer.gradient_checkpointing and replica is None:
+        options.append("set trainer.gradient_checkpointing=true")
+    shipped = (recipes.load(name) for name in recipes.shipped() if name != found.recipe.name)
+    fitting = [
+        other.name
+        for other in shipped
+        if other.resources.worker_gpus and fit(other, published_sizes(other), found.gpu_gib, replica=replica).fits
+    ]
+    options.append(
+        f"use the recipe {' or '.join(fitting)}"
+        if fitting
+        else "lower sampling.frames, height or width; of the other shipped recipes only face-world would fit"
+    )
+    return ", or ".join(options)
+
+
+def _value(recipe: Recipe, key: str) -> Any:
+    return reduce(getattr, key.split("."), recipe)

@@ -1,0 +1,136 @@
+"""The sizes of a recipe's models: read from their folders, or as published if they are not on this machine."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from magicid import video_models
+from magicid.errors import BackboneError
+from magicid.models.locations import is_remote, resolve
+from magicid.recipe import Recipe
+from magicid.video_models.base import Parameters, VideoModel
+
+QWEN_VL_7B_PARAMETERS = 8.3e9
+_ITEM_BYTES = {"F64": 8, "F32": 4, "F16": 2, "BF16": 2, "F8_E4M3": 1, "I64": 8, "I32": 4, "I8": 1, "U8": 1}
+
+
+@dataclass(frozen=True)
+class Sizes:
+    """The sizes of a recipe's video model and of its vision-language model.
+
+    Attributes:
+        transformer, vae: their configurations; a missing key has the default of the diffusers class.
+        source: where the video model's sizes were read.
+        semantics_parameters: parameter count of the vision-language model.
+    """
+
+    model: VideoModel
+    transformer: Mapping[str, Any]
+    vae: Mapping[str, Any]
+    parameters: Parameters
+    source: str
+    semantics_parameters: float = QWEN_VL_7B_PARAMETERS
+
+    @property
+    def width(self) -> int:
+        """The transformer's hidden size."""
+        return self.model.width(self.transformer)
+
+    @property
+    def blocks(self) -> int:
+        """The number of transformer blocks of all kinds."""
+        return sum(int(self.transformer[key]) for key in self.model.blocks)
+
+    @property
+    def temporal(self) -> int:
+        """Frames per latent frame."""
+        return int(self.vae.get("temporal_compression_ratio", self.vae.get("scale_factor_temporal", 4)))
+
+    @property
+    def patch(self) -> int:
+        """Pixels per token, along the height and the width."""
+        spatial = self.vae.get("spatial_compression_ratio", self.vae.get("scale_factor_spatial", 8))
+        patch = self.transformer.get("patch_size", 2)
+        return int(spatial * (patch if isinstance(patch, int) else patch[-1]))
+
+    def tokens(self, recipe: Recipe, frames: int = 0) -> tuple[int, int]:
+        """Return the tokens of a clip with so many frames (0: the recipe's) and the tokens of its prompt."""
+        sampling = recipe.sampling
+        latent_frames = ((frames or sampling.frames) - 1) // self.temporal + 1
+        video = latent_frames * (sampling.height // self.patch) * (sampling.width // self.patch)
+        return video, recipe.backbone.max_sequence_length
+
+
+def published_sizes(recipe: Recipe) -> Sizes:
+    """Return the sizes of the published weights that the recipe names. Reads no file."""
+    model = video_models.get(recipe.backbone.kind)
+    published = model.published_as(recipe.backbone.path)
+    transformer = {**model.configuration, **published.transformer}
+    return Sizes(model, transformer, published.vae, published.parameters, f"{published.name}, published")
+
+
+def sizes(recipe: Recipe) -> Sizes:
+    """Return the sizes in the model folders on this machine, and the published sizes otherwise. Downloads nothing.
+
+    Raises:
+        BackboneError: a folder holds another model, or its configuration cannot be read.
+    """
+    found = published_sizes(recipe)
+    if folder := _local_folder(recipe.rewards.semantics):
+        try:
+            found = replace(found, semantics_parameters=parameter_count(folder) or found.semantics_parameters)
+        except (OSError, ValueError) as error:
+            raise BackboneError(f"cannot read the sizes in {folder}: {error!r}", "download the model again") from error
+    folder = _local_folder(recipe.backbone.path)
+    if folder is None:
+        return found
+    video_models.check_folder(folder, found.model.kind)
+    try:
+        transformer, vae = (json.loads((folder / part / "config.json").read_text()) for part in ("transformer", "vae"))
+        counted = parameters(folder)
+    except (OSError, ValueError) as error:
+        raise BackboneError(f"cannot read the sizes in {folder}: {error!r}", "download the model again") from error
+    return replace(
+        found,
+        transformer={**found.model.configuration, **transformer},
+        vae=vae,
+        parameters=counted if counted.transformer else found.parameters,
+        source=str(folder),
+    )
+
+
+def _local_folder(location: str) -> Path | None:
+    try:
+        return None if is_remote(location) else resolve(location)
+    except BackboneError:
+        return None
+
+
+def parameters(folder: Path) -> Parameters:
+    """Count the parameters of a pipeline folder from the headers of its safetensors files."""
+    text = sum(parameter_count(folder / name) for name in ("text_encoder", "text_encoder_2"))
+    return Parameters(parameter_count(folder / "transformer"), parameter_count(folder / "vae"), text)
+
+
+def parameter_count(folder: Path) -> int:
+    """Count the parameters in a folder's safetensors files from their headers; 0 if it has none.
+
+    Raises:
+        ValueError: a file is not in the safetensors format.
+    """
+    total = 0
+    for file in sorted(folder.glob("*.safetensors")):
+        with file.open("rb") as stream:
+            length = int.from_bytes(stream.read(8), "little")
+            if length > file.stat().st_size:
+                raise ValueError(f"{file} is no safetensors file")
+            header = json.loads(stream.read(length))
+        for name, entry in header.items():
+            if name != "__metadata__":
+                start, end = entry["data_offsets"]
+                total += (end - start) // _ITEM_BYTES.get(entry["dtype"], 4)
+    return total

@@ -1,0 +1,47 @@
+"""Fits a replica's recipe to its GPU, before the model is loaded."""
+
+from __future__ import annotations
+
+import logging
+
+from magicid import recipe as recipes
+from magicid.planning import fitting
+from magicid.planning.detection import check_generation, local_gpus
+from magicid.planning.memory import Replica
+from magicid.planning.sizes import sizes
+from magicid.recipe import Recipe
+from serve.settings import ServeSettings
+
+_log = logging.getLogger("magicid.serve")
+
+
+def fit_to_gpu(settings: ServeSettings) -> tuple[Recipe, int]:
+    """Load the endpoint's recipe, choose the memory-saving settings for this replica's GPU, and log them.
+
+    Returns:
+        The recipe to run and the size of the adapter cache in bytes.
+
+    Raises:
+        MagicIDError: the recipe cannot be read, or the GPU is too old or too small for it.
+    """
+    recipe = recipes.load(settings.recipe)
+    if not settings.replica_gpus:
+        return recipe, settings.cache_bytes
+    gpus = local_gpus()
+    for gpu in gpus:
+        check_generation(recipe, gpu, trains=False)
+    gpu_gib = recipe.memory.gpu_gib or min((gpu.gib for gpu in gpus), default=0.0)
+    if not gpu_gib:
+        _log.warning("The GPU's memory is unknown, so no memory-saving setting was chosen. Set memory.gpu_gib.")
+        return recipe, settings.cache_bytes
+    found = fitting.require_fit(
+        recipe,
+        sizes(recipe),
+        gpu_gib * min(1.0, settings.replica_gpus),  # replicas that share a GPU also share its memory
+        explicit={*recipes.explicit_keys(settings.recipe), *settings.model_fields_set},
+        replica=Replica(settings.max_batch, settings.cache_bytes),
+    )
+    _log.info("%s", found.summary())
+    for warning in found.warnings():
+        _log.warning("%s", warning)
+    return found.recipe, found.chosen.get(fitting.CACHE_BYTES, settings.cache_bytes)

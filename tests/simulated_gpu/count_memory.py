@@ -1,0 +1,214 @@
+"""Count the GPU memory of magicid's processes by running their own code on full-size models.
+
+Each function returns the GiB of live tensors at the peak of each phase of one process, including the weights.
+"""
+
+from __future__ import annotations
+
+import gc
+import re
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from unittest import mock
+
+import numpy as np
+import torch
+
+from magicid.backbones import offload
+from magicid.backbones.mixed_lora import LoraWeights
+from magicid.backbones.people import Apart
+from magicid.clips.steering import Steering
+from magicid.errors import RewardError
+from magicid.planning.memory import Replica
+from magicid.recipe import Recipe
+from magicid.rewards import FACE_PIXELS
+from magicid.rewards.likeness import MARGIN, Likeness
+from magicid.training import lora
+from magicid.training.engines import create_engine
+from magicid.training.hpo import train_hpo
+from magicid.training.likeness import Followed, OwnClip
+from magicid.training.pairs import PairTensors
+from serve.replica.sampler import BatchSampler
+from serve.schema import VideoRequest
+from tests.simulated_gpu import full_size
+from tests.simulated_gpu.device import DEVICE, allocated_bytes, take_peak_bytes
+from tests.simulated_gpu.shapes_only import GIB, ShapesOnly
+from tests.training.test_a_step import Pairs
+
+PERSON = torch.ones(512)
+# ArcFace's five landmarks, as fractions of the side of its crop.
+LANDMARKS = np.float32([[38.3, 51.7], [73.5, 51.5], [56.0, 71.7], [41.5, 92.4], [70.7, 92.2]]) / 112
+
+
+class Peaks(dict[str, float]):
+    """Phase -> GiB at its peak, above what was allocated when the count began.
+
+    Attributes:
+        host_gib: the peak of the activations that were offloaded to host memory.
+    """
+
+    def __init__(self) -> None:
+        gc.collect()
+        self._baseline, self._host_bytes, self.host_gib = allocated_bytes(), 0, 0.0
+
+    @property
+    def peak(self) -> float:
+        return max(self.values())
+
+    def add_host_bytes(self, change: int) -> None:
+        self._host_bytes += change
+        self.host_gib = max(self.host_gib, self._host_bytes / GIB)
+
+    def count(self, phase: str, work: Callable[[], object]) -> None:
+        take_peak_bytes()
+        work()
+        self[phase] = max(self.get(phase, 0.0), (take_peak_bytes() - self._baseline) / GIB)
+
+
+@contextmanager
+def _counting() -> Iterator[Peaks]:
+    peaks, host_copy = Peaks(), offload._host_copy
+
+    def counted_host_copy(tensor):
+        copy = host_copy(tensor)
+        peaks.add_host_bytes(copy.nbytes)
+        weakref.finalize(copy, peaks.add_host_bytes, -copy.nbytes)
+        return copy
+
+    with ShapesOnly(), mock.patch.object(offload, "_host_copy", counted_host_copy):
+        yield peaks
+
+
+def _backbone(recipe: Recipe, *parts: str, **options) -> full_size.FullSizeBackbone:
+    parts = parts or ("transformer", "vae", "text")
+    return full_size.FullSizeBackbone(recipe, Path(recipe.backbone.path), parts=parts, device=DEVICE, **options)
+
+
+def _largest_face(likeness: Likeness, recipe: Recipe, frames: int) -> np.ndarray:
+    """Return landmarks (frames, 5, 2) of the largest face that is still decoded through so many frames."""
+    height, width = recipe.sampling.height, recipe.sampling.width
+    side = (FACE_PIXELS / frames) ** 0.5 - 2 * MARGIN * likeness.spatial - 2 if frames > 1 else max(height, width)
+    return np.stack([(LANDMARKS - 0.5) * side + np.float32([width, height]) / 2] * frames)
+
+
+def _adapter(backbone: full_size.FullSizeBackbone) -> dict[str, torch.Tensor]:
+    """Return an adapter of the recipe's rank for all experts, under its published names."""
+    rank, state = backbone.recipe.lora.rank, {}
+    for name, layer in backbone.transformer.named_modules():
+        if re.fullmatch(backbone.lora_target_modules(), name):
+            state[f"{name}.lora_A.weight"] = torch.empty(rank, layer.in_features)
+            state[f"{name}.lora_B.weight"] = torch.empty(layer.out_features, rank)
+    return backbone.lora_state_dict(state)
+
+
+def _clip(recipe: Recipe) -> np.ndarray:
+    return np.zeros((recipe.sampling.frames, recipe.sampling.height, recipe.sampling.width, 3), np.uint8)
+
+
+def trainer(recipe: Recipe, face_frames: int) -> Peaks:
+    """Count a training worker under DeepSpeed in an HPO step, which makes every pass that an SFT step makes.
+
+    Args:
+        face_frames: the face loss decodes the largest face that is permitted in so many frames.
+    """
+    with _counting() as peaks:
+        backbone = _backbone(recipe, "transformer", expert=0)
+        modules = backbone.lora_target_modules()
+        engine = create_engine(backbone.transformer, modules, recipe.lora, recipe.trainer, device=DEVICE)
+        clip = torch.empty(backbone.latent_shape())
+        tokens = recipe.backbone.max_sequence_length
+        text = backbone.model.random_text(backbone.transformer.config, tokens, torch.device("cpu"))
+        hpo, reference = recipe.hpo.model_copy(update={"steps": 1}), lora.initial_state(engine.shapes, 0)
+        pairs, face = Pairs(pair=PairTensors("pair", "P_dy", clip, clip, text)), None
+        if hpo.likeness:
+            likeness = Likeness(_backbone(recipe, "vae"), full_size.FullSizeRecogniser())
+            landmarks = _largest_face(likeness, recipe, face_frames)
+            landmarks[:-4] = np.nan  # The loss then has to use the last latent frame.
+            face = Followed(likeness, {"clip": OwnClip("clip", clip, text, landmarks)}, PERSON)
+        peaks.count(
+            "HPO", lambda: train_hpo(engine, backbone, pairs, reference, hpo, recipe.trainer, 6.0, followed=face)
+        )
+    return peaks
+
+
+def generator(recipe: Recipe) -> Peaks:
+    """Count a generator: one prompt, denoising with an adapter, and a clip decoded and encoded."""
+    with _counting() as peaks:
+        backbone = _backbone(recipe, only_clips=True)
+        backbone.load_adapter(_adapter(backbone))
+        peaks.count("text encoding", lambda: backbone.encode_prompts(["a man"]))
+        text = backbone.encode_prompts(["a man"])
+        peaks.count("denoising", lambda: backbone.with_sampling(steps=2).sample_text(text, [0]))
+        latents = torch.empty(1, *backbone.latent_shape(), device=DEVICE)
+        peaks.count("decoding", lambda: backbone.decode(latents))
+        peaks.count("encoding", lambda: backbone.encode_video(_clip(recipe)[None]))
+    return peaks
+
+
+def replica(recipe: Recipe, settings: Replica) -> Peaks:
+    """Count a serving replica with a full adapter cache and a full batch of videos that show two people each.
+
+    A replica decodes one video in a second thread while it denoises the next batch, so these two phases are added.
+    """
+    with _counting() as peaks:
+        backbone = _backbone(recipe.with_overrides({"rewards.identity": "world:identity"}), only_clips=True)
+        sampler, state = BatchSampler(backbone, max_batch=settings.max_batch), _adapter(backbone)
+        cache = [LoraWeights.from_published(state, recipe.lora.alpha, backbone.transformer)]
+        # One adapter beyond the limit: the cache loads a new one before it evicts an old one.
+        while len(cache) <= max(2 * settings.max_batch, settings.cache_bytes // cache[0].nbytes):
+            cache.append(LoraWeights.from_published(state, recipe.lora.alpha, backbone.transformer))
+        likeness, clip = Likeness(backbone, full_size.FullSizeRecogniser()), recipe.sampling
+        request = VideoRequest("a man", clip.frames, clip.height, clip.width, clip.fps, 9, clip.guidance_scale, 0)
+        for row in range(settings.max_batch):
+            adapters = cache[2 * row : 2 * row + 2]
+            peaks.count("text encoding", partial(sampler.admit, str(row), replace(request, people=2), *adapters))
+            people = sampler._rows[str(row)].people
+            # A quarter of the tokens belongs to each person, as if both had been found already.
+            people.apart = Apart.of(np.arange(len(backbone.token_grid())) % 4 % 3, 2, DEVICE)
+            people.is_due = lambda sigma: False
+        peaks.count("denoising", lambda: _succeed(sampler.step()))
+        peaks.count("idle", lambda: None)
+        latents = torch.empty(1, *backbone.latent_shape(), device=DEVICE)
+        peaks.count("decoding", lambda: sampler.decode_all([(latents, request)]))
+        busiest = max(peaks["denoising"], peaks["text encoding"])
+        peaks["denoising and decoding"] = busiest + peaks["decoding"] - peaks["idle"]
+        for frames in sorted({1, 5, clip.frames}):
+            steering = Steering(likeness, lambda picture: None, PERSON[None], 0.1)
+            # The search for faces decodes the whole clip, which is counted above.
+            steering._faces = lambda clean, frames=frames: [_largest_face(likeness, recipe, frames)]
+            peaks.count("steering", partial(steering.move, latents, latents, 0.5))
+    return peaks
+
+
+def _succeed(samples) -> None:
+    assert [sample.error for sample in samples] == []
+
+
+def motion_scorer(recipe: Recipe, folder: Path) -> Peaks:
+    """Count RAFT on one clip."""
+    peaks = Peaks()
+    model = full_size.motion_reward(folder)
+    with ShapesOnly():
+        peaks.count("scoring", lambda: _ignoring_values(model.flow, _clip(recipe)))
+    return peaks
+
+
+def semantics_scorer(recipe: Recipe, folder: Path) -> Peaks:
+    """Count the vision-language model on one clip."""
+    with _counting() as peaks:
+        model = full_size.semantics_reward(folder, recipe.rewards.semantics_frames)
+        peaks.count("scoring", lambda: _ignoring_values(model.score, _clip(recipe), "a man", recipe.sampling.fps))
+    return peaks
+
+
+def _ignoring_values(score, *arguments) -> None:
+    """Run a scorer. Its result is undefined here, so it may reject that, but nothing else may fail."""
+    try:
+        score(*arguments)
+    except RewardError as error:
+        if "non-finite" not in error.problem:
+            raise

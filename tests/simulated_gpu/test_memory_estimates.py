@@ -1,0 +1,74 @@
+"""The memory estimates against counts at the published model sizes. `pytest -s` prints both."""
+
+import pytest
+
+from magicid import recipe as recipes
+from magicid.planning import fitting
+from magicid.planning.memory import CUDA_OVERHEAD_GIB, PROCESS_HOST_GIB, Replica
+from magicid.planning.sizes import published_sizes
+from tests.rewards.folders import motion_folder, semantics_folder
+from tests.simulated_gpu import count_memory
+
+
+def clip(frames, height, width):
+    return {"sampling.frames": frames, "sampling.height": height, "sampling.width": width}
+
+
+CASES = {  # recipe, usable GiB of the GPU, overrides
+    "wan22-5b on 22 GiB": ("wan22-5b", 22, {}),
+    "wan-480p on 44 GiB": ("wan-480p", 44, {}),
+    "hunyuan-480p on 44 GiB": ("hunyuan-480p", 44, {}),
+    "wan22-480p on 79 GiB": ("wan22-480p", 79, {}),
+    "hunyuan-paper on 79 GiB": ("hunyuan-paper", 79, {}),
+    "wan22-5b in portrait, without savings": ("wan22-5b", 139, clip(33, 1280, 704)),
+    "wan-480p in portrait, with float8": ("wan-480p", 30, clip(33, 960, 544)),
+    "hunyuan-480p in small portrait, without savings": ("hunyuan-480p", 139, clip(17, 480, 272)),
+}
+
+
+@pytest.fixture(scope="session")
+def scorers(tmp_path_factory):
+    root = tmp_path_factory.mktemp("scorers")
+    return motion_folder(root / "raft", "raft_large"), semantics_folder(root / "qwen")
+
+
+def check_estimate(process, need, counted):
+    estimate = need.total - CUDA_OVERHEAD_GIB
+    print(f"{process}: counted {counted.peak:.1f} GiB, estimated {estimate:.1f} + {CUDA_OVERHEAD_GIB}")
+    assert counted.peak <= estimate <= 1.25 * counted.peak, (process, counted)
+    assert counted.host_gib <= need.host - PROCESS_HOST_GIB, process
+
+
+# Each case takes about half a minute, so the test workers share them.
+@pytest.mark.parametrize("case", [pytest.param(case, marks=pytest.mark.xdist_group(case)) for case in CASES])
+@pytest.mark.usefixtures("deepspeed_on_device")
+def test_each_estimate_is_at_most_a_quarter_above_the_count(folders, scorers, case):
+    name, gpu_gib, overrides = CASES[case]
+    recipe = recipes.load(name, {"backbone.path": str(folders[name]), **overrides})
+    job, endpoint = fitting.fit_job_and_endpoint(recipe, published_sizes(recipe), gpu_gib)
+    assert job.fits
+    assert endpoint.fits
+    assert ("float8" in case) == bool(job.recipe.backbone.storage_dtype)
+    face_frames = 5 if "small" in case else 1  # In large frames, a close-up in the first frame takes the most.
+    counts = {
+        fitting.TRAINER: count_memory.trainer(job.recipe, face_frames),
+        fitting.GENERATOR: count_memory.generator(job.recipe),
+        fitting.MOTION: count_memory.motion_scorer(job.recipe, scorers[0]),
+        fitting.SEMANTICS: count_memory.semantics_scorer(job.recipe, scorers[1]),
+        fitting.REPLICA: count_memory.replica(endpoint.recipe, endpoint.replica),
+    }
+    needs = {**job.needs, **endpoint.needs}
+    assert needs.keys() == counts.keys()
+    for process, counted in counts.items():
+        check_estimate(process, needs[process], counted)
+
+
+def test_the_estimate_follows_the_batch_size(folders):
+    recipe = recipes.load("wan22-5b", {"backbone.path": str(folders["wan22-5b"]), **clip(33, 704, 1280)})
+    found = fitting.fit(recipe, published_sizes(recipe), 30, replica=Replica(max_batch=4))
+    check_estimate("a batch of four", found.needs[fitting.REPLICA], count_memory.replica(found.recipe, found.replica))
+
+
+def test_every_shipped_gpu_recipe_is_counted():
+    on_gpu = {name for name in recipes.shipped() if recipes.load(name).resources.worker_gpus}
+    assert on_gpu == {name for name, _, overrides in CASES.values() if not overrides}
