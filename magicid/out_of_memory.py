@@ -11,15 +11,20 @@ from typing import Literal
 from magicid.errors import GpuMemoryError, RecipeError
 from magicid.recipe import Recipe
 
-Stage = Literal["generation", "decoding", "text encoding", "training", "steering", "motion", "semantics", "evaluation"]
+Stage = Literal[
+    "generation", "decoding", "video encoding", "text encoding", "training", "steering", "motion", "semantics",
+    "evaluation",
+]  # fmt: skip
 
 _TEXT_ENCODER = ("memory.offload_text_encoder", True)
 _ACTIVATIONS = ("memory.offload_activations", True)
 _WHOLE_GPU = ("resources.generator.gpus", 1)
+_TILES = ("backbone.tile_vae", True)
 _FLOAT8 = ("backbone.storage_dtype", "float8")
 _SETTINGS: dict[Stage, tuple[tuple[str, object], ...]] = {  # lossless settings first
     "generation": (_TEXT_ENCODER, _WHOLE_GPU, _FLOAT8),
-    "decoding": (_TEXT_ENCODER, _WHOLE_GPU, ("backbone.tile_vae", True), _FLOAT8),
+    "decoding": (_TEXT_ENCODER, _WHOLE_GPU, _TILES, _FLOAT8),
+    "video encoding": (_TEXT_ENCODER, _WHOLE_GPU, _TILES, _FLOAT8),
     "text encoding": (_TEXT_ENCODER, _WHOLE_GPU, _FLOAT8),
     "training": (_ACTIVATIONS, ("trainer.gradient_checkpointing", True), _FLOAT8),
     "steering": (_ACTIVATIONS, _TEXT_ENCODER, ("sampling.steering", 0)),

@@ -15,7 +15,7 @@ import sys
 import time
 import traceback
 import uuid
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 
 import ray
@@ -42,6 +42,7 @@ from magicid.training import loggers
 from ray_jobs import method
 from ray_jobs.arrivals import Arrivals
 from ray_jobs.cluster import check_list, connect, run_location, submission, with_shared_gpus
+from ray_jobs.gpus import fit_to_cluster
 from ray_jobs.job import Job
 from ray_jobs.monitoring.accounts import Accounts
 from ray_jobs.monitoring.metrics import FleetMetrics
@@ -53,8 +54,14 @@ from ray_jobs.waves import wave_size, waves_at_once
 LOOK_S = 5.0  # how often the driver looks after its waves
 
 
-def customize(settings: Recipe, people: str, out: str, console: Console | None = None) -> int:
-    """Run the whole job on the Ray cluster that is connected. Returns the number of adapters published."""
+def customize(
+    settings: Recipe, people: str, out: str, console: Console | None = None, explicit: Collection[str] = ()
+) -> int:
+    """Run the whole job on the connected Ray cluster, and return the number of adapters published.
+
+    Args:
+        explicit: dotted recipe keys that the user set, which are not changed to fit the GPU.
+    """
     run = Run(run_location(out))
     if shared := settings.fleet.shared_clips:
         settings = settings.with_overrides({"fleet.shared_clips": run_location(shared, "fleet.shared_clips")})
@@ -63,8 +70,9 @@ def customize(settings: Recipe, people: str, out: str, console: Console | None =
         require(location)
         if not is_remote(location):
             check_model(key, resolve(location), settings.backbone.kind)
-    run.open(settings, base_sha256(settings))
     with Display(console) as display:
+        stored, settings = fit_to_cluster(settings, run, explicit, display.say)
+        run.open(stored, base_sha256(settings))
         for key in settings.without_effect():
             display.say(f"{key} has no effect any more: leave it out", "yellow")
         if planned := plan.of_run(settings):
@@ -149,10 +157,11 @@ def main(
     try:
         run = Run(run_location(out))
         check_list(identities)
-        settings = run.recipe_for(recipe_name, recipe.parse_overrides(context.args))
+        overrides = recipe.parse_overrides(context.args)
+        settings, explicit = run.recipe_for(recipe_name, overrides), recipe.explicit_keys(recipe_name, overrides)
         connect(settings)
         signal.signal(signal.SIGTERM, signal.default_int_handler)  # `ray job stop`
-        code = 0 if customize(settings, identities, out, console) else 1
+        code = 0 if customize(settings, identities, out, console, explicit) else 1
     except MagicIDError as error:
         console.print(Text(f"error {error}", style="red"), soft_wrap=True)
     except KeyboardInterrupt:

@@ -23,8 +23,9 @@ from magicid.backbones.base import TextEmbeddings
 from magicid.clips.framing import clip_size
 from magicid.clips.mp4 import decode_mp4, encode_mp4, inflate_photo
 from magicid.clips.shared_clips import SharedClips
-from magicid.clips.wanted import sampling_steps
+from magicid.clips.wanted import sampling_steps, text_settings_sha256
 from magicid.errors import GenerationError, MagicIDError, StorageError
+from magicid.out_of_memory import explained
 from magicid.recipe import Recipe
 from magicid.runs.attempts import Attempts
 from magicid.runs.directory import Run, caption_uri, clip_uri, text_uri
@@ -111,7 +112,8 @@ class Generator:
         latents = self._latents(clip)
         if not torch.isfinite(latents).all():
             raise GenerationError(f"clip {clip.clip_id} has non-finite latents", "check the adapter and the precision")
-        frames = self.backbone.decode(latents)[0]
+        with explained("decoding", self.recipe):
+            frames = self.backbone.decode(latents)[0]
         if clip.still_uri:
             self._hold_still(frames, clip.still_uri)
         text = self._text(clip)
@@ -131,17 +133,26 @@ class Generator:
 
     def _hold_still(self, frames: NDArray[np.uint8], uri: str) -> None:
         """Write the latents of a clip that is nothing but the first of these frames."""
-        latents = self.backbone.encode_video(np.repeat(frames[:1], len(frames), axis=0)[None])
+        latents = self._encode_video(np.repeat(frames[:1], len(frames), axis=0))
         storage.write_arrays(self.run.path(uri), {"latents": latents[0].to(torch.float32).cpu().numpy()})
 
     def _latents(self, clip: Clip) -> torch.Tensor:
         """Latents (1, C, F, H, W): sampled, or encoded from a photo."""
         if clip.kind == STATIC_CLIP:
             return self._photo_latents(clip)
-        self._use_adapter(clip)
-        text = self.backbone.encode_prompts([clip.prompt])
+        text = self._encode_prompt(clip.prompt)
         backbone = self.backbone.with_sampling(steps=sampling_steps(self.recipe, clip.kind))
-        return backbone.sample_text(text, [clip.seed])
+        with explained("generation", self.recipe):
+            self._use_adapter(clip)
+            return backbone.sample_text(text, [clip.seed])
+
+    def _encode_prompt(self, prompt: str) -> TextEmbeddings:
+        with explained("text encoding", self.recipe):
+            return self.backbone.encode_prompts([prompt])
+
+    def _encode_video(self, frames: NDArray[np.uint8]) -> torch.Tensor:
+        with explained("video encoding", self.recipe):
+            return self.backbone.encode_video(frames[None])
 
     def _photo_latents(self, clip: Clip) -> torch.Tensor:
         sampling = self.recipe.sampling
@@ -149,7 +160,7 @@ class Generator:
         photo = np.asarray(Image.open(io.BytesIO(data)).convert("RGB"))
         step = self.backbone.model.pixel_step
         size = (sampling.frames, *clip_size(photo.shape[0], photo.shape[1], sampling.height, sampling.width, step))
-        return self.backbone.encode_video(inflate_photo(photo, *size)[None])
+        return self._encode_video(inflate_photo(photo, *size))
 
     def _use_adapter(self, clip: Clip) -> None:
         if clip.adapter_sha256 == self._adapter:
@@ -169,14 +180,13 @@ class Generator:
         if clip.kind == STATIC_CLIP:
             return self._written(caption_uri(clip.clip_id), clip.prompt)
         if clip.prompt not in self._texts:
-            backbone = self.recipe.backbone
-            settings = [self.backbone.base_sha256, backbone.prompt_template, backbone.max_sequence_length]
-            self._texts[clip.prompt] = self._written(text_uri(clip.prompt, storage.sha256_json(settings)), clip.prompt)
+            settings_sha256 = text_settings_sha256(self.recipe, self.backbone.base_sha256)
+            self._texts[clip.prompt] = self._written(text_uri(clip.prompt, settings_sha256), clip.prompt)
         return self._texts[clip.prompt]
 
     def _written(self, uri: str, prompt: str) -> str:
         if not storage.exists(self.run.path(uri)):
-            storage.write_arrays(self.run.path(uri), _arrays(self.backbone.encode_prompts([prompt])))
+            storage.write_arrays(self.run.path(uri), _arrays(self._encode_prompt(prompt)))
         return uri
 
 

@@ -17,6 +17,7 @@ import torch
 from magicid import adapters, storage
 from magicid.backbones import load_backbone
 from magicid.models.locations import resolve
+from magicid.out_of_memory import explained
 from magicid.recipe import Fleet, Recipe
 from magicid.rewards.recogniser import Recogniser
 from magicid.runs.directory import Run, faces_uri, training_uri
@@ -55,12 +56,13 @@ class TrainingWorker:
         process_limits.limit_threads(recipe.resources.threads)
         self.recipe, self.run = recipe, run
         whole = recipe.trainer.zero_stage < 3  # else the engine brings each worker's share of it to the card
-        self.backbone = load_backbone(recipe, parts=("transformer",), device=device if whole else CPU, expert=0)
-        self.backbone.device = device
-        self.engine = create_engine(
-            self.backbone.transformer, self.backbone.lora_target_modules(), recipe.lora, recipe.trainer,
-            kind=engine, device=device,
-        )  # fmt: skip
+        with explained("training", recipe):
+            self.backbone = load_backbone(recipe, parts=("transformer",), device=device if whole else CPU, expert=0)
+            self.backbone.device = device
+            self.engine = create_engine(
+                self.backbone.transformer, self.backbone.lora_target_modules(), recipe.lora, recipe.trainer,
+                kind=engine, device=device,
+            )  # fmt: skip
         process_limits.limit_memory(recipe.fleet.memory_limit_gib)
 
     @cached_property
@@ -107,7 +109,8 @@ class TrainingWorker:
             recipe = recipe.model_copy(update={"trainer": trainer})
         checkpoints = CheckpointStore(self._path(task, _name("checkpoints", expert)), task.stage)
         train = self._sft if task.stage == "sft" else self._hpo
-        return train(task, recipe, checkpoints, watch)
+        with explained("training", recipe):
+            return train(task, recipe, checkpoints, watch)
 
     def _curves(self, task: Training) -> Curves:
         """What the recipe's loggers are told, by one worker."""

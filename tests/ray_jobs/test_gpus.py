@@ -1,0 +1,63 @@
+"""A job fits its recipe to the cluster's GPUs, and a resume keeps the choices that change results."""
+
+import pytest
+
+from magicid import recipe as recipes
+from magicid.errors import GpuMemoryError, MagicIDError
+from magicid.planning.detection import Gpu
+from magicid.runs.directory import Run
+from ray_jobs import gpus
+
+L4, A100, H100 = Gpu("NVIDIA L4", 22.0, 8.9), Gpu("NVIDIA A100-40GB", 39.5, 8.0), Gpu("NVIDIA H100", 79.1, 9.0)
+
+
+@pytest.fixture
+def start(tmp_path, monkeypatch):
+    """Start or resume one run on a cluster with these GPUs. Returns the recipe that runs and the reported lines."""
+
+    def start_on(*found, **overrides):
+        monkeypatch.setattr(gpus.ray, "nodes", lambda: [{"NodeID": "a", "Alive": True, "Resources": {"GPU": 1}}])
+        monkeypatch.setattr(gpus, "_gpus_of", lambda nodes: list(found))
+        run, lines = Run(str(tmp_path)), []
+        overrides = {key.replace("__", "."): value for key, value in overrides.items()}
+        stored, running = gpus.fit_to_cluster(recipes.load("wan22-5b", overrides), run, overrides, lines.append)
+        run.open(stored, "base")
+        return running, lines
+
+    return start_on
+
+
+def test_the_smallest_gpu_decides_and_only_lossy_choices_are_stored(start, tmp_path):
+    running, lines = start(H100, L4)
+    assert running.memory.offload_activations
+    assert "for a GPU with 22 GiB" in lines[0]
+    stored = Run(str(tmp_path)).recipe()
+    assert (stored.backbone.tile_vae, stored.memory) == (True, recipes.Memory())
+    assert stored.content_sha256 == running.content_sha256
+
+
+def test_a_resume_on_a_larger_gpu_keeps_tiling_and_stops_offloading(start):
+    start(L4)
+    running, _ = start(H100)
+    assert (running.backbone.tile_vae, running.memory.offload_activations) == (True, None)
+
+
+def test_a_resume_on_a_smaller_gpu_never_changes_results(start):
+    start(H100)
+    running, _ = start(A100)
+    assert (running.backbone.tile_vae, running.memory.offload_text_encoder) == (False, True)
+    with pytest.raises(GpuMemoryError, match=r"backbone\.tile_vae=true in a new run directory"):
+        start(L4)
+
+
+def test_an_unfit_gpu_is_rejected_before_the_run_is_created(start, tmp_path):
+    with pytest.raises(MagicIDError, match="bfloat16"):
+        start(H100, Gpu("Tesla T4", 14.5, 7.5))
+    with pytest.raises(GpuMemoryError):
+        start(Gpu("NVIDIA RTX A4000", 15.5, 8.6))
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_a_gpu_of_unknown_size_is_reported_and_can_be_given(start):
+    assert "--memory.gpu_gib" in start()[1][0]
+    assert start(memory__gpu_gib=40)[0].memory.offload_text_encoder
