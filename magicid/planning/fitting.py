@@ -22,8 +22,9 @@ TRAINER, GENERATOR = "a training worker", "a generator of clips"  # keys of `mag
 MOTION, SEMANTICS, REPLICA = "the motion scorer", "the semantics scorer", "a serving replica"
 CACHE_BYTES = "cache_bytes"  # a setting of the endpoint, not of the recipe
 
+_FLOAT8 = "backbone.storage_dtype"
 LOSSLESS: Mapping[str, Any] = {"memory.offload_text_encoder": True, "memory.offload_activations": True}
-LOSSY: Mapping[str, Any] = {"backbone.tile_vae": True, "backbone.storage_dtype": "float8"}
+LOSSY: Mapping[str, Any] = {"backbone.tile_vae": True, _FLOAT8: "float8"}
 """Recipe keys and their memory-saving values, from the least to the most harmful."""
 
 _SHARE_KEYS = {
@@ -75,7 +76,7 @@ class Fit:
     def summary(self) -> str:
         """Say in one line what was enabled, and how much GPU and host memory that takes."""
         enabled = ", ".join(
-            f"{key}={str(value).lower()}{' (changes results)' * (key in LOSSY)}" for key, value in self.chosen.items()
+            _option(key, value) + (" (changes results)" if key in LOSSY else "") for key, value in self.chosen.items()
         )
         return (
             f"{f'Enabled {enabled}' if enabled else 'No further memory-saving setting is needed'} for a GPU with "
@@ -86,10 +87,11 @@ class Fit:
     def warnings(self) -> list[str]:
         """Name the explicit settings with which the GPU may run out of memory, although each process fits."""
         if self.replica is not None:
-            return [
+            too_large = (
                 f"max_batch={self.replica.max_batch} needs {self.peak_gib:.1f} GiB, but the GPU has {self.gpu_gib:g}. "
                 "A batch that runs out of memory is retried one video at a time; lower max_batch to avoid that."
-            ] * (not self.fits)
+            )
+            return [] if self.fits else [too_large]
         return [
             f"{key}={share:g} reserves less than the {self.needs[name].total:.1f} of {self.gpu_gib:g} GiB that {name} "
             "needs, so the processes on one GPU may run out of memory. Remove the setting to have it chosen."
@@ -207,26 +209,33 @@ def _share(need: MemoryNeed, gpu_gib: float) -> float:
 
 
 def _advice(found: Fit, sizes: Sizes) -> str:
-    replica, options = found.replica, [f"use a GPU with {math.ceil(found.peak_gib)} GiB or more"]
-    unset = {key: None for key in LOSSLESS if _value(found.recipe, key) is False}
-    unrestricted = fit(found.recipe.with_overrides(unset), sizes, found.gpu_gib, replica=replica)
-    if unrestricted.fits:
-        keys = " and ".join(f"{key}={str(value).lower()}" for key, value in unrestricted.chosen.items())
-        options.append(f"set {keys}{' in a new run directory' * bool(unrestricted.lossy and replica is None)}")
-    if not found.recipe.trainer.gradient_checkpointing and replica is None:
+    is_job, options = found.replica is None, [f"use a GPU with {math.ceil(found.peak_gib)} GiB or more"]
+    switched_off = {key: None for key in LOSSLESS if _value(found.recipe, key) is False}
+    unrestricted = fit(found.recipe.with_overrides(switched_off), sizes, found.gpu_gib, replica=found.replica)
+    if unrestricted.fits:  # so explicit settings, or those of a started run, are in the way
+        needed = {
+            key: value for key, value in unrestricted.chosen.items() if key in switched_off or key not in LOSSLESS
+        }
+        where = " in a new run directory" if unrestricted.lossy and is_job else ""
+        options.append(f"set {' and '.join(_option(key, value) for key, value in needed.items())}{where}")
+    if is_job and not found.recipe.trainer.gradient_checkpointing:
         options.append("set trainer.gradient_checkpointing=true")
-    shipped = (recipes.load(name) for name in recipes.shipped() if name != found.recipe.name)
-    fitting = [
+    alternatives = [
         other.name
-        for other in shipped
-        if other.resources.worker_gpus and fit(other, published_sizes(other), found.gpu_gib, replica=replica).fits
+        for other in map(recipes.load, recipes.shipped())
+        if other.resources.worker_gpus
+        and other.name != found.recipe.name
+        and fit(other, published_sizes(other), found.gpu_gib, explicit=[_FLOAT8], replica=found.replica).fits
     ]
-    options.append(
-        f"use the recipe {' or '.join(fitting)}"
-        if fitting
-        else "lower sampling.frames, height or width; of the other shipped recipes only face-world would fit"
-    )
+    if alternatives:
+        options.append(f"use the recipe {' or '.join(alternatives)}")
+    else:
+        options.append("lower sampling.frames, height or width; of the other shipped recipes only face-world would fit")
     return ", or ".join(options)
+
+
+def _option(key: str, value: Any) -> str:
+    return f"{key}={str(value).lower()}"
 
 
 def _value(recipe: Recipe, key: str) -> Any:
