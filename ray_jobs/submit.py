@@ -1,14 +1,15 @@
-"""Submit the main job so that a double submission is one run.
+"""Submits the main job so that a run has at most one job at a time.
 
     magicid submit --recipe face-world --identities s3://bucket/people.jsonl --out s3://bucket/run-1
 
-The cluster is the one that Ray's own commands take: RAY_ADDRESS, RAY_AUTH_MODE=token, and the token in RAY_AUTH_TOKEN
-or ~/.ray/auth_token. Its nodes have magicid installed, and jobs start in the folder in which Ray was started there.
-A relative list of people is this machine's: it is sent into the run with its photos (magicid/people/sending.py).
+The cluster is the one that Ray's own commands use: RAY_ADDRESS, and the token in RAY_AUTH_TOKEN or ~/.ray/auth_token
+(RAY_AUTH_MODE=disabled for a cluster without tokens). Its nodes have magicid installed, and jobs start in the folder in
+which Ray was started there. A relative manifest path is local: the manifest is uploaded into the run directory with its
+photos (magicid/people/sending.py).
 
-The submission's id is made from the run's location. A job of that id that waits or runs is followed instead of a second
-one being started; one that has ended is replaced, and goes on where the run directory stands. Should two clusters be
-given the same run, the lease in the run directory lets one of them drive.
+The submission id is derived from the run's location. If the run has a pending or running job, that job is followed.
+Otherwise a new job, whose id ends in the next number, resumes from the run directory. If two clusters are given the
+same run, the lease in the run directory lets only one of them drive it.
 """
 
 from __future__ import annotations
@@ -18,13 +19,15 @@ import os
 import re
 import shlex
 import sys
+import urllib.request
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any
+from urllib.parse import urlsplit
 
 import tenacity
 import typer
-from ray.job_submission import JobStatus, JobSubmissionClient
+from ray.exceptions import AuthenticationError
+from ray.job_submission import JobDetails, JobStatus, JobSubmissionClient
 from rich.console import Console
 from rich.text import Text
 
@@ -41,16 +44,16 @@ _PREFERRED = "RAY_API_SERVER_ADDRESS"
 _PATIENCE_S = 300  # a head's parts start one after the other: until its agent is there, it takes no job
 _RACES = 5
 _SAID_ROWS, _SAID_NAMES = 20, 5  # of a list that is sent
-_LOG_BEGINS = "magicid_log_begins"  # metadata of a job: how many characters earlier starts have left in its log
+_LOOPBACK = "localhost,127.0.0.1,::1"
 _ENDS = (0, 1, 2)  # exit codes of a job that ended by itself and has said why
 
 Say = Callable[[str], None]
 
 
 def submission_id(out: str) -> str:
-    """The id of a run's job: the end of its location, readable, and a hash of all of it.
+    """Return the id of a run's first job: the last part of its location, followed by a hash of the whole location.
 
-    Letters, digits, `-` and `_`: Ray makes file names and URLs of it.
+    The id has only letters, digits, `-` and `_`, because Ray uses it in file names and URLs.
     """
     name = re.sub(r"[^A-Za-z0-9_-]+", "-", out.rstrip("/").rsplit("/", 1)[-1]).strip("-")[:40]
     return f"{name or 'run'}-{storage.sha256_bytes(out.rstrip('/').encode())[:8]}"
@@ -62,34 +65,35 @@ def entrypoint(recipe_name: str, identities: str, out: str, overrides: list[str]
     return shlex.join([*words, *overrides])
 
 
-def submit(client: JobSubmissionClient, name: str, command: str, working_dir: str | None, say: Say) -> bool:
-    """Let the job `name` be there and on its way; False when it was already.
+def submit(client: JobSubmissionClient, first_id: str, command: str, working_dir: str | None, say: Say) -> str:
+    """Submit a job for a run unless it has a pending or running one, and return the id of the run's current job.
+
+    Ray does not support reusing an id, even after its job was deleted, so later jobs are `<first_id>-2`, `-3` and so
+    on. Two simultaneous submissions choose the same id, and Ray accepts only one of them.
 
     Raises:
-        MagicIDError: the cluster does not take it.
+        MagicIDError: the cluster does not accept the job.
     """
-    begins = 0
     for _ in range(_RACES):
-        info = _info(client, name)
-        if info is not None and not info.status.is_terminal():
-            say(f"{name} is {info.status.value.lower()} already: this is the same run, and it is followed")
-            if info.entrypoint != command:
-                say(f"it was submitted as another command, which holds: {info.entrypoint}")
-            return False
-        if info is not None:
-            say(f"{name} was submitted before and has ended ({info.status.value.lower()}); it goes on where it stood")
-            with suppress(RuntimeError):  # the machine that had the log is gone
-                begins = len(client.get_job_logs(name))
-            client.delete_job(name)
+        name = first_id
+        if jobs := _jobs_of_run(client, first_id):
+            latest = jobs[max(jobs)]
+            if not latest.status.is_terminal():
+                say(f"{latest.submission_id} is {latest.status.value.lower()} already; following it")
+                if latest.entrypoint != command:
+                    say(f"it was submitted with another command, which stays in effect: {latest.entrypoint}")
+                return str(latest.submission_id)
+            say(f"{latest.submission_id} has ended ({latest.status.value.lower()}); a new job resumes the run")
+            name = f"{first_id}-{max(jobs) + 1}"
         try:
-            _submit(client, name, command, working_dir, begins)
+            _submit(client, name, command, working_dir)
         except RuntimeError as error:
             if "already exists" not in str(error):
-                raise MagicIDError(f"the cluster did not take the job: {cause(error)}", "see its dashboard") from error
-            continue  # somebody else submitted it meanwhile
+                raise MagicIDError(f"the cluster rejected the job: {cause(error)}", "see its dashboard") from error
+            continue  # another client submitted it in the meantime
         say(f"submitted {name}")
-        return True
-    raise MagicIDError(f"others submit and end {name} all the time", "see who does, with `ray job list`")
+        return name
+    raise MagicIDError(f"other clients keep submitting {first_id}", "find them with `ray job list`")
 
 
 @tenacity.retry(
@@ -98,54 +102,59 @@ def submit(client: JobSubmissionClient, name: str, command: str, working_dir: st
     stop=tenacity.stop_after_delay(_PATIENCE_S),
     reraise=True,
 )
-def _submit(client: JobSubmissionClient, name: str, command: str, working_dir: str | None, begins: int) -> None:
+def _submit(client: JobSubmissionClient, name: str, command: str, working_dir: str | None) -> None:
     environment: dict[str, Any] = {"working_dir": working_dir} if working_dir else {}
-    client.submit_job(
-        entrypoint=command, submission_id=name, runtime_env=environment, metadata={_LOG_BEGINS: str(begins)}
-    )
+    client.submit_job(entrypoint=command, submission_id=name, runtime_env=environment)
 
 
-def _info(client: JobSubmissionClient, name: str) -> Any:
-    """What the cluster knows of a job; None where it knows none of that id."""
+def _jobs_of_run(client: JobSubmissionClient, first_id: str) -> dict[int, JobDetails]:
+    """Return the run's jobs that the cluster knows, by their number, which starts at 1."""
     try:
-        return client.get_job_info(name)
-    except RuntimeError as error:
-        if "404" in str(error):
-            return None
-        raise MagicIDError(f"the cluster does not answer: {cause(error)}", "see its dashboard") from error
+        jobs = client.list_jobs()
+    except (RuntimeError, OSError) as error:
+        raise MagicIDError(f"the cluster does not list its jobs: {cause(error)}", "see its dashboard") from error
+    numbered = re.compile(rf"{re.escape(first_id)}(?:-(\d+))?")
+    return {int(found[1] or 1): job for job in jobs if (found := numbered.fullmatch(job.submission_id or ""))}
 
 
-async def follow(client: JobSubmissionClient, name: str, write: Say) -> Any:
-    """Write what this start of the job says until it ends; the cluster's last word on it.
-
-    Ray names a log after the submission's id and goes on in it: what earlier starts have said is left out.
-    """
-    earlier = int((client.get_job_info(name).metadata or {}).get(_LOG_BEGINS, 0))
+async def follow(client: JobSubmissionClient, name: str, write: Say) -> JobDetails:
+    """Write the job's log until the job ends, and return its final details."""
     async for lines in client.tail_job_logs(name):
-        if len(lines) > earlier:
-            write(lines[earlier:])
-        earlier = max(0, earlier - len(lines))
-    while not (info := client.get_job_info(name)).status.is_terminal():  # the log closes a moment before
+        write(lines)
+    while not (info := client.get_job_info(name)).status.is_terminal():  # the log closes a moment earlier
         await asyncio.sleep(0.5)
     return info
 
 
 def connect(address: str | None) -> JobSubmissionClient:
-    """The cluster's job server.
+    """Connect to the cluster's job server. A server on this machine is never reached through an HTTP proxy.
 
     Raises:
-        MagicIDError: nobody answers there, or the token is wrong.
+        MagicIDError: the server does not respond, or authentication fails.
     """
     if address:
-        os.environ[_PREFERRED] = address  # by Ray, to RAY_ADDRESS and to the argument
-    shown = storage.public_name(os.environ.get(_PREFERRED) or os.environ.get("RAY_ADDRESS") or "http://127.0.0.1:8265")
+        os.environ[_PREFERRED] = address  # Ray prefers this variable to RAY_ADDRESS and to the argument
+    url = os.environ.get(_PREFERRED) or os.environ.get("RAY_ADDRESS") or "http://127.0.0.1:8265"
+    direct = os.environ.get("no_proxy") or os.environ.get("NO_PROXY")
+    if urllib.request.getproxies() and direct != "*":
+        os.environ["no_proxy"] = f"{direct},{_LOOPBACK}" if direct else _LOOPBACK
     try:
         return JobSubmissionClient(address)
+    except AuthenticationError as error:
+        raise MagicIDError(
+            f"authentication with the Ray cluster at {storage.public_name(url)} failed",
+            "set RAY_AUTH_MODE=token and RAY_AUTH_TOKEN to the cluster's token, or RAY_AUTH_MODE=disabled if the "
+            "cluster uses no tokens",
+        ) from error
     except Exception as error:
-        action = (
-            "start one with `ray start --head`, or give a cluster's RAY_ADDRESS, RAY_AUTH_MODE=token, RAY_AUTH_TOKEN"
-        )
-        raise MagicIDError(f"no Ray cluster takes jobs at {shown}: {cause(error)}", action) from error
+        action = "start one with `ray start --head`, or set RAY_ADDRESS and RAY_AUTH_TOKEN to those of a cluster"
+        parts = urlsplit(url if "://" in url else f"http://{url}")
+        if parts.scheme in urllib.request.getproxies() and not urllib.request.proxy_bypass(parts.hostname or ""):
+            proxy = f"the request went through the proxy in {parts.scheme.upper()}_PROXY"
+            action = f"{proxy}: add {parts.hostname} to NO_PROXY if the proxy cannot reach it; otherwise {action}"
+        raise MagicIDError(
+            f"no Ray cluster takes jobs at {storage.public_name(url)}: {cause(error)}", action
+        ) from error
 
 
 def location(given: str) -> str:
@@ -240,11 +249,11 @@ def main(
             not wait or "://" not in place
         ):  # who waits reads it in the job's log, where the storage is sure to be reached
             check_recipe(place, recipe_name, overrides)
-        name = submission_id(place)
         client = connect(address)
         if "://" not in identities and not os.path.isabs(identities):
             identities = _send(identities, place, settings.identities, say)
-        submit(client, name, entrypoint(recipe_name, identities, place, context.args), working_dir, say)
+        command = entrypoint(recipe_name, identities, place, context.args)
+        name = submit(client, submission_id(place), command, working_dir, say)
     except MagicIDError as error:
         console.print(Text(f"error {error}", style="red"), soft_wrap=True)
         sys.exit(ERROR)

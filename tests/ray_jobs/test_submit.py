@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator
+import os
+import threading
+from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
+import ray
 from ray.job_submission import JobDetails, JobStatus, JobType
 from typer.testing import CliRunner
 
@@ -43,30 +49,76 @@ def test_an_address_that_is_given_wins_over_the_environments(monkeypatch: pytest
         connect(given)
 
 
+@contextmanager
+def http_server(status: int) -> Iterator[str]:
+    """Serve Ray's version with a fixed status, as a stand-in for a head or a proxy; yields its URL."""
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.send_response(status)
+            self.end_headers()
+            self.wfile.write(json.dumps({"ray_version": ray.__version__}).encode())
+
+    with HTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        yield f"http://127.0.0.1:{server.server_port}"
+        server.shutdown()
+
+
+@pytest.fixture(autouse=True)
+def own_environment() -> Iterator[None]:
+    """Remove proxies, restore what `connect` sets, and need no token of this machine."""
+    without_proxies = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
+    with (
+        mock.patch.dict(os.environ, without_proxies, clear=True),
+        mock.patch("ray.dashboard.modules.dashboard_sdk.get_auth_headers_if_auth_enabled", return_value={}),
+    ):
+        yield
+
+
+def test_a_head_on_this_machine_is_reached_without_the_proxy() -> None:
+    with http_server(200) as head, http_server(503) as proxy:
+        os.environ.update(HTTP_PROXY=proxy, NO_PROXY="internal.example")
+        assert connect(head).get_address() == head
+    assert "internal.example" in os.environ["no_proxy"]
+
+
+def test_a_proxy_that_does_not_reach_the_head_is_named() -> None:
+    with http_server(503) as proxy:
+        os.environ["HTTP_PROXY"] = proxy.replace("//", "//user:secret@")
+        with pytest.raises(MagicIDError, match=r"proxy in HTTP_PROXY: add head\.invalid to NO_PROXY") as raised:
+            connect("http://head.invalid:8265")
+    assert "secret" not in str(raised.value)
+
+
+def test_a_failed_authentication_names_the_setting_for_clusters_without_tokens() -> None:
+    with http_server(401) as head, pytest.raises(MagicIDError) as raised:
+        connect(head)
+    assert "RAY_AUTH_MODE=disabled" in raised.value.action
+
+
 class Cluster:
-    """A job server that keeps one log for each id, as Ray does, and says `words` at a start."""
+    """A job server that accepts each id once, as Ray does. Each job logs `words` and ends at once."""
 
     def __init__(self) -> None:
         self.logs: dict[str, str] = {}
         self.jobs: dict[str, JobDetails] = {}
         self.words, self.exit_code = "", 0
 
-    def submit_job(self, submission_id: str, **told: Any) -> None:
-        state = JobStatus.FAILED if self.exit_code else JobStatus.SUCCEEDED
-        told = {"entrypoint": told["entrypoint"], "metadata": told["metadata"], "driver_exit_code": self.exit_code}
-        self.jobs[submission_id] = JobDetails(type=JobType.SUBMISSION, status=state, **told)
-        self.logs[submission_id] = self.logs.get(submission_id, "") + self.words
+    def submit_job(self, submission_id: str, entrypoint: str, **_: Any) -> None:
+        if submission_id in self.jobs:
+            raise RuntimeError(f"Job with submission_id {submission_id} already exists.")
+        self.jobs[submission_id] = JobDetails(
+            type=JobType.SUBMISSION, submission_id=submission_id, entrypoint=entrypoint,
+            status=JobStatus.FAILED if self.exit_code else JobStatus.SUCCEEDED, driver_exit_code=self.exit_code,
+        )  # fmt: skip
+        self.logs[submission_id] = self.words
+
+    def list_jobs(self) -> list[JobDetails]:
+        return list(self.jobs.values())
 
     def get_job_info(self, name: str) -> JobDetails:
-        if name not in self.jobs:
-            raise RuntimeError("Request failed with status code 404")
         return self.jobs[name]
-
-    def get_job_logs(self, name: str) -> str:
-        return self.logs[name]
-
-    def delete_job(self, name: str) -> None:
-        del self.jobs[name]
 
     async def tail_job_logs(self, name: str) -> AsyncIterator[str]:
         for begin in range(0, len(self.logs[name]), 7):
@@ -88,6 +140,28 @@ def test_each_start_says_its_own_words_alone(cluster: Cluster) -> None:
         assert said.exit_code == code
         assert [each for each in ("ada", "bo", "all") if f"{each} " in said.output] == [words.split()[0]]
         assert "submit the same line again" not in said.output, "the job has said what to do"
+
+
+def test_each_start_gets_a_new_id_and_a_running_job_is_followed(cluster: Cluster) -> None:
+    def start() -> str:
+        return submit.submit(cluster, "run-ab", "true", None, print)
+
+    cluster.submit_job("run-ab-other", "true")
+    assert [start() for _ in range(3)] == ["run-ab", "run-ab-2", "run-ab-3"]
+    del cluster.jobs["run-ab"], cluster.jobs["run-ab-2"]  # `ray job delete`
+    assert start() == "run-ab-4"
+    cluster.jobs["run-ab-4"].status = JobStatus.RUNNING
+    assert start() == "run-ab-4"
+
+
+def test_of_two_simultaneous_submissions_one_follows_the_other(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster.submit_job("run-ab", "true")
+    cluster.jobs["run-ab"].status = JobStatus.PENDING
+    monkeypatch.setattr(cluster, "list_jobs", mock.Mock(side_effect=[[], cluster.list_jobs()]))
+    assert submit.submit(cluster, "run-ab", "true", None, print) == "run-ab"
+    assert list(cluster.jobs) == ["run-ab"]
 
 
 def test_a_driver_that_was_killed_is_followed_by_what_to_do(cluster: Cluster) -> None:
