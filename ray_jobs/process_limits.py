@@ -45,10 +45,10 @@ def limit_memory(gib: float) -> None:
 
 
 def limit_threads(threads: int) -> None:
-    """Torch threads of this process; 0 keeps torch's default."""
-    import torch
-
+    """Set the number of torch threads of this process; 0 keeps torch's default."""
     if threads:
+        import torch  # takes seconds, which a process without a torch model is spared
+
         torch.set_num_threads(threads)
 
 

@@ -30,7 +30,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from magicid import out_of_memory, storage, storage_errors
+from magicid import out_of_memory, storage, storage_errors, video_models
 from magicid.clips.mp4 import decode_mp4
 from magicid.errors import GpuMemoryError, MagicIDError, RewardError, StorageError, described
 from magicid.models.locations import resolve
@@ -265,7 +265,8 @@ class MeasureClips(Scorer):
 
     def _with(self, clip: ScoredClip, values: dict[str, Any]) -> MeasuredClip:
         seed = {"sft": self.recipe.sft.seed, "hpo": self.recipe.hpo.seed}.get(clip.method, 0)
-        made_by = {"base_sha256": self.base_sha256, "train_seed": seed}
+        revision = video_models.get(self.recipe.backbone.kind).revision
+        made_by = {"base_sha256": self.base_sha256, "train_seed": seed, "model_revision": revision}
         return MeasuredClip(**vars(clip), metrics=metric_row(clip, {**values, **made_by}))
 
 

@@ -51,7 +51,7 @@ class Accounts:
         self.metrics, self.traces, self.clock = metrics, traces, clock
         self.rejected: list[Rejected] = []
         self._clips_of: defaultdict[str, set[str]] = defaultdict(set)  # identity -> its clips among them
-        self._devices = devices(recipe.resources)
+        self._devices = devices(recipe)
         self._lock = threading.Lock()  # of what is set aside
         self._unwritten: MagicIDError | None = None  # why the ledger was not, as it was last said
 

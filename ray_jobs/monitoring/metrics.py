@@ -19,24 +19,23 @@ from collections.abc import Collection, Mapping
 
 from ray.util import metrics as ray_metrics
 
-from magicid.recipe import Resources
+from magicid.recipe import Recipe
 from magicid.runs import ledger
 from magicid.runs.ledger import Record
+from ray_jobs.clips.stages import STAGES
 
 IDENTITIES, OTHERS, SHARED = 100, "others", "shared"
-_STAGES = {  # pool's section of the recipe -> its stages, which are the names under which seconds are counted
-    "generator": ("GenerateClips",),
-    "identity": ("ScoreIdentity", "MeasureClips"),
-    "motion": ("ScoreMotion",),
-    "semantics": ("ScoreSemantics",),
-}
 
 
-def devices(resources: Resources) -> dict[str, float]:
-    """Stage -> GPUs that one of its workers holds; 1 where it holds none, and its own seconds count."""
+def devices(recipe: Recipe) -> dict[str, float]:
+    """Return, for each stage, the factor that converts its seconds into device-seconds.
+
+    The factor is the stage's GPU share. In a run without GPU shares, it is 1 for each worker.
+    """
+    resources = recipe.resources
     trainer = resources.workers_per_slot * (resources.worker_gpus or 1.0)
-    pools = {stage: getattr(resources, pool).gpus or 1.0 for pool, stages in _STAGES.items() for stage in stages}
-    return {**pools, "sft": trainer, "hpo": trainer}
+    on_cpu = 0.0 if resources.generator.gpus else 1.0  # CPU seconds must not be reported as GPU-seconds
+    return {**{stage.name: stage.gpu_share(recipe) or on_cpu for stage in STAGES}, "sft": trainer, "hpo": trainer}
 
 
 class FleetMetrics:

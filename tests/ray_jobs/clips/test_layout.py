@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from magicid import recipe
 from ray_jobs.clips import layout
 from ray_jobs.clips.stages import STAGES, GenerateClips, MeasureClips, ScoreIdentity, ScoreMotion, ScoreSemantics
+from ray_jobs.monitoring.metrics import devices
 
 REWARDS = (GenerateClips, ScoreMotion, ScoreSemantics, ScoreIdentity)
 
@@ -67,6 +68,11 @@ def test_no_shipped_recipe_reserves_a_gpu_for_onnxruntime(name):
 def test_an_evaluation_network_in_torch_gets_the_motion_share(key):
     settings = recipe.load("wan22-480p", {f"evaluation.{key}": "models/other"})
     assert laid_out(settings, (GenerateClips, MeasureClips)) == [[("GenerateClips", 1)], [("MeasureClips", 0.2)]]
+
+
+def test_seconds_on_the_cpu_are_not_counted_as_gpu_seconds():
+    assert devices(with_shares())["ScoreIdentity"] == 0
+    assert devices(with_shares("face-world"))["ScoreIdentity"] == 1
 
 
 SHARE = st.integers(0, 100).map(lambda percent: percent / 100)
