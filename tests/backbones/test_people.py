@@ -244,7 +244,7 @@ class Watches:
 
 @pytest.mark.parametrize("name", RECIPES)
 def test_a_clip_is_steered_on_its_way(folders: dict[str, Path], name: str) -> None:
-    backbone = load_backbone(tiny_recipe(name, folders[name], sampling__steps=4), device=DEVICE)
+    backbone = load_backbone(tiny_recipe(name, folders[name], sampling__steps=6), device=DEVICE)
     plain = backbone.sample(["a man jumps"] * 2, [1, 2])
     watches = [Watches(), Watches(0.5)]
     steered = backbone.sample(["a man jumps"] * 2, [1, 2], steering=watches)
