@@ -7,7 +7,6 @@ from collections.abc import Iterator, Sequence
 import pyarrow as pa
 
 from magicid import storage
-from magicid.devices import device_name
 from magicid.errors import IdentityError, MagicIDError, described
 from magicid.models.locations import resolve
 from magicid.people import identities, permission
@@ -18,6 +17,7 @@ from magicid.runs.attempts import Attempts
 from magicid.runs.directory import Run, identity_uri
 from magicid.schema import Identity
 from ray_jobs import process_limits
+from ray_jobs.cluster import own_device
 from ray_jobs.ray_data import packed, through, unpacked
 
 Problem = MagicIDError | None
@@ -29,7 +29,7 @@ def face_reader(recipe: Recipe, folder: str, detection_size: int) -> IdentityRew
         resolve(folder),
         detection_size=detection_size,
         detection_threshold=recipe.identities.detection_threshold,
-        device=device_name(),
+        device=own_device(),
     )
 
 
