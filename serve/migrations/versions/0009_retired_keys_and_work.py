@@ -18,7 +18,8 @@ def upgrade() -> None:
     )
     op.add_column("usage", sa.Column("work", sa.Double, nullable=False, server_default="0"))
     # A replica from before 0008 would ignore `steering`. It does not write `candidates_fence`, so the check rejects it.
-    columns = sa.column("request", sa.JSON), sa.column("status"), sa.column("fence"), sa.column("candidates_fence")
-    jobs = sa.table("jobs", *columns)
+    jobs = sa.table(
+        "jobs", sa.column("request", sa.JSON), sa.column("status"), sa.column("fence"), sa.column("candidates_fence")
+    )
     steered = jobs.c.status.in_(("queued", "in_progress")), jobs.c.request["steering"].as_float() > 0
     op.execute(jobs.update().where(*steered).values(candidates_fence=jobs.c.fence))
