@@ -2,18 +2,26 @@
 
 from dataclasses import replace
 
+import numpy as np
 import pytest
 
 from magicid import recipe, storage
+from magicid.clips.mp4 import decode_mp4
 from magicid.errors import StorageError
+from magicid.laboratory.people import people as laboratory_people
+from magicid.models.locations import resolve
+from magicid.rewards.identity import IdentityReward, references_of
 from magicid.runs.directory import Run, identity_uri
 from magicid.schema import Identity
+from serve.parts import open_jobs
+from serve.replica import deployment
 from serve.replica.likeness import steered_toward
-from serve.schema import Made, ScaledTarget
+from serve.schema import Made, ScaledTarget, Target, VideoRequest
+from tests.serve import people
 from tests.serve.calls import post
 from tests.serve.endpoint import BASE
 from tests.serve.test_likeness import Verdicts, job_of
-from tests.serve.test_worker import bench, models
+from tests.serve.test_worker import Figures, bench, models
 
 __all__ = ["bench", "models"]
 
@@ -113,6 +121,37 @@ def test_a_video_records_the_steering_of_the_clip_that_was_delivered(bench):
 
     bench.restart(steerer=Steerer(set(), {0}), judge=Verdicts(0.4, 0.2))
     assert steering_of(2, steering=0.1, candidates=2) == ("no_face", ()), "the first candidate was the better one"
+
+
+def test_a_real_replica_reports_steering_only_if_the_clip_was_moved(tmp_path, monkeypatch):
+    run, face_world = str(tmp_path / "run"), recipe.load(people.RECIPE)
+    ref = people.publish(run, "ada", 7, "t")
+    faces = IdentityReward.from_pretrained(resolve(face_world.rewards.identity), detection_size=128)
+    references = references_of(list(laboratory_people("test", 1)[0].photos), faces).tolist()
+    Run(run).write(identity_uri("ada"), [Identity("ada", "t", [], references=references)], Identity)
+    storage.write_bytes(Run(run).path("recipe.toml"), face_world.to_toml().encode())
+    monkeypatch.setattr(deployment, "own_name", lambda: "replica")  # these need Ray
+    monkeypatch.setattr(deployment, "own_device", lambda: "cpu")
+    monkeypatch.setattr("serve.replica.metrics.EngineMetrics", Figures)
+    monkeypatch.setattr(deployment.logs, "set_up", lambda _: None)
+    replica = deployment.EngineReplica({"adapters": run, "data": str(tmp_path / "data"), "threads": 0})
+    jobs = open_jobs(replica.settings)
+
+    def generate(steps, steering):
+        request = VideoRequest("a person nods in the kitchen", 13, 48, 48, 8, steps, 2.5, 1, steering=steering)
+        job, _ = jobs.create("t", Target("m", "ada", ref.version), request, request_id="r", dedupe_key="k", dedupe_s=0)
+        assert replica.worker.take().result(120) == "completed"
+        job = jobs.get(job.id, "t")
+        return job.made.steering, decode_mp4(storage.read_bytes(f"{replica.settings.clips_location}/{job.video_uri}"))[
+            0
+        ]
+
+    try:
+        for steps, expected in ((4, "applied"), (1, "no_face")):  # one step leaves no noise level at which to steer
+            (status, frames), (_, unsteered) = generate(steps, 0.3), generate(steps, 0.0)
+            assert (status, np.array_equal(frames, unsteered)) == (expected, expected != "applied")
+    finally:
+        replica.worker.stop()
 
 
 def test_a_video_whose_people_cannot_be_read_keeps_no_adapter_in_memory(bench):
