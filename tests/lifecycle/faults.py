@@ -1,0 +1,82 @@
+"""Repeatable fault injection for the state machine: a process that is killed, and a clock that is wrong."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from datetime import datetime, timedelta
+from unittest.mock import patch
+
+from magicid import storage
+
+
+class Killed(BaseException):
+    """The process has died. No `except Exception` of the product catches this."""
+
+
+class Faults:
+    """The injected faults. They apply to all product code inside `installed`.
+
+    Attributes:
+        clock_offset_s: The error of every wall clock, in seconds.
+    """
+
+    def __init__(self) -> None:
+        self.clock_offset_s = 0
+        self._writes_left: int | None = None
+
+    @contextmanager
+    def killed_after(self, writes: int | None) -> Iterator[None]:
+        """Raise `Killed` for every write or removal after the first `writes`. None injects no fault."""
+        self._writes_left = writes
+        try:
+            yield
+        finally:
+            self._writes_left = None
+
+    @contextmanager
+    def installed(self) -> Iterator[None]:
+        """Patch the storage and the clocks. Thread pools run inline, so that a kill always hits the same write."""
+        faults, storage_call, seconds, nanoseconds = self, storage._call, time.time, time.time_ns
+
+        def call(verb, *arguments):
+            if verb in ("write", "remove") and self._writes_left is not None:
+                if self._writes_left == 0:
+                    raise Killed
+                self._writes_left -= 1
+            return storage_call(verb, *arguments)
+
+        class SkewedDatetime(datetime):
+            @classmethod
+            def now(cls, tz=None):
+                return datetime.now(tz) + timedelta(seconds=faults.clock_offset_s)
+
+        replacements = [
+            (storage, "_call", call),
+            (time, "time", lambda: seconds() + self.clock_offset_s),
+            (time, "time_ns", lambda: nanoseconds() + self.clock_offset_s * 10**9),
+            (ThreadPoolExecutor, "submit", _run_inline),
+            (os, "fsync", lambda _: None),  # Only processes die here, so waiting for the disk would test nothing.
+        ]
+        replacements += [
+            (module, "datetime", SkewedDatetime)
+            for name, module in list(sys.modules.items())
+            if name.startswith(("magicid.", "ray_jobs.", "serve.")) and vars(module).get("datetime") is datetime
+        ]
+        with ExitStack() as stack:
+            for owner, name, replacement in replacements:
+                stack.enter_context(patch.object(owner, name, replacement))
+            yield
+
+
+def _run_inline(_, function, *arguments, **keywords) -> Future:
+    future = Future()
+    try:
+        future.set_result(function(*arguments, **keywords))
+    except Exception as error:
+        future.set_exception(error)
+    return future
