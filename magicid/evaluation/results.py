@@ -88,8 +88,8 @@ def without_superseded(rows: Sequence[MetricRow]) -> list[MetricRow]:
     newest: dict[tuple[str, str, str], int] = {}
     keys = [(row.identity_id, row.base_sha256, row.setting) for row in rows]
     for key, row in zip(keys, rows):
-        newest[key] = max(row.model_revision, newest.get(key, 0))
-    return [row for key, row in zip(keys, rows) if row.model_revision == newest[key]]
+        newest[key] = max(row.model_revision or 0, newest.get(key, 0))
+    return [row for key, row in zip(keys, rows) if (row.model_revision or 0) == newest[key]]
 
 
 def _named(given: str) -> tuple[str, str]:
