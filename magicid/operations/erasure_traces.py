@@ -9,6 +9,7 @@ import re
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from dataclasses import replace
 
 from magicid import adapters, ids, storage, storage_errors
 from magicid.clips import wanted
@@ -108,6 +109,12 @@ def _planned_hashes(run: Run, identity_id: str) -> Iterator[str]:
                     clips += wanted.trained_clips(settings, base, training, person, adapter)
             if heldout:  # The evaluation and curve clips.
                 clips += wanted.evaluation_clips(recipe, base, heldout, person.class_word, stage, person, adapter)
+    clips += [
+        replace(clip, clip_id=earlier_id)
+        for clip in clips
+        for settings in (own_recipe, recipe)
+        for earlier_id in wanted.earlier_ids(settings, base, clip)
+    ]
     yield from (clip.clip_id for clip in clips)
     yield from _derived_by_earlier_versions(clips, own_recipe, person.class_word)
 

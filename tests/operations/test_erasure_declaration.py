@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from magicid import recipe, storage
-from magicid.clips import prompts
+from magicid import adapters, recipe, storage
+from magicid.clips import prompts, wanted
 from magicid.errors import StorageError
 from magicid.evaluation import results
 from magicid.operations import erasure
 from magicid.operations.erasure_proof import scan
 from magicid.runs import commands, ledger
-from magicid.runs.directory import Run, clip_uri, identity_uri
+from magicid.runs.directory import Run, clip_uri, identity_uri, training_uri
 from magicid.schema import Identity, MetricRow, Prompt, Rejected, ScoredClip, from_row
 from tests.runs.declared import read_files
 
@@ -103,6 +103,22 @@ def test_the_clips_that_an_index_lists_go_with_their_rows(tmp_path: Path) -> Non
     erasure.delete(run.location, "ada")
     assert storage.list_names(run.path("baseline")) == ["1.mp4", "clips.jsonl"]
     assert storage.read_json(run.path("baseline/clips.jsonl")) == rows[1]
+
+
+def test_a_clip_without_a_row_goes_if_an_earlier_revision_of_the_model_named_it(tmp_path: Path) -> None:
+    run, settings, prompt = Run(str(tmp_path)), recipe.load("wan-480p"), Prompt("p", "a {class_word} nods", "training")
+    run.open(settings, "b" * 64)
+    run.write("prompts.parquet", [prompt], Prompt)
+    videos = {}
+    for name in ("ada", "bruno"):
+        person, uri = Identity(name, "team-a", []), training_uri(name, "sft", adapters.WEIGHTS_NAME)
+        run.write(identity_uri(name), [person], Identity)
+        adapter = wanted.AdapterFile(uri, storage.write_bytes(run.path(uri), name.encode()))
+        clip = wanted.trained_clips(settings, "b" * 64, [prompt], person, adapter)[0]
+        videos[name] = clip_uri(wanted.earlier_ids(settings, "b" * 64, clip)[0], ".mp4")
+        storage.write_bytes(run.path(videos[name]), b"a clip")
+    erasure.delete(run.location, "ada")
+    assert [name for name, video in videos.items() if run.has(video)] == ["bruno"]
 
 
 def test_a_damaged_file_of_the_person_does_not_block_the_deletion(tmp_path: Path) -> None:
