@@ -136,7 +136,7 @@ class Lifecycle(RuleBasedStateMachine):
         ]
         manifest = self.folder / "people.jsonl"
         manifest.write_text("".join(json.dumps(row) + "\n" for row in rows))
-        with self.unchanged(ignoring=("sent", "consent")):
+        with self.unchanged_except(ignoring=("sent", "consent")):
             finished = self.attempt(partial(sending.send, str(manifest), self.run.location, RECIPE.identities), kill)
         for person, each in listed:
             if each in WITHDRAWING and not person.is_deleted:
@@ -145,7 +145,7 @@ class Lifecycle(RuleBasedStateMachine):
     @rule(number=ANYONE, spelling=SPELLING, kill=kill_within(0))
     def withdraw(self, number: int, spelling: Callable[[str], str], kill: int | None) -> None:
         person = self.people[number]
-        with self.unchanged(except_for=person):
+        with self.unchanged_except(person):
             call = partial(consent.withdraw, self.run.location, spelling(person.id), f"letter of {person.marker}")
             finished = self.attempt(call, kill)
         person.is_withdrawn |= finished or (not person.is_deleted and self.is_denied_now(person))
@@ -154,7 +154,7 @@ class Lifecycle(RuleBasedStateMachine):
     def grant(self, number: int, spelling: Callable[[str], str], kill: int | None) -> None:
         person = self.people[number]
         call = partial(consent.grant, self.run.location, spelling(person.id), f"form of {person.marker}")
-        with self.unchanged(except_for=person):
+        with self.unchanged_except(person):
             if person.is_deleted:
                 with pytest.raises(IdentityError, match="deleted"):
                     call()
@@ -164,12 +164,20 @@ class Lifecycle(RuleBasedStateMachine):
     @rule(number=ANYONE, spelling=SPELLING, kill=kill_within(16))
     def delete(self, number: int, spelling: Callable[[str], str], kill: int | None) -> None:
         person = self.people[number]
-        with self.unchanged(except_for=person):
+        with self.unchanged_except(person):
             finished = self.attempt(partial(erasure.delete, self.run.location, spelling(person.id)), kill)
         person.is_deleted |= finished or permission.is_deleted(self.run.location, person.id)
         person.is_gone |= finished
         if person.is_deleted:
             person.version = None
+
+    @rule(steps=st.integers(1, len(STAGES)))
+    def delete_during_a_stage(self, steps: int) -> None:
+        """Delete a person whose worker still writes afterwards. The other rules rarely produce this order."""
+        self.drive(steps, None)
+        if self.driver and self.driver.started:
+            self.delete(self.people.index(self.person(self.driver.started[0].id)), str, None)
+            self.drive(1, None)
 
     @rule()
     def allow_deleted_ids_again(self) -> None:
@@ -189,7 +197,7 @@ class Lifecycle(RuleBasedStateMachine):
                 check()
             return
         manifest = adapters.AdapterManifest(BASE_SHA256, "", 1, 1.0, owner=person.marker)
-        with self.unchanged(except_for=person):
+        with self.unchanged_except(person):
             ref = adapters.publish(self.run.location, check(), weights(f"{person.marker} {self.imports}"), manifest)
         person.version = ref.version
 
@@ -202,8 +210,10 @@ class Lifecycle(RuleBasedStateMachine):
             running = [self.person(row.id) for row in self.driver.started] if self.driver else []
             # The driver reads the sent manifest, whose withdrawals count again even after a grant.
             sent = [json.loads(line) for line in (self.folder / "run" / "sent.jsonl").read_text().splitlines()]
+            if not sent and not self.driver:  # Everyone was deleted, and a job does not start without people.
+                return
             withdrawing = [row["id"] for row in sent if any(cells.items() <= row.items() for cells in WITHDRAWING)]
-            with self.unchanged(except_for=(*running, *self.deleted()), ignoring=("ledger", "rejected", "consent")):
+            with self.unchanged_except(*running, ignoring=("ledger", "rejected", "consent")):
                 finished = self.attempt(self.step_driver, kill if step == steps - 1 else None)
             for person in map(self.person, withdrawing):
                 person.is_withdrawn |= not person.is_deleted and self.is_denied_now(person)
@@ -267,9 +277,6 @@ class Lifecycle(RuleBasedStateMachine):
     def person(self, identity_id: str) -> Person:
         return next(person for person in self.people if ids.key(person.id) == ids.key(identity_id))
 
-    def deleted(self) -> list[Person]:
-        return [person for person in self.people if person.is_deleted]
-
     def step_driver(self) -> None:
         if self.driver is None:
             self.starts += 1
@@ -304,18 +311,21 @@ class Lifecycle(RuleBasedStateMachine):
         return person.marker in row or bool(re.search(in_column, row, re.I) or re.fullmatch(in_path, name, re.I))
 
     @contextmanager
-    def unchanged(self, except_for: Person | tuple[Person, ...] = (), ignoring: tuple[str, ...] = ()) -> Iterator[None]:
-        """Assert that every file and row survives the block, except those of these people or with these prefixes."""
-        people = (except_for,) if isinstance(except_for, Person) else except_for
+    def unchanged_except(self, *exempt: Person, ignoring: tuple[str, ...] = ()) -> Iterator[None]:
+        """Assert that every file and row survives the block.
+
+        Exempt are the files with these prefixes, the data of these people, and what is left of deleted people.
+        """
+        people = [*exempt, *(person for person in self.people if person.is_deleted)]
         before = self.contents()
         yield
         lost = {
-            name
+            (name, row)
             for name, row in before - self.contents()
             if not name.startswith((*ignoring, "erased/", "attempts/"))
             and not any(self.is_theirs(name, row, person) for person in people)
         }
-        assert lost == set()
+        assert not lost, lost
 
 
 def test_no_denied_person_is_trained_or_served_and_other_people_are_unchanged() -> None:
