@@ -121,7 +121,8 @@ def motion_memory(recipe: Recipe) -> MemoryNeed:
     pixels = recipe.sampling.height * recipe.sampling.width
     correlations = (pixels // 64) ** 2
     batch = max(1, min(MAX_FLOW_BATCH, recipe.sampling.frames - 1, CORRELATION_VALUES // correlations))
-    activations = batch * max(13.4 * correlations + 70 * pixels, 480 * pixels)  # the correlation or the encoders
+    # The peak is either where the correlation pyramid is built, or where the encoders run beside it.
+    activations = batch * max(13.4 * correlations + 70 * pixels, 5.4 * correlations + 400 * pixels)
     return _need(5.3e6 * 4, 0.0, activations, 0.0, on_gpu=True)
 
 
