@@ -1,7 +1,8 @@
-"""magicid: many people's reference photos in, one personal video adapter each out.
+"""magicid trains one personal video adapter (a LoRA) per person from reference photos.
 
-The library: plain functions and types over plain data. It imports neither Ray nor a web framework; `ray_jobs` is the
-batch door. Data flows one way: Identity + Prompt -> Clip -> Rewards -> Pair -> Adapter -> Video.
+This package is the library, and `magicid.api` is its entry point. It imports neither Ray nor a web framework: the Ray
+job is in `ray_jobs` and the endpoint in `serve`. Data flows one way:
+Identity + Prompt -> Clip -> Rewards -> Pair -> Adapter -> Video.
 """
 
 from magicid import moved

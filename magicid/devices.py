@@ -1,10 +1,10 @@
-"""On which device torch works."""
+"""Chooses the torch device."""
 
 from __future__ import annotations
 
 
 def device_name(name: str = "auto") -> str:
-    """The name of a torch device: `auto` is `cuda` where torch can use a GPU, else `cpu`; any other stays."""
+    """Resolve `auto` to `cuda` if torch can use a GPU and to `cpu` otherwise. Other names are returned unchanged."""
     if name != "auto":
         return name
     import torch  # takes seconds, which a command that names its device need not wait for

@@ -1,32 +1,14 @@
-"""Every error magicid raises on purpose. Each one names the thing that is wrong and the next action.
-
-MagicIDError
-├── RecipeError          a recipe that cannot be used (unknown key, impossible value)
-├── ManifestError        an identities manifest that cannot be read (format, column, duplicate id)
-├── IdentityError        one identity that cannot be used
-│   └── PhotoError       one photo that cannot be used
-├── LeaseError           a run that another driver is at work on
-├── StorageError         a location that cannot be read or written
-├── BackboneError        a video model folder that cannot be loaded or does not fit the recipe
-├── GenerationError      a clip that could not be generated
-├── GpuMemoryError       a GPU that is too small for the recipe, or ran out of memory
-├── RewardError          a reward model that cannot be loaded, or failed on a clip
-├── SelectionError       no pairs can be made
-├── TrainingError        training cannot go on
-│   ├── NonFiniteLossError    the loss became NaN or infinite
-│   └── ReferenceMovedError   a resumed run found another reference than it had pinned
-└── AdapterError         an adapter file that is missing, corrupt, or of another base model
-"""
+"""The errors that magicid raises on purpose. Each one names the problem and the next action."""
 
 from __future__ import annotations
 
 
 class MagicIDError(Exception):
-    """Base of all errors.
+    """The base class of magicid's errors.
 
     Args:
         problem: what is wrong, naming the file, row or key.
-        action: what the reader can do next.
+        action: what the user can do next.
     """
 
     def __init__(self, problem: str, action: str) -> None:
@@ -47,7 +29,7 @@ class ManifestError(MagicIDError):
 
 
 class IdentityError(MagicIDError):
-    """One identity that cannot be used; the others go on."""
+    """One identity cannot be used. The run continues with the others."""
 
 
 class PhotoError(IdentityError):
@@ -55,7 +37,7 @@ class PhotoError(IdentityError):
 
 
 class LeaseError(MagicIDError):
-    """A run that another driver is at work on, or has taken."""
+    """Another driver holds the run's lease, or has taken it over."""
 
 
 class StorageError(MagicIDError):
@@ -79,11 +61,11 @@ class RewardError(MagicIDError):
 
 
 class SelectionError(MagicIDError):
-    """No preference pairs can be made from what was generated."""
+    """The generated clips yield no preference pairs."""
 
 
 class TrainingError(MagicIDError):
-    """Training cannot go on."""
+    """Training cannot continue."""
 
 
 class NonFiniteLossError(TrainingError):
@@ -99,14 +81,14 @@ class AdapterError(MagicIDError):
 
 
 def described(error: BaseException) -> str:
-    """All that an exception says; another library's with its type, without which some say nothing: `'file'`."""
+    """Return an exception's whole message. Other libraries' errors get their type, since `'file'` alone says little."""
     return str(error) if isinstance(error, MagicIDError) else f"{type(error).__name__}: {error}"
 
 
 def cause(error: BaseException) -> str:
-    """What went wrong, in one line and without the next action.
+    """Return the problem in one line, without the next action.
 
-    Ray's errors hold a whole traceback, whose last line says it.
+    Ray's errors contain a whole traceback, so only the last line is used.
     """
     if isinstance(error, MagicIDError):
         return error.problem

@@ -1,4 +1,4 @@
-"""What optional features need, as a command that works however magicid was installed: checkout, wheel, git or image."""
+"""The pip commands that add optional features, whether magicid came from a checkout, a wheel or an image."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ PACKAGES = {
     "wandb": "wandb",
     "postgres": "psycopg[binary]",
 }
-"""Extra of pyproject.toml -> the package that it brings."""
+"""The package that each extra in pyproject.toml installs."""
 VBENCH = "pip install --no-deps vbench==0.1.5 decord easydict"
-"""Its package asks for libraries that are older than the project's own, so it is no extra."""
+"""VBench cannot be an extra, because it requires older libraries than magicid does."""
 
 
 def install(extra: str) -> str:
-    """The command that adds an extra to this installation."""
+    """Return the command that installs the package of an extra."""
     package = PACKAGES[extra]
     return f"pip install '{package}'" if "[" in package else f"pip install {package}"

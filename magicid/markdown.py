@@ -1,4 +1,4 @@
-"""Tables in Markdown."""
+"""Formats Markdown tables."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ from collections.abc import Iterable, Sequence
 
 
 def table(heads: Sequence[str], rows: Iterable[Sequence[str]], left: int = 1) -> str:
-    """A table, ending with a new line.
+    """Return a Markdown table that ends with a newline.
 
     Args:
-        left: columns of text, to the left; those after them are numbers, to the right.
+        left: the number of leading left-aligned columns. The others hold numbers and are right-aligned.
     """
     lines = [heads, ["---"] * left + ["---:"] * (len(heads) - left), *rows]
     return "".join(f"| {' | '.join(line)} |\n" for line in lines)

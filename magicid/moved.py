@@ -1,4 +1,4 @@
-"""Modules that programs may know by an earlier place: what is imported or run there is the module at its new place."""
+"""Keeps released import paths working: importing or running an old path gives the module at its current path."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ PLACES = {
     "magicid.world.train_video": f"{_TRAINING}.video",
     "magicid.world.training_loop": f"{_TRAINING}.loop",
 }
-"""Earlier place of a module, or of a package and all that lies below it -> its place."""
+"""The current import path for each old one. An entry for a package also covers its submodules."""
 
 NAMES = {
     _CLI: {
@@ -107,28 +107,30 @@ NAMES = {
     },
     "magicid.clips": {"mp4": "Frames encode_mp4 decode_mp4 read_clip inflate_photo pan_photo"},
 }
-"""Package that was one module -> the modules below it, and which names of theirs it had."""
+"""For each module that became a package: its submodules, with the top-level names that moved into each."""
 
 
 def place(name: str) -> str | None:
-    """Where the module of an earlier place is; None where it never moved."""
-    earlier, below = name, ""
-    while earlier not in PLACES:
-        earlier, dot, last = earlier.rpartition(".")
-        below = f".{last}{below}"
+    """Return the current import path for an old one, or None if that module never moved."""
+    prefix, suffix = name, ""
+    while prefix not in PLACES:
+        prefix, dot, last = prefix.rpartition(".")
+        suffix = f".{last}{suffix}"
         if not dot:
             return None
-    return PLACES[earlier] + below
+    return PLACES[prefix] + suffix
 
 
 def names(package: str) -> Callable[[str], Any]:
-    """The `__getattr__` of a package that was one module."""
-    homes = {name: f"{package}.{module}" for module, had in NAMES[package].items() for name in had.split()}
+    """Return the `__getattr__` that resolves the old top-level names of a module that became a package."""
+    modules = {
+        name: f"{package}.{module}" for module, moved_names in NAMES[package].items() for name in moved_names.split()
+    }
 
     def get(name: str) -> Any:
-        if name not in homes:
+        if name not in modules:
             raise AttributeError(f"module {package!r} has no attribute {name!r}")
-        return getattr(importlib.import_module(homes[name]), name)
+        return getattr(importlib.import_module(modules[name]), name)
 
     return get
 
@@ -137,15 +139,15 @@ class _Moved(MetaPathFinder, InspectLoader):
     def find_spec(
         self, fullname: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        now = place(fullname)
-        found = importlib.util.find_spec(now) if now else None
-        if found is None:
+        current_name = place(fullname)
+        spec = importlib.util.find_spec(current_name) if current_name else None
+        if spec is None:
             return None
-        is_package = found.submodule_search_locations is not None
-        return ModuleSpec(fullname, self, origin=found.origin, is_package=is_package)
+        is_package = spec.submodule_search_locations is not None
+        return ModuleSpec(fullname, self, origin=spec.origin, is_package=is_package)
 
     def __init__(self) -> None:
-        self._specs: dict[str, ModuleSpec | None] = {}  # the modules' own, which the import system overwrites
+        self._specs: dict[str, ModuleSpec | None] = {}  # the original specs, which the import system overwrites
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
         module = importlib.import_module(cast(str, place(spec.name)))
@@ -156,15 +158,15 @@ class _Moved(MetaPathFinder, InspectLoader):
         module.__spec__ = self._specs[module.__name__]
 
     def get_code(self, fullname: str) -> CodeType | None:
-        """For `python -m`."""
-        found = importlib.util.find_spec(cast(str, place(fullname)))
-        return cast(InspectLoader, found.loader).get_code(found.name) if found else None
+        """Return the moved module's code, which `python -m` needs."""
+        spec = importlib.util.find_spec(cast(str, place(fullname)))
+        return cast(InspectLoader, spec.loader).get_code(spec.name) if spec else None
 
     def get_source(self, fullname: str) -> str | None:
         return None
 
 
 def install() -> None:
-    """Let the earlier places be found: before the disk is searched, where a moved package would be loaded twice."""
+    """Register the import hook ahead of the path finder, which would load a moved package a second time."""
     if not any(isinstance(finder, _Moved) for finder in sys.meta_path):
         sys.meta_path.insert(0, _Moved())

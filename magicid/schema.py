@@ -1,7 +1,7 @@
-"""The data contract: Identity + Prompt -> Clip -> Rewards -> Pair -> Adapter, and the Arrow schemas made from them.
+"""The row types of a run (Identity, Prompt, Clip, Pair and others) and the Arrow schemas derived from them.
 
-This is the only place where a column is named. Rows are immutable and gain columns; pixels, latents and text embeddings
-travel as URI + SHA-256. Every `*_uri` is relative to the run directory, so that a run can be moved as a whole.
+Only this module names their columns. Rows are immutable; pixels, latents and text embeddings are referenced by URI and
+SHA-256. Every `*_uri` is relative to the run directory, so that a run can be moved as a whole.
 """
 
 from __future__ import annotations
@@ -19,23 +19,25 @@ import pyarrow as pa
 BASE_CLIP = "V_s"  # from the untouched base model, shared by all identities
 TRAINED_CLIP = "V_t"  # from the identity's SFT adapter
 STATIC_CLIP = "V_id"  # a reference photo inflated to a clip
-MOVING_CLIP = "V_mov"  # of runs of earlier versions: a reference photo panned and turned
-STILL_CLIP = "V_still"  # a V_t clip's first frame held still; not in the paper, and no row but a column of V_t
-EVALUATION_CLIP = "evaluation"  # a held-out prompt, for the table
-CURVE_CLIP = "curve"  # the same prompts by an adapter on its way, for curves
-CANDIDATE_CLIP = "candidate"  # prompts and seeds of V_t by an adapter that HPO kept, to choose which is published
-VALIDATION_CLIP = "validation"  # of runs of earlier versions: latents that a trainer left
-REWARDED = (BASE_CLIP, TRAINED_CLIP, STATIC_CLIP)  # the kinds that rewards look at, and selection compares
+MOVING_CLIP = "V_mov"  # only in older runs: a reference photo, panned and rotated
+STILL_CLIP = "V_still"  # a V_t clip's first frame repeated; not in the paper, and stored as a column of V_t
+EVALUATION_CLIP = "evaluation"  # from a held-out prompt, for the results table
+CURVE_CLIP = "curve"  # from the same prompts and an intermediate adapter, for training curves
+CANDIDATE_CLIP = "candidate"  # from an HPO checkpoint with V_t's prompts and seeds, to choose the one to publish
+VALIDATION_CLIP = "validation"  # only in older runs: latents that a trainer wrote
+REWARDED = (BASE_CLIP, TRAINED_CLIP, STATIC_CLIP)  # the kinds that are scored and compared in pair selection
 
 REWARD_NAMES = ("identity", "motion", "semantics")  # the order of the columns of every rewards matrix (N, 3)
 
 
 @dataclass(frozen=True)
 class Identity:
-    """One person, checked. `photos` are the URIs of normalised PNG copies under the run directory.
+    """One person whose photos passed the checks.
 
-    `captions` say what each of them shows, empty where the manifest does not say it. `originals` are the SHA-256 of the
-    files that the row named, in its order, empty for those that were not looked at.
+    Attributes:
+        photos: URIs of normalised PNG copies in the run directory.
+        captions: one per photo, empty if the manifest gives none.
+        originals: SHA-256 of each file that the manifest row names, in its order; empty for a file that was not read.
     """
 
     identity_id: str
@@ -47,15 +49,15 @@ class Identity:
     overrides: dict[str, str] = field(default_factory=dict)  # dotted recipe key -> TOML value
     references: list[list[float]] = field(default_factory=list)  # (photos, D) unit face embeddings, reward recogniser
     metric_references: list[list[float]] = field(default_factory=list)  # the same by the metric recogniser
-    warnings: list[str] = field(default_factory=list)  # why each photo was left out, then remarks on the others
+    warnings: list[str] = field(default_factory=list)  # why photos were excluded, then remarks on the others
     captions: list[str] = field(default_factory=list)
     originals: list[str] = field(default_factory=list)
-    row_sha256: str = ""  # of what the row says beside the photos
+    row_sha256: str = ""  # hash of the manifest row without its photos
 
 
 @dataclass(frozen=True)
 class Rejected:
-    """Something set aside, and why: an identity, a photo, a clip, a pair."""
+    """An identity, photo, clip or pair that was excluded, with the reason and the next action."""
 
     kind: str
     name: str
@@ -74,13 +76,13 @@ class Prompt:
 
 @dataclass(frozen=True)
 class Clip:
-    """One clip, wanted or made. `clip_id` is a content address: the same request always has the same id.
+    """A requested or generated clip. `clip_id` is a content address: the same request always has the same id.
 
-    `error` is the reason of the last failed try, after all tries; then the URIs are null.
+    If every attempt failed, `error` holds the last reason and the URIs are null.
     """
 
     clip_id: str
-    kind: str  # one of those above
+    kind: str  # one of the *_CLIP constants
     identity_id: str | None  # null for V_s and for evaluation clips of the base model
     method: str  # base, sft, hpo, photo or validation
     prompt_id: str
@@ -96,18 +98,18 @@ class Clip:
     text_uri: str | None = None  # text embeddings of the prompt, shared by all clips of this prompt
     attempts: int = 0
     error: str | None = None
-    step: int = 0  # training steps behind the adapter, all stages together; evaluation and candidates only
+    step: int = 0  # training steps of the adapter, all stages together; evaluation and candidates only
     source_id: str | None = None  # V_still only: the clip whose first frame it holds
-    # V_t only: latents of its first frame held still, where pairs may have it.
+    # V_t only: latents of its repeated first frame, if the recipe's pairs use them.
     still_uri: str | None = field(default=None, kw_only=True)
 
 
 @dataclass(frozen=True)
 class ScoredClip(Clip):
-    """A clip with its raw rewards. A reward that failed is null and `*_error` says why; never a number.
+    """A clip with its raw rewards. A reward that failed is null, and its `*_error` column gives the reason.
 
-    `embeddings` are the face embeddings of its frames, null where no face was found in a frame, so the identity reward
-    against any person is a dot product. `identity_reward` is null for V_s, which is shared by all identities.
+    `embeddings` holds one face embedding per frame, null for a frame without a face, so the identity reward against any
+    person is a dot product. `identity_reward` is null for base-model clips (V_s), which all identities share.
     """
 
     embeddings: list[list[float] | None] | None = None  # (F, D)
@@ -117,14 +119,14 @@ class ScoredClip(Clip):
     motion_error: str | None = None
     semantics_reward: float | None = None  # expected rating, 1..10
     semantics_error: str | None = None
-    seconds: dict[str, float] = field(default_factory=dict)  # stage -> s that it worked on this clip, the last time
+    seconds: dict[str, float] = field(default_factory=dict)  # stage -> seconds of its latest work on this clip
     landmarks: list[list[float] | None] | None = None  # (F, 10): x and y of the five points of the same faces, px
     still_semantics: float | None = None  # semantics_reward of its first frame held still
 
 
 @dataclass(frozen=True, slots=True)
 class Made:
-    """What the driver learns of a clip that left the pools; its row, with all else, lies in the run by then."""
+    """The summary of a finished clip that the driver receives. The full row is already stored in the run directory."""
 
     clip_id: str
     kind: str
@@ -133,13 +135,13 @@ class Made:
     text_uri: str | None = None
     attempts: int = 0
     error: str | None = None
-    seconds: dict[str, float] = field(default_factory=dict)  # stage -> s that it worked on this clip
-    again: str | None = None  # why the next start tries it again: it was not made, or a reward failed
+    seconds: dict[str, float] = field(default_factory=dict)  # stage -> seconds of work on this clip
+    again: str | None = None  # why a resume will retry it: generation or a reward failed
 
 
 @dataclass(frozen=True)
 class RewardRow:
-    """What selection saw of one clip for one identity: raw rewards, the same on 1..10 for show, and the fronts."""
+    """One clip as pair selection saw it: raw rewards, rewards scaled to 1..10 for display, and its Pareto fronts."""
 
     clip_id: str
     kind: str
@@ -156,7 +158,7 @@ class RewardRow:
 
 @dataclass(frozen=True)
 class Pair:
-    """One preference pair: the winner is preferred to the loser. Both carry latents; the prompt is common.
+    """One preference pair. The winner and the loser are stored as latents and share one prompt.
 
     Rewards are raw values in the order identity, motion, semantics.
     """
@@ -179,9 +181,9 @@ class Pair:
 
 @dataclass(frozen=True)
 class Candidate:
-    """An adapter that may be published, as its own clips show it (`magicid.adapters.candidates`)."""
+    """A checkpoint that may be published, with the mean rewards of its validation clips."""
 
-    step: int  # of HPO; 0: the SFT adapter, which is there to compare with
+    step: int  # the HPO step; 0 is the SFT adapter, included for comparison
     likeness: float  # R_id, mean cosine
     motion: float  # R_dy, px per frame
     chosen: bool = False
@@ -190,7 +192,7 @@ class Candidate:
 
 @dataclass(frozen=True)
 class FaceClip:
-    """A V_t clip in which HPO follows the person's face. `landmarks` are those of `ScoredClip`, of its first frames."""
+    """An SFT clip (V_t) for HPO's face-identity loss. `landmarks` covers its first frames, as in `ScoredClip`."""
 
     clip_id: str
     latents_uri: str
@@ -200,13 +202,13 @@ class FaceClip:
 
 @dataclass(frozen=True)
 class MetricRow:
-    """One evaluation clip measured by networks that were never optimised against; null where it cannot be measured.
+    """The metrics of one evaluation clip, from networks that training never optimised against.
 
-    Columns of measurements: `magicid.evaluation.metrics`.
+    A metric that cannot be measured is null. `magicid.evaluation.metrics` defines the metrics.
     """
 
     clip_id: str
-    identity_id: str  # whose references it was compared with
+    identity_id: str  # the identity whose reference photos it was compared with
     method: str  # base, sft, hpo or validation; outside a run any name
     prompt: str
     seed: int
@@ -233,7 +235,7 @@ class MetricRow:
     place: float | None = None  # the same for the place
     video_features: list[float] | None = None  # for the Fréchet video distance
     train_seed: int = 0
-    step: int = 0  # training steps behind the clip, all stages together; 0: base model, or not known
+    step: int = 0  # training steps of the clip, all stages together; 0: base model, or not known
     setting: str = ""  # what differs from the method's recipe, as key=value
     base_sha256: str = ""
     adapter_sha256: str = ""
@@ -249,7 +251,7 @@ _ARROW = {str: pa.string(), int: pa.int64(), float: pa.float64(), bool: pa.bool_
 
 
 def _arrow_type(annotation: Any) -> pa.DataType:
-    """The Arrow type of a field annotation: scalars, Optional, list[...] and dict[str, str]."""
+    """Return the Arrow type of a field annotation: a scalar, an Optional, a list or a dict."""
     origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
     if origin in (types.UnionType, typing.Union):
         (inner,) = [a for a in arguments if a is not type(None)]
@@ -263,25 +265,25 @@ def _arrow_type(annotation: Any) -> pa.DataType:
 
 @functools.cache
 def arrow_schema(cls: type) -> pa.Schema:
-    """The Arrow schema of one of the dataclasses above, its fields in order."""
+    """Return the Arrow schema of a row dataclass, with its fields in order."""
     hints = typing.get_type_hints(cls)
     return pa.schema([(f.name, _arrow_type(hints[f.name])) for f in dataclasses.fields(cls)])
 
 
 @functools.cache
 def _columns(cls: type) -> dict[str, bool]:
-    """The fields of a dataclass, in order, and whether each is a mapping."""
+    """Return the field names of a dataclass in order, each with whether it is a mapping."""
     hints = typing.get_type_hints(cls)
     return {f.name: typing.get_origin(hints[f.name]) is dict for f in dataclasses.fields(cls)}
 
 
 def to_row(value: Any) -> dict[str, Any]:
-    """A dataclass as a plain row."""
+    """Convert a dataclass instance to a dict."""
     return {name: getattr(value, name) for name in _columns(type(value))}  # type: ignore[arg-type]
 
 
 def from_row(cls: type[T], row: dict[str, Any]) -> T:
-    """A row as the dataclass; other columns are ignored, absent ones take their default."""
+    """Convert a dict to the dataclass. Unknown columns are ignored, and missing ones take their defaults."""
     values = {}
     for name, is_mapping in _columns(cls).items():  # type: ignore[arg-type]
         if name in row:
@@ -293,5 +295,5 @@ def from_row(cls: type[T], row: dict[str, Any]) -> T:
 
 
 def to_rows(values: Iterable[Any]) -> list[dict[str, Any]]:
-    """Dataclasses as plain rows."""
+    """Convert dataclass instances to dicts."""
     return [to_row(value) for value in values]

@@ -1,4 +1,4 @@
-"""How commands speak to whoever calls them: tables, and errors as one line with exit code 2."""
+"""Terminal output of the commands: tables, and errors as one line with exit code 2."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ if TYPE_CHECKING:
 F = TypeVar("F", bound=Callable[..., Any])
 
 OVERRIDES = {"allow_extra_args": True, "ignore_unknown_options": True}  # recipe keys may follow: --section.key=value
-_PLACES = re.compile(r"[^\s'\"]+/[^\s'\"]+\.\w+|(?<=\brow )\d+")  # photos and rows that reasons name
-STATES = {"error": "red", "warning": "yellow", "ok": "dim"}  # colours of rows that have such a cell
+_PHOTO_OR_ROW = re.compile(r"[^\s'\"]+/[^\s'\"]+\.\w+|(?<=\brow )\d+")  # a photo's path or a row number in a reason
+STATES = {"error": "red", "warning": "yellow", "ok": "dim"}  # the colour of a row that has such a cell
 
 
-def told_plainly(command: F) -> F:
-    """Turns a MagicIDError into one line and exit code 2."""
+def exits_on_error(command: F) -> F:
+    """Make a command print a MagicIDError as one line and exit with code 2."""
 
     @functools.wraps(command)
     def wrapped(*arguments: Any, **options: Any) -> Any:
@@ -37,30 +37,33 @@ def told_plainly(command: F) -> F:
     return wrapped  # type: ignore[return-value]
 
 
+told_plainly = exits_on_error  # its released name
+
+
 def show(heads: list[str], rows: list[list[str]], styles: dict[str, str] | None = None) -> None:
-    """Print a table; rows with a key of `styles` as a cell take that colour."""
+    """Print a table. A row that has a key of `styles` as a cell gets that colour."""
     from rich.console import Console
     from rich.markup import escape
     from rich.table import Table
 
-    drawn = Table(box=None, header_style="bold", pad_edge=False, padding=(0, 3, 0, 0))
+    table = Table(box=None, header_style="bold", pad_edge=False, padding=(0, 3, 0, 0))
     for head in heads:
-        drawn.add_column(head, overflow="fold")
+        table.add_column(head, overflow="fold")
     for row in rows:
         style = next((colour for key, colour in (styles or {}).items() if key in row), None)
-        drawn.add_row(*(escape(cell) for cell in row), style=style)
-    Console(highlight=False).print(drawn)
+        table.add_row(*(escape(cell) for cell in row), style=style)
+    Console(highlight=False).print(table)
 
 
 def by_reason(failed: Iterable[tuple[str, str]], most: int = 10) -> list[list[str]]:
-    """How many failed for which reason, as rows of a table, the most frequent first.
+    """Count failures by reason, and return table rows with the `most` frequent reasons first.
 
     Args:
-        failed: names and reasons. Which person, photo or row a reason names makes no other one of it.
+        failed: (name, reason) pairs. Reasons that differ only in the person, photo or row they name count as one.
     """
     reasons: Counter[str] = Counter()
     for name, reason in failed:
-        parts = _PLACES.sub("…", reason.replace(name, "…")).split("; ")
+        parts = _PHOTO_OR_ROW.sub("…", reason.replace(name, "…")).split("; ")
         reasons["; ".join(dict.fromkeys(parts))] += 1
     rows = [[str(count), reason] for reason, count in reasons.most_common(most)]
     if len(reasons) > most:
@@ -69,5 +72,5 @@ def by_reason(failed: Iterable[tuple[str, str]], most: int = 10) -> list[list[st
 
 
 def show_rejected(rejected: list[Rejected]) -> None:
-    """Print what cannot be used, and why."""
+    """Print a table of the excluded items, with the reason and the next action."""
     show(["cannot be used", "why", "what to do"], [[r.name, r.problem, r.action] for r in rejected])

@@ -35,7 +35,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]
 @pytest.fixture
 def proxy(server: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> Iterator[FaultProxy]:
     """The server behind a proxy; botocore's own tries are turned off, to see ours."""
-    monkeypatch.setattr(storage, "_PAUSE_S", 0.05)
+    monkeypatch.setattr(storage.connection, "_PAUSE_S", 0.05)
     with fault_proxy(server["AWS_ENDPOINT_URL"]) as proxy:
         for name, value in {**server, "AWS_ENDPOINT_URL": proxy.url, "AWS_MAX_ATTEMPTS": "1"}.items():
             monkeypatch.setenv(name, value)
@@ -65,7 +65,7 @@ def test_what_passes_is_tried_again(proxy: FaultProxy, fault: Fault) -> None:
 
 
 def test_tries_are_bounded_and_the_error_says_so(proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(storage, "_TRIES", 3)
+    monkeypatch.setattr(storage.connection, "_MAX_ATTEMPTS", 3)
     proxy.first(1000, refusal(500, "InternalError"))
     with pytest.raises(StorageError, match=r"because of InternalError.*run the same command again"):
         storage.write_bytes(f"{URL}/bounded", b"x")
@@ -102,7 +102,7 @@ def test_what_lasts_is_said_at_once_with_what_to_do(proxy: FaultProxy, fault: tu
 
 def test_a_head_request_that_is_refused_says_what_it_may_be(proxy: FaultProxy) -> None:
     proxy.first(1000, (403, ""))
-    with pytest.raises(StorageError, match="see whether the credentials are still valid"):
+    with pytest.raises(StorageError, match="check whether the credentials are still valid"):
         storage.exists(f"{URL}/hidden")
 
 

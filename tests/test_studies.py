@@ -51,7 +51,7 @@ def test_everything_that_computes_a_result_is_covered(source_names: set[str]) ->
 
 
 def test_code_that_computes_no_result_is_not_covered(source_names: set[str]) -> None:
-    unrelated = ("serve/", "ray_jobs/", "magicid/cli/", "magicid/storage.py", "magicid/world/README.md")
+    unrelated = ("serve/", "ray_jobs/", "magicid/cli/", "magicid/storage/", "magicid/world/README.md")
     assert [name for name in source_names if name.startswith(unrelated)] == []
 
 

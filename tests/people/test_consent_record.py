@@ -340,7 +340,8 @@ def test_a_damaged_event_denies_only_its_person_until_a_grant(run: str) -> None:
 def test_checking_one_person_reads_no_other_persons_events(run: str, monkeypatch: pytest.MonkeyPatch) -> None:
     permission.note(run, [ManifestRow(f"p{n}", [], consent="no" if n % 2 else "yes") for n in range(20)], LIMITS)
     opened, open_fs = [], storage.open_fs
-    monkeypatch.setattr(storage, "open_fs", lambda location: opened.append(location) or open_fs(location))
+    for module in (storage.files, storage.listing):
+        monkeypatch.setattr(module, "open_fs", lambda location: opened.append(location) or open_fs(location))
     assert permission.read(run, only=["p1"]).said("p1") == "no"
     assert [location for location in opened if tombstone("p1") not in location] == [f"{run}/consent"]
     assert storage.list_folder(f"{run}/consent") == ([], ["events", "first-grants"])

@@ -70,6 +70,7 @@ def test_a_failed_write_is_made_up_for(run: Run, monkeypatch: pytest.MonkeyPatch
 
     with monkeypatch.context() as patch:
         patch.setattr(storage, "write_bytes", full)
+        patch.setattr(storage, "write_table", full)
         with pytest.raises(StorageError):
             book.flush()
         with pytest.raises(StorageError):

@@ -1,0 +1,97 @@
+"""Opens file systems, retries their transient errors, and converts all others to StorageError."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TypeVar
+
+import fsspec
+import tenacity
+
+from magicid import extras, storage_errors
+from magicid.errors import StorageError
+from magicid.storage.locations import public_name, public_text
+
+_EXTRAS = {"s3": "s3", "s3a": "s3", "gs": "gcs", "gcs": "gcs"}  # protocol -> the extra that installs it
+_MAX_ATTEMPTS, _MAX_RETRY_S = 5, 60
+_PAUSE_S = 0.5  # the first pause; each further one is twice as long
+_log = logging.getLogger("magicid.storage")
+
+T = TypeVar("T")
+
+
+@contextmanager
+def wrap_storage_errors(verb: str, location: str | Path, action: str) -> Iterator[None]:
+    """Convert any exception in the block into a StorageError that names the location, the verb and the action."""
+    try:
+        yield
+    except StorageError:
+        raise
+    except Exception as error:
+        shown, reason = public_name(location), public_text(str(error)) or type(error).__name__
+        if reason == shown:  # fsspec gives only the URL, and leaves out "403 Forbidden"
+            response = error.__cause__ or error
+            message = getattr(response, "message", "") or type(response).__name__
+            reason = f"{getattr(response, 'status', '')} {message}".strip()
+        problem = f"cannot {verb} {shown}: {reason}"
+        raise StorageError(problem, storage_errors.next_action(error, action)) from error
+
+
+def call_with_retries(verb: str, location: str | Path, action: str, operation: Callable[[], T]) -> T:
+    """Call `operation`, and retry it with growing pauses after a transient error. Raises StorageError."""
+    first_error: list[Exception] = []
+
+    def attempt() -> T:
+        if first_error:
+            raise first_error.pop()
+        return operation()
+
+    with wrap_storage_errors(verb, location, action):
+        try:
+            return operation()  # most calls succeed, and tenacity is slower than a local file operation
+        except Exception as error:
+            first_error.append(error)
+        return _retrying(verb, location)(attempt)
+
+
+def _retrying(verb: str, location: str | Path) -> tenacity.Retrying:
+    def log_attempt(state: tenacity.RetryCallState) -> None:
+        error = state.outcome.exception() if state.outcome else None
+        _log.info("%s %s, attempt %d: %s", verb, public_name(location), state.attempt_number, public_text(str(error)))
+
+    return tenacity.Retrying(
+        retry=tenacity.retry_if_exception(storage_errors.transient),
+        stop=tenacity.stop_after_attempt(_MAX_ATTEMPTS) | tenacity.stop_after_delay(_MAX_RETRY_S),
+        wait=tenacity.wait_exponential(multiplier=_PAUSE_S, max=8) + tenacity.wait_random(0, _PAUSE_S),
+        before_sleep=log_attempt,
+        reraise=True,
+    )
+
+
+def open_fs(location: str | Path) -> tuple[fsspec.AbstractFileSystem, str]:
+    """Return the fsspec file system of a location and the path within it.
+
+    Raises:
+        StorageError: the protocol is unknown, its package is not installed, or it cannot be set up.
+    """
+    protocol = str(location).split("://")[0].split("::")[-1]
+    try:
+        with wrap_storage_errors("open", location, "check the location and the credentials of its storage"):
+            # A cached listing would hide other processes' writes.
+            return fsspec.core.url_to_fs(str(location), use_listings_cache=False)
+    except StorageError as error:
+        if isinstance(error.__cause__, ImportError):
+            extra = _EXTRAS.get(protocol)
+            action = extras.install(extra) if extra else "install the package it names"
+            raise StorageError(error.problem, action) from error.__cause__
+        if isinstance(error.__cause__, ValueError):
+            raise StorageError(error.problem, "use a path, or a URL fsspec knows such as s3:// or gs://") from error
+        raise
+
+
+def is_missing(error: StorageError) -> bool:
+    """Return whether an error means "not found". After any other error it is unknown whether the file exists."""
+    return isinstance(error.__cause__, FileNotFoundError)

@@ -1,0 +1,249 @@
+"""Reads, writes and removes whole files. Every write is atomic."""
+
+from __future__ import annotations
+
+import errno
+import glob
+import os
+import posixpath
+import uuid
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import fsspec
+from fsspec.implementations.local import LocalFileSystem
+
+from magicid import storage_errors
+from magicid.errors import StorageError
+from magicid.storage.connection import call_with_retries, open_fs
+from magicid.storage.hashes import sha256_bytes
+from magicid.storage.locations import join, public_name
+
+_PROBE = ".magicid-write-probe"
+# Object stores have no folders. Creating one would need the permission to create buckets.
+_OBJECT_STORES = frozenset({"s3", "s3a", "gs", "gcs", "abfs", "abfss", "az", "oci", "oss", "r2"})
+_READ_ACTION = "check that the path exists and is readable"
+_WRITE_ACTION = "check free space and write permission, or choose another --out"
+# The fields, besides the size, by which file systems identify a version of a file.
+_VERSION_FIELDS = ("ETag", "etag", "mtime", "blob_id", "modify", "modificationTime", "created")
+_WRITER = "magicid-writer"  # the metadata key that identifies the `create_bytes` call that wrote an object
+# Each store's keyword for a new object's metadata. Only these stores are known to support exclusive creation.
+_METADATA = {"s3": "Metadata", "s3a": "Metadata", "gs": "metadata", "gcs": "metadata", "memory": ""}
+
+
+def exists(location: str | Path) -> bool:
+    """Return whether a file or folder exists. Raises StorageError if the storage cannot be queried."""
+    fs, path = open_fs(location)
+    return call_with_retries("look for", location, _READ_ACTION, lambda: bool(fs.exists(path)))
+
+
+def file_size(location: str | Path) -> int:
+    """Return a file's size in bytes, or 0 if the storage does not report it. Raises StorageError if it is missing."""
+    fs, path = open_fs(location)
+    return call_with_retries("read", location, _READ_ACTION, lambda: int(fs.size(path) or 0))
+
+
+def file_version(location: str | Path) -> str:
+    """Return a string that changes with a file's content: its size and its ETag or modification time.
+
+    Raises:
+        StorageError: the file is missing.
+    """
+    fs, path = open_fs(location)
+    details = call_with_retries("read", location, _READ_ACTION, lambda: fs.info(path))
+    return f"{details['size']} {next((details[name] for name in _VERSION_FIELDS if details.get(name)), '')}"
+
+
+def read_bytes(location: str | Path, first: int | None = None) -> bytes:
+    """Return a file's content, or only its `first` bytes. Raises StorageError if it is missing or unreadable."""
+    fs, path = open_fs(location)
+    return call_with_retries("read", location, _READ_ACTION, lambda: bytes(fs.cat_file(path, end=first)))
+
+
+def write_bytes(location: str | Path, data: bytes) -> str:
+    """Write a file atomically and return its SHA-256. Raises StorageError, for example on a full disk."""
+    fs, path = open_fs(location)
+
+    def write() -> None:
+        if isinstance(fs, LocalFileSystem):
+            with _temporary(path, data) as temporary:
+                os.replace(temporary, path)
+        else:
+            _make_folder(fs, path)
+            with _naming_missing_bucket(fs, path):
+                fs.pipe_file(path, data)
+
+    call_with_retries("write", location, _WRITE_ACTION, write)
+    return sha256_bytes(data)
+
+
+def create_bytes(location: str | Path, data: bytes) -> bool:
+    """Create a file atomically unless it exists, and return whether this call created it.
+
+    Of any number of concurrent callers on any machines, exactly one gets True. Local disks use a hard link, S3 uses
+    `If-None-Match` and GCS uses `ifGenerationMatch`. The result is also True if the write succeeded but its response
+    was lost.
+
+    Raises:
+        StorageError: the file cannot be written, or the storage does not support exclusive creation.
+    """
+    fs, path = open_fs(location)
+    if isinstance(fs, LocalFileSystem):
+        return call_with_retries("write", location, _WRITE_ACTION, lambda: _create_local(path, data))
+    keyword = next((_METADATA[name] for name in _protocols(fs) if name in _METADATA), None)
+    if keyword is None:
+        raise StorageError(
+            f"cannot write {public_name(location)}: {_protocols(fs)[0]} is not known to create files exclusively",
+            "use a local or shared disk, S3 or GCS",
+        )
+    writer = uuid.uuid4().hex
+
+    def create() -> bool:
+        _make_folder(fs, path)
+        try:
+            with _naming_missing_bucket(fs, path):
+                fs.pipe_file(path, data, mode="create", **({keyword: {_WRITER: writer}} if keyword else {}))
+        except Exception as error:
+            if not isinstance(error, FileExistsError) and storage_errors.code(error) != "PreconditionFailed":
+                raise
+            # An earlier attempt of this call may have created it, and lost the response.
+            return bool(keyword) and _metadata(fs, path, keyword).get(_WRITER) == writer
+        return True
+
+    return call_with_retries("write", location, _WRITE_ACTION, create)
+
+
+def upload(file: Path, location: str | Path) -> None:
+    """Upload a local file of any size. Readers never see a partial file. Raises StorageError."""
+    fs, path = open_fs(location)
+
+    def put() -> None:
+        _make_folder(fs, path)
+        with _naming_missing_bucket(fs, path):
+            fs.put_file(str(file), path)
+
+    call_with_retries("write", location, _WRITE_ACTION, put)
+
+
+def download(location: str | Path, file: Path) -> None:
+    """Download a file of any size. The local file appears only when it is complete. Raises StorageError."""
+    fs, path = open_fs(location)
+    partial = file.with_name(f".{file.name}.partial")
+    file.parent.mkdir(parents=True, exist_ok=True)
+    call_with_retries("read", location, _READ_ACTION, lambda: fs.get_file(path, str(partial)))
+    partial.replace(file)
+
+
+def remove(location: str | Path) -> None:
+    """Remove a file, or a folder with its contents. A missing one is ignored.
+
+    Raises StorageError when it cannot be removed.
+    """
+    fs, path = open_fs(location)
+
+    def remove_once() -> None:
+        for attempts_left in reversed(range(10)):
+            if not fs.exists(path):
+                return
+            try:
+                return fs.rm(path, recursive=True)  # type: ignore[no-any-return]
+            except FileNotFoundError:  # another process removes it too, file by file
+                if not attempts_left:
+                    raise
+
+    call_with_retries("remove", location, "check the write permission, or remove it by hand", remove_once)
+
+
+def remove_partials(location: str | Path) -> None:
+    """Remove the temporary files that killed writers left beside a local file. The file itself is kept.
+
+    Raises StorageError when it cannot be removed.
+    """
+    fs, path = open_fs(location)
+    if not isinstance(fs, LocalFileSystem):
+        return
+    pattern = os.path.join(glob.escape(os.path.dirname(path)), f".{glob.escape(os.path.basename(path))}.*.partial")
+    for leftover in glob.glob(pattern):
+        remove(leftover)
+
+
+def check_writable(location: str | Path) -> None:
+    """Write and remove a small probe file. Raises StorageError if the location is not writable."""
+    probe = join(location, f"{_PROBE}-{uuid.uuid4().hex[:8]}")
+    write_bytes(probe, b"probe")
+    remove(probe)
+
+
+def check_creates_once(location: str | Path) -> None:
+    """Check with a probe file that `create_bytes` is exclusive, because some stores ignore the condition.
+
+    Raises:
+        StorageError: the store overwrote the probe, or the location is not writable.
+    """
+    probe = join(location, f"{_PROBE}-{uuid.uuid4().hex[:8]}")
+    once = create_bytes(probe, b"first") and not create_bytes(probe, b"second")
+    remove(probe)
+    if not once:
+        raise StorageError(
+            f"{public_name(location)} writes over a file that must only be created: two drivers could take one run",
+            "use a storage with conditional writes (Amazon S3, GCS, a recent MinIO or Ceph), or a shared disk",
+        )
+
+
+def _protocols(fs: fsspec.AbstractFileSystem) -> tuple[str, ...]:
+    return (fs.protocol,) if isinstance(fs.protocol, str) else tuple(fs.protocol)
+
+
+def _make_folder(fs: fsspec.AbstractFileSystem, path: str) -> None:
+    if _OBJECT_STORES.isdisjoint(_protocols(fs)):
+        fs.makedirs(posixpath.dirname(path), exist_ok=True)
+
+
+@contextmanager
+def _naming_missing_bucket(fs: fsspec.AbstractFileSystem, path: str) -> Iterator[None]:
+    """Report "not found" during a write to an object store as a missing bucket, which GCS does not name."""
+    try:
+        yield
+    except FileNotFoundError as error:
+        if _OBJECT_STORES.isdisjoint(_protocols(fs)):
+            raise
+        raise storage_errors.NoSuchBucket(f"there is no bucket {path.split('/')[0]}") from error
+
+
+def _metadata(fs: fsspec.AbstractFileSystem, path: str, keyword: str) -> dict[str, str]:
+    """Return the metadata that an object was written with."""
+    return dict(fs.metadata(path) if keyword == "Metadata" else fs.info(path).get("metadata") or {})
+
+
+@contextmanager
+def _temporary(path: str, data: bytes) -> Iterator[str]:
+    """Write the data to a temporary sibling of `path`, yield its name, and remove it afterwards."""
+    folder = os.path.dirname(path)
+    os.makedirs(folder, exist_ok=True)
+    temporary = os.path.join(folder, f".{os.path.basename(path)}.{uuid.uuid4().hex[:8]}.partial")
+    try:
+        with open(temporary, "wb") as file:
+            file.write(data)
+            file.flush()
+            os.fsync(file.fileno())
+        yield temporary
+    finally:
+        if os.path.exists(temporary):
+            os.unlink(temporary)
+
+
+def _create_local(path: str, data: bytes) -> bool:
+    with _temporary(path, data) as temporary:
+        try:
+            os.link(temporary, path)
+        except FileExistsError:
+            return os.stat(temporary).st_nlink > 1  # NFS may lose the response to a successful link
+        except OSError as error:
+            if error.errno not in (errno.EPERM, errno.ENOTSUP, errno.ENOSYS, errno.EMLINK):
+                raise
+            raise StorageError(
+                f"cannot write {path}: its file system has no hard links, which exclusive creation needs",
+                "use another disk, NFS, S3 or GCS",
+            ) from error
+    return True
