@@ -1,7 +1,7 @@
-"""Floating-point operations of a recipe's clips and training steps, counted from the sizes of its video model.
+"""Counts the floating-point operations of a recipe's clips and training steps from the video model's sizes.
 
-Nothing is loaded and nothing needs to be there: without a model folder the published sizes count. Left out are the
-autoencoder, the text encoders, the reward models and the LoRA's own products (under 1 % of a step).
+No model is loaded. The count leaves out the VAE, the text encoders, the reward models and the LoRA's own products
+(under 1 % of a step).
 """
 
 from __future__ import annotations
@@ -15,18 +15,18 @@ from magicid.planning.sizes import sizes as sizes  # released under this module'
 from magicid.recipe import Recipe
 from magicid.video_models.base import Flops
 
-# The backward pass of attention against its forward: five products to two, since the scores are not kept but made again
+# Attention's backward pass takes five matrix products to its forward pass's two, because it recomputes the scores
 # (FlashAttention-2, arXiv 2307.08691, section 4.1).
 ATTENTION_BACKWARD = 2.5
 
 
 def training_flops(forward: Flops, *, checkpointing: bool) -> float:
-    """Forward and backward pass of a clip through a frozen transformer with a LoRA.
+    """Return the FLOPs of one clip's forward and backward pass through a frozen transformer with a LoRA.
 
-    A frozen layer gets no gradient of its weights, so its backward pass is as dear as its forward.
+    A frozen linear layer needs no weight gradient, so its backward pass costs as much as its forward pass.
 
     Args:
-        checkpointing: the forward is computed again on the way back.
+        checkpointing: whether gradient checkpointing repeats the forward pass.
     """
     forwards = 2 if checkpointing else 1
     return forwards * forward.total + forward.linear + ATTENTION_BACKWARD * forward.attention
@@ -34,44 +34,47 @@ def training_flops(forward: Flops, *, checkpointing: bool) -> float:
 
 @dataclass(frozen=True)
 class Costs:
-    """FLOPs of the pieces that a run is made of, by recipe and sizes."""
+    """The FLOPs of a run's units of work, for one recipe and model size."""
 
     recipe: Recipe
     sizes: Sizes
 
     def forward(self, frames: int = 0) -> Flops:
-        """One forward of one clip of so many frames; 0: the recipe's."""
+        """Return the FLOPs of one forward pass over a clip with so many frames (0: the recipe's)."""
         return self.sizes.model.forward_flops(self.sizes.transformer, *self.sizes.tokens(self.recipe, frames))
 
     def clip(self, kind: str = schema.EVALUATION_CLIP) -> float:
-        """A sampled clip: with true classifier-free guidance every step is two forwards."""
+        """Return the FLOPs of sampling one clip. Classifier-free guidance takes two forward passes per step."""
         sampling = self.recipe.sampling
         forwards = 2 if video_models.get(self.recipe.backbone.kind).uses_negative(sampling) else 1
         return sampling_steps(self.recipe, kind) * forwards * self.forward().total
 
     def sft_step(self) -> float:
-        """A step of SFT, all of its batch, on average."""
+        """Return the mean FLOPs of one SFT step over its whole batch."""
         sft, checkpointing = self.recipe.sft, self.recipe.trainer.gradient_checkpointing
         clip, picture = (training_flops(self.forward(n), checkpointing=checkpointing) for n in (sft.frames, 1))
         return sft.batch_size * ((1 - sft.pictures) * clip + sft.pictures * picture)
 
     def hpo_step(self) -> float:
-        """A step of HPO, all of its batch, where the reference's errors are known: winner, loser, and where a face is
-        followed the clip for it, which the reference sees too. The mean of all experts, of which one follows faces."""
-        one = training_flops(self.forward(), checkpointing=self.recipe.trainer.gradient_checkpointing)
+        """Return the FLOPs of one HPO step over its whole batch, when the reference's errors are cached.
+
+        A step trains on the winner and the loser. The face-identity loss adds one training pass and one reference
+        pass, for only one of the experts; the result is the mean over the experts.
+        """
+        training_pass = training_flops(self.forward(), checkpointing=self.recipe.trainer.gradient_checkpointing)
         experts = len(video_models.get(self.recipe.backbone.kind).experts)
-        followed = (one + self.forward().total) / experts if self.recipe.hpo.likeness else 0.0
-        return self.recipe.hpo.batch_size * (2 * one + followed)
+        face_loss = (training_pass + self.forward().total) / experts if self.recipe.hpo.likeness else 0.0
+        return self.recipe.hpo.batch_size * (2 * training_pass + face_loss)
 
     def reference_errors(self) -> float:
-        """The reference's errors of a pair under one draw, which are computed once and kept."""
+        """Return the FLOPs of the reference's errors for one pair and noise draw, which are then cached."""
         return 2 * self.forward().total
 
 
 def new_draws(recipe: Recipe) -> int:
-    """How often HPO meets a pair under a draw that it has not met, where selection finds as many pairs as it may.
+    """Return how many distinct (pair, noise draw) combinations HPO visits if selection finds the maximum of pairs.
 
-    Pairs are visited as `magicid.training.pairs.PairOrder` has it, each with `hpo.noise_draws` draws in turn.
+    Pairs are visited in the order of `magicid.training.pairs.PairOrder`, each cycling through `hpo.noise_draws` draws.
     """
     hpo, selection = recipe.hpo, recipe.selection
     visits = hpo.steps * hpo.batch_size
@@ -79,5 +82,5 @@ def new_draws(recipe: Recipe) -> int:
     if not hpo.noise_draws or not static + dynamic:
         return visits
     share = static / (static + dynamic)
-    of_static = int(visits * (min(share, hpo.static_share) if static and dynamic else share))
-    return min(of_static, static * hpo.noise_draws) + min(visits - of_static, dynamic * hpo.noise_draws)
+    static_visits = int(visits * (min(share, hpo.static_share) if static and dynamic else share))
+    return min(static_visits, static * hpo.noise_draws) + min(visits - static_visits, dynamic * hpo.noise_draws)

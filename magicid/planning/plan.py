@@ -1,7 +1,7 @@
-"""What a run costs before it begins: GPU-hours of each stage, for a person and for many, and what memory it takes.
+"""Estimates a run's cost before it starts: GPU-hours for each stage and person, and memory for each process.
 
-Operations are counted (costs.py); seconds are those of a card that reaches a stated share of its peak, which
-`magicid rehearse` measures. Loading, the autoencoder and the reward models come on top.
+Times are FLOP counts (costs.py) divided by a stated fraction of the GPU's peak speed, which `magicid rehearse` can
+measure. They leave out model loading, the VAE and the reward models.
 """
 
 from __future__ import annotations
@@ -20,24 +20,24 @@ from magicid.planning.memory import MemoryNeed
 from magicid.recipe import Recipe
 from magicid.recipe.needed import needs_base
 
-SHARE = 0.4  # of the card's peak; a choice that large trainings reach, to be replaced by a measured one
+SHARE = 0.4  # the assumed fraction of the GPU's peak speed, which is typical of large training jobs
 # HunyuanVideo with a first-block cache, by huggingface.co/docs/diffusers/optimization/para_attn: 2271 s instead of 3676
 CACHE_FACTOR = 1.62
-SFT, HPO, CLIPS = "sft", "hpo", "GenerateClips"  # what the ledger counts device-seconds under
+SFT, HPO, CLIPS = "sft", "hpo", "GenerateClips"  # the ledger's categories of device-seconds
 PERSON, EVALUATION, CLASS_WORD = "person", "evaluation", "class word"
 VALIDATION = "choice of the best adapter"
 
 
 @dataclass(frozen=True)
 class Stage:
-    """One kind of work of a run.
+    """One kind of work in a run.
 
     Attributes:
-        amount: how much of it, for people.
-        flops: all of it.
-        gpus: among how many GPUs it can be divided.
-        busy: what the ledger counts it under: SFT, HPO or CLIPS.
-        per: PERSON; EVALUATION: of a person too, but a run can do without; CLASS_WORD: shared by its people.
+        amount: its size in words, such as "36 clips".
+        flops: its total FLOPs.
+        gpus: the most GPUs that can share it.
+        busy: the ledger's category for it: SFT, HPO or CLIPS.
+        per: PERSON; EVALUATION, which is per person but optional; or CLASS_WORD, which people of one class word share.
     """
 
     name: str
@@ -48,12 +48,12 @@ class Stage:
     per: str
 
     def hours(self, speed: float) -> float:
-        """GPU-hours at so many FLOPs a second."""
+        """Return the GPU-hours at a speed in FLOPs per second."""
         return self.flops / speed / 3600
 
 
 def stages(recipe: Recipe, costs: Costs) -> list[Stage]:
-    """The work for one person and one class word, in the order of a run."""
+    """Return the work for one person and one class word, in the order in which it runs."""
     sft, hpo, evaluation = recipe.sft, recipe.hpo, recipe.evaluation
     experts = len(video_models.get(recipe.backbone.kind).experts)  # each is trained for all steps
 
@@ -65,31 +65,31 @@ def stages(recipe: Recipe, costs: Costs) -> list[Stage]:
         return Stage(name, amount, flops, batch_size / -(-batch_size // workers), busy, PERSON)
 
     base = recipe.repository.base_clips if hpo.steps and needs_base(recipe.selection) else 0
-    found = clips("clips of the base model", base, CLASS_WORD, schema.BASE_CLIP)
-    found.append(training("SFT", f"{sft.steps} steps", experts * sft.steps * costs.sft_step(), sft.batch_size, SFT))
+    work = clips("clips of the base model", base, CLASS_WORD, schema.BASE_CLIP)
+    work.append(training("SFT", f"{sft.steps} steps", experts * sft.steps * costs.sft_step(), sft.batch_size, SFT))
     if hpo.steps:
-        found += clips("clips of the SFT model", recipe.repository.trained_clips, PERSON, schema.TRAINED_CLIP)
+        work += clips("clips of the SFT model", recipe.repository.trained_clips, PERSON, schema.TRAINED_CLIP)
         flops = experts * (hpo.steps * costs.hpo_step() + new_draws(recipe) * costs.reference_errors())
-        found.append(training("HPO", f"{hpo.steps} steps", flops, hpo.batch_size, HPO))
-        if hpo.validate_every:  # of several experts only the last adapter can make clips
+        work.append(training("HPO", f"{hpo.steps} steps", flops, hpo.batch_size, HPO))
+        if hpo.validate_every:  # with several experts, only the final adapter can generate clips
             kept = 1 if experts > 1 else -(-hpo.steps // hpo.validate_every)
-            found += clips(VALIDATION, kept * hpo.validation_clips, PERSON, schema.CANDIDATE_CLIP)
+            work += clips(VALIDATION, kept * hpo.validation_clips, PERSON, schema.CANDIDATE_CLIP)
     if evaluation.clips and evaluation.identity and recipe.prompts.heldout:
         adapters = 2 if hpo.steps else 1
-        if evaluation.every:  # those that training kept on its way
+        if evaluation.every:  # intermediate adapters
             adapters += sum((steps - 1) // evaluation.every for steps in (sft.steps, hpo.steps) if steps)
-        found += clips("evaluation of the adapters", adapters * evaluation.clips, EVALUATION)
-        found += clips("evaluation of the base model", evaluation.clips, CLASS_WORD)
-    return found
+        work += clips("evaluation of the adapters", adapters * evaluation.clips, EVALUATION)
+        work += clips("evaluation of the base model", evaluation.clips, CLASS_WORD)
+    return work
 
 
 @dataclass(frozen=True)
 class Plan:
-    """A recipe on one kind of card.
+    """The cost of a recipe on one GPU model.
 
     Attributes:
         source: where the model's sizes were read.
-        share: of the card's peak that is reached.
+        share: the assumed fraction of the GPU's peak speed.
         memory: process -> its estimated memory with the settings that are chosen for the GPU.
         job, endpoint: those settings, for the job and for a serving replica.
     """
@@ -104,44 +104,45 @@ class Plan:
     endpoint: fitting.Fit | None = None
 
     def hours(self, *per: str) -> float:
-        """GPU-hours of the stages that count so: PERSON, EVALUATION, CLASS_WORD."""
+        """Return the GPU-hours of the stages of the given kinds: PERSON, EVALUATION or CLASS_WORD."""
         return sum(stage.hours(self.speed) for stage in self.stages if stage.per in per)
 
     @property
     def speed(self) -> float:
-        """FLOPs a second."""
+        """The assumed speed in FLOPs per second."""
         return self.share * self.card.tflops * 1e12
 
     def with_cache(self) -> Plan:
-        """The same with `backbone.cache = "first-block"`, by its published factor, not by counting."""
+        """Return the plan with `backbone.cache = "first-block"`, using its published speed-up."""
         stages = [
             replace(stage, flops=stage.flops / CACHE_FACTOR) if stage.busy == CLIPS else stage for stage in self.stages
         ]
         return replace(self, stages=stages)
 
     def total(self, people: int) -> float:
-        """GPU-hours of so many people who share a class word, evaluation included."""
+        """Return the GPU-hours for so many people who share a class word, including the evaluation."""
         return people * self.hours(PERSON, EVALUATION) + self.hours(CLASS_WORD)
 
     def hours_on(self, gpus: int, people: int) -> float:
-        """Hours until the last of them is done, at least: all GPUs busy, but one person's stages one after another.
+        """Return a lower bound on the hours until all people are finished on so many GPUs.
 
-        Where the recipe limits slots or generators, no more GPUs than these train or make clips.
+        It assumes that all GPUs are busy, that one person's stages run in sequence, and that the recipe's limits on
+        slots and generators apply.
         """
-        least = [
+        bounds = [
             sum(stage.hours(self.speed) / min(gpus, stage.gpus) for stage in self.stages),
             self.total(people) / gpus,
         ]
         resources, clips = self.recipe.resources, self.person_seconds()[CLIPS] / 3600
         if resources.slots:
             training = self.hours(PERSON, EVALUATION) - clips
-            least.append(people * training / (resources.slots * resources.workers_per_slot))
+            bounds.append(people * training / (resources.slots * resources.workers_per_slot))
         if resources.generator.max_size:
-            least.append((people * clips + self.hours(CLASS_WORD)) / resources.generator.max_size)
-        return max(least)
+            bounds.append((people * clips + self.hours(CLASS_WORD)) / resources.generator.max_size)
+        return max(bounds)
 
     def person_seconds(self) -> dict[str, float]:
-        """GPU-seconds of one person, evaluation included, by what the ledger counts them under."""
+        """Return one person's GPU-seconds, including the evaluation, by the ledger's categories."""
         seconds = dict.fromkeys((SFT, HPO, CLIPS), 0.0)
         for stage in self.stages:
             if stage.per != CLASS_WORD:
@@ -149,9 +150,9 @@ class Plan:
         return seconds
 
     def clip_seconds(self) -> float:
-        """GPU-seconds of one clip; infinite where none is made."""
-        made = [3600 * stage.hours(self.speed) / stage.gpus for stage in self.stages if stage.busy == CLIPS]
-        return made[0] if made else math.inf
+        """Return the GPU-seconds of one clip, or infinity if the run generates none."""
+        seconds = [3600 * stage.hours(self.speed) / stage.gpus for stage in self.stages if stage.busy == CLIPS]
+        return seconds[0] if seconds else math.inf
 
     def fits(self, need: MemoryNeed) -> str:
         """Return "yes" if a process fits on the GPU, and otherwise "no"."""
@@ -169,14 +170,16 @@ def plan(
     Raises:
         BackboneError: a model folder exists, but its sizes cannot be read.
     """
-    found = sizes(recipe)
-    job, endpoint = fitting.fit_job_and_endpoint(recipe, found, card.gib, explicit)
+    model_sizes = sizes(recipe)
+    job, endpoint = fitting.fit_job_and_endpoint(recipe, model_sizes, card.gib, explicit)
     needs = {**job.needs, **endpoint.needs}
-    return Plan(recipe, found.source, stages(recipe, Costs(recipe, found)), card, share, needs, job, endpoint)
+    return Plan(
+        recipe, model_sizes.source, stages(recipe, Costs(recipe, model_sizes)), card, share, needs, job, endpoint
+    )
 
 
 def of_run(recipe: Recipe) -> Plan | None:
-    """The plan that a run is compared with: None where it asks for no GPU, or its model does not tell its sizes."""
+    """Return the plan to compare a run with, or None if it uses no GPU or its model sizes are unreadable."""
     if not recipe.resources.worker_gpus:
         return None
     try:
@@ -186,24 +189,24 @@ def of_run(recipe: Recipe) -> Plan | None:
 
 
 def sentence(planned: Plan) -> str:
-    """The sum in one line."""
+    """Summarise the plan's GPU-hours in one line."""
     hours, once = planned.hours(PERSON, EVALUATION), planned.hours(CLASS_WORD)
     return (
-        f"about {hours:.3g} {planned.card.title}-hours for each person and {once:.2g} for each class word, counted at "
-        f"{planned.share:.0%} of the card's peak; `magicid plan` tells them by stage"
+        f"about {hours:.3g} {planned.card.title}-hours for each person and {once:.2g} for each class word, estimated at "
+        f"{planned.share:.0%} of the GPU's peak speed; `magicid plan` lists them by stage"
     )
 
 
 def to_json(planned: Plan, people: int, gpus: int) -> dict[str, Any]:
-    """The plan as plain values, for scripts. Keys stay; new ones may come.
+    """Return the plan as JSON values for scripts. Keys are never removed, but new ones may be added.
 
     recipe, sizes     its name; where the model's sizes were read
-    gpu, share        {name, tflops, gib}; share of that peak that is counted with
+    gpu, share        {name, tflops, gib}; the assumed fraction of that peak
     stages            [{name, amount, per, busy_with, flops, gpu_hours}]; per: person, evaluation, class word
-    gpu_hours         {person, evaluation, class_word, all}; all: of `people` who share a class word
+    gpu_hours         {person, evaluation, class_word, all}; all is for `people` who share a class word
     gpu_hours_cached  the same with `backbone.cache`, by its published factor
     people, gpus      as asked
-    hours             until all are done on so many GPUs, at least
+    hours             a lower bound on the time until all are finished on so many GPUs
     memory_gib        process -> estimated GPU memory with the chosen settings
     host_memory_gib   process -> estimated host memory
     fits              process -> whether it fits on the GPU: yes or no

@@ -1,4 +1,4 @@
-"""A video model at its real size whose weights are random: for measuring time and memory, not for pictures."""
+"""A full-size video model with random weights, for measuring time and memory."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from magicid.recipe import Recipe
 
 
 class RandomBackbone(PipelineBackbone):
-    """A backbone that is made on its device and read from nowhere. It has no text encoders.
+    """A backbone that is created on its device without reading any file. It has no text encoders.
 
     Args:
-        sizes: the configurations of transformer and VAE.
-        parts: `transformer`, `vae`; the others have a configuration and no memory.
+        sizes: the configurations of the transformer and the VAE.
+        parts: `transformer`, `vae` or both. The other part has a configuration but no weights.
         only_clips: see `load_backbone`.
     """
 
@@ -34,22 +34,24 @@ class RandomBackbone(PipelineBackbone):
         self.base_sha256, self._texts, self._unmerged = "", {}, {}
         dtypes = part_dtypes(self.model, self.dtype)
         self.pipeline = SimpleNamespace(
-            transformer=self._made("transformer", self.model.transformer, sizes.transformer, self.dtype),
-            vae=self._made("vae", self.model.vae, sizes.vae, dtypes.get("vae", self.dtype)),
+            transformer=self._create("transformer", self.model.transformer, sizes.transformer, self.dtype),
+            vae=self._create("vae", self.model.vae, sizes.vae, dtypes.get("vae", self.dtype)),
         )
         self.model.prepare(self.pipeline)
+        if recipe.backbone.tile_vae:
+            self.pipeline.vae.enable_tiling()
         if "transformer" in parts:
             faster.apply(self.pipeline.transformer, recipe.backbone, only_clips=only_clips)
 
-    def _made(self, part: str, name: str, configuration: Mapping[str, Any], dtype: torch.dtype) -> nn.Module:
-        cls, usual = getattr(diffusers, name), torch.get_default_dtype()
+    def _create(self, part: str, name: str, configuration: Mapping[str, Any], dtype: torch.dtype) -> nn.Module:
+        cls, default_dtype = getattr(diffusers, name), torch.get_default_dtype()
         torch.set_default_dtype(dtype)
         try:
             with torch.device(self.device if part in self.parts else "meta"):
                 module: nn.Module = cls.from_config(dict(configuration))
         finally:
-            torch.set_default_dtype(usual)
-        for key, parameter in module.named_parameters():  # as `from_pretrained` has it
+            torch.set_default_dtype(default_dtype)
+        for key, parameter in module.named_parameters():  # as `from_pretrained` does
             if set(key.split(".")) & set(cls._keep_in_fp32_modules or ()):
                 parameter.data = parameter.data.float()
         return module.eval().requires_grad_(False)

@@ -1,12 +1,12 @@
-"""Each stage of a run once at its real size with random weights: the first thing to run on a machine with a GPU.
+"""Runs each stage once at full size with random weights, to measure a new GPU before any download.
 
-    transformer   a forward of one clip, as sampling has 50 of
-    vae           a photo's clip encoded, a clip decoded
-    sft           a step of SFT
-    hpo           a step of HPO on a pair that it has not seen, reference errors included
+    transformer   one forward pass over a clip, of the 50 or more that sampling takes
+    vae           encoding and decoding one clip
+    sft           one SFT step
+    hpo           one HPO step on a new pair, including the reference's errors
 
-Each part has a process of its own (`rehearsal_parts`): one that takes more memory than there is ends alone. Needed are
-torch, diffusers, peft and small packages; no Ray, DeepSpeed, weights or network.
+Each part runs in its own process (`rehearsal_parts`), so that running out of memory ends only that part. A rehearsal
+needs torch, diffusers and peft, but no Ray, DeepSpeed, weights or network.
 """
 
 from __future__ import annotations
@@ -25,28 +25,28 @@ from magicid.recipe import Recipe
 __all__ = ["PARTS", "Row", "hours_of_a_person", "keep", "prepare", "read", "rehearse"]
 
 PARTS = ("transformer", "vae", "sft", "hpo")
-_BUSY = {"transformer": plan.CLIPS, "sft": plan.SFT, "hpo": plan.HPO}  # part -> the stages that go at its speed
+_BUSY = {"transformer": plan.CLIPS, "sft": plan.SFT, "hpo": plan.HPO}  # part -> the stages that run at its speed
 
 
 def rehearse(part: str, recipe: Recipe) -> Row:
-    """Measure one of PARTS in a new process. One that runs out of memory is a row with a problem."""
+    """Measure one of PARTS in a new process. If it runs out of memory, the row's `problem` says so."""
     with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("spawn")) as pool:
         try:
             return pool.submit(_measure, part, recipe.model_dump(mode="json")).result()
-        except BrokenProcessPool:  # Linux ends a process that takes the machine's last memory
+        except BrokenProcessPool:  # Linux kills a process that exhausts the host's memory
             why = "its process was ended from outside, most likely for want of memory"
             return Row(part, (recipe.name, recipe.content_sha256), "", problem=why)
 
 
 def _measure(part: str, recipe: dict[str, Any]) -> Row:
-    os.environ.setdefault("KINETO_LOG_LEVEL", "99")  # torch's profiler says on every CPU that it has no GPU
-    from magicid.planning.rehearsal_parts import measure  # torch, in the new process only
+    os.environ.setdefault("KINETO_LOG_LEVEL", "99")  # silence the profiler's warning that there is no GPU
+    from magicid.planning.rehearsal_parts import measure  # imports torch, so only in the new process
 
     return measure(part, Recipe.model_validate(recipe))
 
 
 def hours_of_a_person(recipe: Recipe, rows: list[Row]) -> float | None:
-    """On one device at the speeds of the newest rows, evaluation included; None until all parts were measured."""
+    """Return one person's hours, including the evaluation, at the latest measured speeds; None if one is missing."""
     speeds = {
         _BUSY[row.part]: row.tflops * 1e12
         for row in rows

@@ -1,7 +1,6 @@
-"""The parts of a rehearsal, measured in this process.
+"""Measures the parts of a rehearsal in this process.
 
-A GPU runs the whole model. A CPU runs one block of each kind on a clip that is small enough for it, and the rest is
-extrapolated by the number of operations.
+A GPU runs the whole model. A CPU runs one block of each kind on a small clip, and the time is extrapolated by FLOPs.
 """
 
 from __future__ import annotations
@@ -33,24 +32,24 @@ from magicid.training.likeness import Followed, Likeness, OwnClip
 from magicid.training.pairs import PairTensors
 from magicid.training.sft import first_frames, train_sft
 
-_CPU_FLOPS = 2e12  # of one part: half a minute of two cores
-_VAE_FLOPS = 6e7  # a pixel of a frame, there and back, roughly: only to choose what a CPU runs
+_CPU_FLOPS = 2e12  # per part: half a minute on two cores
+_VAE_FLOPS = 6e7  # roughly, to encode and decode one pixel of a frame; only used to size the CPU's clip
 _SDPA = "aten::_scaled_dot_product_"
 
 Call = Callable[[int], tuple[float, float]]
-"""Latent frames -> (seconds, FLOPs)."""
+"""Runs a part on so many latent frames, and returns its seconds and FLOPs."""
 
 
 def measure(part: str, recipe: Recipe) -> Row:
-    """Run a part once and say what it took; too little memory is a row with a problem."""
+    """Run a part once and return its measurements. If it runs out of memory, the row's `problem` says so."""
     on_gpu = torch.cuda.is_available()
     device = torch.device("cuda" if on_gpu else "cpu")
-    sft = recipe.sft.model_copy(update={"pictures": 0.0})  # the dearer kind of step is measured
-    whole = Costs(recipe.model_copy(update={"sft": sft}), sizes(recipe))
-    runs = whole if on_gpu else _for_cpu(part, whole)
-    row = Row(part, (recipe.name, recipe.content_sha256), _name(device), _how_much(runs, whole))
+    sft = recipe.sft.model_copy(update={"pictures": 0.0})  # the more expensive kind of step is measured
+    full_costs = Costs(recipe.model_copy(update={"sft": sft}), sizes(recipe))
+    reduced_costs = full_costs if on_gpu else _for_cpu(part, full_costs)
+    row = Row(part, (recipe.name, recipe.content_sha256), _name(device), _describe_reduction(reduced_costs, full_costs))
     try:
-        call, frames = _PARTS[part](runs, device)
+        call, frames = _PARTS[part](reduced_costs, device)
         if on_gpu:
             call(2)  # libraries load their kernels at the first call
             torch.cuda.reset_peak_memory_stats()
@@ -63,7 +62,7 @@ def measure(part: str, recipe: Recipe) -> Row:
     names = {event.name for event in profiler.events() or () if event.name.startswith(_SDPA)}
     return replace(
         row,
-        seconds=seconds * _work(part, whole) / _work(part, runs),
+        seconds=seconds * _part_flops(part, full_costs) / _part_flops(part, reduced_costs),
         measured_s=seconds,
         tflops=flops / seconds / 1e12,
         peak_gib=_peak_gib(on_gpu),
@@ -71,8 +70,8 @@ def measure(part: str, recipe: Recipe) -> Row:
     )
 
 
-def _work(part: str, costs: Costs) -> float:
-    """FLOPs of a part; the autoencoder's only in proportion."""
+def _part_flops(part: str, costs: Costs) -> float:
+    """Return a part's FLOPs. The VAE's value is only proportional to them."""
     if part == "transformer":
         return costs.forward().total
     if part == "sft":
@@ -83,15 +82,15 @@ def _work(part: str, costs: Costs) -> float:
     return _VAE_FLOPS * sampling.frames * sampling.height * sampling.width
 
 
-def _for_cpu(part: str, whole: Costs) -> Costs:
-    """The part in float32, and in such a size that a CPU ends it."""
-    recipe = whole.recipe
+def _for_cpu(part: str, full_costs: Costs) -> Costs:
+    """Reduce a part to float32 and to a size that a CPU finishes in about half a minute."""
+    recipe = full_costs.recipe
     backbone = recipe.backbone.model_copy(update={"dtype": "float32"})
     trainer = recipe.trainer.model_copy(update={"precision": "float32"})
     recipe = recipe.model_copy(update={"backbone": backbone, "trainer": trainer})
-    if _work(part, whole) <= _CPU_FLOPS:
-        return Costs(recipe, whole.sizes)
-    cut = whole.sizes
+    if _part_flops(part, full_costs) <= _CPU_FLOPS:
+        return Costs(recipe, full_costs.sizes)
+    cut = full_costs.sizes
     if part != "vae":
         blocks = dict.fromkeys(video_models.get(backbone.kind).blocks, 1)
         cut = replace(cut, transformer={**cut.transformer, **blocks})
@@ -101,29 +100,31 @@ def _for_cpu(part: str, whole: Costs) -> Costs:
         height, width = (max(32, int(side * length) // 16 * 16) for length in (sampling.height, sampling.width))
         clip = sampling.model_copy(update={"frames": frames, "height": height, "width": width})
         costs = Costs(recipe.model_copy(update={"sampling": clip}), cut)
-        if _work(part, costs) <= _CPU_FLOPS:
+        if _part_flops(part, costs) <= _CPU_FLOPS:
             break
     return costs
 
 
-def _how_much(runs: Costs, whole: Costs) -> str:
-    """What is run of the whole; "" for all."""
-    told = []
-    for key in video_models.get(whole.recipe.backbone.kind).blocks:
-        some, all_of_them = runs.sizes.transformer[key], whole.sizes.transformer[key]
-        if some != all_of_them:
-            told.append(f"{key} {some} of {all_of_them}")
-    clips = [f"{s.frames} x {s.height} x {s.width}" for s in (runs.recipe.sampling, whole.recipe.sampling)]
+def _describe_reduction(reduced_costs: Costs, full_costs: Costs) -> str:
+    """Describe the reduced size that runs, or return "" for the full size."""
+    reductions = []
+    for key in video_models.get(full_costs.recipe.backbone.kind).blocks:
+        reduced, full = reduced_costs.sizes.transformer[key], full_costs.sizes.transformer[key]
+        if reduced != full:
+            reductions.append(f"{key} {reduced} of {full}")
+    clips = [
+        f"{s.frames} x {s.height} x {s.width}" for s in (reduced_costs.recipe.sampling, full_costs.recipe.sampling)
+    ]
     if clips[0] != clips[1]:
-        told.append(f"{clips[0]} of {clips[1]}")
-    return ", ".join(told)
+        reductions.append(f"{clips[0]} of {clips[1]}")
+    return ", ".join(reductions)
 
 
 # ---- the parts ---------------------------------------------------------------------------------------------------
 
 
 def _transformer(costs: Costs, device: torch.device) -> tuple[Call, int]:
-    """One forward as in sampling."""
+    """Prepare one forward pass, as in sampling."""
     backbone = RandomBackbone(costs.recipe, costs.sizes, parts=("transformer",), device=device, only_clips=True)
     text, guidance = _text(costs, device), costs.recipe.sampling.guidance_scale
 
@@ -140,7 +141,7 @@ def _transformer(costs: Costs, device: torch.device) -> tuple[Call, int]:
 
 
 def _vae(costs: Costs, device: torch.device) -> tuple[Call, int]:
-    """A clip encoded and decoded."""
+    """Prepare the encoding and decoding of one clip."""
     backbone = RandomBackbone(costs.recipe, costs.sizes, parts=("vae",), device=device)
     sampling, step = costs.recipe.sampling, costs.sizes.temporal
 
@@ -154,7 +155,7 @@ def _vae(costs: Costs, device: torch.device) -> tuple[Call, int]:
 
 
 def _sft(costs: Costs, device: torch.device) -> tuple[Call, int]:
-    """One step of SFT, timed by the training loop itself."""
+    """Prepare one SFT step, which the training loop times itself."""
     backbone, engine = _trainer(costs, device)
     recipe, text = costs.recipe, _text(costs, torch.device("cpu"))
     settings = recipe.sft.model_copy(update={"steps": 1})
@@ -162,58 +163,58 @@ def _sft(costs: Costs, device: torch.device) -> tuple[Call, int]:
     def call(frames: int) -> tuple[float, float]:
         clip = first_frames(torch.randn(_shape(backbone, frames)), settings.frames)
         done = train_sft(engine, backbone, {"photo": clip}, {"photo": text}, settings, recipe.trainer)
-        return 1 / done.history[-1]["steps_per_second"], _work("sft", costs)
+        return 1 / done.history[-1]["steps_per_second"], _part_flops("sft", costs)
 
     return call, backbone.latent_shape()[1]
 
 
 def _onednn(clip: list[int], weight: list[int], *rest: object, out_shape: list[int], **named: object) -> int:
-    """FLOPs of a convolution that a CPU gives to oneDNN, which torch's counter does not know."""
+    """Return the FLOPs of a oneDNN convolution, which torch's FLOP counter does not know."""
     return conv_flop_count(clip, weight, out_shape)
 
 
 @dataclass(frozen=True)
 class _RandomPairs:
-    """As many pairs as a step takes, all new."""
+    """One batch of random preference pairs."""
 
     costs: Costs
     shape: tuple[int, ...]
 
     @property
     def kinds(self) -> dict[str, str]:
-        """All of one kind."""
+        """The kind of each pair, by its id."""
         return {f"pair {number}": "P_dy" for number in range(self.costs.recipe.hpo.batch_size)}
 
     @property
     def sha256(self) -> str:
-        """Nothing is resumed."""
+        """An empty hash, because a rehearsal never resumes."""
         return ""
 
     def __getitem__(self, pair_id: str) -> PairTensors:
-        """Two random clips."""
+        """Return a pair of random latents."""
         winner, loser = torch.randn(self.shape), torch.randn(self.shape)
         return PairTensors(pair_id, "P_dy", winner, loser, _text(self.costs, torch.device("cpu")))
 
 
 class _RandomRecogniser:
-    """As quick as a real one, and as wrong: what a face costs is its decoding."""
+    """A stand-in for the face recogniser. Decoding the face dominates the cost of the face-identity loss."""
 
     def region(self, landmarks_N52: np.ndarray) -> tuple[float, float, float, float]:
-        """The box around the landmarks."""
+        """Return the bounding box of the landmarks."""
         points = landmarks_N52.reshape(-1, 2)
         return (*points.min(0).tolist(), *points.max(0).tolist())
 
     def align(self, pictures_NCHW: Tensor, landmarks_N52: np.ndarray) -> Tensor:
-        """The whole pictures, small."""
+        """Return the whole pictures, reduced to 16x16."""
         return F.adaptive_avg_pool2d(pictures_NCHW, 16)
 
     def embed_crops(self, crops_NCHW: Tensor) -> Tensor:
-        """Their pixels."""
+        """Return the pixels as the embedding."""
         return crops_NCHW.flatten(1)
 
 
-def _followed(costs: Costs, device: torch.device, latents: torch.Size) -> Followed | None:
-    """A random clip with a face of 224 px in its ninth frame."""
+def _face_loss_inputs(costs: Costs, device: torch.device, latents: torch.Size) -> Followed | None:
+    """Return inputs for the face-identity loss: a random clip with a face of 224 px in its ninth frame."""
     if not costs.recipe.hpo.likeness:
         return None
     autoencoder = RandomBackbone(costs.recipe, costs.sizes, parts=("vae",), device=device)
@@ -224,7 +225,7 @@ def _followed(costs: Costs, device: torch.device, latents: torch.Size) -> Follow
 
 
 def _hpo(costs: Costs, device: torch.device) -> tuple[Call, int]:
-    """One step of HPO, timed by the training loop itself."""
+    """Prepare one HPO step, which the training loop times itself."""
     backbone, engine = _trainer(costs, device)
     recipe = costs.recipe
     settings = recipe.hpo.model_copy(update={"steps": 1, "validate_every": 0})
@@ -233,9 +234,9 @@ def _hpo(costs: Costs, device: torch.device) -> tuple[Call, int]:
         pairs = _RandomPairs(costs, _shape(backbone, frames))
         reference = lora.initial_state(engine.shapes, 0)
         guidance = recipe.sampling.guidance_scale
-        followed = _followed(costs, device, torch.Size(pairs.shape))
+        followed = _face_loss_inputs(costs, device, torch.Size(pairs.shape))
         done = train_hpo(engine, backbone, pairs, reference, settings, recipe.trainer, guidance, followed=followed)
-        return 1 / done.history[-1]["steps_per_second"], _work("hpo", costs)
+        return 1 / done.history[-1]["steps_per_second"], _part_flops("hpo", costs)
 
     return call, backbone.latent_shape()[1]
 
@@ -243,7 +244,7 @@ def _hpo(costs: Costs, device: torch.device) -> tuple[Call, int]:
 _PARTS = {"transformer": _transformer, "vae": _vae, "sft": _sft, "hpo": _hpo}
 
 
-# ---- what they share ---------------------------------------------------------------------------------------------
+# ---- helpers -----------------------------------------------------------------------------------------------------
 
 
 def _trainer(costs: Costs, device: torch.device) -> tuple[RandomBackbone, Engine]:
@@ -262,7 +263,7 @@ def _text(costs: Costs, device: torch.device) -> dict[str, torch.Tensor]:
 
 
 def _shape(backbone: RandomBackbone, frames: int) -> tuple[int, int, int, int]:
-    """(C, F, H, W) of latents with so many frames."""
+    """Return the shape (C, F, H, W) of latents with so many latent frames."""
     channels, _, height, width = backbone.latent_shape()
     return channels, frames, height, width
 

@@ -1,4 +1,4 @@
-"""What a rehearsal has measured, as rows in a file of JSON lines."""
+"""Stores the measurements of rehearsals in a JSON Lines file."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from magicid.errors import StorageError
 
 @dataclass(frozen=True)
 class Row:
-    """What was measured of one part.
+    """The measurements of one part of a rehearsal.
 
     Attributes:
-        recipe: its name, and the hash of what it makes.
-        ran: how much of the real size ran; "" for all of it.
-        seconds: at the real size, extrapolated by the number of operations where less ran.
-        measured_s: of what ran.
-        tflops: reached, 10^12 operations a second.
-        peak_gib: memory of what ran: the GPU's, or on a CPU the whole process's.
-        attention: torch's kernels of scaled-dot-product attention that ran.
-        problem: why there are no figures; "" where there are.
+        recipe: the recipe's name and content hash.
+        ran: the reduced size that ran, or "" if it was the full size.
+        seconds: the time at full size, extrapolated by FLOPs if a reduced size ran.
+        measured_s: the time of what actually ran.
+        tflops: the achieved speed, in 10^12 operations per second.
+        peak_gib: peak GPU memory, or the whole process's memory on a CPU.
+        attention: the scaled-dot-product attention kernels that torch used.
+        problem: why there are no measurements, or "".
     """
 
     part: str
@@ -38,13 +38,13 @@ class Row:
 
 
 def prepare(file: Path) -> None:
-    """See that rows can be added to a file before minutes are spent. Raises StorageError."""
+    """Check that rows can be appended to the file, before minutes are spent. Raises StorageError."""
     _append(file, "")
     read(file)
 
 
 def keep(row: Row, file: Path) -> None:
-    """Add a row to a file of JSON lines. Raises StorageError."""
+    """Append a row to the file. Raises StorageError."""
     _append(file, json.dumps(dataclasses.asdict(row)) + "\n")
 
 
@@ -57,9 +57,9 @@ def _append(file: Path, text: str) -> None:
 
 
 def read(file: Path) -> list[Row]:
-    """The rows of such a file. Raises StorageError for another kind of file."""
+    """Return the rows in the file. Raises StorageError if it has other content."""
     try:
-        found = [json.loads(line) for line in file.read_text().splitlines()]
-        return [Row(**{**row, "recipe": tuple(row["recipe"]), "attention": tuple(row["attention"])}) for row in found]
+        rows = [json.loads(line) for line in file.read_text().splitlines()]
+        return [Row(**{**row, "recipe": tuple(row["recipe"]), "attention": tuple(row["attention"])}) for row in rows]
     except (OSError, ValueError, TypeError, KeyError) as error:
         raise StorageError(f"{file} holds no rows of a rehearsal: {error}", "name another file with --out") from error

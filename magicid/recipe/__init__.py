@@ -1,8 +1,8 @@
 """The typed recipe: every setting of a run, in one TOML file.
 
-`load("face-world")` reads a shipped recipe, `load("my.toml")` a file; `overrides` are dotted keys, `{"hpo.beta": 500}`,
-on the command line `--hpo.beta=500`. Unknown keys are refused and the nearest known one is named.
-The resolved copy is kept with the run and its hash marks everything the run makes.
+`load("face-world")` reads a shipped recipe and `load("my.toml")` a file. Overrides are dotted keys, such as
+`{"hpo.beta": 500}` or, on the command line, `--hpo.beta=500`. An unknown key is rejected, and the error names the
+nearest known one. A run stores its resolved recipe, and its adapters record the recipe's hash.
 """
 
 from magicid.errors import RecipeError

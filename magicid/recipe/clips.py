@@ -1,4 +1,4 @@
-"""Which clips a run makes, what they are scored by, and the pairs that are made of them."""
+"""Recipe sections for the clips of a run: their prompts, their number, their rewards and the pairs chosen from them."""
 
 from __future__ import annotations
 
@@ -11,45 +11,72 @@ from magicid.recipe.section import Section
 
 
 class Prompts(Section):
-    """Where action prompts come from (paper: 20 sampled from a language model; 40 others for evaluation)."""
+    """The source of the action prompts. The paper samples 20 from a language model, and 40 more for evaluation."""
 
     source: Literal["shipped", "openai", "transformers"] = Field(
-        "shipped", description="a set that ships with magicid, or a language model that writes them"
+        "shipped",
+        description="Where the prompts come from: a shipped set, an OpenAI-compatible server or a local language "
+        "model.",
     )
-    name: str = Field("human-actions", description="the shipped set")
-    training: int = Field(20, ge=1, description="prompts of the clips that pairs are made of")
-    heldout: int = Field(40, ge=0, description="other prompts, for the results table")
-    url: str = Field("", description="openai: base URL of an OpenAI-compatible server")
-    model: str = Field("", description="openai: model name; transformers: local folder")
+    name: str = Field("human-actions", description="Name of the shipped prompt set.")
+    training: int = Field(
+        20, ge=1, description="Number of prompts for the clips that preference pairs are chosen from."
+    )
+    heldout: int = Field(40, ge=0, description="Number of further prompts, held out for evaluation.")
+    url: str = Field("", description="Base URL of the OpenAI-compatible server, for the source `openai`.")
+    model: str = Field(
+        "", description="Model name for the source `openai`, or model folder for the source `transformers`."
+    )
 
 
 class Repository(Section):
-    """The preference repository B = V_t + V_s + V_id (paper: 100, 20 and the photos)."""
+    """The clips that pairs are chosen from. The paper uses 100 SFT clips, 20 base-model clips and the photos."""
 
-    trained_clips: int = Field(100, ge=1, description="V_t, per identity")
-    base_clips: int = Field(20, ge=1, description="V_s, per run")
-    sampling_steps: int = Field(0, ge=0, description="of the clips of V_t and V_s; 0: as `sampling.steps`")
-    seed: int = Field(0, description="of the first clip; each further one has the next")
-    attempts: int = Field(3, ge=1, description="tries of one clip before it becomes a row with a reason")
+    trained_clips: int = Field(
+        100, ge=1, description="Number of clips that each identity's SFT adapter generates (V_t in the paper)."
+    )
+    base_clips: int = Field(
+        20, ge=1, description="Number of clips that the base model generates for each class word (V_s in the paper)."
+    )
+    sampling_steps: int = Field(
+        0, ge=0, description="Denoising steps for those two kinds of clips. 0 uses `sampling.steps`."
+    )
+    seed: int = Field(0, description="Seed of the first clip. Each further clip uses the next seed.")
+    attempts: int = Field(3, ge=1, description="Attempts per clip before it is recorded as failed.")
 
 
 class Rewards(Section):
     """The three reward models."""
 
-    identity: str = Field(description="an insightface folder (detector + ArcFace), or world:identity")
-    motion: str = Field(description="a RAFT folder, or world:motion")
-    semantics: str = Field(description="a vision-language model's folder, or world:prompt")
-    detection_size: int = Field(640, ge=32, description="square input of the face detector, px")
+    identity: str = Field(
+        description="Face models for the identity reward: an insightface folder (detector and ArcFace), or "
+        "`world:identity`."
+    )
+    motion: str = Field(description="Optical-flow model for the motion reward: a RAFT folder, or `world:motion`.")
+    semantics: str = Field(
+        description="Vision-language model for the prompt reward: a transformers folder, or `world:prompt`."
+    )
+    detection_size: int = Field(640, ge=32, description="Side of the face detector's square input, in pixels.")
     semantics_question: Literal["rating", "shows"] = Field(
         "rating",
-        description="what it is asked: a rating from 1 to 10, or whether the video shows the prompt, yes or no",
+        description="`rating` asks the vision-language model for a rating from 1 to 10. `shows` asks whether the "
+        "video shows the prompt.",
     )
-    semantics_frames: int = Field(8, ge=1, description="frames shown to the vision-language model; 0 < n <= frames")
-    identity_range: tuple[float, float] = Field((0.0, 1.0), description="raw values shown as 1 and 10")
+    semantics_frames: int = Field(
+        8, ge=1, description="Number of frames shown to the vision-language model, at most `sampling.frames`."
+    )
+    identity_range: tuple[float, float] = Field(
+        (0.0, 1.0), description="Raw identity rewards that reports display as 1 and 10."
+    )
     motion_window: int = Field(
-        1, ge=1, description="R_dy: pairs of frames over which flow is averaged; 1: the paper; 3: jitter earns less"
+        1,
+        ge=1,
+        description="Number of consecutive frame pairs over which the flow is averaged. The paper uses 1; with 3, "
+        "jitter earns less reward.",
     )
-    motion_range: tuple[float, float] = Field((0.0, 20.0), description="raw values shown as 1 and 10, px per frame")
+    motion_range: tuple[float, float] = Field(
+        (0.0, 20.0), description="Raw motion rewards that reports display as 1 and 10, in pixels per frame."
+    )
 
     @pydantic.field_validator("identity_range", "motion_range")
     @classmethod
@@ -60,25 +87,50 @@ class Rewards(Section):
 
 
 class Selection(Section):
-    """How pairs are made (paper sections on P_id and P_dy; docs/method.md for the rules where it is silent)."""
+    """How preference pairs are chosen. docs/method.md gives the rules that the paper leaves open."""
 
-    static_pairs: int = Field(100, ge=0, description="P_id, at most")
-    dynamic_pairs: int = Field(100, ge=0, description="P_dy, the paper's top 100")
-    motion_tolerance: float = Field(ge=0, description="P_id: R_dy the winner may lose against the loser, px per frame")
-    min_identity_gap: float = Field(0.0, ge=-2, le=2, description="pairs with a smaller R_id gap are dropped")
+    static_pairs: int = Field(
+        100,
+        ge=0,
+        description="Maximum number of identity pairs (P_id in the paper), which prefer the clip that looks more "
+        "like the person.",
+    )
+    dynamic_pairs: int = Field(
+        100,
+        ge=0,
+        description="Maximum number of dynamic pairs (P_dy in the paper), which are chosen by Pareto dominance.",
+    )
+    motion_tolerance: float = Field(
+        ge=0,
+        description="Motion reward by which the winner of an identity pair may fall below the loser, in pixels per "
+        "frame.",
+    )
+    min_identity_gap: float = Field(
+        0.0, ge=-2, le=2, description="Pairs whose identity rewards differ by less than this are dropped."
+    )
     rewards: Literal["id", "id+dy", "all"] = Field(
-        "all", description="rewards that decide: identity, and motion, and the prompt (Table 3)"
+        "all",
+        description="Rewards that decide dominance: identity only, identity and motion, or all three (the paper's "
+        "Table 3).",
     )
     static_prompt: Literal["loser", "own"] = Field(
-        "loser", description="what a P_id pair is trained under: its loser's action, or the caption of the photos"
+        "loser",
+        description="Prompt that an identity pair is trained with: the loser's prompt, or the caption of the "
+        "person's own photo.",
     )
     fronts: Literal["all", "prompt"] = Field(
         "all",
-        description="P_dy compares all clips (the paper), or those of one prompt and each one's first frame held still",
+        description="`all` compares all clips, as in the paper. `prompt` compares only clips of the same prompt, "
+        "and also their first frames as still clips.",
     )
     same_prompt: bool = Field(
-        True, description="P_dy pairs share the prompt where enough such pairs exist; always where `fronts` do"
+        True,
+        description="Prefer dynamic pairs whose clips share a prompt, if there are enough. This always holds when "
+        "`fronts` is `prompt`.",
     )
     still_pairs: int = Field(
-        0, ge=0, description="of earlier recipes: V_t clips, the most moving first, each against its first frame"
+        0,
+        ge=0,
+        description="Used by older recipes: number of pairs that prefer one of the SFT clips with the most motion "
+        "to its own first frame.",
     )

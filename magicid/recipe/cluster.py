@@ -1,4 +1,4 @@
-"""What a run takes of a cluster, and how its people share it. Changes no result."""
+"""Recipe sections for a run's cluster resources and their scheduling. These settings change no result."""
 
 from __future__ import annotations
 
@@ -14,65 +14,91 @@ class Pool(Section):
     """One Ray Data actor pool."""
 
     min_size: int = Field(
-        1, ge=1, description="of earlier recipes, without effect: there are as many as there is work for"
+        1, ge=1, description="Accepted for older recipes, but without effect: pools scale with their work."
     )
     max_size: int = Field(
-        1, ge=0, description="most generators, or processes that check photos; 0: as many as there is work for"
+        1, ge=0, description="Maximum number of generators, or of processes that check photos. 0 means no limit."
     )
-    cpus: float = Field(1, gt=0, description="of each process")
-    gpus: float = Field(0, ge=0, description="of each process; below 1: others may use the same card")
+    cpus: float = Field(1, gt=0, description="CPUs that each process requests from Ray.")
+    gpus: float = Field(
+        0,
+        ge=0,
+        description="Fraction of a GPU that each process requests from Ray. 0 runs it on the CPU. Unless you set "
+        "it, the job raises it to the fraction of the GPU's memory that the process needs.",
+    )
 
 
 class Resources(Section):
-    """Limits of trainings and pools, and what each process takes."""
+    """How many processes run, and the CPUs and GPUs that each requests."""
 
     slots: int = Field(
         1,
         ge=0,
-        description="people of a wave trained at the same time; 0: as many as the cluster has room and work for",
+        description="Maximum number of identities of a wave that train at the same time. 0 means no limit.",
     )
-    workers_per_slot: int = Field(1, ge=1, description="data-parallel workers of one slot")
-    worker_cpus: float = Field(1, gt=0, description="of each training worker")
-    worker_gpus: float = Field(0, ge=0, description="of each training worker")
-    threads: int = Field(0, ge=0, description="torch threads per process; 0: torch's own default")
-    max_failures: int = Field(3, ge=0, description="tries of a training that came no further, beyond the first")
+    workers_per_slot: int = Field(1, ge=1, description="Number of data-parallel workers that train one identity.")
+    worker_cpus: float = Field(1, gt=0, description="CPUs that each training worker requests from Ray.")
+    worker_gpus: float = Field(0, ge=0, description="GPUs that each training worker requests from Ray.")
+    threads: int = Field(0, ge=0, description="Torch threads per process. 0 keeps torch's default.")
+    max_failures: int = Field(3, ge=0, description="Retries of a training that fails without making progress.")
     generator: Pool = Pool()
     identity: Pool = Pool()
     motion: Pool = Pool()
     semantics: Pool = Pool()
 
     def pool_cpus(self, rewards: Iterable[str] = ("identity", "motion", "semantics")) -> float:
-        """CPUs that the generators and these rewards' pools hold, with one process each."""
+        """Return the CPUs for one generator and one process of each of these rewards' pools."""
         pools: list[Pool] = [self.generator, *(getattr(self, name) for name in rewards)]
         return sum(pool.cpus for pool in pools)
 
 
 class Fleet(Section):
-    """How a driver shares machines between tenants and people, and when it gives up waiting. Changes no result."""
+    """Scheduling between tenants and identities, and time limits."""
 
-    weights: dict[str, float] = Field({}, description="share of each owner; 1 where not named")
-    quotas: dict[str, int] = Field(
-        {}, description="most identities of an owner that are under way at once; no limit if unnamed"
+    weights: dict[str, float] = Field(
+        {}, description="Fair-share weight of each owner (tenant). An owner that is not listed has weight 1."
     )
-    ageing_s: float = Field(3600, gt=0, description="waiting that outweighs one step of priority")
+    quotas: dict[str, int] = Field(
+        {}, description="Maximum number of running identities for each owner. An owner that is not listed has no limit."
+    )
+    ageing_s: float = Field(3600, gt=0, description="Seconds of waiting that count as much as one level of priority.")
     deadline_lead_s: float = Field(
-        86400, ge=0, description="so long before its deadline an identity goes before its owner's others"
+        86400,
+        ge=0,
+        description="Seconds before its deadline at which an identity moves ahead of its owner's other identities.",
     )
     window: int = Field(
-        0, ge=0, description="identities under way at once, in two waves; 0: as the cluster's GPUs are many"
+        0,
+        ge=0,
+        description="Maximum number of running identities across all waves. 0 derives it from the number of GPUs.",
     )
     manifest_s: float = Field(
-        30, gt=0, description="how often the manifest and commands are looked at; also before each stage"
+        30,
+        gt=0,
+        description="Seconds between checks of the manifest and of pending commands. They are also checked before "
+        "each stage.",
     )
-    lease_s: float = Field(60, gt=0, description="a driver that was not heard of for so long has lost its run")
-    slot_idle_s: float = Field(120, ge=0, description="of earlier recipes, without effect: no worker waits for work")
-    clip_limit_s: float = Field(0, ge=0, description="one clip in one stage; the process ends beyond it; 0: no limit")
-    step_limit_s: float = Field(0, ge=0, description="one training step, likewise; 0: no limit")
-    memory_limit_gib: float = Field(0, ge=0, description="what a worker may allocate beyond its start; 0: no limit")
+    lease_s: float = Field(60, gt=0, description="Seconds without a heartbeat after which a driver loses its run.")
+    slot_idle_s: float = Field(
+        120, ge=0, description="Accepted for older recipes, but without effect: training workers never wait for work."
+    )
+    clip_limit_s: float = Field(
+        0,
+        ge=0,
+        description="Seconds that one clip may take in one stage before its process is ended. 0 means no limit.",
+    )
+    step_limit_s: float = Field(
+        0, ge=0, description="Seconds that one training step may take before its process is ended. 0 means no limit."
+    )
+    memory_limit_gib: float = Field(
+        0,
+        ge=0,
+        description="Host memory in GiB that a worker may allocate after it has loaded its models. 0 means no limit.",
+    )
     shared_clips: str = Field(
-        "", description="a folder, any fsspec URL, where runs keep clips of the base model for each other; empty: none"
+        "", description="Folder or fsspec URL in which runs share the base model's clips. Empty disables sharing."
     )
-    report_identities: int = Field(50, ge=1, description="identities that report.html shows in full")
+    report_identities: int = Field(50, ge=1, description="Number of identities that report.html shows in full.")
 
     @pydantic.field_validator("weights", "quotas")
     @classmethod

@@ -1,4 +1,4 @@
-"""What the table is measured by."""
+"""The recipe section for the evaluation."""
 
 from __future__ import annotations
 
@@ -6,39 +6,65 @@ from pydantic import Field
 
 from magicid.recipe.section import Section
 
-SAME_PERSON = 0.545  # of the face world's own: magicid/world/README.md
+SAME_PERSON = 0.545  # threshold of the face world's recogniser: see magicid/world/README.md
 _SAME_PERSON = {
     "world:identity_metric": SAME_PERSON,
     "sface": 0.363,  # OpenCV's model zoo, models/face_recognition_sface
 }
-"""Model folder of a recogniser -> cosine from which on it takes two faces for one person, by those who made it."""
+"""The published verification threshold (a cosine similarity) of each recogniser, by its model folder."""
 
 
 class Evaluation(Section):
-    """The table: held-out prompts, networks that no reward used. An empty folder leaves its metrics null."""
+    """Evaluation on held-out prompts, with networks that no reward uses. An empty folder leaves its metrics null."""
 
-    clips: int = Field(40, ge=0, description="held-out clips per identity and method; 0: no table")
-    identity: str = Field("", description="an insightface folder, not the reward's")
+    clips: int = Field(40, ge=0, description="Held-out clips per identity and training stage. 0 skips the evaluation.")
+    identity: str = Field(
+        "", description="Face models for the metrics: an insightface folder that differs from `rewards.identity`."
+    )
     verified: float | None = Field(
         None,
         gt=0,
         lt=1,
-        description="cosine from which on `identity` takes two faces for one person; null: as published, where it is "
-        "known",
+        description="Cosine similarity from which that recogniser takes two faces for the same person. If not "
+        "given, its published threshold is used where one is known.",
     )
-    detection_size: int = Field(0, ge=0, description="square input of its face detector, px; 0: as for the reward")
-    motion: str = Field("dis", description="a RAFT folder, not the reward's, or dis: OpenCV's DIS flow")
-    vbench: str = Field("", description="VBench's raft-things.pth, for its own dynamic degree; needs its package")
-    pose: str = Field("", description="world:pose, or landmarks: by the five points of the face detector")
+    detection_size: int = Field(
+        0, ge=0, description="Side of its face detector's square input, in pixels. 0 uses `rewards.detection_size`."
+    )
+    motion: str = Field(
+        "dis",
+        description="Optical flow for the metrics: a RAFT folder that differs from `rewards.motion`, or `dis` for "
+        "OpenCV's DIS flow.",
+    )
+    vbench: str = Field(
+        "",
+        description="Path of VBench's raft-things.pth, to compute VBench's own dynamic degree. It needs the vbench "
+        "package.",
+    )
+    pose: str = Field(
+        "",
+        description="Source of the head-motion metric: `world:pose`, or `landmarks` for the face detector's five "
+        "points.",
+    )
     clip: str = Field(
-        "", description="a transformers folder of CLIP or SigLIP; empty: the classifier's features where there are"
+        "",
+        description="A transformers folder of CLIP or SigLIP. If empty, the features of `classifier` are used, if "
+        "there is one.",
     )
-    video: str = Field("", description="a folder with the I3D TorchScript file; empty: likewise")
-    classifier: str = Field("", description="world:classifier, or empty")
-    every: int = Field(0, ge=0, description="also of the adapter every so many training steps, for curves; 0: never")
-    seed: int = Field(1000, description="of the first held-out clip; each further one has the next")
+    video: str = Field(
+        "",
+        description="A folder with the I3D TorchScript file for the Fréchet video distance. If empty, the features "
+        "of `classifier` are used, if there is one.",
+    )
+    classifier: str = Field(
+        "", description="`world:classifier` to recognise the face world's actions and places, or empty."
+    )
+    every: int = Field(
+        0, ge=0, description="Also evaluate the adapter at this interval of training steps, for curves. 0 disables it."
+    )
+    seed: int = Field(1000, description="Seed of the first held-out clip. Each further clip uses the next seed.")
 
     @property
     def same_person(self) -> float | None:
-        """`verified`, or what is known of the recogniser; None: nothing is."""
+        """The verification threshold: `verified`, or else the recogniser's published one, or None."""
         return self.verified or _SAME_PERSON.get(self.identity.rstrip("/").rpartition("/")[2])

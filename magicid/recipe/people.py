@@ -1,4 +1,4 @@
-"""What is wanted of people and their photos."""
+"""The recipe section for identities and their photos."""
 
 from __future__ import annotations
 
@@ -9,21 +9,31 @@ from magicid.recipe.section import Section
 
 
 class Identities(Section):
-    """Limits on reference photos, and whose may be used."""
+    """The consent requirement, and limits on reference photos."""
 
-    require_consent: bool = Field(True, description="an identity without a consent reference is set aside")
+    require_consent: bool = Field(True, description="Exclude an identity whose manifest row has no consent reference.")
 
-    min_photos: int = Field(3, ge=1, description="usable photos; who has fewer is set aside")
-    max_photos: int = Field(20, ge=1, description="of a person; the others are left out")
-    max_megabytes: float = Field(200, gt=0, description="per photo file")
-    max_megapixels: float = Field(120, gt=0, description="per photo, decoded: 3 MB of memory each, and copies")
-    min_face_px: int = Field(48, ge=8, description="shorter side of the face box")
-    detection_threshold: float = Field(0.5, gt=0, lt=1, description="faces with a lower score are not seen")
-    outlier_similarity: float = Field(0.3, ge=-1, le=1, description="a photo below it, against the others, is left out")
+    min_photos: int = Field(3, ge=1, description="An identity with fewer usable photos is excluded.")
+    max_photos: int = Field(20, ge=1, description="Maximum number of photos per identity. Further photos are skipped.")
+    max_megabytes: float = Field(200, gt=0, description="Maximum size of one photo file, in MB.")
+    max_megapixels: float = Field(
+        120,
+        gt=0,
+        description="Maximum size of one decoded photo, in megapixels. Each takes 3 MB of memory, plus copies.",
+    )
+    min_face_px: int = Field(48, ge=8, description="Minimum length of the shorter side of the face box, in pixels.")
+    detection_threshold: float = Field(0.5, gt=0, lt=1, description="Faces with a lower detection score are ignored.")
+    outlier_similarity: float = Field(
+        0.3,
+        ge=-1,
+        le=1,
+        description="A photo is skipped if the cosine similarity between its face and the person's other photos is "
+        "below this.",
+    )
     caption_question: str = Field(
         "Describe this picture in one short sentence.",
-        description="what `magicid identities caption` asks the vision-language model about each photo; a small model "
-        "that is asked for more names the person and nothing else",
+        description="Question that `magicid identities caption` asks the vision-language model about each photo. "
+        "Keep it short: asked for more, a small model only names the person.",
     )
 
     @pydantic.model_validator(mode="after")

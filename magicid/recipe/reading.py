@@ -1,4 +1,4 @@
-"""Recipes from files, shipped ones by name, and overrides from the command line."""
+"""Loads shipped recipes and recipe files, and applies overrides from the command line."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from magicid.recipe.whole import Recipe, parse_value, set_dotted, validate
 
 
 def shipped() -> list[str]:
-    """Names of the shipped recipes."""
+    """Return the names of the shipped recipes."""
     folder = resources.files("magicid.recipes")
     return sorted(entry.name.removesuffix(".toml") for entry in folder.iterdir() if entry.name.endswith(".toml"))
 
 
 def parse_overrides(arguments: list[str]) -> dict[str, Any]:
-    """Command-line arguments `--section.key=value` as the overrides `load` takes; the last of equal keys counts.
+    """Parse `--section.key=value` arguments into overrides for `load`. If a key repeats, the last value wins.
 
     Raises:
-        RecipeError: an argument of another form.
+        RecipeError: an argument has another form.
     """
     overrides = {}
     for argument in arguments:
@@ -38,7 +38,7 @@ def load(name_or_path: str | Path, overrides: dict[str, Any] | None = None) -> R
     """Read a shipped recipe by name, or a TOML file.
 
     Raises:
-        RecipeError: no such recipe, not TOML, an unknown key (the nearest known one is named), an impossible value.
+        RecipeError: the recipe does not exist, is not TOML, or has an unknown key or an invalid value.
     """
     return from_toml(_read(str(name_or_path)), str(name_or_path), overrides)
 
@@ -59,7 +59,7 @@ def _dotted_keys(values: dict[str, Any], prefix: str = "") -> Iterator[str]:
 
 
 def from_toml(text: str, name: str, overrides: dict[str, Any] | None = None) -> Recipe:
-    """Read a recipe's text; `name` is what errors call it. Raises RecipeError as `load` does."""
+    """Parse a recipe from TOML text. `name` identifies it in errors. Raises RecipeError as `load` does."""
     values = _values(text, name)
     for key, value in (overrides or {}).items():
         set_dotted(values, key, value)
@@ -67,7 +67,7 @@ def from_toml(text: str, name: str, overrides: dict[str, Any] | None = None) -> 
 
 
 def _values(text: str, name: str) -> dict[str, Any]:
-    """A recipe's plain values, over those of the shipped recipe that its key `extends` names."""
+    """Parse TOML text, and merge it over the shipped recipe that its `extends` key names."""
     try:
         values = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
@@ -76,13 +76,13 @@ def _values(text: str, name: str) -> dict[str, Any]:
         return values
     if base not in shipped():
         raise RecipeError(f"recipe {name} extends {base!r}", f"it can extend one of {', '.join(shipped())}")
-    return _over(_values(_read(base), base), values)
+    return _merge(_values(_read(base), base), values)
 
 
-def _over(base: dict[str, Any], values: dict[str, Any]) -> dict[str, Any]:
-    """Both, section by section; the second one counts."""
+def _merge(base: dict[str, Any], values: dict[str, Any]) -> dict[str, Any]:
+    """Merge two nested dicts. Keys in `values` win."""
     sections = [key for key, value in values.items() if isinstance(value, dict) and isinstance(base.get(key), dict)]
-    return {**base, **values, **{key: _over(base[key], values[key]) for key in sections}}
+    return {**base, **values, **{key: _merge(base[key], values[key]) for key in sections}}
 
 
 def _read(name: str) -> str:
@@ -91,7 +91,7 @@ def _read(name: str) -> str:
     path = Path(name)
     if path.suffix.lower() == ".toml" and path.is_file():
         try:
-            return path.read_text("utf-8-sig")  # with the mark of Windows' editors or without
+            return path.read_text("utf-8-sig")  # Windows editors may add a byte order mark
         except UnicodeDecodeError as error:
             raise RecipeError(f"recipe {name} is not UTF-8 text", "save it as UTF-8") from error
     near = difflib.get_close_matches(name, shipped(), 1)

@@ -1,4 +1,4 @@
-"""What all sections of a recipe have in common."""
+"""The base class of the recipe's sections."""
 
 from __future__ import annotations
 
@@ -6,6 +6,6 @@ from pydantic import BaseModel, ConfigDict
 
 
 class Section(BaseModel):
-    """Base of all sections: frozen; unknown keys, infinities and NaN are errors."""
+    """An immutable recipe section, which rejects unknown keys, infinities and NaN."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, allow_inf_nan=False)

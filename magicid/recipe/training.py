@@ -1,4 +1,4 @@
-"""The adapter and its training: SFT, then HPO."""
+"""Recipe sections for the adapter and its two training stages, SFT and HPO."""
 
 from __future__ import annotations
 
@@ -11,35 +11,54 @@ from magicid.recipe.section import Section
 
 
 class Lora(Section):
-    """The adapter."""
+    """The adapter's architecture."""
 
-    rank: int = Field(32, ge=1, le=256, description="of the LoRA's matrices")
-    alpha: float = Field(32, gt=0, description="the LoRA is scaled by alpha / rank")
+    rank: int = Field(32, ge=1, le=256, description="Rank of the LoRA matrices.")
+    alpha: float = Field(32, gt=0, description="The LoRA's output is scaled by alpha / rank.")
     blocks: Literal["all", "double"] = Field(
-        "all", description="double: only double-stream blocks (keeps motion better)"
+        "all",
+        description="`double` adapts only HunyuanVideo's dual-stream blocks, which is reported to preserve motion "
+        "better.",
     )
     layers: Literal["attention", "all"] = Field(
-        "attention", description="all: the feed-forward layers too (learns a person better in a small model)"
+        "attention",
+        description="`all` also adapts the feed-forward layers, which helps a small model to learn a person.",
     )
 
 
 class Sft(Section):
-    """Stage 1: self-reconstruction on inflated photos (paper: 1000 steps)."""
+    """Stage 1, supervised fine-tuning (SFT) on the photos, each repeated to a still clip."""
 
-    steps: int = Field(1000, ge=1, description="of the optimizer")
-    learning_rate: float = Field(1e-4, gt=0, description="of AdamW")
-    weight_decay: float = Field(1e-4, ge=0, description="of AdamW")
-    batch_size: int = Field(1, ge=1, description="clips per step, over all workers")
-    guidance_scale: float = Field(1.0, ge=1, description="told to models that were distilled with guidance")
-    prompt: str = Field("a {class_word}", description="caption of the inflated photos that have none of their own")
-    captions: bool = Field(True, description="photos under their captions in the manifest; false: all under `prompt`")
-    moving: int = Field(0, ge=0, description="of earlier recipes, without effect: copies of photos that move")
-    frames: int = Field(0, ge=0, description="of the photo clips trained on; 1: single frames (DreamBooth); 0: all")
-    pictures: float = Field(
-        0.0, ge=0, lt=1, description="share of the steps that train on single frames, which cost little; 0: the paper"
+    steps: int = Field(1000, ge=1, description="Number of optimizer steps.")
+    learning_rate: float = Field(1e-4, gt=0, description="AdamW's learning rate.")
+    weight_decay: float = Field(1e-4, ge=0, description="AdamW's weight decay.")
+    batch_size: int = Field(1, ge=1, description="Clips per step, across all workers.")
+    guidance_scale: float = Field(
+        1.0, ge=1, description="Embedded guidance during training, for guidance-distilled models such as HunyuanVideo."
     )
-    tokens: int = Field(0, ge=0, description="0; MagicMe's extended tokens are trained in the laboratory alone")
-    seed: int = Field(0, description="of the noise and of the order")
+    prompt: str = Field("a {class_word}", description="Caption for photos that have none in the manifest.")
+    captions: bool = Field(
+        True, description="Train each photo with its caption from the manifest. If false, all photos use `prompt`."
+    )
+    moving: int = Field(
+        0, ge=0, description="Accepted for older recipes, but without effect: it added panned copies of the photos."
+    )
+    frames: int = Field(
+        0,
+        ge=0,
+        description="Number of frames to which each photo is repeated. 1 trains on single frames, as DreamBooth "
+        "does; 0 uses `sampling.frames`.",
+    )
+    pictures: float = Field(
+        0.0,
+        ge=0,
+        lt=1,
+        description="Fraction of the steps that train on single frames, which are much cheaper. The paper uses 0.",
+    )
+    tokens: int = Field(
+        0, ge=0, description="Must be 0 in a run. Only the laboratory trains MagicMe's extended tokens."
+    )
+    seed: int = Field(0, description="Seed of the noise and of the data order.")
 
     @pydantic.field_validator("frames")
     @classmethod
@@ -50,49 +69,81 @@ class Sft(Section):
 
 
 class Hpo(Section):
-    """Stage 2: Hybrid Preference Optimization (paper: AdamW, 2e-5, 1e-4, 5000 steps)."""
+    """Stage 2, Hybrid Preference Optimization (HPO), a variant of Diffusion-DPO."""
 
-    steps: int = Field(5000, ge=0, description="0: the SFT adapter is the result")
-    learning_rate: float = Field(2e-5, gt=0, description="of AdamW")
-    decay: float = Field(0.0, ge=0, le=1, description="last share of the steps, over which the rate falls to 0")
-    weight_decay: float = Field(1e-4, ge=0, description="of AdamW")
-    batch_size: int = Field(1, ge=1, description="pairs per step, over all workers")
-    beta: float = Field(2000, gt=0, description="for errors that are means over C, F, H, W")
+    steps: int = Field(5000, ge=0, description="Number of optimizer steps. With 0, the SFT adapter is published.")
+    learning_rate: float = Field(2e-5, gt=0, description="AdamW's learning rate.")
+    decay: float = Field(
+        0.0, ge=0, le=1, description="Final fraction of the steps, over which the learning rate falls linearly to 0."
+    )
+    weight_decay: float = Field(1e-4, ge=0, description="AdamW's weight decay.")
+    batch_size: int = Field(1, ge=1, description="Preference pairs per step, across all workers.")
+    beta: float = Field(
+        2000,
+        gt=0,
+        description="Diffusion-DPO's beta, for errors that are averaged over channels, frames, height and width.",
+    )
     anchor: float = Field(
-        0.0, ge=0, description="weight of a reconstruction term on the winner, beside the loss; 0: the paper"
+        0.0, ge=0, description="Weight of an additional reconstruction loss on the winner. The paper uses 0."
     )
     likeness: float = Field(
-        0.0, ge=0, description="weight of the face recogniser's gradient on the adapter's own clips; 0: the paper"
+        0.0,
+        ge=0,
+        description="Weight of the face-identity loss, which backpropagates the face recogniser's similarity on the"
+        " adapter's own clips. The paper uses 0.",
     )
-    hold: float = Field(1.0, ge=0, description="likewise, of how near these clips stay to the SFT adapter's")
-    static_share: float = Field(0.5, ge=0, le=1, description="at most this share of a step's pairs is P_id")
-    max_grad_norm: float = Field(1.0, gt=0, description="longer gradients are shortened to it")
+    hold: float = Field(
+        1.0,
+        ge=0,
+        description="Weight of the loss that keeps the prediction for those clips close to the SFT adapter's.",
+    )
+    static_share: float = Field(
+        0.5, ge=0, le=1, description="Maximum fraction of a step's pairs that are identity pairs (P_id)."
+    )
+    max_grad_norm: float = Field(1.0, gt=0, description="Maximum global norm for gradient clipping.")
     noise_draws: int = Field(
         8,
         ge=0,
-        description="(timestep, noise) draws per pair, their reference errors kept; 0: fresh draws at every step",
+        description="Number of fixed (timestep, noise) draws per pair, whose reference errors are cached. 0 draws "
+        "anew at every step.",
     )
-    seed: int = Field(0, description="of the noise and of the order")
+    seed: int = Field(0, description="Seed of the noise and of the data order.")
     validate_every: int = Field(
-        500, ge=0, description="keep an adapter every so many steps and publish the best one; 0: the last"
+        500,
+        ge=0,
+        description="Keep a checkpoint at this interval of steps, and publish the best one. 0 publishes the last.",
     )
     validation_clips: int = Field(
-        2, ge=0, description="clips by which each of them is judged; 0: the last is published"
+        2, ge=0, description="Number of clips on which each such checkpoint is scored. 0 publishes the last."
     )
 
 
 class Trainer(Section):
-    """What SFT and HPO share."""
+    """Settings that SFT and HPO share."""
 
     zero_stage: Literal[0, 1, 2, 3] = Field(
-        2, description="what DeepSpeed divides between workers; 3: the model itself too"
+        2,
+        description="DeepSpeed ZeRO stage. 1 shards the optimizer state across a slot's workers, 2 also the "
+        "gradients and 3 also the base model.",
     )
-    precision: Literal["float32", "bfloat16"] = Field("bfloat16", description="that the trainer computes in")
-    gradient_checkpointing: bool = Field(True, description="less memory for a third more work")
-    checkpoint_every: int = Field(100, ge=1, description="steps")
-    log_every: int = Field(10, ge=1, description="steps")
-    shift: float = Field(7.0, gt=0, description="shift of the training timesteps; not given: as the model samples")
-    noise_range: tuple[float, float] = Field((0.0, 1.0), description="noise levels trained on, of 0 (none) to 1")
+    precision: Literal["float32", "bfloat16"] = Field(
+        "bfloat16", description="Precision of the training's arithmetic. The LoRA weights are always float32."
+    )
+    gradient_checkpointing: bool = Field(
+        True,
+        description="Recompute activations in the backward pass. This saves memory and takes about a third more "
+        "computation.",
+    )
+    checkpoint_every: int = Field(100, ge=1, description="Steps between the checkpoints from which a training resumes.")
+    log_every: int = Field(10, ge=1, description="Steps between log rows.")
+    shift: float = Field(
+        7.0,
+        gt=0,
+        description="Shift of the training timesteps. If not given, it is the model's default sampling shift.",
+    )
+    noise_range: tuple[float, float] = Field(
+        (0.0, 1.0), description="Range of the noise levels to train on, from 0 (clean) to 1 (pure noise)."
+    )
 
     @pydantic.field_validator("noise_range")
     @classmethod
@@ -103,9 +154,11 @@ class Trainer(Section):
 
 
 class Training(Section):
-    """Curves of SFT and HPO for other tools. Changes no result."""
+    """Export of the training curves to other tools. These settings change no result."""
 
     loggers: list[Literal["tensorboard", "mlflow", "wandb"]] = Field(
-        [], description="off by default; no account needed"
+        [], description="Tools that receive the training curves. None of them needs an account."
     )
-    folder: str = Field("", description="where their files go; empty: training/<id>/<stage>/logs of the run")
+    folder: str = Field(
+        "", description="Folder for their files. If empty, it is training/<id>/<stage>/logs in the run directory."
+    )

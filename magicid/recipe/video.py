@@ -1,4 +1,4 @@
-"""The video model and how it samples."""
+"""Recipe sections for the video model and its sampling."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from magicid.recipe.section import Section
 SAVINGS = ("storage_dtype", "attention", "compile", "cache")  # keys of `backbone` that make a forward cheaper
 
 
-ATTENTION = (  # diffusers' names, of AttentionBackendName, for NVIDIA's cards and CPUs
+ATTENTION = (  # the values of diffusers' AttentionBackendName that run on NVIDIA GPUs or CPUs
     "native", "_native_cudnn", "_native_efficient", "_native_flash", "_native_math", "flex", "xformers",
     "flash", "flash_hub", "flash_varlen", "flash_varlen_hub", "flash_4_hub",
     "_flash_3", "_flash_varlen_3", "_flash_3_hub", "_flash_3_varlen_hub",
@@ -29,14 +29,24 @@ class Backbone(Section):
     """The text-to-video model."""
 
     kind: str = Field(
-        description="the video model, by its name in magicid/video_models",
+        description="The family of the video model.",
         json_schema_extra={"enum": list(video_models.known())},
     )
-    path: str = Field(description="a diffusers pipeline folder, or world:video for the shipped face-world model")
-    dtype: Literal["float32", "bfloat16", "float16"] = Field("bfloat16", description="of the frozen model")
-    prompt_template: str | None = Field(None, description="text around the prompt, with {}; null: the pipeline's own")
-    max_sequence_length: int = Field(256, ge=8, le=1024, description="text tokens; not given: the model's own")
-    licence: str = Field("", description="what a user must accept, shown by `magicid check`; not given: the model's")
+    path: str = Field(
+        description="A diffusers pipeline folder, a Hugging Face repository or an object-store URL; `world:video` "
+        "is the face world's model."
+    )
+    dtype: Literal["float32", "bfloat16", "float16"] = Field("bfloat16", description="Precision of the frozen model.")
+    prompt_template: str | None = Field(
+        None,
+        description="Text around the prompt, with {} in its place. If not given, the pipeline's own template is used.",
+    )
+    max_sequence_length: int = Field(
+        256, ge=8, le=1024, description="Maximum number of text tokens. If not given, it is the model's own limit."
+    )
+    licence: str = Field(
+        "", description="Licence terms that `magicid check` shows. If not given, they are the model's."
+    )
     storage_dtype: Literal["", "float8"] = Field(
         "",
         description="float8 stores the frozen transformer in half the memory and changes results. Empty uses `dtype`. "
@@ -49,24 +59,28 @@ class Backbone(Section):
     )
     attention: str = Field(
         "",
-        description="diffusers' attention backend, such as _native_cudnn; empty: diffusers' own choice. Those of sage "
-        "and _flash serve clips alone; those of _hub are fetched, where HF_HUB_OFFLINE is 0",
+        description="A diffusers attention backend, such as `_native_cudnn`; empty lets diffusers choose. The "
+        "`sage` and `_flash` backends are used only for generation. The `_hub` backends are downloaded "
+        "and need HF_HUB_OFFLINE=0.",
         json_schema_extra={"enum": ["", *ATTENTION]},
     )
     compile: bool = Field(
         False,
-        description="torch.compile of the repeated blocks, for clips; never while training. Needs a C compiler, and "
-        "minutes for the first clip",
+        description="Compile the transformer's blocks with torch.compile for generation, never for training. It "
+        "needs a C compiler, and the first clip takes minutes.",
     )
     cache: Literal["", "first-block"] = Field(
-        "", description="first-block: steps that change little reuse the last one's blocks, for the run's clips"
+        "",
+        description="`first-block` reuses the previous step's block outputs when a step changes little. It applies "
+        "to a run's clips, not to the endpoint.",
     )
     person_width: int = Field(
         0,
         ge=0,
         multiple_of=16,
-        description="px: the model knows pictures of one person, so wide, and a clip of several is as many times as "
-        "wide; 0: its pictures have room for several; not given: the shipped model's own",
+        description="For a model that only knows pictures of one person: their width in pixels. A clip of several "
+        "people is that many times as wide. 0 means that the model's pictures have room for several "
+        "people.",
     )
 
     @pydantic.field_validator("kind")
@@ -98,41 +112,46 @@ class Backbone(Section):
     def _without_unused(
         self, written: pydantic.SerializerFunctionWrapHandler, info: pydantic.SerializationInfo
     ) -> dict[str, Any]:
-        """Leaves out the keys of OPTIONAL that are not used: recipes from before them keep their hashes and copies."""
+        """Omit the unused OPTIONAL keys, so that recipes from before these keys keep their hashes and stored copies."""
         return {
             key: value for key, value in written(self).items() if value or key not in OPTIONAL or info.exclude_unset
         }
 
     def rounding(self) -> set[str]:
-        """The keys that change a clip by no more than rounding, and may differ when a run goes on."""
-        return {"compile"} if "sage" in self.attention else {"compile", "attention"}  # sage: 8 bits and less
+        """Return the keys that change a clip by no more than rounding, and may therefore differ when a run resumes."""
+        return {"compile"} if "sage" in self.attention else {"compile", "attention"}  # sage quantises to 8 bits
 
     def of_clips(self) -> dict[str, Any]:
-        """The settings on which a clip's id depends."""
+        """Return the settings that a clip's id depends on."""
         return self.model_dump(mode="json", exclude={"path", "person_width", *self.rounding()})
 
 
 class Sampling(Section):
-    """How clips are sampled. What is not given is as the video model's authors have it."""
+    """How clips are sampled. A key that is not given has the value that the video model's authors use."""
 
-    frames: int = Field(ge=5, description="4k+1")
-    height: int = Field(ge=16, description="px, a multiple of 16")
-    width: int = Field(ge=16, description="px, a multiple of 16")
-    fps: int = Field(24, ge=1, le=60, description="frames per second")
-    steps: int = Field(50, ge=1, description="denoising steps of a clip")
+    frames: int = Field(ge=5, description="Frames per clip, of the form 4k+1.")
+    height: int = Field(ge=16, description="Height in pixels, a multiple of 16 (32 for Wan 2.2 5B).")
+    width: int = Field(ge=16, description="Width in pixels, a multiple of 16 (32 for Wan 2.2 5B).")
+    fps: int = Field(24, ge=1, le=60, description="Frames per second.")
+    steps: int = Field(50, ge=1, description="Denoising steps per clip.")
     guidance_scale: float = Field(
-        6.0, ge=1, description="embedded guidance (Hunyuan) or true CFG where there is none (Wan)"
+        6.0, ge=1, description="Embedded guidance for HunyuanVideo, or classifier-free guidance for Wan."
     )
-    true_cfg_scale: float = Field(1.0, ge=1, description="1 is off: one forward per step")
-    shift: float = Field(7.0, gt=0, description="flow-match timestep shift")
+    true_cfg_scale: float = Field(
+        1.0,
+        ge=1,
+        description="Additional classifier-free guidance for HunyuanVideo. 1 disables it; a higher value doubles "
+        "the forward passes.",
+    )
+    shift: float = Field(7.0, gt=0, description="Timestep shift of the flow-matching schedule.")
     steering: float = Field(
         0.0,
         ge=0,
         le=1,
-        description="how far the endpoint moves a clip toward its people while it is made, by the gradient of "
-        "`rewards.identity`; 0: not at all",
+        description="Default strength with which the endpoint steers a video toward the person's face, using the "
+        "gradient of `rewards.identity`. 0 disables it.",
     )
-    negative_prompt: str = Field("", description="what clips should not show, where the model is guided by two passes")
+    negative_prompt: str = Field("", description="Negative prompt for classifier-free guidance.")
 
     @pydantic.field_validator("frames")
     @classmethod

@@ -1,4 +1,4 @@
-"""A whole recipe: its sections, what must fit together between them, and its hashes."""
+"""The complete recipe: its sections, the constraints between them, and its hashes."""
 
 from __future__ import annotations
 
@@ -24,27 +24,27 @@ from magicid.recipe.training import Hpo, Lora, Sft, Trainer, Training
 from magicid.recipe.video import FACE_WORLD_PERSON, Backbone, Sampling
 from magicid.storage import sha256_json
 
-# What one identity may override in its manifest row: settings that need no other model, pool or trainer.
+# The sections that a manifest row may override. They need no other model, pool or trainer.
 IDENTITY_SECTIONS = ("sft", "hpo", "selection")
 
 
-NO_CONTENT = ("resources", "memory", "fleet", "training")  # sections that change nothing of what a run makes
+NO_CONTENT = ("resources", "memory", "fleet", "training")  # sections that change no result
 
 
 S = TypeVar("S", bound=Section)
 
 
-def _completed(section: S, values: Mapping[str, Any]) -> S:
-    """The section with these values where it sets none itself; they still count as not set."""
+def _with_defaults(section: S, values: Mapping[str, Any]) -> S:
+    """Return the section with `values` as defaults for the keys that it does not set. They still count as unset."""
     given = section.model_fields_set
     values = {**dict(section), **{key: value for key, value in values.items() if key not in given}}
     return cast(S, type(section).model_construct(_fields_set=set(given), **values))
 
 
 class Recipe(Section):
-    """A whole run."""
+    """All settings of a run."""
 
-    name: str = Field(description="by which messages and results call it")
+    name: str = Field(description="Name of the recipe in messages and results.")
     backbone: Backbone
     sampling: Sampling
     prompts: Prompts = Prompts()
@@ -69,36 +69,36 @@ class Recipe(Section):
 
     @property
     def content_sha256(self) -> str:
-        """Hash of what a run makes, wherever it is made."""
+        """Hash of the settings that affect a run's results, on whichever cluster it runs."""
         return sha256_json(self._content())
 
     def _content(self) -> dict[str, Any]:
-        """All settings but those of NO_CONTENT and of rounding."""
+        """Return all settings except the NO_CONTENT sections and those that affect only rounding."""
         content = self.model_dump(mode="json", exclude=set(NO_CONTENT))
-        content["evaluation"].pop("verified")  # says what a figure means, and changes none
-        content["sampling"].pop("steering")  # of the endpoint's clips; a run's own are never steered
+        content["evaluation"].pop("verified")  # only interprets a metric
+        content["sampling"].pop("steering")  # only the endpoint steers
         for key in {"person_width", *self.backbone.rounding()}:  # a run makes clips of one person
             content["backbone"].pop(key, None)
         return content
 
     def changes(self, before: Recipe) -> list[str]:
-        """What another recipe would have made otherwise: `hpo.beta = 3 (was 100)`; [] where both make the same."""
-        now, was = _dotted(self._content()), _dotted(before._content())
+        """List the result-changing differences from another recipe, such as `hpo.beta = 3 (was 100)`."""
+        current, previous = _dotted(self._content()), _dotted(before._content())
         return [
-            f"{key} = {json.dumps(now.get(key))} (was {json.dumps(was.get(key))})"
-            for key in sorted({*now, *was})
-            if now.get(key) != was.get(key)
+            f"{key} = {json.dumps(current.get(key))} (was {json.dumps(previous.get(key))})"
+            for key in sorted({*current, *previous})
+            if current.get(key) != previous.get(key)
         ]
 
     @pydantic.field_validator("backbone", "sampling", "trainer")
     @classmethod
-    def _as_the_model(cls, value: Section, info: pydantic.ValidationInfo) -> Section:
+    def _fill_model_defaults(cls, value: Section, info: pydantic.ValidationInfo) -> Section:
         backbone = value if isinstance(value, Backbone) else info.data.get("backbone")
-        if backbone is None:  # refused already
+        if backbone is None:  # its own validation has failed
             return value
         model = video_models.get(backbone.kind)
         sampling = {**model.sampling, **model.published_as(backbone.path).sampling}
-        own: dict[str, Mapping[str, Any]] = {
+        model_defaults: dict[str, Mapping[str, Any]] = {
             "backbone": {
                 "max_sequence_length": model.text_tokens,
                 "licence": model.licence,
@@ -107,15 +107,15 @@ class Recipe(Section):
             "sampling": sampling,
             "trainer": {"shift": sampling["shift"]},
         }
-        return _completed(value, own[str(info.field_name)])
+        return _with_defaults(value, model_defaults[str(info.field_name)])
 
     @pydantic.model_validator(mode="after")
-    def _frames_to_show(self) -> Recipe:
-        shown, there = self.rewards.semantics_frames, self.sampling.frames
-        if shown > there:
-            raise ValueError(f"rewards.semantics_frames = {shown} is more than sampling.frames = {there}")
-        if self.sft.frames > there:
-            raise ValueError(f"sft.frames = {self.sft.frames} is more than sampling.frames = {there}")
+    def _check_combinations(self) -> Recipe:
+        shown, frames = self.rewards.semantics_frames, self.sampling.frames
+        if shown > frames:
+            raise ValueError(f"rewards.semantics_frames = {shown} is more than sampling.frames = {frames}")
+        if self.sft.frames > frames:
+            raise ValueError(f"sft.frames = {self.sft.frames} is more than sampling.frames = {frames}")
         if self.backbone.storage_dtype and self.trainer.zero_stage == 3:
             raise ValueError("trainer.zero_stage = 3 cannot share weights of backbone.storage_dtype = 'float8'; use 2")
         if self.trainer.zero_stage == 3 and len(video_models.get(self.backbone.kind).experts) > 1:
@@ -123,16 +123,16 @@ class Recipe(Section):
         return self
 
     def width_for(self, people: int) -> int:
-        """Width of a clip with so many people, px."""
-        each = self.backbone.person_width
-        return max(people * each, self.sampling.width) if each and people > 1 else self.sampling.width
+        """Return the width in pixels of a clip that shows so many people."""
+        person_width = self.backbone.person_width
+        return max(people * person_width, self.sampling.width) if person_width and people > 1 else self.sampling.width
 
     def to_toml(self) -> str:
-        """The resolved recipe as TOML; `load` of it gives an equal recipe."""
+        """Return the resolved recipe as TOML, which `load` reads back as an equal recipe."""
         return tomli_w.dumps(self.model_dump(mode="json", exclude_none=True))
 
     def explicit(self) -> dict[str, Any]:
-        """What the recipe's file and overrides set themselves, by dotted key; the rest are defaults."""
+        """Return the values that the recipe's file and overrides set, by dotted key, without the defaults."""
         sections = self.model_dump(mode="json", exclude_unset=True)
         return {
             f"{name}.{key}": value
@@ -142,18 +142,18 @@ class Recipe(Section):
         }
 
     def without_effect(self) -> list[str]:
-        """Dotted keys that somebody set and that change nothing any more: their descriptions say so."""
+        """Return the dotted keys that are set although their description says "without effect"."""
         return list(_without_effect(self))
 
     def with_overrides(self, overrides: dict[str, Any]) -> Recipe:
-        """A copy with dotted keys replaced. Raises RecipeError as `load` does."""
+        """Return a copy with the given dotted keys replaced. Raises RecipeError as `load` does."""
         values = self.model_dump(mode="json")
         for key, value in overrides.items():
             set_dotted(values, key, value)
         return validate(values, self.name)
 
     def for_identity(self, overrides: dict[str, str]) -> Recipe:
-        """The recipe of one identity: manifest overrides are TOML values of the sections sft, hpo and selection."""
+        """Apply one identity's manifest overrides, which are TOML values for the sections sft, hpo and selection."""
         parsed = {}
         for key, text in overrides.items():
             if key.split(".")[0] not in IDENTITY_SECTIONS:
@@ -165,27 +165,27 @@ class Recipe(Section):
         return self.with_overrides(parsed)
 
 
-def _without_effect(section: Section, place: str = "") -> Iterator[str]:
+def _without_effect(section: Section, prefix: str = "") -> Iterator[str]:
     for name, field in type(section).model_fields.items():
         value = getattr(section, name)
         if isinstance(value, Section):
-            yield from _without_effect(value, f"{place}{name}.")
+            yield from _without_effect(value, f"{prefix}{name}.")
         elif "without effect" in (field.description or "") and value != field.default:
-            yield f"{place}{name}"
+            yield f"{prefix}{name}"
 
 
 def _dotted(sections: Mapping[str, Any]) -> dict[str, Any]:
-    """A recipe's plain values by dotted key."""
-    found: dict[str, Any] = {}
+    """Flatten a recipe's sections to a dict with dotted keys."""
+    flat: dict[str, Any] = {}
     for name, section in sections.items():
-        found |= (
+        flat |= (
             {f"{name}.{key}": value for key, value in section.items()} if isinstance(section, dict) else {name: section}
         )
-    return found
+    return flat
 
 
 def parse_value(text: str) -> Any:
-    """A command-line value as TOML (`5`, `1e-4`, `true`, `"text"`); anything else is taken as text."""
+    """Parse a command-line value as TOML (`5`, `1e-4`, `true`, `"text"`). Anything else is returned as a string."""
     try:
         return tomllib.loads(f"value = {text}")["value"]
     except tomllib.TOMLDecodeError:
@@ -193,7 +193,7 @@ def parse_value(text: str) -> Any:
 
 
 def set_dotted(values: dict[str, Any], key: str, value: Any) -> None:
-    """Set the value of a dotted key in a recipe's plain values. Raises RecipeError where a section is a value."""
+    """Set a dotted key in a recipe's nested dict. Raises RecipeError if the key uses a value as a section."""
     *parents, last = key.split(".")
     for parent in parents:
         values = values.setdefault(parent, {})
@@ -203,7 +203,7 @@ def set_dotted(values: dict[str, Any], key: str, value: Any) -> None:
 
 
 def validate(values: dict[str, Any], name: str) -> Recipe:
-    """Plain values as a recipe. Raises RecipeError, which names each wrong key and the nearest known one."""
+    """Build a recipe from a nested dict. Raises RecipeError, which names each wrong key and the nearest known one."""
     try:
         return Recipe.model_validate(values)
     except pydantic.ValidationError as error:
@@ -220,7 +220,7 @@ def validate(values: dict[str, Any], name: str) -> Recipe:
             else:
                 message = item["msg"].removeprefix("Value error, ")
                 if item["type"] == "value_error" and isinstance(item["input"], dict):
-                    # Keys that do not go together: the input is the whole section.
+                    # Two keys conflict, so the input is the whole section.
                     problems.append(f"{key}: {message}" if key else message)
                     actions.append("correct one of the two")
                 else:
@@ -230,7 +230,7 @@ def validate(values: dict[str, Any], name: str) -> Recipe:
 
 
 def known_keys(model: type[BaseModel] = Recipe, prefix: str = "") -> list[str]:
-    """Every dotted key a recipe may have."""
+    """Return every dotted key that a recipe may have."""
     keys = []
     for name, info in model.model_fields.items():
         keys.append(prefix + name)

@@ -15,7 +15,7 @@ from magicid.cli import app
 from magicid.errors import StorageError
 from magicid.planning import costs, rehearsal
 from magicid.planning.rehearsal import Row
-from magicid.planning.rehearsal_parts import _for_cpu, _how_much, _work, measure
+from magicid.planning.rehearsal_parts import _for_cpu, _describe_reduction, _part_flops, measure
 from tests import gpu
 
 # What a machine may lack on which one only wants to know how fast it is.
@@ -40,10 +40,10 @@ def test_a_cpu_runs_a_block_of_each_kind_on_a_short_clip(name: str) -> None:
     settings = recipe.load(name)
     whole = costs.Costs(settings, costs.sizes(settings))
     runs = _for_cpu("hpo", whole)
-    assert _work("hpo", runs) < 3e12 < _work("hpo", whole)
+    assert _part_flops("hpo", runs) < 3e12 < _part_flops("hpo", whole)
     assert runs.sizes.transformer["num_layers"] == 1
-    assert "num_layers 1 of" in _how_much(runs, whole)
-    assert "of 61 x" in _how_much(runs, whole)
+    assert "num_layers 1 of" in _describe_reduction(runs, whole)
+    assert "of 61 x" in _describe_reduction(runs, whole)
 
 
 def run_without(absent: set[str], folder: Path, *command: str) -> str:
