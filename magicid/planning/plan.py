@@ -192,8 +192,8 @@ def sentence(planned: Plan) -> str:
     """Summarise the plan's GPU-hours in one line."""
     hours, once = planned.hours(PERSON, EVALUATION), planned.hours(CLASS_WORD)
     return (
-        f"about {hours:.3g} {planned.card.title}-hours for each person and {once:.2g} for each class word, estimated at "
-        f"{planned.share:.0%} of the GPU's peak speed; `magicid plan` lists them by stage"
+        f"about {hours:.3g} {planned.card.title}-hours for each person and {once:.2g} for each class word, "
+        f"estimated at {planned.share:.0%} of the GPU's peak speed; `magicid plan` lists them by stage"
     )
 
 

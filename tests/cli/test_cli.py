@@ -49,7 +49,7 @@ def test_recipes_are_listed_with_a_line_each() -> None:
 
 def test_each_key_of_a_recipe_is_explained() -> None:
     output = cli.invoke(app, ["recipes", "face-world"], env=WIDE).output
-    assert re.search(r"hpo\.beta +150\.0 +for errors that are means", output)
+    assert re.search(r"hpo\.beta +150\.0 +Diffusion-DPO", output)
     assert "resources.generator.cpus" in output
     assert all(meaning for _, _, meaning in keys(recipe.load("face-world")))
 

@@ -15,7 +15,7 @@ from magicid.cli import app
 from magicid.errors import StorageError
 from magicid.planning import costs, rehearsal
 from magicid.planning.rehearsal import Row
-from magicid.planning.rehearsal_parts import _for_cpu, _describe_reduction, _part_flops, measure
+from magicid.planning.rehearsal_parts import _describe_reduction, _for_cpu, _part_flops, measure
 from tests import gpu
 
 # What a machine may lack on which one only wants to know how fast it is.
