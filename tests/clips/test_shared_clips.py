@@ -69,6 +69,7 @@ def test_clips_of_the_old_wan_schedule_are_kept_but_not_reused(runs: Runs, tmp_p
     _, new = runs.make("resumed", shared)
     assert runs.sampled[:2] == ["base", "base"]
     assert old[0].video_uri != new[0].video_uri
+    assert old[0].text_uri != new[0].text_uri
     assert all(storage.exists(run.path(str(uri))) for uri in (old[0].latents_uri, old[0].text_uri))  # for stored pairs
 
 
