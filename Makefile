@@ -16,18 +16,18 @@ export TOKENIZERS_PARALLELISM := false
 export RAY_USAGE_STATS_ENABLED := 0
 export HF_HUB_OFFLINE := 1
 
-.PHONY: setup demo serve test test-simulated-gpu test-jobs test-slow test-studies test-all test-gpu soak lint bench lab lab-full world clean help
+.PHONY: setup demo serve test test-simulated-gpu test-jobs test-slow test-studies test-all test-gpu soak lint docs bench lab lab-full world clean help
 
-help:  ## what there is
+help:  ## List the targets.
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/' | expand -t 20
 
-setup: $(READY)  ## the virtual environment, with the locked packages; again after a change of the lock
+setup: $(READY)  ## Create .venv with the locked packages.
 
 # Bytecode is compiled here: Ray gives its first process half a minute, which compiling while importing can take.
 $(READY): pyproject.toml $(LOCKS)
 	@$(PYTHON) -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 13))' || \
 	  { echo "magicid needs Python 3.11 or 3.12; run e.g.: make PYTHON=python3.11 $(MAKECMDGOALS)"; exit 1; }
-	@# An installation that broke off has packages without their bytecode: it begins anew.
+	@# An interrupted installation leaves packages without bytecode, so it starts again.
 	@{ test ! -e $(BUSY) && $(BIN)/python -m pip --version >/dev/null 2>&1; } || { rm -rf $(VENV); $(PYTHON) -m venv $(VENV); } || \
 	  { rm -rf $(VENV); echo "this Python has no venv; on Debian and Ubuntu: apt install python3-venv"; exit 1; }
 	@echo "Installing the locked packages into $(VENV) (once; a few minutes) ..."
@@ -37,52 +37,55 @@ $(READY): pyproject.toml $(LOCKS)
 	$(INSTALL) --no-build-isolation --editable .
 	@rm $(BUSY) && touch $@
 
-demo: $(READY)  ## two people become two video adapters (six minutes on two cores)
-	@echo "Two people become two video adapters ..."
+demo: $(READY)  ## Train adapters for two example people on the CPU.
+	@echo "Training adapters for two example people ..."
 	@$(BIN)/python -m ray_jobs.customize --recipe face-world --identities examples/demo.jsonl --out $(RUN)
 
-serve: $(READY)  ## the demo's adapters behind http://127.0.0.1:8000
+serve: $(READY)  ## Serve the demo's adapters at http://127.0.0.1:8000.
 	@$(BIN)/python -m serve.local adapters=$(RUN)
 
-test: $(READY)  ## the tests that start no Ray and train nothing; PYTEST="-k name" for some
+test: $(READY)  ## Run the tests that need neither Ray nor training. PYTEST="-k name" selects some.
 	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest $(SHARED) $(PYTEST)
 
-test-simulated-gpu: $(READY)  ## GPU behaviour and memory on a simulated device; needs a C++ compiler
+test-simulated-gpu: $(READY)  ## Test GPU behaviour and memory on a simulated device. Needs a C++ compiler.
 	@OMP_NUM_THREADS=1 $(BIN)/python -m tests.simulated_gpu $(SHARED) $(PYTEST)
 
-test-jobs: $(READY)  ## whole jobs, some of which lose processes and machines, and all else that is slow
+test-jobs: $(READY)  ## Run the slow tests: whole jobs, some with injected faults.
 	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m slow $(SHARED) $(PYTEST)
 
 test-slow: test-jobs
 
-test-studies: $(READY)  ## the shipped networks' figures and small studies; `make test` says when it is their turn
+test-studies: $(READY)  ## Measure the shipped networks and repeat the small studies.
 	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m studies $(SHARED) $(PYTEST)
 	@$(if $(PYTEST),,$(BIN)/python -m tests.studies)
 
-test-all: lint test-studies test test-simulated-gpu test-jobs  ## all of that, before a release
+test-all: lint test-studies test test-simulated-gpu test-jobs  ## Run all of the above, before a release.
 
-test-gpu: $(READY)  ## whether this machine's GPU is fit, and how fast it runs RECIPE=wan-480p
+test-gpu: $(READY)  ## Test this machine's GPU, and measure its speed on RECIPE=wan-480p.
 	@$(BIN)/python -m tests.gpu && $(BIN)/magicid rehearse --recipe $(RECIPE)
 
-soak: $(READY)  ## trials that take hours: chaos, load
+soak: $(READY)  ## Run the fault-injection and load tests, which take hours.
 	@$(BIN)/python -m pytest -m soak --timeout 3600
 
-lint: $(READY)  ## formatter, linter and type checker
+lint: $(READY)  ## Run the formatter, the linter and the type checker.
 	@$(BIN)/ruff format --check . && $(BIN)/ruff check . && $(BIN)/mypy
 
-bench: $(READY)  ## ratios, measured here
+docs: $(READY)  ## Regenerate docs/reference/ and the GPU tables.
+	@$(BIN)/python -m docs.generate
+
+bench: $(READY)  ## Run the benchmarks.
 	@for file in benchmarks/bench_*.py; do echo "== $$file"; $(BIN)/python $$file || exit 1; done
 
-lab: $(READY)  ## the small study: tables and figures of two people (under 20 minutes on two cores)
+lab: $(READY)  ## Run the small study on two people, and write its tables and figures.
 	@$(BIN)/python -m magicid.laboratory runs/lab --plan small
 	@$(BIN)/magicid results runs/lab/small --threshold $(VERIFIED) --out runs/lab/small/results
 
-lab-full: $(READY)  ## the whole study: settings on four people, results on eight others (hours)
+lab-full: $(READY)  ## Run the whole study (hours): tuning on four people, results on eight others.
 	@for plan in dev dev-captions dev-cheaper dev-likeness cheaper likeness pairs full; do $(BIN)/python -m magicid.laboratory runs/lab --plan $$plan && \
 	  $(BIN)/magicid results runs/lab/$$plan --threshold $(VERIFIED) --out runs/lab/$$plan/results || exit 1; done
 
-world: $(READY)  ## train the face world's models again, from nothing (hours on a CPU)
+world: $(READY)  ## Train the face world's models from scratch (hours on a CPU).
 	@$(BIN)/python -m magicid.world.build
 
-clean:  ## remove the environment and the runs
+clean:  ## Remove .venv and runs/.
 	rm -rf $(VENV) runs

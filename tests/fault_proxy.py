@@ -1,4 +1,4 @@
-"""A small HTTP proxy on loopback that stands before a real server and makes some of its answers faults."""
+"""A small HTTP proxy on loopback that injects faults in front of a real server."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-# What becomes of a request: None passes it on, RESET breaks the connection, LOSE passes it on and loses the answer.
+# None forwards a request, RESET breaks the connection, and LOSE forwards the request but drops the response.
 RESET, LOSE = "reset", "lose"
 Fault = tuple[int, str] | str | None  # or (status, body)
 Decide = Callable[[str, str], Fault]  # method, path and query
 
 
 class FaultProxy:
-    """`decide` is asked about each request; `seen` are all of them, in order."""
+    """`decide` chooses the fault for each request, and `seen` lists the requests in order."""
 
     def __init__(self, target: str) -> None:
         self.decide: Decide = lambda method, path: None

@@ -23,7 +23,7 @@ BUCKET = "magicid-test"
 
 @contextmanager
 def s3_server(log: Path) -> Iterator[dict[str, str]]:
-    """Start the server with one empty bucket; yields the environment in which `s3://` means it."""
+    """Start the server with one empty bucket; yield the environment that directs `s3://` to it."""
     (port,) = free_ports(1)
     url = f"http://127.0.0.1:{port}"
     environment = {
@@ -59,7 +59,7 @@ def s3_server(log: Path) -> Iterator[dict[str, str]]:
 
 @contextmanager
 def s3_bucket(log: Path) -> Iterator[str]:
-    """`s3_server` for this process: yields the bucket's URL."""
+    """Start an S3 server for this process, and yield its bucket's URL."""
     with pytest.MonkeyPatch.context() as patch, s3_server(log) as environment:
         for name, value in environment.items():
             patch.setenv(name, value)
@@ -69,7 +69,7 @@ def s3_bucket(log: Path) -> Iterator[str]:
 
 @contextmanager
 def gcs_bucket() -> Iterator[str]:
-    """A GCS server with one empty bucket, which `gs://` means in this process; yields the bucket's URL."""
+    """Start a GCS server for this process with one empty bucket, and yield the bucket's URL."""
     with pytest.MonkeyPatch.context() as patch, FakeGCSServer() as server:
         patch.setenv("GCSFS_EXPERIMENTAL_ZB_HNS_SUPPORT", "false")  # it asks Google itself about every bucket
         httpx.post(f"{server.url}/storage/v1/b", params={"project": "p"}, json={"name": BUCKET}).raise_for_status()
@@ -79,7 +79,7 @@ def gcs_bucket() -> Iterator[str]:
 
 @contextmanager
 def forgotten(protocol: str) -> Iterator[None]:
-    """fsspec keeps file systems with the server they were made for: none from before, none left after."""
+    """Clear fsspec's cache before and after the block, because a cached file system keeps its server's address."""
     cls = fsspec.get_filesystem_class(protocol)
     cls.clear_instance_cache()
     try:

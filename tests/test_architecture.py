@@ -1,4 +1,4 @@
-"""Who may import whom: a part, which is a folder or a single file, imports what stands before it and nothing else."""
+"""The import order: each top-level folder or file of a package may import only those listed before it."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ ORDER = {
         metrics api parts replica dispatcher app local_access local migrations
     """,
 }
-"""The packages' parts, from the ground up. `serve` may use `ray_jobs`, both use `magicid`."""
+"""Each package's components, lowest layer first. `serve` may import `ray_jobs`, and both import `magicid`."""
 
 PARTS = [f"{package}.{part}" for package, parts in ORDER.items() for part in parts.split()]
 
 
 def imported(file: Path) -> set[str]:
-    """What a file imports, inside of functions and for types too."""
+    """Return everything that a file imports, also inside functions and for type checking."""
     names = set()
     for node in ast.walk(ast.parse(file.read_text())):
         if isinstance(node, ast.Import):
@@ -44,12 +44,12 @@ def imported(file: Path) -> set[str]:
 
 
 def parts_of(file: Path) -> set[str]:
-    """The parts among them."""
+    """Return the top-level components that a file imports."""
     return {".".join(name.split(".")[:2]) for name in imported(file)} & {*PARTS}
 
 
 @pytest.mark.parametrize("package", ORDER)
-def test_each_part_imports_only_what_stands_before_it(package: str) -> None:
+def test_each_component_imports_only_earlier_ones(package: str) -> None:
     wrong = []
     for file in sorted((ROOT / package).rglob("*.py")):
         part = ".".join(file.relative_to(ROOT).with_suffix("").parts[:2])
@@ -59,7 +59,7 @@ def test_each_part_imports_only_what_stands_before_it(package: str) -> None:
     assert wrong == []
 
 
-def test_no_files_need_each_other() -> None:
+def test_there_are_no_import_cycles() -> None:
     files = {
         ".".join(file.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): file
         for package in ORDER
@@ -73,7 +73,7 @@ def test_no_files_need_each_other() -> None:
     TopologicalSorter(needs).prepare()  # raises CycleError, which names them
 
 
-def test_the_other_packages_stand_without_the_command_line() -> None:
+def test_the_job_and_the_endpoint_do_not_import_the_cli() -> None:
     files = [file for package in ("ray_jobs", "serve") for file in (ROOT / package).rglob("*.py")]
     assert [str(file) for file in files if "magicid.cli" in parts_of(file)] == []
 
@@ -97,15 +97,15 @@ def test_only_the_permission_module_decides_whether_a_person_may_be_used() -> No
     assert wrong == []
 
 
-def test_the_library_stands_without_its_doors() -> None:
-    doors = {"ray", "fastapi", "starlette", "flask"}
+def test_the_library_imports_neither_ray_nor_a_web_framework() -> None:
+    frameworks = {"ray", "fastapi", "starlette", "flask"}
     found = []
     for file in (ROOT / "magicid").rglob("*.py"):
         for node in ast.walk(ast.parse(file.read_text())):
             names = [alias.name for alias in node.names] if isinstance(node, ast.Import) else []
             if isinstance(node, ast.ImportFrom) and node.level == 0:
                 names = [node.module or ""]
-            found += [f"{file.relative_to(ROOT)}: {name}" for name in names if name.split(".")[0] in doors]
+            found += [f"{file.relative_to(ROOT)}: {name}" for name in names if name.split(".")[0] in frameworks]
     assert found == []
 
 

@@ -1,4 +1,4 @@
-"""An exception as text: all it says, or the one line that tells what went wrong."""
+"""Formatting an exception as its whole message, or as the one line that names the problem."""
 
 from __future__ import annotations
 

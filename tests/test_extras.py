@@ -1,4 +1,4 @@
-"""Extras are told by the packages they bring, which are those of pyproject.toml."""
+"""The install advice for each extra names the package that pyproject.toml declares."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ ROOT = Path(__file__).parent.parent
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 
 
-def test_each_extra_is_told_by_its_package() -> None:
+def test_each_extra_names_its_package() -> None:
     declared = {name: wanted for name, wanted in PROJECT["optional-dependencies"].items() if name != "dev"}
     assert declared.keys() == extras.PACKAGES.keys()
     for name, texts in declared.items():
         (wanted,) = map(Requirement, texts)
-        told = Requirement(extras.PACKAGES[name])
-        assert (told.name, told.extras) == (wanted.name, wanted.extras)
+        advised = Requirement(extras.PACKAGES[name])
+        assert (advised.name, advised.extras) == (wanted.name, wanted.extras)
         assert extras.install(name).startswith("pip install ")
 
 
-def test_nobody_is_sent_to_an_index_for_magicid() -> None:
-    """It is on none: whatever an index has under the name is somebody else's."""
+def test_no_text_installs_magicid_from_a_package_index() -> None:
+    """magicid is on no index, so a package of that name there belongs to another project."""
     files = [ROOT / "README.md", *(ROOT / "docs").rglob("*.md"), *(ROOT / "cluster").rglob("*")]
     files += [file for folder in ("magicid", "ray_jobs", "serve") for file in (ROOT / folder).rglob("*.py")]
     name = re.escape(PROJECT["name"])

@@ -1,4 +1,4 @@
-"""Modules that moved are still found at their earlier places."""
+"""Modules that moved can still be imported by their old paths."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from magicid.moved import NAMES, PLACES
 
 
 @pytest.mark.parametrize("earlier", PLACES)
-def test_an_earlier_place_gives_the_module_itself(earlier: str) -> None:
+def test_an_old_path_imports_the_same_module(earlier: str) -> None:
     module = importlib.import_module(PLACES[earlier])
     assert importlib.import_module(earlier) is module
     assert module.__spec__.name == module.__name__ == PLACES[earlier]
 
 
-def test_what_lies_below_a_package_that_moved_is_loaded_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_moved_package_s_submodule_is_loaded_once(monkeypatch: pytest.MonkeyPatch) -> None:
     from magicid.training import loss
 
     monkeypatch.setitem(PLACES, "magicid.once", "magicid.training")
@@ -27,13 +27,13 @@ def test_what_lies_below_a_package_that_moved_is_loaded_once(monkeypatch: pytest
     assert below.__spec__.name == below.__name__ == "magicid.training.loss"
 
 
-def test_a_program_runs_from_its_earlier_place() -> None:
+def test_a_program_runs_from_its_old_path() -> None:
     done = subprocess.run([sys.executable, "-m", "magicid.world.measure", "--help"], capture_output=True, text=True)
     assert (done.returncode, done.stderr) == (0, "")
     assert "usage: " in done.stdout
 
 
-def test_names_can_be_imported_from_an_earlier_place() -> None:
+def test_names_can_be_imported_from_an_old_path() -> None:
     from magicid.world.muon import Muon
 
     from magicid.world.training import muon
@@ -50,7 +50,7 @@ def test_classes_of_single_video_models_are_found() -> None:
     assert HunyuanBackbone is WanBackbone is PipelineBackbone
 
 
-def test_functions_of_the_command_line_are_found_where_it_was_one_module() -> None:
+def test_cli_functions_are_importable_from_the_package() -> None:
     from magicid import cli
     from magicid.cli import load_recipe, show_rejected
 

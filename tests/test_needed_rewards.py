@@ -1,4 +1,4 @@
-"""Which reward models a recipe needs, and everybody who asks."""
+"""Which reward models a recipe needs and downloads."""
 
 from __future__ import annotations
 

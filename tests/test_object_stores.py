@@ -1,4 +1,4 @@
-"""Storage on every kind of store, with real servers: exclusive creation."""
+"""Exclusive creation on every kind of store, against real servers."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_a_file_is_created_once(store: str) -> None:
     place = f"{store}/lease/000001.json"
     assert storage.create_bytes(place, b"first") is True
     assert storage.create_bytes(place, b"second") is False
-    assert storage.create_bytes(place, b"first") is False  # nor the one who comes with the same words
+    assert storage.create_bytes(place, b"first") is False  # also with identical content
     assert storage.read_bytes(place) == b"first"
     assert storage.list_files(f"{store}/lease") == [place.replace("memory://", "memory:///")]
     storage.remove(place)
@@ -48,7 +48,7 @@ def test_a_file_is_created_once(store: str) -> None:
     assert storage.read_bytes(place) == b"third"
 
 
-def test_large_files_go_there_and_come_back(store: str, tmp_path: Path) -> None:
+def test_large_files_survive_upload_and_download(store: str, tmp_path: Path) -> None:
     (tmp_path / "weights").write_bytes(bytes(1000))
     for name in ("a/weights", "weights"):
         storage.upload(tmp_path / "weights", f"{store}/models/one/{name}")
@@ -71,8 +71,8 @@ print(won)
 """
 
 
-@pytest.mark.parametrize("kind", ["file", "gs"])  # moto itself looks and writes in two steps
-def test_of_several_processes_one_creates(kind: str, stores: dict[str, str]) -> None:
+@pytest.mark.parametrize("kind", ["file", "gs"])  # moto's conditional write is not atomic
+def test_exactly_one_of_several_processes_creates_the_file(kind: str, stores: dict[str, str]) -> None:
     arguments = [sys.executable, "-c", RACER, stores[kind]]
     racers = [
         subprocess.Popen([*arguments, name], cwd=ROOT, stdout=subprocess.PIPE, text=True, env=os.environ.copy())
@@ -85,7 +85,7 @@ def test_of_several_processes_one_creates(kind: str, stores: dict[str, str]) -> 
         assert len(set(data)) == 1
 
 
-def test_what_another_process_writes_is_seen(stores: dict[str, str]) -> None:
+def test_another_process_s_write_is_visible(stores: dict[str, str]) -> None:
     folder = f"{stores['s3']}/seen"
     storage.write_bytes(f"{folder}/a", b"1")
     assert storage.list_files(folder) == [f"{folder}/a"]
@@ -112,11 +112,11 @@ def test_a_create_that_fails_leaves_nothing(tmp_path: Path, monkeypatch: pytest.
     assert os.listdir(tmp_path) == []
 
 
-def test_a_store_that_ignores_the_condition_is_found_out(store: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_store_that_ignores_conditional_writes_is_detected(store: str, monkeypatch: pytest.MonkeyPatch) -> None:
     storage.check_creates_once(f"{store}/probe")
     assert storage.list_files(f"{store}/probe") == []
     if store.startswith(("s3:", "gs:")):
-        fs, _ = storage.open_fs(store)  # kept by fsspec: every later call gets the same
+        fs, _ = storage.open_fs(store)  # fsspec caches it, so later calls get this instance
         plain = fs.pipe_file
 
         def ignoring(path: str, data: bytes, mode: str = "", **options: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Recipes: every shipped one parses, unknown keys are refused with the nearest known one, overrides are typed."""
+"""Recipes: every shipped one parses, unknown keys are rejected with the nearest known one, overrides are typed."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def test_a_shipped_recipe_survives_a_round_trip(name: str, tmp_path: Path) -> No
     assert recipe.load(copy).sha256 == loaded.sha256
 
 
-def test_the_shipped_recipes() -> None:
+def test_the_expected_recipes_are_shipped() -> None:
     shipped = ["face-world", "hunyuan-480p", "hunyuan-paper", "wan-480p", "wan22-480p", "wan22-5b"]
     assert recipe.shipped() == shipped
 
@@ -93,19 +93,19 @@ def test_an_override_changes_the_value_and_the_hash() -> None:
     assert changed.sha256 != plain.sha256
 
 
-def test_other_resources_make_the_same_things() -> None:
+def test_resources_do_not_change_the_content_hash() -> None:
     plain, moved = recipe.load("face-world"), recipe.load("face-world", {"resources.slots": 9})
     assert moved.sha256 != plain.sha256
     assert moved.content_sha256 == plain.content_sha256
     assert recipe.load("face-world", {"hpo.beta": 17}).content_sha256 != plain.content_sha256
 
 
-def test_pool_cpus_by_hand() -> None:
+def test_pool_cpus_is_the_sum_of_one_process_per_pool() -> None:
     pools = {"generator": {"max_size": 8, "cpus": 3}, "motion": {"cpus": 0.5}}
     assert recipe.Resources.model_validate(pools).pool_cpus() == 3 + 1 + 0.5 + 1
 
 
-def test_what_has_no_effect_any_more_is_named_wherever_it_is() -> None:
+def test_obsolete_keys_are_reported_in_any_section() -> None:
     assert recipe.load("hunyuan-480p").without_effect() == []
     old = recipe.load("face-world", {"fleet.slot_idle_s": 9, "resources.generator.min_size": 2})
     assert old.without_effect() == ["resources.generator.min_size", "fleet.slot_idle_s"]
@@ -125,7 +125,7 @@ def test_command_line_values_are_toml(text: str, value: object) -> None:
     assert recipe.parse_value(text) == value
 
 
-def test_what_a_recipe_does_not_set_is_the_models_own(tmp_path: Path) -> None:
+def test_unset_keys_take_the_video_model_s_defaults(tmp_path: Path) -> None:
     file = tmp_path / "mine.toml"
     text = (
         '[backbone]\nkind = "wan"\npath = "x"\n[sampling]\nframes = 5\nheight = 16\nwidth = 16\nfps = 20\n'
@@ -138,10 +138,10 @@ def test_what_a_recipe_does_not_set_is_the_models_own(tmp_path: Path) -> None:
     assert "静态" in mine.sampling.negative_prompt  # "static"
     assert (mine.backbone.max_sequence_length, mine.backbone.licence) == (512, "Apache-2.0")
     assert "sampling.fps" in mine.explicit()
-    assert "sampling.shift" not in mine.explicit()  # a begun run keeps the one that it has
+    assert "sampling.shift" not in mine.explicit()  # a started run keeps its stored value
 
 
-def test_a_recipe_has_only_what_differs_from_the_one_it_extends(tmp_path: Path) -> None:
+def test_a_recipe_inherits_from_the_one_it_extends(tmp_path: Path) -> None:
     file = tmp_path / "mine.toml"
     file.write_text('name = "mine"\nextends = "wan22-480p"\n[hpo]\nsteps = 9\n[resources.generator]\ncpus = 7\n')
     mine = recipe.load(file, {"sft.steps": 8})

@@ -1,4 +1,4 @@
-"""Storage: writes are whole or absent, damage is named, fsspec URLs work like paths."""
+"""Storage: writes are atomic, errors name the damaged file, and fsspec URLs work like paths."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def location(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     return str(tmp_path) if request.param == "file" else f"memory://{request.node.name}"
 
 
-def test_bytes_json_arrays_and_tables_come_back(location: str) -> None:
+def test_bytes_json_arrays_and_tables_survive_a_round_trip(location: str) -> None:
     assert storage.write_bytes(f"{location}/x/a.bin", b"abc") == ABC
     assert storage.read_bytes(f"{location}/x/a.bin") == b"abc"
     storage.write_json(f"{location}/x/b.json", {"k": [1, None]})
@@ -42,7 +42,7 @@ def test_bytes_json_arrays_and_tables_come_back(location: str) -> None:
     assert names == ["c.safetensors", "d.parquet", "a.bin", "b.json"]
 
 
-def test_a_folder_is_listed_with_what_lies_behind_links(tmp_path: Path) -> None:
+def test_a_listing_follows_symbolic_links(tmp_path: Path) -> None:
     run, other = tmp_path / "run", tmp_path / "other"
     storage.write_bytes(run / "a" / "one", b"1")
     storage.write_bytes(other / "two", b"22")
@@ -58,7 +58,7 @@ def test_a_folder_is_listed_with_what_lies_behind_links(tmp_path: Path) -> None:
     assert {name for name, now in storage.fingerprints(run).items() if now != before[name]} == {"b/two"}
 
 
-def test_a_folder_that_may_not_be_read_is_no_empty_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unreadable_folder_is_an_error_and_not_empty(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     storage.write_bytes(tmp_path / "ada" / "one", b"1")
     storage.write_bytes(tmp_path / "bo" / "two", b"2")
     scan = os.scandir
@@ -96,7 +96,7 @@ def test_a_damaged_file_is_named(reader: object, tmp_path: Path) -> None:
         reader(damaged)  # type: ignore[operator]
 
 
-def test_a_run_refuses_another_recipe(tmp_path: Path) -> None:
+def test_a_run_rejects_another_recipe(tmp_path: Path) -> None:
     run, plain = Run(str(tmp_path)), recipe.load("face-world")
     run.open(plain, "base")
     run.open(plain, "base")
@@ -106,7 +106,7 @@ def test_a_run_refuses_another_recipe(tmp_path: Path) -> None:
         run.open(plain, "other")
 
 
-def test_of_two_who_begin_a_run_at_once_one_decides(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_of_two_concurrent_starts_sets_the_recipe(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     run, recipes = Run(str(tmp_path)), [recipe.load("face-world", {"hpo.beta": beta}) for beta in (100, 999)]
     exists, both = storage.exists, threading.Barrier(2)
 
@@ -126,7 +126,7 @@ def test_of_two_who_begin_a_run_at_once_one_decides(tmp_path: Path, monkeypatch:
     assert f"another recipe: hpo.beta = {other.hpo.beta} (was {kept.hpo.beta}) — give another" in str(refused)
 
 
-def test_a_run_begun_before_a_key_was_known_goes_on_with_the_keys_default(tmp_path: Path) -> None:
+def test_a_run_older_than_a_key_resumes_with_its_default(tmp_path: Path) -> None:
     run, plain = Run(str(tmp_path)), recipe.load("face-world")
     run.open(plain, "base")
     lines = (tmp_path / "recipe.toml").read_text().splitlines(keepends=True)
@@ -136,12 +136,12 @@ def test_a_run_begun_before_a_key_was_known_goes_on_with_the_keys_default(tmp_pa
     assert run.recipe() == plain
     with pytest.raises(StorageError, match="begun with another recipe"):
         run.open(plain.with_overrides({"hpo.beta": 3}), "base")
-    (tmp_path / "recipe.toml").write_text("gone = 1")  # a key that is known no longer
+    (tmp_path / "recipe.toml").write_text("gone = 1")  # a key that no longer exists
     with pytest.raises(StorageError, match="begun with another recipe"):
         run.open(plain, "base")
 
 
-def test_a_run_goes_on_with_its_own_values_when_a_shipped_recipe_has_changed(tmp_path: Path) -> None:
+def test_a_run_resumes_with_its_stored_values_after_a_shipped_recipe_changed(tmp_path: Path) -> None:
     run, overrides = Run(str(tmp_path / "run")), {"hpo.beta": 3}
     assert run.recipe_for("face-world", overrides) == recipe.load("face-world", overrides)
     begun = recipe.load("face-world", {**overrides, "sampling.fps": 24, "identities.max_photos": 9})  # as shipped then
@@ -152,7 +152,7 @@ def test_a_run_goes_on_with_its_own_values_when_a_shipped_recipe_has_changed(tmp
     run.open(again, "base")
     with pytest.raises(StorageError, match="begun with another recipe"):
         run.open(run.recipe_for("face-world", {"hpo.beta": 4}), "base")
-    assert run.recipe_for("hunyuan-480p", {}) == recipe.load("hunyuan-480p")  # `open` refuses it
+    assert run.recipe_for("hunyuan-480p", {}) == recipe.load("hunyuan-480p")  # `open` rejects it
 
     lines = begun.to_toml().splitlines(keepends=True)
     own = tmp_path / "own.toml"
@@ -201,7 +201,7 @@ def test_storage_that_cannot_be_opened_says_what_to_do(call: Any, monkeypatch: p
 
 
 class Refusing(fsspec.AbstractFileSystem):
-    """An object store that gives no rights, and says so with a signed address."""
+    """An object store that denies access with a message that contains a signed URL."""
 
     protocol = "s3"
 
@@ -212,7 +212,7 @@ class Refusing(fsspec.AbstractFileSystem):
 
 
 @pytest.mark.parametrize("call", EVERY_CALL)
-def test_storage_that_refuses_is_a_clean_error_without_secrets(call: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_denied_access_is_an_error_without_secrets(call: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fsspec.core, "url_to_fs", lambda url, **options: (Refusing(), "b/x"))
     shown = r"https://b\.example/x(/\S+)?: 403, url='https://b\.example/x' — "  # the probe has a name of its own
     with pytest.raises(StorageError, match=shown) as caught:
@@ -221,7 +221,7 @@ def test_storage_that_refuses_is_a_clean_error_without_secrets(call: Any, monkey
     assert "5ec2e7" not in str(caught.value)
 
 
-def test_object_stores_are_asked_for_no_folder(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_folder_is_created_on_an_object_store(monkeypatch: pytest.MonkeyPatch) -> None:
     written = {}
 
     class Store(fsspec.AbstractFileSystem):
@@ -255,8 +255,8 @@ def test_a_shown_location_holds_no_secret(location: str, shown: str) -> None:
     assert storage.public_text(f"cannot read ('{location}'): no") == f"cannot read ('{shown}'): no"
 
 
-def test_an_outage_is_told_from_a_file_that_is_bad(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What a row may be blamed for, and what not."""
+def test_an_outage_is_distinguished_from_a_bad_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only a bad file may fail a clip; an outage must not."""
     broken = tmp_path / "broken.json"
     broken.write_text("{")
     for location in (broken, tmp_path / "missing.json"):
@@ -277,8 +277,8 @@ def test_an_outage_is_told_from_a_file_that_is_bad(tmp_path: Path, monkeypatch: 
     assert not storage_errors.outage(ValueError("a clip of no frames"))
 
 
-def test_what_a_web_server_answers_is_told() -> None:
-    with ThreadingHTTPServer(("127.0.0.1", 0), BaseHTTPRequestHandler) as server:  # it knows neither GET nor HEAD
+def test_a_web_server_s_status_is_reported() -> None:
+    with ThreadingHTTPServer(("127.0.0.1", 0), BaseHTTPRequestHandler) as server:  # it implements neither GET nor HEAD
         Thread(target=server.serve_forever, daemon=True).start()
         address = f"http://127.0.0.1:{server.server_port}/1.png"
         with pytest.raises(StorageError, match=rf"^cannot read {address}: 501 Unsupported method"):

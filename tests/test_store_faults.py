@@ -1,4 +1,4 @@
-"""An S3 server with faults: what passes is tried again, what lasts is said at once, nothing is half there."""
+"""An S3 server with faults: transient errors are retried, permanent ones raised, and no partial object remains."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]
 
 @pytest.fixture
 def proxy(server: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> Iterator[FaultProxy]:
-    """The server behind a proxy; botocore's own tries are turned off, to see ours."""
+    """The server behind a proxy; botocore's retries are off, so that magicid's are visible."""
     monkeypatch.setattr(storage.connection, "_PAUSE_S", 0.05)
     with fault_proxy(server["AWS_ENDPOINT_URL"]) as proxy:
         for name, value in {**server, "AWS_ENDPOINT_URL": proxy.url, "AWS_MAX_ATTEMPTS": "1"}.items():
@@ -47,7 +47,7 @@ PASSING = [refusal(503, "SlowDown"), refusal(500, "InternalError"), RESET, LOSE]
 
 
 @pytest.mark.parametrize("fault", PASSING)
-def test_what_passes_is_tried_again(proxy: FaultProxy, fault: Fault) -> None:
+def test_a_transient_error_is_retried(proxy: FaultProxy, fault: Fault) -> None:
     place = f"{URL}/passing/a"
     proxy.first(2, fault, "PUT")
     storage.write_bytes(place, b"whole")
@@ -64,7 +64,7 @@ def test_what_passes_is_tried_again(proxy: FaultProxy, fault: Fault) -> None:
     assert not storage.exists(place)
 
 
-def test_tries_are_bounded_and_the_error_says_so(proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_retries_are_bounded_and_the_error_says_so(proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(storage.connection, "_MAX_ATTEMPTS", 3)
     proxy.first(1000, refusal(500, "InternalError"))
     with pytest.raises(StorageError, match=r"because of InternalError.*run the same command again"):
@@ -85,7 +85,9 @@ LASTING = [
 
 
 @pytest.mark.parametrize(("fault", "action"), LASTING)
-def test_what_lasts_is_said_at_once_with_what_to_do(proxy: FaultProxy, fault: tuple[int, str], action: str) -> None:
+def test_a_permanent_error_is_raised_at_once_with_advice(
+    proxy: FaultProxy, fault: tuple[int, str], action: str
+) -> None:
     proxy.first(0, None)
     fsspec.filesystem("s3").pipe_file(f"{BUCKET}/lasting", b"x")
     for method, call in (
@@ -100,13 +102,15 @@ def test_what_lasts_is_said_at_once_with_what_to_do(proxy: FaultProxy, fault: tu
         assert "test-secret" not in str(caught.value)
 
 
-def test_a_head_request_that_is_refused_says_what_it_may_be(proxy: FaultProxy) -> None:
+def test_a_denied_head_request_names_the_possible_causes(proxy: FaultProxy) -> None:
     proxy.first(1000, (403, ""))
     with pytest.raises(StorageError, match="check whether the credentials are still valid"):
         storage.exists(f"{URL}/hidden")
 
 
-def test_no_credentials_is_said(server: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_credentials_are_reported(
+    server: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for name in [name for name in os.environ if name.startswith("AWS_")]:
         monkeypatch.delenv(name)
     monkeypatch.setenv("AWS_ENDPOINT_URL", server["AWS_ENDPOINT_URL"])
@@ -116,18 +120,18 @@ def test_no_credentials_is_said(server: dict[str, str], tmp_path: Path, monkeypa
         storage.write_bytes(f"{URL}/x", b"x")
 
 
-def test_a_create_whose_answer_was_lost_is_still_ours(proxy: FaultProxy) -> None:
+def test_a_create_whose_response_was_lost_still_succeeds(proxy: FaultProxy) -> None:
     proxy.first(1, LOSE, "PUT")
     assert storage.create_bytes(f"{URL}/lease/1", b"me") is True
     assert proxy.count("PUT") == 2
     proxy.first(1, RESET, "PUT")
-    assert storage.create_bytes(f"{URL}/lease/1", b"me") is False  # the same words, another call
+    assert storage.create_bytes(f"{URL}/lease/1", b"me") is False  # identical content, but another call
     proxy.first(1, refusal(409, "ConditionalRequestConflict"), "PUT")
     assert storage.create_bytes(f"{URL}/lease/2", b"me") is True
 
 
 def uploads() -> list[str]:
-    """Multipart uploads that were begun and neither completed nor aborted."""
+    """Multipart uploads that were started and neither completed nor aborted."""
     fs = fsspec.filesystem("s3")
     return [upload["Key"] for upload in fs.call_s3("list_multipart_uploads", Bucket=BUCKET).get("Uploads", [])]
 
@@ -135,7 +139,7 @@ def uploads() -> list[str]:
 LARGE = 101 << 20  # s3fs writes in parts from 100 MiB
 
 
-def test_a_large_object_whose_part_is_refused_is_aborted(proxy: FaultProxy) -> None:
+def test_a_multipart_upload_with_a_rejected_part_is_aborted(proxy: FaultProxy) -> None:
     storage.write_bytes(f"{URL}/large", b"old")
     proxy.first(1000, refusal(403, "AccessDenied"), "PUT", "partNumber=2")
     with pytest.raises(StorageError, match="let these credentials"):

@@ -1,4 +1,4 @@
-"""What a run costs: the counts against traces of the real classes, the sums, and what the command says."""
+"""Cost estimates: FLOP counts against traces of the real classes, their sums, and the command's output."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_sizes_are_the_defaults_of_the_class(kind: str) -> None:
     assert set(model.blocks) <= set(model.configuration)
 
 
-def test_a_step_does_the_forward_again_and_passes_back() -> None:
+def test_training_flops_include_recomputation_and_the_backward_pass() -> None:
     forward = Flops(linear=10.0, attention=4.0)
     assert costs.training_flops(forward, checkpointing=False) == 14 + 10 + 10
     assert costs.training_flops(forward, checkpointing=True) == 14 + 14 + 10 + 10
@@ -112,8 +112,8 @@ def test_a_cache_makes_clips_cheaper_and_no_training() -> None:
     for stage in counted.stages:
         factor = 1.0 if stage.name in ("SFT", "HPO") else plan.CACHE_FACTOR
         assert cached[stage.name] == pytest.approx(stage.hours(counted.speed) / factor)
-    told = plan.to_json(counted, people=10, gpus=1)
-    assert told["gpu_hours_cached"]["all"] < told["gpu_hours"]["all"]
+    as_json = plan.to_json(counted, people=10, gpus=1)
+    assert as_json["gpu_hours_cached"]["all"] < as_json["gpu_hours"]["all"]
 
 
 @pytest.mark.parametrize(("name", "limit"), [("hunyuan-480p", 4), ("wan-480p", 6), ("wan22-5b", 1.5)])
@@ -153,22 +153,22 @@ def test_sizes_are_those_of_the_weights_that_the_recipe_names() -> None:
         forward("world:video")
 
 
-def test_the_command_tells_hours_and_what_does_not_fit() -> None:
-    said = cli.invoke(app, ["plan", "--recipe", "hunyuan-paper", "--people", "2", "--hpo.steps=500"])
-    assert said.exit_code == 0, said.output
-    assert "500 steps" in said.output
-    assert "2 people of one class word" in said.output
-    assert "not fit" not in said.output
+def test_the_command_prints_hours_and_whether_processes_fit() -> None:
+    result = cli.invoke(app, ["plan", "--recipe", "hunyuan-paper", "--people", "2", "--hpo.steps=500"])
+    assert result.exit_code == 0, result.output
+    assert "500 steps" in result.output
+    assert "2 people of one class word" in result.output
+    assert "not fit" not in result.output
     large = ["plan", "--recipe", "hunyuan-paper", "--json", "--gpu", "a100", "--sampling.frames=513"]
     found = json.loads(cli.invoke(app, large).output)
     assert found["gpu"]["name"] == "A100"
     assert found["fits"]["a training worker"] == "no"
 
 
-def test_an_unknown_card_is_named(capsys: pytest.CaptureFixture[str]) -> None:
-    said = cli.invoke(app, ["plan", "--gpu", "b7"])
-    assert said.exit_code == 2
-    assert "h100, h200, a100" in said.output
+def test_an_unknown_gpu_is_rejected_with_the_known_ones(capsys: pytest.CaptureFixture[str]) -> None:
+    result = cli.invoke(app, ["plan", "--gpu", "b7"])
+    assert result.exit_code == 2
+    assert "h100, h200, a100" in result.output
 
 
 def test_a_plan_needs_no_torch() -> None:

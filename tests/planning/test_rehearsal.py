@@ -1,4 +1,4 @@
-"""Each stage once with random weights: on the shipped small model whole, on a published one cut for a CPU."""
+"""Rehearsals with random weights: the face world at full size, and published models reduced for a CPU."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from magicid.planning.rehearsal import Row
 from magicid.planning.rehearsal_parts import _describe_reduction, _for_cpu, _part_flops, measure
 from tests import gpu
 
-# What a machine may lack on which one only wants to know how fast it is.
+# Packages that a machine need not have to measure its speed.
 ABSENT = {"ray", "deepspeed", "insightface", "av", "onnx", "onnxruntime", "cv2", "fastapi", "openai", "c2pa"}
 ROOT = Path(__file__).parents[2]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("part", rehearsal.PARTS)
-def test_a_small_model_runs_whole(part: str) -> None:
+def test_a_small_model_runs_at_full_size(part: str) -> None:
     row = measure(part, recipe.load("face-world"))
     assert row.problem == ""
     assert row.ran == ""
@@ -47,7 +47,7 @@ def test_a_cpu_runs_a_block_of_each_kind_on_a_short_clip(name: str) -> None:
 
 
 def run_without(absent: set[str], folder: Path, *command: str) -> str:
-    """What a Python program says where these packages are not installed."""
+    """Return a Python program's output when these packages are not installed."""
     for name in absent:
         (folder / f"{name}.py").write_text(f"raise ModuleNotFoundError('there is no {name} here', name={name!r})\n")
     places = os.pathsep.join([str(folder), str(ROOT)])
@@ -65,14 +65,14 @@ def test_it_runs_without_ray_and_reward_models(tmp_path: Path) -> None:
     assert [row.part for row in rehearsal.read(file)] == ["hpo"]
 
 
-def test_so_do_the_tests_of_a_gpu(tmp_path: Path) -> None:
+def test_the_gpu_tests_run_without_ray_and_reward_models(tmp_path: Path) -> None:
     absent = ABSENT - {"onnx"} | {"hypothesis", "sqlalchemy"}
     said = run_without(absent, tmp_path, "pytest", "--collect-only", *gpu.arguments())
     for tested in ("plain_pipeline", "attention_backends", "mixed_batch", "moves_the_adapter"):
         assert tested in said
 
 
-def test_too_little_memory_is_a_row(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_running_out_of_memory_is_recorded_in_the_row(monkeypatch: pytest.MonkeyPatch) -> None:
     def full(*arguments: object) -> None:
         raise RuntimeError("CUDA out of memory. Tried to allocate 20 GiB\nmore")
 
@@ -93,7 +93,7 @@ def test_measured_speeds_add_up_to_a_person() -> None:
     assert whole < slower < 2 * whole
 
 
-def test_bad_input_is_told_at_once(tmp_path: Path) -> None:
+def test_bad_input_is_rejected_at_once(tmp_path: Path) -> None:
     said = CliRunner().invoke(app, ["rehearse", "--part", "dance"])
     assert said.exit_code == 2
     assert "transformer, vae, sft, hpo" in said.output
