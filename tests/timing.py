@@ -19,7 +19,7 @@ TIMING_NAMES = {
     "kill", "killpg", "send_signal", "sleep", "monotonic", "sync_playwright",
 }  # fmt: skip
 """Code that uses one of these names starts something concurrent, signals it or waits for it."""
-TIMING_FILES = ("tests/ray_jobs/test_process_limits.py", "tests/ray_jobs/test_ray_start.py", "tests/runs/test_lease.py")
+TIMING_FILES = ("tests/ray_jobs/test_process_limits.py", "tests/ray_jobs/test_ray_start.py")
 """These tests wait only inside the product or inside scripts for child processes, where the names cannot be seen."""
 
 
