@@ -15,6 +15,7 @@ from magicid.schema import MetricRow, Rejected, ScoredClip
 from tests.head.conftest import SMALL
 from tests.head.shell import sh
 from tests.ray_jobs import job
+from tests.runs.declared import check_declared
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("ray")]
 
@@ -91,6 +92,10 @@ def test_the_report_is_one_file(finished: Path) -> None:
     page = (finished / "report.html").read_text()
     assert "ada" in page
     assert "data:video/mp4;base64," in page
+
+
+def test_every_file_is_declared_and_deleting_a_person_leaves_only_the_other(finished: Path, tmp_path: Path) -> None:
+    check_declared(finished, tmp_path, "ada", "bruno")
 
 
 def test_a_second_start_on_this_machine_alone_changes_nothing(finished: Path, home: Path, head: dict[str, str]) -> None:
