@@ -43,16 +43,16 @@ def test_a_double_submit_is_one_run_and_an_ended_one_goes_on(head: dict[str, str
 
     resumed = submit(head, people, out)
     assert resumed.returncode == 1
-    assert "was submitted before and has ended (failed); it goes on where it stood" in resumed.stdout
-    assert f"submitted {name}" in resumed.stdout
-    assert resumed.stdout.count("no identity of") == 1, "the first start has said so in the same log"
+    assert f"{name} has ended (failed); a new job resumes the run" in resumed.stdout
+    assert f"submitted {name}-2" in resumed.stdout
+    assert resumed.stdout.count("no identity of") == 1, "each start has its own log"
     drivers = storage.list_files(f"{out}/driver", ".json")
     assert [file.rsplit("/", 1)[1] for file in drivers if "lease" in file] == [
         "lease-00000001.json", "lease-00000002.json",
     ]  # fmt: skip
     found = lease.newest(Run(str(out)))
     assert found is not None
-    assert found["submission"] == name
+    assert found["submission"] == f"{name}-2"
     ray = Path(sys.executable).with_name("ray")
     listed = subprocess.run([ray, "job", "list"], env=head, capture_output=True, text=True, check=True).stdout
     assert "driver_exit_code=2" in listed, "nothing to do is an error"
