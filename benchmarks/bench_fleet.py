@@ -1,11 +1,14 @@
-"""How long a run takes on so many GPUs, and how busy it keeps them, on a clock that jumps.
+"""Simulates how long a run takes on a number of GPUs, and how busy it keeps them.
 
     python benchmarks/bench_fleet.py [--people 800] [--gpus 64] [--spot 12] [--recipe hunyuan-480p]
 
-Real: who is next, how large waves are and how many at once (`ray_jobs/waves.py`), the recipe's shares of GPUs, and the
-pools' sizes. Simulated: GPUs, in machines of eight; a process asks for its share of one, loads its model, works
-until its stage has nothing left, and goes. `magicid plan` counts the seconds of clips and steps; the others are assumed
-below. CPUs, and what Ray itself costs, are left out.
+The job's own code chooses the waves (`ray_jobs/waves.py`) and the phases and pool sizes of each pass
+(`ray_jobs/clips/layout.py`). The GPUs are simulated, in machines of eight: a process requests its share of one, loads
+its models, works until its stage has nothing left, and exits. As on Ray, waiting generators and scorers (actors) get a
+free GPU before waiting trainers (placement groups), and as in the job, a pass waits for trainers that asked earlier.
+
+`magicid plan` estimates the seconds of clips and steps; the other durations are assumed below. CPUs are unlimited,
+processes that share a GPU do not slow each other down, and Ray's own overhead is a constant for each stage.
 """
 
 from __future__ import annotations
@@ -27,21 +30,24 @@ from magicid.recipe import Recipe
 from magicid.recipe.needed import needs_base
 from magicid.runs import ledger
 from magicid.runs.ledger import Record
-from ray_jobs.clips.layout import BLOCKS_PER_SCORER
+from magicid.schema import BASE_CLIP, CANDIDATE_CLIP, EVALUATION_CLIP, STATIC_CLIP, TRAINED_CLIP, Clip
+from ray_jobs.clips import layout, stages
 from ray_jobs.clips.passes import CLIPS_PER_BLOCK
+from ray_jobs.training.turns import slots_with_room
 from ray_jobs.waves import next_wave, wave_size, waves_at_once
 
-# Assumed, not measured. Seconds, but for the photos.
-START_S, READ_GIB_S = 30.0, 0.25  # a process reads its weights so fast, after it has started
-DECODED_S, PHOTO_CLIP_S, KEPT_S = 10.0, 5.0, 2.0  # a clip is decoded; a photo's is encoded; each is written
-SCORED_S = 20.0  # a clip by all scorers
-PHOTOS = 10
-STAGE_S = 40.0  # until a stage's processes are asked for, and after its last one
-AWAY_S = 3600.0  # until a lost machine is replaced
-SPREAD = 0.1  # each piece of work takes up to that much more or less
+# Assumed, not measured. Names that end in _S are seconds.
+START_S, READ_GIB_S = 30.0, 0.25  # a process starts, and then reads its weights at so many GiB per second
+DECODED_S, PHOTO_CLIP_S, STORED_S = 10.0, 5.0, 2.0  # to decode a clip, to encode a photo's clip, to store either
+SCORED_S = {"ScoreMotion": 4.0, "ScoreSemantics": 4.0, "ScoreIdentity": 12.0, "MeasureClips": 12.0}  # for one clip
+SCORER_GIB = {"ScoreSemantics": 16.0}  # weights; those of the other scorers are negligible
+PHOTOS = 10  # of each person
+STAGE_S = 40.0  # overhead of a training stage or of a phase of a pass
+REPLACED_S = 3600.0  # until a lost machine is replaced
+SPREAD = 0.1  # each piece of work takes up to this fraction more or less
 PER_MACHINE = 8
 
-Card = tuple[int, int]  # machine and number
+Gpu = tuple[int, int]  # machine and index
 
 
 class Clock(asyncio.SelectorEventLoop):
@@ -64,86 +70,103 @@ class _Jumps(selectors.DefaultSelector):
 
     def select(self, timeout: float | None = None) -> list[Any]:
         if timeout is None:
-            raise RuntimeError("everybody waits for somebody")
+            raise RuntimeError("deadlock: every process is waiting")
         self._clock.now += max(0.0, timeout)
         return super().select(0)
 
 
 @dataclass(eq=False)
 class Pool:
-    """Processes that do one kind of work until none is left; what a lost one had in hand is done again."""
+    """Processes that do one kind of work until none is left.
 
-    share: float  # of a GPU
+    Attributes:
+        share: of one GPU, for each process.
+        trains: the processes are trainers. They wait behind all actors, and the work of a lost trainer waits for its
+            replacement, while any actor of a pool repeats that of a lost actor.
+        on_start: called whenever a process receives its GPU.
+    """
+
+    share: float
     load_s: float
     size: int
     todo: deque[Any]
     work: Callable[[Any], Awaitable[None]]
+    trains: bool = False
+    on_start: Callable[[], None] = lambda: None
     running: int = 0
-    empty: asyncio.Event = field(default_factory=asyncio.Event)
+    interrupted: deque[Any] = field(default_factory=deque)
+    finished: asyncio.Event = field(default_factory=asyncio.Event)
 
 
-class Cards:
-    """GPUs that processes have shares of. Who asked first gets what is free, where it has enough."""
+class Gpus:
+    """GPUs of which processes hold shares, given out in the order that Ray uses."""
 
     def __init__(self, gpus: int) -> None:
-        self.free: dict[Card, float] = {divmod(number, PER_MACHINE): 1.0 for number in range(gpus)}
+        self.free: dict[Gpu, float] = {divmod(number, PER_MACHINE): 1.0 for number in range(gpus)}
         self._pools: list[Pool] = []
-        self._on: dict[asyncio.Task[None], Card] = {}
+        self._on: dict[asyncio.Task[None], Gpu] = {}
 
     async def run(self, pool: Pool) -> None:
-        """Until all is done."""
+        """Return when the pool has done all its work."""
         self._pools.append(pool)
-        self._give()
-        await pool.empty.wait()
+        self._schedule()
+        await pool.finished.wait()
         self._pools.remove(pool)
 
-    def _give(self) -> None:
-        for pool in self._pools:
-            while pool.todo and pool.running < pool.size:
-                fits = [(free, card) for card, free in self.free.items() if free > pool.share - 1e-6]
+    def _schedule(self) -> None:
+        for pool in sorted(self._pools, key=lambda pool: pool.trains):
+            while (pool.todo or pool.interrupted) and pool.running < pool.size:
+                fits = [(free, gpu) for gpu, free in self.free.items() if free > pool.share - 1e-6]
                 if not fits:
                     break
-                card = min(fits)[1]
-                self.free[card] -= pool.share
+                gpu = min(fits)[1]
+                self.free[gpu] -= pool.share
                 pool.running += 1
-                self._on[asyncio.create_task(self._process(pool, card))] = card
+                pool.on_start()
+                resumed = pool.interrupted.popleft() if pool.interrupted else None
+                self._on[asyncio.create_task(self._process(pool, gpu, resumed))] = gpu
 
-    async def _process(self, pool: Pool, card: Card) -> None:
+    async def _process(self, pool: Pool, gpu: Gpu, piece: Any) -> None:
         try:
             await asyncio.sleep(pool.load_s)
-            while pool.todo:
-                piece = pool.todo.popleft()
-                try:
-                    await pool.work(piece)
-                except asyncio.CancelledError:
-                    pool.todo.appendleft(piece)
-                    raise
+            while piece is not None or pool.todo:
+                piece = pool.todo.popleft() if piece is None else piece
+                await pool.work(piece)
+                piece = None
         finally:
+            if piece is not None:
+                (pool.interrupted if pool.trains else pool.todo).appendleft(piece)
             self._on.pop(asyncio.current_task(), None)  # type: ignore[arg-type]
             pool.running -= 1
-            if card in self.free:
-                self.free[card] += pool.share
-            if not pool.todo and not pool.running:
-                pool.empty.set()
-            self._give()
+            if gpu in self.free:
+                self.free[gpu] += pool.share
+            if not (pool.todo or pool.interrupted or pool.running):
+                pool.finished.set()
+            self._schedule()
 
-    async def come_and_go(self, machine: int, stays_s: float, chance: random.Random) -> None:
-        """Lose a machine without notice after `stays_s` on average, and get another one, again and again."""
+    async def lose_and_replace(self, machine: int, stays_s: float, chance: random.Random) -> None:
+        """Repeatedly lose a machine without notice, after `stays_s` on average, and get a replacement later."""
         while True:
             await asyncio.sleep(chance.expovariate(1 / stays_s))
-            lost = [card for card in self.free if card[0] == machine]
-            for card in lost:
-                del self.free[card]
-            for task in [task for task, card in self._on.items() if card in lost]:
+            lost = [gpu for gpu in self.free if gpu[0] == machine]
+            for gpu in lost:
+                del self.free[gpu]
+            for task in [task for task, gpu in self._on.items() if gpu in lost]:
                 task.cancel()
-            await asyncio.sleep(chance.expovariate(1 / AWAY_S))
+            await asyncio.sleep(chance.expovariate(1 / REPLACED_S))
             self.free |= dict.fromkeys(lost, 1.0)
-            self._give()
+            self._schedule()
 
 
 @dataclass
 class Outcome:
-    """Hours until the last adapter and the first ones, and between two waves; the part of the GPUs' time at work."""
+    """The result of a simulated run.
+
+    Attributes:
+        hours, first: hours until the last adapter and until the first ones.
+        between: mean hours between the starts of two waves.
+        busy: the fraction of the GPUs' time in which they computed.
+    """
 
     hours: float
     first: float
@@ -153,10 +176,11 @@ class Outcome:
 
 
 class Simulation:
-    """A run for so many people."""
+    """A run for a number of people."""
 
     def __init__(self, settings: Recipe, people: int, gpus: int, seed: int = 0) -> None:
-        self.recipe, self.gpus, self.cards, self.chance = settings, gpus, Cards(gpus), random.Random(seed)
+        self.recipe, self.gpus, self.cluster, self.chance = settings, gpus, Gpus(gpus), random.Random(seed)
+        self.waiting_trainers = asyncio.Lock()
         planned = plan.plan(settings)
         seconds = planned.person_seconds()
         self.clip_s = planned.clip_seconds() + DECODED_S
@@ -168,10 +192,10 @@ class Simulation:
         self.worked, self.begun, self.ended = 0.0, list[float](), list[float]()
 
     async def run(self, spot_s: float = 0.0) -> Outcome:
-        """Until the last person is done; machines stay for `spot_s` on average, 0: for ever."""
+        """Run until the last person is done. A machine is lost after `spot_s` on average; 0 means never."""
         now, waves = asyncio.get_running_loop().time, set[asyncio.Task[None]]()
-        machines = {machine for machine, _ in self.cards.free} if spot_s else ()
-        changes = [asyncio.create_task(self.cards.come_and_go(one, spot_s, self.chance)) for one in machines]
+        machines = {machine for machine, _ in self.cluster.free} if spot_s else ()
+        changes = [asyncio.create_task(self.cluster.lose_and_replace(one, spot_s, self.chance)) for one in machines]
         while True:
             while len(waves) < waves_at_once(self.gpus):
                 size = wave_size(self.recipe, self.gpus)
@@ -197,55 +221,72 @@ class Simulation:
     async def _wave(self, rows: list[ManifestRow], first: bool) -> None:
         """The stages of `ray_jobs/method.py`."""
         now, people = asyncio.get_running_loop().time, len(rows)
-        own, each, table = self.recipe, self.recipe.repository, self.recipe.evaluation.clips
-        base = (each.base_clips * needs_base(own.selection) + table) * first  # once for a class word
-        await self._clips(base, people * PHOTOS)
+        settings, table = self.recipe, self.recipe.evaluation.clips
+        base = settings.repository.base_clips * needs_base(settings.selection) * first  # once for a class word
+        unmeasured = clips(EVALUATION_CLIP, table * first, identity_id=None)
+        await self._pass(clips(BASE_CLIP, base) + unmeasured + clips(STATIC_CLIP, people * PHOTOS))
         await self._train("sft", people)
-        await self._clips(people * each.trained_clips)
+        await self._pass(clips(TRAINED_CLIP, people * settings.repository.trained_clips))
         await self._train("hpo", people)
-        candidates = math.ceil(own.hpo.steps / own.hpo.validate_every) * own.hpo.validation_clips
-        await self._clips(people * (candidates + table))
-        await self._clips(people * table)
+        candidates = math.ceil(settings.hpo.steps / settings.hpo.validate_every) * settings.hpo.validation_clips
+        await self._pass(clips(CANDIDATE_CLIP, people * candidates) + clips(EVALUATION_CLIP, people * table))
+        await self._pass(clips(EVALUATION_CLIP, people * table))
         for row in rows:
             self.records[row.id] = replace(self.records[row.id], state=ledger.DONE, ended=now())
         self.ended.append(now())
 
-    async def _clips(self, clips: int, photos: int = 0) -> None:
-        """Generators, and scorers that are there as long as they are."""
-        seconds = [self.clip_s] * clips + [PHOTO_CLIP_S] * photos
-        blocks = deque(seconds[at : at + CLIPS_PER_BLOCK] for at in range(0, len(seconds), CLIPS_PER_BLOCK))
-        resources, made = self.recipe.resources, asyncio.Event()
+    async def _pass(self, wanted: list[Clip]) -> None:
+        """Generate and score clips, phase after phase."""
+        if not wanted:
+            return
+        for phase in layout.phases(self.recipe, stages.with_work(self.recipe, wanted)):
+            process, *on_cpu = phase.processes
+            seconds = {clip: self._seconds(process, clip) for clip in set(wanted)}
+            work = [seconds[clip] for clip in wanted if seconds[clip]]
+            blocks = deque(work[at : at + CLIPS_PER_BLOCK] for at in range(0, len(work), CLIPS_PER_BLOCK))
+            load_s = self.load_generator_s if stages.GenerateClips in process.stages else START_S
+            load_s += sum(SCORER_GIB.get(stage.name, 0.0) for stage in process.stages) / READ_GIB_S
+            async with self.waiting_trainers:
+                pass
+            await self.cluster.run(
+                Pool(process.gpus, load_s, phase.pool_size(process, len(blocks)), blocks, self._block)
+            )
+            last_block_s = CLIPS_PER_BLOCK * sum(self._seconds(scorers, wanted[-1]) for scorers in on_cpu)
+            await asyncio.sleep(last_block_s + STAGE_S)
 
-        async def make(block: list[float]) -> None:
-            while block:
-                await self._work(block[0], KEPT_S)
-                block.pop()
+    def _seconds(self, process: layout.Process, clip: Clip) -> float:
+        """Return how long the stages of a process work on a clip."""
+        seconds = {**SCORED_S, "GenerateClips": PHOTO_CLIP_S if clip.kind == STATIC_CLIP else self.clip_s}
+        return sum(seconds[stage.name] for stage in process.stages if stage.concerns(self.recipe, clip))
 
-        async def score(_: int) -> None:
-            await made.wait()
-            await asyncio.sleep(SCORED_S * CLIPS_PER_BLOCK)
-
-        sets = math.ceil(min(len(blocks), self.gpus) / BLOCKS_PER_SCORER)
-        share = resources.motion.gpus + resources.semantics.gpus + 2 * resources.identity.gpus
-        scorers = Pool(share, START_S, sets, deque(range(sets)), score)
-        scored = asyncio.create_task(self.cards.run(scorers))
-        await self.cards.run(Pool(resources.generator.gpus, self.load_generator_s, len(blocks), blocks, make))
-        made.set()
-        await scored
-        await asyncio.sleep(STAGE_S)
+    async def _block(self, seconds: list[float]) -> None:
+        """Work through the clips of a block. Those that were finished before a machine was lost are not repeated."""
+        while seconds:
+            await self._work(seconds[-1], STORED_S)
+            seconds.pop()
 
     async def _train(self, stage: str, people: int) -> None:
-        """A trainer for each person where there is room; a lost one goes on from its checkpoint."""
+        """Train each person in a trainer of their own, where there is room. A lost one resumes from its checkpoint."""
         steps, every = getattr(self.recipe, stage).steps, self.recipe.trainer.checkpoint_every
-        left = deque([steps] for _ in range(people))
+        left, placed = deque([steps] for _ in range(people)), asyncio.Event()
 
         async def train(person: list[int]) -> None:
+            if not left:
+                placed.set()
             while person[0]:
                 part = min(every, person[0])
                 await self._work(part * self.step_s[stage])
                 person[0] -= part
 
-        await self.cards.run(Pool(1.0, self.load_trainer_s, people, left, train))
+        def on_start() -> None:
+            if pool.running >= slots_with_room(self.recipe.resources, people, len(self.cluster.free)):
+                placed.set()
+
+        pool = Pool(1.0, self.load_trainer_s, people, left, train, trains=True, on_start=on_start)
+        async with self.waiting_trainers:
+            trained = asyncio.create_task(self.cluster.run(pool))
+            await placed.wait()
+        await trained
         await asyncio.sleep(STAGE_S)
 
     async def _work(self, seconds: float, beside: float = 0.0) -> None:
@@ -254,8 +295,13 @@ class Simulation:
         self.worked += took
 
 
+def clips(kind: str, count: int, identity_id: str | None = "person") -> list[Clip]:
+    """Return clips that differ only in what decides which stages work on them."""
+    return [Clip("", kind, identity_id, "", "", "", 0)] * count
+
+
 def simulate(settings: Recipe, people: int, gpus: int, spot_s: float = 0.0) -> Outcome:
-    """A run, on a clock of its own."""
+    """Simulate a run on its own clock."""
     loop = Clock()
     try:
         work: Coroutine[Any, Any, Outcome] = Simulation(settings, people, gpus).run(spot_s)
@@ -278,7 +324,7 @@ def main() -> None:
         found, least = simulate(settings, people, gpus, 3600 * spot), plan.plan(settings).hours_on(gpus, people)
         print(
             f"{people:4d} people on {gpus:2d} GPUs" + (f", each machine lost after {spot:g} h" if spot else "")
-            + f": {found.hours:.1f} h (magicid plan: {least:.1f} at least), GPUs at work {found.busy:.0%}, "
+            + f": {found.hours:.1f} h (magicid plan: {least:.1f} at least), GPUs busy {found.busy:.0%}, "
             f"first adapters after {found.first:.1f} h, a wave begins every {found.between:.1f} h",
             flush=True,
         )  # fmt: skip

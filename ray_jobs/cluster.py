@@ -6,6 +6,7 @@ import glob
 import json
 import math
 import os
+import threading
 
 import ray
 
@@ -16,6 +17,13 @@ from ray_jobs.ray_start import start_ray
 
 KEPT_BYTES, MAPPED_BYTES = 1 << 28, 1 << 25  # glibc: free memory that a process keeps; larger blocks are mapped
 GPU_DEVICE_FILES = "/dev/nvidia[0-9]*"
+
+WAITING_TRAINERS = threading.Lock()
+"""Held by a training stage until its trainers have their GPUs. A pass requests no GPU in the meantime.
+
+Ray gives a free GPU to a waiting actor before a waiting placement group, whichever asked first, and has no priorities.
+Ray Train waits in placement groups, so the generators of the other wave would otherwise always overtake it.
+"""
 
 
 def connect(settings: Recipe) -> None:

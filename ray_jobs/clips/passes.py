@@ -21,6 +21,7 @@ from magicid.runs.directory import Run, rows_folder
 from magicid.schema import Clip, Made, MetricRow, ScoredClip, from_row, to_row
 from ray_jobs.clips import layout, stages
 from ray_jobs.clips.rows import best, failure, is_measured
+from ray_jobs.cluster import WAITING_TRAINERS
 from ray_jobs.ray_data import add_stage, dataset_of, results, until_done
 
 Key = tuple[str | None, str]
@@ -74,6 +75,9 @@ def make(
 def _pass(phase: layout.Phase, run: Run, job: str, clips: Sequence[Clip]) -> Iterator[list[Any]]:
     """Yield each block as it leaves a phase: `ScoredClip` rows, or `Made` from the last phase, which stores them."""
     recipe, parts, main = phase.recipe, blocks(clips), phase.processes[0]
+    if main.gpus:
+        with WAITING_TRAINERS:  # they asked first
+            pass
     dataset = dataset_of(parts)
     for process in phase.processes:
         with_work = [part for part in parts if set(stages.with_work(recipe, part)) & set(process.stages)]

@@ -1,7 +1,7 @@
-"""People -> adapters, with Ray Train: workers keep the video model and take person after person until nobody is left.
+"""Trains adapters with Ray Train. A worker loads the video model once and trains one identity after another.
 
-Where trainings have GPUs, each person in training has a trainer of its own, whose processes lie on the machines that
-train: a lost one takes one person's last steps along, not everybody's. On a laptop one trainer has all workers.
+With GPUs, each slot has its own trainer, whose processes run on worker nodes, so a lost node costs the latest steps of
+one identity only. Without GPUs, one trainer has all workers.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent import futures
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack
 from typing import Any
 
 import ray
@@ -28,8 +29,8 @@ from magicid import storage, storage_errors
 from magicid.errors import MagicIDError, StorageError, TrainingError, cause, described
 from magicid.recipe import Recipe, Resources
 from magicid.runs.directory import Run
-from ray_jobs.cluster import own_device, set_environment
-from ray_jobs.training.turns import Ended, Training, Turn, Turns, View
+from ray_jobs.cluster import WAITING_TRAINERS, own_device, set_environment
+from ray_jobs.training.turns import Ended, Training, Turn, Turns, View, slots_with_room
 
 TELL_S = 1.0
 CONTROLLER_BYTES = 900 << 20  # what a trainer takes beside its workers
@@ -45,14 +46,14 @@ def train(
     show: Callable[[Turn], None],
     over: Callable[[str, Ended], None],
 ) -> None:
-    """Train these people through one stage.
+    """Train these identities through one stage.
 
     Args:
-        show: told every second of everybody who is trained.
-        over: told once of each id how its training ended.
+        show: called every second with each running training.
+        over: called once for each identity id, with the outcome of its training.
 
     Raises:
-        TrainingError: the trainers broke and left some.
+        TrainingError: the trainers failed before all identities were trained.
     """
     resources = recipe.resources
     here = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
@@ -71,33 +72,39 @@ def train(
 
     most = at_once(resources, len(trainings), ray.cluster_resources().get("CPU", 1.0))
     places, trainers, problem = dict[Future[Any], PlacementGroup](), set[Future[Any]](), ""
-    if resources.worker_gpus or resources.workers_per_slot > 1:
-        for _ in range(most):  # what has no room yet is demand that an autoscaler sees, and no process waits for it
-            place = placement_group([_per_worker(recipe)] * resources.workers_per_slot)
-            places[place.ready().future()] = place
-    else:
-        trainers.add(ThreadPoolExecutor(1).submit(fit, recipe, run, turns, ALL, most))
-    while places or trainers:
-        news, _ = futures.wait({*places, *trainers}, TELL_S, futures.FIRST_COMPLETED)
-        view = look()
-        for turn in view.held.values():
-            show(turn)
-        for each in news:
-            if each in places:
-                remove_placement_group(places.pop(each))
-                name = f"slot-{most - len(places)}"
-                trainers.add(elsewhere.remote(recipe, run, turns, name, resources.workers_per_slot).future())
-            else:
-                trainers.remove(each)
-                if error := each.exception():  # the others go on
-                    problem = cause(error)
-        if not view.waiting:
-            for place in places.values():
-                remove_placement_group(place)
-            places.clear()
-            if not view.held:  # a trainer without room would wait for other waves, to find nobody left
-                futures.wait(trainers, LEAVE_S)
-                break
+    with ExitStack() as first_in_line:
+        if resources.worker_gpus:
+            first_in_line.enter_context(WAITING_TRAINERS)
+        if resources.worker_gpus or resources.workers_per_slot > 1:
+            for _ in range(most):  # an autoscaler sees a pending group as demand, and no process has to wait for it
+                place = placement_group([_per_worker(recipe)] * resources.workers_per_slot)
+                places[place.ready().future()] = place
+        else:
+            trainers.add(ThreadPoolExecutor(1).submit(fit, recipe, run, turns, ALL, most))
+        while places or trainers:
+            news, _ = futures.wait({*places, *trainers}, TELL_S, futures.FIRST_COMPLETED)
+            view = look()
+            gpus = ray.cluster_resources().get("GPU", 0.0)
+            if not view.waiting or view.started >= slots_with_room(resources, most, gpus):
+                first_in_line.close()
+            for turn in view.held.values():
+                show(turn)
+            for each in news:
+                if each in places:
+                    remove_placement_group(places.pop(each))
+                    name = f"slot-{most - len(places)}"
+                    trainers.add(elsewhere.remote(recipe, run, turns, name, resources.workers_per_slot).future())
+                else:
+                    trainers.remove(each)
+                    if error := each.exception():  # the others go on
+                        problem = cause(error)
+            if not view.waiting:
+                for place in places.values():
+                    remove_placement_group(place)
+                places.clear()
+                if not view.held:  # a trainer without room would wait for other waves, to find nobody left
+                    futures.wait(trainers, LEAVE_S)
+                    break
     view = look()
     if view.waiting or view.held:
         raise TrainingError(view.problem or problem, "see the worker's log and `magicid check`")

@@ -8,6 +8,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from magicid.recipe import Resources
+
 
 @dataclass(frozen=True)
 class Training:
@@ -51,12 +53,20 @@ class Ended:
 
 @dataclass(frozen=True)
 class View:
-    """How a stage stands: who is in hand and how others ended, by id, how many wait, and why nobody can be trained."""
+    """The state of a training stage.
+
+    Attributes:
+        held, ended: the trainings that are running and those that have ended, by identity id.
+        waiting: the number of trainings that have not started.
+        problem: why a worker cannot train at all; empty if all can.
+        started: the number of workers that have received their resources.
+    """
 
     held: dict[str, Turn]
     ended: dict[str, Ended]
     waiting: int
     problem: str
+    started: int
 
 
 class Turns:
@@ -120,4 +130,14 @@ class Turns:
     def view(self) -> View:
         """How the stage stands now."""
         held = {turn.training.identity_id: turn for turn in self._held.values()}
-        return View(held, self._ended, len(self._waiting), self._problem)
+        return View(held, self._ended, len(self._waiting), self._problem, len(self._starts))
+
+
+def slots_with_room(resources: Resources, slots: int, gpus: float) -> int:
+    """Return how many of `slots` trainers a cluster with so many GPUs can run at once; at least 1.
+
+    Once they run, a pass may request GPUs again: it can use those that are left over or arrive later.
+    """
+    share = resources.worker_gpus or 1.0
+    workers = gpus * int(1 / share) if share < 1 else gpus / share  # a fraction never spans two GPUs
+    return max(1, min(slots, int(workers / resources.workers_per_slot)))
