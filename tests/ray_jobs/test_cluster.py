@@ -1,12 +1,15 @@
-"""Where a run may lie, and which submission a job is."""
+"""The location of a run, the id of a submission, and the device of a worker."""
 
 from __future__ import annotations
 
 import os
+from types import SimpleNamespace
 
 import pytest
+import ray
 
-from magicid.errors import StorageError
+from magicid.errors import MagicIDError, StorageError
+from ray_jobs import cluster
 from ray_jobs.cluster import run_location, submission
 
 
@@ -24,3 +27,17 @@ def test_a_job_knows_its_submission(monkeypatch: pytest.MonkeyPatch) -> None:
     assert submission() == ""
     monkeypatch.setenv("RAY_JOB_CONFIG_JSON_ENV_VAR", '{"metadata": {"job_submission_id": "run-1"}}')
     assert submission() == "run-1"
+
+
+def test_a_worker_whose_gpu_cuda_cannot_use_does_not_fall_back_to_the_cpu(monkeypatch, tmp_path) -> None:
+    worker = SimpleNamespace(worker=SimpleNamespace(mode=ray.WORKER_MODE))
+    monkeypatch.setattr(ray, "is_initialized", lambda: True)
+    monkeypatch.setattr(ray, "get_runtime_context", lambda: worker)
+    monkeypatch.setattr(ray, "get_gpu_ids", lambda: [0])
+    monkeypatch.setattr(ray.util, "get_node_ip_address", lambda: "127.0.0.1")
+    monkeypatch.setattr(cluster, "device_name", lambda: "cpu")
+    monkeypatch.setattr(cluster, "GPU_DEVICE_FILES", str(tmp_path / "nvidia*"))
+    assert cluster.own_device() == "cpu", "Ray's GPU is only a number on this node"
+    (tmp_path / "nvidia0").touch()
+    with pytest.raises(MagicIDError, match="CUDA does not work on node"):
+        cluster.own_device()

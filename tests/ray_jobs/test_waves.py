@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections import Counter
+import asyncio
+from collections import Counter, deque
+from contextlib import closing
 from dataclasses import replace
 
 import pytest
 
-from benchmarks.bench_fleet import simulate
+from benchmarks.bench_fleet import Clock, Gpus, Pool, simulate
 from magicid import recipe
 from magicid.people.manifests import ManifestRow
 from magicid.planning import plan
@@ -169,11 +171,26 @@ def test_a_window_bounds_who_is_under_way() -> None:
 
 @pytest.mark.parametrize(("people", "gpus", "most"), [(20, 1, 1.1), (20, 2, 1.1), (20, 4, 1.2), (200, 64, 1.25)])
 def test_a_run_takes_little_longer_than_its_gpus_must_work(people: int, gpus: int, most: float) -> None:
-    """Simulated: models are loaded anew in each stage, and scorers share the generators' cards."""
+    """In the simulation, each stage loads its models again, and scorers take GPU time that the plan leaves out."""
     made = recipe.load("hunyuan-480p")
     found = simulate(made, people, gpus)
     assert found.adapters == people
     assert 1 < found.hours / plan.plan(made).hours_on(gpus, people) < most
+
+
+def test_the_simulation_gives_a_free_gpu_to_an_actor_before_a_trainer_as_ray_does() -> None:
+    gpus, order = Gpus(1), list[str]()
+
+    async def work(name: str) -> None:
+        order.append(name)
+
+    async def ask_in_order() -> None:
+        names = ("running", "trainer", "generator")
+        await asyncio.gather(*(gpus.run(Pool(1, 1, 1, deque([name]), work, name == "trainer")) for name in names))
+
+    with closing(Clock()) as clock:
+        clock.run_until_complete(ask_in_order())
+    assert order == ["running", "generator", "trainer"]
 
 
 def test_lost_machines_cost_their_time_and_no_adapter() -> None:

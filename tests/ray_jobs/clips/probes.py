@@ -10,9 +10,14 @@ from pathlib import Path
 
 import psutil
 import ray
+from ray.util.placement_group import placement_group, remove_placement_group
 
 from magicid.schema import ScoredClip
+from ray_jobs import cluster
 from ray_jobs.clips.stages import ClipStage
+
+if ray.is_initialized() and ray.get_runtime_context().worker.mode == ray.WORKER_MODE:
+    cluster.device_name = lambda: "cuda"  # saves each worker the import of torch, which is most of its time
 
 
 def loads(run):
@@ -37,17 +42,16 @@ class Probe(ClipStage):
             time.sleep(0.1)
         record = {"stage": self.name, "pid": os.getpid(), "gpus": gpus, "share": own, "resident": resident}
         with open(self.run.path("loads.jsonl"), "a") as file:
-            file.write(json.dumps({**record, "visible": os.environ.get("CUDA_VISIBLE_DEVICES")}) + "\n")
-        self._run_out_of_memory("load")
-
-    def _share_of_others(self, gpus):
-        return sum(load["share"] for load in loads(self.run) if load["gpus"] == gpus and is_running(load["pid"]))
-
-    def _run_out_of_memory(self, moment):
-        if self.run.has(f"{self.name}-{moment}-fails"):
+            file.write(
+                json.dumps({**record, "device": self.device, "visible": os.environ.get("CUDA_VISIBLE_DEVICES")}) + "\n"
+            )
+        if self.run.has(f"{self.name}-fails"):
             import torch
 
             raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 2.00 GiB. GPU 0 has")
+
+    def _share_of_others(self, gpus):
+        return sum(load["share"] for load in loads(self.run) if load["gpus"] == gpus and is_running(load["pid"]))
 
     def process(self, clips):
         while self.run.has(f"{self.name}-waits"):
@@ -71,6 +75,19 @@ class Semantics(Probe):
 
 class Identity(Probe):
     name, pool = "Identity", "identity"
+
+
+@ray.remote(num_cpus=0)
+def trainer(recipe, run, turns, name, workers):
+    """Wait for a GPU in a new placement group, as Ray Train does, and finish every training at once."""
+    group = placement_group([{"GPU": 1}])
+    ray.get(group.ready())
+    with open(run.path("loads.jsonl"), "a") as file:
+        file.write(json.dumps({"stage": "trainer", "gpus": None}) + "\n")
+    ray.get(turns.begin.remote(name))
+    while training := ray.get(turns.next.remote(name, again=False)):
+        turns.end.remote(name, training.identity_id)
+    remove_placement_group(group)
 
 
 STAGES = (Generate, Motion, Semantics, Identity)

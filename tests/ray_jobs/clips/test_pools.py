@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 import ray
 from ray.cluster_utils import Cluster
+from ray.util.placement_group import placement_group, placement_group_table, remove_placement_group
 
 from magicid import recipe
 from magicid.errors import MagicIDError
@@ -17,6 +18,8 @@ from magicid.runs.directory import Run
 from magicid.schema import Clip
 from ray_jobs import ray_data
 from ray_jobs.clips import passes, stages
+from ray_jobs.training import trainers
+from ray_jobs.training.turns import Training
 from tests.ray_jobs.clips import probes
 from tests.ray_jobs.job import NOT_AHEAD, ROOT
 
@@ -75,7 +78,8 @@ def test_a_pass_that_starts_without_gpus_finishes_on_one_without_overfilling_it(
     loads = probes.loads(run)
     assert [load["stage"] for load in loads if load["gpus"]] == ["Generate", "Motion", "Semantics"]
     assert max(load["resident"] for load in loads) <= 1
-    assert {load["visible"] for load in loads if load["stage"] == "Identity"} == {""}, "it requested no GPU"
+    assert {(load["device"], load["visible"]) for load in loads if load["stage"] == "Identity"} == {("cpu", "")}
+    assert {load["device"] for load in loads if load["gpus"]} == {"cuda"}
 
 
 def test_a_model_that_does_not_fit_stops_the_pass_with_advice_and_frees_the_gpu(grow_to, tmp_path, monkeypatch):
@@ -84,12 +88,30 @@ def test_a_model_that_does_not_fit_stops_the_pass_with_advice_and_frees_the_gpu(
     # pytest keeps log records, and the traceback in Ray's record of the error would keep the actors alive.
     monkeypatch.setattr(logging.root.manager, "disable", logging.CRITICAL)
     run = Run(str(tmp_path))
-    Path(run.path("Semantics-load-fails")).touch()
+    Path(run.path("Semantics-fails")).touch()
     with pytest.raises(MagicIDError) as raised:
         make(recipe.load("hunyuan-480p"), run, clips=4)
     assert "the GPU ran out of memory during semantics" in raised.value.problem
     assert raised.value.action.startswith("set --resources.semantics.gpus=1")
     wait_until(lambda: ray.available_resources().get("GPU") == ray.cluster_resources()["GPU"])
+
+
+def test_a_trainer_that_asked_first_gets_a_free_gpu_before_generators(grow_to, tmp_path, monkeypatch):
+    grow_to(1)
+    monkeypatch.setattr(trainers, "elsewhere", probes.trainer)
+    monkeypatch.setattr(stages, "STAGES", (probes.Generate,))
+    settings, run = recipe.load("hunyuan-480p"), Run(str(tmp_path))
+    busy = placement_group([{"GPU": 1}] * int(ray.cluster_resources()["GPU"]))
+    ray.get(busy.ready())
+    with ThreadPoolExecutor() as threads:
+        training = threads.submit(trainers.train, settings, run, [Training("bo", "sft", 1)], print, print)
+        wait_until(lambda: any(group["state"] == "PENDING" for group in placement_group_table().values()))
+        generating = threads.submit(make, settings, run, clips=4)
+        time.sleep(2)  # for the pass to request its generator, if it does not wait for the trainer
+        remove_placement_group(busy)
+        training.result()
+        generating.result()
+    assert [load["stage"] for load in probes.loads(run)] == ["trainer", "Generate"]
 
 
 def test_scorers_grow_with_the_generators_when_a_gpu_arrives_during_the_pass(grow_to, tmp_path):
@@ -115,5 +137,5 @@ def test_the_passes_of_two_waves_finish_on_two_gpus(grow_to, tmp_path):
     grow_to(2)
     settings, run = recipe.load("wan22-480p"), Run(str(tmp_path))
     with ThreadPoolExecutor() as threads:
-        made = [clip for own in threads.map(lambda owner: make(settings, run, owner), "ab") for clip in own]
-    assert [set(clip.seconds) for clip in made] == [EVERY_STAGE] * 16
+        made = [clip for own in threads.map(lambda owner: make(settings, run, owner, clips=4), "ab") for clip in own]
+    assert [set(clip.seconds) for clip in made] == [EVERY_STAGE] * 8

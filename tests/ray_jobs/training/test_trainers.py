@@ -19,7 +19,7 @@ from magicid.errors import TrainingError
 from magicid.runs.directory import Run, training_uri
 from ray_jobs.cluster import connect
 from ray_jobs.training import trainers
-from ray_jobs.training.turns import Ended, Training, Turns
+from ray_jobs.training.turns import Ended, Training, Turns, slots_with_room
 from ray_jobs.training.worker import WEIGHTS_FILE
 from tests.ray_jobs.job import ROOT
 from tests.tiny_models import tiny_hunyuan_folder, tiny_recipe
@@ -29,6 +29,14 @@ def test_a_laptops_trainer_has_no_more_workers_than_there_is_room_for() -> None:
     laptop = recipe.load("face-world", {"resources.slots": 0}).resources
     assert [trainers.at_once(laptop, people, cpus=2.0) for people in (3, 16)] == [3, 10]
     assert trainers.at_once(recipe.load("hunyuan-480p").resources, 16, cpus=2.0) == 16, "others wait for their machines"
+
+
+@pytest.mark.parametrize(
+    ("share", "workers", "gpus", "expected"), [(1, 1, 0, 1), (1, 1, 6, 6), (1, 1, 64, 8), (1, 4, 6, 1), (0.4, 1, 3, 6)]
+)
+def test_a_pass_waits_only_for_the_trainers_that_the_cluster_has_room_for(share, workers, gpus, expected) -> None:
+    resources = recipe.Resources(worker_gpus=share, workers_per_slot=workers)
+    assert slots_with_room(resources, 8, gpus) == expected
 
 
 class Near:

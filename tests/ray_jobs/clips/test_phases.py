@@ -1,0 +1,69 @@
+"""Failures between and within phases, with the face world's real models. The pools run in this process."""
+
+from __future__ import annotations
+
+from unittest import mock
+
+import pytest
+import torch
+
+from magicid import recipe
+from magicid.backbones import base_sha256
+from magicid.clips.generation import Generator
+from magicid.clips.prompts import load_prompts
+from magicid.clips.wanted import base_clips
+from magicid.errors import MagicIDError
+from magicid.rewards.dynamics import MotionReward
+from magicid.runs.directory import Run
+from magicid.schema import ScoredClip
+from ray_jobs import ray_data
+from ray_jobs.clips import passes
+from ray_jobs.clips.stages import StageGroup
+from ray_jobs.ray_data import packed, unpacked
+
+SETTINGS = {
+    "repository.base_clips": 2, "sampling.steps": 1, "repository.sampling_steps": 1, "selection.rewards": "id+dy",
+    "resources.generator.gpus": 1, "resources.motion.gpus": 0.3, "resources.threads": 0,
+}  # fmt: skip
+
+
+@pytest.fixture
+def started(monkeypatch):
+    """Run each phase in this process, and return the list to which the first stage of each phase is appended."""
+    names = []
+
+    def in_process(phase, run, job, clips):
+        names.append(phase.processes[0].stages[0].name)
+        of = [stage for process in phase.processes for stage in process.stages]
+        pool = StageGroup(of=of, recipe=phase.recipe, run=run, job=job, last=phase.last)
+        return (unpacked(pool(packed(block))) for block in passes.blocks(clips))
+
+    monkeypatch.setattr(passes, "_pass", in_process)
+    monkeypatch.setattr(ray_data, "PAUSE_S", 0)
+    return names
+
+
+def test_a_scorer_out_of_memory_stops_the_job_and_the_next_start_generates_nothing_again(
+    started, tmp_path, monkeypatch
+):
+    settings, run = recipe.load("face-world", SETTINGS), Run(str(tmp_path))
+    wanted = base_clips(settings, base_sha256(settings), load_prompts(settings.prompts), "man")
+    generated, finished = [], []
+
+    with (
+        mock.patch.object(MotionReward, "score", side_effect=torch.OutOfMemoryError()),
+        pytest.raises(MagicIDError) as raised,
+    ):
+        passes.make(settings, run, "first", wanted, finished.extend, generated.extend)
+    assert "the GPU ran out of memory during motion" in raised.value.problem
+    assert "--resources.motion.gpus=1" in raised.value.action
+    assert started == ["GenerateClips", *["ScoreMotion"] * ray_data.BROKEN_PASSES], "only the broken phase restarts"
+    assert (len(generated), finished) == (2, [])
+    assert run.read_parts("scored", ScoredClip) == [], "no row blames the clip"
+
+    monkeypatch.setattr(Generator, "_try", lambda *_: pytest.fail("a finished clip was generated again"))
+    made = passes.make(settings, run, "second", wanted, finished.extend)
+    assert [clip.again for clip in made.values()] == [None, None]
+    rows = run.read_parts("scored", ScoredClip)
+    assert {row.video_sha256 for row in rows} == {clip.video_sha256 for clip in generated}
+    assert all(row.motion_reward is not None and "ScoreIdentity" in row.seconds for row in rows)
