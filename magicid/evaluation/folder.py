@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 
 from magicid import ids, schema, storage
 from magicid.clips.mp4 import read_clip
-from magicid.errors import MagicIDError, StorageError, described
+from magicid.errors import GpuMemoryError, MagicIDError, StorageError, described
 from magicid.evaluation.metrics import COLUMNS, Metrics, Sample
 from magicid.rewards.identity import references_of
 from magicid.schema import MetricRow
@@ -117,6 +117,8 @@ def measure_one(clip: ForeignClip, people: dict[str, Person] | None, metrics: Me
         (values,) = metrics.measure_many(
             [Sample(frames, fps, clip.prompt, person.references, person.photos, person.further)]
         )
+    except GpuMemoryError:
+        raise  # a stored row would keep the clip from being measured again
     except MagicIDError as error:
         sizes = dict.fromkeys(("fps", "frames", "height", "width"), 0)
         values = {**dict.fromkeys(COLUMNS), **sizes, "error": str(error)}

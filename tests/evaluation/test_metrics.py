@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from magicid import recipe, schema
-from magicid.errors import BackboneError, RewardError
+from magicid.errors import BackboneError, GpuMemoryError, RewardError
 from magicid.evaluation.metrics import COLUMNS, Metrics, Sample
 from magicid.evaluation.metrics.actions import ActionMetrics
 from magicid.evaluation.metrics.clip import ClassifierEmbedder, ClipEmbedder, EmbeddingMetrics
@@ -413,6 +413,17 @@ def test_one_clip_that_fails_takes_nothing_from_the_others() -> None:
     good, bad = Metrics([Brittle()]).measure_many([Sample(angles(0), 8, "good"), Sample(angles(0), 8, "bad")])
     assert (good["clip_t"], good["error"]) == (1.0, None)
     assert (bad["clip_t"], bad["error"]) == (None, "clip_t: kernel")
+
+
+def test_a_gpu_out_of_memory_is_an_error_and_not_a_property_of_the_clip(tmp_path, monkeypatch) -> None:
+    def out_of_memory(*_, **__):
+        raise torch.OutOfMemoryError("CUDA out of memory")
+
+    named = {"evaluation.motion": str(motion_folder(tmp_path / "raft")), "evaluation.identity": ""}
+    metrics = Metrics.from_recipe(recipe.load("hunyuan-480p", named))
+    monkeypatch.setattr(torch.nn.Conv2d, "forward", out_of_memory)
+    with pytest.raises(GpuMemoryError, match=r"during evaluation.*--resources\.motion\.gpus=1"):
+        metrics.measure(moving_texture(3, 1.0), 8, "")
 
 
 def test_from_recipe_loads_what_the_recipe_names(tmp_path) -> None:

@@ -63,6 +63,10 @@ class MotionMetrics:
                 "warp_error": warp_error(frames, flow),
             }
         except Exception as error:
+            import torch
+
+            if isinstance(error.__cause__ or error, torch.OutOfMemoryError):
+                raise  # the clip is not at fault
             return {"error": f"dynamic_magnitude: {error}"}
 
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from magicid.errors import RewardError
+from magicid import out_of_memory
+from magicid.errors import GpuMemoryError, RewardError
 from magicid.evaluation.metrics.actions import ActionMetrics
 from magicid.evaluation.metrics.clip import ClassifierEmbedder, ClipEmbedder, EmbeddingMetrics
 from magicid.evaluation.metrics.faces import FaceMetrics
@@ -36,11 +38,15 @@ class Metrics:
     Args:
         parts: the metrics, any order.
         faces: the metric recogniser, which references are embedded with; None without one.
+        recipe: if given, a GPU that runs out of memory raises an error that names one of its settings.
     """
 
-    def __init__(self, parts: Sequence[Metric], faces: IdentityReward | None = None) -> None:
+    def __init__(
+        self, parts: Sequence[Metric], faces: IdentityReward | None = None, recipe: Recipe | None = None
+    ) -> None:
         self.parts = tuple(parts)
         self.faces = faces
+        self._recipe = recipe
 
     @classmethod
     def from_recipe(cls, recipe: Recipe, device: str = "cpu", threads: int = 1) -> Metrics:
@@ -82,7 +88,7 @@ class Metrics:
             from magicid.world.pose import HeadPose
 
             parts.append(PoseMetrics(_loaded("pose regressor", HeadPose, wanted.pose, device)))
-        return cls([*parts, *_embedders(wanted, device)], faces)
+        return cls([*parts, *_embedders(wanted, device)], faces, recipe)
 
     @property
     def looks_at_photos(self) -> bool:
@@ -109,6 +115,7 @@ class Metrics:
 
         Raises:
             RewardError: frames of another form.
+            GpuMemoryError: the GPU cannot hold even one clip, which is no fault of the clip.
         """
         rows = []
         for sample in samples:
@@ -117,21 +124,23 @@ class Metrics:
             rows.append({**dict.fromkeys(COLUMNS), **sizes})
         reasons: list[list[str]] = [[] for _ in samples]
         for part in self.parts:
-            for row, why, values in zip(rows, reasons, _measured(part, samples)):
+            for row, why, values in zip(rows, reasons, self._measured(part, samples)):
                 if problem := values.pop("error", None):
                     why.append(problem)
                 row.update(values)
         return [{**row, "error": "; ".join(why) or None} for row, why in zip(rows, reasons)]
 
-
-def _measured(part: Metric, samples: Sequence[Sample]) -> list[Columns]:
-    """The part's columns; where a batch fails, of each clip alone, so that one does not spoil the others."""
-    try:
-        return [dict(values) for values in part.measure(samples)]
-    except Exception as error:
-        if len(samples) > 1:
-            return [_measured(part, [sample])[0] for sample in samples]
-        return [{"error": f"{part.columns[0]}: {error}"}]
+    def _measured(self, part: Metric, samples: Sequence[Sample]) -> list[Columns]:
+        """Return a metric's columns. If a batch fails, measure each clip alone, so that one cannot spoil the others."""
+        try:
+            with out_of_memory.explained("evaluation", self._recipe) if self._recipe else nullcontext():
+                return [dict(values) for values in part.measure(samples)]
+        except Exception as error:
+            if len(samples) > 1:
+                return [self._measured(part, [sample])[0] for sample in samples]
+            if isinstance(error, GpuMemoryError):
+                raise
+            return [{"error": f"{part.columns[0]}: {error}"}]
 
 
 def _faces(recipe: Recipe, device: str) -> IdentityReward:
