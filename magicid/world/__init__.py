@@ -1,4 +1,4 @@
-"""The face world: a procedural world of cartoon faces in which identity, motion and place are known exactly."""
+"""The face world: procedurally rendered cartoon faces with exact ground truth for identity, motion and place."""
 
 from magicid.recipe import evaluation
 

@@ -1,7 +1,8 @@
-"""Makes every network of the face world again from nothing: ``python -m magicid.world.build``.
+"""Train all face world networks from scratch: ``python -m magicid.world.build``.
 
-Each part writes its folder under ``weights`` and its measured figures beside its checkpoints; a part whose figures are
-there and whose files are in place is finished and skipped, and one that was interrupted goes on from its checkpoint.
+Each part of the build trains one network. It writes the network to a folder under ``weights`` and saves the evaluation
+metrics next to its checkpoints. A part is skipped if both its metrics and its weights exist. An interrupted part
+resumes from its checkpoint.
 """
 
 from __future__ import annotations
@@ -23,13 +24,25 @@ from rich.table import Table
 WEIGHTS = Path(__file__).parent / "weights"
 CHECKSUMS = "SHA256SUMS"
 Train = Callable[[Path, Path, str, int], dict[str, Any]]
-"""A training: takes the folder to fill; one for checkpoints, from which a training that was interrupted goes on; the
-device, `auto`, `cpu` or `cuda`; and the number of optimizer steps. Returns the figures of its module's `measure`."""
+"""The signature of a training function: `train(out, work, device, steps)`.
+
+`out` is the output folder. `work` is the checkpoint folder, from which an interrupted training resumes. `device` is
+`auto`, `cpu` or `cuda`, and `steps` is the number of optimizer steps. The function returns the metrics computed by its
+module's `measure` function.
+"""
 
 
 @dataclass(frozen=True)
 class Part:
-    """One training: its name, where its ``train`` function is, the folder it fills and a file it leaves there."""
+    """One part of the build, which trains one network.
+
+    Attributes:
+        name: The name that `--only` selects.
+        module: The module that contains the training function.
+        folder: The output folder, relative to the weights folder.
+        file: A file in `folder` whose existence shows that the weights were written.
+        function: The name of the training function.
+    """
 
     name: str
     module: str
@@ -38,14 +51,14 @@ class Part:
     function: str = "train"
 
     def load(self) -> tuple[Train, int]:
-        """The training function and its usual number of steps."""
+        """Import the training function and return it with its default number of steps."""
         module = importlib.import_module(self.module)
         train: Train = getattr(module, self.function)
         steps = getattr(module, "STEPS", None) or module.RECIPES[self.folder].steps
         return train, int(steps)
 
 
-# In this order: the recognisers need the detector's file, and the video model is judged by the classifier.
+# The order matters: the face recognisers need the detector, and the video model is evaluated with the classifier.
 PARTS = (
     Part("detector", "magicid.world.training.detector", "identity", "detector.onnx"),
     Part("identity", "magicid.world.training.identity", "identity", "recognizer.onnx"),
@@ -59,7 +72,7 @@ PARTS = (
 
 
 def checksums(weights: Path = WEIGHTS) -> str:
-    """SHA-256 and name of every file below ``weights``, in the format of ``sha256sum``."""
+    """Return the SHA-256 hash and path of every file under ``weights``, in ``sha256sum`` format."""
     files = [file.relative_to(weights) for file in weights.rglob("*") if file.is_file() and file.name != CHECKSUMS]
     return "".join(
         f"{hashlib.sha256((weights / file).read_bytes()).hexdigest()}  {file.as_posix()}\n"
@@ -69,7 +82,7 @@ def checksums(weights: Path = WEIGHTS) -> str:
 
 
 def write_checksums(weights: Path = WEIGHTS) -> Path:
-    """Write them into ``SHA256SUMS``, by one rename."""
+    """Write the checksums of ``weights`` atomically to its ``SHA256SUMS`` file and return that file's path."""
     temporary = weights / f".{CHECKSUMS}.{os.getpid()}"
     temporary.write_text(checksums(weights))
     temporary.replace(weights / CHECKSUMS)
@@ -85,47 +98,47 @@ def build(
     device: str = "auto",
     steps_scale: float = 1.0,
 ) -> dict[str, dict[str, Any]]:
-    """Train what is not finished yet, then write the checksums.
+    """Train the networks that are not finished yet, then write the checksums.
 
     Args:
-        work: folder for checkpoints and figures, outside the package.
-        weights: folder to fill.
-        parts: the trainings, in order.
-        only: names of the parts to make; all when empty.
+        work: The folder for checkpoints and metrics, outside the package.
+        weights: The output folder.
+        parts: The parts to build, in order.
+        only: The names of the parts to train. An empty sequence selects all parts.
         device: `auto`, `cpu` or `cuda`.
-        steps_scale: factor on every part's number of steps; below 1 for a rough world in less time.
+        steps_scale: A multiplier for every part's number of steps. Values below 1 trade quality for time.
 
     Returns:
-        The figures of every finished part, by name.
+        The metrics of every finished part, keyed by part name.
 
     Raises:
         ValueError: ``only`` names an unknown part.
     """
     unknown = set(only) - {part.name for part in parts}
     if unknown:
-        raise ValueError(f"no such part: {', '.join(sorted(unknown))}; there are {', '.join(p.name for p in parts)}")
-    figures: dict[str, dict[str, Any]] = {}
+        raise ValueError(f"unknown part: {', '.join(sorted(unknown))}; choose from {', '.join(p.name for p in parts)}")
+    metrics_by_part: dict[str, dict[str, Any]] = {}
     for part in parts:
-        record = work / part.name / "figures.json"
-        finished = record.is_file() and (weights / part.folder / part.file).is_file()
+        metrics_file = work / part.name / "figures.json"
+        finished = metrics_file.is_file() and (weights / part.folder / part.file).is_file()
         if not finished and (not only or part.name in only):
-            train, usual = part.load()
-            began = time.monotonic()
-            made = train(weights / part.folder, work / part.name, device, max(1, round(usual * steps_scale)))
-            made["minutes"] = round((time.monotonic() - began) / 60, 1)
-            record.parent.mkdir(parents=True, exist_ok=True)
-            temporary = record.with_suffix(".tmp")
-            temporary.write_text(json.dumps(made, indent=1))
-            temporary.replace(record)
-        if record.is_file():
-            figures[part.name] = json.loads(record.read_text())
+            train, default_steps = part.load()
+            started = time.monotonic()
+            metrics = train(weights / part.folder, work / part.name, device, max(1, round(default_steps * steps_scale)))
+            metrics["minutes"] = round((time.monotonic() - started) / 60, 1)
+            metrics_file.parent.mkdir(parents=True, exist_ok=True)
+            temporary = metrics_file.with_suffix(".tmp")
+            temporary.write_text(json.dumps(metrics, indent=1))
+            temporary.replace(metrics_file)
+        if metrics_file.is_file():
+            metrics_by_part[part.name] = json.loads(metrics_file.read_text())
     write_checksums(weights)
-    return figures
+    return metrics_by_part
 
 
 def quality_table(figures: Mapping[str, Mapping[str, Any]]) -> Table:
-    """The figures of all parts, one row each."""
-    table = Table("part", "figure", "value", title="Networks of the face world")
+    """Build a table with one row for each metric of each part."""
+    table = Table("part", "metric", "value", title="Face world networks")
     for part, values in figures.items():
         for name, value in values.items():
             table.add_row(part, name, f"{value:.4g}" if isinstance(value, float) else str(value))
@@ -134,23 +147,25 @@ def quality_table(figures: Mapping[str, Mapping[str, Any]]) -> Table:
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Command line of the build."""
+    """Parse the command line, run the build and print the metrics."""
     parser = argparse.ArgumentParser(prog="python -m magicid.world.build", description=__doc__)
-    parser.add_argument("--work", type=Path, default=Path("~/.cache/magicid/build"), help="checkpoints and figures")
-    parser.add_argument("--weights", type=Path, default=WEIGHTS, help="folder to fill")
-    parser.add_argument("--only", action="append", default=[], help="make this part only (may be given again)")
+    parser.add_argument(
+        "--work", type=Path, default=Path("~/.cache/magicid/build"), help="folder for checkpoints and metrics"
+    )
+    parser.add_argument("--weights", type=Path, default=WEIGHTS, help="output folder for the trained networks")
+    parser.add_argument("--only", action="append", default=[], help="train only this part (repeatable)")
     parser.add_argument("--device", default="auto", help="auto, cpu or cuda")
-    parser.add_argument("--steps-scale", type=float, default=1.0, help="factor on the numbers of training steps")
-    parser.add_argument("--checksums", action="store_true", help="train nothing, only write the list of checksums")
-    chosen = parser.parse_args(arguments)
-    if chosen.checksums:
-        Console().print(f"wrote {write_checksums(chosen.weights)}")
+    parser.add_argument("--steps-scale", type=float, default=1.0, help="multiplier for the number of training steps")
+    parser.add_argument("--checksums", action="store_true", help="only rewrite SHA256SUMS, without training")
+    options = parser.parse_args(arguments)
+    if options.checksums:
+        Console().print(f"wrote {write_checksums(options.weights)}")
         return
-    figures = build(
-        chosen.work.expanduser(), weights=chosen.weights, only=chosen.only, device=chosen.device,
-        steps_scale=chosen.steps_scale,
+    metrics = build(
+        options.work.expanduser(), weights=options.weights, only=options.only, device=options.device,
+        steps_scale=options.steps_scale,
     )  # fmt: skip
-    Console().print(quality_table(figures))
+    Console().print(quality_table(metrics))
 
 
 if __name__ == "__main__":

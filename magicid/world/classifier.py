@@ -1,4 +1,4 @@
-"""The classifier that only measures: which action and which place does a clip show?"""
+"""A classifier that predicts a clip's action and place. It is used only for evaluation, never as a reward."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ def _conv(inputs: int, outputs: int, kernel: tuple[int, int, int], stride: tuple
 
 
 class ActionPlaceClassifier(SmallNetwork):
-    """A small 3D convolutional network over clips of 13 frames of 48 x 48 pixels.
+    """A small 3D convolutional network that classifies clips of 13 frames of 48 x 48 pixels.
 
     Args:
-        actions: number of actions.
-        places: number of places.
-        width: channels of the first layer.
+        actions: The number of action classes.
+        places: The number of place classes.
+        width: The number of channels in the first layer.
     """
 
     architecture = "action_place_3d"
@@ -39,13 +39,13 @@ class ActionPlaceClassifier(SmallNetwork):
             _conv(3 * width, 4 * width, (3, 3, 3), (2, 1, 1)),
         )
         self.dropout = nn.Dropout(0.2)
-        # Where and when a feature fires matters for the action, so the grid (2 x 3 x 3 over 4 x 6 x 6) is kept.
+        # The action depends on where and when a feature fires, so pooling keeps a coarse grid (4 x 6 x 6 to 4 x 3 x 3).
         self.pool = nn.AdaptiveAvgPool3d((4, 3, 3))
         self.action = nn.Linear(4 * width * 36, actions)
         self.place = nn.Linear(4 * width, places)
 
     def forward(self, clips_BCFHW: Tensor) -> tuple[Tensor, Tensor]:
-        """Clips (B, 3, F, H, W) in -1..1 to logits of the actions (B, 8) and of the places (B, 8)."""
+        """Return action logits (B, 8) and place logits (B, 8) for clips (B, 3, F, H, W) in -1..1."""
         features = self.dropout(self.trunk(clips_BCFHW))
         return self.action(self.pool(features).flatten(1)), self.place(features.mean((2, 3, 4)))
 
@@ -53,11 +53,11 @@ class ActionPlaceClassifier(SmallNetwork):
     def predict(
         self, frames_BFHWC: NDArray[np.uint8], batch: int = 32
     ) -> tuple[NDArray[np.float32], NDArray[np.float32]]:
-        """Probabilities of the actions (B, 8) and of the places (B, 8), in the order of `magicid.world.language`.
+        """Return action probabilities (B, 8) and place probabilities (B, 8), ordered as in `magicid.world.language`.
 
         Args:
             frames_BFHWC: uint8 RGB clips (B, F, H, W, 3).
-            batch: clips per forward pass.
+            batch: The number of clips per forward pass.
         """
         self.eval()
         device = next(self.parameters()).device
@@ -70,5 +70,5 @@ class ActionPlaceClassifier(SmallNetwork):
 
 
 def to_input(frames_BFHWC: NDArray[np.uint8]) -> Tensor:
-    """uint8 clips (B, F, H, W, 3) to float32 (B, 3, F, H, W) in -1..1."""
+    """Convert uint8 clips (B, F, H, W, 3) to a float32 tensor (B, 3, F, H, W) in -1..1."""
     return scaled(frames_BFHWC).contiguous()

@@ -1,4 +1,7 @@
-"""Anti-aliased painting of signed-distance shapes into a batch of pictures, and the flow of what was painted."""
+"""Paints anti-aliased signed-distance shapes into a batch of images and computes their optical flow.
+
+A figure consists of flat 2D layers. Each layer has local coordinates and an affine map from them to screen pixels.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,11 @@ Floats: TypeAlias = NDArray[np.floating[Any]]
 def affine(
     centre_x: Floats, centre_y: Floats, scale: Floats, roll: Floats, dx: Floats, dy: Floats, ax: Floats, ay: Floats
 ) -> Floats:
-    """Maps (N, 2, 3) from a card to the screen: stretch by (ax, ay), shift by (dx, dy), rotate, scale, centre."""
+    """Return layer-to-screen affine maps (N, 2, 3).
+
+    Each map stretches by (ax, ay), shifts by (dx, dy), rotates by `roll`, scales by `scale` and moves the origin to
+    (centre_x, centre_y), in that order.
+    """
     cos, sin = np.cos(roll) * scale, np.sin(roll) * scale
     out = np.empty((len(scale), 2, 3), np.float32)
     out[:, 0, 0], out[:, 0, 1] = cos * ax, -sin * ay
@@ -25,7 +32,7 @@ def affine(
 
 
 def inverse(maps: Floats) -> Floats:
-    """Inverse of affine maps (..., 2, 3)."""
+    """Invert affine maps of shape (..., 2, 3)."""
     a, b, c, d = maps[..., 0, 0], maps[..., 0, 1], maps[..., 1, 0], maps[..., 1, 1]
     x, y = maps[..., 0, 2], maps[..., 1, 2]
     det = a * d - b * c
@@ -38,12 +45,12 @@ def inverse(maps: Floats) -> Floats:
 
 
 def col(values: Floats) -> Floats:
-    """(N,) as (N, 1, 1), to meet a window's pixels."""
+    """Reshape (N,) to (N, 1, 1) so that the values broadcast over the pixels of a `Window`."""
     return values[:, None, None]
 
 
 def ellipse(x: Floats, y: Floats, rx: Floats | float, ry: Floats | float) -> Floats:
-    """Signed distance (first-order) to an ellipse at the origin, in the units of x and y."""
+    """Return the first-order signed distance to an ellipse centred at the origin, in the units of x and y."""
     qx, qy = x / rx, y / ry
     k0 = np.sqrt(qx * qx + qy * qy)
     qx /= rx
@@ -53,27 +60,26 @@ def ellipse(x: Floats, y: Floats, rx: Floats | float, ry: Floats | float) -> Flo
 
 
 def box(x: Floats, y: Floats, rx: Floats | float, ry: Floats | float, radius: Floats | float) -> Floats:
-    """Signed distance to a rounded box at the origin with half sizes rx, ry."""
+    """Return the signed distance to a rounded box centred at the origin, with half-width rx and half-height ry."""
     qx, qy = np.abs(x) - rx + radius, np.abs(y) - ry + radius
     outside = np.hypot(np.maximum(qx, 0), np.maximum(qy, 0))
     return outside + np.minimum(np.maximum(qx, qy), 0) - radius
 
 
 class Painter:
-    """Composites shapes back to front into pictures (N, H, W, 3) and remembers the topmost layer of each pixel.
+    """Composites shapes back to front into images (N, H, W, 3) and records the topmost layer of each pixel.
 
-    Each shape is evaluated only in a window around it, and colours are kept as planes (3, N * H * W): both are what
-    makes a batch cheap.
+    For speed, each shape is evaluated only in a window around it, and colours are stored as planes (3, N * H * W).
     """
 
     def __init__(self, pictures_NHWC: Floats) -> None:
         self.count, self.height, self.width, _ = pictures_NHWC.shape
         self._planes = np.ascontiguousarray(pictures_NHWC.reshape(-1, 3).T)
         self._layers = np.zeros(self._planes.shape[1], np.uint8)
-        self._open: Window | None = None
+        self._current_window: Window | None = None
 
     def window(self, maps: Floats, left: Floats, top: Floats, right: Floats, bottom: Floats) -> Window:
-        """Pixels around the card rectangle left..right, top..bottom (each (N,)), in card coordinates."""
+        """Return a window of the pixels around a rectangle whose edges, each (N,), are given in layer coordinates."""
         self._flush()
         cx, cy, hx, hy = (left + right) / 2, (top + bottom) / 2, (right - left) / 2, (bottom - top) / 2
         mx = maps[:, 0, 0] * cx + maps[:, 0, 1] * cy + maps[:, 0, 2]
@@ -88,33 +94,37 @@ class Painter:
         ys = np.minimum(y0, self.height - h).astype(np.int64)[:, None] + np.arange(h)
         rows = np.arange(self.count)[:, None] * self.height + ys
         index = rows[:, :, None] * self.width + xs[:, None, :]
-        back = inverse(maps)
+        to_layer = inverse(maps)
         u, v = xs.astype(np.float32) + np.float32(0.5), ys.astype(np.float32) + np.float32(0.5)
-        x = (back[:, 0, 0, None] * u)[:, None, :] + (back[:, 0, 1, None] * v + back[:, 0, 2, None])[:, :, None]
-        y = (back[:, 1, 0, None] * u)[:, None, :] + (back[:, 1, 1, None] * v + back[:, 1, 2, None])[:, :, None]
-        self._open = Window(index, x, y, self._planes.take(index, axis=1), self._layers.take(index))
-        return self._open
+        x = (to_layer[:, 0, 0, None] * u)[:, None, :] + (to_layer[:, 0, 1, None] * v + to_layer[:, 0, 2, None])[
+            :, :, None
+        ]
+        y = (to_layer[:, 1, 0, None] * u)[:, None, :] + (to_layer[:, 1, 1, None] * v + to_layer[:, 1, 2, None])[
+            :, :, None
+        ]
+        self._current_window = Window(index, x, y, self._planes.take(index, axis=1), self._layers.take(index))
+        return self._current_window
 
     def _flush(self) -> None:
-        if self._open is not None:
-            for plane, patch in zip(self._planes, self._open.planes, strict=True):
-                plane[self._open.index] = patch
-            self._layers[self._open.index] = self._open.layers
-            self._open = None
+        if self._current_window is not None:
+            for plane, patch in zip(self._planes, self._current_window.planes, strict=True):
+                plane[self._current_window.index] = patch
+            self._layers[self._current_window.index] = self._current_window.layers
+            self._current_window = None
 
     def pictures(self) -> Floats:
-        """What was painted, (N, 3, H, W), 0..255."""
+        """Return the painted images (N, 3, H, W), with values in 0..255."""
         self._flush()
         return self._planes.reshape(3, self.count, self.height, self.width).transpose(1, 0, 2, 3)
 
     def layers(self) -> NDArray[np.uint8]:
-        """Topmost layer (N, H, W) of every pixel, 0 where nothing was painted."""
+        """Return the index of each pixel's topmost layer (N, H, W), or 0 where nothing was painted."""
         self._flush()
         return self._layers.reshape(self.count, self.height, self.width)
 
 
 class Window:
-    """The pixels of one window per picture: card coordinates ``x``, ``y`` (N, h, w) and what they show so far."""
+    """A rectangular region of each image, with its layer coordinates ``x``, ``y`` (N, h, w) and its pixels."""
 
     def __init__(
         self, index: NDArray[np.int64], x: Floats, y: Floats, planes: Floats, layers: NDArray[np.uint8]
@@ -124,45 +134,46 @@ class Window:
     def paint(
         self, cover: Floats, colour: Floats | Sequence[Floats], layer: int | None, light: Floats | None = None
     ) -> None:
-        """Blend a colour in with coverage (N, h, w) in 0..1; ``layer`` owns the pixels where it wins.
+        """Blend ``colour`` into the window, using ``cover`` (N, h, w) in 0..1 as the opacity.
 
-        ``colour`` is (N, 3), or three planes (N, h, w); ``light`` (N, h, w) multiplies it.
+        ``colour`` is (N, 3) or three planes (N, h, w), and is multiplied by ``light`` (N, h, w). Pixels with an opacity
+        above 0.5 are assigned to ``layer``, unless it is None.
         """
         planes = [col(colour[:, c]) for c in range(3)] if isinstance(colour, np.ndarray) else colour
         for patch, plane in zip(self.planes, planes, strict=True):
-            new = plane - patch if light is None else plane * light - patch
-            new *= cover
-            patch += new
+            change = plane - patch if light is None else plane * light - patch
+            change *= cover
+            patch += change
         if layer is not None:
             self.layers[cover > 0.5] = layer
 
 
 def coverage(distance: Floats, pixels: Floats) -> Floats:
-    """Coverage in 0..1 from a signed distance in card units and the number of pixels per unit (N,)."""
+    """Convert a signed distance in layer units to pixel coverage in 0..1. `pixels` (N,) is the pixels per unit."""
     return np.clip(0.5 - distance * col(pixels), 0, 1)
 
 
 def layer_flow(layers: NDArray[np.uint8], maps: Floats) -> tuple[Floats, NDArray[np.bool_]]:
-    """Forward flow of the topmost layers and where it is visible.
+    """Compute the forward optical flow of each pixel's topmost layer, and a mask of where that flow is valid.
 
     Args:
-        layers: topmost layer (B, F, H, W) per pixel, 0 = backdrop.
-        maps: card-to-screen maps (B, F, L, 2, 3) of every layer; the backdrop's is the identity.
+        layers: The topmost layer of each pixel (B, F, H, W), where 0 is the background.
+        maps: The layer-to-screen maps (B, F, L, 2, 3). The background's map is the identity.
 
     Returns:
-        flow (B, F-1, H, W, 2) in px as (x, y), and valid (B, F-1, H, W): the target lies in the frame and shows the
-        same layer in the next frame.
+        The flow (B, F-1, H, W, 2) as (x, y) in pixels, and the mask (B, F-1, H, W). A pixel is valid if its destination
+        lies inside the next frame and shows the same layer.
     """
     batch, frames, height, width = layers.shape
-    now, then = inverse(maps[:, :-1]), maps[:, 1:]
-    step = np.empty_like(then)
-    step[..., :2] = then[..., :2] @ now[..., :2]
-    step[..., 2] = (then[..., :2] @ now[..., 2:])[..., 0] + then[..., 2]
+    from_screen, to_next_screen = inverse(maps[:, :-1]), maps[:, 1:]
+    step = np.empty_like(to_next_screen)
+    step[..., :2] = to_next_screen[..., :2] @ from_screen[..., :2]
+    step[..., 2] = (to_next_screen[..., :2] @ from_screen[..., 2:])[..., 0] + to_next_screen[..., 2]
     step[..., 0, 0] -= 1
     step[..., 1, 1] -= 1
-    count = maps.shape[2]
-    clip = np.arange(batch * (frames - 1), dtype=np.int64).reshape(batch, frames - 1, 1, 1) * count
-    rows = step.reshape(-1, 6)[clip + layers[:, :-1]]
+    layer_count = maps.shape[2]
+    first_row = np.arange(batch * (frames - 1), dtype=np.int64).reshape(batch, frames - 1, 1, 1) * layer_count
+    rows = step.reshape(-1, 6)[first_row + layers[:, :-1]]
     x = np.arange(width, dtype=np.float32) + np.float32(0.5)
     y = (np.arange(height, dtype=np.float32) + np.float32(0.5))[:, None]
     flow = np.empty((batch, frames - 1, height, width, 2), np.float32)
@@ -173,6 +184,6 @@ def layer_flow(layers: NDArray[np.uint8], maps: Floats) -> tuple[Floats, NDArray
     inside = (to_x >= 0) & (to_x < width) & (to_y >= 0) & (to_y < height)
     np.clip(to_x, 0, width - 1, out=to_x)
     np.clip(to_y, 0, height - 1, out=to_y)
-    picture = np.arange(batch * frames, dtype=np.int64).reshape(batch, frames, 1, 1)[:, 1:]
-    target = layers.reshape(-1)[(picture * height + to_y) * width + to_x]
+    next_frame = np.arange(batch * frames, dtype=np.int64).reshape(batch, frames, 1, 1)[:, 1:]
+    target = layers.reshape(-1)[(next_frame * height + to_y) * width + to_x]
     return flow, inside & (target == layers[:, :-1])

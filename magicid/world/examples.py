@@ -1,7 +1,7 @@
-"""The example identities: ``python -m magicid.world.examples OUT`` writes their photos and a manifest.
+"""Generates the example identities: ``python -m magicid.world.examples OUT`` writes their photos and a manifest.
 
-People that networks are trained on come from ``sample_people`` with seeds below 1 000 000; the people here have seeds
-of 9 000 000 and more, so no network has seen them.
+The networks are trained on people from ``sample_people`` with seeds below 1,000,000. The examples use seeds of
+9,000,000 and above, so no network saw them in training.
 """
 
 from __future__ import annotations
@@ -22,19 +22,20 @@ EXAMPLE_PEOPLE: tuple[tuple[str, int], ...] = (
     ("chidi", 9_000_036),
     ("dana", 9_000_017),
 )
-"""Name and seed of the person."""
+"""The name and seed of each example person."""
 
-DEMO_PEOPLE = 2  # the first of them
-CLASS_WORD = "person"  # the same for all, so that they share the clips of the base model
+DEMO_PEOPLE = 2  # The demo uses the first two example people.
+CLASS_WORD = "person"  # All examples use the same class word so that they can share the base model's clips.
 
 PHOTO_COUNTS = (5, 6, 4, 5)
 PHOTO_SIZE = 96
 
 
 def write_examples(out: Path) -> list[dict[str, Any]]:
-    """Write ``out/<name>/NN.png`` and ``out/manifest.jsonl``; returns the manifest's rows.
+    """Write the photos as ``out/<name>/NN.png`` and the manifest as ``out/manifest.jsonl``, and return its rows.
 
-    Columns: id, owner, photos (relative to the manifest), captions, class_word, consent_status, consent, priority.
+    The columns are id, owner, photos (paths relative to the manifest), captions, class_word, consent_status, consent
+    and priority.
     """
     rows: list[dict[str, Any]] = []
     for rank, ((name, seed), count) in enumerate(zip(EXAMPLE_PEOPLE, PHOTO_COUNTS, strict=True)):
@@ -64,10 +65,10 @@ def write_examples(out: Path) -> list[dict[str, Any]]:
 
 
 def write_folder(out: Path) -> Path:
-    """Write what a checkout has in ``examples/``: all people in ``out/identities``, and the manifest of the demo's two.
+    """Recreate the repository's ``examples/`` data: all people in ``out/identities`` and a two-person demo manifest.
 
     Returns:
-        The demo's manifest, ``out/demo.jsonl``.
+        The path of the demo manifest, ``out/demo.jsonl``.
     """
     rows = write_examples(out / "identities")[:DEMO_PEOPLE]
     demo = out / "demo.jsonl"

@@ -1,8 +1,9 @@
-"""How far a head moves, by its poses: the path length of the smoothed pose.
+"""The head motion metric: the path length per second of the smoothed head pose.
 
-A pose is position, turn and size of the head, here as six lengths in half head heights, so that each is about as far as
-a point of the face moves: x, y, 0.37 yaw, 0.23 pitch, 0.6 roll, 0.6 log size. Frames are thinned to about 8 per second,
-the path is smoothed by (1, 2, 1) / 4, which removes what changes sign with every frame, and its length is per second.
+A pose describes the head's position, rotation and size. It is converted to six lengths in half head heights: x, y, 0.37
+* yaw, 0.23 * pitch, 0.6 * roll and 0.6 * log(size). The weights make each length approximate the distance that a point
+on the face moves. Callers subsample clips to about 8 frames per second. The path is smoothed with the kernel (1, 2, 1)
+/ 4, which removes jitter that changes sign on every frame.
 """
 
 from __future__ import annotations
@@ -16,9 +17,9 @@ LENGTHS = np.array([1.0, 1.0, 0.37, 0.23, 0.6, 0.6])
 
 
 def head_motion(poses: NDArray[Any], rate: float) -> float:
-    """Path length per second of poses (F, 6), half head heights, F >= 5, at `rate` frames per second.
+    """Return the head's speed in half head heights per second, given poses (F, 6) at `rate` frames per second.
 
-    The ends, which have one neighbour only, are left out.
+    F must be at least 5. Smoothing drops the first and last pose, because each has only one neighbour.
     """
     path = np.asarray(poses, dtype=np.float64) * LENGTHS
     smooth = (path[:-2] + 2 * path[1:-1] + path[2:]) / 4

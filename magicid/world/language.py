@@ -1,4 +1,4 @@
-"""The closed language of the face world: captions for (action, place) pairs and their parser."""
+"""The face world's fixed prompt vocabulary, with functions that build and parse captions of (action, place) pairs."""
 
 from __future__ import annotations
 
@@ -38,50 +38,50 @@ PLACE_PHRASES: tuple[str, ...] = (
 CLASS_WORDS: tuple[str, ...] = ("person", "man", "woman", "boy", "girl")
 VARIANTS = 4
 STILL = -1
-"""Action index of a clip in which nobody does anything (``caption(None, ...)``)."""
+"""The action index of a clip in which the person performs no action, as in ``caption(None, ...)``."""
 
-# The first word of each phrase decides; both verb forms are accepted.
+# An action or place is identified by its first word. Both verb forms are accepted.
 _ACTION_WORDS = {form.split()[0]: index for forms in (ACTIONS, _ACTIONS_ONGOING) for index, form in enumerate(forms)}
 _PLACE_WORDS = {name.split()[0]: index for index, name in enumerate(PLACES)}
 
 
 def caption(action: int | None, place: int, *, class_word: str = "person", variant: int = 0) -> str:
-    """Prompt that names one action and one place.
+    """Build a prompt that names one action and one place.
 
     Args:
-        action: index into ``ACTIONS``; ``None`` or ``STILL`` for a person who does nothing.
-        place: index into ``PLACES``.
-        class_word: the noun for the person, normally one of ``CLASS_WORDS``.
-        variant: 0 is canonical, 1 .. ``VARIANTS`` - 1 are paraphrases.
+        action: An index into ``ACTIONS``, or ``None`` or ``STILL`` for no action.
+        place: An index into ``PLACES``.
+        class_word: The noun for the person, normally one of ``CLASS_WORDS``.
+        variant: The wording. 0 is canonical, and 1 to ``VARIANTS`` - 1 are paraphrases.
 
     Raises:
-        IndexError: ``action``, ``place`` or ``variant`` out of range.
+        IndexError: ``action``, ``place`` or ``variant`` is out of range.
     """
     if not 0 <= place < len(PLACES):
         raise IndexError(f"place {place} is not in 0..{len(PLACES) - 1}")
     if not 0 <= variant < VARIANTS:
         raise IndexError(f"variant {variant} is not in 0..{VARIANTS - 1}")
-    where = PLACE_PHRASES[place]
+    place_phrase = PLACE_PHRASES[place]
     if action is None or action == STILL:
         return (
-            f"a {class_word} {where}",
-            f"{where}, a {class_word}",
-            f"a video of a {class_word} {where}",
-            f"a {class_word} is {where}",
+            f"a {class_word} {place_phrase}",
+            f"{place_phrase}, a {class_word}",
+            f"a video of a {class_word} {place_phrase}",
+            f"a {class_word} is {place_phrase}",
         )[variant]
     if not 0 <= action < len(ACTIONS):
         raise IndexError(f"action {action} is not in 0..{len(ACTIONS) - 1}")
-    does, doing = ACTIONS[action], _ACTIONS_ONGOING[action]
+    verb, participle = ACTIONS[action], _ACTIONS_ONGOING[action]
     return (
-        f"a {class_word} {does} {where}",
-        f"{where}, a {class_word} {does}",
-        f"a video of a {class_word} who {does} {where}",
-        f"a {class_word} is {doing} {where}",
+        f"a {class_word} {verb} {place_phrase}",
+        f"{place_phrase}, a {class_word} {verb}",
+        f"a video of a {class_word} who {verb} {place_phrase}",
+        f"a {class_word} is {participle} {place_phrase}",
     )[variant]
 
 
 def parse(prompt: str) -> tuple[int | None, int | None]:
-    """(action, place) named by ``prompt``; ``None`` where none, or more than one, is named."""
+    """Return the (action, place) indices that ``prompt`` names. An index is ``None`` if it names none or several."""
     words = re.findall(r"[a-z]+", prompt.lower())
     actions = {_ACTION_WORDS[word] for word in words if word in _ACTION_WORDS}
     places = {_PLACE_WORDS[word] for word in words if word in _PLACE_WORDS}
@@ -92,7 +92,7 @@ def parse(prompt: str) -> tuple[int | None, int | None]:
 
 
 def vocabulary() -> list[str]:
-    """Every word a caption can hold, sorted, plus a few words for plain descriptions of photos."""
+    """Return a sorted list of all words that can occur in a caption, plus a few words for describing photos."""
     words = set(CLASS_WORDS) | {"photo", "portrait", "face", "and", "the", "of"}
     for action in (None, *range(len(ACTIONS))):
         for place in range(len(PLACES)):

@@ -1,4 +1,4 @@
-"""What the face world's own small networks share: how pictures go in, and the folder that holds a network."""
+"""Code shared by the face world's custom networks: input scaling, a convolution block, saving and loading."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 
 class SmallNetwork(nn.Module):
-    """A network that is made from the numbers in its folder's config.json."""
+    """Base class for networks whose constructor arguments are saved in a config.json next to the weights."""
 
     architecture: str
 
@@ -28,7 +28,7 @@ class SmallNetwork(nn.Module):
 
     @classmethod
     def from_pretrained(cls, folder: str | Path, device: str = "cpu") -> Self:
-        """Load the folder that `save_pretrained` wrote. Raises FileNotFoundError when a file is missing."""
+        """Load a network from a folder written by `save_pretrained`. Raise FileNotFoundError if a file is missing."""
         folder = Path(folder)
         config = json.loads((folder / "config.json").read_text())
         model = cls(**{name: size for name, size in config.items() if name != "architecture"})
@@ -44,7 +44,7 @@ def save_network(network: nn.Module, config: dict[str, Any], folder: Path) -> No
 
 
 def conv(inputs: int, outputs: int, stride: int = 1, kernel: int = 3) -> nn.Sequential:
-    """A convolution with batch norm and ReLU."""
+    """Build a 2D convolution followed by batch normalization and ReLU."""
     return nn.Sequential(
         nn.Conv2d(inputs, outputs, kernel, stride, kernel // 2, bias=False),
         nn.BatchNorm2d(outputs),
@@ -53,5 +53,5 @@ def conv(inputs: int, outputs: int, stride: int = 1, kernel: int = 3) -> nn.Sequ
 
 
 def scaled(pictures: NDArray[np.uint8]) -> Tensor:
-    """uint8 pictures (N, H, W, 3), or clips (N, F, H, W, 3), to float32 (N, 3, ...) in -1..1."""
+    """Convert uint8 images (N, H, W, 3) or clips (N, F, H, W, 3) to a float32 tensor (N, 3, ...) in -1..1."""
     return torch.from_numpy(np.ascontiguousarray(pictures)).movedim(-1, 1).float().div(127.5).sub(1)

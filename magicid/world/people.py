@@ -1,4 +1,4 @@
-"""Identity parameters of the face world and the colours and proportions they stand for."""
+"""The parameters that define a face world person, and their conversion to colours and proportions."""
 
 from __future__ import annotations
 
@@ -47,31 +47,31 @@ _SHIRT = (
 
 
 def sample_people(n: int, seed: int) -> Floats:
-    """``n`` random people, float32 (n, P) in 0..1, columns as in ``PARAMETERS``.
+    """Sample ``n`` random people as float32 parameters (n, P) in 0..1, with the columns in ``PARAMETERS``.
 
-    By convention networks are trained on people of seeds below 1 000 000; seeds of 9 000 000 and more are the examples.
+    By convention, seeds below 1,000,000 are used for training, and seeds of 9,000,000 and above for the examples.
     """
     return np.random.default_rng([seed, 101]).random((n, len(PARAMETERS)), dtype=np.float32)
 
 
 def ramp(stops: tuple[tuple[int, int, int], ...], position: Floats) -> Floats:
-    """Colour (N, 3) in 0..255 at ``position`` (N,) in 0..1 along evenly spaced colour stops."""
+    """Interpolate between evenly spaced colour stops at ``position`` (N,) in 0..1. Return colours (N, 3) in 0..255."""
     table = np.asarray(stops, np.float32)
-    place = np.clip(position, 0, 1) * (len(stops) - 1)
-    low = np.minimum(place.astype(np.int64), len(stops) - 2)
-    part = (place - low)[:, None].astype(np.float32)
-    return table[low] * (1 - part) + table[low + 1] * part
+    stop_index = np.clip(position, 0, 1) * (len(stops) - 1)
+    low = np.minimum(stop_index.astype(np.int64), len(stops) - 2)
+    fraction = (stop_index - low)[:, None].astype(np.float32)
+    return table[low] * (1 - fraction) + table[low + 1] * fraction
 
 
 def ease(low: float, high: float, value: Floats) -> Floats:
-    """Smoothstep of ``value`` from 0 at ``low`` to 1 at ``high``."""
-    part = np.clip((value - low) / (high - low), 0, 1)
-    return (part * part * (3 - 2 * part)).astype(np.float32)
+    """Apply a smoothstep to ``value``, rising from 0 at ``low`` to 1 at ``high``."""
+    fraction = np.clip((value - low) / (high - low), 0, 1)
+    return (fraction * fraction * (3 - 2 * fraction)).astype(np.float32)
 
 
 @dataclass(frozen=True)
 class Looks:
-    """Colours (N, 3) in 0..255 and proportions (N,) in head units (1 = half the head's height)."""
+    """The appearance of N people: colours (N, 3) in 0..255, and proportions (N,) in units of half the head's height."""
 
     skin: Floats
     hair: Floats
@@ -103,49 +103,49 @@ class Looks:
     glasses_round: Floats
 
     def repeat(self, frames: int) -> Looks:
-        """The same looks with every row repeated ``frames`` times."""
+        """Return a copy in which every person's row is repeated ``frames`` times."""
         return Looks(**{name: np.repeat(value, frames, axis=0) for name, value in self.__dict__.items()})
 
 
 def looks(people: Floats) -> Looks:
-    """Colours and proportions of people (N, P) in 0..1."""
-    p = {name: people[:, i] for i, name in enumerate(PARAMETERS)}
-    warm = (p["skin_hue"] - 0.5)[:, None] * np.array([[10, -12, -34]], np.float32)
-    skin = np.clip(ramp(_SKIN, p["skin_tone"]) + warm, 20, 255)
-    hair = ramp(_HAIR, p["hair_colour"])
-    # Lips keep some of the skin's own colour so that they sit on every tone.
-    lips = 0.75 * ramp(_LIPS, p["lip_colour"]) + 0.25 * skin
-    half_width = 0.70 + 0.22 * p["face_width"]
-    glasses = ease(0.58, 0.64, p["glasses"])
-    frame = ramp(((30, 28, 36), (120, 50, 40), (40, 70, 120)), (p["glasses"] - 0.6) / 0.4)
-    volume = p["hair_volume"]
+    """Convert person parameters (N, P) in 0..1 to the colours and proportions used for drawing."""
+    traits = {name: people[:, i] for i, name in enumerate(PARAMETERS)}
+    warm = (traits["skin_hue"] - 0.5)[:, None] * np.array([[10, -12, -34]], np.float32)
+    skin = np.clip(ramp(_SKIN, traits["skin_tone"]) + warm, 20, 255)
+    hair = ramp(_HAIR, traits["hair_colour"])
+    # Mixing in some skin colour makes the lips look natural on every skin tone.
+    lips = 0.75 * ramp(_LIPS, traits["lip_colour"]) + 0.25 * skin
+    half_width = 0.70 + 0.22 * traits["face_width"]
+    glasses = ease(0.58, 0.64, traits["glasses"])
+    frame = ramp(((30, 28, 36), (120, 50, 40), (40, 70, 120)), (traits["glasses"] - 0.6) / 0.4)
+    volume = traits["hair_volume"]
     return Looks(
         skin=skin.astype(np.float32),
         hair=hair,
-        iris=ramp(_IRIS, p["iris_colour"]),
+        iris=ramp(_IRIS, traits["iris_colour"]),
         lips=lips,
-        shirt=ramp(_SHIRT, p["shirt"]),
+        shirt=ramp(_SHIRT, traits["shirt"]),
         frame=frame,
         half_width=half_width,
-        taper=0.42 - 0.34 * p["jaw"],
-        squareness=0.05 + 0.35 * p["jaw"],
-        eye_x=(0.27 + 0.12 * p["eye_distance"]) * (0.6 + 0.5 * half_width),
-        eye_rx=0.135 + 0.075 * p["eye_size"],
-        eye_ry=0.105 + 0.085 * p["eye_size"],
-        brow=0.028 + 0.065 * p["brow_thickness"],
-        brow_tilt=(p["brow_tilt"] - 0.55) * 0.6,
-        nose_y=0.20 + 0.15 * p["nose_length"],
-        nose_rx=0.075 + 0.10 * p["nose_width"],
-        mouth_rx=0.20 + 0.17 * p["mouth_width"],
-        lip_ry=0.06 + 0.05 * p["lip_colour"],
-        hair_amount=ease(0.05, 0.07, p["hair_length"]),
-        hair_bottom=-0.25 + 1.7 * ease(0.25, 0.9, p["hair_length"]),
+        taper=0.42 - 0.34 * traits["jaw"],
+        squareness=0.05 + 0.35 * traits["jaw"],
+        eye_x=(0.27 + 0.12 * traits["eye_distance"]) * (0.6 + 0.5 * half_width),
+        eye_rx=0.135 + 0.075 * traits["eye_size"],
+        eye_ry=0.105 + 0.085 * traits["eye_size"],
+        brow=0.028 + 0.065 * traits["brow_thickness"],
+        brow_tilt=(traits["brow_tilt"] - 0.55) * 0.6,
+        nose_y=0.20 + 0.15 * traits["nose_length"],
+        nose_rx=0.075 + 0.10 * traits["nose_width"],
+        mouth_rx=0.20 + 0.17 * traits["mouth_width"],
+        lip_ry=0.06 + 0.05 * traits["lip_colour"],
+        hair_amount=ease(0.05, 0.07, traits["hair_length"]),
+        hair_bottom=-0.25 + 1.7 * ease(0.25, 0.9, traits["hair_length"]),
         hair_rise=0.03 + 0.40 * volume * volume,
-        fringe_y=-0.66 + 0.34 * p["fringe"],
-        parting=(p["parting"] - 0.5) * 0.7,
-        bun=ease(0.72, 0.80, p["bun"]) * ease(0.05, 0.07, p["hair_length"]),
-        beard=ease(0.60, 0.68, p["beard"]),
-        beard_top=0.52 - 0.42 * ease(0.65, 1.0, p["beard"]),
+        fringe_y=-0.66 + 0.34 * traits["fringe"],
+        parting=(traits["parting"] - 0.5) * 0.7,
+        bun=ease(0.72, 0.80, traits["bun"]) * ease(0.05, 0.07, traits["hair_length"]),
+        beard=ease(0.60, 0.68, traits["beard"]),
+        beard_top=0.52 - 0.42 * ease(0.65, 1.0, traits["beard"]),
         glasses=glasses,
-        glasses_round=ease(0.7, 0.9, p["glasses"]),
+        glasses_round=ease(0.7, 0.9, traits["glasses"]),
     )

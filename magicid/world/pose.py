@@ -1,4 +1,4 @@
-"""The head's pose in a frame of the face world: a small network that only measures."""
+"""A small network that estimates the head pose in a face world frame. It is used only for evaluation."""
 
 from __future__ import annotations
 
@@ -16,16 +16,18 @@ from magicid.world.networks import SmallNetwork, conv, scaled
 
 SIDE = 48
 TARGETS = ("x", "y", "yaw", "pitch", "roll", "log_scale")
-# Means and spreads of the targets over renders, so that the network's outputs are of one size.
+# The targets' means and standard deviations in rendered clips, which give the raw outputs a similar scale.
 _MEAN = torch.tensor([0.5, 0.48, 0.0, 0.0, 0.0, 0.0])
 _SPREAD = torch.tensor([0.08, 0.06, 0.4, 0.3, 0.15, 0.12])
 
 
 class HeadPose(SmallNetwork):
-    """Frames (N, 3, 48, 48) in -1..1 to (N, 6): x, y in frame widths, yaw, pitch, roll in radians, log of the scale.
+    """Predicts head poses (N, 6) from frames (N, 3, 48, 48) in -1..1.
+
+    The outputs are x and y as fractions of the frame width, yaw, pitch, roll in radians, and the log of the scale.
 
     Args:
-        width: channels of the first layer.
+        width: The number of channels in the first layer.
     """
 
     architecture = "head_pose"
@@ -47,7 +49,7 @@ class HeadPose(SmallNetwork):
 
     @torch.no_grad()
     def poses(self, frames: NDArray[np.uint8], batch: int = 512) -> NDArray[np.float32]:
-        """Poses (B, F, 6) of clips (B, F, H, W, 3) as `magicid.evaluation.metrics.pose` takes them."""
+        """Estimate poses (B, F, 6) for clips (B, F, H, W, 3), in the units of `magicid.evaluation.metrics.pose`."""
         self.eval()
         device = next(self.parameters()).device
         shape = frames.shape[:2]
@@ -59,12 +61,12 @@ class HeadPose(SmallNetwork):
 
 
 def targets(pose: NDArray[np.floating[Any]], size: int = SIDE) -> NDArray[np.float32]:
-    """The network's targets (..., 6) from the renderer's true poses (..., K), whose x and y are in px."""
+    """Convert the renderer's ground-truth poses (..., K), with x and y in pixels, to regression targets (..., 6)."""
     columns = [pose[..., X] / size, pose[..., Y] / size, pose[..., YAW], pose[..., PITCH], pose[..., ROLL]]
     return np.stack([*columns, np.log(pose[..., SCALE])], -1).astype(np.float32)
 
 
 def in_heads(found: NDArray[np.floating[Any]]) -> NDArray[np.float32]:
-    """(B, F, 6) with x and y in half head heights of the clip (its mean size) instead of frame widths."""
+    """Convert x and y of poses (B, F, 6) from frame widths to half head heights, using each clip's mean head size."""
     unit = HEAD * np.exp(found[..., 5].mean(1, keepdims=True))[..., None]
     return np.concatenate([found[..., :2] / unit, found[..., 2:]], -1).astype(np.float32)

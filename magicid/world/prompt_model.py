@@ -1,4 +1,4 @@
-"""The small Qwen2-VL of the face world: its tokenizer, processor, chat template and untrained model."""
+"""Builds the face world's small Qwen2-VL model (untrained) with its tokenizer, processor and chat template."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SPECIAL = (
     "<|endoftext|>", "<|im_start|>", "<|im_end|>", "<|vision_start|>", "<|vision_end|>", "<|vision_pad|>",
     "<|image_pad|>", "<|video_pad|>",
 )  # fmt: skip
-# Qwen2-VL's own template without its default system message.
+# This is Qwen2-VL's chat template without the default system message.
 CHAT_TEMPLATE = (
     "{% for message in messages %}<|im_start|>{{ message['role'] }}\n"
     "{% if message['content'] is string %}{{ message['content'] }}<|im_end|>\n"
@@ -33,13 +33,16 @@ CHAT_TEMPLATE = (
 
 
 def make_tokenizer(rating_question: str) -> Qwen2Tokenizer:
-    """A byte-level BPE as Qwen2's, learned from the closed language: every known word is one token, other text falls
-    back to bytes, and digits are single characters, so that "10" is two tokens as in the real one."""
-    blank: Any = Qwen2Tokenizer()._tokenizer
-    learner = Tokenizer(models.BPE())
-    learner.normalizer, learner.pre_tokenizer, learner.decoder = (
-        blank.normalizer,
-        blank.pre_tokenizer,
+    """Train a Qwen2-style byte-level BPE tokenizer on the face world's captions and the rating question.
+
+    Every known word is one token, and other text falls back to bytes. Each digit is a separate token, so "10" is two
+    tokens, as in the real Qwen2 tokenizer.
+    """
+    template: Any = Qwen2Tokenizer()._tokenizer
+    bpe = Tokenizer(models.BPE())
+    bpe.normalizer, bpe.pre_tokenizer, bpe.decoder = (
+        template.normalizer,
+        template.pre_tokenizer,
         decoders.ByteLevel(),
     )
     captions = [
@@ -57,16 +60,16 @@ def make_tokenizer(rating_question: str) -> Qwen2Tokenizer:
         show_progress=False,
         initial_alphabet=sorted(pre_tokenizers.ByteLevel.alphabet()),
     )
-    learner.train_from_iterator(texts, trainer)
-    learned = json.loads(learner.to_str())["model"]
-    merges: Any = [tuple(m.split(" ")) if isinstance(m, str) else tuple(m) for m in learned["merges"]]
-    tokenizer = Qwen2Tokenizer(vocab=learned["vocab"], merges=merges, eos_token="<|im_end|>", model_max_length=512)
+    bpe.train_from_iterator(texts, trainer)
+    bpe_model = json.loads(bpe.to_str())["model"]
+    merges: Any = [tuple(m.split(" ")) if isinstance(m, str) else tuple(m) for m in bpe_model["merges"]]
+    tokenizer = Qwen2Tokenizer(vocab=bpe_model["vocab"], merges=merges, eos_token="<|im_end|>", model_max_length=512)
     tokenizer.add_special_tokens({"additional_special_tokens": list(SPECIAL)})
     return tokenizer
 
 
 def make_processor(rating_question: str) -> Qwen2VLProcessor:
-    """A processor that keeps clips of 48 x 48 pixels as they are and uses every frame."""
+    """Build a processor that uses every frame and does not resize clips of 48 x 48 pixels."""
     shared: dict[str, Any] = {"patch_size": PATCH, "merge_size": MERGE, "temporal_patch_size": TEMPORAL}
     size: dict[str, Any] = {"shortest_edge": SIZE * SIZE, "longest_edge": SIZE * SIZE}
     norm: dict[str, Any] = {"image_mean": [0.5, 0.5, 0.5], "image_std": [0.5, 0.5, 0.5]}
@@ -81,10 +84,10 @@ def make_processor(rating_question: str) -> Qwen2VLProcessor:
 
 
 def make_model(tokenizer: Qwen2Tokenizer) -> Qwen2VLForConditionalGeneration:
-    """The untrained network, about 1.8 million parameters."""
+    """Build the untrained model, which has about 1.8 million parameters."""
     width = 160
 
-    def token(name: str) -> int:
+    def token_id(name: str) -> int:
         return int(tokenizer.get_vocab()[name])
 
     config = Qwen2VLConfig(
@@ -96,12 +99,12 @@ def make_model(tokenizer: Qwen2Tokenizer) -> Qwen2VLForConditionalGeneration:
             "vocab_size": len(tokenizer), "hidden_size": width, "intermediate_size": 400, "num_hidden_layers": 4,
             "num_attention_heads": 4, "num_key_value_heads": 4, "max_position_embeddings": 1024,
             "rope_parameters": {"rope_type": "default", "rope_theta": 10000.0, "mrope_section": [8, 6, 6]},
-            "bos_token_id": None, "eos_token_id": token("<|im_end|>"), "pad_token_id": token("<|endoftext|>"),
+            "bos_token_id": None, "eos_token_id": token_id("<|im_end|>"), "pad_token_id": token_id("<|endoftext|>"),
         },
-        image_token_id=token("<|image_pad|>"),
-        video_token_id=token("<|video_pad|>"),
-        vision_start_token_id=token("<|vision_start|>"),
-        vision_end_token_id=token("<|vision_end|>"),
+        image_token_id=token_id("<|image_pad|>"),
+        video_token_id=token_id("<|video_pad|>"),
+        vision_start_token_id=token_id("<|vision_start|>"),
+        vision_end_token_id=token_id("<|vision_end|>"),
         tie_word_embeddings=True,
     )  # fmt: skip
     return Qwen2VLForConditionalGeneration(config)

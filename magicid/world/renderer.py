@@ -1,4 +1,4 @@
-"""Renders people of the face world in clips and photos, with exact optical flow and exact labels."""
+"""Renders clips and photos of face world people, with ground-truth optical flow and labels."""
 
 from __future__ import annotations
 
@@ -22,23 +22,25 @@ __all__ = [
 ]  # fmt: skip
 
 FRAMES, SIZE, FPS = 13, 48, 8
-_PHOTOS = 505  # of the seeds of photos: others than those of clips
-_CHUNK = 8  # small enough for the working set to stay in the cache
+_PHOTO_STREAM = 505  # Mixed into photo seeds to keep their random stream separate from that of clips.
+_CHUNK = 8  # Clips per rendering batch, few enough for the working set to fit in the CPU cache.
 
 
 @dataclass
 class RenderedClips:
-    """Rendered clips and their truth.
+    """A batch of rendered clips with their ground truth.
 
     Attributes:
-        frames: uint8 RGB (B, F, H, W, 3).
-        flow: float32 (B, F-1, H, W, 2), px as (x, y), from frame t to t+1, of the topmost card at each pixel of t.
-        flow_valid: bool (B, F-1, H, W), the target is in the frame and not occluded at t+1.
-        pose: float32 (B, F, K), columns as in ``POSE``; x and y in px.
-        boxes: float32 (B, F, 4), x1, y1, x2, y2 px around the face without hair.
-        landmarks: float32 (B, F, 5, 2) px: left eye, right eye, nose, left, right mouth corner (left in the picture).
-        actions: int64 (B,), indices into ``ACTIONS`` (-1: nothing is done).
-        places: int64 (B,), indices into ``PLACES``.
+        frames: uint8 RGB frames (B, F, H, W, 3).
+        flow: float32 optical flow (B, F-1, H, W, 2) from frame t to t+1, as (x, y) in pixels. It describes the topmost
+            layer at each pixel of frame t.
+        flow_valid: A bool mask (B, F-1, H, W), true where the pixel is inside frame t+1 and not occluded there.
+        pose: float32 poses (B, F, K) with the columns in ``POSE``, except that x and y are in pixels.
+        boxes: float32 face boxes (B, F, 4) as (x1, y1, x2, y2) in pixels, excluding the hair.
+        landmarks: float32 landmarks (B, F, 5, 2) in pixels: left eye, right eye, nose, left mouth corner and right
+            mouth corner, as seen by the viewer.
+        actions: int64 indices (B,) into ``ACTIONS``, where -1 means no action.
+        places: int64 indices (B,) into ``PLACES``.
     """
 
     frames: NDArray[np.uint8]
@@ -51,7 +53,7 @@ class RenderedClips:
     places: NDArray[np.int64]
 
 
-def _indices(values: ArrayLike, name: str, low: int, high: int, count: int | None) -> NDArray[np.int64]:
+def _checked_indices(values: ArrayLike, name: str, low: int, high: int, count: int | None) -> NDArray[np.int64]:
     out = np.asarray(values, np.int64).reshape(-1)
     if count is not None and len(out) != count:
         raise ValueError(f"{name} has {len(out)} entries, expected {count}")
@@ -60,7 +62,7 @@ def _indices(values: ArrayLike, name: str, low: int, high: int, count: int | Non
     return out
 
 
-def _people(values: ArrayLike) -> NDArray[np.float32]:
+def _checked_people(values: ArrayLike) -> NDArray[np.float32]:
     out = np.atleast_2d(np.asarray(values, np.float32))
     if out.ndim != 2 or out.shape[1] != len(PARAMETERS):
         raise ValueError(f"people must be (B, {len(PARAMETERS)}), got {out.shape}")
@@ -69,33 +71,34 @@ def _people(values: ArrayLike) -> NDArray[np.float32]:
     return out
 
 
-def _to_bytes(pictures: Floats) -> NDArray[np.uint8]:
+def _to_uint8(pictures: Floats) -> NDArray[np.uint8]:
     return np.clip(pictures + np.float32(0.5), 0, 255).astype(np.uint8)
 
 
 def draw(
     people: NDArray[np.float32], poses: NDArray[np.float32], backdrops: NDArray[np.float32]
 ) -> tuple[NDArray[np.float32], NDArray[np.uint8], NDArray[np.float32], tuple[NDArray[np.float32], ...]]:
-    """Draw people (B, P) in poses (B, F, K) on backdrops (B, H, W, 3).
+    """Draw people (B, P) in the given poses (B, F, K) on backgrounds (B, H, W, 3).
 
     Returns:
-        Pictures (B, F, 3, H, W), layers (B, F, H, W), card maps (B, F, L, 2, 3) and (pose in px, boxes, landmarks).
+        The images (B, F, 3, H, W), each pixel's topmost layer (B, F, H, W), the layer-to-screen maps (B, F, L, 2, 3),
+        and a tuple of ground-truth poses, boxes and landmarks in pixels.
     """
     batch, frames, _ = poses.shape
     size = backdrops.shape[1]
-    person = looks(people).repeat(frames)
+    appearance = looks(people).repeat(frames)
     pose = poses.reshape(batch * frames, -1)
     painter = Painter(np.repeat(backdrops, frames, axis=0))
-    maps = draw_people(painter, person, pose, size)
+    maps = draw_people(painter, appearance, pose, size)
     true_pose = pose.copy()
     true_pose[:, POSE_X], true_pose[:, POSE_Y], _ = head_frame(pose, size)
-    truth = (true_pose, face_boxes(person, pose, maps, size), face_landmarks(person, maps))
-    lead = (batch, frames)
+    truth = (true_pose, face_boxes(appearance, pose, maps, size), face_landmarks(appearance, maps))
+    batch_shape = (batch, frames)
     return (
-        painter.pictures().reshape(*lead, 3, size, size),
-        painter.layers().reshape(*lead, size, size),
-        maps.reshape(*lead, len(LAYERS), 2, 3),
-        tuple(part.reshape(*lead, *part.shape[1:]) for part in truth),
+        painter.pictures().reshape(*batch_shape, 3, size, size),
+        painter.layers().reshape(*batch_shape, size, size),
+        maps.reshape(*batch_shape, len(LAYERS), 2, 3),
+        tuple(part.reshape(*batch_shape, *part.shape[1:]) for part in truth),
     )
 
 
@@ -108,86 +111,88 @@ def render_clips(
     frames: int = FRAMES,
     size: int = SIZE,
 ) -> RenderedClips:
-    """Render clips of people who do ``actions`` in ``places``.
+    """Render one clip for each person, with the given action and place.
 
     Args:
-        people: identity parameters (B, P) in 0..1, columns as in ``PARAMETERS``.
-        actions: indices (B,) into ``ACTIONS``, -1 for a person who does nothing.
-        places: indices (B,) into ``PLACES``.
-        seeds: integers (B,) that decide everything else: speed, phase, start, backdrop details, light.
-        frames: number of frames F, normally 4k+1, at 8 fps.
-        size: height and width in px.
+        people: Person parameters (B, P) in 0..1, with the columns in ``PARAMETERS``.
+        actions: Indices (B,) into ``ACTIONS``, or -1 for no action.
+        places: Indices (B,) into ``PLACES``.
+        seeds: Seeds (B,) for the motion's speed, phase and start, the background details and the lighting.
+        frames: The number of frames F at 8 fps, normally of the form 4k + 1.
+        size: The frame height and width in pixels.
 
     Raises:
-        ValueError: lengths differ or a value is out of its range.
+        ValueError: The arguments differ in length, or a value is out of range.
     """
-    who = _people(people)
-    batch = len(who)
-    does = _indices(actions, "actions", STILL, len(ACTIONS), batch)
-    where = _indices(places, "places", 0, len(PLACES), batch)
-    seed = _indices(seeds, "seeds", 0, 2**62, batch)
+    parameters = _checked_people(people)
+    batch = len(parameters)
+    action_ids = _checked_indices(actions, "actions", STILL, len(ACTIONS), batch)
+    place_ids = _checked_indices(places, "places", 0, len(PLACES), batch)
+    clip_seeds = _checked_indices(seeds, "seeds", 0, 2**62, batch)
     shape = (batch, frames, size, size)
-    out = RenderedClips(
+    clips = RenderedClips(
         frames=np.empty((*shape, 3), np.uint8),
         flow=np.empty((batch, max(frames - 1, 0), size, size, 2), np.float32),
         flow_valid=np.empty((batch, max(frames - 1, 0), size, size), bool),
         pose=np.empty((batch, frames, len(POSE)), np.float32),
         boxes=np.empty((batch, frames, 4), np.float32),
         landmarks=np.empty((batch, frames, 5, 2), np.float32),
-        actions=does,
-        places=where,
+        actions=action_ids,
+        places=place_ids,
     )
     for start in range(0, batch, _CHUNK):
-        part = slice(start, start + _CHUNK)
-        poses = clip_poses(does[part], seed[part], frames)
-        backdrops = draw_backdrops(where[part], seed[part], size)
-        pictures, layers, maps, truth = draw(who[part], poses, backdrops)
-        light = np.array([np.random.default_rng([int(s), 404]).uniform(0.94, 1.04) for s in seed[part]], np.float32)
-        out.frames[part] = _to_bytes(pictures * light[:, None, None, None, None]).transpose(0, 1, 3, 4, 2)
-        out.pose[part], out.boxes[part], out.landmarks[part] = truth
-        out.flow[part], out.flow_valid[part] = layer_flow(layers, maps)
-    return out
+        chunk = slice(start, start + _CHUNK)
+        poses = clip_poses(action_ids[chunk], clip_seeds[chunk], frames)
+        backdrops = draw_backdrops(place_ids[chunk], clip_seeds[chunk], size)
+        pictures, layers, maps, truth = draw(parameters[chunk], poses, backdrops)
+        light = np.array(
+            [np.random.default_rng([int(s), 404]).uniform(0.94, 1.04) for s in clip_seeds[chunk]], np.float32
+        )
+        clips.frames[chunk] = _to_uint8(pictures * light[:, None, None, None, None]).transpose(0, 1, 3, 4, 2)
+        clips.pose[chunk], clips.boxes[chunk], clips.landmarks[chunk] = truth
+        clips.flow[chunk], clips.flow_valid[chunk] = layer_flow(layers, maps)
+    return clips
 
 
 def render_photos(person: ArrayLike, n: int, seed: int, *, size: int = 96) -> NDArray[np.uint8]:
-    """``n`` photos uint8 RGB (n, size, size, 3) of one person (P,): near frontal, varied in pose, place and light.
+    """Render ``n`` nearly frontal photos of one person (P,) as uint8 RGB (n, size, size, 3).
 
-    The head takes the same part of the picture as in clips.
+    The photos vary in pose, place and lighting. The head fills the same fraction of the image as it does in clips.
     """
-    rng = np.random.default_rng([seed, _PHOTOS])
-    who = np.repeat(_people(person), n, axis=0)
+    rng = np.random.default_rng([seed, _PHOTO_STREAM])
+    parameters = np.repeat(_checked_people(person), n, axis=0)
     places = _photo_places(n, rng)
     backdrops = draw_backdrops(places, rng.integers(0, 2**31, n), size)
-    pictures, _, _, _ = draw(who, photo_poses(n, rng), backdrops)
+    pictures, _, _, _ = draw(parameters, photo_poses(n, rng), backdrops)
     light = rng.uniform(0.86, 1.06, (n, 1, 1, 1, 1)) * (1 + rng.uniform(-0.05, 0.05, (n, 1, 3, 1, 1)))
-    return np.ascontiguousarray(_to_bytes(pictures * light)[:, 0].transpose(0, 2, 3, 1))
+    return np.ascontiguousarray(_to_uint8(pictures * light)[:, 0].transpose(0, 2, 3, 1))
 
 
 def photo_places(n: int, seed: int) -> NDArray[np.int64]:
-    """Where `render_photos` takes its ``n`` photos: indices into ``PLACES``."""
-    return _photo_places(n, np.random.default_rng([seed, _PHOTOS]))
+    """Return the indices into ``PLACES`` that `render_photos` uses for the same ``n`` and ``seed``."""
+    return _photo_places(n, np.random.default_rng([seed, _PHOTO_STREAM]))
 
 
 def _photo_places(n: int, rng: np.random.Generator) -> NDArray[np.int64]:
-    """Places of consecutive photos: different ones, as long as there are some."""
+    """Choose a place for each of ``n`` photos. No place repeats until all have been used."""
     return (rng.permutation(len(PLACES))[np.arange(n) % len(PLACES)]).astype(np.int64)
 
 
 def render_scene(places: ArrayLike, seeds: ArrayLike, size: int = SIZE) -> NDArray[np.uint8]:
-    """Backdrops uint8 RGB (B, size, size, 3) without anybody."""
-    where = _indices(places, "places", 0, len(PLACES), None)
-    return _to_bytes(draw_backdrops(where, _indices(seeds, "seeds", 0, 2**62, len(where)), size))
+    """Render backgrounds without people, as uint8 RGB (B, size, size, 3)."""
+    place_ids = _checked_indices(places, "places", 0, len(PLACES), None)
+    return _to_uint8(draw_backdrops(place_ids, _checked_indices(seeds, "seeds", 0, 2**62, len(place_ids)), size))
 
 
 def render_crowd(people: ArrayLike, place: int, seed: int, *, size: int = 96) -> NDArray[np.uint8]:
-    """One picture uint8 RGB (size, size, 3) with all of ``people`` (M, P) side by side, M >= 1."""
-    who = _people(people)
-    count = len(who)
+    """Render one uint8 RGB image (size, size, 3) that shows ``people`` (M, P) side by side, where M >= 1."""
+    parameters = _checked_people(people)
+    count = len(parameters)
     rng = np.random.default_rng([seed, 606])
     picture = draw_backdrops(np.array([place]), np.array([seed]), size)
     poses = photo_poses(count, rng)
     for i in range(count):
         poses[i, 0, POSE_X] = (i + 0.5) / count + rng.uniform(-0.02, 0.02)
         poses[i, 0, SCALE] *= min(1.0, 1.5 / count)
-        picture = draw(who[i : i + 1], poses[i : i + 1], picture)[0][:, 0].transpose(0, 2, 3, 1)
-    return _to_bytes(picture)[0]
+        picture = draw(parameters[i : i + 1], poses[i : i + 1], picture)[0][:, 0].transpose(0, 2, 3, 1)
+    return _to_uint8(picture)[0]

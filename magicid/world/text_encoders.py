@@ -1,9 +1,9 @@
-"""The two small text encoders of the face world's HunyuanVideo pipeline, with tokenizers that read any text.
+"""The two small text encoders of the face world's HunyuanVideo pipeline, and their tokenizers.
 
-The production pipeline conditions on every token of a Llama-type model (its third last hidden state) and on the pooled
-output of a CLIP text model. Both are a few hundred thousand parameters here. Every word of the world's language is one
-token, any other text falls back to letters and bytes. The encoders are trained for a minute to tell actions and places
-apart, so that paraphrases of one caption come out close to each other, and then stay frozen.
+HunyuanVideo conditions on the per-token states of a Llama model (the third-to-last hidden state) and on the pooled
+output of a CLIP text model. Here the two have only a few hundred thousand parameters. Every word in the face world's
+vocabulary is one token, and other text falls back to letters and bytes. The encoders are briefly trained to classify
+actions and places, so that paraphrases of a caption get similar embeddings. They are frozen afterwards.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ BATCH = 128
 
 @dataclass(frozen=True)
 class PromptEmbeddings:
-    """The transformer's condition: ``tokens`` (B, L, D), ``mask`` (B, L) 1 for real tokens, ``pooled`` (B, D)."""
+    """Text conditioning for the transformer: ``tokens`` (B, L, D), ``pooled`` (B, D), attention ``mask`` (B, L)."""
 
     tokens: Tensor
     mask: Tensor
@@ -45,7 +45,7 @@ class PromptEmbeddings:
 
 
 def _merges(words: Sequence[str], suffix: str | None) -> list[Any]:
-    """Byte-pair merges that join every word of ``words`` into one token, in the order in which they apply."""
+    """Learn the ordered list of byte-pair merges that turns each of ``words`` into a single token."""
     options: dict[str, Any] = {} if suffix is None else {"end_of_word_suffix": suffix}
     tokenizer = Tokenizer(BPE(**options))
     tokenizer.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
@@ -54,38 +54,42 @@ def _merges(words: Sequence[str], suffix: str | None) -> list[Any]:
     return [(left, right) for left, right in json.loads(tokenizer.to_str())["model"]["merges"]]
 
 
-def _vocabulary(first: Sequence[str], merges: Sequence[Any]) -> dict[str, int]:
-    tokens = dict.fromkeys([*first, *(left + right for left, right in merges)])
+def _vocabulary(base_tokens: Sequence[str], merges: Sequence[Any]) -> dict[str, int]:
+    tokens = dict.fromkeys([*base_tokens, *(left + right for left, right in merges)])
     return {token: i for i, token in enumerate(tokens)}
 
 
 def llama_tokenizer(words: Sequence[str]) -> LlamaTokenizerFast:
-    """A Llama tokenizer in which every word is one token and everything else becomes letters or bytes."""
+    """Build a Llama tokenizer that encodes each of ``words`` as one token and other text as letters or bytes."""
     merges = _merges(["▁" + word for word in words], None)
     letters = [*(chr(c) for c in range(33, 127)), "▁"]
-    first = ["<unk>", "<s>", "</s>", "<pad>", *(f"<0x{byte:02X}>" for byte in range(256)), *letters]
+    base_tokens = ["<unk>", "<s>", "</s>", "<pad>", *(f"<0x{byte:02X}>" for byte in range(256)), *letters]
     return LlamaTokenizerFast(
-        vocab=_vocabulary(first, merges), merges=merges, pad_token="<pad>", padding_side="right", add_bos_token=True
+        vocab=_vocabulary(base_tokens, merges),
+        merges=merges,
+        pad_token="<pad>",
+        padding_side="right",
+        add_bos_token=True,
     )
 
 
 def clip_tokenizer(words: Sequence[str]) -> CLIPTokenizer:
-    """A CLIP tokenizer in which every word is one token and everything else becomes bytes."""
+    """Build a CLIP tokenizer that encodes each of ``words`` as one token and other text as bytes."""
     merges = _merges(words, "</w>")
     letters = sorted(pre_tokenizers.ByteLevel.alphabet())
-    first = ["<|startoftext|>", "<|endoftext|>", "<|pad|>", *letters, *(letter + "</w>" for letter in letters)]
+    base_tokens = ["<|startoftext|>", "<|endoftext|>", "<|pad|>", *letters, *(letter + "</w>" for letter in letters)]
     return CLIPTokenizer(
-        vocab=_vocabulary(first, merges), merges=list(merges), pad_token="<|pad|>", model_max_length=77
+        vocab=_vocabulary(base_tokens, merges), merges=list(merges), pad_token="<|pad|>", model_max_length=77
     )
 
 
 class TextEncoders(nn.Module):
-    """Both encoders, and the linear readers of action and place that they are trained with."""
+    """The Llama and CLIP text encoders, plus the linear action and place classifiers used to train them."""
 
     def __init__(self, llama_tokens: LlamaTokenizerFast, clip_tokens: CLIPTokenizer) -> None:
         super().__init__()
         self.llama_tokens, self.clip_tokens = llama_tokens, clip_tokens
-        # The pipeline takes the third last hidden state: with three layers, what the first one returns.
+        # The pipeline uses the third-to-last hidden state. With three layers, that is the first layer's output.
         self.llama = LlamaModel(
             LlamaConfig(
                 vocab_size=len(llama_tokens), hidden_size=WIDTH, intermediate_size=2 * WIDTH, num_hidden_layers=3,
@@ -102,7 +106,7 @@ class TextEncoders(nn.Module):
                 pad_token_id=clip_tokens.pad_token_id,
             )
         )  # fmt: skip
-        # Word vectors of unit size: the transformer then tells words apart from its first step on.
+        # Unit-variance embeddings let the transformer distinguish words from its first training step.
         nn.init.normal_(self.llama.embed_tokens.weight, std=1.0)
         classes = len(language.ACTIONS) + len(language.PLACES) + 2
         self.read_tokens, self.read_pooled = nn.Linear(WIDTH, classes), nn.Linear(WIDTH, classes)
@@ -123,7 +127,10 @@ class TextEncoders(nn.Module):
 
 
 def _training_prompt(rng: np.random.Generator) -> tuple[str, int, int]:
-    """A caption or a piece of one, labelled with what it says (the last class of either kind: nothing)."""
+    """Sample a caption or caption fragment and return it with its action and place labels.
+
+    If the text names no action or no place, the corresponding label is an extra class after the last real one.
+    """
     pair = int(rng.integers(len(language.ACTIONS))), int(rng.integers(len(language.PLACES)))
     word, variant = str(rng.choice(CLASS_WORDS)), int(rng.integers(language.VARIANTS))
     text = language.caption(*pair, class_word=word, variant=variant)
@@ -132,17 +139,17 @@ def _training_prompt(rng: np.random.Generator) -> tuple[str, int, int]:
         start, end = sorted(rng.integers(0, len(words) + 1, 2))
         text = " ".join(words[start:end])
     action, place = language.parse(text)
-    nothing_said = (len(language.ACTIONS), len(language.PLACES))
-    return text, nothing_said[0] if action is None else action, nothing_said[1] if place is None else place
+    none_classes = (len(language.ACTIONS), len(language.PLACES))
+    return text, none_classes[0] if action is None else action, none_classes[1] if place is None else place
 
 
 def train_text_encoders(work: Path, device: str = "cpu", steps: int = 300) -> TextEncoders:
-    """Build and lightly train both encoders, resuming from ``work``; they come back frozen, in evaluation mode."""
+    """Build and briefly train both encoders, resuming from ``work``. Return them frozen and in evaluation mode."""
     torch.manual_seed(0)
     words = language.vocabulary()
     encoders = TextEncoders(llama_tokenizer(words), clip_tokenizer(words)).to(device)
     optimizer = torch.optim.AdamW(encoders.parameters(), lr=2e-3, betas=(0.9, 0.98), weight_decay=1e-3)
-    actions = len(language.ACTIONS) + 1
+    action_classes = len(language.ACTIONS) + 1
 
     def step(_: int, rng: np.random.Generator) -> dict[str, Tensor]:
         texts, *labels = zip(*(_training_prompt(rng) for _ in range(BATCH)))
@@ -150,12 +157,12 @@ def train_text_encoders(work: Path, device: str = "cpu", steps: int = 300) -> Te
         embedded = encoders.embed(texts)
         mask = embedded.mask[..., None]
         mean = (embedded.tokens * mask).sum(1) / mask.sum(1)
-        losses, hits = [], []
+        losses, accuracies = [], []
         for logits in (encoders.read_tokens(mean), encoders.read_pooled(embedded.pooled)):
-            for part, label in ((logits[:, :actions], action), (logits[:, actions:], place)):
-                losses.append(F.cross_entropy(part, label))
-                hits.append((part.argmax(1) == label).float().mean())
-        return {"loss": torch.stack(losses).sum(), "accuracy": torch.stack(hits).mean()}
+            for head_logits, label in ((logits[:, :action_classes], action), (logits[:, action_classes:], place)):
+                losses.append(F.cross_entropy(head_logits, label))
+                accuracies.append((head_logits.argmax(1) == label).float().mean())
+        return {"loss": torch.stack(losses).sum(), "accuracy": torch.stack(accuracies).mean()}
 
     train_loop("text encoders", encoders, optimizer, step, steps=steps, folder=work / "text_encoders", log_every=100)
     return encoders.eval().requires_grad_(False)

@@ -1,4 +1,4 @@
-"""The build: parts in order, finished ones skipped, checksums that notice every change."""
+"""Tests that the build trains its parts in order, skips finished parts, resumes, and writes correct checksums."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ from magicid.world.build import PARTS, Part, build, checksums, quality_table, wr
 from magicid.world.training.loop import train_loop
 
 STEPS = 10
-runs: list[tuple[str, int]] = []
+executed_steps: list[tuple[str, int]] = []
 stop_at: list[int] = []
 
 
 def train(out: Path, work: Path, device: str, steps: int) -> dict[str, Any]:
-    """A part that learns one number; it may be told to break off."""
+    """Train a toy model with one weight, and raise KeyboardInterrupt at the step in `stop_at`, if there is one."""
     model = nn.Linear(1, 1, bias=False)
     nn.init.zeros_(model.weight)
 
     def step_function(step: int, rng: np.random.Generator) -> dict[str, Tensor]:
         if stop_at and step == stop_at[0]:
             raise KeyboardInterrupt
-        runs.append((work.name, step))
+        executed_steps.append((work.name, step))
         return {"loss": (model.weight - float(rng.normal())).square().sum()}
 
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.1)
@@ -39,46 +39,46 @@ def train(out: Path, work: Path, device: str, steps: int) -> dict[str, Any]:
     return {"value": model.weight.item()}
 
 
-TOYS = tuple(Part(name, __name__, name, "value.txt") for name in ("first", "second"))
+TOY_PARTS = tuple(Part(name, __name__, name, "value.txt") for name in ("first", "second"))
 
 
 @pytest.fixture(autouse=True)
-def _fresh() -> None:
-    runs.clear()
+def _reset_recorded_steps() -> None:
+    executed_steps.clear()
     stop_at.clear()
 
 
 def test_finished_parts_are_skipped(tmp_path: Path) -> None:
-    figures = build(tmp_path / "work", weights=tmp_path / "weights", parts=TOYS)
-    assert runs == [(name, step) for name in ("first", "second") for step in range(STEPS)]
-    runs.clear()
-    assert build(tmp_path / "work", weights=tmp_path / "weights", parts=TOYS) == figures
-    assert runs == []
+    metrics = build(tmp_path / "work", weights=tmp_path / "weights", parts=TOY_PARTS)
+    assert executed_steps == [(name, step) for name in ("first", "second") for step in range(STEPS)]
+    executed_steps.clear()
+    assert build(tmp_path / "work", weights=tmp_path / "weights", parts=TOY_PARTS) == metrics
+    assert executed_steps == []
     (tmp_path / "weights" / "second" / "value.txt").unlink()
-    build(tmp_path / "work", weights=tmp_path / "weights", parts=TOYS)
+    build(tmp_path / "work", weights=tmp_path / "weights", parts=TOY_PARTS)
     assert (tmp_path / "weights" / "SHA256SUMS").read_text().count("value.txt") == 2
 
 
-def test_an_interrupted_part_goes_on_and_ends_the_same(tmp_path: Path) -> None:
-    whole = build(tmp_path / "a", weights=tmp_path / "wa", parts=TOYS[:1])
-    runs.clear()
+def test_an_interrupted_part_resumes_and_reaches_the_same_result(tmp_path: Path) -> None:
+    uninterrupted = build(tmp_path / "a", weights=tmp_path / "wa", parts=TOY_PARTS[:1])
+    executed_steps.clear()
     stop_at.append(6)
     with pytest.raises(KeyboardInterrupt):
-        build(tmp_path / "b", weights=tmp_path / "wb", parts=TOYS[:1])
+        build(tmp_path / "b", weights=tmp_path / "wb", parts=TOY_PARTS[:1])
     stop_at.clear()
-    again = build(tmp_path / "b", weights=tmp_path / "wb", parts=TOYS[:1])
-    assert [step for _, step in runs] == list(range(STEPS))
-    assert again["first"]["value"] == whole["first"]["value"]
+    resumed = build(tmp_path / "b", weights=tmp_path / "wb", parts=TOY_PARTS[:1])
+    assert [step for _, step in executed_steps] == list(range(STEPS))
+    assert resumed["first"]["value"] == uninterrupted["first"]["value"]
 
 
-def test_only_and_scale(tmp_path: Path) -> None:
-    build(tmp_path / "work", weights=tmp_path / "weights", parts=TOYS, only=["second"], steps_scale=0.3)
-    assert runs == [("second", step) for step in range(3)]
+def test_only_selects_parts_and_steps_scale_shortens_them(tmp_path: Path) -> None:
+    build(tmp_path / "work", weights=tmp_path / "weights", parts=TOY_PARTS, only=["second"], steps_scale=0.3)
+    assert executed_steps == [("second", step) for step in range(3)]
     with pytest.raises(ValueError, match="third"):
-        build(tmp_path / "work", weights=tmp_path / "weights", parts=TOYS, only=["third"])
+        build(tmp_path / "work", weights=tmp_path / "weights", parts=TOY_PARTS, only=["third"])
 
 
-def test_checksums_are_those_of_sha256sum(tmp_path: Path) -> None:
+def test_checksums_use_the_sha256sum_format(tmp_path: Path) -> None:
     (tmp_path / "a").mkdir()
     (tmp_path / "a" / "model.bin").write_bytes(b"weights")
     (tmp_path / "config.json").write_text("{}")
@@ -88,7 +88,7 @@ def test_checksums_are_those_of_sha256sum(tmp_path: Path) -> None:
     assert listing == f"{digests[0]}  a/model.bin\n{digests[1]}  config.json\n"
 
 
-def test_the_parts_make_each_shipped_network_once() -> None:
+def test_each_shipped_network_has_exactly_one_part() -> None:
     assert len({part.name for part in PARTS}) == len({(part.folder, part.file) for part in PARTS}) == len(PARTS)
     assert {part.folder for part in PARTS} == {path.name for path in world_build.WEIGHTS.iterdir() if path.is_dir()}
     for part in PARTS:
@@ -104,6 +104,6 @@ def test_shipped_weights_match_their_checksums_and_stay_small() -> None:
     assert total <= 30e6
 
 
-def test_quality_table_has_a_row_per_figure() -> None:
+def test_quality_table_has_one_row_per_metric() -> None:
     table = quality_table({"a": {"x": 1.0, "minutes": 2}, "b": {"y": 0.123456}})
     assert table.row_count == 3

@@ -1,4 +1,4 @@
-"""The shipped pose regressor on unseen people: true head motion, and neither noise nor stillness passes for it."""
+"""Tests that the shipped pose regressor measures head motion on unseen people and is not misled by noise."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ def model() -> HeadPose:
     return HeadPose.from_pretrained(resolve("world:pose"))
 
 
-def test_head_motion_is_the_true_one(pool, model) -> None:
-    found, true = model.poses(pool.frames), in_heads(targets(pool.pose))
-    assert np.linalg.norm((found - true) * LENGTHS, axis=-1).mean() < 0.1  # half head heights
-    motion = np.array([[head_motion(p, FPS) for p in poses] for poses in (found, true)])
+def test_estimated_head_motion_matches_the_ground_truth(pool, model) -> None:
+    estimated, true = model.poses(pool.frames), in_heads(targets(pool.pose))
+    assert np.linalg.norm((estimated - true) * LENGTHS, axis=-1).mean() < 0.1  # half head heights
+    motion = np.array([[head_motion(p, FPS) for p in poses] for poses in (estimated, true)])
     assert motion[0].mean() / motion[1].mean() == pytest.approx(1, abs=0.05)
     assert np.corrcoef(motion)[0, 1] > 0.97
 
 
-def test_noise_is_no_motion(pool, model) -> None:
+def test_noise_is_not_measured_as_motion(pool, model) -> None:
     rng = np.random.default_rng(0)
 
     def motion(frames: np.ndarray) -> float:
@@ -42,5 +42,6 @@ def test_noise_is_no_motion(pool, model) -> None:
     clean = motion(pool.frames)
     assert motion(noisy) == pytest.approx(clean, rel=0.05)
     assert motion(still) < 0.05 * clean
-    large = pool.frames[:8].repeat(2, axis=2).repeat(2, axis=3)  # other sizes are brought to the network's
+    # Other frame sizes are resized to the network's input size.
+    large = pool.frames[:8].repeat(2, axis=2).repeat(2, axis=3)
     assert motion(large) == pytest.approx(motion(pool.frames[:8]), rel=0.05)

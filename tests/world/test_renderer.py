@@ -1,4 +1,4 @@
-"""The renderer's labels are the truth of its frames."""
+"""Tests that the renderer's flow, poses and labels match the frames that it draws."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ from magicid.world.renderer import (
     sample_people,
 )
 
-EVERY = np.arange(len(ACTIONS))
+ALL_ACTIONS = np.arange(len(ACTIONS))
 
 
 @pytest.fixture(scope="module")
 def clips() -> RenderedClips:
-    """Two clips of every action."""
-    return render_clips(sample_people(16, 4), np.tile(EVERY, 2), np.arange(16) % len(PLACES), np.arange(16))
+    """Render two clips of every action."""
+    return render_clips(sample_people(16, 4), np.tile(ALL_ACTIONS, 2), np.arange(16) % len(PLACES), np.arange(16))
 
 
-def _sample(image_HWC: np.ndarray, x: np.ndarray, y: np.ndarray) -> np.ndarray:
-    """Bilinear samples at pixel indices."""
+def _sample_bilinear(image_HWC: np.ndarray, x: np.ndarray, y: np.ndarray) -> np.ndarray:
+    """Sample the image at fractional pixel coordinates with bilinear interpolation."""
     height, width, _ = image_HWC.shape
     x, y = np.clip(x, 0, width - 1.001), np.clip(y, 0, height - 1.001)
     x0, y0 = x.astype(int), y.astype(int)
@@ -38,67 +38,67 @@ def _sample(image_HWC: np.ndarray, x: np.ndarray, y: np.ndarray) -> np.ndarray:
     return top * (1 - fy) + bottom * fy
 
 
-def test_warping_the_next_frame_back_gives_this_frame(clips: RenderedClips) -> None:
+def test_warping_by_the_flow_reconstructs_the_previous_frame(clips: RenderedClips) -> None:
     rows, columns = np.mgrid[:48, :48].astype(np.float64)
-    after, before, share = [], [], []
+    warped_errors, unwarped_errors, valid_fractions = [], [], []
     for clip in range(len(clips.frames)):
         frames = clips.frames[clip].astype(np.float64)
         for t in range(12):
             flow, valid = clips.flow[clip, t], clips.flow_valid[clip, t]
             moving = valid & (np.hypot(flow[..., 0], flow[..., 1]) > 0.5)
-            warped = _sample(frames[t + 1], columns + flow[..., 0], rows + flow[..., 1])
-            after.append(np.abs(warped - frames[t]).mean(-1)[moving])
-            before.append(np.abs(frames[t + 1] - frames[t]).mean(-1)[moving])
-            share.append(valid.mean())
-    error, still = np.concatenate(after), np.concatenate(before)
-    # What is left is interpolation at edges one pixel wide.
+            warped = _sample_bilinear(frames[t + 1], columns + flow[..., 0], rows + flow[..., 1])
+            warped_errors.append(np.abs(warped - frames[t]).mean(-1)[moving])
+            unwarped_errors.append(np.abs(frames[t + 1] - frames[t]).mean(-1)[moving])
+            valid_fractions.append(valid.mean())
+    error, still = np.concatenate(warped_errors), np.concatenate(unwarped_errors)
+    # The remaining error comes from interpolating across one-pixel edges.
     assert np.median(error) < 2.0
     assert error.mean() < 0.5 * still.mean()
-    assert np.mean(share) > 0.9
+    assert np.mean(valid_fractions) > 0.9
 
 
-def test_flow_is_the_motion_of_the_labelled_points() -> None:
+def test_flow_matches_the_landmark_displacement() -> None:
     # The nose is the topmost layer at its own landmark, so flow there is the landmark's displacement.
-    clips = render_clips(sample_people(8, 6), EVERY, EVERY, EVERY + 20, size=96)
-    worst = 0.0
+    clips = render_clips(sample_people(8, 6), ALL_ACTIONS, ALL_ACTIONS, ALL_ACTIONS + 20, size=96)
+    max_error = 0.0
     for clip in range(8):
         for t in range(12):
             here, there = clips.landmarks[clip, t, 2], clips.landmarks[clip, t + 1, 2]
             column, row = (int(v) for v in np.floor(here))
             if 0 <= column < 96 and 0 <= row < 96:
                 # A pixel centre lies up to half a pixel from the landmark; rotation and zoom account for the slack.
-                worst = max(worst, float(np.abs(clips.flow[clip, t, row, column] - (there - here)).max()))
-    assert worst < 0.25
+                max_error = max(max_error, float(np.abs(clips.flow[clip, t, row, column] - (there - here)).max()))
+    assert max_error < 0.25
 
 
 def test_a_still_person_moves_less_than_any_action(clips: RenderedClips) -> None:
-    def top(flow: np.ndarray) -> np.ndarray:
+    def strongest_flow(flow: np.ndarray) -> np.ndarray:
         size = np.sort(np.hypot(flow[..., 0], flow[..., 1]).reshape(*flow.shape[:2], -1), -1)
         return size[..., -115:].mean((1, 2))
 
     still = render_clips(sample_people(16, 4), [STILL] * 16, [0] * 16, np.arange(16))
-    assert top(still.flow).mean() < 0.2
-    assert top(clips.flow).min() > 2.0 * top(still.flow).max()
+    assert strongest_flow(still.flow).mean() < 0.2
+    assert strongest_flow(clips.flow).min() > 2.0 * strongest_flow(still.flow).max()
 
 
-def test_labels_lie_on_the_face(clips: RenderedClips) -> None:
+def test_landmarks_and_boxes_match_the_face_geometry(clips: RenderedClips) -> None:
     left, top, right, bottom = (clips.boxes[..., None, i] for i in range(4))
     x, y = clips.landmarks[..., 0], clips.landmarks[..., 1]
     assert ((x > left) & (x < right) & (y > top) & (y < bottom)).mean() == 1.0
     assert (clips.landmarks[:, :, 0, 0] < clips.landmarks[:, :, 1, 0]).all()
     assert (clips.landmarks[:, :, 3, 0] < clips.landmarks[:, :, 4, 0]).all()
-    # Roll turns the eyes about each other by its own angle.
-    apart = clips.landmarks[:, :, 1] - clips.landmarks[:, :, 0]
+    # The angle of the line between the eyes equals the roll.
+    eye_vector = clips.landmarks[:, :, 1] - clips.landmarks[:, :, 0]
     roll = clips.pose[..., POSE.index("roll")]
-    np.testing.assert_allclose(np.arctan2(apart[..., 1], apart[..., 0]), roll, atol=1e-3)
+    np.testing.assert_allclose(np.arctan2(eye_vector[..., 1], eye_vector[..., 0]), roll, atol=1e-3)
     height = (clips.boxes[:, 0, 3] - clips.boxes[:, 0, 1]) / 48
     assert ((height > 0.4) & (height < 0.65)).all()
 
 
 def test_poses_follow_their_action() -> None:
     def path(action: str, name: str) -> np.ndarray:
-        made = render_clips(sample_people(12, 1), [ACTIONS.index(action)] * 12, [0] * 12, np.arange(12))
-        return made.pose[..., POSE.index(name)]
+        rendered = render_clips(sample_people(12, 1), [ACTIONS.index(action)] * 12, [0] * 12, np.arange(12))
+        return rendered.pose[..., POSE.index(name)]
 
     walked = path("walks across", "x")
     assert (np.abs(walked[:, -1] - walked[:, 0]) > 0.4 * 48).all()
@@ -123,20 +123,21 @@ def test_equal_seeds_give_equal_clips_in_any_batch(clips: RenderedClips) -> None
     assert (other.frames != again.frames).any((1, 2, 3, 4)).all()
 
 
-def test_every_parameter_shows() -> None:
+def test_every_person_parameter_changes_the_image() -> None:
     people = sample_people(12, 3)
-    people[:, PARAMETERS.index("hair_length")] = 0.5  # nobody is bald, so that the hair's parameters can show
+    # Give every person hair so that the other hair parameters are visible.
+    people[:, PARAMETERS.index("hair_length")] = 0.5
     still = {"actions": [STILL] * 12, "places": [0] * 12, "seeds": [3] * 12, "frames": 1, "size": 96}
     pictures = render_clips(people, **still).frames.astype(int)
     for i, name in enumerate(PARAMETERS):
         changed = people.copy()
         changed[:, i] = np.where(people[:, i] < 0.5, people[:, i] + 0.5, people[:, i] - 0.5)
         other = render_clips(changed, **still).frames.astype(int)
-        shows = (np.abs(other - pictures).max(-1) > 8).sum((1, 2, 3))
-        assert np.median(shows) >= 12, (name, shows)
+        changed_pixels = (np.abs(other - pictures).max(-1) > 8).sum((1, 2, 3))
+        assert np.median(changed_pixels) >= 12, (name, changed_pixels)
 
 
-def test_photos_scenes_and_crowds() -> None:
+def test_photos_are_reproducible_and_crowds_fill_both_halves() -> None:
     people = sample_people(2, 9)
     photos = render_photos(people[0], 5, 1)
     assert photos.shape == (5, 96, 96, 3)
@@ -158,12 +159,12 @@ def test_photos_scenes_and_crowds() -> None:
         (np.zeros((1, len(PARAMETERS))), [0], [0], [0, 1], "seeds has 2"),
     ],
 )
-def test_wrong_input_is_refused(people, actions, places, seeds, message) -> None:
+def test_invalid_input_is_rejected(people, actions, places, seeds, message) -> None:
     with pytest.raises(ValueError, match=message):
         render_clips(people, actions, places, seeds)
 
 
-def test_captions_are_read_back() -> None:
+def test_every_caption_parses_to_its_action_and_place() -> None:
     words = set(vocabulary())
     for place in range(len(PLACES)):
         for action in (None, *range(len(ACTIONS))):
@@ -178,7 +179,7 @@ def test_captions_are_read_back() -> None:
         caption(len(ACTIONS), 0)
 
 
-def test_examples_are_unseen_people_in_their_folders(tmp_path) -> None:
+def test_examples_use_unseen_seeds_and_write_their_photos(tmp_path) -> None:
     rows = write_examples(tmp_path)
     assert all(seed >= 9_000_000 for _, seed in EXAMPLE_PEOPLE)
     assert [row["id"] for row in rows] == [name for name, _ in EXAMPLE_PEOPLE]

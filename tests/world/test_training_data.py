@@ -1,4 +1,4 @@
-"""What the reward networks learn from: degraded pictures, detection targets, aligned crops, questions and scores."""
+"""Tests the reward networks' training data: degraded images, detection targets, face crops, questions and ratings."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from magicid.world.training.face_pool import face_images, picture_pool
 from magicid.world.training.motion import raft_input, training_pairs
 
 
-def test_degrading_is_seeded_and_can_be_nothing() -> None:
+def test_degradation_is_seeded_and_amount_zero_changes_nothing() -> None:
     clips = np.random.default_rng(0).integers(0, 256, (3, 5, 48, 48, 3), dtype=np.uint8)
     folded = fold_frames(clips)
     assert folded.shape == (3, 48, 48, 15)
@@ -26,18 +26,18 @@ def test_degrading_is_seeded_and_can_be_nothing() -> None:
 
 
 def test_detection_targets_point_at_the_face() -> None:
-    """The sides and offsets at every positive place lead back to the box and the key points."""
+    """Decoding the targets of any positive anchor recovers the face's box and keypoints."""
     points = [[50, 55], [75, 55], [62, 65], [53, 80], [72, 80]]
     face = np.array([[40, 35], [85, 95], *points], dtype=np.float32)
     labels, sides, offsets = detector.make_targets([face[None]], 1)
     rows = np.flatnonzero(labels[0].numpy() == 1)
     assert len(rows) >= 1
     for row in rows:
-        place = np.array([row % 8, row // 8]) * 16
+        anchor = np.array([row % 8, row // 8]) * 16
         box = sides[0, row].numpy() * 16
-        np.testing.assert_allclose([*(place - box[:2]), *(place + box[2:])], [40, 35, 85, 95], atol=1e-4)
-        np.testing.assert_allclose(offsets[0, row].numpy().reshape(5, 2) * 16 + place, points, atol=1e-4)
-    assert (detector.make_targets([face[None]], 0)[0] == 1).sum() == 0  # too large for the finest stride
+        np.testing.assert_allclose([*(anchor - box[:2]), *(anchor + box[2:])], [40, 35, 85, 95], atol=1e-4)
+        np.testing.assert_allclose(offsets[0, row].numpy().reshape(5, 2) * 16 + anchor, points, atol=1e-4)
+    assert (detector.make_targets([face[None]], 0)[0] == 1).sum() == 0  # The face is too large for stride 8.
 
 
 def test_canvas_moves_points_with_the_picture() -> None:
@@ -53,11 +53,11 @@ def test_canvas_moves_points_with_the_picture() -> None:
             np.testing.assert_allclose(centre, moved[0], atol=0.6)
 
 
-def test_pictures_and_people_are_told_apart_by_seed() -> None:
-    one, again, other = (picture_pool(4, seed) for seed in (3, 3, 4))
-    np.testing.assert_array_equal(one.kinds["two_faces"][0][1], again.kinds["two_faces"][0][1])
-    assert (one.kinds["one_face"][0][0] != other.kinds["one_face"][0][0]).any()
-    assert [len(f) for f in one.kinds["two_faces"][1]] == [2, 2]
+def test_face_datasets_depend_on_the_seed_and_label_each_person() -> None:
+    reference, again, other = (picture_pool(4, seed) for seed in (3, 3, 4))
+    np.testing.assert_array_equal(reference.kinds["two_faces"][0][1], again.kinds["two_faces"][0][1])
+    assert (reference.kinds["one_face"][0][0] != other.kinds["one_face"][0][0]).any()
+    assert [len(f) for f in reference.kinds["two_faces"][1]] == [2, 2]
     pool = face_images(3, 5, clips=2, frames_per_clip=3, photos=2)
     assert pool.frames.people.tolist() == [0] * 6 + [1] * 6 + [2] * 6
     assert pool.photos.people.tolist() == [0, 0, 1, 1, 2, 2]
@@ -99,7 +99,7 @@ def test_flow_pairs_are_scaled_with_the_frames() -> None:
     assert raft_input(np.zeros((2, 160, 200, 3), np.uint8)).shape == (2, 3, 160, 200)
 
 
-def test_questions_ask_what_the_answers_say() -> None:
+def test_target_answers_match_their_questions() -> None:
     pool = clip_pool(24, 11)
     examples = prompt_examples.draw_examples(pool, 24, np.random.default_rng(1))
     for texts, answers, action, place in zip(examples.texts, examples.answers, examples.actions, examples.places):

@@ -1,4 +1,4 @@
-"""The shipped text-to-video folder loads with the production class and does what the face world needs."""
+"""Tests that the shipped text-to-video model loads as a HunyuanVideoPipeline and that its components work."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def pipeline() -> HunyuanVideoPipeline:
     return loaded
 
 
-def test_is_a_small_model_with_the_latents_the_world_asks_for(pipeline: HunyuanVideoPipeline) -> None:
+def test_model_is_small_and_has_embedded_guidance(pipeline: HunyuanVideoPipeline) -> None:
     modules = (pipeline.transformer, pipeline.vae, pipeline.text_encoder, pipeline.text_encoder_2)
     parameters = sum(p.numel() for module in modules for p in module.parameters())
     assert 2e6 < parameters < 10e6
@@ -72,7 +72,7 @@ def test_paraphrases_are_closer_than_other_actions(pipeline: HunyuanVideoPipelin
     assert mask.sum(1).tolist() == [len(prompt.split()) + 1 for prompt in prompts]
 
 
-def test_a_clip_is_decided_by_its_seed(pipeline: HunyuanVideoPipeline) -> None:
+def test_the_seed_determines_the_clip(pipeline: HunyuanVideoPipeline) -> None:
     prompt = language.caption(2, 1)
     first, again, other = (sample_clips(pipeline, [prompt], seed=seed, num_inference_steps=3)[0] for seed in (5, 5, 6))
     assert first.shape == (13, 48, 48, 3)
@@ -80,7 +80,7 @@ def test_a_clip_is_decided_by_its_seed(pipeline: HunyuanVideoPipeline) -> None:
     assert np.abs(first.astype(int) - other).mean() > 2
 
 
-def test_quick_attention_equals_the_fused_one(pipeline: HunyuanVideoPipeline) -> None:
+def test_quick_attention_equals_fused_attention(pipeline: HunyuanVideoPipeline) -> None:
     generator = torch.Generator().manual_seed(0)
     query, key, value = (torch.randn(2, 3, 10, 16, generator=generator) for _ in range(3))
     mask = torch.ones(2, 1, 1, 10, dtype=torch.bool)
@@ -91,6 +91,6 @@ def test_quick_attention_equals_the_fused_one(pipeline: HunyuanVideoPipeline) ->
     assert torch.allclose(fused, plain, atol=1e-5)
 
 
-def test_no_config_says_where_it_was_trained() -> None:
+def test_no_config_contains_a_local_path() -> None:
     for file in FOLDER.parent.rglob("*.json"):
         assert '"_name_or_path": "/' not in file.read_text(), file

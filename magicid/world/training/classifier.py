@@ -1,7 +1,7 @@
-"""Trains the (action, place) classifier that only measures.
+"""Trains the action and place classifier that is used for evaluation.
 
-One clip in eight is a frame held still, for which every action has to be equally likely: a clip without motion then
-never counts as a recognised action at a probability above one half.
+One training clip in eight repeats a single frame, and its target is a uniform distribution over the actions. As a
+result, a clip without motion never gets a probability above 0.5 for any action.
 """
 
 from __future__ import annotations
@@ -26,27 +26,29 @@ HELD = 4
 
 
 def measure(folder: Path, clips: int = 512, seed: int = 930_000) -> dict[str, float]:
-    """Accuracy on renders of unseen people: `action`, `place`, and `action_degraded`, `place_degraded`.
+    """Evaluate the classifier on rendered clips of unseen people.
 
-    `still` is the mean highest probability of an action for frames held still; 1/8 would be ideal.
+    Returns:
+        The accuracies `action`, `place`, `action_degraded` and `place_degraded`, and `still`, the mean of the highest
+        action probability on frozen clips. The ideal value of `still` is 1/8.
     """
     model = ActionPlaceClassifier.from_pretrained(folder)
     pool = clip_pool(clips, seed)
     degraded = unfold_frames(degrade(fold_frames(pool.frames), np.random.default_rng(seed)))
-    figures = {}
+    metrics = {}
     for suffix, frames in (("", pool.frames), ("_degraded", degraded)):
         action, place = model.predict(frames)
-        figures[f"action{suffix}"] = float((action.argmax(1) == pool.actions).mean())
-        figures[f"place{suffix}"] = float((place.argmax(1) == pool.places).mean())
-    held = np.repeat(pool.frames[:64, 6:7], pool.frames.shape[1], axis=1)
-    return figures | {"still": float(model.predict(held)[0].max(1).mean())}
+        metrics[f"action{suffix}"] = float((action.argmax(1) == pool.actions).mean())
+        metrics[f"place{suffix}"] = float((place.argmax(1) == pool.places).mean())
+    frozen = np.repeat(pool.frames[:64, 6:7], pool.frames.shape[1], axis=1)
+    return metrics | {"still": float(model.predict(frozen)[0].max(1).mean())}
 
 
 def train(out: Path, work: Path, device: str, steps: int) -> dict[str, Any]:
-    """Train the classifier and write ``out``, as `magicid.world.build.Train`; a step has 32 clips."""
+    """Train the classifier on batches of 32 clips and save it to ``out``. See `magicid.world.build.Train`."""
     torch.manual_seed(0)
-    where = choose_device(device)
-    model = ActionPlaceClassifier().to(where, memory_format=torch.channels_last_3d)  # type: ignore[call-overload]
+    torch_device = choose_device(device)
+    model = ActionPlaceClassifier().to(torch_device, memory_format=torch.channels_last_3d)  # type: ignore[call-overload]
     pool = clip_pool(6000, seed=41)
 
     def step_function(step: int, rng: np.random.Generator) -> dict[str, Tensor]:
@@ -56,10 +58,10 @@ def train(out: Path, work: Path, device: str, steps: int) -> dict[str, Any]:
         frames[:HELD] = frames[:HELD, rng.integers(frames.shape[1]), None]
         target[:HELD] = 1 / len(ACTIONS)
         frames = unfold_frames(degrade(fold_frames(frames), rng))
-        with autocast(where):
-            action, place = model(to_input(frames).to(where, memory_format=torch.channels_last_3d))
-        loss_action = F.cross_entropy(action.float(), torch.from_numpy(target).to(where))
-        loss_place = F.cross_entropy(place.float(), torch.from_numpy(pool.places[rows]).long().to(where))
+        with autocast(torch_device):
+            action, place = model(to_input(frames).to(torch_device, memory_format=torch.channels_last_3d))
+        loss_action = F.cross_entropy(action.float(), torch.from_numpy(target).to(torch_device))
+        loss_place = F.cross_entropy(place.float(), torch.from_numpy(pool.places[rows]).long().to(torch_device))
         return {"loss": loss_action + loss_place, "action": loss_action, "place": loss_place}
 
     optimizer = torch.optim.AdamW(model.parameters(), lr=2e-3, weight_decay=0.05)

@@ -1,4 +1,4 @@
-"""Rendered clips of many people, each with one action in one place, kept in memory for training and measuring."""
+"""In-memory datasets of rendered clips for training and evaluation. Each clip shows a different person."""
 
 from __future__ import annotations
 
@@ -18,10 +18,15 @@ from magicid.world.renderer import render_clips, sample_people
 
 @dataclass(frozen=True)
 class ClipPool:
-    """Clips of 13 frames of 48 x 48 pixels.
+    """A dataset of N rendered clips, each with 13 frames of 48 x 48 pixels.
 
-    frames (N, F, H, W, 3) uint8; actions and places (N,); pose (N, F, K), columns as in `motion_paths.POSE`;
-    flow (N, F-1, H, W, 2) float16 in pixels and flow_valid (N, F-1, H, W), both empty when they were not asked for.
+    Attributes:
+        frames: uint8 RGB frames (N, F, H, W, 3).
+        actions: Action indices (N,).
+        places: Place indices (N,).
+        pose: Head poses (N, F, K) with the columns in `motion_paths.POSE`.
+        flow: float16 optical flow (N, F-1, H, W, 2) in pixels. It is empty unless flow was requested.
+        flow_valid: The mask of valid flow (N, F-1, H, W). It is empty unless flow was requested.
     """
 
     frames: NDArray[np.uint8]
@@ -32,12 +37,12 @@ class ClipPool:
     flow_valid: NDArray[np.bool_]
 
 
-PARALLEL_FROM = 30  # chunks; below that, starting processes takes longer than they save
+PARALLEL_FROM = 30  # Up to this number of chunks, starting worker processes costs more time than it saves.
 
 
 @contextmanager
 def renderers(several: bool = True) -> Iterator[ProcessPoolExecutor | None]:
-    """One process for each core, to render in; None when ``several`` is false."""
+    """Yield a process pool for rendering, with one process per CPU core, or None if ``several`` is false."""
     if not several:
         yield None
         return
@@ -46,22 +51,22 @@ def renderers(several: bool = True) -> Iterator[ProcessPoolExecutor | None]:
 
 
 def clip_pool(clips: int, seed: int, *, with_flow: bool = False, chunk: int = 100) -> ClipPool:
-    """Render ``clips`` clips of as many people, actions and places drawn evenly from ``seed``."""
+    """Render ``clips`` clips, each of a different person, with balanced actions and places shuffled by ``seed``."""
     rng = np.random.default_rng(seed)
     people = sample_people(clips, seed)
     actions = rng.permutation(np.arange(clips) % len(ACTIONS))
     places = rng.permutation(np.arange(clips) % len(PLACES))
     seeds = rng.integers(0, 2**31, clips)
     frames, pose, flow, valid = [], [], [], []
-    parts = [slice(start, start + chunk) for start in range(0, clips, chunk)]
-    with renderers(len(parts) > PARALLEL_FROM) as pool:
-        columns = ([values[part] for part in parts] for values in (people, actions, places, seeds))
-        for rendered in (pool.map if pool else map)(render_clips, *columns):
+    chunks = [slice(start, start + chunk) for start in range(0, clips, chunk)]
+    with renderers(len(chunks) > PARALLEL_FROM) as executor:
+        columns = ([values[rows] for rows in chunks] for values in (people, actions, places, seeds))
+        for rendered in (executor.map if executor else map)(render_clips, *columns):
             frames.append(rendered.frames)
             pose.append(rendered.pose)
             if with_flow:
                 flow.append(rendered.flow.astype(np.float16))
                 valid.append(rendered.flow_valid)
-    nothing = np.zeros((0, 0, 0, 0, 2), dtype=np.float16), np.zeros((0, 0, 0, 0), dtype=np.bool_)
-    flows, valids = (np.concatenate(flow), np.concatenate(valid)) if with_flow else nothing
+    empty = np.zeros((0, 0, 0, 0, 2), dtype=np.float16), np.zeros((0, 0, 0, 0), dtype=np.bool_)
+    flows, valids = (np.concatenate(flow), np.concatenate(valid)) if with_flow else empty
     return ClipPool(np.concatenate(frames), actions, places, np.concatenate(pose), flows, valids)

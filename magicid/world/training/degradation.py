@@ -1,8 +1,8 @@
-"""What a small generator does to pictures: softening, noise, flicker, JPEG blocks and shifts of colour.
+"""Data augmentation that imitates a small video model's artifacts: blur, noise, flicker, JPEG blocks, colour shifts.
 
-Every reward and metric network is trained on clean renders and on degraded ones, so that it works on generated clips.
-A clip is degraded as one picture of 3 F channels: its frames share the blur and the colour shift, and only noise and
-flicker differ from frame to frame.
+Every reward and metric network is trained on both clean and degraded renders, so that it works on generated clips. A
+clip of F frames is degraded as one image with 3 * F channels. Its frames therefore share the same blur and colour
+shift, and only noise and flicker vary between frames.
 """
 
 from __future__ import annotations
@@ -17,23 +17,23 @@ Bytes = NDArray[np.uint8]
 
 
 def fold_frames(clips_BFHWC: Bytes) -> Bytes:
-    """(B, F, H, W, 3) to (B, H, W, 3 F)."""
+    """Stack each clip's frames along the channel axis: (B, F, H, W, 3) becomes (B, H, W, 3 * F)."""
     batch, frames, height, width, channels = clips_BFHWC.shape
     return np.ascontiguousarray(clips_BFHWC.transpose(0, 2, 3, 1, 4)).reshape(batch, height, width, frames * channels)
 
 
 def unfold_frames(folded: Bytes) -> Bytes:
-    """(B, H, W, 3 F) to (B, F, H, W, 3)."""
+    """Undo `fold_frames`: (B, H, W, 3 * F) becomes (B, F, H, W, 3)."""
     batch, height, width, channels = folded.shape
     return np.ascontiguousarray(folded.reshape(batch, height, width, channels // 3, 3).transpose(0, 3, 1, 2, 4))
 
 
-def _soften(image: NDArray[Any], rng: np.random.Generator) -> NDArray[Any]:
+def _blur_or_sharpen(image: NDArray[Any], rng: np.random.Generator) -> NDArray[Any]:
     height, width = image.shape[:2]
     kind = rng.integers(3)
     if kind == 0:
         return cv2.GaussianBlur(image, (0, 0), float(rng.uniform(0.4, 1.1)) * height / 48)
-    if kind == 1:  # detail lost in a latent of fewer pixels
+    if kind == 1:  # Imitate the detail lost in a low-resolution latent.
         factor = float(rng.uniform(1.3, 2.2))
         small = cv2.resize(image, (round(width / factor), round(height / factor)), interpolation=cv2.INTER_LINEAR)
         return cv2.resize(small, (width, height), interpolation=cv2.INTER_CUBIC)
@@ -41,7 +41,7 @@ def _soften(image: NDArray[Any], rng: np.random.Generator) -> NDArray[Any]:
     return image + float(rng.uniform(0.2, 0.8)) * (image - blurred)  # over-sharpened
 
 
-def _colour(image: NDArray[np.float32], rng: np.random.Generator, amount: float) -> NDArray[np.float32]:
+def _shift_colour(image: NDArray[np.float32], rng: np.random.Generator, amount: float) -> NDArray[np.float32]:
     frames = image.shape[2] // 3
     gain = np.tile(rng.normal(1, 0.06 * amount, 3) * rng.normal(1, 0.08 * amount), frames)
     offset = np.tile(rng.normal(0, 6 * amount, 3) + rng.normal(0, 8 * amount), frames)
@@ -49,33 +49,33 @@ def _colour(image: NDArray[np.float32], rng: np.random.Generator, amount: float)
     return image * gain.astype(np.float32) + (offset + flicker).astype(np.float32)
 
 
-def _noise(image: NDArray[Any], rng: np.random.Generator) -> NDArray[Any]:
+def _add_noise(image: NDArray[Any], rng: np.random.Generator) -> NDArray[Any]:
     noise: NDArray[Any] = rng.standard_normal(image.shape, dtype=np.float32) * np.float32(rng.uniform(1, 9))
-    if rng.random() < 0.5:  # blotches rather than grain
+    if rng.random() < 0.5:  # Turn fine grain into blotches.
         noise = 2 * cv2.GaussianBlur(noise, (0, 0), 0.8)
     return image + noise
 
 
 def degrade(images_BHWC: Bytes, rng: np.random.Generator, *, amount: float = 1.0) -> Bytes:
-    """Degrade pictures or folded clips, each in its own way.
+    """Apply independent random degradations to each image or folded clip in a batch.
 
     Args:
-        images_BHWC: (B, H, W, 3 F) uint8 RGB, see `fold_frames`.
-        rng: source of every choice.
-        amount: 0 leaves the pictures alone; at 1 about a fifth of them stays clean.
+        images_BHWC: uint8 RGB images (B, H, W, 3 * F). See `fold_frames`.
+        rng: The source of all random choices.
+        amount: The strength. At 0 nothing changes, and at 1 about a fifth of the images keep their colours.
 
     Returns:
-        A new array of the same shape and type.
+        A new array with the same shape and dtype.
     """
     out = np.empty_like(images_BHWC)
     for index, source in enumerate(images_BHWC):
         image: NDArray[Any] = source.astype(np.float32)
         if rng.random() < 0.8 * amount:
-            image = _colour(image, rng, min(1.0, amount))
+            image = _shift_colour(image, rng, min(1.0, amount))
         if rng.random() < 0.5 * amount:
-            image = _soften(image, rng)
+            image = _blur_or_sharpen(image, rng)
         if rng.random() < 0.5 * amount:
-            image = _noise(image, rng)
+            image = _add_noise(image, rng)
         result = np.clip(np.rint(image), 0, 255).astype(np.uint8)
         if result.shape[2] == 3 and rng.random() < 0.2 * amount:
             _, data = cv2.imencode(".jpg", result, [cv2.IMWRITE_JPEG_QUALITY, int(rng.integers(40, 96))])

@@ -1,8 +1,9 @@
-"""The two face recognisers of the face world, trained with the ArcFace loss and run by insightface's ArcFaceONNX.
+"""Trains the face world's two face recognisers with the ArcFace loss. insightface's ArcFaceONNX class runs them.
 
-One is the identity reward, the other only measures: it has another seed, another depth and width, and was trained on
-other people, so that what was optimised against the first is not graded by it.
-Deng et al., ArcFace: Additive Angular Margin Loss for Deep Face Recognition, CVPR 2019, arXiv:1801.07698.
+One recogniser provides the identity reward, and the other is used only for evaluation. They differ in seed, depth,
+width and training people, so an adapter is never evaluated by the network that it was optimised against.
+
+Reference: Deng et al., ArcFace: Additive Angular Margin Loss for Deep Face Recognition, CVPR 2019, arXiv:1801.07698.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ EMBEDDING = 128
 
 @dataclass(frozen=True)
 class Recipe:
-    """One recogniser: its shape and its training people."""
+    """The architecture and training settings of one face recogniser."""
 
     name: str
     seed: int
@@ -60,14 +61,14 @@ class _Residual(nn.Module):
 
 
 class Recogniser(nn.Module):
-    """Aligned crops (B, 3, 112, 112), RGB scaled to -1..1, to embeddings (B, 128) of no particular length."""
+    """Maps aligned RGB face crops (B, 3, 112, 112) in -1..1 to unnormalized embeddings (B, 128)."""
 
     def __init__(self, widths: tuple[int, int, int], depths: tuple[int, int, int]) -> None:
         super().__init__()
         layers: list[nn.Module] = []
         inputs = 3
         for index, (width, depth) in enumerate(zip(widths, depths)):
-            # The crops hold little detail (a head of 26 pixels), so the first layer strides by four at once.
+            # The crops are upscaled from heads of about 26 pixels, so the first layer can use a stride of 4.
             kernel, stride = (7, 4) if index == 0 else (3, 2)
             first = nn.Conv2d(inputs, width, kernel, stride, kernel // 2, bias=False)
             layers += [first, nn.BatchNorm2d(width), nn.ReLU(inplace=True)]
@@ -84,7 +85,7 @@ class Recogniser(nn.Module):
 
 
 class ArcFaceHead(nn.Module):
-    """Class centres and the additive angular margin; returns the cross entropy."""
+    """Computes the ArcFace loss: cross entropy against learned class centres, with an additive angular margin."""
 
     def __init__(self, people: int, scale: float = 24.0) -> None:
         super().__init__()
@@ -93,17 +94,19 @@ class ArcFaceHead(nn.Module):
 
     def forward(self, embeddings: Tensor, people: Tensor, margin: float) -> Tensor:
         cosine = F.normalize(embeddings.float()) @ F.normalize(self.centres.float()).T
-        own = cosine.gather(1, people[:, None]).clamp(-1 + 1e-6, 1 - 1e-6)
-        with_margin = torch.cos(own.acos() + margin)
-        # Past pi - margin the cosine would rise again; there a linear penalty takes over (as in the original code).
-        with_margin = torch.where(own > np.cos(np.pi - margin), with_margin, own - np.sin(np.pi - margin) * margin)
+        target_cosine = cosine.gather(1, people[:, None]).clamp(-1 + 1e-6, 1 - 1e-6)
+        with_margin = torch.cos(target_cosine.acos() + margin)
+        # Beyond pi - margin the cosine would rise again, so a linear penalty is used, as in the original code.
+        with_margin = torch.where(
+            target_cosine > np.cos(np.pi - margin), with_margin, target_cosine - np.sin(np.pi - margin) * margin
+        )
         return F.cross_entropy(self.scale * cosine.scatter(1, people[:, None], with_margin), people)
 
 
 def similarity(landmarks: NDArray[np.float32]) -> NDArray[np.float64]:
-    """Least-squares similarity transforms (N, 2, 3) from landmarks (N, 5, 2) to ArcFace's template of 112 pixels.
+    """Fit least-squares similarity transforms (N, 2, 3) from landmarks (N, 5, 2) to ArcFace's 112-pixel template.
 
-    The same map as insightface's `estimate_norm` (Umeyama 1991), for many faces at once.
+    This is a batched equivalent of insightface's `estimate_norm` (Umeyama 1991).
     """
     source = landmarks.astype(np.float64)
     source_mean, target_mean = source.mean(1, keepdims=True), arcface_dst.mean(0, keepdims=True)[None]
@@ -117,18 +120,18 @@ def similarity(landmarks: NDArray[np.float32]) -> NDArray[np.float64]:
 
 
 def jitter(landmarks: NDArray[np.float32], rng: np.random.Generator) -> NDArray[np.float32]:
-    """Move landmarks (N, 5, 2) as a detector's errors would: each one a little, and all together."""
-    eyes = np.linalg.norm(landmarks[:, 0] - landmarks[:, 1], axis=-1).clip(2)[:, None, None]
-    number = len(landmarks)
-    each = rng.normal(0, 0.04, landmarks.shape)
-    together = rng.normal(0, 0.05, (number, 1, 2))
+    """Simulate detector error on landmarks (N, 5, 2) with per-point noise and a random shift and zoom per face."""
+    eye_distance = np.linalg.norm(landmarks[:, 0] - landmarks[:, 1], axis=-1).clip(2)[:, None, None]
+    face_count = len(landmarks)
+    point_noise = rng.normal(0, 0.04, landmarks.shape)
+    face_shift = rng.normal(0, 0.05, (face_count, 1, 2))
     centre = landmarks.mean(1, keepdims=True)
-    zoom = np.exp(rng.normal(0, 0.04, (number, 1, 1)))
-    return (centre + (landmarks - centre) * zoom + (each + together) * eyes).astype(np.float32)
+    zoom = np.exp(rng.normal(0, 0.04, (face_count, 1, 1)))
+    return (centre + (landmarks - centre) * zoom + (point_noise + face_shift) * eye_distance).astype(np.float32)
 
 
 def aligned_crops(images: list[NDArray[np.uint8]], landmarks: NDArray[np.float32]) -> Tensor:
-    """Crops (N, 3, 112, 112) in -1..1, made as insightface's `norm_crop` makes them."""
+    """Return aligned face crops (N, 3, 112, 112) in -1..1, computed in the same way as insightface's `norm_crop`."""
     crops = np.stack([
         cv2.warpAffine(image, matrix, (CROP, CROP), borderValue=0.0)
         for image, matrix in zip(images, similarity(landmarks))
@@ -137,7 +140,10 @@ def aligned_crops(images: list[NDArray[np.uint8]], landmarks: NDArray[np.float32
 
 
 def training_crops(pool: FaceImages, batch: int, rng: np.random.Generator) -> tuple[Tensor, Tensor]:
-    """Crops (B, 3, 112, 112) and people (B,): half from clips, half from photos, most of them degraded."""
+    """Sample face crops (B, 3, 112, 112) and their person indices (B,).
+
+    60% of the crops come from clip frames and 40% from photos. Most of them are degraded.
+    """
     images: list[NDArray[np.uint8]] = []
     landmarks, people = [], []
     for source, share in ((pool.frames, 0.6), (pool.photos, 0.4)):
@@ -150,7 +156,10 @@ def training_crops(pool: FaceImages, batch: int, rng: np.random.Generator) -> tu
 
 
 def export(model: Recogniser, path: Path) -> None:
-    """Write the recogniser as ONNX (opset 17), without any scaling node in front: ArcFaceONNX then scales to -1..1."""
+    """Export the recogniser as an ONNX file (opset 17).
+
+    The graph contains no input normalization, so insightface's ArcFaceONNX class scales the pixels to -1..1 itself.
+    """
     temporary = path.with_name(f".{path.name}.{os.getpid()}")
     torch.onnx.export(
         model.eval().cpu(), (torch.zeros(1, 3, CROP, CROP),), str(temporary), dynamo=False, opset_version=17,
@@ -161,7 +170,7 @@ def export(model: Recogniser, path: Path) -> None:
 
 
 def embed_pictures(analysis: FaceAnalysis, images: NDArray[np.uint8]) -> NDArray[np.float32]:
-    """Unit embeddings (N, 128) of the largest face in each RGB picture (N, H, W, 3); NaN where none is found."""
+    """Return the unit embedding (N, 128) of the largest face in each RGB image (N, H, W, 3), or NaN for no face."""
     rows = np.full((len(images), EMBEDDING), np.nan, dtype=np.float32)
     for row, image in zip(rows, images):
         faces = analysis.get(np.ascontiguousarray(image[..., ::-1]), max_num=1)
@@ -173,10 +182,10 @@ def embed_pictures(analysis: FaceAnalysis, images: NDArray[np.uint8]) -> NDArray
 def pair_scores(
     embeddings: NDArray[np.float32], people: NDArray[np.int64], seed: int, pairs: int = 4000
 ) -> tuple[NDArray[np.float32], NDArray[np.float32]]:
-    """Cosines of random pairs of the same person, and of different people. Rows with NaN are left out."""
+    """Return the cosine similarities of random same-person pairs and different-person pairs, skipping NaN rows."""
     rng = np.random.default_rng(seed)
-    good = ~np.isnan(embeddings).any(1)
-    embeddings, people = embeddings[good], people[good]
+    detected = ~np.isnan(embeddings).any(1)
+    embeddings, people = embeddings[detected], people[detected]
     first, second = rng.integers(0, len(people), (2, 40 * pairs))
     cosine = (embeddings[first] * embeddings[second]).sum(1)
     same = (people[first] == people[second]) & (first != second)
@@ -184,33 +193,37 @@ def pair_scores(
 
 
 def best_threshold(same: NDArray[np.float32], different: NDArray[np.float32]) -> float:
-    """The cosine that separates the two kinds of pair with the fewest errors, both kinds weighing the same."""
+    """Return the cosine threshold that maximizes balanced accuracy on same-person and different-person pairs."""
     grid = np.linspace(-0.2, 0.95, 231)
     accuracy = [(same > g).mean() + (different <= g).mean() for g in grid]
     return float(np.mean(grid[np.flatnonzero(np.isclose(accuracy, np.max(accuracy)))]))
 
 
 def verification(same: NDArray[np.float32], different: NDArray[np.float32], threshold: float) -> float:
-    """Share of right decisions at ``threshold``, both kinds of pair weighing the same."""
+    """Return the balanced accuracy of face verification at ``threshold``."""
     return float(((same > threshold).mean() + (different <= threshold).mean()) / 2)
 
 
 def measure(folder: Path, people: int = 150, seed: int = 920_000) -> dict[str, float]:
-    """Verification of unseen people through insightface's FaceAnalysis, detector included.
+    """Evaluate face verification on unseen people with insightface's FaceAnalysis, including the detector.
 
-    The threshold is chosen on ``people`` people and applied to as many others. Pairs mix frames of 48 pixels from two
-    clips and photos of 96 pixels. Keys: `verification`, `threshold`, `same`, `different` (mean cosines), `found`.
+    The threshold is chosen on ``people`` people and tested on the same number of other people. The pairs mix 96-pixel
+    photos and 48-pixel frames from two clips per person.
+
+    Returns:
+        `verification` (balanced accuracy), `threshold`, the mean cosine similarities `same` and `different` with their
+        standard deviations `same_std` and `different_std`, and `found`, the fraction of images with a detected face.
     """
     analysis = FaceAnalysis(name=str(folder.resolve()), providers=["CPUExecutionProvider"])
     analysis.prepare(-1, det_size=(128, 128))
     scores = []
-    found = 1.0
-    for part in (0, 1):
-        pool = face_images(people, seed + part, clips=2, frames_per_clip=3, photos=3)
+    detection_rate = 1.0
+    for split in (0, 1):
+        pool = face_images(people, seed + split, clips=2, frames_per_clip=3, photos=3)
         embeddings = np.concatenate([embed_pictures(analysis, s.images) for s in (pool.frames, pool.photos)])
-        who = np.concatenate([pool.frames.people, pool.photos.people])
-        scores.append(pair_scores(embeddings, who, seed + part))
-        found = float(1 - np.isnan(embeddings).any(1).mean())
+        person_indices = np.concatenate([pool.frames.people, pool.photos.people])
+        scores.append(pair_scores(embeddings, person_indices, seed + split))
+        detection_rate = float(1 - np.isnan(embeddings).any(1).mean())
     threshold = best_threshold(*scores[0])
     same, different = scores[1]
     return {
@@ -220,34 +233,34 @@ def measure(folder: Path, people: int = 150, seed: int = 920_000) -> dict[str, f
         "same_std": float(same.std()),
         "different": float(different.mean()),
         "different_std": float(different.std()),
-        "found": found,
+        "found": detection_rate,
     }
 
 
 def _train(recipe: Recipe, out: Path, work: Path, device: str, steps: int) -> dict[str, Any]:
-    where = choose_device(device)
+    torch_device = choose_device(device)
     torch.manual_seed(recipe.seed)
     model = Recogniser(recipe.widths, recipe.depths)
-    both = nn.ModuleDict({"model": model, "head": ArcFaceHead(recipe.people)})
-    both.to(where, memory_format=torch.channels_last)  # type: ignore[call-overload]
+    modules = nn.ModuleDict({"model": model, "head": ArcFaceHead(recipe.people)})
+    modules.to(torch_device, memory_format=torch.channels_last)  # type: ignore[call-overload]
     pool = face_images(recipe.people, recipe.seed, clips=1, frames_per_clip=8, photos=3)
 
     def step_function(step: int, rng: np.random.Generator) -> dict[str, Tensor]:
         crops, people = training_crops(pool, 128, rng)
-        with autocast(where):
-            embeddings = model(crops.to(where, memory_format=torch.channels_last))
+        with autocast(torch_device):
+            embeddings = model(crops.to(torch_device, memory_format=torch.channels_last))
         margin = 0.35 * min(1.0, max(0.0, step / steps - 0.2) / 0.3)
-        loss = both["head"](embeddings, people.to(where), margin)
+        loss = modules["head"](embeddings, people.to(torch_device), margin)
         return {"loss": loss}
 
     optimizer = torch.optim.AdamW(
         [
             {"params": model.parameters(), "lr": 2e-3, "weight_decay": 0.02},
-            {"params": both["head"].parameters(), "lr": 6e-3, "weight_decay": 0.0},
+            {"params": modules["head"].parameters(), "lr": 6e-3, "weight_decay": 0.0},
         ]
     )
     train_loop(
-        recipe.name, both, optimizer, step_function, steps=steps, folder=work, seed=recipe.seed, average=0.99,
+        recipe.name, modules, optimizer, step_function, steps=steps, folder=work, seed=recipe.seed, average=0.99,
         clip_norm=5.0,
     )  # fmt: skip
     export(model, out / "recognizer.onnx")
@@ -255,15 +268,15 @@ def _train(recipe: Recipe, out: Path, work: Path, device: str, steps: int) -> di
 
 
 def train(out: Path, work: Path, device: str, steps: int) -> dict[str, Any]:
-    """Train the identity reward's recogniser and write ``out/recognizer.onnx`` beside the detector, which is there.
+    """Train the identity reward's recogniser on batches of 128 crops and write ``out/recognizer.onnx``.
 
-    As `magicid.world.build.Train`; a step has 128 crops.
+    ``out`` must already contain the detector. See `magicid.world.build.Train` for the arguments.
     """
     return _train(REWARD, out, work, device, steps)
 
 
 def train_metric(out: Path, work: Path, device: str, steps: int) -> dict[str, Any]:
-    """Train the recogniser that only measures; the detector is copied from the folder ``identity`` beside ``out``."""
+    """Train the evaluation recogniser into ``out``, and copy the detector from the sibling folder ``identity``."""
     out.mkdir(parents=True, exist_ok=True)
     shutil.copyfile(out.parent / "identity" / "detector.onnx", out / "detector.onnx")
     return _train(METRIC, out, work, device, steps)

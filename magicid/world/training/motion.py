@@ -1,8 +1,10 @@
-"""Trains torchvision's RAFT (small) on the renderer's exact optical flow.
+"""Trains torchvision's RAFT-small on the renderer's ground-truth optical flow.
 
-RAFT needs 128 pixels a side, so frames are resized from 48 to 128 and the flow grows with them; whoever uses the
-network divides its flow by the same factor. Some pairs stand still and differ only in noise and flicker, so that
-these do not pass for motion. Teed and Deng, RAFT, ECCV 2020, arXiv:2003.12039.
+RAFT needs images of at least 128 x 128 pixels, so the frames and the flow are scaled up from 48 to 128 pixels. Callers
+must divide the predicted flow by the same factor. Some training pairs have no motion and differ only in noise and
+flicker, which teaches the network to ignore both.
+
+Reference: Teed and Deng, RAFT, ECCV 2020, arXiv:2003.12039.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ BATCH = 6
 
 
 def raft_input(frames_NHWC: NDArray[np.uint8]) -> Tensor:
-    """Frames (N, H, W, 3) uint8 to (N, 3, h, w) in -1..1 with the shorter side at least 128 pixels."""
+    """Convert uint8 frames (N, H, W, 3) to (N, 3, h, w) in -1..1, upscaling the shorter side to at least 128 pixels."""
     images = scaled(frames_NHWC)
     shorter = min(images.shape[-2:])
     if shorter >= RAFT_SIDE:
@@ -41,13 +43,18 @@ def raft_input(frames_NHWC: NDArray[np.uint8]) -> Tensor:
 
 
 def reward_flow(reward: MotionReward, first: NDArray[np.uint8], second: NDArray[np.uint8]) -> NDArray[np.float32]:
-    """Flow (N, H, W, 2) of the motion reward, in pixels of the given frames (N, H, W, 3)."""
+    """Return the motion reward's optical flow (N, H, W, 2), in pixels, from frames `first` to `second` (N, H, W, 3)."""
     flows = [reward.flow(np.stack(pair))[0] for pair in zip(first, second)]
     return np.stack(flows).transpose(0, 2, 3, 1)
 
 
 def training_pairs(pool: ClipPool, batch: int, rng: np.random.Generator) -> tuple[Tensor, Tensor, Tensor, Tensor]:
-    """First and second frames (B, 3, 128, 128), flow (B, 2, 128, 128) in 128-pixel units, validity (B, 128, 128)."""
+    """Sample a training batch of consecutive frame pairs, upscaled to 128 x 128 pixels.
+
+    Returns:
+        The first and second frames, each (B, 3, 128, 128), the flow (B, 2, 128, 128) in upscaled pixels, and the mask
+        of valid flow (B, 128, 128).
+    """
     rows, times = rng.integers(0, len(pool.frames), batch), rng.integers(0, pool.flow.shape[1], batch)
     pairs = np.stack([pool.frames[rows, times], pool.frames[rows, times + 1]], 1)
     flow, valid = pool.flow[rows, times].astype(np.float32), pool.flow_valid[rows, times].copy()
@@ -58,18 +65,19 @@ def training_pairs(pool: ClipPool, batch: int, rng: np.random.Generator) -> tupl
     images = raft_input(pairs.reshape(-1, *pairs.shape[2:])).unflatten(0, (batch, 2))
     factor = RAFT_SIDE / flow.shape[2]
     target = torch.from_numpy(flow).permute(0, 3, 1, 2) * factor
-    # The true flow is given per small pixel; between pixels that move together it is smooth, so it is interpolated.
+    # The ground-truth flow is 48 x 48. It is smooth within each moving layer, so bilinear upsampling is adequate.
     target = F.interpolate(target, size=(RAFT_SIDE, RAFT_SIDE), mode="bilinear", align_corners=False)
     weight = F.interpolate(torch.from_numpy(valid)[:, None].float(), size=(RAFT_SIDE, RAFT_SIDE), mode="nearest")[:, 0]
     return images[:, 0], images[:, 1], target, weight
 
 
 def measure(folder: Path, clips: int = 48, seed: int = 940_000) -> dict[str, float]:
-    """Mean end-point error in pixels of 48 x 48 frames, on unseen clips, over valid pixels.
+    """Evaluate the flow network's mean end-point error (EPE) over the valid pixels of unseen 48 x 48 clips.
 
-    Keys: `epe`, `epe_moving` (true flow above half a pixel), `epe_degraded`, the same for OpenCV's DIS (medium) as
-    `dis_epe`, `dis_epe_moving`, `dis_epe_degraded`; `still` is the mean flow found between two noisy copies of one
-    frame, and `dis_still` DIS's.
+    Returns:
+        The errors in pixels: `epe`, `epe_moving` (where the true flow exceeds half a pixel) and `epe_degraded`. `still`
+        is the mean predicted flow between two noisy copies of the same frame. The same four keys with the prefix `dis_`
+        hold the results of OpenCV's DIS optical flow (medium preset).
     """
     reward = MotionReward.from_pretrained(folder)
     pool = clip_pool(clips, seed, with_flow=True)
@@ -82,19 +90,19 @@ def measure(folder: Path, clips: int = 48, seed: int = 940_000) -> dict[str, flo
     moving = valid & (np.linalg.norm(flow, axis=-1) > 0.5)
     degraded = unfold_frames(degrade(fold_frames(pairs), rng))
     copies = np.clip(np.repeat(pairs[:, :1], 2, 1) + rng.normal(0, 4, pairs.shape), 0, 255).astype(np.uint8)
-    figures = {}
+    metrics = {}
     for prefix, estimate in (("", lambda a, b: reward_flow(reward, a, b)), ("dis_", dis_flow)):
         error = np.linalg.norm(estimate(pairs[:, 0], pairs[:, 1]) - flow, axis=-1)
-        figures[f"{prefix}epe"] = float(error[valid].mean())
-        figures[f"{prefix}epe_moving"] = float(error[moving].mean())
+        metrics[f"{prefix}epe"] = float(error[valid].mean())
+        metrics[f"{prefix}epe_moving"] = float(error[moving].mean())
         error = np.linalg.norm(estimate(degraded[:, 0], degraded[:, 1]) - flow, axis=-1)
-        figures[f"{prefix}epe_degraded"] = float(error[valid].mean())
-        figures[f"{prefix}still"] = float(np.linalg.norm(estimate(copies[:, 0], copies[:, 1]), axis=-1).mean())
-    return figures
+        metrics[f"{prefix}epe_degraded"] = float(error[valid].mean())
+        metrics[f"{prefix}still"] = float(np.linalg.norm(estimate(copies[:, 0], copies[:, 1]), axis=-1).mean())
+    return metrics
 
 
 def dis_flow(first: NDArray[np.uint8], second: NDArray[np.uint8]) -> NDArray[np.float32]:
-    """OpenCV's DIS (medium) on the same frames resized to 128 pixels, flow (N, H, W, 2) in their own pixels."""
+    """Compute OpenCV's DIS flow (medium preset) at 128 pixels, and return it as (N, H, W, 2) in original pixels."""
     dis = cv2.DISOpticalFlow.create(cv2.DISOPTICAL_FLOW_PRESET_MEDIUM)
     flows = []
     for a, b in zip(first, second):
@@ -106,19 +114,19 @@ def dis_flow(first: NDArray[np.uint8], second: NDArray[np.uint8]) -> NDArray[np.
 
 
 def train(out: Path, work: Path, device: str, steps: int) -> dict[str, Any]:
-    """Train the flow network and write ``out``, as `magicid.world.build.Train`; a step has 6 pairs of frames."""
+    """Train the flow network on batches of 6 frame pairs and save it to ``out``. See `magicid.world.build.Train`."""
     torch.manual_seed(0)
-    where = choose_device(device)
-    model = raft_small(weights=None).to(where)
+    torch_device = choose_device(device)
+    model = raft_small(weights=None).to(torch_device)
     pool = clip_pool(2500, seed=51, with_flow=True)
 
     def step_function(step: int, rng: np.random.Generator) -> dict[str, Tensor]:
-        first, second, target, weight = (t.to(where) for t in training_pairs(pool, BATCH, rng))
-        with autocast(where):
+        first, second, target, weight = (t.to(torch_device) for t in training_pairs(pool, BATCH, rng))
+        with autocast(torch_device):
             flows = model(first, second, num_flow_updates=UPDATES)
-        # Most pixels stand still; those that move would count for little without a weight of their own.
+        # Most pixels are static, so moving pixels get extra weight in the loss.
         emphasis = weight * (1 + 2 * (torch.linalg.norm(target, dim=1) > 0.5 * RAFT_SIDE / FRAME_SIDE))
-        loss = torch.zeros((), device=where)
+        loss = torch.zeros((), device=torch_device)
         for index, flow in enumerate(flows):
             distance = (flow.float() - target).abs().sum(1)
             loss = loss + 0.8 ** (len(flows) - index - 1) * (distance * emphasis).sum() / emphasis.sum()

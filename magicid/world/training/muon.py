@@ -1,7 +1,9 @@
-"""Muon: momentum made orthogonal, for weight matrices and convolutions; Adam for everything else.
+"""The Muon optimizer: orthogonalised momentum for weight matrices and convolutions, and Adam for other parameters.
 
-Keller Jordan et al., "Muon: An optimizer for hidden layers in neural networks" (2024). An update has the same size in
-every direction of a layer's input, so the small models of the face world learn in fewer steps than with AdamW.
+A Muon update has the same magnitude in every direction of a layer's input, so the face world's small models converge in
+fewer steps than with AdamW.
+
+Reference: Keller Jordan et al., "Muon: An optimizer for hidden layers in neural networks" (2024).
 """
 
 from __future__ import annotations
@@ -14,9 +16,10 @@ from torch import Tensor, nn
 
 
 def orthogonalised(matrix: Tensor, iterations: int = 5) -> Tensor:
-    """Roughly U V^T of ``matrix`` (..., M, N) = U S V^T, by the quintic Newton-Schulz iteration of the Muon reference.
+    """Approximate U V^T for ``matrix`` (..., M, N) = U S V^T, using Muon's quintic Newton-Schulz iteration.
 
-    On GPUs in bfloat16, as in the reference: the iteration is rough by design. Many CPUs are slower in it.
+    On GPUs the iteration runs in bfloat16, as in the reference implementation, because it is approximate by design. On
+    CPUs it keeps the input dtype, because many CPUs are slower in bfloat16.
     """
     a, b, c = 3.4445, -4.7750, 2.0315
     tall = matrix.shape[-2] > matrix.shape[-1]
@@ -31,12 +34,12 @@ def orthogonalised(matrix: Tensor, iterations: int = 5) -> Tensor:
 
 
 class Muon(torch.optim.Optimizer):
-    """Muon on groups with ``orthogonal=True``, Adam on the others.
+    """Applies Muon to parameter groups with ``orthogonal=True``, and Adam to the other groups.
 
     Args:
-        groups: parameter groups, each a dict with ``params``, ``lr`` and ``orthogonal``; ``weight_decay`` is decoupled.
-        momentum: of the orthogonal groups (Nesterov).
-        betas: of the Adam groups.
+        groups: Dicts with ``params``, ``lr``, ``orthogonal`` and optionally a decoupled ``weight_decay``.
+        momentum: The Nesterov momentum of the Muon groups.
+        betas: The beta coefficients of the Adam groups.
     """
 
     def __init__(
@@ -46,14 +49,14 @@ class Muon(torch.optim.Optimizer):
 
     @torch.no_grad()
     def step(self, closure: Any = None) -> None:  # type: ignore[override]
-        """One update of every parameter that has a gradient; ``closure`` is not supported."""
+        """Update every parameter that has a gradient. ``closure`` is not supported."""
         for group in self.param_groups:
             parameters = [p for p in group["params"] if p.grad is not None]
             if not parameters:
                 continue
             if group["weight_decay"]:
                 torch._foreach_mul_(parameters, 1 - group["lr"] * group["weight_decay"])
-            (self._muon if group["orthogonal"] else self._adam)(parameters, group)
+            (self._muon_step if group["orthogonal"] else self._adam_step)(parameters, group)
 
     def _moments(self, parameters: list[Tensor], name: str) -> list[Tensor]:
         for parameter in parameters:
@@ -61,38 +64,39 @@ class Muon(torch.optim.Optimizer):
                 self.state[parameter][name] = torch.zeros_like(parameter)
         return [self.state[parameter][name] for parameter in parameters]
 
-    def _muon(self, parameters: list[Tensor], group: dict[str, Any]) -> None:
+    def _muon_step(self, parameters: list[Tensor], group: dict[str, Any]) -> None:
         gradients = [p.grad for p in parameters if p.grad is not None]
         momenta = self._moments(parameters, "momentum")
         torch._foreach_lerp_(momenta, gradients, 1 - group["momentum"])
         updates = torch._foreach_lerp(gradients, momenta, group["momentum"])
-        alike: dict[tuple[int, ...], list[tuple[Tensor, Tensor]]] = {}  # one batched product for matrices of one shape
+        # Matrices with the same shape are orthogonalised in one batch.
+        by_shape: dict[tuple[int, ...], list[tuple[Tensor, Tensor]]] = {}
         for parameter, update in zip(parameters, updates):
             matrix = update.flatten(1)
-            alike.setdefault(tuple(matrix.shape), []).append((parameter, matrix))
-        for (rows, columns), pairs in alike.items():
+            by_shape.setdefault(tuple(matrix.shape), []).append((parameter, matrix))
+        for (rows, columns), pairs in by_shape.items():
             scale = max(1.0, rows / columns) ** 0.5
-            made = orthogonalised(torch.stack([matrix for _, matrix in pairs])).unbind()
-            shaped = [update.view_as(parameter) for (parameter, _), update in zip(pairs, made)]
+            orthogonal = orthogonalised(torch.stack([matrix for _, matrix in pairs])).unbind()
+            shaped = [update.view_as(parameter) for (parameter, _), update in zip(pairs, orthogonal)]
             torch._foreach_add_([parameter for parameter, _ in pairs], shaped, alpha=-group["lr"] * scale)
 
-    def _adam(self, parameters: list[Tensor], group: dict[str, Any]) -> None:
-        first, second = group["betas"]
+    def _adam_step(self, parameters: list[Tensor], group: dict[str, Any]) -> None:
+        beta1, beta2 = group["betas"]
         gradients = [p.grad for p in parameters if p.grad is not None]
         means, squares = self._moments(parameters, "mean"), self._moments(parameters, "square")
         for parameter in parameters:
             self.state[parameter]["step"] = self.state[parameter].get("step", torch.zeros(())) + 1
-        torch._foreach_lerp_(means, gradients, 1 - first)
-        torch._foreach_lerp_(squares, torch._foreach_mul(gradients, gradients), 1 - second)
-        count = float(self.state[parameters[0]]["step"])  # all have had as many
-        sizes = torch._foreach_div(squares, 1 - second**count)
-        torch._foreach_sqrt_(sizes)
-        torch._foreach_add_(sizes, 1e-8)
-        torch._foreach_addcdiv_(parameters, means, sizes, value=-group["lr"] / (1 - first**count))
+        torch._foreach_lerp_(means, gradients, 1 - beta1)
+        torch._foreach_lerp_(squares, torch._foreach_mul(gradients, gradients), 1 - beta2)
+        step = float(self.state[parameters[0]]["step"])  # All parameters in a group have the same step count.
+        denominators = torch._foreach_div(squares, 1 - beta2**step)
+        torch._foreach_sqrt_(denominators)
+        torch._foreach_add_(denominators, 1e-8)
+        torch._foreach_addcdiv_(parameters, means, denominators, value=-group["lr"] / (1 - beta1**step))
 
 
 def make_muon(model: nn.Module, *, lr: float, adam_lr: float, adam: Callable[[str], bool] = lambda _: False) -> Muon:
-    """Muon for the matrices and convolutions of ``model``; Adam for vectors and for the names that ``adam`` picks."""
+    """Build a Muon optimizer for ``model``. Vectors, and parameters for which ``adam(name)`` is true, use Adam."""
     matrices: list[Tensor] = []
     others: list[Tensor] = []
     for name, parameter in model.named_parameters():

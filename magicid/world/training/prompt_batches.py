@@ -1,8 +1,8 @@
-"""Fast training batches for the Qwen2-VL of the face world: several questions about one clip in one sequence.
+"""Sequence packing for training the face world's Qwen2-VL: several questions about a clip share one sequence.
 
-All questions see the clip and none sees another one, and each begins at the same position, so the answers are those
-that separate conversations would get (a test compares the two). The vision tower attends within one pair of frames;
-here all pairs of the batch go through it as one batch instead of one after the other.
+Every question attends to the clip but not to the other questions, and all questions start at the same position ID. The
+answers therefore equal those of separate conversations, which a test verifies. The vision tower attends only within a
+pair of frames, so all pairs are processed as one batch instead of sequentially.
 """
 
 from __future__ import annotations
@@ -26,15 +26,18 @@ VISION_END = "<|vision_end|>"
 
 
 def vision_features(model: Qwen2VLForConditionalGeneration, pixels: Tensor, grid: tuple[int, int, int]) -> Tensor:
-    """Merged features (tokens, D) of patches (N, patch values) of clips that all have the same grid (t, h, w)."""
+    """Run the vision tower on patches (N, patch values) and return merged features (tokens, D).
+
+    All clips must have the same patch grid (t, h, w).
+    """
     visual = model.model.visual
     _, height, width = grid
-    places = get_vision_position_ids(
+    position_ids = get_vision_position_ids(
         torch.tensor([[1, height, width]], device=pixels.device), visual.spatial_merge_size
     )
     hidden = F.linear(pixels, visual.patch_embed.proj.weight.flatten(1))
     hidden = hidden.view(-1, height * width, hidden.shape[-1])
-    cos, sin = (t[None, None] for t in visual.rotary_pos_emb(hidden, places))
+    cos, sin = (t[None, None] for t in visual.rotary_pos_emb(hidden, position_ids))
     for block in visual.blocks:
         attention = block.attn
         qkv = attention.qkv(block.norm1(hidden)).unflatten(-1, (3, attention.num_heads, -1))
@@ -48,7 +51,7 @@ def vision_features(model: Qwen2VLForConditionalGeneration, pixels: Tensor, grid
 
 @dataclass(frozen=True)
 class States:
-    """What the model holds: last and middle layer (B, T, D), and the vision tower's features (B, t, tokens, D)."""
+    """The model's last and middle hidden states (B, T, D), and the vision tower's features (B, t, tokens, D)."""
 
     last: Tensor
     middle: Tensor
@@ -56,11 +59,11 @@ class States:
 
 
 class PackedEncoder:
-    """Clips and, for each, the same number of (text, answer) pairs to model inputs.
+    """Packs clips and their (question, answer) pairs into model inputs. All clips need the same number of pairs.
 
     Args:
-        processor: the processor of the model folder.
-        grid: patches of a clip in time, height and width.
+        processor: The model's Qwen2-VL processor.
+        grid: The number of patches per clip along time, height and width.
     """
 
     def __init__(self, processor: Qwen2VLProcessor, grid: tuple[int, int, int] = (7, 6, 6)) -> None:
@@ -68,23 +71,26 @@ class PackedEncoder:
         merge = processor.video_processor.merge_size
         self.video_tokens = grid[0] * grid[1] * grid[2] // merge**2
         self.merged = (grid[0], grid[1] // merge, grid[2] // merge)
-        self._texts: dict[str, tuple[list[int], list[int]]] = {}
+        self._token_cache: dict[str, tuple[list[int], list[int]]] = {}
         self.end = int(self.tokenizer.convert_tokens_to_ids("<|im_end|>"))
         self.video = int(self.tokenizer.convert_tokens_to_ids("<|video_pad|>"))
 
     def conversation(self, text: str) -> tuple[list[int], list[int]]:
-        """Token ids up to the end of the video, and from there to the beginning of the answer."""
-        if text not in self._texts:
+        """Tokenize the chat prompt for `text`, and return the IDs through the video's end token and those after it."""
+        if text not in self._token_cache:
             content: Any = [{"type": "video"}, {"type": "text", "text": text}]
             chat = self.processor.apply_chat_template(
                 [{"role": "user", "content": content}], tokenize=False, add_generation_prompt=True
             )
             before, after = chat.replace("<|video_pad|>", "<|video_pad|>" * self.video_tokens).split(VISION_END)
-            self._texts[text] = (self.tokenizer(before + VISION_END)["input_ids"], self.tokenizer(after)["input_ids"])
-        return self._texts[text]
+            self._token_cache[text] = (
+                self.tokenizer(before + VISION_END)["input_ids"],
+                self.tokenizer(after)["input_ids"],
+            )
+        return self._token_cache[text]
 
     def _prefix_positions(self, length: int) -> Tensor:
-        """M-RoPE positions (3, length) up to the end of the video; see Qwen2VLModel.get_rope_index."""
+        """Return M-RoPE position IDs (3, length) up to the end of the video, as Qwen2VLModel.get_rope_index does."""
         start = length - self.video_tokens - 1
         times, rows, columns = self.merged
         grid = torch.stack(torch.meshgrid(*map(torch.arange, (times, rows, columns)), indexing="ij")).reshape(3, -1)
@@ -93,30 +99,30 @@ class PackedEncoder:
         return torch.cat([lead, grid + start, torch.full((3, 1), after)], 1)
 
     def pixels(self, frames: NDArray[np.uint8]) -> Tensor:
-        """Patches (N, values) of clips (B, F, H, W, 3), made by the folder's own video processor."""
+        """Convert clips (B, F, H, W, 3) to patches (N, values) with the model's video processor."""
         videos = [torch.from_numpy(clip).permute(0, 3, 1, 2) for clip in np.ascontiguousarray(frames)]
         return self.processor.video_processor(videos=videos, return_tensors="pt")["pixel_values_videos"]
 
     def __call__(
         self, frames: NDArray[np.uint8], texts: Sequence[Sequence[str]], answers: Sequence[Sequence[str]]
     ) -> tuple[dict[str, Tensor], Tensor]:
-        """Inputs for `states` and labels (B, T), -100 everywhere but on the answers and their end marks."""
+        """Return the inputs for `states`, and labels (B, T) that are -100 except on answers and their end tokens."""
         prefix = self.conversation(texts[0][0])[0]
         base = self._prefix_positions(len(prefix))
         rows, labels, segments, positions = [], [], [], []
-        for asked, given in zip(texts, answers):
-            row, label, segment, place = list(prefix), [IGNORE] * len(prefix), [0] * len(prefix), [base]
-            for number, (text, answer) in enumerate(zip(asked, given), 1):
-                tail = self.conversation(text)[1]
-                said = [*self.tokenizer(answer)["input_ids"], self.end]
-                row += tail + said
-                label += [IGNORE] * len(tail) + said
-                segment += [number] * (len(tail) + len(said))
-                place.append((base[0, -1] + 1 + torch.arange(len(tail) + len(said))).expand(3, -1))
+        for clip_questions, clip_answers in zip(texts, answers):
+            row, label, segment, position = list(prefix), [IGNORE] * len(prefix), [0] * len(prefix), [base]
+            for number, (text, answer) in enumerate(zip(clip_questions, clip_answers), 1):
+                question_ids = self.conversation(text)[1]
+                answer_ids = [*self.tokenizer(answer)["input_ids"], self.end]
+                row += question_ids + answer_ids
+                label += [IGNORE] * len(question_ids) + answer_ids
+                segment += [number] * (len(question_ids) + len(answer_ids))
+                position.append((base[0, -1] + 1 + torch.arange(len(question_ids) + len(answer_ids))).expand(3, -1))
             rows.append(row)
             labels.append(label)
             segments.append(segment)
-            positions.append(torch.cat(place, 1))
+            positions.append(torch.cat(position, 1))
         length = max(map(len, rows))
 
         def padded(values: list[list[int]], fill: int) -> Tensor:
@@ -147,6 +153,6 @@ class PackedEncoder:
         return States(outputs.last_hidden_state, middle, by_time)
 
     def by_time(self, hidden: Tensor, input_ids: Tensor) -> Tensor:
-        """Hidden states (B, t, D) at the last video token of each pair of frames."""
+        """Select the hidden states (B, t, D) at the last video token of each pair of frames."""
         video = hidden[input_ids == self.video].view(len(hidden), self.grid[0], -1, hidden.shape[-1])
         return video[:, :, -1]

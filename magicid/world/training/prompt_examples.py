@@ -1,7 +1,8 @@
-"""What the rating model learns from: clips, questions about them, and a teacher's answers.
+"""Training data for the prompt rating model: clips, questions about them, and rule-based target answers.
 
-Teacher: action and place as asked 10; one of the two 4; neither 1; an action that stops half way 7. A clip in which
-nobody acts has the wrong action for every prompt that names one.
+The target rating is 10 if both the action and the place match the prompt, 4 if only one matches, and 1 if neither does.
+A matching action that stops halfway is rated 7. A clip without an action counts as the wrong action for every prompt
+that names one.
 """
 
 from __future__ import annotations
@@ -19,17 +20,17 @@ from magicid.world.training.degradation import degrade, fold_frames, unfold_fram
 from magicid.world.training.prompt_batches import IGNORE
 
 STILL_CLASS = len(ACTIONS)
-# Mean and spread of x, y, yaw, pitch, roll, scale and mouth over many clips.
+# The mean and standard deviation of x, y, yaw, pitch, roll, scale and mouth in rendered clips.
 POSE_MEAN = np.array([24.0, 23.2, 0.0, 0.0, 0.0, 1.0, 0.1], dtype=np.float32)
 POSE_SPREAD = np.array([3.5, 2.2, 0.39, 0.23, 0.11, 0.1, 0.21], dtype=np.float32)
 
 
 @dataclass
 class Examples:
-    """A batch: clips (B, F, H, W, 3), for each three user texts and answers, and what the clips really show.
+    """A training batch: clips (B, F, H, W, 3), three questions and answers per clip, and the clips' ground truth.
 
-    ``pose`` is (B, F, 7), in units of its spread. ``asked`` (B, 3, 2) are the action and place of each question, with
-    STILL_CLASS for no action and IGNORE for a description.
+    ``pose`` (B, F, 7) is standardized with POSE_MEAN and POSE_SPREAD. ``asked`` (B, 3, 2) holds the action and place
+    that each question names. It is STILL_CLASS for no action, and IGNORE if the question asks for a description.
     """
 
     frames: NDArray[np.uint8]
@@ -42,15 +43,15 @@ class Examples:
 
 
 def question(prompt: str) -> str:
-    """The text of the user's turn."""
+    """Return the user message that asks the model to rate a clip against ``prompt``."""
     return RATING_QUESTION.format(prompt=prompt)
 
 
 def rating(shown: tuple[int, int], asked: tuple[int, int], *, stops: bool = False) -> int:
-    """Teacher's rating 1..10 of a clip that shows (action, place) for a prompt that asks for (action, place).
+    """Return the target rating (1..10) for a clip with the (action, place) ``shown`` and a prompt that names ``asked``.
 
-    An action of -1 means none: nobody acts, or the prompt names no action (then any action is nearly as good as none).
-    ``stops`` marks clips that freeze half way.
+    An action of -1 means no action. If the prompt names no action, a moving clip rates almost as high as a still one.
+    ``stops`` marks a clip that freezes halfway.
     """
     if asked[0] == STILL:
         return (10 if shown[0] == STILL else 8) if shown[1] == asked[1] else 2
@@ -60,22 +61,22 @@ def rating(shown: tuple[int, int], asked: tuple[int, int], *, stops: bool = Fals
 
 
 def other_than(value: int, count: int, rng: np.random.Generator) -> int:
-    """An index below ``count`` that is not ``value``."""
+    """Sample an index below ``count`` that differs from ``value``."""
     return int((value + rng.integers(1, count)) % count)
 
 
 def draw_examples(pool: ClipPool, batch: int, rng: np.random.Generator, amount: float = 1.0) -> Examples:
-    """Clips with three questions each; some clips stand still or stop half way, most are degraded."""
+    """Sample a batch of clips with three questions each. Some are frozen or stop halfway, and most are degraded."""
     rows = rng.integers(0, len(pool.frames), batch)
     frames, actions, places = pool.frames[rows].copy(), pool.actions[rows].copy(), pool.places[rows]
     pose = (pool.pose[rows, :, : len(POSE_SPREAD)] - POSE_MEAN) / POSE_SPREAD
-    named = np.full((batch, 3, 2), IGNORE, dtype=np.int64)
+    prompt_labels = np.full((batch, 3, 2), IGNORE, dtype=np.int64)
     texts: list[list[str]] = []
     answers: list[list[str]] = []
     for i in range(batch):
         stops = False
         chance = rng.random()
-        if chance < 0.08:  # a photo held still
+        if chance < 0.08:  # Freeze the whole clip.
             time = int(rng.integers(frames.shape[1]))
             frames[i], pose[i] = frames[i, time].copy(), pose[i, time].copy()
             actions[i] = STILL
@@ -93,7 +94,7 @@ def draw_examples(pool: ClipPool, batch: int, rng: np.random.Generator, amount: 
             half_right[0],
             (half_right[1], other, None)[rng.integers(3)],
         ]
-        if rng.random() < 0.15:  # now and then a prompt without an action
+        if rng.random() < 0.15:  # Some prompts name no action.
             asked[0] = (STILL, shown[1] if rng.random() < 0.6 else other[1])
         texts.append([])
         answers.append([])
@@ -102,9 +103,9 @@ def draw_examples(pool: ClipPool, batch: int, rng: np.random.Generator, amount: 
                 texts[i].append(DESCRIBE)
                 answers[i].append(caption(*shown))
                 continue
-            named[i, number] = STILL_CLASS if pair[0] == STILL else pair[0], pair[1]
+            prompt_labels[i, number] = STILL_CLASS if pair[0] == STILL else pair[0], pair[1]
             word, variant = str(rng.choice(CLASS_WORDS)), int(rng.integers(VARIANTS))
             texts[i].append(question(caption(*pair, class_word=word, variant=variant)))
             answers[i].append(str(rating(shown, pair, stops=stops)))
     frames = unfold_frames(degrade(fold_frames(frames), rng, amount=amount))
-    return Examples(frames, texts, answers, actions, places, pose, named)
+    return Examples(frames, texts, answers, actions, places, pose, prompt_labels)

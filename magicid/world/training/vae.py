@@ -1,11 +1,11 @@
-"""Trains the face world's video autoencoder, a small AutoencoderKLHunyuanVideo (4x4 pixels and 4 frames per latent).
+"""Trains the face world's video VAE, a small AutoencoderKLHunyuanVideo with 4x spatial and 4x temporal compression.
 
-It is convolutional and causal, so most steps see a few frames; the last ones see whole clips, because the group norms'
-statistics depend on the length, and without them moving faces are lost in a clip's later frames. Thirteen frames of
-48 x 48 pixels become latents of (16, 4, 12, 12).
+It encodes 13 frames of 48 x 48 pixels into latents of shape (16, 4, 12, 12). The VAE is convolutional and causal, so
+most training steps use only a few frames. The final steps use full clips, because the group norm statistics depend on
+the clip length. Without those steps, moving faces are lost in the later frames of a clip.
 
-Muon and not AdamW: at 1e-3 and above AdamW stayed near 15 dB for 400 steps (batch 8, 9 frames of 32 x 32 pixels);
-Muon, with the start that `make_vae` gives, reached 20 dB in 300.
+The optimizer is Muon. With learning rates of 1e-3 and above, AdamW stayed near 15 dB PSNR for 400 steps (batch size 8,
+9 frames of 32 x 32 pixels). Muon with the initialization in `make_vae` reached 20 dB in 300 steps.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ PIECE_FRAMES = 5
 PIECE_BATCH = {"cpu": 3, "cuda": 64}
 WHOLE_BATCH = {"cpu": 2, "cuda": 32}
 CLIPS = {"cpu": 1600, "cuda": 8000}
-WHOLE_FROM = 0.6  # part of the first phase after which it sees whole clips
+WHOLE_FROM = 0.6  # The fraction of the first phase after which training switches to full clips.
 LATENT_NOISE = 0.05
 MOVING_WEIGHT = 4.0
 KL_WEIGHT = 1e-4
@@ -42,10 +42,11 @@ TEST_SEED = 970_000
 
 
 def make_vae() -> AutoencoderKLHunyuanVideo:
-    """An untrained autoencoder of about 1.9 M parameters, without attention.
+    """Build an untrained VAE with about 1.9 million parameters and no attention layers.
 
-    Few groups in the norms, since a narrow group would lose the colour of the whole clip; residual branches that start
-    at zero and orthogonal convolutions around them, so that the picture passes through from the first step on.
+    The group norms use few groups, because a narrow group would normalize away the clip's overall colour. Residual
+    branches are initialized to zero and all other convolutions orthogonally, so the image passes through the network
+    from the first step.
     """
     widths = (16, 32, 64)
     vae = AutoencoderKLHunyuanVideo(
@@ -68,14 +69,14 @@ def make_vae() -> AutoencoderKLHunyuanVideo:
                 torch.nn.init.zeros_(module.weight)
             else:
                 torch.nn.init.orthogonal_(module.weight)
-    # Posteriors start narrow, with a deviation of 0.05.
+    # Initialize the posterior with a small standard deviation of 0.05.
     torch.nn.init.zeros_(vae.quant_conv.weight[LATENT_CHANNELS:])
     torch.nn.init.constant_(vae.quant_conv.bias[LATENT_CHANNELS:], -6.0)
     return vae
 
 
 def photo_clips(people: int, photos: int, seed: int) -> NDArray[np.uint8]:
-    """Inflated photos, uint8 (people * photos, F, H, W, 3): each one photo, at clip size, repeated in every frame."""
+    """Render photos as still clips, uint8 (people * photos, F, H, W, 3), by resizing and repeating each photo."""
     stills = []
     for i, person in enumerate(sample_people(people, seed)):
         for photo in render_photos(person, photos, seed + i):
@@ -85,16 +86,16 @@ def photo_clips(people: int, photos: int, seed: int) -> NDArray[np.uint8]:
 
 @dataclass(frozen=True)
 class Pieces:
-    """Runs of frames of clips, one in six of them from a photo, half of them mirrored.
-
-    moving and still: uint8 (N, F, H, W, 3), on the device that trains.
-    """
+    """The VAE's training data: `moving` clips and `still` photo clips, uint8 (N, F, H, W, 3) on the training device."""
 
     moving: Tensor
     still: Tensor
 
     def draw(self, rng: np.random.Generator, batch: int, frames: int) -> Tensor:
-        """Float32 (batch, 3, frames, H, W) in -1..1."""
+        """Sample short clip segments as float32 (batch, 3, frames, H, W) in -1..1.
+
+        On average, one segment in six comes from a photo, and half of the segments are mirrored.
+        """
         first = int(rng.integers(0, FRAMES - frames + 1))
         stills = int(rng.binomial(batch, 1 / 6))
         parts = []
@@ -107,16 +108,16 @@ class Pieces:
 
 
 def training_pieces(where: torch.device) -> Pieces:
-    """The autoencoder's training data, on ``where``."""
+    """Render the VAE's training data and move it to the device ``where``."""
     clips = CLIPS[where.type]
     moving, still = clip_pool(clips, seed=51).frames, photo_clips(clips // 10, 2, seed=52)
     return Pieces(torch.from_numpy(moving).to(where), torch.from_numpy(still).to(where))
 
 
 def reconstruction_loss(output: Tensor, video: Tensor, weight: Tensor | float = 1.0) -> Tensor:
-    """Mean square, plus L1 of the pixels and of their differences along x and y, which keeps eyes and glasses sharp.
+    """Compute the mean squared error plus L1 losses on the pixels and on their x and y gradients.
 
-    ``weight`` multiplies the pixel terms, (B, 1, 1, H, W).
+    The L1 terms keep eyes and glasses sharp. ``weight`` (B, 1, 1, H, W) multiplies the per-pixel terms.
     """
     error = output - video
     loss = (weight * (error.square() + L1_WEIGHT * error.abs())).mean()
@@ -126,7 +127,7 @@ def reconstruction_loss(output: Tensor, video: Tensor, weight: Tensor | float = 
 
 
 def moving_weight(video: Tensor) -> Tensor:
-    """Weights (B, 1, 1, H, W) of mean 1, MOVING_WEIGHT times as large where anything moves: on the person."""
+    """Return loss weights (B, 1, 1, H, W) with mean 1 that are MOVING_WEIGHT times higher where the person moves."""
     change = (video.amax(2, keepdim=True) - video.amin(2, keepdim=True)).amax(1, keepdim=True)
     weight = torch.where(change > 0.15, MOVING_WEIGHT, 1.0)
     return weight / weight.mean()
@@ -134,10 +135,10 @@ def moving_weight(video: Tensor) -> Tensor:
 
 @torch.no_grad()
 def normalise_latents(vae: AutoencoderKLHunyuanVideo, frames_BFHWC: NDArray[np.uint8], batch: int = 16) -> None:
-    """Give every latent channel zero mean and unit deviation by an exact change of the two 1x1 convolutions.
+    """Give every latent channel zero mean and unit variance by adjusting the VAE's two 1x1 convolutions in place.
 
-    The output of ``quant_conv`` is shifted and scaled and the input of ``post_quant_conv`` shifted and scaled back, so
-    reconstructions stay as they are and ``scaling_factor`` stays 1.
+    The shift and scale are folded into ``quant_conv`` and undone in ``post_quant_conv``, so reconstructions do not
+    change and ``scaling_factor`` stays 1.
     """
     device = next(vae.parameters()).device
     means = [
@@ -157,7 +158,7 @@ def normalise_latents(vae: AutoencoderKLHunyuanVideo, frames_BFHWC: NDArray[np.u
 
 @torch.no_grad()
 def reconstruction_psnr(vae: AutoencoderKLHunyuanVideo, frames_BFHWC: NDArray[np.uint8], batch: int = 8) -> float:
-    """Mean over clips of the peak signal-to-noise ratio in dB of decoded against given frames."""
+    """Return the peak signal-to-noise ratio (PSNR) of the VAE's reconstructions in dB, averaged over the clips."""
     parameter = next(vae.parameters())
     ratios = []
     for i in range(0, len(frames_BFHWC), batch):
@@ -169,7 +170,7 @@ def reconstruction_psnr(vae: AutoencoderKLHunyuanVideo, frames_BFHWC: NDArray[np
 
 
 def measure(vae: AutoencoderKLHunyuanVideo, clips: int = 48) -> dict[str, float]:
-    """PSNR in dB on clips and on inflated photos of unseen people."""
+    """Return the reconstruction PSNR in dB on moving clips and on still photo clips of unseen people."""
     return {
         "psnr_clips": reconstruction_psnr(vae, clip_pool(clips, TEST_SEED).frames),
         "psnr_photos": reconstruction_psnr(vae, photo_clips(clips, 1, TEST_SEED)),
@@ -177,7 +178,7 @@ def measure(vae: AutoencoderKLHunyuanVideo, clips: int = 48) -> dict[str, float]
 
 
 def train_whole(vae: AutoencoderKLHunyuanVideo, pieces: Pieces, work: Path, steps: int, where: torch.device) -> None:
-    """First phase: encoder and decoder together, on short runs of frames and then on whole clips."""
+    """Run the first phase: train the encoder and decoder together, on short segments and then on full clips."""
 
     def step_function(step: int, rng: np.random.Generator) -> dict[str, Tensor]:
         whole = step >= WHOLE_FROM * steps
@@ -196,7 +197,7 @@ def train_whole(vae: AutoencoderKLHunyuanVideo, pieces: Pieces, work: Path, step
 
 
 def train_decoder(vae: AutoencoderKLHunyuanVideo, pieces: Pieces, work: Path, steps: int, where: torch.device) -> None:
-    """Second phase: the decoder alone, on whole clips with slightly noisy latents; the latents stay what they are."""
+    """Run the second phase: train only the decoder, on full clips with slightly noisy latents."""
     decoder = torch.nn.ModuleList([vae.post_quant_conv, vae.decoder])
 
     def step_function(step: int, rng: np.random.Generator) -> dict[str, Tensor]:
@@ -214,22 +215,22 @@ def train_decoder(vae: AutoencoderKLHunyuanVideo, pieces: Pieces, work: Path, st
 
 
 def train(out: Path, work: Path, device: str, steps: int) -> None:
-    """Train the autoencoder and write ``out``, the pipeline's ``vae``; the second phase takes as many steps again."""
-    where = choose_device(device)
+    """Train the VAE in two phases of ``steps`` steps each, and save it to ``out``."""
+    torch_device = choose_device(device)
     torch.manual_seed(0)
-    vae = make_vae().to(where)
-    pieces = training_pieces(where)
-    train_whole(vae, pieces, work, steps, where)
+    vae = make_vae().to(torch_device)
+    pieces = training_pieces(torch_device)
+    train_whole(vae, pieces, work, steps, torch_device)
     vae.eval()
     normalise_latents(vae, pieces.moving[:256].cpu().numpy())
-    train_decoder(vae, pieces, work, steps, where)
+    train_decoder(vae, pieces, work, steps, torch_device)
     with written_whole(out) as temporary:
         vae.half().save_pretrained(temporary)
         forget_origin(temporary)
 
 
 def forget_origin(folder: Path) -> None:
-    """Take the path a model was loaded from out of the configs below ``folder``: it says nothing to anybody else."""
+    """Remove the machine-specific `_name_or_path` entry from every config.json under ``folder``."""
     for file in folder.rglob("config.json"):
         config = json.loads(file.read_text())
         if config.pop("_name_or_path", None) is not None:

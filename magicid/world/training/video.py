@@ -1,9 +1,12 @@
-"""Trains the face world's text-to-video model and writes it as a HunyuanVideoPipeline folder.
+"""Trains the face world's text-to-video model and saves it as a HunyuanVideoPipeline folder.
 
-Flow matching as in production (HunyuanVideo, arXiv 2412.03603): x_s = (1 - s) x_0 + s n, the model predicts n - x_0 at
-timestep 1000 s. First at embedded guidance 1 with some empty prompts; then guidance is distilled into its embedding
-(Meng et al., arXiv 2210.03142), so that one forward at guidance g gives what classifier-free guidance needs two for.
-People become visible with the distillation: after 1200 steps, 180 steps of it did more than as much further training.
+The objective is flow matching, as in HunyuanVideo (arXiv 2412.03603). For a clean latent x_0, noise n and noise level
+s, the input is x_s = (1 - s) x_0 + s n, and the model predicts n - x_0 at timestep 1000 s.
+
+The first phase trains at an embedded guidance scale of 1, with some empty prompts. The second phase distills
+classifier-free guidance into the guidance embedding (Meng et al., arXiv 2210.03142), so sampling needs one forward pass
+per step instead of two. Distillation is what makes people clearly visible: after 1200 steps of the first phase, 180
+distillation steps helped more than the same amount of further flow matching.
 """
 
 from __future__ import annotations
@@ -56,7 +59,7 @@ SHIFT = 3.0
 
 
 def make_transformer() -> HunyuanVideoTransformer3DModel:
-    """An untrained transformer of 5.3 M parameters; its residual branches start at zero (adaLN-Zero)."""
+    """Build an untrained 5.3M-parameter transformer with zero-initialized residual branches (adaLN-Zero)."""
     transformer = HunyuanVideoTransformer3DModel(
         in_channels=train_vae.LATENT_CHANNELS,
         out_channels=train_vae.LATENT_CHANNELS,
@@ -82,20 +85,20 @@ def make_transformer() -> HunyuanVideoTransformer3DModel:
     return transformer
 
 
-def _is_outer(name: str) -> bool:
-    """Whether a parameter belongs to the embedders, the modulation or the output, which Adam trains and not Muon."""
+def _uses_adam(name: str) -> bool:
+    """Return whether a parameter belongs to the embedding, modulation or output layers, which use Adam, not Muon."""
     return "norm" in name or name.startswith(("x_embedder", "time_text_embed", "context_embedder", "proj_out"))
 
 
 def warmup_then_decay(step: int, steps: int, warmup: int = 100, decay_from: float = 0.7) -> float:
-    """Learning-rate factor: linear warm-up, constant, then linear down to a twentieth over the last part."""
+    """Return the learning-rate factor: a linear warm-up, a constant phase, and then a linear decay to 0.05."""
     progress = (step / steps - decay_from) / (1 - decay_from)
     return min((step + 1) / warmup, 1.0, 1 - 0.95 * progress)
 
 
 @contextmanager
 def quick_attention(device: torch.device) -> Iterator[None]:
-    """On CPUs, attention as three matrix products: in bfloat16 its backward pass is 3 times as fast as the fused."""
+    """On a CPU, replace fused attention with plain matrix products, whose bfloat16 backward pass is 3 times as fast."""
     if device.type != "cpu":
         yield
         return
@@ -112,7 +115,7 @@ def quick_attention(device: torch.device) -> Iterator[None]:
 
 @dataclass(frozen=True)
 class LatentPool:
-    """Encoded clips: latents (N, C, F, H, W) float16, actions (N,) with -1 for nobody moving, places (N,)."""
+    """VAE-encoded training clips: float16 latents (N, C, F, H, W), actions (N,) with -1 for none, and places (N,)."""
 
     latents: Tensor
     actions: NDArray[np.int64]
@@ -128,16 +131,16 @@ def _chunk_file(work: Path, index: int) -> Path:
 
 @torch.no_grad()
 def encode_chunk(work: Path, vae: AutoencoderKLHunyuanVideo, index: int, rendered: RenderedChunk) -> Path:
-    """Encode chunk ``index`` of the pool into its file."""
+    """Encode the rendered clips of chunk ``index``, save the latents under ``work`` and return the file's path."""
     target = _chunk_file(work, index)
     target.parent.mkdir(parents=True, exist_ok=True)
     frames, actions, places = rendered
-    where = next(vae.parameters()).device
+    device = next(vae.parameters()).device
     latents = []
-    for start in range(0, CHUNK_CLIPS, ENCODE_BATCH[where.type]):
-        part = frames[start : start + ENCODE_BATCH[where.type]]
-        with autocast(where):
-            mean = vae.encode(to_input(part).to(where)).latent_dist.mean
+    for start in range(0, CHUNK_CLIPS, ENCODE_BATCH[device.type]):
+        batch = frames[start : start + ENCODE_BATCH[device.type]]
+        with autocast(device):
+            mean = vae.encode(to_input(batch).to(device)).latent_dist.mean
         latents.append((mean.float() * vae.config.scaling_factor).half().cpu())
     tensors = {"latents": torch.cat(latents), "actions": torch.from_numpy(actions), "places": torch.from_numpy(places)}
     temporary = target.with_suffix(".tmp")
@@ -147,7 +150,10 @@ def encode_chunk(work: Path, vae: AutoencoderKLHunyuanVideo, index: int, rendere
 
 
 def render_chunk(index: int) -> RenderedChunk:
-    """Frames (N, F, H, W, 3), actions and places (N,) of chunk ``index``; a few people do nothing."""
+    """Render chunk ``index`` of the training clips and return its frames (N, F, H, W, 3), actions (N,) and places (N,).
+
+    A small fraction of the clips has no action.
+    """
     seed = 100_000 + index
     rng = np.random.default_rng(seed)
     people = sample_people(CHUNK_CLIPS, seed)
@@ -159,20 +165,20 @@ def render_chunk(index: int) -> RenderedChunk:
 
 
 def latent_pool(work: Path, vae: AutoencoderKLHunyuanVideo) -> LatentPool:
-    """All chunks of encoded clips, on the device of ``vae``; those that are missing in ``work`` are made."""
-    where = next(vae.parameters()).device
-    files = [_chunk_file(work, index) for index in range(CHUNKS[where.type])]
+    """Load all encoded training clips onto the VAE's device, first creating any chunks missing from ``work``."""
+    device = next(vae.parameters()).device
+    files = [_chunk_file(work, index) for index in range(CHUNKS[device.type])]
     missing = [index for index, file in enumerate(files) if not file.exists()]
-    with renderers(bool(missing)) as pool:
-        for index, rendered in zip(missing, pool.map(render_chunk, missing) if pool else ()):
+    with renderers(bool(missing)) as executor:
+        for index, rendered in zip(missing, executor.map(render_chunk, missing) if executor else ()):
             encode_chunk(work, vae, index, rendered)
-    parts = [load_file(str(file)) for file in files]
-    joined = {key: torch.cat([part[key] for part in parts]) for key in parts[0]}
-    return LatentPool(joined["latents"].to(where), joined["actions"].numpy(), joined["places"].numpy())
+    chunks = [load_file(str(file)) for file in files]
+    joined = {key: torch.cat([chunk[key] for chunk in chunks]) for key in chunks[0]}
+    return LatentPool(joined["latents"].to(device), joined["actions"].numpy(), joined["places"].numpy())
 
 
 class CaptionTable:
-    """Embeddings of every caption of the language, computed once, and of the empty prompt (row 0)."""
+    """Precomputed embeddings of every face world caption. Row 0 holds the empty prompt."""
 
     def __init__(self, encoders: TextEncoders) -> None:
         prompts, self.rows = [""], {}
@@ -189,7 +195,7 @@ class CaptionTable:
             self.embeddings = encoders.embed(prompts)
 
     def draw(self, rng: np.random.Generator, actions: NDArray[np.int64], places: NDArray[np.int64]) -> Tensor:
-        """Rows of one wording for each (action, place)."""
+        """Choose a random wording for each (action, place) pair and return its row index in the table."""
         first = np.array([self.rows[int(a), int(p)] for a, p in zip(actions, places)])
         return torch.from_numpy(first + rng.integers(0, self.wordings, len(first)))
 
@@ -197,7 +203,7 @@ class CaptionTable:
 def velocity(
     transformer: HunyuanVideoTransformer3DModel, x: Tensor, sigma: Tensor, text: PromptEmbeddings, guidance: Tensor
 ) -> Tensor:
-    """Predicted n - x_0 (B, C, F, H, W) at noise levels ``sigma`` (B,) in 0..1 and guidance ``guidance`` (B,)."""
+    """Predict the velocity n - x_0 (B, C, F, H, W) at noise levels ``sigma`` (B,) in 0..1 and ``guidance`` (B,)."""
     output: Tensor = transformer(
         hidden_states=x,
         timestep=1000 * sigma,
@@ -211,20 +217,23 @@ def velocity(
 
 
 def draw_sigmas(rng: np.random.Generator, count: int) -> Tensor:
-    """Noise levels, logit-normal and a little towards noise, where action and place are decided; a tenth uniform."""
+    """Sample noise levels in 0..1. 90% are logit-normal and 10% are uniform.
+
+    The logit-normal distribution is shifted towards high noise, where the model decides the action and the place.
+    """
     sigma = 1 / (1 + np.exp(-rng.normal(0.4, 1.0, count)))
     sigma = np.where(rng.random(count) < 0.1, rng.random(count), sigma)
     return torch.from_numpy(sigma.astype(np.float32))
 
 
 class VideoTraining:
-    """The steps of both phases over one pool of encoded clips."""
+    """Computes the losses of the flow matching and guidance distillation phases on a dataset of encoded clips."""
 
     def __init__(self, pool: LatentPool, captions: CaptionTable, device: torch.device) -> None:
         self.pool, self.captions, self.device = pool, captions, device
 
     def _batch(self, rng: np.random.Generator, size: int) -> tuple[Tensor, Tensor, Tensor, Tensor]:
-        """Noisy latents, their noise levels, the true velocity and the caption rows of ``size`` clips."""
+        """Sample ``size`` clips and return noisy latents, noise levels, target velocities and caption row indices."""
         rows = rng.integers(0, len(self.pool.latents), size)
         clean = self.pool.latents[torch.from_numpy(rows).to(self.device)].float()
         noise = torch.randn_like(clean)
@@ -234,7 +243,7 @@ class VideoTraining:
         return (1 - level) * clean + level * noise, sigma, noise - clean, text
 
     def matching_step(self, transformer: HunyuanVideoTransformer3DModel, rng: np.random.Generator) -> dict[str, Tensor]:
-        """Flow matching at guidance 1; some prompts are empty."""
+        """Compute the flow matching loss of one batch at guidance scale 1, with some prompts left empty."""
         size = BATCH[self.device.type]
         x, sigma, target, text = self._batch(rng, size)
         text[torch.from_numpy(rng.random(size) < EMPTY_PART)] = 0
@@ -248,21 +257,24 @@ class VideoTraining:
         teacher: HunyuanVideoTransformer3DModel,
         rng: np.random.Generator,
     ) -> dict[str, Tensor]:
-        """Match the teacher's classifier-free guidance at scales 1..GUIDANCE_MAX; a sixth of the batch stays at 1."""
+        """Compute the loss of one batch against the teacher's classifier-free guidance at scales 1..GUIDANCE_MAX.
+
+        On average, a sixth of the batch uses scale 1.
+        """
         size = BATCH[self.device.type]
         x, sigma, _, text = self._batch(rng, size)
         scale = rng.uniform(1, GUIDANCE_MAX, size)
         scale[rng.random(size) < 1 / 6] = 1
         guidance = torch.from_numpy(scale.astype(np.float32)).to(self.device)
-        both = torch.cat([text, torch.zeros_like(text)])
+        caption_rows = torch.cat([text, torch.zeros_like(text)])
         embeddings = self.captions.embeddings
         with autocast(self.device), quick_attention(self.device):
             with torch.no_grad():
                 ones = torch.ones(2 * size, device=self.device)
-                asked, empty = velocity(
-                    teacher, torch.cat([x, x]), torch.cat([sigma, sigma]), embeddings[both], ones
+                conditional, unconditional = velocity(
+                    teacher, torch.cat([x, x]), torch.cat([sigma, sigma]), embeddings[caption_rows], ones
                 ).chunk(2)
-                target = empty + guidance.view(-1, 1, 1, 1, 1) * (asked - empty)
+                target = unconditional + guidance.view(-1, 1, 1, 1, 1) * (conditional - unconditional)
             output = velocity(transformer, x, sigma, embeddings[text], guidance)
         return {"loss": F.mse_loss(output, target)}
 
@@ -270,7 +282,7 @@ class VideoTraining:
 def export_pipeline(
     out: Path, vae: AutoencoderKLHunyuanVideo, encoders: TextEncoders, transformer: HunyuanVideoTransformer3DModel
 ) -> None:
-    """Write the pipeline folder ``out`` in one go: video models in float16, the tiny text encoders in float32."""
+    """Save the pipeline atomically to ``out``, with the transformer and VAE in float16 and text encoders in float32."""
     pipeline = HunyuanVideoPipeline(
         text_encoder=encoders.llama,
         tokenizer=encoders.llama_tokens,
@@ -287,7 +299,7 @@ def export_pipeline(
 
 
 def sample_clips(pipeline: HunyuanVideoPipeline, prompts: list[str], seed: int, **options: Any) -> NDArray[np.uint8]:
-    """Clips (B, F, H, W, 3) uint8 of ``prompts`` at the recommended settings; ``options`` override them."""
+    """Generate uint8 clips (B, F, H, W, 3) for ``prompts``. ``options`` override the recommended sampling settings."""
     settings = {**SAMPLING, "prompt_template": PROMPT_TEMPLATE, "max_sequence_length": MAX_SEQUENCE_LENGTH, **options}
     generators = [torch.Generator().manual_seed(seed + i) for i in range(len(prompts))]
     frames = pipeline(
@@ -297,49 +309,51 @@ def sample_clips(pipeline: HunyuanVideoPipeline, prompts: list[str], seed: int, 
 
 
 def measure(folder: Path, clips: int = 128) -> dict[str, float]:
-    """Reconstruction, motion and, where the classifier lies beside it, how often the asked action and place are seen.
+    """Evaluate the pipeline in ``folder`` and return its VAE's PSNR, its amount of motion and its prompt accuracy.
 
-    ``motion`` is the mean absolute difference of neighbouring frames relative to that of rendered clips.
+    ``motion`` is the mean absolute difference between consecutive frames, relative to rendered clips. The ``action``
+    and ``place`` accuracies are included only if the sibling folder ``classifier`` exists.
     """
     pipeline = HunyuanVideoPipeline.from_pretrained(folder)
     pipeline.set_progress_bar_config(disable=True)
-    figures = train_vae.measure(pipeline.vae)
+    metrics = train_vae.measure(pipeline.vae)
     actions = np.arange(clips) % len(language.ACTIONS)
     places = np.arange(clips) // len(language.ACTIONS) % len(language.PLACES)
     prompts = [language.caption(int(a), int(p)) for a, p in zip(actions, places)]
-    made = np.concatenate([sample_clips(pipeline, prompts[i : i + 16], seed=i) for i in range(0, clips, 16)])
-    true = render_clips(sample_people(clips, train_vae.TEST_SEED), actions, places, np.arange(clips)).frames
-    change = [np.abs(np.diff(frames.astype(np.float32), axis=1)).mean() for frames in (made, true)]
-    figures["motion"] = float(change[0] / change[1])
+    generated = np.concatenate([sample_clips(pipeline, prompts[i : i + 16], seed=i) for i in range(0, clips, 16)])
+    rendered = render_clips(sample_people(clips, train_vae.TEST_SEED), actions, places, np.arange(clips)).frames
+    change = [np.abs(np.diff(frames.astype(np.float32), axis=1)).mean() for frames in (generated, rendered)]
+    metrics["motion"] = float(change[0] / change[1])
     classifier = folder.parent / "classifier"
     if classifier.exists():
-        action, place = ActionPlaceClassifier.from_pretrained(classifier).predict(made)
-        figures["action"] = float((action.argmax(1) == actions).mean())
-        figures["place"] = float((place.argmax(1) == places).mean())
-    return figures
+        action, place = ActionPlaceClassifier.from_pretrained(classifier).predict(generated)
+        metrics["action"] = float((action.argmax(1) == actions).mean())
+        metrics["place"] = float((place.argmax(1) == places).mean())
+    return metrics
 
 
 def train(out: Path, work: Path, device: str, steps: int) -> dict[str, Any]:
-    """Train autoencoder, text encoders and transformer, and write ``out`` for ``HunyuanVideoPipeline.from_pretrained``.
+    """Train the VAE, text encoders and transformer, and save them to ``out`` as a HunyuanVideoPipeline.
 
-    As `magicid.world.build.Train`; ``steps`` are those of the first phase, and the others shrink alongside below STEPS.
+    ``steps`` is the number of flow matching steps. If it is below STEPS, the VAE training and the distillation are
+    shortened in proportion. See `magicid.world.build.Train` for the other arguments.
     """
-    part = min(1.0, steps / STEPS)
-    where = choose_device(device)
+    steps_scale = min(1.0, steps / STEPS)
+    torch_device = choose_device(device)
     vae_folder = work / "vae_out"
     if not (vae_folder / "config.json").exists():
-        train_vae.train(vae_folder, work / "vae", device, round(train_vae.STEPS * part))
-    vae = AutoencoderKLHunyuanVideo.from_pretrained(vae_folder).to(where).eval()
+        train_vae.train(vae_folder, work / "vae", device, round(train_vae.STEPS * steps_scale))
+    vae = AutoencoderKLHunyuanVideo.from_pretrained(vae_folder).to(torch_device).eval()
     encoders = train_text_encoders(work, device)
     captions = CaptionTable(encoders)
-    training = VideoTraining(latent_pool(work, vae), captions, where)
+    training = VideoTraining(latent_pool(work, vae), captions, torch_device)
 
     torch.manual_seed(0)
-    transformer = make_transformer().to(where)
+    transformer = make_transformer().to(torch_device)
     train_loop(
         "video",
         transformer,
-        make_muon(transformer, lr=2e-2, adam_lr=1e-3, adam=_is_outer),
+        make_muon(transformer, lr=2e-2, adam_lr=1e-3, adam=_uses_adam),
         lambda _, rng: training.matching_step(transformer, rng),
         steps=steps,
         folder=work / "transformer",
@@ -354,7 +368,7 @@ def train(out: Path, work: Path, device: str, steps: int) -> dict[str, Any]:
         transformer,
         torch.optim.AdamW(transformer.parameters(), lr=2e-4, betas=(0.9, 0.99), weight_decay=0.0),
         lambda _, rng: training.distillation_step(transformer, teacher, rng),
-        steps=round(DISTILL_STEPS * part),
+        steps=round(DISTILL_STEPS * steps_scale),
         folder=work / "guidance",
         seed=2,
         average=0.99,
