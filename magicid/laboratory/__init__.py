@@ -1,20 +1,23 @@
-"""The laboratory: the method's claims measured on many people, training seeds and settings at once.
+"""The laboratory runs experiments that compare training methods across people, training seeds and settings.
 
-    python -m magicid.laboratory runs/lab                 small, in minutes
-    python -m magicid.laboratory runs/lab --plan full     eight people, three trainings, every method
+    python -m magicid.laboratory runs/lab                 a small study that takes minutes
+    python -m magicid.laboratory runs/lab --plan full     eight people, three training seeds, every method
 
-It trains one adapter after another in one process and keeps all in memory. Training, selection, rewards and metrics
-are the product's own.
+It trains adapters sequentially in one process, without Ray, and keeps the training data in memory. It uses the same
+training, pair selection, reward and metric code as a production run.
 
-    people.py        people who were in no training, their photos and references
-    methods.py       what is compared: methods, settings, steps
-    study.py         one study: SFT, repository, selection, preference training, held-out clips
-    training.py      SFT and HPO from memory
-    tokens.py        MagicMe's extended tokens
-    clips.py         clips sampled from an adapter
-    repositories.py  V_s, V_t, V_id and V_still of each person, scored
-    measuring.py     rewards and metrics in worker processes
-    rows.py          what is measured, in files
-    ceiling.py       what the autoencoder allows
-    jitter.py        what R_dy pays for
+    people.py        unseen face world people and their photos
+    methods.py       the study plans: which methods, settings and training steps are compared
+    study.py         runs a study: SFT, clip generation, pair selection, preference training, evaluation
+    training.py      SFT and preference training (HPO) on in-memory data
+    tokens.py        the MagicMe baseline, which learns extra text tokens
+    clips.py         generates clips with an adapter
+    repositories.py  generates and scores the clips from which preference pairs are selected
+    measuring.py     computes rewards and metrics in worker processes
+    rows.py          stores metric rows in Parquet files
+    ceiling.py       measures the highest face similarity that the VAE allows
+    jitter.py        measures whether the motion reward favours jitter
+    face_world.py    compares the base model's clips with rendered clips
+    together.py      evaluates clips that show two people
+    consisid.py      generates clips with the ConsisID baseline
 """

@@ -1,4 +1,4 @@
-"""``python -m magicid.laboratory OUT``: run a study and write its rows."""
+"""``python -m magicid.laboratory OUT`` runs a study and writes its metric rows to OUT."""
 
 from __future__ import annotations
 
@@ -14,28 +14,33 @@ from magicid.laboratory.study import SEEDED, Study, clock
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Command line of the laboratory."""
+    """Parse the command line and run the selected plan once for each training seed."""
     parser = argparse.ArgumentParser(prog="python -m magicid.laboratory", description=__doc__)
-    parser.add_argument("out", type=Path, help="folder of the rows; what is finished there is not made again")
-    parser.add_argument("--plan", choices=sorted(PLANS), default="small")
-    parser.add_argument("--methods", nargs="+", default=None, help="only these of the plan's, beside its SFT")
-    parser.add_argument("--seeds", nargs="+", type=int, default=None, help="only these of the plan's training seeds")
-    parser.add_argument("--recipe", default="face-world")
+    parser.add_argument("out", type=Path, help="output folder; existing results in it are reused")
+    parser.add_argument("--plan", choices=sorted(PLANS), default="small", help="study plan to run")
+    parser.add_argument("--methods", nargs="+", default=None, help="run only these of the plan's methods, plus its SFT")
+    parser.add_argument(
+        "--seeds", nargs="+", type=int, default=None, help="run only these of the plan's training seeds"
+    )
+    parser.add_argument("--recipe", default="face-world", help="recipe that the plan's variants modify")
     parser.add_argument("--device", default="auto", help="auto, cpu or cuda")
-    parser.add_argument("--workers", type=int, default=None, help="processes that measure; one for each core but one")
-    chosen = parser.parse_args(arguments)
-    folder, say = chosen.out / chosen.plan, clock()
+    parser.add_argument(
+        "--workers", type=int, default=None, help="number of scoring processes (default: CPU cores minus one)"
+    )
+    options = parser.parse_args(arguments)
+    folder, log = options.out / options.plan, clock()
     try:
-        plan = only(PLANS[chosen.plan], chosen.methods, chosen.seeds)
+        plan = only(PLANS[options.plan], options.methods, options.seeds)
     except ValueError as error:
-        parser.error(f"the plan {chosen.plan} has no {error}")
-    settings = recipe.load(chosen.recipe).with_overrides(dict(plan.overrides))
-    with measuring(settings, chosen.workers) as pool:
-        device = device_name(chosen.device)
-        for seed in plan.train_seeds:  # one after the other: what is interrupted has whole seeds of everybody
-            own = {f"{name}.seed": getattr(settings, name).seed + 10_000 * seed for name in SEEDED}
-            rows = Study(plan, seed, settings.with_overrides(own), pool, folder, device, say).run()
-    say(f"{len(rows)} rows in {folder}; tables and figures: magicid results {folder}")
+        parser.error(f"the plan {options.plan} has no {error}")
+    settings = recipe.load(options.recipe).with_overrides(dict(plan.overrides))
+    with measuring(settings, options.workers) as pool:
+        device = device_name(options.device)
+        # Seeds run sequentially, so an interrupted study still has complete results for the earlier seeds.
+        for seed in plan.train_seeds:
+            seed_overrides = {f"{name}.seed": getattr(settings, name).seed + 10_000 * seed for name in SEEDED}
+            rows = Study(plan, seed, settings.with_overrides(seed_overrides), pool, folder, device, log).run()
+    log(f"{len(rows)} rows in {folder}; to create tables and figures, run: magicid results {folder}")
 
 
 if __name__ == "__main__":

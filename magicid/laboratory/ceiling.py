@@ -1,8 +1,9 @@
-"""What the video model's autoencoder allows: ``python -m magicid.laboratory.ceiling``.
+"""Measures the highest face similarity that the video model's VAE allows: ``python -m magicid.laboratory.ceiling``.
 
-An adapter changes the transformer; its clips still pass through the decoder. So no adapter's face_sim can be expected
-above that of true clips of the person, encoded and decoded: here the renderer's clips of the test people doing the
-held-out prompts, and their photos held still, before and after.
+An adapter changes only the transformer, and its clips still pass through the VAE decoder. No adapter can therefore be
+expected to reach a higher face_sim than ground-truth clips that were encoded and decoded. This script measures face_sim
+before and after that round trip, on rendered clips of the test people for the held-out prompts and on their photos
+repeated as still clips.
 """
 
 from __future__ import annotations
@@ -30,7 +31,13 @@ THRESHOLD = SAME_PERSON
 
 @dataclass(frozen=True)
 class Row:
-    """Similarities (N, F) of clips' frames with their person's photos, NaN without a face, and whose clips (N,)."""
+    """The face similarities of one group of clips, shown as one table row.
+
+    Attributes:
+        name: The row's label.
+        similarities: The similarity (N, F) of each frame to the person's photos, or NaN if the frame has no face.
+        owners: The index of the person in each clip (N,).
+    """
 
     name: str
     similarities: NDArray[np.float64]
@@ -38,60 +45,75 @@ class Row:
 
     @property
     def clips(self) -> NDArray[np.float64]:
-        """face_sim (N,) of each clip."""
+        """Return each clip's face_sim (N,), which is the mean similarity of its frames."""
         return np.asarray(np.nanmean(self.similarities, axis=1), dtype=np.float64)
 
     @property
     def by_frame(self) -> NDArray[np.float64]:
-        """Mean similarity (F,) by the frame's number."""
+        """Return the mean similarity (F,) at each frame position."""
         return np.asarray(np.nanmean(self.similarities, axis=0), dtype=np.float64)
 
 
 def similarities(
     faces: IdentityReward, clips: NDArray[np.uint8], owners: Sequence[int], references: Sequence[NDArray[np.float32]]
 ) -> NDArray[np.float64]:
-    """(N, F): of each frame of clips (N, F, H, W, 3) the mean cosine with its owner's references; NaN: no face."""
+    """Return each frame's mean cosine similarity (N, F) to the reference embeddings of the person in the clip.
+
+    `clips` has shape (N, F, H, W, 3), and `owners` holds each clip's index into `references`. A frame without a face
+    gets NaN.
+    """
     return np.stack(
         [(faces.embed(frames) @ references[owner].T).mean(1) for frames, owner in zip(clips, owners)]
     ).astype(np.float64)
 
 
 def measure(recipe: Recipe, count: int = 8, device: str = "cpu") -> list[Row]:
-    """The rows: clips and inflated photos of `count` test people, before and after the autoencoder.
+    """Measure face similarity on clips and still photos of `count` test people, before and after a VAE round trip.
 
     Raises:
-        ValueError: the recipe names no metric recogniser.
+        ValueError: The recipe has no face recogniser for evaluation.
     """
     faces = Metrics.from_recipe(recipe, device).faces
     if faces is None:
-        raise ValueError("the recipe names no metric recogniser: set evaluation.identity")
+        raise ValueError("the recipe has no face recogniser for evaluation; set evaluation.identity")
     sampling, backbone = recipe.sampling, load_backbone(recipe, parts=("vae",), device=device)
     prompts = heldout_prompts(recipe, "test")
     seeds = range(recipe.evaluation.seed, recipe.evaluation.seed + len(prompts))
-    moving, still, owners, whose = [], [], [], []
+    moving, still, clip_owners, photo_owners = [], [], [], []
     references = []
-    for number, person in enumerate(people("test", count)):
-        found = faces.embed(person.photos)
-        references.append(found[~np.isnan(found).any(1)])
+    for person_index, person in enumerate(people("test", count)):
+        embeddings = faces.embed(person.photos)
+        references.append(embeddings[~np.isnan(embeddings).any(1)])
         moving.append(acting(person, prompts, seeds))
         still.append(
             np.stack([inflate_photo(p, sampling.frames, sampling.height, sampling.width) for p in person.photos])
         )
-        owners += [number] * len(seeds)
-        whose += [number] * len(person.photos)
+        clip_owners += [person_index] * len(seeds)
+        photo_owners += [person_index] * len(person.photos)
     rows = []
-    for name, clips, of in (("clips", np.concatenate(moving), owners), ("photos", np.concatenate(still), whose)):
+    for name, clips, owners in (
+        ("clips", np.concatenate(moving), clip_owners),
+        ("photos", np.concatenate(still), photo_owners),
+    ):
         decoded = np.concatenate(
             [backbone.decode(backbone.encode_video(clips[i : i + 16])) for i in range(0, len(clips), 16)]
         )
-        rows.append(Row(name, similarities(faces, clips, of, references), of))
-        rows.append(Row(f"{name}, decoded", similarities(faces, decoded, of, references), of))
+        rows.append(Row(name, similarities(faces, clips, owners, references), owners))
+        rows.append(Row(f"{name}, decoded", similarities(faces, decoded, owners, references), owners))
     return rows
 
 
 def markdown(rows: Sequence[Row], threshold: float = THRESHOLD) -> str:
-    """The rows as a Markdown table, ending with a new line."""
-    heads = ["", "clips", "face_sim", f"share above {threshold:g}", "first frame", "others", "lowest and highest frame"]
+    """Format the rows as a Markdown table that ends with a newline."""
+    headers = [
+        "",
+        "clips",
+        "face_sim",
+        f"share above {threshold:g}",
+        "first frame",
+        "other frames",
+        "lowest and highest frame",
+    ]
     lines = []
     for row in rows:
         cells = []
@@ -100,19 +122,19 @@ def markdown(rows: Sequence[Row], threshold: float = THRESHOLD) -> str:
             assert interval is not None
             cells.append(f"{interval.mean:.{digits}f} [{interval.low:.{digits}f}, {interval.high:.{digits}f}]")
         frames = row.by_frame
-        ends = f"{frames.min():.3f} ({frames.argmin()}), {frames.max():.3f} ({frames.argmax()})"
-        lines.append([row.name, str(len(row.owners)), *cells, f"{frames[0]:.3f}", f"{frames[1:].mean():.3f}", ends])
-    return table(heads, lines)
+        extremes = f"{frames.min():.3f} ({frames.argmin()}), {frames.max():.3f} ({frames.argmax()})"
+        lines.append([row.name, str(len(row.owners)), *cells, f"{frames[0]:.3f}", f"{frames[1:].mean():.3f}", extremes])
+    return table(headers, lines)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Command line."""
+    """Parse the command line, run the measurement and print the results."""
     parser = argparse.ArgumentParser(prog="python -m magicid.laboratory.ceiling", description=__doc__)
-    parser.add_argument("--recipe", default="face-world", help="whose autoencoder and metric recogniser it is")
-    parser.add_argument("--people", type=int, default=8)
+    parser.add_argument("--recipe", default="face-world", help="recipe that provides the VAE and face recogniser")
+    parser.add_argument("--people", type=int, default=8, help="number of test people")
     parser.add_argument("--device", default="cpu", help="torch device")
-    chosen = parser.parse_args(arguments)
-    rows = measure(recipes.load(chosen.recipe), chosen.people, chosen.device)
+    options = parser.parse_args(arguments)
+    rows = measure(recipes.load(options.recipe), options.people, options.device)
     print(markdown(rows))
     for row in rows:
         print(f"{row.name}, by frame: {' '.join(f'{value:.3f}' for value in row.by_frame)}")

@@ -1,4 +1,4 @@
-"""Clips of the laboratory: sampled as the trainer's are, from the base or from one adapter."""
+"""Generates the laboratory's clips with the base model or one adapter, in the same way as a training run."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ from magicid.clips.mp4 import inflate_photo, pan_photo
 from magicid.laboratory.tokens import TOKENS, with_tokens
 from magicid.training.lora import LoraState
 
-_DECODED = 16  # clips at once
+_DECODE_BATCH = 16  # The number of clips decoded per batch.
 
 
 class Sampler:
-    """Samples from a backbone that nothing trains."""
+    """Generates, encodes and decodes clips with a backbone that is used only for inference."""
 
     def __init__(self, backbone: PipelineBackbone) -> None:
         self.backbone = backbone
 
     def text(self, prompt: str) -> TextEmbeddings:
-        """Embeddings of one prompt."""
+        """Return the text embeddings of one prompt."""
         return self.backbone.encode_prompts([prompt])
 
     def sample(
@@ -35,28 +35,30 @@ class Sampler:
         steering: Sequence[Steers] = (),
         **changes: int | None,
     ) -> Tensor:
-        """Latents float32 (N, C, F, H, W).
+        """Generate one clip per prompt and seed, and return the float32 latents (N, C, F, H, W).
 
         Args:
-            adapter: a LoRA, or extended tokens; None: the base.
-            steering: one for each clip; empty: none.
-            changes: of the recipe's sampling, such as frames or steps; None: as it is.
+            adapter: LoRA weights, MagicMe's extended tokens, or None for the base model.
+            steering: One steering object per clip, or an empty sequence for no steering.
+            changes: Overrides of the recipe's sampling settings, such as `frames` or `steps`. None values are ignored.
         """
         text = self.backbone.encode_prompts(prompts)
         if adapter and TOKENS in adapter:
             text, adapter = with_tokens(text, adapter[TOKENS]), None
         self.backbone.load_adapter(adapter and self.backbone.lora_state_dict(adapter))
-        changed = {key: value for key, value in changes.items() if value is not None}
-        return self.backbone.with_sampling(**changed).sample_text(text, seeds, steering=steering)
+        overrides = {key: value for key, value in changes.items() if value is not None}
+        return self.backbone.with_sampling(**overrides).sample_text(text, seeds, steering=steering)
 
     def decode(self, latents: Tensor) -> NDArray[np.uint8]:
-        """uint8 RGB clips (N, F, H, W, 3)."""
-        return np.concatenate([self.backbone.decode(part) for part in latents.split(_DECODED)])
+        """Decode latents into uint8 RGB clips (N, F, H, W, 3)."""
+        return np.concatenate([self.backbone.decode(part) for part in latents.split(_DECODE_BATCH)])
 
     def static(self, photos: NDArray[np.uint8]) -> Tensor:
-        """V_id: latents (P, C, F, H, W) of photos inflated to clips."""
-        s = self.backbone.recipe.sampling
-        inflated = np.stack([inflate_photo(photo, s.frames, s.height, s.width) for photo in photos])
+        """Repeat each photo as a still clip (the paper's V_id) and return the latents (P, C, F, H, W)."""
+        sampling = self.backbone.recipe.sampling
+        inflated = np.stack(
+            [inflate_photo(photo, sampling.frames, sampling.height, sampling.width) for photo in photos]
+        )
         return self.backbone.encode_video(inflated)
 
     def moving(self, photos: NDArray[np.uint8], copies: int) -> Tensor:

@@ -1,8 +1,9 @@
-"""ConsisID as a row of the table: ``python -m magicid.laboratory.consisid`` makes its clips for `magicid evaluate`.
+"""Generates baseline clips with ConsisID for `magicid evaluate`: ``python -m magicid.laboratory.consisid``.
 
-ConsisID (Yuan et al., CVPR 2025, arXiv:2411.17440) needs no training: one photo steers a CogVideoX model. It runs
-through diffusers' ConsisIDPipeline from a folder with its published weights; the face models beside them
-(`face_encoder`) need the packages facexlib and consisid_eva_clip. Prompts and seeds are a run's own held-out ones.
+ConsisID (Yuan et al., CVPR 2025, arXiv:2411.17440) needs no per-person training, because it conditions a CogVideoX
+model on a single photo. It runs through diffusers' ConsisIDPipeline from a folder with the published weights. The face
+models in that folder (`face_encoder`) require the packages facexlib and consisid_eva_clip. The prompts and seeds are
+the held-out ones that a run with the same recipe uses for evaluation.
 """
 
 from __future__ import annotations
@@ -40,8 +41,14 @@ Photo = NDArray[np.uint8]
 
 @dataclass(frozen=True)
 class Face:
-    """What the pipeline takes of a person: the aligned face, `id_cond` (1, D), the `id_vit_hidden` of the vision model
-    (each (1, T, E)), and five key points (5, 2) of the photo."""
+    """ConsisID's conditioning inputs for one person.
+
+    Attributes:
+        image: The aligned face crop.
+        id_cond: The identity embedding (1, D).
+        id_vit_hidden: The vision model's hidden states, each (1, T, E).
+        kps: Five facial keypoints (5, 2) in the photo.
+    """
 
     image: Image.Image
     id_cond: torch.Tensor
@@ -50,14 +57,14 @@ class Face:
 
 
 Faces = Callable[[Photo], Face]
-"""A photo, uint8 RGB (H, W, 3), to its face. May raise PhotoError."""
+"""A function that extracts a `Face` from a uint8 RGB photo (H, W, 3). It may raise PhotoError."""
 
 
 def load_faces(folder: str | Path, device: str = "cuda", dtype: torch.dtype = torch.bfloat16) -> Faces:
-    """The face models that ConsisID's weights come with.
+    """Load the face models that ship with ConsisID's weights, and return a function that extracts a `Face`.
 
     Raises:
-        BackboneError: a package is not installed, or the files are not there.
+        BackboneError: A required package is not installed, or the model files are missing.
     """
     try:
         from diffusers.pipelines.consisid import consisid_utils
@@ -70,30 +77,31 @@ def load_faces(folder: str | Path, device: str = "cuda", dtype: torch.dtype = to
     except Exception as error:
         raise BackboneError(
             f"cannot load ConsisID's face models from {folder}/face_encoder: {error}",
-            "put the whole of ConsisID's published weights there",
+            "download all of ConsisID's published weights to that folder",
         ) from error
 
     helper, recogniser, vision, detector, mean, deviation = models
 
-    def face(photo: Photo) -> Face:
+    def extract_face(photo: Photo) -> Face:
         try:
             id_cond, hidden, image, kps = consisid_utils.process_face_embeddings_infer(
                 helper, vision, recogniser, mean, deviation, detector, device, dtype, photo, is_align_face=True
             )
         except RuntimeError as error:
-            raise PhotoError(f"ConsisID finds no face: {error}", "give another photo first") from error
+            raise PhotoError(f"ConsisID found no face: {error}", "list a different photo first") from error
         return Face(image, id_cond, hidden, kps)
 
-    return face
+    return extract_face
 
 
 class ConsisID:
-    """The pipeline with its face models. Make it with `from_pretrained`.
+    """The ConsisID pipeline together with its face models. Create it with `from_pretrained`.
 
     Args:
-        pipeline: diffusers' ConsisIDPipeline.
-        faces: see `load_faces`.
-        options: of the pipeline's call; empty: its defaults, 49 frames of 480 x 720, 50 steps, guidance 6.
+        pipeline: A diffusers ConsisIDPipeline.
+        faces: The function returned by `load_faces`.
+        options: Keyword arguments for each pipeline call. The pipeline's defaults are 49 frames of 480 x 720 pixels, 50
+            steps and guidance 6.
     """
 
     def __init__(self, pipeline: Any, faces: Faces, **options: Any) -> None:
@@ -104,12 +112,12 @@ class ConsisID:
     def from_pretrained(
         cls, folder: str | Path, device: str = "cuda", dtype: torch.dtype = torch.bfloat16, **options: Any
     ) -> ConsisID:
-        """Load a folder of ConsisID's published weights; nothing is downloaded. Raises BackboneError."""
+        """Load ConsisID's published weights from a local folder. Raise BackboneError if that fails."""
         faces = load_faces(folder, device, dtype)
         return cls(load_pipeline(folder, device, dtype), faces, **options)
 
     def clip(self, face: Face, prompt: str, seed: int) -> NDArray[np.uint8]:
-        """Frames uint8 RGB (F, H, W, 3)."""
+        """Generate one clip of the person and return its uint8 RGB frames (F, H, W, 3)."""
         frames = self.pipeline(
             image=face.image,
             prompt=prompt,
@@ -124,17 +132,19 @@ class ConsisID:
 
 
 def load_pipeline(folder: str | Path, device: str = "cuda", dtype: torch.dtype = torch.bfloat16) -> Any:
-    """diffusers' ConsisIDPipeline from a folder. Raises BackboneError."""
+    """Load diffusers' ConsisIDPipeline from a local folder. Raise BackboneError if that fails."""
     from diffusers.pipelines.consisid.pipeline_consisid import ConsisIDPipeline
 
-    logging.getLogger(ConsisIDPipeline.__module__).setLevel(logging.ERROR)  # its one warning quotes prompts
+    # The pipeline's only warning would write prompts to the log.
+    logging.getLogger(ConsisIDPipeline.__module__).setLevel(logging.ERROR)
     try:
         pipeline = ConsisIDPipeline.from_pretrained(folder, dtype=dtype, local_files_only=True).to(device)
         pipeline.tokenizer = as_written(pipeline.tokenizer, Path(folder) / "tokenizer")
         return pipeline
     except Exception as error:
         raise BackboneError(
-            f"cannot load ConsisID from {folder}: {error}", "put its published weights there, in diffusers' layout"
+            f"cannot load ConsisID from {folder}: {error}",
+            "download its published weights to that folder, in diffusers format",
         ) from error
 
 
@@ -145,35 +155,35 @@ def make_clips(
     out: str,
     say: Callable[[str], None] = print,
 ) -> int:
-    """Make what is not there yet, in the layout that `magicid evaluate --clips` reads; returns how many were made.
+    """Generate the missing clips in the layout that `magicid evaluate --clips` reads, and return their number.
 
     Args:
-        people: a photo of each.
-        asked: prompts and seeds of each; one seed comes once.
-        out: folder on any fsspec URL. Its index is written at the end, so that it names whole clips only.
-        say: told who is set aside, and why.
+        people: One photo for each identity ID.
+        asked: The (prompt, seed) pairs for each identity ID. An identity's seeds must be unique.
+        out: The output folder, as any fsspec URL. The index is written last, so it lists only complete clips.
+        say: A callback for progress messages, including which identities are skipped and why.
     """
-    index, made = [], 0
+    index, generated = [], 0
     for name, photo in people.items():
         try:
             face = model.faces(photo)
         except MagicIDError as error:
-            say(f"{name} is set aside: {error}")
+            say(f"{name} was skipped: {error}")
             continue
         for prompt, seed in asked[name]:
-            made_of = storage.sha256_json([storage.sha256_bytes(photo.tobytes()), prompt])[:8]
-            file = f"{name}/{seed}-{made_of}.mp4"
+            input_hash = storage.sha256_json([storage.sha256_bytes(photo.tobytes()), prompt])[:8]
+            file = f"{name}/{seed}-{input_hash}.mp4"
             if not storage.exists(storage.join(out, file)):
                 storage.write_bytes(storage.join(out, file), encode_mp4(model.clip(face, prompt, seed), FPS))
-                made += 1
+                generated += 1
             index.append({"file": file, "identity": name, "prompt": prompt, "seed": seed})
         say(f"{name}: {len(asked[name])} clips")
     storage.write_bytes(storage.join(out, INDEX), "".join(json.dumps(line) + "\n" for line in index).encode())
-    return made
+    return generated
 
 
 def held_out(recipe: Recipe, rows: Sequence[ManifestRow]) -> dict[str, list[tuple[str, int]]]:
-    """The prompts and seeds that a run of the recipe evaluates each person on."""
+    """Return, for each identity ID, the (prompt, seed) pairs that a run with this recipe uses for evaluation."""
     prompts = [prompt for prompt in load_prompts(recipe.prompts) if prompt.split == "heldout"]
     return {
         row.id: [
@@ -185,31 +195,31 @@ def held_out(recipe: Recipe, rows: Sequence[ManifestRow]) -> dict[str, list[tupl
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Command line; any recipe key may follow as --section.key=value."""
+    """Parse the command line and generate the clips. Recipe keys can be overridden with --section.key=value."""
     parser = argparse.ArgumentParser(prog="python -m magicid.laboratory.consisid", description=__doc__)
     parser.add_argument("--weights", required=True, help="folder of ConsisID's published weights")
-    parser.add_argument("--identities", required=True, help="manifest; each person's first photo is used")
-    parser.add_argument("--out", required=True, help="folder for the clips; the same one resumes")
-    parser.add_argument("--recipe", default="hunyuan-480p", help="whose held-out prompts and seeds they are")
+    parser.add_argument("--identities", required=True, help="identity manifest; each person's first photo is used")
+    parser.add_argument("--out", required=True, help="output folder; existing clips in it are reused")
+    parser.add_argument("--recipe", default="hunyuan-480p", help="recipe that defines the held-out prompts and seeds")
     parser.add_argument("--device", default="cuda", help="torch device")
-    chosen, overrides = parser.parse_known_args(arguments)
+    options, overrides = parser.parse_known_args(arguments)
     try:
-        recipe = recipes.load(chosen.recipe, recipes.parse_overrides(overrides))
-        rows, unusable = read_manifest(chosen.identities)
-        for bad in unusable:
-            print(f"{bad.name} is set aside: {bad.problem}; {bad.action}")
-        model = ConsisID.from_pretrained(chosen.weights, chosen.device)
+        recipe = recipes.load(options.recipe, recipes.parse_overrides(overrides))
+        rows, unusable = read_manifest(options.identities)
+        for rejected in unusable:
+            print(f"{rejected.name} was skipped: {rejected.problem}; {rejected.action}")
+        model = ConsisID.from_pretrained(options.weights, options.device)
         photos = {}
         for row in rows:
             try:
                 check_consent(row, recipe.identities)
                 photos[row.id] = decode_photo(storage.read_bytes(row.photos[0]), row.photos[0], recipe.identities)
             except MagicIDError as error:
-                print(f"{row.id} is set aside: {error}")
-        made = make_clips(model, photos, held_out(recipe, rows), chosen.out)
+                print(f"{row.id} was skipped: {error}")
+        generated = make_clips(model, photos, held_out(recipe, rows), options.out)
     except MagicIDError as error:
         parser.exit(2, f"error {error}\n")
-    print(f"{made} clips made; `magicid evaluate --clips {chosen.out} --identities ... --name ConsisID` measures them")
+    print(f"generated {generated} clips; next: magicid evaluate --clips {options.out} --identities ... --name ConsisID")
 
 
 if __name__ == "__main__":

@@ -1,9 +1,9 @@
-"""Whether R_dy pays for shaking: ``python -m magicid.laboratory.jitter``.
+"""Measures whether the motion reward (R_dy) favours jitter: ``python -m magicid.laboratory.jitter``.
 
-Clips whose motion is known are rewarded with several windows (`rewards.motion_window`): the renderer's of the test
-people, their photos held still, the same with each frame displaced by about a pixel, and photos that wander and turn
-smoothly. A reward of motion should set the shaken photo far below the person who acts; and it should order clips of the
-base model as the head moves.
+The script scores four kinds of clip with several values of `rewards.motion_window`: rendered clips of the test people,
+their photos held still, those photos with every frame shifted by about a pixel, and photos that pan and rotate
+smoothly. A good motion reward scores a shaking photo far below a person who performs an action. It also ranks the base
+model's clips in the same order as the head motion metric does.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ from magicid.rewards.dynamics import MotionReward, mean_length
 
 WINDOWS = (1, 2, 3, 4)
 SHAKEN = 1.0
-"""Standard deviation of each frame's displacement along x and y, px."""
+"""The standard deviation of each frame's random shift along x and y, in pixels."""
 
 
 @dataclass(frozen=True)
 class Row:
-    """Clips of one kind: R_dy (W, N) under each window, and whose they are (N,)."""
+    """The motion rewards (W, N) of N clips of one kind at W window sizes, and each clip's person index (N,)."""
 
     name: str
     rewards: NDArray[np.float64]
@@ -43,86 +43,101 @@ class Row:
 
 
 def shaken(frames: NDArray[np.uint8], rng: np.random.Generator, deviation: float = SHAKEN) -> NDArray[np.uint8]:
-    """Each frame of a clip (F, H, W, 3) displaced on its own by a normal number of px along x and y, edges repeated."""
-    moves = rng.normal(0, deviation, (len(frames), 2))
-    made = [ndimage.shift(f.astype(float), (*move, 0), order=1, mode="nearest") for f, move in zip(frames, moves)]
-    return np.stack(made).round().clip(0, 255).astype(np.uint8)
+    """Shift each frame of a clip (F, H, W, 3) by an independent Gaussian offset in pixels, repeating the edges."""
+    offsets = rng.normal(0, deviation, (len(frames), 2))
+    shifted = [
+        ndimage.shift(f.astype(float), (*offset, 0), order=1, mode="nearest") for f, offset in zip(frames, offsets)
+    ]
+    return np.stack(shifted).round().clip(0, 255).astype(np.uint8)
 
 
 def measure(recipe: Recipe, count: int = 8, prompts: int = 20, device: str = "cpu") -> list[Row]:
-    """Rows of `count` test people: the renderer's clips of held-out prompts, and photos that move and do not."""
+    """Score rendered clips and still, shaking and panning photos of `count` test people. Return one row per kind."""
     sampling, reward = recipe.sampling, MotionReward.from_pretrained(locations.resolve(recipe.rewards.motion), device)
-    asked = heldout_prompts(recipe, "test")[:prompts]
-    seeds = range(recipe.evaluation.seed, recipe.evaluation.seed + len(asked))
+    heldout = heldout_prompts(recipe, "test")[:prompts]
+    seeds = range(recipe.evaluation.seed, recipe.evaluation.seed + len(heldout))
     size = (sampling.frames, sampling.height, sampling.width)
     clips: dict[str, list[NDArray[np.uint8]]] = {}
     owners: dict[str, list[int]] = {}
 
-    def add(name: str, made: Sequence[NDArray[np.uint8]], owner: int) -> None:
-        clips.setdefault(name, []).extend(made)
-        owners.setdefault(name, []).extend([owner] * len(made))
+    def add(name: str, new_clips: Sequence[NDArray[np.uint8]], owner: int) -> None:
+        clips.setdefault(name, []).extend(new_clips)
+        owners.setdefault(name, []).extend([owner] * len(new_clips))
 
-    for number, person in enumerate(people("test", count)):
-        rng = np.random.default_rng(number)
+    for person_index, person in enumerate(people("test", count)):
+        rng = np.random.default_rng(person_index)
         still = [inflate_photo(photo, *size) for photo in person.photos]
-        add("the renderer's clips", list(acting(person, asked, seeds)), number)
-        add("photos that wander", [pan_photo(p, *size, i) for i, p in enumerate(person.photos)], number)
-        add("photos that shake", [shaken(clip, rng) for clip in still], number)
-        add("photos held still", still, number)
-    return [Row(name, rewards(reward, np.stack(made)), owners[name]) for name, made in clips.items()]
+        add("the renderer's clips", list(acting(person, heldout, seeds)), person_index)
+        add("photos that wander", [pan_photo(p, *size, i) for i, p in enumerate(person.photos)], person_index)
+        add("photos that shake", [shaken(clip, rng) for clip in still], person_index)
+        add("photos held still", still, person_index)
+    return [Row(name, rewards(reward, np.stack(new_clips)), owners[name]) for name, new_clips in clips.items()]
 
 
 def rewards(reward: MotionReward, clips: NDArray[np.uint8]) -> NDArray[np.float64]:
-    """R_dy (W, N) of clips (N, F, H, W, 3) under each of WINDOWS."""
+    """Return the motion reward (W, N) of clips (N, F, H, W, 3) for each window size in WINDOWS."""
     flows = (torch.from_numpy(reward.flow(clip))[None] for clip in clips)
     return np.array([[float(mean_length(flow, window)) for window in WINDOWS] for flow in flows]).T
 
 
 def agreement(recipe: Recipe, count: int = 60, device: str = "cpu") -> list[float]:
-    """Spearman's correlation, under each window, of R_dy with the head's motion in `count` clips of the base model."""
+    """Return, for each window size, the Spearman correlation between the motion reward and the head motion metric.
+
+    The correlation is computed over `count` clips generated by the base model.
+    """
     backbone = load_backbone(recipe, parts=("transformer", "vae", "text"), device=device)
     prompts = heldout_prompts(recipe, "test")
-    asked, seeds = [prompts[i % len(prompts)] for i in range(count)], [recipe.evaluation.seed + i for i in range(count)]
-    made = []
+    clip_prompts, seeds = (
+        [prompts[i % len(prompts)] for i in range(count)],
+        [recipe.evaluation.seed + i for i in range(count)],
+    )
+    batches = []
     with torch.no_grad():
         for start in range(0, count, 10):
-            part = slice(start, start + 10)
-            made.append(backbone.decode(backbone.sample_text(backbone.encode_prompts(asked[part]), seeds[part])))
-    clips = np.concatenate(made)
+            batch = slice(start, start + 10)
+            batches.append(
+                backbone.decode(backbone.sample_text(backbone.encode_prompts(clip_prompts[batch]), seeds[batch]))
+            )
+    clips = np.concatenate(batches)
     fps = recipe.sampling.fps
-    measured = Metrics.from_recipe(recipe, device).measure_many([Sample(c, fps, p, None) for c, p in zip(clips, asked)])
-    head = [row["head_motion"] for row in measured]
-    known = [i for i, value in enumerate(head) if value is not None]
+    measured = Metrics.from_recipe(recipe, device).measure_many(
+        [Sample(c, fps, p, None) for c, p in zip(clips, clip_prompts)]
+    )
+    head_motions = [row["head_motion"] for row in measured]
+    measurable = [i for i, value in enumerate(head_motions) if value is not None]
     reward = MotionReward.from_pretrained(locations.resolve(recipe.rewards.motion), device)
     return [
-        float(stats.spearmanr(scores[known], [head[i] for i in known]).statistic) for scores in rewards(reward, clips)
+        float(stats.spearmanr(scores[measurable], [head_motions[i] for i in measurable]).statistic)
+        for scores in rewards(reward, clips)
     ]
 
 
 def markdown(rows: Sequence[Row], correlations: Sequence[float]) -> str:
-    """R_dy of each kind of clip over the first kind's, under each window, and the correlations; a Markdown table."""
-    true = [float(np.mean(scores)) for scores in rows[0].rewards]
+    """Format a Markdown table of each row's motion reward relative to the first row, followed by the correlations."""
+    reference_means = [float(np.mean(scores)) for scores in rows[0].rewards]
     lines = []
     for row in rows:
         cells = []
-        for scores, reference in zip(row.rewards, true):
-            found = hierarchical(scores / reference, row.owners)
-            assert found is not None
-            cells.append(f"{found.mean:.2f} [{found.low:.2f}, {found.high:.2f}]")
+        for scores, reference in zip(row.rewards, reference_means):
+            interval = hierarchical(scores / reference, row.owners)
+            assert interval is not None
+            cells.append(f"{interval.mean:.2f} [{interval.low:.2f}, {interval.high:.2f}]")
         lines.append([row.name, str(len(row.owners)), *cells])
-    lines.append(["rank correlation with the head's motion", "", *(f"{value:.2f}" for value in correlations)])
-    return table(["R_dy, of the renderer's", "clips", *(f"window {window}" for window in WINDOWS)], lines)
+    lines.append(["rank correlation with head motion", "", *(f"{value:.2f}" for value in correlations)])
+    return table(["R_dy relative to rendered clips", "clips", *(f"window {window}" for window in WINDOWS)], lines)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Command line."""
+    """Parse the command line, run the measurement and print the results."""
     parser = argparse.ArgumentParser(prog="python -m magicid.laboratory.jitter", description=__doc__)
-    parser.add_argument("--recipe", default="face-world", help="whose motion reward it is")
-    parser.add_argument("--people", type=int, default=8)
+    parser.add_argument("--recipe", default="face-world", help="recipe that provides the motion reward model")
+    parser.add_argument("--people", type=int, default=8, help="number of test people")
     parser.add_argument("--device", default="cpu", help="torch device")
-    chosen = parser.parse_args(arguments)
-    settings = recipes.load(chosen.recipe)
-    print(markdown(measure(settings, chosen.people, device=chosen.device), agreement(settings, device=chosen.device)))
+    options = parser.parse_args(arguments)
+    settings = recipes.load(options.recipe)
+    print(
+        markdown(measure(settings, options.people, device=options.device), agreement(settings, device=options.device))
+    )
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Rewards and metrics of clips in worker processes, so that the GPU goes on while faces are looked for."""
+"""Computes rewards and metrics in CPU worker processes, so that the GPU can keep generating in the meantime."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from magicid.rewards.identity import IdentityReward
 from magicid.rewards.semantics import SemanticsReward
 
 Frames = NDArray[np.uint8]
-_BATCH = 16  # clips of one task
+_BATCH = 16  # The number of clips per worker task.
 
 _recipe: Recipe | None = None
 _identity: IdentityReward | None = None
@@ -30,9 +30,14 @@ _metrics: Metrics | None = None
 
 @dataclass(frozen=True)
 class Rewarded:
-    """Rewards of one clip but R_dy: face embeddings (F, D) and landmarks (F, 5, 2) with NaN rows, and R_sem.
+    """The reward inputs that a worker computes for one clip. The motion reward is computed in the main process.
 
-    `still_semantics` is that of its first frame held still, where it is asked for."""
+    Attributes:
+        embeddings: Face embeddings (F, D), with NaN rows for frames without a face.
+        landmarks: Face landmarks (F, 5, 2), with NaN rows for frames without a face.
+        semantics: The prompt-following reward (R_sem).
+        still_semantics: R_sem of the clip's first frame repeated as a still clip, or None if it was not requested.
+    """
 
     embeddings: NDArray[np.float32]
     landmarks: NDArray[np.float32]
@@ -41,44 +46,47 @@ class Rewarded:
 
 
 class Measuring:
-    """A pool of processes that each hold the reward networks and the metric networks. Make it with `measuring`."""
+    """A pool of worker processes that each hold the reward and metric networks. Create it with `measuring`."""
 
     def __init__(self, pool: ProcessPoolExecutor) -> None:
         self._pool = pool
 
     def references(self, photos: Sequence[Frames]) -> list[tuple[NDArray[np.float32], NDArray[np.float32]]]:
-        """For each person's photos the unit embeddings (P, D) by the reward's and by the metric's recogniser."""
-        return list(self._pool.map(_references, photos))
+        """Return unit face embeddings (P, D) of each person's photos, from the reward and the evaluation recogniser."""
+        return list(self._pool.map(_embed_photos, photos))
 
     def rewards(
         self, frames: Frames, prompts: Sequence[str], stills: Sequence[bool], fps: float
     ) -> list[Future[list[Rewarded]]]:
-        """Begin to reward clips (N, F, H, W, 3); each future has the next few.
+        """Submit clips (N, F, H, W, 3) for reward scoring, and return one future per batch of clips, in order.
 
         Args:
-            stills: of which clips the first frame, held still, is rated too.
+            stills: For each clip, whether to also rate its first frame repeated as a still clip.
         """
-        return [self._pool.submit(_rewards, frames[p], prompts[p], stills[p], fps) for p in _parts(len(frames))]
+        return [
+            self._pool.submit(_score_rewards, frames[batch], prompts[batch], stills[batch], fps)
+            for batch in _batch_slices(len(frames))
+        ]
 
     def metrics(self, samples: Sequence[Sample]) -> list[Future[list[dict[str, Any]]]]:
-        """Begin to measure clips; each future has the columns of the next few."""
-        return [self._pool.submit(_measure, samples[p]) for p in _parts(len(samples))]
+        """Submit clips for evaluation, and return one future per batch that resolves to the metrics of its clips."""
+        return [self._pool.submit(_compute_metrics, samples[batch]) for batch in _batch_slices(len(samples))]
 
 
 @contextmanager
 def measuring(recipe: Recipe, workers: int | None = None) -> Iterator[Measuring]:
-    """Start the processes, by default one for each core but one, and at least one."""
+    """Start the worker processes and yield the pool. `workers` defaults to the core count minus one, at least 1."""
     count = workers or max(1, (os.cpu_count() or 1) - 1)
     context = multiprocessing.get_context("spawn")
-    with ProcessPoolExecutor(count, context, _load, (recipe,)) as pool:
+    with ProcessPoolExecutor(count, context, _load_networks, (recipe,)) as pool:
         yield Measuring(pool)
 
 
-def _parts(count: int) -> list[slice]:
+def _batch_slices(count: int) -> list[slice]:
     return [slice(start, start + _BATCH) for start in range(0, count, _BATCH)]
 
 
-def _load(recipe: Recipe) -> None:
+def _load_networks(recipe: Recipe) -> None:
     global _recipe, _identity, _semantics, _metrics
     import torch
 
@@ -98,25 +106,25 @@ def _load(recipe: Recipe) -> None:
     _metrics = Metrics.from_recipe(recipe)
 
 
-def _references(photos: Frames) -> tuple[NDArray[np.float32], NDArray[np.float32]]:
+def _embed_photos(photos: Frames) -> tuple[NDArray[np.float32], NDArray[np.float32]]:
     assert _identity is not None
     assert _metrics is not None
     assert _metrics.faces is not None
-    found = [faces.embed(photos) for faces in (_identity, _metrics.faces)]
-    kept = [rows[~np.isnan(rows).any(1)] for rows in found]
-    return kept[0], kept[1]
+    embeddings = [faces.embed(photos) for faces in (_identity, _metrics.faces)]
+    detected = [rows[~np.isnan(rows).any(1)] for rows in embeddings]
+    return detected[0], detected[1]
 
 
-def _rewards(frames: Frames, prompts: Sequence[str], stills: Sequence[bool], fps: float) -> list[Rewarded]:
+def _score_rewards(frames: Frames, prompts: Sequence[str], stills: Sequence[bool], fps: float) -> list[Rewarded]:
     assert _identity is not None
     assert _semantics is not None
     rewarded = []
     for clip, prompt, still in zip(frames, prompts, stills):
-        held = _semantics.score(np.repeat(clip[:1], len(clip), axis=0), prompt, fps) if still else None
-        rewarded.append(Rewarded(*_identity.largest(clip), _semantics.score(clip, prompt, fps), held))
+        still_score = _semantics.score(np.repeat(clip[:1], len(clip), axis=0), prompt, fps) if still else None
+        rewarded.append(Rewarded(*_identity.largest(clip), _semantics.score(clip, prompt, fps), still_score))
     return rewarded
 
 
-def _measure(samples: Sequence[Sample]) -> list[dict[str, Any]]:
+def _compute_metrics(samples: Sequence[Sample]) -> list[dict[str, Any]]:
     assert _metrics is not None
     return _metrics.measure_many(samples)

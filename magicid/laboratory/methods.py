@@ -1,7 +1,7 @@
-"""What a study compares: methods, settings and training steps, as data.
+"""The study plans, which define the methods, settings and training steps that a study compares.
 
-The plans `dev...` chose settings, on people of the group `dev` and the first half of the held-out prompts. What is
-reported is measured on other people, the other prompts and several trainings.
+The `dev...` plans were used to tune settings, on the `dev` people and the first half of the held-out prompts. Reported
+results come from the `test` people, the other half of the prompts and several training seeds.
 """
 
 from __future__ import annotations
@@ -11,20 +11,21 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-# MagicMe: as many tokens as its paper's concept has at least, at a rate that fits vectors instead of matrices.
+# MagicMe uses the smallest token count in its paper, and a learning rate suited to embeddings rather than LoRA
+# matrices.
 TOKENS_COUNT, TOKENS_RATE = 4, 0.1
 
 
 @dataclass(frozen=True)
 class Variant:
-    """One way to train from the SFT adapter by preferences.
+    """One configuration of preference training (HPO) that starts from an SFT adapter.
 
     Attributes:
-        method: its name in the tables.
-        overrides: dotted recipe keys that differ from the recipe: of repository, hpo and selection, and the steps,
-            captions, moving copies and single pictures of sft.
-        named: whether results name what differs; not where `method` alone says it.
-        steps: measured after these, beyond the SFT; empty: after those of the plan.
+        method: The variant's name in the result tables.
+        overrides: Recipe overrides by dotted key. Supported keys are those in `repository`, `hpo` and `selection`, plus
+            `sft.steps`, `sft.captions`, `sft.moving` and `sft.pictures`.
+        named: Whether the results list the overrides. Set it to False if `method` already identifies the variant.
+        steps: The HPO steps after which the adapter is evaluated. If empty, the plan's `hpo_steps` apply.
     """
 
     method: str
@@ -34,7 +35,7 @@ class Variant:
 
     @property
     def setting(self) -> str:
-        """What differs, as the results name it."""
+        """Return the overrides as the label used in the results, or an empty string if `named` is false."""
         if not self.named:
             return ""
         return ", ".join(
@@ -45,21 +46,24 @@ class Variant:
 
 @dataclass(frozen=True)
 class Plan:
-    """One study; by default of the people on whom settings are chosen.
+    """The definition of a study. By default it uses the `dev` people, on whom settings are tuned.
 
     Attributes:
-        variants: what is trained by preferences.
-        hpo_steps: measured after these, beyond the SFT; the last one ends the training, whatever `hpo.steps` says.
-        group: `dev` or `test`: who, and which half of the held-out prompts.
-        people, prompts: how many.
-        train_seeds: trainings of each person.
-        sft_steps: self-reconstruction is measured after these steps; so the curve goes on as long as any method trains.
-        frames_steps: likewise for training on single frames, DreamBooth; empty: without it.
-        tokens_steps: likewise for extended tokens, MagicMe.
-        true_steps: likewise for the renderer's clips of the person, which nobody has: what the base model allows.
-        steered: whether clips of what is trained by preferences are made once more, with steering: `<method>_steered`.
-        lengths: frames of the clips for the paper's figure 2a, beside the recipe's own.
-        overrides: dotted recipe keys in which all of the plan differs from the recipe.
+        variants: The preference training configurations to compare.
+        hpo_steps: The HPO steps after which adapters are evaluated. The largest replaces the recipe's `hpo.steps`.
+        group: `dev` or `test`, which selects the people and the half of the held-out prompts.
+        people: The number of people.
+        prompts: The number of held-out prompts.
+        train_seeds: The training seeds. Every person is trained once per seed.
+        sft_steps: The steps after which SFT adapters are evaluated. They should extend to the total steps of the
+            longest method, so that the SFT curve covers every comparison.
+        frames_steps: The evaluation steps of DreamBooth, which trains on single frames. If empty, it is skipped.
+        tokens_steps: The evaluation steps of MagicMe, which trains extended tokens. If empty, it is skipped.
+        true_steps: The evaluation steps of SFT on ground-truth rendered clips of the person. Real users have no such
+            clips, so this shows what the base model allows with ideal data. If empty, it is skipped.
+        steered: Whether each variant is also evaluated with steering, under the name `<method>_steered`.
+        lengths: Additional clip lengths to evaluate, in frames, for the paper's figure 2a.
+        overrides: Recipe overrides, by dotted key, that apply to the whole plan.
     """
 
     variants: tuple[Variant, ...]
@@ -83,20 +87,22 @@ PREFERENCES: Mapping[str, Any] = {
     "hpo.steps": 50, "hpo.learning_rate": 1e-4, "hpo.decay": 0.0, "hpo.batch_size": 4, "hpo.likeness": 0.0,
     "hpo.max_grad_norm": 1.0,
 }  # fmt: skip
-"""HPO by preferences alone, as the recipe `face-world` had it when its pairs were chosen."""
+"""Overrides for HPO without the face-identity loss. These were the `face-world` settings when its pairs were tuned."""
 
 STILL_PAIRS: Mapping[str, Any] = {
     "selection.static_pairs": 0, "selection.dynamic_pairs": 0, "selection.still_pairs": 18,
 }  # fmt: skip
-"""The recipe's pairs before prompts had fronts of their own."""
+"""Overrides that select only P_still pairs, as the recipe did before it computed Pareto fronts per prompt."""
 
 NO_COPIES: Mapping[str, Any] = {"selection.still_pairs": 0}
 LETTER: Mapping[str, Any] = {
     "sft.captions": False, **NO_COPIES, "selection.fronts": "all", "selection.static_pairs": 20,
     "selection.dynamic_pairs": 40, "selection.static_prompt": "loser", "hpo.beta": 600.0, "hpo.likeness": 0.0,
 }  # fmt: skip
-"""The paper's: photos held still, all under one caption, P_id and P_dy alone, at the strength that suited them on the
-development people."""
+"""Overrides that follow the paper exactly: still photo clips with one shared caption, and only P_id and P_dy pairs.
+
+`hpo.beta` has the value that worked best for these pairs on the `dev` people.
+"""
 PAPER = Variant("paper", LETTER, named=False)
 
 DEV = Plan(
@@ -112,7 +118,7 @@ DEV = Plan(
     },
 )
 
-# Whether a photo that wins is trained on under its own caption or under what its loser was asked for.
+# Compares training a preferred photo with its own caption against using the rejected clip's prompt.
 DEV_CAPTIONS = Plan(
     variants=(
         Variant("no_copies", NO_COPIES, named=False),
@@ -123,7 +129,7 @@ DEV_CAPTIONS = Plan(
     overrides=PREFERENCES,
 )
 
-# The strength of preference training, after an SFT that uses moving copies of the photos instead of captions.
+# Tunes the strength of preference training after an SFT that uses moving copies of the photos instead of captions.
 DEV_MOVING = Plan(
     variants=(
         Variant("hpo"),
@@ -137,7 +143,7 @@ DEV_MOVING = Plan(
     overrides={**PREFERENCES, "sft.moving": 2, "sft.captions": False},
 )
 
-# How few HPO steps are enough at a higher learning rate.
+# Tests how few HPO steps are enough at a higher learning rate.
 DEV_STEPS = Plan(
     variants=(Variant("hpo"), *(Variant("hpo", {"hpo.learning_rate": rate}) for rate in (2e-4, 4e-4))),
     hpo_steps=(6, 12, 25, 50),
@@ -145,7 +151,7 @@ DEV_STEPS = Plan(
     overrides=PREFERENCES,
 )
 
-# What each saving costs, beside none.
+# DEV_CHEAPER measures the quality lost to each compute-saving option, compared with using none.
 QUICK: Mapping[str, Any] = {"hpo.learning_rate": 4e-4}
 DEV_CHEAPER = Plan(
     variants=(
@@ -158,12 +164,12 @@ DEV_CHEAPER = Plan(
     overrides=PREFERENCES,
 )
 
-# What each part brings: following the face and pairs, each alone, and the paper's pairs beside both.
+# Ablates the face-identity loss and the preference pairs, and tests the paper's pairs together with that loss.
 DEV_LIKENESS = Plan(
     variants=(
         Variant("hpo"),
         Variant("pairs_alone", {"hpo.likeness": 0.0}, named=False),
-        Variant("face_alone", {"hpo.beta": 1e-3}, named=False),  # pairs whose gradient is next to nothing
+        Variant("face_alone", {"hpo.beta": 1e-3}, named=False),  # A tiny beta makes the pairs' gradient negligible.
         Variant("paper_pairs", {"selection.static_pairs": 20, "selection.dynamic_pairs": 40}, named=False),
     ),
     hpo_steps=(60,),
@@ -196,8 +202,8 @@ LIKENESS = Plan(
     variants=(Variant("hpo"),), hpo_steps=(60,), group="test", people=8, prompts=20, train_seeds=(0, 1, 2), steered=True
 )
 
-# The paper's tables 2 and 3: a short HPO by preferences alone, from the recipe's own SFT and clips. Before them the
-# recipe with its pairs, and with those that it had.
+# PAIRS reproduces the paper's tables 2 and 3 with a short HPO without the face-identity loss, starting from the
+# recipe's SFT and clips. Its first three variants compare the recipe's current and earlier pair selections.
 ALONE: Mapping[str, Any] = {
     "selection.static_pairs": 20, "hpo.likeness": 0.0, "hpo.learning_rate": 6e-4, "hpo.batch_size": 4, "hpo.decay": 0.0,
     "hpo.max_grad_norm": 1.0,
@@ -214,7 +220,7 @@ PAIRS = Plan(
         Variant("hpo"),
         Variant("hybrid", {"selection.static_pairs": 20}, named=False),
         Variant("p_still", STILL_PAIRS, named=False),
-        *(Variant(method, {**ALONE, **differs}, named=False, steps=(8,)) for method, differs in PARTS.items()),
+        *(Variant(method, {**ALONE, **overrides}, named=False, steps=(8,)) for method, overrides in PARTS.items()),
     ),
     hpo_steps=(60,),
     group="test",
@@ -263,20 +269,20 @@ PLANS = {
 
 
 def only(plan: Plan, methods: Sequence[str] | None, seeds: Sequence[int] | None) -> Plan:
-    """A part of a plan, so that what matters most is measured first.
+    """Restrict a plan to some of its methods and training seeds, so that the most important results can come first.
 
     Args:
-        methods: of its variants, and `dreambooth`, `magicme` and `true_clips`; None keeps all.
-        seeds: of its trainings; None keeps all.
+        methods: Names of the plan's variants, or `dreambooth`, `magicme` or `true_clips`. None keeps all methods.
+        seeds: The training seeds to keep. None keeps all seeds.
 
     Raises:
-        ValueError: the plan does not have one of them; named.
+        ValueError: The plan does not contain one of the methods or seeds. The message names it.
     """
     if methods is not None:
-        others = {"dreambooth": plan.frames_steps, "magicme": plan.tokens_steps, "true_clips": plan.true_steps}
-        have = {variant.method for variant in plan.variants} | {name for name, steps in others.items() if steps}
-        if unknown := sorted(set(methods) - have):
-            raise ValueError(f"method {', '.join(unknown)}; it has {', '.join(sorted(have))}")
+        baselines = {"dreambooth": plan.frames_steps, "magicme": plan.tokens_steps, "true_clips": plan.true_steps}
+        available = {variant.method for variant in plan.variants} | {name for name, steps in baselines.items() if steps}
+        if unknown := sorted(set(methods) - available):
+            raise ValueError(f"method {', '.join(unknown)}; choose from {', '.join(sorted(available))}")
         plan = dataclasses.replace(
             plan,
             variants=tuple(variant for variant in plan.variants if variant.method in methods),
@@ -285,9 +291,9 @@ def only(plan: Plan, methods: Sequence[str] | None, seeds: Sequence[int] | None)
             true_steps=plan.true_steps if "true_clips" in methods else (),
         )
     if seeds is not None:
-        if wrong := sorted(set(seeds) - set(plan.train_seeds)):
+        if bad_seeds := sorted(set(seeds) - set(plan.train_seeds)):
             raise ValueError(
-                f"training seed {', '.join(map(str, wrong))}; it has {', '.join(map(str, plan.train_seeds))}"
+                f"training seed {', '.join(map(str, bad_seeds))}; choose from {', '.join(map(str, plan.train_seeds))}"
             )
         plan = dataclasses.replace(plan, train_seeds=tuple(seeds))
     return plan

@@ -1,4 +1,4 @@
-"""People of the face world who were in no training: their photos, and what they are asked to do."""
+"""The face world people that studies use, with their photos and prompts. No shipped network was trained on them."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from magicid.world import language
 from magicid.world.renderer import photo_places, render_clips, render_photos, sample_people
 
 CLASS_WORD = "person"
-SEED = 880_000  # far from the seeds of every training
+SEED = 880_000  # This is far from the seeds used to train the networks.
 
 
 @dataclass(frozen=True)
-class Person:
-    """One person.
+class StudySubject:
+    """A face world person for whom a study trains and evaluates adapters.
 
     Attributes:
-        name: `dev-0`, ... for choosing settings, `test-0`, ... for what is reported.
-        photos: uint8 RGB (P, 96, 96, 3).
-        captions: what each photo shows: the person in its place.
-        look: identity parameters (P,), float32.
+        name: `dev-0`, `dev-1`, ... for people used to tune settings, and `test-0`, ... for reported results.
+        photos: uint8 RGB photos (P, 96, 96, 3).
+        captions: One caption per photo, which names the place that it shows.
+        look: The float32 parameter vector that defines the person's appearance in the renderer.
     """
 
     name: str
@@ -34,26 +34,29 @@ class Person:
     look: NDArray[np.float32]
 
 
-def people(group: str, count: int, photos: int = 6) -> list[Person]:
-    """`count` people of the group `dev` or `test`; the groups share nobody."""
+Person = StudySubject  # The name in earlier releases.
+
+
+def people(group: str, count: int, photos: int = 6) -> list[StudySubject]:
+    """Create `count` people from the group `dev` or `test`. The two groups do not overlap."""
     offset = {"dev": 0, "test": 1}[group]
     looks = sample_people(count, SEED + offset)
-    found = []
+    subjects = []
     for i, look in enumerate(looks):
         seed = SEED + 10 * i + offset
         captions = tuple(language.caption(None, place, class_word=CLASS_WORD) for place in photo_places(photos, seed))
-        found.append(Person(f"{group}-{i}", render_photos(look, photos, seed), captions, look))
-    return found
+        subjects.append(StudySubject(f"{group}-{i}", render_photos(look, photos, seed), captions, look))
+    return subjects
 
 
-def acting(person: Person, prompts: Sequence[str], seeds: Sequence[int]) -> NDArray[np.uint8]:
-    """The renderer's clips (N, F, H, W, 3) of a person who does what prompts name, each an action and a place."""
+def acting(person: StudySubject, prompts: Sequence[str], seeds: Sequence[int]) -> NDArray[np.uint8]:
+    """Render ground-truth clips (N, F, H, W, 3) of the person. Each prompt must name one action and one place."""
     actions, places = zip(*map(language.parse, prompts))
     return render_clips(np.repeat(person.look[None], len(prompts), 0), actions, places, seeds).frames
 
 
 def heldout_prompts(recipe: Recipe, group: str) -> list[str]:
-    """The held-out prompts of a group: the first half for `dev`, the second for `test`."""
+    """Return the group's held-out prompts: the first half for `dev`, and the second half for `test`."""
     heldout = [for_class(p.text, CLASS_WORD) for p in load_prompts(recipe.prompts) if p.split == "heldout"]
     half = len(heldout) // 2
     return heldout[:half] if group == "dev" else heldout[half:]

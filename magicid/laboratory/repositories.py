@@ -1,4 +1,8 @@
-"""The scored clips that preferences are made of, adapter by adapter: what a run keeps in its folders, in memory."""
+"""Builds each adapter's clip repository in memory: the scored clips from which preference pairs are selected.
+
+A repository holds clips from the base model (V_s), clips from the person's SFT adapter (V_t), the person's photos as
+still clips (V_id), and the first frame of each V_t clip as a still clip (V_still).
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,7 @@ from magicid.clips.prompts import for_class
 from magicid.clips.wanted import sampling_steps
 from magicid.laboratory.clips import Sampler
 from magicid.laboratory.measuring import Measuring
-from magicid.laboratory.people import CLASS_WORD, Person
+from magicid.laboratory.people import CLASS_WORD, StudySubject
 from magicid.laboratory.training import Say
 from magicid.recipe import Recipe
 from magicid.rewards.dynamics import MotionReward
@@ -25,18 +29,19 @@ from magicid.rewards.selection import with_identity_reward, with_stills
 from magicid.schema import ScoredClip
 from magicid.training.lora import LoraState
 
-TRAINED_SEED = 500_000  # of V_t, beyond the seed of V_s: far from those of held-out clips
+TRAINED_SEED = 500_000  # The seed offset of the SFT adapter's clips, far from the seeds of base and held-out clips.
 
 
 class Start(NamedTuple):
-    """Where preference training begins: what the SFT saw, and the clips that are made with it.
+    """The settings of the SFT adapter and clips from which preference training starts. Variants can share a start.
 
     Attributes:
-        captions: whether photos have their own.
-        steps: of the SFT.
-        pictures: share of them on single frames.
-        clips, sampling_steps: of V_t; None, the recipe's.
-        moving: number of moving copies of each photo that the SFT also trained on.
+        captions: Whether SFT uses a separate caption for each photo.
+        steps: The number of SFT steps.
+        pictures: The fraction of SFT steps that train on single frames.
+        clips: The number of clips generated with the SFT adapter, or None for the recipe's value.
+        sampling_steps: The number of denoising steps for those clips, or None for the recipe's value.
+        moving: The number of moving copies of each photo that SFT also trains on.
     """
 
     captions: bool
@@ -48,29 +53,29 @@ class Start(NamedTuple):
 
     @classmethod
     def of(cls, settings: Recipe) -> Start:
-        """Of a variant's settings."""
+        """Read the start's settings from a variant's recipe."""
         sft, steps = settings.sft, sampling_steps(settings, schema.TRAINED_CLIP)
         return cls(sft.captions, sft.steps, sft.pictures, settings.repository.trained_clips, steps, sft.moving)
 
     @property
     def method(self) -> str:
-        """The SFT, as the tables name it."""
+        """Return the name of this SFT method in the result tables."""
         return "sft" + "_moving" * bool(self.moving) + "_captions" * self.captions
 
 
 class Repositories:
-    """Makes what an SFT adapter's pairs are chosen from; V_s is made once for all.
+    """Generates and scores the clips from which pairs are selected. All people share the base model's clips.
 
     Attributes:
-        latents: clip id -> (C, F, H, W), of all that was made.
+        latents: The latents (C, F, H, W) of every clip created so far, keyed by clip ID.
 
     Args:
-        prompts: of the training split, with the class word in them.
-        references: name -> unit embeddings (P, D) of the person's photos, by the reward's recogniser.
-        people: whose adapters `make` gets, in this order.
-        seed: of the training.
-        say: told how far it is.
-        compared: whether any pair may have a photo or a clip of the base model; if none may, V_s and V_id are left out.
+        prompts: The training prompts, with the class word filled in.
+        references: For each person's name, unit embeddings (P, D) of their photos from the reward recogniser.
+        people: The people, in the same order as the adapters passed to `make`.
+        seed: The training seed.
+        say: A callback for progress messages.
+        compared: Whether any pair can use a photo or a base model clip. If false, those clips are not created.
     """
 
     def __init__(
@@ -81,24 +86,24 @@ class Repositories:
         measuring: Measuring,
         prompts: Sequence[str],
         references: Mapping[str, NDArray[np.float32]],
-        people: Sequence[Person],
+        people: Sequence[StudySubject],
         seed: int,
         say: Say,
         compared: bool = True,
     ) -> None:
         self.recipe, self.sampler, self._motion, self.measuring = recipe, sampler, motion, measuring
         self.prompts, self.references, self.people = prompts, references, people
-        self.seed, self._say, self.compared = seed, say, compared
+        self.seed, self._log, self.compared = seed, say, compared
         self.latents: dict[str, Tensor] = {}
         self._base_clips: dict[int, list[ScoredClip]] = {}
 
     def make(self, start: Start, trained: Sequence[LoraState], static: Sequence[Tensor]) -> list[list[ScoredClip]]:
-        """V_s, V_t, V_id and V_still of each adapter, scored.
+        """Generate and score the clips for each person's SFT adapter, and return one list of clips per person.
 
         Args:
-            start: how the adapters came to be.
-            trained: the adapters.
-            static: latents (P, C, F, H, W) of each person's photos held still.
+            start: The settings that the adapters were trained with.
+            trained: One SFT adapter per person.
+            static: The latents (P, C, F, H, W) of each person's photos as still clips.
         """
         settings = self.recipe.repository
         steps = start.sampling_steps or sampling_steps(self.recipe, schema.TRAINED_CLIP)
@@ -106,69 +111,72 @@ class Repositories:
             prompts = [self.prompts[i % len(self.prompts)] for i in range(settings.base_clips)]
             seeds = [settings.seed + i for i in range(settings.base_clips)]
             clips = wanted(schema.BASE_CLIP, None, prompts, seeds, training=str(steps))
-            self._base_clips[steps] = self._scored(clips, self.sampler.sample(None, prompts, seeds, steps=steps))
-        number = start.clips or settings.trained_clips
-        prompts = [self.prompts[i % len(self.prompts)] for i in range(number)]
-        seeds = [settings.seed + TRAINED_SEED + i for i in range(number)]
+            self._base_clips[steps] = self._score(clips, self.sampler.sample(None, prompts, seeds, steps=steps))
+        clip_count = start.clips or settings.trained_clips
+        prompts = [self.prompts[i % len(self.prompts)] for i in range(clip_count)]
+        seeds = [settings.seed + TRAINED_SEED + i for i in range(clip_count)]
         # Clip ids decide the order of pairs, so the ids behind the published results must not name `moving`.
-        named = start if start.moving else start[:-1]
-        training = f"{'-'.join(map(str, named))}/{self.seed}/{self.recipe.sft.learning_rate:g}"
+        id_fields = start if start.moving else start[:-1]
+        training_id = f"{'-'.join(map(str, id_fields))}/{self.seed}/{self.recipe.sft.learning_rate:g}"
         clips, latents = [], []
         for person, adapter, photos in zip(self.people, trained, static):
-            clips += wanted(schema.TRAINED_CLIP, person.name, prompts, seeds, training=training)
+            clips += wanted(schema.TRAINED_CLIP, person.name, prompts, seeds, training=training_id)
             latents.append(self.sampler.sample(adapter, prompts, seeds, steps=steps))
             if self.compared:
                 captions = captions_of(self.recipe, person, start.captions)
-                clips += wanted(schema.STATIC_CLIP, person.name, captions, [0] * len(photos), training=training)
+                clips += wanted(schema.STATIC_CLIP, person.name, captions, [0] * len(photos), training=training_id)
                 latents.append(photos)
-        scored = self._scored(clips, torch.cat(latents))
-        self._say(f"repository after {start.steps} steps: {len(scored)} clips")
-        found = []
+        scored = self._score(clips, torch.cat(latents))
+        self._log(f"repository after {start.steps} steps: {len(scored)} clips")
+        repositories = []
         for person in self.people:
-            own = [clip for clip in scored if clip.identity_id == person.name]
-            usable = with_stills([*self._base_clips.get(steps, []), *own])
-            found.append(with_identity_reward(usable, self.references[person.name]))
-        return found
+            person_clips = [clip for clip in scored if clip.identity_id == person.name]
+            usable = with_stills([*self._base_clips.get(steps, []), *person_clips])
+            repositories.append(with_identity_reward(usable, self.references[person.name]))
+        return repositories
 
-    def _scored(self, clips: Sequence[ScoredClip], latents: Tensor) -> list[ScoredClip]:
-        """The clips with raw rewards and embeddings, their latents kept, and of V_t also those of V_still.
+    def _score(self, clips: Sequence[ScoredClip], latents: Tensor) -> list[ScoredClip]:
+        """Return the clips with their raw rewards and face embeddings, and store their latents.
 
-        R_id is still to be taken against a person.
+        The latents of each SFT clip's still version are stored too. The identity reward is computed later, because it
+        depends on the person.
         """
         frames = self.sampler.decode(latents)
-        held = [clip.still_uri is not None for clip in clips]
-        futures = self.measuring.rewards(frames, [clip.prompt for clip in clips], held, self.recipe.sampling.fps)
+        has_still = [clip.still_uri is not None for clip in clips]
+        futures = self.measuring.rewards(frames, [clip.prompt for clip in clips], has_still, self.recipe.sampling.fps)
         motions = self._motion.score_many(frames)
         scored = [
             dataclasses.replace(
                 clip,
-                embeddings=by_frame(found.embeddings),
-                landmarks=by_frame(found.landmarks),
+                embeddings=by_frame(rewards.embeddings),
+                landmarks=by_frame(rewards.landmarks),
                 motion_reward=motion,
-                semantics_reward=found.semantics,
-                still_semantics=found.still_semantics,
+                semantics_reward=rewards.semantics,
+                still_semantics=rewards.still_semantics,
             )
-            for clip, motion, found in zip(clips, motions, (one for future in futures for one in future.result()))
+            for clip, motion, rewards in zip(
+                clips, motions, (result for future in futures for result in future.result())
+            )
         ]
-        self._keep(clips, latents)
+        self._store_latents(clips, latents)
         stills = with_stills(scored)[len(scored) :]
-        rows = np.flatnonzero(held)
+        rows = np.flatnonzero(has_still)
         for start in range(0, len(rows), 60):
-            part = slice(start, start + 60)
-            still = np.repeat(frames[rows[part], :1], frames.shape[1], axis=1)
-            self._keep(stills[part], self.sampler.backbone.encode_video(still))
+            batch = slice(start, start + 60)
+            still = np.repeat(frames[rows[batch], :1], frames.shape[1], axis=1)
+            self._store_latents(stills[batch], self.sampler.backbone.encode_video(still))
         return scored
 
-    def _keep(self, clips: Sequence[ScoredClip], latents: Tensor) -> None:
-        for clip, own in zip(clips, latents, strict=True):
-            assert clip.clip_id not in self.latents, f"{clip.clip_id} is there already"
-            self.latents[clip.clip_id] = own
+    def _store_latents(self, clips: Sequence[ScoredClip], latents: Tensor) -> None:
+        for clip, clip_latents in zip(clips, latents, strict=True):
+            assert clip.clip_id not in self.latents, f"{clip.clip_id} is already stored"
+            self.latents[clip.clip_id] = clip_latents
 
 
 def wanted(
     kind: str, owner: str | None, prompts: Sequence[str], seeds: Sequence[int], *, training: str = ""
 ) -> list[ScoredClip]:
-    """Clips to be made; `training` tells the adapters of one person apart."""
+    """Create unscored records for the clips to generate. `training` makes the clip IDs unique to one adapter."""
     return [
         ScoredClip(
             clip_id=f"{kind}/{owner or 'base'}/{training}/{number}",
@@ -186,6 +194,6 @@ def wanted(
     ]
 
 
-def captions_of(recipe: Recipe, person: Person, captions: bool) -> list[str]:
-    """Of a person's photos."""
+def captions_of(recipe: Recipe, person: StudySubject, captions: bool) -> list[str]:
+    """Return a prompt for each of the person's photos: its caption if `captions` is true, otherwise `sft.prompt`."""
     return list(person.captions) if captions else [for_class(recipe.sft.prompt, CLASS_WORD)] * len(person.photos)

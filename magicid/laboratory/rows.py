@@ -1,4 +1,4 @@
-"""The rows of a study: clips that are measured in worker processes, each group kept in a file of its own."""
+"""Evaluates a study's clips in worker processes and stores their metrics in one Parquet file per group."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from numpy.typing import NDArray
 from magicid.evaluation import results
 from magicid.evaluation.metrics import Sample
 from magicid.laboratory.measuring import Measuring
-from magicid.laboratory.people import Person
+from magicid.laboratory.people import StudySubject
 from magicid.schema import MetricRow
 
 
 @dataclasses.dataclass(frozen=True)
 class Asked:
-    """One clip to be measured: of whom, by which training, and its frames uint8 (F, H, W, 3)."""
+    """A clip to evaluate, with its person, training seed, prompt, sampling seed and uint8 frames (F, H, W, 3)."""
 
-    person: Person
+    person: StudySubject
     train_seed: int
     prompt: str
     seed: int
@@ -29,11 +29,11 @@ class Asked:
 
 
 class Rows:
-    """Files of rows in a folder. One that is there is never made again.
+    """Manages a folder of metric row files. A file that already exists is never recomputed.
 
     Args:
-        references: name -> unit embeddings (P, D) of the person's photos, by the metric's recogniser.
-        suffix: tells the files of one training seed from those of another.
+        references: For each person's name, unit embeddings (P, D) of their photos from the evaluation recogniser.
+        suffix: A file name suffix that identifies the training seed.
     """
 
     def __init__(
@@ -51,41 +51,44 @@ class Rows:
         self._pending: list[tuple[Path, list[MetricRow], list[Any]]] = []
 
     def file(self, method: str, setting: str, step: int, key: str = "") -> Path:
-        """Where a group's rows lie, or will lie; by default those of all clips of this training seed."""
+        """Return the path of the file for a method, setting and step. `key` replaces the default file name suffix."""
         parts = (method, setting.replace(", ", "+").replace("=", "-"), f"{step:04d}", key or self.suffix)
         return self.folder / f"{'-'.join(part for part in parts if part)}.parquet"
 
     def measure(self, method: str, setting: str, step: int, clips: Sequence[Asked], key: str = "") -> None:
-        """Begin to measure a group of clips."""
+        """Submit a group of clips for evaluation, unless its file already exists. `collect` writes the results."""
         file = self.file(method, setting, step, key)
         if file.exists():
             return
         samples = [
-            Sample(c.frames, self._fps, c.prompt, self._references[c.person.name], list(c.person.photos)) for c in clips
+            Sample(clip.frames, self._fps, clip.prompt, self._references[clip.person.name], list(clip.person.photos))
+            for clip in clips
         ]
         rows = [
             MetricRow(
-                clip_id="/".join(map(str, (method, setting, step, c.person.name, c.train_seed, c.seed, len(c.frames)))),
-                identity_id=c.person.name, method=method, prompt=c.prompt, seed=c.seed, face_sim=None,
+                clip_id="/".join(
+                    map(str, (method, setting, step, clip.person.name, clip.train_seed, clip.seed, len(clip.frames)))
+                ),
+                identity_id=clip.person.name, method=method, prompt=clip.prompt, seed=clip.seed, face_sim=None,
                 face_detect_rate=None, dynamic_magnitude=None, prompt_score=None, fps=0, frames=0, height=0, width=0,
-                video_uri=None, train_seed=c.train_seed, step=step, setting=setting, base_sha256=self.base_sha256,
+                video_uri=None, train_seed=clip.train_seed, step=step, setting=setting, base_sha256=self.base_sha256,
             )
-            for c in clips
+            for clip in clips
         ]  # fmt: skip
         self._pending.append((file, rows, self._measuring.metrics(samples)))
 
     def collect(self, wait: bool = False) -> None:
-        """Write the rows of what is measured; all that was begun, if `wait`."""
-        left = []
+        """Write the files of all groups whose evaluation has finished. If `wait` is true, wait for every group."""
+        unfinished = []
         for file, rows, futures in self._pending:
             if not wait and not all(future.done() for future in futures):
-                left.append((file, rows, futures))
+                unfinished.append((file, rows, futures))
                 continue
-            columns = [one for future in futures for one in future.result()]
+            columns = [metrics for future in futures for metrics in future.result()]
             results.write(str(file), [dataclasses.replace(row, **values) for row, values in zip(rows, columns)])
-        self._pending = left
+        self._pending = unfinished
 
     def read(self) -> list[MetricRow]:
-        """Wait for what is being measured; all rows of the folder."""
+        """Wait for all pending evaluations, then return every row in the folder."""
         self.collect(wait=True)
         return results.read([str(self.folder)])

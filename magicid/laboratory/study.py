@@ -1,4 +1,4 @@
-"""One study, from the people to the rows: SFT, repository, selection, preference training, held-out clips."""
+"""Runs a study from photos to metric rows: SFT, clip generation, pair selection, preference training and evaluation."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from magicid.errors import RecipeError
 from magicid.laboratory.clips import Sampler
 from magicid.laboratory.measuring import Measuring
 from magicid.laboratory.methods import TOKENS_COUNT, TOKENS_RATE, Plan, Variant
-from magicid.laboratory.people import CLASS_WORD, Person, acting, heldout_prompts, people
+from magicid.laboratory.people import CLASS_WORD, StudySubject, acting, heldout_prompts, people
 from magicid.laboratory.repositories import Repositories, Start, captions_of
 from magicid.laboratory.rows import Asked, Rows
 from magicid.laboratory.tokens import LearningTokens, first_tokens
@@ -39,19 +39,19 @@ from magicid.training.likeness import Followed, Likeness, OwnClip, landmarks_of,
 from magicid.training.lora import LoraState
 from magicid.training.pairs import PairTensors
 
-STEERED = "_steered"  # ends the name of a method whose clips were steered
-SEEDED = ("repository", "sft", "hpo")  # sections whose seeds differ from one training to the next
-TRUE_SEED = 700_000  # of the renderer's clips of training prompts: far from those of held-out clips
+STEERED = "_steered"  # The method name suffix for clips generated with steering.
+SEEDED = ("repository", "sft", "hpo")  # The recipe sections whose seed changes with the training seed.
+TRUE_SEED = 700_000  # The seed offset of rendered training clips, far from the seeds of held-out clips.
 
 
 class Study:
-    """One training of a plan on its way. Finished rows lie in `out` and are not made again, nor is what leads to them.
+    """Runs a plan for one training seed. Results already in `out` are reused, and their training is skipped.
 
     Args:
-        seed: of the training; one of the plan's.
-        recipe: whose settings every variant starts from.
-        out: folder of the rows, one file for each method, setting and step.
-        say: told how far it is.
+        seed: One of the plan's training seeds.
+        recipe: The base recipe, to which each variant applies its overrides.
+        out: The output folder, which gets one file of metric rows per method, setting and step.
+        say: A callback for progress messages.
     """
 
     def __init__(
@@ -64,21 +64,21 @@ class Study:
         device: str = "cpu",
         say: Say = print,
     ) -> None:
-        self.plan, self.seed, self.recipe, self._say = plan, seed, recipe, say
+        self.plan, self.seed, self.recipe, self._log = plan, seed, recipe, say
         self.device = torch.device(device)
-        torch.set_float32_matmul_precision("high")  # TF32 on a GPU; nothing changes on a CPU
+        torch.set_float32_matmul_precision("high")  # Enable TF32 on GPUs. CPUs are unaffected.
         self.sampler = Sampler(load_backbone(recipe, device=device))
         rewards = recipe.rewards
         motion = MotionReward.from_pretrained(locations.resolve(rewards.motion), device, rewards.motion_window)
         self.training = [for_class(p.text, CLASS_WORD) for p in load_prompts(recipe.prompts) if p.split == "training"]
         heldout = heldout_prompts(recipe, plan.group)
         if len(heldout) < plan.prompts:
-            raise ValueError(f"{plan.prompts} prompts are wanted, half of the set has {len(heldout)}")
+            raise ValueError(f"the plan needs {plan.prompts} prompts, but its group has only {len(heldout)}; use fewer")
         self.prompts = heldout[: plan.prompts]
         self.seeds = [recipe.evaluation.seed + i for i in range(plan.prompts)]
         self.people = people(plan.group, plan.people)
-        found = measuring.references([person.photos for person in self.people])
-        self.references = {person.name: both for person, both in zip(self.people, found)}
+        embeddings = measuring.references([person.photos for person in self.people])
+        self.references = {person.name: pair for person, pair in zip(self.people, embeddings)}
         self.repositories = Repositories(
             recipe, self.sampler, motion, measuring, self.training,
             {name: reward for name, (reward, _) in self.references.items()}, self.people, seed, say,
@@ -89,46 +89,49 @@ class Study:
             base_sha256=self.sampler.backbone.base_sha256, suffix=f"seed{seed}",
         )  # fmt: skip
 
-    # ---- the whole --------------------------------------------------------------------------------------------
+    # ---- study ------------------------------------------------------------------------------------------------
 
     def run(self) -> list[MetricRow]:
-        """What is missing of the plan; returns all its rows.
+        """Run the parts of the plan that have no results yet, and return all rows in the output folder.
 
         Raises:
-            RecipeError: the folder holds rows of other settings.
+            RecipeError: The folder contains results from different settings.
         """
         self.rows.folder.mkdir(parents=True, exist_ok=True)
-        self._same_settings()
-        self._base()
+        self._check_folder_settings()
+        self._evaluate_references()
         static = [self.sampler.static(person.photos) for person in self.people]
-        trained = self._self_reconstruction(static)
+        trained = self._train_sft_starts(static)
         if self.plan.frames_steps:
-            self._sft("dreambooth", [latents[:, :, :1] for latents in static], self.plan.frames_steps)
+            self._train_sft("dreambooth", [latents[:, :, :1] for latents in static], self.plan.frames_steps)
         if self.plan.tokens_steps:
-            self._sft("magicme", static, self.plan.tokens_steps)
+            self._train_sft("magicme", static, self.plan.tokens_steps)
         if self.plan.true_steps:
-            self._true_clips(self.plan.true_steps)
+            self._train_on_true_clips(self.plan.true_steps)
         missing = [variant for variant in self.plan.variants if not self._is_measured(variant)]
         repositories = {start: self.repositories.make(start, trained[start], static) for start in self._starts(missing)}
         for variant in missing:
             start = self._start(variant)
-            self._preferences(variant, trained[start], repositories[start])
+            self._train_preferences(variant, trained[start], repositories[start])
         return self.rows.read()
 
-    def _same_settings(self) -> None:
-        """Refuse a folder whose rows were made with other settings; seeds differ from one training to the next."""
+    def _check_folder_settings(self) -> None:
+        """Reject an output folder that was filled with different settings. Seeds are excluded from the comparison."""
         sections = {**self.recipe.model_dump(mode="json"), "base_sha256": self.rows.base_sha256}
-        sections["backbone"].pop("person_width", None)  # its clips show one person
+        sections["backbone"].pop("person_width", None)  # A study's clips show only one person.
         sections["evaluation"].pop("verified")
         if not self.plan.steered:
             sections["sampling"].pop("steering")
         for name in SEEDED:
             sections[name] = {key: value for key, value in sections[name].items() if key != "seed"}
-        mine, file = storage.sha256_json(sections), str(self.rows.folder / "settings.json")
+        settings_hash, file = storage.sha256_json(sections), str(self.rows.folder / "settings.json")
         if not storage.exists(file):
-            storage.write_json(file, {"sha256": mine})
-        elif storage.read_json(file)["sha256"] != mine:
-            raise RecipeError(f"{self.rows.folder} holds rows of other settings or another base", "name another folder")
+            storage.write_json(file, {"sha256": settings_hash})
+        elif storage.read_json(file)["sha256"] != settings_hash:
+            raise RecipeError(
+                f"{self.rows.folder} contains results from different settings or a different base model",
+                "choose another output folder",
+            )
 
     def _start(self, variant: Variant) -> Start:
         return Start.of(self._settings(variant))
@@ -137,13 +140,13 @@ class Study:
         return sorted({self._start(variant) for variant in variants})
 
     def _is_measured(self, variant: Variant) -> bool:
-        steps = [self._settings(variant).sft.steps + step for step in self._steps(variant)]
+        steps = [self._settings(variant).sft.steps + step for step in self._hpo_steps(variant)]
         methods = [variant.method, *([f"{variant.method}{STEERED}"] if self.plan.steered else [])]
         files = [self._files(method, variant.setting, step) for method in methods for step in steps]
-        return all(file.exists() for each in files for file in each)
+        return all(file.exists() for step_files in files for file in step_files)
 
-    def _steps(self, variant: Variant) -> tuple[int, ...]:
-        """Of preference training, after which it is measured."""
+    def _hpo_steps(self, variant: Variant) -> tuple[int, ...]:
+        """Return the HPO steps after which the variant is evaluated."""
         return variant.steps or self.plan.hpo_steps
 
     def _settings(self, variant: Variant) -> Recipe:
@@ -151,16 +154,16 @@ class Study:
 
     # ---- stages -----------------------------------------------------------------------------------------------
 
-    def _base(self) -> None:
-        """Held-out clips of the base model, and the renderer's own of the same people and prompts: the truth."""
+    def _evaluate_references(self) -> None:
+        """Evaluate the base model's clips and the ground-truth rendered clips for each person's held-out prompts."""
         frames = self.sampler.decode(self.sampler.sample(None, self.prompts, self.seeds))
         for person in self.people:
             for method, clips in (("base", frames), ("renderer", acting(person, self.prompts, self.seeds))):
-                self.rows.measure(method, "", 0, self._asked(person, 0, clips), person.name)
+                self.rows.measure(method, "", 0, self._clips_to_evaluate(person, 0, clips), person.name)
 
-    def _self_reconstruction(self, static: Sequence[Tensor]) -> dict[Start, list[LoraState]]:
-        """SFT on photos held still under one caption, the paper's, and all others that variants begin with."""
-        starts, found = self._starts(self.plan.variants), dict[Start, list[LoraState]]()
+    def _train_sft_starts(self, static: Sequence[Tensor]) -> dict[Start, list[LoraState]]:
+        """Train the paper's SFT and every SFT that a variant starts from, and return the adapters of each start."""
+        starts, adapters = self._starts(self.plan.variants), dict[Start, list[LoraState]]()
         # Starts with the same training data share one SFT. The paper's is measured even if no variant starts from it.
         by_data: dict[tuple[int, bool, float], list[Start]] = {(0, False, 0.0): []} if self.plan.sft_steps else {}
         for start in starts:
@@ -171,23 +174,23 @@ class Study:
                 for person, still in zip(self.people, static)
             ]
             method, steps = Start(captions, 0, moving=moving).method, [start.steps for start in sharing]
-            trained = self._sft(method, clips, self.plan.sft_steps, steps, captions, pictures=pictures)
-            found |= {start: trained[start.steps] for start in sharing}
-        return found
+            trained = self._train_sft(method, clips, self.plan.sft_steps, steps, captions, pictures=pictures)
+            adapters |= {start: trained[start.steps] for start in sharing}
+        return adapters
 
-    def _true_clips(self, at: Sequence[int]) -> None:
-        """Self-reconstruction of the renderer's clips of each person doing the training prompts, as many as V_t has.
+    def _train_on_true_clips(self, at: Sequence[int]) -> None:
+        """Run SFT on ground-truth rendered clips of each person, using `repository.trained_clips` training prompts.
 
-        Nobody has such clips of a person: it shows what an adapter of this base model can be when it is given all.
+        Real users have no such clips. The result shows what an adapter for this base model can reach with ideal data.
         """
         count = self.recipe.repository.trained_clips
         prompts = [self.training[i % len(self.training)] for i in range(count)]
         first = self.recipe.repository.seed + TRUE_SEED + self.seed * count
         seeds = range(first, first + count)
         clips = [self.sampler.backbone.encode_video(acting(person, prompts, seeds)) for person in self.people]
-        self._sft("true_clips", clips, at, prompts=prompts)
+        self._train_sft("true_clips", clips, at, prompts=prompts)
 
-    def _sft(
+    def _train_sft(
         self,
         method: str,
         clips: Sequence[Tensor],
@@ -197,49 +200,53 @@ class Study:
         prompts: Sequence[str] = (),
         pictures: float = 0.0,
     ) -> dict[int, list[LoraState]]:
-        """Train everybody and measure, or find it done; returns at least the adapters that preference training starts
-        from."""
+        """Train and evaluate an SFT adapter for each person, or load the saved adapters if the results already exist.
+
+        The returned adapters are keyed by step and include at least the steps in `starts`.
+        """
         at = sorted({*at, *starts})
         setting = f"sft.pictures={pictures:g}" if pictures else ""
-        kept = self.rows.folder / f"{'-'.join(filter(None, [method, setting, self.rows.suffix]))}.safetensors"
+        adapter_file = self.rows.folder / f"{'-'.join(filter(None, [method, setting, self.rows.suffix]))}.safetensors"
         files = [file for step in at for file in self._files(method, setting, step)]
-        if all(file.exists() for file in [kept, *files]):
-            flat = safetensors.torch.load_file(kept)
-            found = {s: {key[5:]: flat[key] for key in flat if key.startswith(f"{s:04d}/")} for s in starts}
-            if all(found.values()):  # an earlier call may have wanted other starts
-                everybody = range(len(self.people))
-                return {s: [{key: both[key][k] for key in both} for k in everybody] for s, both in found.items()}
+        if all(file.exists() for file in [adapter_file, *files]):
+            flat = safetensors.torch.load_file(adapter_file)
+            saved = {s: {key[5:]: flat[key] for key in flat if key.startswith(f"{s:04d}/")} for s in starts}
+            if all(saved.values()):  # An earlier run may have saved different steps.
+                person_indices = range(len(self.people))
+                return {
+                    s: [{key: stack[key][k] for key in stack} for k in person_indices] for s, stack in saved.items()
+                }
         settings, trained = self.recipe.sft.model_copy(update={"pictures": pictures}), []
-        for person, own in zip(self.people, clips):
+        for person, person_clips in zip(self.people, clips):
             clip_prompts = list(prompts or captions_of(self.recipe, person, captions))
             # Moving copies come last and use the plain prompt, because a caption describes a person who stands still.
-            clip_prompts += [for_class(self.recipe.sft.prompt, CLASS_WORD)] * (len(own) - len(clip_prompts))
+            clip_prompts += [for_class(self.recipe.sft.prompt, CLASS_WORD)] * (len(person_clips) - len(clip_prompts))
             texts = [self.sampler.text(prompt) for prompt in clip_prompts]
-            train = self._tokens if method == "magicme" else self._trainer.sft
-            trained.append(train(f"{method} of {person.name}", own, texts, settings, at))
-        adapters = {step: [each[step] for each in trained] for step in at}
-        flat = {f"{s:04d}/{name}": both for s in starts for name, both in stacked(adapters[s]).items()}
-        safetensors.torch.save_file(flat, kept)
+            train = self._train_tokens if method == "magicme" else self._trainer.sft
+            trained.append(train(f"{method} of {person.name}", person_clips, texts, settings, at))
+        adapters = {step: [snapshots[step] for snapshots in trained] for step in at}
+        flat = {f"{s:04d}/{name}": stack for s in starts for name, stack in stacked(adapters[s]).items()}
+        safetensors.torch.save_file(flat, adapter_file)
         for step in at:
-            self._held_out(method, setting, step, self.people, adapters[step])
-        self._keep()
+            self._evaluate_adapters(method, setting, step, self.people, adapters[step])
+        self._save_results()
         return adapters
 
     @cached_property
     def _trainer(self) -> Trainer:
-        return Trainer.load(self.recipe, self.device, self._say)
+        return Trainer.load(self.recipe, self.device, self._log)
 
-    def _tokens(
+    def _train_tokens(
         self, name: str, clips: Tensor, texts: Sequence[TextEmbeddings], settings: Sft, at: Sequence[int]
     ) -> dict[int, LoraState]:
-        """MagicMe: `Trainer.sft` of extended tokens beside the text of the base model."""
+        """Train MagicMe's extended tokens on the frozen base model. The arguments are those of `Trainer.sft`."""
         self.sampler.backbone.load_adapter(None)
-        first = first_tokens(texts[0], TOKENS_COUNT, self.seed).to(self.device)
-        tokens = LearningTokens(self.sampler.backbone, first)
+        initial = first_tokens(texts[0], TOKENS_COUNT, self.seed).to(self.device)
+        tokens = LearningTokens(self.sampler.backbone, initial)
         engine = Engine(tokens, precision=self.recipe.trainer.precision, device=self.device)
         settings = settings.model_copy(update={"learning_rate": TOKENS_RATE})
-        found = Trainer(engine, tokens, self.recipe, self._say).sft(name, clips, texts, settings, at)
-        return {step: tokens.adapter(trained) for step, trained in found.items()}
+        snapshots = Trainer(engine, tokens, self.recipe, self._log).sft(name, clips, texts, settings, at)
+        return {step: tokens.adapter(trained) for step, trained in snapshots.items()}
 
     @cached_property
     def _steerer(self) -> Steerer:
@@ -250,85 +257,94 @@ class Study:
         recogniser = Recogniser.from_pretrained(locations.resolve(self.recipe.rewards.identity), self.device)
         return Likeness(self.sampler.backbone, recogniser)
 
-    def _preferences(
+    def _train_preferences(
         self, variant: Variant, adapters: Sequence[LoraState], repositories: Sequence[Sequence[ScoredClip]]
     ) -> None:
-        """Train everybody by preferences from their SFT adapter and clips, and measure it."""
-        settings, at, latents = self._settings(variant), self._steps(variant), self.repositories.latents
+        """Run preference training for each person from their SFT adapter and scored clips, and evaluate the results."""
+        settings, at, latents = self._settings(variant), self._hpo_steps(variant), self.repositories.latents
         trained: dict[str, dict[int, LoraState]] = {}
         for person, adapter, clips in zip(self.people, adapters, repositories):
             pairs = select_pairs(person.name, clips, settings.selection).pairs
             name = " ".join(filter(None, [variant.method, variant.setting, "of", person.name]))
             if not pairs:
-                self._say(f"{name}: there are no pairs")
+                self._log(f"{name}: skipped, because no preference pairs were selected")
                 continue
             data = {
-                x.pair_id: PairTensors(
-                    x.pair_id, x.kind, latents[x.winner_id], latents[x.loser_id], self.sampler.text(x.prompt)
+                pair.pair_id: PairTensors(
+                    pair.pair_id,
+                    pair.kind,
+                    latents[pair.winner_id],
+                    latents[pair.loser_id],
+                    self.sampler.text(pair.prompt),
                 )
-                for x in pairs
+                for pair in pairs
             }
-            followed = self._followed(person, clips) if settings.hpo.likeness else None
-            trained[person.name] = self._trainer.hpo(name, adapter, data, followed, settings.hpo, at)
-        members = [person for person in self.people if person.name in trained]
-        for step in at if members else ():
-            made = [trained[person.name][step] for person in members]
-            for end in ("", STEERED) if self.plan.steered else ("",):
-                self._held_out(f"{variant.method}{end}", variant.setting, settings.sft.steps + step, members, made)
-        self._keep()
+            face_inputs = self._face_loss_inputs(person, clips) if settings.hpo.likeness else None
+            trained[person.name] = self._trainer.hpo(name, adapter, data, face_inputs, settings.hpo, at)
+        trained_people = [person for person in self.people if person.name in trained]
+        for step in at if trained_people else ():
+            snapshots = [trained[person.name][step] for person in trained_people]
+            for suffix in ("", STEERED) if self.plan.steered else ("",):
+                self._evaluate_adapters(
+                    f"{variant.method}{suffix}", variant.setting, settings.sft.steps + step, trained_people, snapshots
+                )
+        self._save_results()
 
-    def _followed(self, person: Person, clips: Sequence[ScoredClip]) -> Followed | None:
-        """The person's face in the adapter's own clips; None where none shows it."""
+    def _face_loss_inputs(self, person: StudySubject, clips: Sequence[ScoredClip]) -> Followed | None:
+        """Collect the face-identity loss's inputs from the SFT adapter's clips. Return None if no clip shows a face."""
         latents, text = self.repositories.latents, {clip.clip_id: self.sampler.text(clip.prompt) for clip in clips}
-        own = {
+        face_clips = {
             clip.clip_id: OwnClip(clip.clip_id, latents[clip.clip_id], text[clip.clip_id], landmarks_of(clip))
             for clip in with_faces(clips)
         }
-        return Followed(self._likeness, own, person_of(self.references[person.name][0])) if own else None
+        return Followed(self._likeness, face_clips, person_of(self.references[person.name][0])) if face_clips else None
 
     # ---- clips ------------------------------------------------------------------------------------------------
 
-    def _held_out(
-        self, method: str, setting: str, step: int, whose: Sequence[Person], adapters: Sequence[LoraState]
+    def _evaluate_adapters(
+        self, method: str, setting: str, step: int, subjects: Sequence[StudySubject], adapters: Sequence[LoraState]
     ) -> None:
-        """Sample the held-out prompts from adapters and begin to measure them; longer clips from the first ones."""
+        """Generate clips for the held-out prompts with each adapter and submit them for evaluation.
+
+        Clips of additional lengths use only the first quarter of the prompts.
+        """
         for frames, file in zip(self._lengths(method, setting, step), self._files(method, setting, step)):
             if file.exists():
                 continue
             count = len(self.prompts) if frames is None else max(1, len(self.prompts) // 4)
-            asked = []
-            for person, adapter in zip(whose, adapters):
+            clips = []
+            for person, adapter in zip(subjects, adapters):
                 seeds, steering = self.seeds[:count], []
                 if method.endswith(STEERED):
                     photos, strength = self.references[person.name][0], self.recipe.sampling.steering
                     steering = [self._steerer.clip([photos], strength, seed) for seed in seeds]
                 latents = self.sampler.sample(adapter, self.prompts[:count], seeds, steering, frames=frames)
-                asked += self._asked(person, self.seed, self.sampler.decode(latents))
-            self.rows.measure(method, setting, step, asked, self._key(frames))
+                clips += self._clips_to_evaluate(person, self.seed, self.sampler.decode(latents))
+            self.rows.measure(method, setting, step, clips, self._file_suffix(frames))
         self.rows.collect()
 
-    def _asked(self, person: Person, train_seed: int, clips: NDArray[np.uint8]) -> list[Asked]:
-        """Clips (N, F, H, W, 3) of the first N held-out prompts."""
-        return [Asked(person, train_seed, *asked) for asked in zip(self.prompts, self.seeds, clips)]
+    def _clips_to_evaluate(self, person: StudySubject, train_seed: int, clips: NDArray[np.uint8]) -> list[Asked]:
+        """Label clips (N, F, H, W, 3) with the person and with the first N held-out prompts and seeds."""
+        return [Asked(person, train_seed, *fields) for fields in zip(self.prompts, self.seeds, clips)]
 
-    def _keep(self) -> None:
-        """Write what is finished before hours of other training; a GPU is through in minutes and goes on meanwhile."""
+    def _save_results(self) -> None:
+        """Write finished results. On a CPU, also wait for pending ones, because the next training can take hours."""
         self.rows.collect(wait=self.device.type == "cpu")
 
     def _lengths(self, method: str, setting: str, step: int) -> list[int | None]:
-        """In how many frames clips are sampled: None, the recipe's, and at the end of some methods others too."""
-        return [None, *(self.plan.lengths if not setting and step == self._longest(method) else ())]
+        """Return the clip lengths to evaluate. None is the recipe's length, and some steps add `plan.lengths`."""
+        return [None, *(self.plan.lengths if not setting and step == self._length_test_step(method) else ())]
 
-    def _key(self, frames: int | None) -> str:
+    def _file_suffix(self, frames: int | None) -> str:
         return f"{frames}frames-{self.rows.suffix}" if frames else self.rows.suffix
 
     def _files(self, method: str, setting: str, step: int) -> list[Path]:
-        """The files of rows after a step, one for each of `_lengths`."""
+        """Return the result files for a method, setting and step, one for each clip length in `_lengths`."""
         lengths = self._lengths(method, setting, step)
-        return [self.rows.file(method, setting, step, self._key(frames)) for frames in lengths]
+        return [self.rows.file(method, setting, step, self._file_suffix(frames)) for frames in lengths]
 
-    def _longest(self, method: str) -> int | None:
-        """The step at which a method's clips are sampled in other lengths too."""
+    def _length_test_step(self, method: str) -> int | None:
+        """Return the step at which a method is also evaluated at other clip lengths, or None if it never is."""
         if method == "dreambooth":
             return max(self.plan.frames_steps, default=None)
         if method.startswith("sft"):
@@ -337,6 +353,6 @@ class Study:
 
 
 def clock() -> Say:
-    """Says things with the seconds since it was made."""
-    began = time.monotonic()
-    return lambda text: print(f"[{time.monotonic() - began:6.1f} s] {text}", flush=True)
+    """Return a logging function that prints each message with the seconds elapsed since this call."""
+    started = time.monotonic()
+    return lambda text: print(f"[{time.monotonic() - started:6.1f} s] {text}", flush=True)

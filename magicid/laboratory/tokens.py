@@ -1,8 +1,10 @@
-"""MagicMe's baseline on any backbone: a few extended keyword tokens learn a person by self-reconstruction.
+"""The MagicMe baseline, which learns a person as a few extra text tokens instead of a LoRA. It works on any backbone.
 
-Ma et al., Magic-Me: Identity-Specific Video Customized Diffusion, 2024, arXiv:2402.09368: the base model stays as it
-is, and extra tokens beside the class word are trained. Here they are vectors in the space that the transformer reads,
-the text encoder's output, so that a trainer needs no text encoder; Magic-Me's segmentation of the photos is left out.
+In Magic-Me, the base model is frozen and "extended tokens" next to the class word are trained to reconstruct the
+photos. Here the tokens are vectors in the text encoder's output space, so training needs no text encoder. Magic-Me's
+segmentation of the photos is not implemented.
+
+Reference: Ma et al., Magic-Me: Identity-Specific Video Customized Diffusion, 2024, arXiv:2402.09368.
 """
 
 from __future__ import annotations
@@ -14,20 +16,20 @@ from magicid.backbones.base import TextEmbeddings, VideoBackbone
 from magicid.errors import TrainingError
 from magicid.training.lora import POLICY, LoraState
 
-TOKENS = "extended_tokens"  # the one tensor of such an adapter, (K, D)
-_MOVED = "lora_moved"
+TOKENS = "extended_tokens"  # The key of a token adapter's only tensor, which has shape (K, D).
+_OFFSET_KEY = "lora_moved"
 _HIDDEN, _MASK = "encoder_hidden_states", "encoder_attention_mask"
 
 
 def with_tokens(text: TextEmbeddings, tokens: Tensor) -> TextEmbeddings:
-    """Text embeddings of B prompts with K tokens before each: before, because padding comes last.
+    """Prepend K learned tokens to the text embeddings of B prompts. They go first because padding comes last.
 
     Args:
-        text: `encoder_hidden_states` (B, L, D), and where the model has one `encoder_attention_mask` (B, L).
-        tokens: (K, D).
+        text: `encoder_hidden_states` (B, L, D), and `encoder_attention_mask` (B, L) if the model uses a mask.
+        tokens: The learned tokens (K, D).
 
     Raises:
-        TrainingError: tokens of another width.
+        TrainingError: The tokens and the text embeddings have different widths.
     """
     hidden = text[_HIDDEN]
     if tokens.ndim != 2 or tokens.shape[1] != hidden.shape[-1]:
@@ -36,14 +38,14 @@ def with_tokens(text: TextEmbeddings, tokens: Tensor) -> TextEmbeddings:
             "use tokens that were trained on this base model",
         )
     extra = tokens.to(hidden).expand(len(hidden), -1, -1)
-    found = {**text, _HIDDEN: torch.cat([extra, hidden], dim=1)}
+    extended = {**text, _HIDDEN: torch.cat([extra, hidden], dim=1)}
     if _MASK in text:
-        found[_MASK] = torch.cat([text[_MASK].new_ones(len(hidden), len(tokens)), text[_MASK]], dim=1)
-    return found
+        extended[_MASK] = torch.cat([text[_MASK].new_ones(len(hidden), len(tokens)), text[_MASK]], dim=1)
+    return extended
 
 
 def first_tokens(text: TextEmbeddings, count: int, seed: int) -> Tensor:
-    """Where training begins (K, D): the mean of the caption's own tokens, with a tenth of their spread as noise."""
+    """Return `count` initial tokens (K, D): the caption's mean token plus noise at 0.1 times the tokens' deviation."""
     hidden = text[_HIDDEN][0].float()
     if _MASK in text:
         hidden = hidden[text[_MASK][0].bool()]
@@ -53,23 +55,26 @@ def first_tokens(text: TextEmbeddings, count: int, seed: int) -> Tensor:
 
 
 class LearningTokens(nn.Module):
-    """Tokens (K, D) that `train_sft` trains: its backbone, and the module whose parameters its engine finds.
+    """Wraps a frozen backbone and trainable tokens (K, D) so that `train_sft` can train the tokens like a LoRA.
 
-    What it trains begins at 0, as half of a LoRA does: how far each token has moved.
+    The object serves both as the backbone and as the module in which the engine finds its parameters. The parameter is
+    each token's offset from its initial value, so it starts at zero, like a LoRA's B matrix.
     """
 
     def __init__(self, backbone: VideoBackbone, first: Tensor) -> None:
         super().__init__()
         self.base, self.first = backbone, first
-        self.add_module(POLICY, nn.ParameterDict({_MOVED: torch.zeros_like(first)}))
+        self.add_module(POLICY, nn.ParameterDict({_OFFSET_KEY: torch.zeros_like(first)}))
 
     def predict_velocity(
         self, latents_BCFHW: Tensor, sigma_B: Tensor, text: TextEmbeddings, guidance_scale: float | Tensor
     ) -> Tensor:
-        """The base model's velocity for the text with the tokens before it."""
-        moved = self.get_parameter(f"{POLICY}.{_MOVED}")
-        return self.base.predict_velocity(latents_BCFHW, sigma_B, with_tokens(text, self.first + moved), guidance_scale)
+        """Predict the velocity with the base model, after prepending the tokens to the text embeddings."""
+        offsets = self.get_parameter(f"{POLICY}.{_OFFSET_KEY}")
+        return self.base.predict_velocity(
+            latents_BCFHW, sigma_B, with_tokens(text, self.first + offsets), guidance_scale
+        )
 
     def adapter(self, trained: LoraState) -> LoraState:
-        """The tokens as an adapter, from what the engine gives."""
-        return {TOKENS: self.first.cpu() + trained[_MOVED]}
+        """Convert the engine's trained offsets into an adapter that holds the final tokens."""
+        return {TOKENS: self.first.cpu() + trained[_OFFSET_KEY]}

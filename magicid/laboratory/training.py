@@ -1,4 +1,4 @@
-"""The trainer's own steps in one process, from memory: one adapter after another."""
+"""Runs the production SFT and HPO training loops in one process, on in-memory data, one adapter at a time."""
 
 from __future__ import annotations
 
@@ -24,31 +24,35 @@ from magicid.training.pairs import PairTensors, visits_of_step
 from magicid.training.sft import train_sft
 
 Say = Callable[[str], None]
-Stack = dict[str, Tensor]  # tensor name -> those of several people's adapters, (K, ...): as files have them
+Stack = dict[str, Tensor]  # Maps each LoRA tensor name to the stacked tensors (K, ...) of K people, as saved in files.
 
 
 class Pairs(dict[str, PairTensors]):
-    """Pairs by their ids, as `train_hpo` takes them."""
+    """An in-memory mapping from pair ID to tensors, with the interface that `train_hpo` expects."""
 
     @property
     def kinds(self) -> dict[str, str]:
-        """Pair id -> kind."""
+        """Return the kind of each pair, keyed by pair ID."""
         return {pair_id: pair.kind for pair_id, pair in self.items()}
 
     @property
     def sha256(self) -> str:
-        """Hash of which pairs there are."""
+        """Return a hash of the pairs' IDs and kinds."""
         return sha256_json(self.kinds)
 
 
 @dataclass(frozen=True)
 class Trainer:
-    """Trains one adapter after another. `at` are the steps after which it is copied; the last one ends a training.
+    """Trains adapters sequentially on one loaded model.
+
+    The argument `at` of its methods lists the steps after which a snapshot of the adapter is taken. Training ends at
+    the largest of them.
 
     Attributes:
-        engine, backbone: of the same model.
-        settings: of the recipe whose model it is.
-        say: told of each training that is done.
+        engine: The training engine that updates the backbone's adapter.
+        backbone: The video model.
+        settings: The recipe from which the model was loaded.
+        say: A callback that receives a message after each completed training.
     """
 
     engine: Engine
@@ -58,7 +62,7 @@ class Trainer:
 
     @classmethod
     def load(cls, settings: recipe.Recipe, device: torch.device, say: Say) -> Trainer:
-        """With a transformer of its own."""
+        """Create a trainer with its own copy of the recipe's transformer."""
         backbone = load_backbone(settings, parts=("transformer",), device=device)
         modules = backbone.lora_target_modules()
         engine = create_engine(
@@ -69,11 +73,13 @@ class Trainer:
     def sft(
         self, name: str, clips: Tensor, texts: Sequence[TextEmbeddings], sft: recipe.Sft, at: Sequence[int]
     ) -> dict[int, LoraState]:
-        """Self-reconstruction of latents (N, C, F, H, W), each under its text; returns step -> adapter."""
+        """Run SFT on clip latents (N, C, F, H, W), each with its own text, and return the snapshots keyed by step."""
         ids = [f"{name}/{number}" for number in range(len(clips))]
         sft = sft.model_copy(update={"steps": max(at)})
         data = dict(zip(ids, clips)), dict(zip(ids, texts))
-        return self._kept(name, at, partial(train_sft, self.engine, self.backbone, *data, sft, self.settings.trainer))
+        return self._train_with_snapshots(
+            name, at, partial(train_sft, self.engine, self.backbone, *data, sft, self.settings.trainer)
+        )
 
     def hpo(
         self,
@@ -84,27 +90,29 @@ class Trainer:
         hpo: recipe.Hpo,
         at: Sequence[int],
     ) -> dict[int, LoraState]:
-        """Preference training from an SFT adapter; returns step -> adapter."""
+        """Run preference training from the SFT adapter `reference`, and return the snapshots keyed by step."""
         hpo = hpo.model_copy(update={"steps": max(at)})
         train = partial(
             train_hpo, self.engine, self.backbone, Pairs(pairs), reference, hpo, self.settings.trainer,
             self.settings.sampling.guidance_scale, followed=followed,
         )  # fmt: skip
-        return self._kept(name, at, train)
+        return self._train_with_snapshots(name, at, train)
 
-    def _kept(self, name: str, at: Sequence[int], train: Callable[..., TrainingResult]) -> dict[int, LoraState]:
-        kept = {}
+    def _train_with_snapshots(
+        self, name: str, at: Sequence[int], train: Callable[..., TrainingResult]
+    ) -> dict[int, LoraState]:
+        snapshots = {}
 
-        def keep(step: int) -> None:
+        def take_snapshot(step: int) -> None:
             if step in at:
-                kept[step] = self.engine.lora_state()
+                snapshots[step] = self.engine.lora_state()
 
-        result = train(on_step=keep)
+        result = train(on_step=take_snapshot)
         self.say(f"{name}: loss {result.history[-1]['loss']:.4f} after {result.steps} steps")
-        return kept
+        return snapshots
 
     def follow(self, name: str, reference: LoraState, followed: Followed, hpo: recipe.Hpo) -> LoraState:
-        """HPO without its pairs: the adapter only follows the face, which needs no reward but the recogniser."""
+        """Train with only the face-identity loss, which needs no preference pairs and only the face recogniser."""
         engine = self.engine
         engine.set_reference(reference)
         engine.reset(
@@ -124,5 +132,5 @@ class Trainer:
 
 
 def stacked(adapters: Sequence[LoraState]) -> Stack:
-    """The adapters of several people, for one file."""
+    """Stack several people's adapters along a new first dimension, so that they can be saved in one file."""
     return {name: torch.stack([adapter[name] for adapter in adapters]) for name in adapters[0]}

@@ -1,4 +1,4 @@
-"""ConsisID's clips, from a tiny ConsisIDPipeline; the face models need packages and weights that are not here."""
+"""Tests the ConsisID baseline with a tiny pipeline. The face models are faked, because they need extra packages."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ SIZES = {"height": 16, "width": 16, "num_frames": 9, "num_inference_steps": 2, "
 
 
 def tiny_faces(photo: np.ndarray) -> Face:
-    """Numbers that follow from the photo; a black one shows nobody."""
+    """Return fake face features derived from the photo. A black photo is treated as having no face."""
     if not photo.any():
-        raise PhotoError("ConsisID finds no face", "give another photo first")
+        raise PhotoError("ConsisID found no face", "list a different photo first")
     generator = torch.Generator().manual_seed(int(photo.sum()))
     hidden = [torch.randn(1, 2, 2, generator=generator)]
     return Face(Image.fromarray(photo), torch.randn(1, 2, generator=generator), hidden)
@@ -63,45 +63,45 @@ def weights(tmp_path_factory):
     return folder
 
 
-def test_clips_lie_as_evaluate_reads_them_and_are_made_once(weights, tmp_path) -> None:
+def test_clips_use_the_evaluate_layout_and_are_not_regenerated(weights, tmp_path) -> None:
     model = ConsisID(load_pipeline(weights, "cpu", torch.float32), tiny_faces, **SIZES)
     rng = np.random.default_rng(0)
     people = {name: rng.integers(1, 255, (16, 16, 3), np.uint8) for name in ("ann", "bob")}
     people["nobody"] = np.zeros((16, 16, 3), np.uint8)
-    asked = {name: [("a man nods", 7), ("a man jumps", 8)] for name in people}
-    out, said = str(tmp_path), []
-    assert make_clips(model, people, asked, out, said.append) == 4
-    assert "nobody is set aside" in said[-1]
-    found = list_clips(out)
-    assert [(clip.identity_id, clip.prompt, clip.seed) for clip in found] == [
-        (name, prompt, seed) for name in ("ann", "bob") for prompt, seed in asked[name]
+    requests = {name: [("a man nods", 7), ("a man jumps", 8)] for name in people}
+    out, messages = str(tmp_path), []
+    assert make_clips(model, people, requests, out, messages.append) == 4
+    assert "nobody was skipped" in messages[-1]
+    listed = list_clips(out)
+    assert [(clip.identity_id, clip.prompt, clip.seed) for clip in listed] == [
+        (name, prompt, seed) for name in ("ann", "bob") for prompt, seed in requests[name]
     ]
 
     def file(name: str, seed: int) -> Path:
-        (one,) = (tmp_path / name).glob(f"{seed}-*.mp4")
-        return one
+        (path,) = (tmp_path / name).glob(f"{seed}-*.mp4")
+        return path
 
-    data = {(clip.identity_id, clip.seed): file(clip.identity_id, clip.seed).read_bytes() for clip in found}
+    data = {(clip.identity_id, clip.seed): file(clip.identity_id, clip.seed).read_bytes() for clip in listed}
     frames, fps = decode_mp4(data["ann", 7])
     assert (frames.shape, fps) == ((9, 16, 16, 3), 8)
-    assert len(set(data.values())) == 4  # every person and seed is another clip
+    assert len(set(data.values())) == 4  # Each person and seed gives a different clip.
     file("bob", 8).unlink()
-    assert make_clips(model, people, asked, out, said.append) == 1
+    assert make_clips(model, people, requests, out, messages.append) == 1
     assert file("bob", 8).read_bytes() == data["bob", 8]
-    asked["bob"] = [("a man waves", 7), ("a man jumps", 8)]  # another prompt is another clip
-    assert make_clips(model, people, asked, out, said.append) == 1
+    requests["bob"] = [("a man waves", 7), ("a man jumps", 8)]  # A changed prompt needs a new clip.
+    assert make_clips(model, people, requests, out, messages.append) == 1
     assert ("bob", "a man waves") in {(clip.identity_id, clip.prompt) for clip in list_clips(out)}
 
 
-def test_prompts_and_seeds_are_those_of_a_run() -> None:
+def test_prompts_and_seeds_match_the_evaluation_of_a_run() -> None:
     settings = recipe.load("face-world", {"evaluation.clips": 3})
-    asked = held_out(settings, [ManifestRow("ann", [], class_word="woman"), ManifestRow("bob", [])])
-    assert asked["ann"] == [
+    requests = held_out(settings, [ManifestRow("ann", [], class_word="woman"), ManifestRow("bob", [])])
+    assert requests["ann"] == [
         ("a woman nods on the beach", 1000),
         ("a woman shakes the head in the desert", 1001),
         ("a woman walks across in the garden", 1002),
     ]
-    assert asked["bob"][0] == ("a person nods on the beach", 1000)
+    assert requests["bob"][0] == ("a person nods on the beach", 1000)
 
 
 @pytest.mark.skipif(all(importlib.util.find_spec(name) for name in PACKAGES), reason="the packages are installed")
@@ -115,6 +115,6 @@ def test_missing_packages_are_named(tmp_path, capsys) -> None:
     assert "pip install facexlib consisid_eva_clip" in capsys.readouterr().err
 
 
-def test_a_folder_without_weights_is_told(tmp_path) -> None:
+def test_a_folder_without_weights_raises_a_clear_error(tmp_path) -> None:
     with pytest.raises(BackboneError, match="cannot load ConsisID"):
         load_pipeline(tmp_path, "cpu", torch.float32)

@@ -1,7 +1,7 @@
-"""The finding, held small: preferences after photos with captions lie beyond the curve of self-reconstruction.
+"""Reproduces the main result at small scale: HPO trades off identity and motion better than SFT alone.
 
-One development person, one training: what is compared shares person, prompts and noise, so that a few clips tell the
-order. The numbers themselves are in docs/results.md.
+The test uses one `dev` person and one training seed. All methods share the person, prompts and noise, so a few clips
+are enough to rank them. The full results are in docs/results.md.
 """
 
 from __future__ import annotations
@@ -35,14 +35,18 @@ def test_more_motion_at_equal_identity_and_more_identity_at_equal_motion(tmp_pat
         assert len(values) == PLAN.prompts
         return float(np.mean([value for value in values if value is not None]))
 
-    assert mean("sft", 30, "dynamic_magnitude") > 1.2 * mean("sft", 120, "dynamic_magnitude"), "the paper's problem"
+    assert mean("sft", 30, "dynamic_magnitude") > 1.2 * mean("sft", 120, "dynamic_magnitude"), "SFT loses motion"
     assert mean("sft", 30, "face_sim") < mean("sft", 120, "face_sim")
-    found = {(one.method, one.measure): one for one in headline.beyond(rows) if one.curve == ("sft", "")}
-    for (method, measure), one in found.items():
-        print(method, measure, one.motion, one.identity)
-    flow, head = found["hpo", "dynamic_magnitude"], found["hpo", "head_motion"]
+    comparisons = {
+        (comparison.method, comparison.measure): comparison
+        for comparison in headline.beyond(rows)
+        if comparison.curve == ("sft", "")
+    }
+    for (method, measure), comparison in comparisons.items():
+        print(method, measure, comparison.motion, comparison.identity)
+    flow, head = comparisons["hpo", "dynamic_magnitude"], comparisons["hpo", "head_motion"]
     assert flow.motion.mean > 1.3
     assert head.motion.mean > 1.1
     assert flow.identity.mean > 0.1
-    assert flow.motion.mean > found["paper", "dynamic_magnitude"].motion.mean, "the paper's letter stays on the curve"
-    assert head.motion.mean > found["paper", "head_motion"].motion.mean
+    assert flow.motion.mean > comparisons["paper", "dynamic_magnitude"].motion.mean, "HPO beats the paper's settings"
+    assert head.motion.mean > comparisons["paper", "head_motion"].motion.mean

@@ -1,4 +1,4 @@
-"""A study that was stopped goes on where it was."""
+"""Tests that a study produces the expected rows, resumes from existing results and supports moving photo copies."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from magicid.laboratory.training import Trainer
 from magicid.recipe import Recipe
 from magicid.schema import MetricRow
 
-LETTER = {
+PAPER_OVERRIDES = {
     "selection.fronts": "all", "selection.static_pairs": 20, "selection.dynamic_pairs": 40, "sft.captions": False,
 }  # fmt: skip
 PLAN = Plan(
-    variants=(Variant("hpo"), Variant("paper", LETTER, named=False)), hpo_steps=(1, 2), people=2, prompts=2,
+    variants=(Variant("hpo"), Variant("paper", PAPER_OVERRIDES, named=False)), hpo_steps=(1, 2), people=2, prompts=2,
     sft_steps=(1, 3), frames_steps=(3,), tokens_steps=(2,), true_steps=(2,), lengths=(5,),
 )  # fmt: skip
 SMALLEST = {
@@ -29,25 +29,25 @@ SMALLEST = {
 
 
 def run(settings: Recipe, pool: Measuring, out: Path) -> tuple[dict[str, MetricRow], list[str]]:
-    """One start of the study: its rows by clip and method, and what it said."""
-    said: list[str] = []
-    rows = Study(PLAN, 5, settings, pool, out, "cpu", said.append).run()
-    return {f"{row.method} {row.step} {row.clip_id}": row for row in rows}, said
+    """Run the study once, and return its rows keyed by method, step and clip ID, and its log messages."""
+    messages: list[str] = []
+    rows = Study(PLAN, 5, settings, pool, out, "cpu", messages.append).run()
+    return {f"{row.method} {row.step} {row.clip_id}": row for row in rows}, messages
 
 
-def trained(said: list[str]) -> list[str]:
-    """Whom the study told to have trained by what."""
-    return [line.split(": loss")[0] for line in said if ": loss" in line]
+def completed_trainings(messages: list[str]) -> list[str]:
+    """Return the names of the trainings that the log messages report as completed."""
+    return [line.split(": loss")[0] for line in messages if ": loss" in line]
 
 
 @pytest.mark.studies
-def test_a_study_goes_on_where_it_was(tmp_path: Path) -> None:
+def test_a_study_resumes_from_existing_results(tmp_path: Path) -> None:
     settings = recipe.load("face-world", SMALLEST)
     with measuring(settings, 1) as pool:
-        rows, said = run(settings, pool, tmp_path)
+        rows, messages = run(settings, pool, tmp_path)
         assert all(row.clip_i is not None for row in rows.values())
-        each = PLAN.people * PLAN.prompts
-        long = PLAN.people  # a quarter of the prompts, at least one, once more in 5 frames
+        clips_per_step = PLAN.people * PLAN.prompts
+        extra_length_clips = PLAN.people  # A quarter of the prompts (at least one) is also sampled with 5 frames.
         expected = dict.fromkeys(
             (
                 "base 0",
@@ -62,31 +62,37 @@ def test_a_study_goes_on_where_it_was(tmp_path: Path) -> None:
                 "paper 3",
                 "paper 4",
             ),
-            each,
+            clips_per_step,
         )
-        expected |= dict.fromkeys(("sft 3", "sft_captions 3", "dreambooth 3", "hpo 4"), each + long)
+        expected |= dict.fromkeys(
+            ("sft 3", "sft_captions 3", "dreambooth 3", "hpo 4"), clips_per_step + extra_length_clips
+        )
         assert Counter(key.rsplit(" ", 1)[0] for key in rows) == expected
 
         methods = ("sft", "sft_captions", "dreambooth", "magicme", "true_clips", "hpo", "paper")
-        assert trained(said) == [f"{method} of dev-{k}" for method in methods for k in range(PLAN.people)]
+        assert completed_trainings(messages) == [
+            f"{method} of dev-{k}" for method in methods for k in range(PLAN.people)
+        ]
 
         files = {file.name: file.stat().st_mtime_ns for file in tmp_path.iterdir()}
-        again, said = run(settings, pool, tmp_path)
-        assert again == rows
-        assert said == [], "all is there: nothing is trained"
+        resumed, messages = run(settings, pool, tmp_path)
+        assert resumed == rows
+        assert messages == [], "a complete study trains nothing"
         assert {file.name: file.stat().st_mtime_ns for file in tmp_path.iterdir()} == files
 
         (tmp_path / "paper-0004-seed5.parquet").unlink()
-        again, said = run(settings, pool, tmp_path)
-        assert trained(said) == ["paper of dev-0", "paper of dev-1"], "only this one is trained again"
-        assert again.keys() == rows.keys()
-        for key, row in rows.items():  # a CPU rounds by where a tensor lies in memory: the last digits may differ
-            columns, others = vars(row), vars(again[key])
+        resumed, messages = run(settings, pool, tmp_path)
+        assert completed_trainings(messages) == ["paper of dev-0", "paper of dev-1"], (
+            "only the missing method is retrained"
+        )
+        assert resumed.keys() == rows.keys()
+        for key, row in rows.items():  # CPU rounding depends on memory alignment, so the last digits may differ.
+            columns, resumed_columns = vars(row), vars(resumed[key])
             if row.method != "paper":
-                assert others == columns
+                assert resumed_columns == columns
             for name, value in columns.items():
                 rounded = isinstance(value, (float, list))
-                assert others[name] == (pytest.approx(value, rel=1e-3, abs=1e-3) if rounded else value), name
+                assert resumed_columns[name] == (pytest.approx(value, rel=1e-3, abs=1e-3) if rounded else value), name
 
 
 @pytest.mark.studies
