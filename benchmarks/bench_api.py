@@ -1,10 +1,10 @@
-"""What the endpoint adds to a status poll: GET /v1/videos/{id} with 1,000 open videos, through Ray Serve and without.
+"""Measures the latency of GET /v1/videos/{id} with 1,000 unfinished videos, with and without Ray Serve.
 
     python benchmarks/bench_api.py [--polls 2000] [--open 1000]
 
-Three rows: the app alone in this process (no network, no Serve); through Ray Serve's proxy while no engine runs; and
-the same while a replica denoises, which takes a core of its own. One client on a kept-alive connection, ids drawn at
-random; the client's own time is in the figures.
+It reports three cases: the app alone in this process (no network and no Serve), through Ray Serve's proxy with no
+engine replica, and through the proxy while a replica denoises on another core. One client polls random video IDs over a
+keep-alive connection. The results include the client's own time.
 """
 
 from __future__ import annotations
@@ -39,50 +39,53 @@ GOAL_MS = 20
 WARM_UP = 200
 
 
-def fill(settings: ServeSettings, count: int) -> list[str]:
-    """Open videos that take very long; returns their ids."""
+def queue_videos(settings: ServeSettings, count: int) -> list[str]:
+    """Queue `count` videos that have too many denoising steps to finish, and return their IDs."""
     jobs = open_jobs(settings)
-    found = []
+    job_ids = []
     for number in range(count):
         request = VideoRequest("a person nods", 13, 48, 48, 8, 100_000, 6.0, number)
         target, key = Target("face-world"), sha256_json(number)
         job, _ = jobs.create("local", target, request, request_id="r", dedupe_key=key, dedupe_s=math.inf)
-        found.append(job.id)
-    return found
+        job_ids.append(job.id)
+    return job_ids
 
 
 async def poll_app(settings: ServeSettings, ids: list[str], polls: int) -> tuple[list[float], float]:
-    """Milliseconds of each poll of the app itself, and the mean of this process's CPU time, which load hardly moves."""
+    """Poll the app in-process. Return each request's latency in ms and the mean CPU time per request in ms.
+
+    Unlike latency, CPU time barely depends on the machine's load.
+    """
     transport = httpx.ASGITransport(app=create_api(settings, open_parts(settings)))
-    took = []
+    latencies_ms = []
     headers = {"Authorization": f"Bearer {KEY}"}
     async with httpx.AsyncClient(transport=transport, base_url="http://bench", headers=headers) as client:
         for number in range(WARM_UP + polls):
             if number == WARM_UP:
-                cpu_began = time.process_time()
-            began = time.perf_counter()
-            answer = await client.get(f"/v1/videos/{random.choice(ids)}")
-            took.append(1000 * (time.perf_counter() - began))
-            assert answer.status_code == 200, answer.text
-    return took[WARM_UP:], 1000 * (time.process_time() - cpu_began) / polls
+                cpu_started = time.process_time()
+            started = time.perf_counter()
+            response = await client.get(f"/v1/videos/{random.choice(ids)}")
+            latencies_ms.append(1000 * (time.perf_counter() - started))
+            assert response.status_code == 200, response.text
+    return latencies_ms[WARM_UP:], 1000 * (time.process_time() - cpu_started) / polls
 
 
 def poll_endpoint(ids: list[str], polls: int) -> list[float]:
-    """Milliseconds of each poll through the proxy."""
-    connection, took = http.client.HTTPConnection("127.0.0.1", PORT), []
+    """Poll through Ray Serve's proxy and return each request's latency in milliseconds."""
+    connection, latencies_ms = http.client.HTTPConnection("127.0.0.1", PORT), []
     for _ in range(WARM_UP + polls):
-        began = time.perf_counter()
+        started = time.perf_counter()
         connection.request("GET", f"/v1/videos/{random.choice(ids)}", headers={"Authorization": f"Bearer {KEY}"})
-        answer = connection.getresponse()
-        body = answer.read()
-        took.append(1000 * (time.perf_counter() - began))
-        assert answer.status == 200, body
-    return took[WARM_UP:]
+        response = connection.getresponse()
+        body = response.read()
+        latencies_ms.append(1000 * (time.perf_counter() - started))
+        assert response.status == 200, body
+    return latencies_ms[WARM_UP:]
 
 
 @contextmanager
 def served(values: dict[str, str]) -> Iterator[None]:
-    """The endpoint as `make serve` starts it."""
+    """Run the server in a subprocess, as `make serve` does, for the duration of the context."""
     environment = {**os.environ, "MAGICID_API_KEY": KEY, "PYTHONUNBUFFERED": "1"}
     process = subprocess.Popen(
         [sys.executable, "-m", "serve.local", "--port", str(PORT), *(f"{k}={v}" for k, v in values.items())],
@@ -99,16 +102,16 @@ def served(values: dict[str, str]) -> Iterator[None]:
         process.wait(120)
 
 
-def show(name: str, took: list[float]) -> None:
-    median, p99 = np.quantile(took, 0.5), np.quantile(took, 0.99)
+def print_latency(name: str, latencies_ms: list[float]) -> None:
+    median, p99 = np.quantile(latencies_ms, 0.5), np.quantile(latencies_ms, 0.99)
     load_average = os.getloadavg()[0]
     print(f"  {name:<34} {median:6.1f} ms   p99 {p99:6.1f} ms   load {load_average:.1f}", flush=True)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
-    parser.add_argument("--polls", type=int, default=2000)
-    parser.add_argument("--open", type=int, default=1000)
+    parser.add_argument("--polls", type=int, default=2000, help="number of timed requests per case")
+    parser.add_argument("--open", type=int, default=1000, help="number of unfinished videos")
     options = parser.parse_args()
     random.seed(0)
     with tempfile.TemporaryDirectory() as folder:
@@ -116,21 +119,21 @@ def main() -> None:
         values = {"data": folder, "adapters": f"{folder}/run", "max_queued": "100000", "min_replicas": "0"}
         settings = load(values)
         open_tenants(settings).add("local", key=KEY, requests_per_minute=10**6)
-        ids = fill(settings, options.open)
+        ids = queue_videos(settings, options.open)
         print(
             f"GET /v1/videos/{{id}}, {options.open} open videos, {options.polls} polls, {os.cpu_count()} cores, SQLite"
         )
-        took, cpu_ms = asyncio.run(poll_app(settings, ids, options.polls))
-        show("the app alone", took)
-        print(f"  CPU time a poll, client included   {cpu_ms:6.2f} ms")
-        for name, more in (
-            ("through Ray Serve", {"replica_cpus": "1000"}),  # none fits, so nothing is denoised
+        latencies_ms, cpu_ms = asyncio.run(poll_app(settings, ids, options.polls))
+        print_latency("the app alone", latencies_ms)
+        print(f"  CPU time per poll, client included  {cpu_ms:6.2f} ms")
+        for name, overrides in (
+            ("through Ray Serve", {"replica_cpus": "1000"}),  # No replica can be scheduled, so nothing is denoised.
             ("through Ray Serve, denoising", {}),
         ):
-            with served({**values, **more}):
-                if not more:
+            with served({**values, **overrides}):
+                if not overrides:
                     wait_until_busy(settings)
-                show(name, poll_endpoint(ids, options.polls))
+                print_latency(name, poll_endpoint(ids, options.polls))
     print(f"goal: p99 below {GOAL_MS} ms")
 
 

@@ -1,10 +1,11 @@
-"""Does a batch of several people's clips pay? One forward of all of them against one of each alone, random weights.
+"""Measures whether batching clips of different people is faster than running each clip separately.
 
     python benchmarks/bench_mixed_batch.py [--recipe wan-480p] [--batches 2 4] [--rounds 3]
 
-Each clip has an adapter of its own, as in the endpoint. A GPU runs the whole transformer at the recipe's size. A CPU
-runs one block of each kind on a tiny clip: that shows that this file works, and nothing about a GPU. Medians of
-alternating forwards.
+It times one forward pass of a transformer with random weights. Each clip uses a different adapter, as in the server. On
+a GPU, it runs the full transformer at the recipe's clip size. On a CPU, it runs one block of each kind on a tiny clip,
+which only checks that the script works and says nothing about GPU speed. Batch sizes alternate, and the results are
+medians.
 """
 
 from __future__ import annotations
@@ -27,17 +28,17 @@ SMALL = {"backbone.dtype": "float32", "sampling.frames": 9, "sampling.height": 6
 
 
 def new_backbone(name: str, device: torch.device) -> RandomBackbone:
-    """The recipe's transformer, cut on a CPU."""
+    """Build the recipe's transformer with random weights. On a CPU, keep only one block of each kind."""
     on_cpu = device.type == "cpu"
     settings = recipe.load(name, SMALL if on_cpu else {})
-    whole = sizes(settings)
-    fewer = dict.fromkeys(video_models.get(settings.backbone.kind).blocks, 1) if on_cpu else {}
-    cut = replace(whole, transformer={**whole.transformer, **fewer})
-    return RandomBackbone(settings, cut, parts=("transformer",), device=device, only_clips=True)
+    full_sizes = sizes(settings)
+    block_counts = dict.fromkeys(video_models.get(settings.backbone.kind).blocks, 1) if on_cpu else {}
+    model_sizes = replace(full_sizes, transformer={**full_sizes.transformer, **block_counts})
+    return RandomBackbone(settings, model_sizes, parts=("transformer",), device=device, only_clips=True)
 
 
 class Batches:
-    """Forwards of one clip and of several, each under its own adapter."""
+    """Times forward passes for batches in which every clip uses a different adapter."""
 
     def __init__(self, backbone: RandomBackbone, largest: int) -> None:
         self.backbone, settings = backbone, backbone.recipe
@@ -61,14 +62,14 @@ class Batches:
 
     @torch.inference_mode()
     def seconds(self, clips: int) -> float:
-        """Of one forward."""
+        """Return the duration in seconds of one forward pass with a batch of `clips` clips."""
         self.rows.set_rows([[lora] for lora in self.loras[:clips]])
         latents = torch.randn(clips, *self.backbone.latent_shape(), device=self.backbone.device)
         text, sigma = stack_text([self.text] * clips), torch.full((clips,), 0.5)
-        float(latents.sum())  # waits for the GPU
-        began = time.perf_counter()
+        float(latents.sum())  # Synchronize with the GPU.
+        started = time.perf_counter()
         float(self.backbone.predict_velocity(latents, sigma, text, 6.0).sum())
-        return time.perf_counter() - began
+        return time.perf_counter() - started
 
 
 def main() -> None:
@@ -84,11 +85,12 @@ def main() -> None:
     for _ in range(1 + options.rounds):
         for count in counts:
             times[count].append(batches.seconds(count))
-    medians = {count: statistics.median(found[1:]) for count, found in times.items()}  # the first loads kernels
+    # The first round loads kernels, so it is excluded.
+    medians = {count: statistics.median(durations[1:]) for count, durations in times.items()}
     shape = " x ".join(map(str, batches.backbone.latent_shape()))
-    place = torch.cuda.get_device_name() if device.type == "cuda" else "a CPU, cut"
-    print(f"{options.recipe} on {place}: {shape} latents")
-    print("clips in a batch   seconds   time of a clip, of one alone")
+    hardware = torch.cuda.get_device_name() if device.type == "cuda" else "a CPU, with a reduced model"
+    print(f"{options.recipe} on {hardware}: {shape} latents")
+    print("clips in a batch   seconds   time per clip vs. batch of 1")
     for count, seconds in medians.items():
         print(f"{count:16}{seconds:10.3g}{seconds / count / medians[1]:31.2f}")
 

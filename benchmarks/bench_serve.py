@@ -1,14 +1,16 @@
-"""The endpoint's sampler against the plain diffusers pipeline: one process, one machine, the shipped face-world model.
+"""Compares the server's sampler with the plain diffusers pipeline, in one process, on the face world model.
 
     python benchmarks/bench_serve.py [--rounds 5] [--threads N] [--batch 8]
 
-(a) videos a minute: 8 identities in one continuous batch, against loading, generating and unloading one after another;
-    also without the plain side's loading, so that what the batch itself gives can be told apart;
-(b) 99th percentile of a swap between two adapters in memory, of one video's time;
-(c) an adapter read, checked and swapped in for the first time, of one video's time;
-(d) one identity alone, of the plain pipeline with its adapter already loaded.
+It reports four ratios:
 
-A video is prompt to frames; making the mp4 is left out on both sides. Variants alternate in each round, medians count.
+- (a) The throughput of 8 identities in one continuous batch, relative to loading, generating and unloading each adapter
+  in turn. A second ratio excludes the baseline's loading time, to isolate the gain from batching.
+- (b) The 99th percentile time to swap between two cached adapters, relative to the time for one video.
+- (c) The time to read, verify and activate an uncached adapter, relative to the time for one video.
+- (d) The time for a single video, relative to the plain pipeline with its adapter already loaded.
+
+Timings cover prompt to frames and exclude MP4 encoding. The variants alternate in each round, and medians are used.
 """
 
 from __future__ import annotations
@@ -42,14 +44,14 @@ ACTIONS = ["nods", "waves", "walks", "jumps", "turns", "smiles", "dances", "runs
 
 @dataclass(frozen=True)
 class Video:
-    """One identity's adapter folder and its request."""
+    """A video request and the location of the adapter that it uses."""
 
     location: str
     request: VideoRequest
 
 
 def publish_videos(run: Path, settings: Recipe, count: int) -> list[Video]:
-    """Random adapters of the recipe's rank, published, and a request for each."""
+    """Publish `count` random adapters with the recipe's rank, and return one video request for each."""
     backbone = load_backbone(settings, parts=("transformer",))
     lora.attach(backbone.transformer, backbone.lora_target_modules(), settings.lora.rank, settings.lora.alpha)
     policy = lora.parameters(backbone.transformer, lora.POLICY)
@@ -69,8 +71,8 @@ def publish_videos(run: Path, settings: Recipe, count: int) -> list[Video]:
     return videos
 
 
-class Plain:
-    """The pipeline as anybody would call it."""
+class DiffusersBaseline:
+    """The baseline: an unmodified diffusers pipeline."""
 
     def __init__(self, settings: Recipe) -> None:
         self.settings = settings
@@ -84,7 +86,7 @@ class Plain:
         self.pipeline.unload_lora_weights()
 
     def generate(self, request: VideoRequest) -> np.ndarray:
-        """Frames (F, H, W, 3), 0..1."""
+        """Generate one video and return its frames (F, H, W, 3) in 0..1."""
         return self.pipeline(
             request.prompt,
             height=request.height,
@@ -99,7 +101,7 @@ class Plain:
         ).frames[0]
 
     def generate_all(self, videos: list[Video]) -> list[np.ndarray]:
-        """Load, generate, unload, one after another."""
+        """Generate the videos sequentially, loading and unloading each adapter."""
         frames = []
         for video in videos:
             self.load(video.location)
@@ -108,8 +110,8 @@ class Plain:
         return frames
 
 
-class Ours:
-    """The sampler with its cache, as a replica uses them."""
+class ServerSampler:
+    """The server's batch sampler and adapter cache, used in the same way as in a replica."""
 
     def __init__(self, settings: Recipe, max_batch: int) -> None:
         backbone = load_backbone(settings)
@@ -121,7 +123,7 @@ class Ours:
         return AdapterCache(lambda location: load_adapter(location, self.base_sha256, self.transformer), 1 << 30)
 
     def generate_all(self, videos: list[Video]) -> list[np.ndarray]:
-        """All in one continuous batch: as many as it holds, the next when one leaves."""
+        """Generate the videos with continuous batching, admitting the next video whenever a slot is free."""
         waiting = list(enumerate(videos))
         frames: dict[int, np.ndarray] = {}
         while len(frames) < len(videos):
@@ -140,13 +142,13 @@ class Ours:
 
 
 def timed(action: Callable[[], Any]) -> float:
-    began = time.perf_counter()
+    started = time.perf_counter()
     action()
-    return time.perf_counter() - began
+    return time.perf_counter() - started
 
 
-def swap_times(ours: Ours, videos: list[Video], count: int) -> list[float]:
-    """Seconds from asking the cache for a resident adapter until the next forward would use it."""
+def swap_times(ours: ServerSampler, videos: list[Video], count: int) -> list[float]:
+    """Time `count` swaps, each from requesting a cached adapter until it is active. Return the times in seconds."""
 
     def swap(location: str) -> None:
         ours.sampler._lora.set_rows([[ours.cache.acquire(location)]])
@@ -155,8 +157,8 @@ def swap_times(ours: Ours, videos: list[Video], count: int) -> list[float]:
     return [timed(lambda n=n: swap(videos[n % len(videos)].location)) for n in range(count)]  # type: ignore[misc]
 
 
-def cold_times(ours: Ours, videos: list[Video]) -> list[float]:
-    """Seconds from asking an empty cache until the next forward would use the adapter."""
+def cold_times(ours: ServerSampler, videos: list[Video]) -> list[float]:
+    """Return the seconds from requesting each adapter from an empty cache until it is active."""
 
     def start(video: Video) -> LoraWeights:
         weights = ours.new_cache().acquire(video.location)
@@ -167,18 +169,19 @@ def cold_times(ours: Ours, videos: list[Video]) -> list[float]:
 
 
 def largest_difference(ours: list[np.ndarray], plain: list[np.ndarray]) -> float:
-    """Of all pixels, on a scale of 255."""
+    """Return the largest absolute pixel difference between the two sets of videos, on a scale of 0 to 255."""
     return max(float(np.abs(a - 255 * b).max()) for a, b in zip(ours, plain))
 
 
 def measure(settings: Recipe, rounds: int, batch: int) -> None:
-    """Measure and print everything."""
+    """Run all four measurements and print the results."""
     with tempfile.TemporaryDirectory() as folder:
         videos = publish_videos(Path(folder), settings, 8)
-        plain, ours = Plain(settings), Ours(settings, batch)
-        difference = largest_difference(ours.generate_all(videos), plain.generate_all(videos))  # warms both up, too
+        plain, ours = DiffusersBaseline(settings), ServerSampler(settings, batch)
+        # This also warms up both implementations.
+        difference = largest_difference(ours.generate_all(videos), plain.generate_all(videos))
         times: dict[str, list[float]] = {name: [] for name in ("batch", "sequential", "ours alone", "plain alone")}
-        plain_loaded = Plain(settings)
+        plain_loaded = DiffusersBaseline(settings)
         plain_loaded.load(videos[0].location)
         plain_loaded.generate(videos[0].request)
         for _ in range(rounds):
@@ -190,22 +193,20 @@ def measure(settings: Recipe, rounds: int, batch: int) -> None:
         swaps = swap_times(ours, videos, 40 * rounds)
         cold = [seconds for _ in range(rounds) for seconds in cold_times(ours, videos)]
     median = {name: statistics.median(values) for name, values in times.items()}
-    one, count = median["ours alone"], len(videos)
+    video_s, count = median["ours alone"], len(videos)
     print(f"largest difference from the plain pipeline's pixels: {difference:.2f} of 255")
     for name in ("batch", "sequential"):
         print(f"  {name:<12} {60 * count / median[name]:8.1f} videos/min   ({median[name]:.2f} s for {count})")
     for name in ("ours alone", "plain alone"):
-        print(f"  {name:<12} {median[name]:8.3f} s a video")
+        print(f"  {name:<12} {median[name]:8.3f} s per video")
     ratio = median["sequential"] / median["batch"]
+    swap_ratio, cold_ratio = np.quantile(swaps, 0.99) / video_s, np.quantile(cold, 0.99) / video_s
+    alone_ratio = video_s / median["plain alone"]
     print(f"(a) batch against load, generate, unload     {ratio:8.2f}   goal >= {GOALS['batch']}")
-    print(f"    against generating alone, nothing loaded {count * median['plain alone'] / median['batch']:8.2f}")
-    print(
-        f"(b) swap, p99                                {np.quantile(swaps, 0.99) / one:8.4f}   goal <= {GOALS['swap']}"
-    )
-    print(
-        f"(c) cold adapter, p99                        {np.quantile(cold, 0.99) / one:8.4f}   goal <= {GOALS['cold']}"
-    )
-    print(f"(d) one identity against the plain pipeline  {one / median['plain alone']:8.2f}   goal <= {GOALS['alone']}")
+    print(f"    against sequential, without loading time {count * median['plain alone'] / median['batch']:8.2f}")
+    print(f"(b) swap, p99                                {swap_ratio:8.4f}   goal <= {GOALS['swap']}")
+    print(f"(c) cold adapter, p99                        {cold_ratio:8.4f}   goal <= {GOALS['cold']}")
+    print(f"(d) one identity against the plain pipeline  {alone_ratio:8.2f}   goal <= {GOALS['alone']}")
 
 
 def main() -> None:

@@ -1,9 +1,10 @@
-"""People trained by one trainer in turn, against a trainer for each of them.
+"""Compares reusing one trainer for several people with starting a new trainer for each person.
 
     python benchmarks/bench_trainers.py [--steps 20] [--people 8] [--cold 2]
 
-Both sides do the same SFT steps on the same photo clips, one worker. A trainer for each pays for its processes, imports
-and loading the base model every time. Printed: seconds for a person, the start included (goal: a fifth).
+Both cases run the same SFT steps on the same photo clips with one worker. A new trainer has to start its processes,
+import libraries and load the base model every time. The script prints the seconds per person, including startup. Reuse
+should take at most a fifth of the time.
 """
 
 from __future__ import annotations
@@ -30,9 +31,9 @@ from ray_jobs.training.turns import Ended, Training
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--steps", type=int, default=20)
-    parser.add_argument("--people", type=int, default=8)
-    parser.add_argument("--cold", type=int, default=2)
+    parser.add_argument("--steps", type=int, default=20, help="SFT steps per person")
+    parser.add_argument("--people", type=int, default=8, help="number of people who share one trainer")
+    parser.add_argument("--cold", type=int, default=2, help="number of people who each get a new trainer")
     options = parser.parse_args()
     settings = recipe.load("face-world", {"sft.steps": options.steps, "resources.slots": 1, "evaluation.clips": 0})
     connect(settings)
@@ -42,21 +43,24 @@ def main() -> None:
         rows, _ = manifests.read_manifest("examples/demo.jsonl")
         assert dict(checks.check(settings, run, "bench", rows[:1])) == {rows[0].id: None}
         wanted = static_clips(settings, base, run.identity(rows[0].id))
-        clips = examples(list(passes.make(settings, run, "bench", wanted, lambda made: None).values()))
+        clips = examples(list(passes.make(settings, run, "bench", wanted, lambda finished: None).values()))
 
         def train(*names: str) -> float:
-            began, todo = time.perf_counter(), [Training(name, "sft", options.steps, {}, clips) for name in names]
+            started, trainings = (
+                time.perf_counter(),
+                [Training(name, "sft", options.steps, {}, clips) for name in names],
+            )
             ended: dict[str, Ended] = {}
-            trainers.train(settings, run, todo, lambda turn: None, ended.__setitem__)
-            assert not any(how.error for how in ended.values()), ended
-            return (time.perf_counter() - began) / len(names)
+            trainers.train(settings, run, trainings, lambda turn: None, ended.__setitem__)
+            assert not any(outcome.error for outcome in ended.values()), ended
+            return (time.perf_counter() - started) / len(names)
 
         cold = statistics.mean(train(f"cold{number}") for number in range(options.cold))
         warm = train(*(f"warm{number}" for number in range(options.people)))
     ray.shutdown()
-    print(f"{options.steps} SFT steps for each, {settings.sft.batch_size} clips a step, one worker")
-    print(f"a trainer for each   {cold:6.1f} s a person")
-    print(f"one trainer          {warm:6.1f} s a person: {warm / cold:.2f} of that (goal <= 0.2)")
+    print(f"{options.steps} SFT steps per person, {settings.sft.batch_size} clips per step, one worker")
+    print(f"separate trainers   {cold:6.1f} s per person")
+    print(f"one shared trainer  {warm:6.1f} s per person, ratio {warm / cold:.2f} (goal <= 0.2)")
 
 
 if __name__ == "__main__":

@@ -1,15 +1,16 @@
-"""One training step of magicid beside that of other trainers: equal gradients first, then ratios of time.
+"""Compares one magicid training step with other trainers, reporting gradient differences and time ratios.
 
     python benchmarks/bench_training_step.py [--trainer CHECKOUT] [--rounds 5]
 
-An SFT step of one clip and an HPO step of one pair, whose reference is the base model: a Wan transformer as wide as
-Wan 2.1 1.3B with random weights, the same LoRA, noise and text for all, float32, activations kept, PyTorch's AdamW.
-A loop of diffusers and PEFT always takes part; SimpleTuner does where `--trainer` names a checkout of it or one lies
-beside the project. It needs one package that magicid does not: `pip install --target CHECKOUT ftfy`.
+It runs an SFT step on one clip and a preference (HPO) step on one pair, with the base model as the reference. The model
+is a Wan transformer with random weights and the width of Wan 2.1 1.3B. All trainers use the same LoRA, noise and text,
+in float32, without gradient checkpointing, and with PyTorch's AdamW.
 
-musubi-tuner takes no part: it always attends in half precision, so its gradients differ by 1e-3.
+A plain diffusers and PEFT loop is always included. SimpleTuner is included if `--trainer` points to a checkout of it,
+or if there is one next to this project. It needs one extra package: `pip install --target CHECKOUT ftfy`. musubi-tuner
+is excluded, because it always computes attention in half precision and its gradients differ by 1e-3.
 
-Time is the process's CPU time with one thread, which other programs hardly change: medians of alternating steps.
+Times are single-threaded process CPU times, which barely depend on other load. They are medians of alternating steps.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ SETTINGS = {
 
 
 def new_backbone() -> RandomBackbone:
-    """The video model without its VAE and text encoder."""
+    """Build the video model with random weights and without its VAE and text encoder."""
     settings = recipe.load("wan-480p", SETTINGS)
     published = costs.sizes(settings)
     sizes = replace(published, transformer={**published.transformer, "num_layers": LAYERS})
@@ -60,7 +61,7 @@ def new_backbone() -> RandomBackbone:
 
 
 def random_pair(shape: tuple[int, ...], text_width: int) -> PairBatch:
-    """What every step is taken on."""
+    """Build the random preference pair that every benchmarked step trains on."""
     drawn, random = draw(0, "pair", 0, shape, shift=3.0), generator(0, "clips")
     return PairBatch(
         ["pair/0"],
@@ -74,49 +75,49 @@ def random_pair(shape: tuple[int, ...], text_width: int) -> PairBatch:
 
 
 def other_trainers(start: Start, checkout: Path) -> list[Trainer]:
-    """The plain loop, and SimpleTuner if it is there."""
+    """Return the trainers to compare with: the plain loop, and SimpleTuner if its checkout exists."""
     if not (checkout / "simpletuner").is_dir():
-        print(f"without SimpleTuner: put a checkout of https://github.com/bghira/SimpleTuner in {checkout}")
+        print(f"skipping SimpleTuner; to include it, clone https://github.com/bghira/SimpleTuner to {checkout}")
         return [Plain(start)]
-    sys.path.append(str(checkout))  # behind everything else: magicid's own packages stay as they are
+    sys.path.append(str(checkout))  # Append it so that it cannot shadow the installed packages.
     from trainers.simple_tuner import SimpleTuner
 
     return [Plain(start), SimpleTuner(start)]
 
 
-def difference(found: LoraState, expected: LoraState) -> float:
-    """The largest of any gradient, relative to the largest gradient."""
+def relative_difference(actual: LoraState, expected: LoraState) -> float:
+    """Return the largest absolute gradient difference, divided by the largest expected gradient."""
     largest = max(float(tensor.abs().max()) for tensor in expected.values())
-    return max(float((found[name] - tensor).abs().max()) for name, tensor in expected.items()) / largest
+    return max(float((actual[name] - tensor).abs().max()) for name, tensor in expected.items()) / largest
 
 
 def measure(stage: Stage, ours: Magicid, others: list[Trainer], batch: PairBatch, rounds: int) -> None:
-    """Print the differences of the gradients and the ratios of the times."""
+    """Print the gradient differences and step time ratios of all trainers for one stage."""
     expected = ours.gradients(stage, batch)
-    differences = [difference(trainer.gradients(stage, batch), expected) for trainer in others]
+    differences = [relative_difference(trainer.gradients(stage, batch), expected) for trainer in others]
 
-    def first_visit() -> None:
-        ours.kept.clear()
+    def uncached_step() -> None:
+        ours.reference_cache.clear()
         ours.step(stage, batch)
 
-    steps: dict[str, Callable[[], None]] = {"magicid": first_visit}
+    steps: dict[str, Callable[[], None]] = {"magicid": uncached_step}
     if stage == "hpo":
-        steps["magicid, a draw's later visits"] = lambda: ours.step(stage, batch)
+        steps["magicid, cached reference errors"] = lambda: ours.step(stage, batch)
     steps |= {trainer.name: lambda trainer=trainer: trainer.step(stage, batch) for trainer in others}  # type: ignore[misc]
     times: dict[str, list[float]] = {name: [] for name in steps}
     for _ in range(rounds):
         for name, step in steps.items():
-            began = time.process_time()
+            started = time.process_time()
             step()
-            times[name].append(time.process_time() - began)
+            times[name].append(time.process_time() - started)
 
     medians = {name: statistics.median(values) for name, values in times.items()}
     print(
-        f"\n{stage.upper()} step{'':<26}{'seconds':>8}" + "".join(f"{'of ' + trainer.name:>22}" for trainer in others)
+        f"\n{stage.upper()} step{'':<26}{'seconds':>8}" + "".join(f"{'vs ' + trainer.name:>22}" for trainer in others)
     )
     for name, seconds in medians.items():
         print(f"{name:<34}{seconds:8.2f}" + "".join(f"{seconds / medians[trainer.name]:22.2f}" for trainer in others))
-    print(f"{'gradients differ by, relative':<42}" + "".join(f"{value:22.0e}" for value in differences))
+    print(f"{'relative gradient difference':<42}" + "".join(f"{value:22.0e}" for value in differences))
 
 
 def main() -> None:

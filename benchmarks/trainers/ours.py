@@ -1,4 +1,4 @@
-"""magicid's steps, as `train_sft` and `train_hpo` take them once a batch is loaded."""
+"""magicid's training steps, as `train_sft` and `train_hpo` run them after a batch is loaded."""
 
 from __future__ import annotations
 
@@ -16,16 +16,17 @@ from magicid.training.pairs import generator
 
 
 class Magicid:
-    """The engine without workers beside it.
+    """Runs magicid's training engine in a single process.
 
     Attributes:
-        lora: what it begins with; B is not zero, so that it differs from the base model.
-        kept: the reference's errors by pair and noise draw. Without them an HPO step is the first visit of its draw.
+        lora: The initial LoRA weights. The B matrices are non-zero so that the policy differs from the base model.
+        reference_cache: The reference model's errors, keyed by pair and noise draw. When it is empty, an HPO step has
+            to run the reference model.
     """
 
     def __init__(self, backbone: RandomBackbone) -> None:
         self.backbone = backbone
-        self.kept: ReferenceErrors = {}
+        self.reference_cache: ReferenceErrors = {}
         self.hpo = backbone.recipe.hpo.model_copy(update={"beta": BETA})
         self.engine = create_engine(
             backbone.transformer,
@@ -46,14 +47,14 @@ class Magicid:
         )
 
     def gradients(self, stage: Stage, batch: PairBatch) -> LoraState:
-        """Of the LoRA in one step, which is not taken."""
+        """Return the LoRA gradients of one step, without updating the weights."""
         self._backward(stage, batch)
-        found = dict(zip(self.engine.shapes, self.engine._sum or []))
+        gradients_by_name = dict(zip(self.engine.shapes, self.engine._sum or []))
         self.engine.discard()
-        return found
+        return gradients_by_name
 
     def step(self, stage: Stage, batch: PairBatch) -> None:
-        """Take one."""
+        """Run one training step, including the optimizer update."""
         self._backward(stage, batch)
         self.engine.step()
 
@@ -64,5 +65,5 @@ class Magicid:
             velocity = backbone.predict_velocity(noisy, batch.sigma, batch.text, guidance)
             engine.backward(velocity_error(velocity, velocity_target(batch.winner, batch.noise)).mean())
         else:
-            errors = reference_errors(engine, backbone, batch, guidance, self.kept)
+            errors = reference_errors(engine, backbone, batch, guidance, self.reference_cache)
             pair_gradients(engine, backbone, batch, errors, self.hpo, guidance, short_of_memory=False)

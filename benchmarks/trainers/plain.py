@@ -1,6 +1,6 @@
-"""The step written plainly with diffusers and PEFT, after the published formula of Diffusion-DPO (arXiv 2311.12908).
+"""A baseline training step written with diffusers and PEFT, following the Diffusion-DPO formula (arXiv 2311.12908).
 
-Winner and loser go through the model together, and the reference is the same model with its adapter switched off.
+The winner and loser share one forward pass. The reference is the same model with its adapter disabled.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ class Plain(Trainer):
         super().__init__(start, add_lora(self.transformer, start))
 
     def _errors(self, clean: Tensor, batch: PairBatch) -> Tensor:
-        """Mean squared error of the velocity of each clip."""
-        times = len(clean) // len(batch.sigma)
-        noise, sigma = batch.noise.repeat(times, 1, 1, 1, 1), batch.sigma.repeat(times)
+        """Return the mean squared error of the predicted velocity for each clip."""
+        repeats = len(clean) // len(batch.sigma)
+        noise, sigma = batch.noise.repeat(repeats, 1, 1, 1, 1), batch.sigma.repeat(repeats)
         level = sigma.view(-1, 1, 1, 1, 1)
         velocity = self.transformer(
             hidden_states=(1 - level) * clean + level * noise,
             timestep=1000 * sigma,
-            encoder_hidden_states=batch.text["encoder_hidden_states"].repeat(times, 1, 1),
+            encoder_hidden_states=batch.text["encoder_hidden_states"].repeat(repeats, 1, 1),
             return_dict=False,
         )[0]
         return F.mse_loss(velocity, noise - clean, reduction="none").mean((1, 2, 3, 4))
@@ -37,10 +37,10 @@ class Plain(Trainer):
     def loss(self, stage: Stage, batch: PairBatch) -> Tensor:
         if stage == "sft":
             return self._errors(batch.winner, batch).mean()
-        both = torch.cat([batch.winner, batch.loser])
+        pair_latents = torch.cat([batch.winner, batch.loser])
         self.transformer.disable_adapters()
         with torch.no_grad():
-            reference = self._errors(both, batch)
+            reference = self._errors(pair_latents, batch)
         self.transformer.enable_adapters()
-        winner, loser = (self._errors(both, batch) - reference).chunk(2)
+        winner, loser = (self._errors(pair_latents, batch) - reference).chunk(2)
         return -F.logsigmoid(-0.5 * BETA * (winner - loser)).mean()

@@ -1,6 +1,6 @@
-"""SimpleTuner, which has LoRAs of video models and Flow-DPO: its Wan transformer, its forward pass and its losses.
+"""A baseline training step that uses SimpleTuner's Wan transformer, forward pass, SFT loss and Flow-DPO loss.
 
-They run from its own checkout; none of its code is here.
+SimpleTuner is imported from a separate checkout. This repository contains none of its code.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class SimpleTuner(Trainer):
     name = "SimpleTuner"
 
     def __init__(self, start: Start) -> None:
-        with tempfile.TemporaryDirectory() as folder:  # of a model it reads the scheduler alone
+        with tempfile.TemporaryDirectory() as folder:  # SimpleTuner reads only the scheduler from the model folder.
             FlowMatchEulerDiscreteScheduler().save_pretrained(f"{folder}/scheduler")
             settings = SimpleNamespace(
                 model_family="wan",

@@ -1,4 +1,4 @@
-"""What a compared trainer is, and what all of them begin with."""
+"""The base class of the baseline trainers, and the initial weights that all compared trainers share."""
 
 from __future__ import annotations
 
@@ -22,12 +22,14 @@ LEARNING_RATE, WEIGHT_DECAY, MAX_GRAD_NORM = 1e-5, 1e-4, 1.0
 
 @dataclass(frozen=True)
 class Start:
-    """A Wan transformer with a LoRA.
+    """The initial state of every trainer: a Wan transformer with a LoRA.
 
     Attributes:
-        configuration, weights: of the transformer, as diffusers names them.
-        lora: by names such as `blocks.0.attn1.to_q.lora_A.weight`; alpha is the rank.
-        targets: the LoRA's layers as PEFT's regular expression.
+        configuration: The transformer's diffusers config.
+        weights: The transformer's state dict.
+        lora: The LoRA weights, with keys such as `blocks.0.attn1.to_q.lora_A.weight`.
+        rank: The LoRA rank, which is also used as alpha.
+        targets: A regular expression for PEFT's `target_modules`.
     """
 
     configuration: Mapping[str, Any]
@@ -38,19 +40,21 @@ class Start:
 
 
 class Trainer:
-    """A trainer that has a loss, which PyTorch differentiates and AdamW follows.
+    """Base class for baseline trainers. A subclass defines the loss, which this class minimises with AdamW.
 
-    SFT reconstructs the batch's winners; HPO's reference is the model without its LoRA.
+    SFT trains on the batch's winning clips. HPO uses the model without its LoRA as the reference.
 
     Args:
-        parameters: of the LoRA, by `Start.lora`'s names; they are given its values.
+        parameters: The LoRA parameters, with the same keys as `Start.lora`. They are initialized from it.
     """
 
     name: str
 
     def __init__(self, start: Start, parameters: dict[str, nn.Parameter]) -> None:
         if parameters.keys() != start.lora.keys():
-            raise SystemExit(f"{self.name} has a LoRA on other layers: {min(parameters.keys() ^ start.lora.keys())}")
+            raise SystemExit(
+                f"{self.name} applies its LoRA to different layers: {min(parameters.keys() ^ start.lora.keys())}"
+            )
         self.parameters = parameters
         with torch.no_grad():
             for name, parameter in parameters.items():
@@ -58,18 +62,18 @@ class Trainer:
         self.optimizer = torch.optim.AdamW(parameters.values(), lr=LEARNING_RATE, weight_decay=WEIGHT_DECAY)
 
     def loss(self, stage: Stage, batch: PairBatch) -> Tensor:
-        """Of one step."""
+        """Compute the loss of one training step."""
         raise NotImplementedError
 
     def gradients(self, stage: Stage, batch: PairBatch) -> LoraState:
-        """Of the LoRA in one step, which is not taken."""
+        """Return the LoRA gradients of one step, without updating the weights."""
         self.loss(stage, batch).backward()
-        found = {name: parameter.grad for name, parameter in self.parameters.items()}
+        gradients_by_name = {name: parameter.grad for name, parameter in self.parameters.items()}
         self.optimizer.zero_grad()
-        return found
+        return gradients_by_name
 
     def step(self, stage: Stage, batch: PairBatch) -> None:
-        """Take one."""
+        """Run one training step, including the optimizer update."""
         self.loss(stage, batch).backward()
         torch.nn.utils.clip_grad_norm_(self.parameters.values(), MAX_GRAD_NORM)
         self.optimizer.step()
@@ -77,7 +81,7 @@ class Trainer:
 
 
 def add_lora(transformer: Any, start: Start) -> dict[str, nn.Parameter]:
-    """Give a transformer of diffusers' making the start's weights and a LoRA, whose parameters are returned."""
+    """Load the initial weights into a diffusers transformer, attach a LoRA and return the LoRA's parameters."""
     transformer.load_state_dict(start.weights, assign=True)
     transformer.requires_grad_(False)
     transformer.add_adapter(LoraConfig(r=start.rank, lora_alpha=start.rank, target_modules=start.targets), "default")
