@@ -200,8 +200,8 @@ def _gpu_memory(recipe: Recipe, size: Sizes, gpu_gib: float, explicit: Collectio
     job, endpoint = fitting.fit_job_and_endpoint(recipe, size, gpu_gib, explicit)
     for subject, found in (("memory of the job", job), ("memory of the endpoint", endpoint)):
         if not found.fits:
-            error = fitting.rejection(found, size)
-            yield Finding("error" if found is job else "warning", subject, error.problem, error.action)
+            rejection = fitting.rejection(found, size)
+            yield Finding("error" if found is job else "warning", subject, rejection.problem, rejection.action)
             continue
         yield Finding("ok", subject, found.summary(), "")
         yield from (Finding("warning", subject, warning, "") for warning in found.warnings())
