@@ -20,9 +20,9 @@ from ray.serve.schema import DeploymentStatusOverview
 
 from serve import logs
 from serve.middleware import proxy
+from serve.readiness import MACHINE, MODEL, EngineStatus
 from serve.replica.deployment import EngineReplica, is_alive
 from serve.settings import API_CPUS, DISPATCHER_CPUS, ServeSettings, load
-from serve.troubles import MACHINE, MODEL, Engine
 
 NO_PLACE = "to be scheduled"  # what Ray Serve says of a replica for which no node has room
 HEALTH_S = 1.0  # a dead replica is replaced after this; Serve's own 10 s are lost time when it was the only one
@@ -44,19 +44,19 @@ class Api:
         return create_api(self.settings, open_parts(self.settings, engine))
 
 
-def engine() -> Engine:
+def engine() -> EngineStatus:
     """The engine's replicas in this application: those that have loaded their model and have not been seen to die."""
     return _engine_at(int(time.monotonic()))
 
 
 @functools.lru_cache(maxsize=1)
-def _engine_at(_second: int) -> Engine:
+def _engine_at(_second: int) -> EngineStatus:
     """Asked once a second: it takes Ray Serve 60 ms of a core, and anybody may ask."""
     name = serve.get_replica_context().app_name  # first: outside a replica `status` would look for some Ray, and wait
-    return read_engine(serve.status().applications[name].deployments["Engine"])
+    return read_engine_status(serve.status().applications[name].deployments["Engine"])
 
 
-def read_engine(found: DeploymentStatusOverview) -> Engine:
+def read_engine_status(found: DeploymentStatusOverview) -> EngineStatus:
     """What Ray Serve's status of the deployment means."""
     # RECOVERING is what they are called while Serve's controller starts again.
     alive = sum(count for state, count in found.replica_states.items() if state in ("RUNNING", "RECOVERING"))
@@ -65,7 +65,7 @@ def read_engine(found: DeploymentStatusOverview) -> Engine:
         trouble = MODEL
     elif not alive and NO_PLACE in found.message:
         trouble = MACHINE
-    return Engine(alive, trouble, " ".join(found.message.split()) if trouble else "")
+    return EngineStatus(alive, trouble, " ".join(found.message.split()) if trouble else "")
 
 
 class DispatcherReplica:
@@ -74,7 +74,7 @@ class DispatcherReplica:
     def __init__(self, settings: dict[str, Any], replicas: DeploymentHandle) -> None:
         from serve.dispatcher import Dispatcher
         from serve.metrics import TenantMetrics
-        from serve.parts import open_jobs, open_outbox, open_troubles, wait_for_database
+        from serve.parts import open_jobs, open_outbox, open_readiness_checks, wait_for_database
 
         self.settings = ServeSettings.model_validate(settings)
         logs.set_up(self.settings.log_level)
@@ -88,7 +88,7 @@ class DispatcherReplica:
             open_jobs(self.settings),
             work,
             open_outbox(self.settings),
-            open_troubles(self.settings, engine).tell,
+            open_readiness_checks(self.settings, engine).log_changes,
             TenantMetrics().queues,
             is_alive,
         )

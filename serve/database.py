@@ -29,7 +29,7 @@ _BUSY_S = 30  # a writer of SQLite waits this long for another; transactions tak
 _alembic_lock = threading.Lock()  # alembic keeps its context in module globals
 
 # What a database says that cannot now and may soon: it is away, full, a standby, or has no connection free.
-AWAY = (sa.exc.OperationalError, sa.exc.InternalError, sa.exc.InterfaceError, sa.exc.TimeoutError)
+UNAVAILABLE_ERRORS = (sa.exc.OperationalError, sa.exc.InternalError, sa.exc.InterfaceError, sa.exc.TimeoutError)
 # Without these a host that is gone holds every request for minutes.
 _POSTGRES = {"connect_timeout": 10, "keepalives_idle": 10, "keepalives_interval": 5, "keepalives_count": 3}
 _POSTGRES |= {"tcp_user_timeout": 20_000}  # ms
@@ -227,9 +227,9 @@ outbox = sa.Table(
 )
 
 
-def own_words(error: BaseException) -> str:
+def outage_reason(error: BaseException) -> str:
     """Why a database cannot, as itself says it: one line, which quotes nothing of a statement. Else empty."""
-    if not isinstance(error, AWAY):
+    if not isinstance(error, UNAVAILABLE_ERRORS):
         return ""
     said = str(getattr(error, "orig", None) or error).strip()
     return said.splitlines()[0] if said else type(error).__name__
@@ -327,7 +327,7 @@ class Database:
                     command.upgrade(config, "head")
         except (sa.exc.SQLAlchemyError, CommandError) as error:
             raise StorageError(
-                f"the tables of {self._name} cannot be made: {own_words(error) or type(error).__name__}",
+                f"the tables of {self._name} cannot be made: {outage_reason(error) or type(error).__name__}",
                 "check that its user may create tables",
             ) from error
 
@@ -340,7 +340,7 @@ class Database:
             return self.engine.connect()
         except sa.exc.OperationalError as error:
             raise StorageError(
-                f"no connection to the database {self._name}: {own_words(error)}",
+                f"no connection to the database {self._name}: {outage_reason(error)}",
                 "check that it runs and that its folder is writable",
             ) from error
 

@@ -16,10 +16,10 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 
 from magicid.errors import StorageError
 from serve import clips
-from serve.database import AWAY
+from serve.database import UNAVAILABLE_ERRORS
+from serve.readiness import CLIPS
 from serve.records.jobs import JobStore, TenantQueue
 from serve.settings import ServeSettings
-from serve.troubles import CLIPS
 
 HARDLY, OF_SO_MANY = 0.2, 10  # so small a share of so many videos is no bad luck: half of all are verified
 
@@ -51,7 +51,7 @@ class Dispatcher:
         work: makes one `work()` call.
         deliver: sends the webhooks that are due.
         is_alive: whether a worker's process is there, by its name. Where that cannot be known, leases alone tell.
-        tell: writes to the log what keeps videos from being made, and returns it, by the names of `serve.troubles`.
+        tell: writes to the log what keeps videos from being made, and returns it, by the names of `serve.readiness`.
         measure: tells the queues of the tenants.
     """
 
@@ -84,7 +84,7 @@ class Dispatcher:
         while True:
             try:
                 await one()
-            except (StorageError, *AWAY):  # which `tell` tells
+            except (StorageError, *UNAVAILABLE_ERRORS):  # which `tell` tells
                 failed = True
             except Exception:
                 if not failed:

@@ -22,7 +22,7 @@ from magicid import adapters, storage
 from magicid.errors import MagicIDError, StorageError
 from magicid.recipe import load as load_recipe
 from ray_jobs import ray_start
-from serve.local_access import open_door
+from serve.local_access import set_up_access
 from serve.middleware import proxy
 from serve.parts import check
 from serve.replica.gpu import fit_to_gpu
@@ -51,7 +51,7 @@ def main() -> None:
             check_port(options.port)
             fit_to_gpu(settings)  # rejects a GPU that is too small or too old, before Ray starts
         identities = adapters.list_identities(settings.adapters)
-        key = open_door(settings, identities)
+        key = set_up_access(settings, identities)
         serve_until_interrupted(values, options.port, lambda: announce(settings, identities, key, options.port))
     except MagicIDError as error:
         print(f"error {error}", file=sys.stderr)

@@ -7,13 +7,13 @@ import shlex
 
 from magicid import adapters, ids
 from serve.parts import open_tenants
-from serve.records.tenants import EVERYBODY
+from serve.records.tenants import ALL_TENANTS
 from serve.settings import ServeSettings
 
 _KEY_VARIABLE = "MAGICID_API_KEY"
 
 
-def open_door(settings: ServeSettings, identities: list[str]) -> str:
+def set_up_access(settings: ServeSettings, identities: list[str]) -> str:
     """Give one tenant access to the identities, and return the text that tells the user which key to use.
 
     The tenant is the holder of the key in $MAGICID_API_KEY, otherwise the identities' owner, or `local` if they have
@@ -60,7 +60,7 @@ def _owner(run: str, identities: list[str]) -> str:
         for identity_id in identities
         for ref in adapters.list_versions(run, identity_id)
     }
-    owners.discard(EVERYBODY)
+    owners.discard(ALL_TENANTS)
     return owners.pop() if len(owners) == 1 else "local"
 
 

@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 from typing import Any, TextIO
 
 from magicid.errors import MagicIDError
-from serve.database import own_words
+from serve.database import outage_reason
 
 LOGGERS = ("magicid", "serve")
 _OF_EVERY_RECORD = frozenset(logging.makeLogRecord({}).__dict__) | {"message", "asctime", "taskName"}
@@ -40,7 +40,7 @@ class JsonFormatter(logging.Formatter):
 def describe(error: BaseException) -> dict[str, str]:
     """Type and place of an error, and why, where it is one of ours or a database that is away."""
     place = "".join(traceback.format_tb(error.__traceback__))
-    problem = error.problem if isinstance(error, MagicIDError) else own_words(error)
+    problem = error.problem if isinstance(error, MagicIDError) else outage_reason(error)
     return {"type": type(error).__name__, "problem": problem, "place": place}
 
 

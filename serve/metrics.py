@@ -10,8 +10,8 @@ from collections.abc import Collection, Sequence
 
 from prometheus_client import CollectorRegistry, Gauge, generate_latest
 
+from serve.readiness import FAILURE_DESCRIPTIONS
 from serve.records.jobs import OpenWork, TenantQueue
-from serve.troubles import MEANING
 
 MAX_TENANTS, OTHER = 50, "other"
 
@@ -54,11 +54,11 @@ def queue_metrics(work: OpenWork | None, replicas: int, troubles: Collection[str
 
     Args:
         work: None while the database is away.
-        troubles: of `serve.troubles`.
+        troubles: of `serve.readiness`.
     """
     registry = CollectorRegistry()
     found = Gauge("magicid_trouble", "1 while this keeps videos from being made.", ["reason"], registry=registry)
-    for reason in MEANING:
+    for reason in FAILURE_DESCRIPTIONS:
         found.labels(reason).set(reason in troubles)
     Gauge("magicid_replicas", "Replicas that are alive.", registry=registry).set(replicas)
     figures = (

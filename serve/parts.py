@@ -19,12 +19,12 @@ from serve.api.limits import Limits
 from serve.api.links import Links
 from serve.catalog import Catalog
 from serve.database import Database
+from serve.readiness import EngineStatus, ReadinessChecks
 from serve.records import usage
 from serve.records.audit import AuditLog
 from serve.records.jobs import JobStore
 from serve.records.tenants import TenantStore
 from serve.settings import ServeSettings
-from serve.troubles import Engine, Troubles
 
 _RETRY_S = 2.0
 _log = logging.getLogger("magicid.serve")
@@ -95,16 +95,16 @@ def open_outbox(settings: ServeSettings) -> Callable[[], object]:
     """What sends the webhooks that are due; nothing without a secret to sign them."""
     if not settings.webhook_secret:
         return lambda: 0
-    database, policy = open_database(settings.database_url), webhooks.policy_of(settings)
+    database, policy = open_database(settings.database_url), webhooks.address_policy(settings)
     return webhooks.WebhookSender(database, settings.webhook_secret, policy=policy).begin
 
 
-def open_troubles(settings: ServeSettings, engine: Callable[[], Engine]) -> Troubles:
+def open_readiness_checks(settings: ServeSettings, engine: Callable[[], EngineStatus]) -> ReadinessChecks:
     """What tells why no videos are made."""
-    return Troubles(open_database(settings.database_url), settings.clips_location, engine)
+    return ReadinessChecks(open_database(settings.database_url), settings.clips_location, engine)
 
 
-def open_parts(settings: ServeSettings, engine: Callable[[], Engine] = lambda: Engine(0)) -> Parts:
+def open_parts(settings: ServeSettings, engine: Callable[[], EngineStatus] = lambda: EngineStatus(0)) -> Parts:
     """What the API stands on; `engine` tells of the replicas."""
     database, loaded = open_database(settings.database_url), recipe.load(settings.recipe)
     return Parts(
@@ -117,5 +117,5 @@ def open_parts(settings: ServeSettings, engine: Callable[[], Engine] = lambda: E
         links=Links(database),
         usage=functools.partial(usage.read, database),
         engine=engine,
-        troubles=open_troubles(settings, engine),
+        readiness=open_readiness_checks(settings, engine),
     )

@@ -1,7 +1,7 @@
-"""What travels between the endpoint's parts: the request that a client made, and the durable record of a video.
+"""The data types that the server's components share: a client's request and the stored job of a video.
 
-Times are Unix seconds. Words of `status` are those of the videos convention and no others: clients stop polling at a
-word they do not know.
+Times are Unix seconds. `status` takes only the values of the OpenAI videos API, because clients stop polling when they
+see a status that they do not know.
 """
 
 from __future__ import annotations
@@ -11,15 +11,31 @@ from typing import Literal
 
 QUEUED, IN_PROGRESS, COMPLETED, FAILED = "queued", "in_progress", "completed", "failed"
 OPEN = (QUEUED, IN_PROGRESS)
-CANCELLED = "cancelled"  # the error code of a job that was stopped on request
-PEOPLE_NOT_FOUND = "people_not_found"  # the error code of a clip that shows fewer people than it was to
-NOT_VERIFIED = "not_verified"  # of one that had to show the person and does not
-LIKENESS_UNKNOWN = "likeness_unknown"  # of one that had to, where nobody can tell
-MAX_SEED = 2**53 - 1  # the largest that every JSON reader keeps exactly
-MAX_TAKES = 50  # of one call
-MAX_CANDIDATES = 8  # for one video
-MAX_ADAPTERS = 4  # on one video
-MAX_PEOPLE = 3  # side by side in one video
+CANCELLED = "cancelled"
+PEOPLE_NOT_FOUND = "people_not_found"
+NOT_VERIFIED = "not_verified"
+LIKENESS_UNKNOWN = "likeness_unknown"
+ATTEMPTS_EXHAUSTED = "attempts_exhausted"
+VIDEO_ERRORS: dict[str, str] = {
+    CANCELLED: "A client or an operator cancelled the video before it was finished.",
+    ATTEMPTS_EXHAUSTED: "The video was interrupted `max_attempts` times by a lost replica or a storage outage.",
+    "adapter_unusable": "An adapter version that the video needs was deleted, is damaged or does not fit the model.",
+    "not_consented": "A person in the video was deleted, has not consented or has withdrawn consent.",
+    "generation_failed": "Denoising or decoding failed, for example because the GPU ran out of memory.",
+    PEOPLE_NOT_FOUND: "The generated clip shows fewer people than the request's `people` lists.",
+    NOT_VERIFIED: "The request set `require_verified`, and no candidate passed face verification.",
+    LIKENESS_UNKNOWN: "The request set `require_verified`, but the server cannot verify faces for this video: it "
+    "lacks the recogniser, its threshold or the person's photos.",
+    "storage_failed": "The finished video could not be stored. Only videos from earlier versions have this code; "
+    "such a video is now retried.",
+}
+"""The meaning of each error code of a failed video."""
+
+MAX_SEED = 2**53 - 1  # The largest integer that every JSON parser represents exactly.
+MAX_TAKES = 50  # Videos per request.
+MAX_CANDIDATES = 8  # Candidate clips per video.
+MAX_ADAPTERS = 4  # Adapters per video.
+MAX_PEOPLE = 3  # People side by side in one video.
 
 # Whether a clip was steered, and otherwise why not. `serve.api.models.Video.steering_status` explains the values.
 SteeringStatus = Literal["applied", "not_requested", "no_face", "no_photos", "blend", "other_recogniser", "unavailable"]
@@ -27,19 +43,21 @@ SteeringStatus = Literal["applied", "not_requested", "no_face", "no_photos", "bl
 
 @dataclass(frozen=True)
 class VideoRequest:
-    """What one video depends on, besides base model and adapter: every value checked and filled in.
+    """The parameters of one video apart from the base model and adapters, validated and with defaults filled in.
 
     Attributes:
-        frames, height, width: of the clip; px.
-        steps: denoising steps.
-        guidance_scale: embedded guidance.
-        seed: of the initial noise.
-        lora_scale: factor on the target's adapter, 0..2; 1 is as trained.
-        people: so many of the adapters, the first ones, are each a person of their own, from left to right; 0: all
-            adapters act on the whole clip.
-        candidates: so many clips are made at most, until one is verified as the person; the likest is delivered.
-        require_verified: no other than a verified one is.
-        steering: how far the clip moves toward its people while it is made, 0..1.
+        frames: The number of frames.
+        height, width: The frame size in pixels.
+        steps: The number of denoising steps.
+        guidance_scale: The embedded guidance scale.
+        seed: The seed of the initial noise.
+        lora_scale: The strength of the target's adapter, from 0 to 2; 1 is the strength it was trained at.
+        people: How many adapters, counted from the first, each render a separate person, from left to right. With 0,
+            all adapters apply to the whole clip.
+        candidates: The maximum number of clips to generate. Generation stops at the first clip that passes face
+            verification, and the clip with the highest likeness is delivered.
+        require_verified: Whether the job fails if no clip passes face verification.
+        steering: How strongly the clip is steered toward its people's faces during denoising, from 0 to 1.
     """
 
     prompt: str
@@ -58,7 +76,7 @@ class VideoRequest:
     steering: float = 0.0
 
     def candidate(self, number: int) -> VideoRequest:
-        """The same with the seed of a further candidate, which no take of the call has; number 0 is this one."""
+        """Return this request with the seed of candidate `number` (0 is the original), which no other take uses."""
         return replace(self, seed=(self.seed + number * MAX_TAKES) % (MAX_SEED + 1))
 
     @property
@@ -68,29 +86,29 @@ class VideoRequest:
 
     @property
     def needs_rating(self) -> bool:
-        """Whether the likeness of a clip decides what is delivered."""
+        """Whether the delivered result depends on the clip's likeness score."""
         return self.candidates > 1 or self.require_verified
 
     @property
     def seconds(self) -> str:
-        """Length of the clip as the convention spells it."""
+        """The clip's duration in seconds, as the string that the OpenAI videos API uses."""
         return f"{self.frames / self.fps:g}"
 
     @property
     def size(self) -> str:
-        """WIDTHxHEIGHT."""
+        """The frame size as `WIDTHxHEIGHT`."""
         return f"{self.width}x{self.height}"
 
 
 @dataclass(frozen=True)
 class Target:
-    """The adapter that a model name meant when the request came; all None: the base model alone.
+    """The adapter that a model name resolved to when the request arrived. For the base model, only `model` is set.
 
     Attributes:
-        model: the name as it is answered, `<base>:<identity>@<version>`.
-        location: the adapter's folder as it was then, which replicas of earlier versions use; never shown to a client.
-        owner: the tenant that the identity belongs to.
-        consent: reference to the person's consent, for the audit log.
+        model: The name that responses show, `<base>:<identity>@<version>`.
+        location: The adapter's folder at that time. Replicas of earlier versions read it; clients never see it.
+        owner: The tenant that owns the identity.
+        consent: A reference to the person's consent, for the audit log.
     """
 
     model: str
@@ -103,7 +121,7 @@ class Target:
 
 @dataclass(frozen=True)
 class ScaledTarget:
-    """An adapter on a video, and how strongly it acts: a factor of 0..2; 1 is as trained."""
+    """An adapter of a video and its strength, from 0 to 2; 1 is the strength it was trained at."""
 
     target: Target
     scale: float
@@ -111,11 +129,12 @@ class ScaledTarget:
 
 @dataclass(frozen=True)
 class Likeness:
-    """How much a clip is one person, by a recogniser that no adapter was trained with.
+    """How closely a clip resembles one person, measured by a face recogniser that was not used in training.
 
     Attributes:
-        likeness: mean cosine of the clip's faces and the person's photos, -1..1; 0 where no face is found.
-        verified: whether that is one person; None where it is not known from which cosine on it is.
+        likeness: The mean cosine similarity between the clip's faces and the person's photos, from -1 to 1. It is 0
+            if no face is found.
+        verified: Whether the similarity reaches the recogniser's same-person threshold; None if that is unknown.
     """
 
     likeness: float
@@ -123,15 +142,15 @@ class Likeness:
 
 
 @dataclass(frozen=True)
-class Made:
-    """What came of a request.
+class GenerationResult:
+    """The outcome of generating a video: which candidate was chosen, and its likeness scores.
 
     Attributes:
-        seed: of the delivered clip; of the likest where none is.
-        candidates: clips that were made for it.
-        people: of the person of each adapter, in their order; None for one without photos.
-        steering: whether that clip was steered. None if there is no clip, or if an earlier version generated it.
-        steered: the positions of the adapters toward whose people the clip was moved.
+        seed: The seed of the delivered clip, or of the best candidate if no clip was delivered.
+        candidates: The number of clips that were generated.
+        people: The likeness of each adapter's person, in adapter order; None for an adapter without photos.
+        steering: Whether that clip was steered. None if there is no clip, or if an earlier version generated it.
+        steered: The positions of the adapters toward whose people the clip was steered.
     """
 
     seed: int
@@ -142,30 +161,30 @@ class Made:
 
     @property
     def likeness(self) -> float | None:
-        """Of the one who is least themselves; None where nobody can be compared."""
-        return min((each.likeness for each in self.people if each), default=None)
+        """The lowest likeness among the scored people, or None if no person was scored."""
+        return min((person.likeness for person in self.people if person), default=None)
 
     @property
     def verified(self) -> bool | None:
-        """Whether everybody who can be compared is themselves."""
-        found = [each.verified for each in self.people if each]
-        return None if None in found or not found else all(found)
+        """Whether every scored person passed face verification; None if no person was scored or a verdict is open."""
+        verdicts = [person.verified for person in self.people if person]
+        return None if None in verdicts or not verdicts else all(verdicts)
 
 
 @dataclass(frozen=True)
 class Job:
-    """The durable record of one video.
+    """The database row of one video: its request, status and result.
 
     Attributes:
-        progress: denoising steps done, in per cent of all, 0..100; falls back to 0 only with a new attempt.
-        attempt: 1 for the first; one more each time a lost or pre-empted job goes back to the queue.
-        fence: grows with each claim; who holds an older one may write nothing.
-        lease_until: when the claim lapses unless its holder renews it; None while nobody holds it.
-        error_code: why a job failed; error_message says it where the code alone does not.
-        video_uri: where the bytes lie, relative to the clips' location; None until completed.
-        takes: videos that the same request made, this one included.
-        further: adapters that are added to the target's, at most `MAX_ADAPTERS` with it.
-        made: of a finished video, and of one that failed for what its clips show.
+        progress: The percentage of denoising steps done, from 0 to 100. Only a new attempt resets it to 0.
+        attempt: Starts at 1 and increases each time a lost or preempted job returns to the queue.
+        fence: A fencing token that increases with each claim. A worker with an older token cannot change the job.
+        lease_until: When the claim expires unless the worker renews it; None while the job is not claimed.
+        error_code: Why the job failed, as a key of `VIDEO_ERRORS`. `error_message` may add details.
+        video_uri: The video file, relative to the clips location; None until the job is completed.
+        takes: The number of videos that the same request created, including this one.
+        further: The adapters applied in addition to the target's. The total is at most `MAX_ADAPTERS`.
+        made: The result of a completed video, or of a video that failed because of what its clips show.
     """
 
     id: str
@@ -191,10 +210,10 @@ class Job:
     webhook_url: str | None = None
     takes: int = 1
     further: tuple[ScaledTarget, ...] = ()
-    made: Made | None = None
+    made: GenerationResult | None = None
 
     @property
     def adapters(self) -> tuple[ScaledTarget, ...]:
-        """All adapters of the video, the target's first; none for the base model alone."""
-        own = [ScaledTarget(self.target, self.request.lora_scale)] if self.target.identity_id else []
-        return (*own, *self.further)
+        """All adapters of the video, starting with the target's; empty if it uses only the base model."""
+        primary = [ScaledTarget(self.target, self.request.lora_scale)] if self.target.identity_id else []
+        return (*primary, *self.further)

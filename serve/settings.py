@@ -1,4 +1,4 @@
-"""How an endpoint is set up: typed, unknown keys refused; `serve run serve.app:app recipe=...` fills it."""
+"""The server's typed settings, given as in `serve run serve.app:app recipe=...`. Unknown keys are rejected."""
 
 from __future__ import annotations
 
@@ -14,78 +14,139 @@ from serve.middleware.cross_origin import check_origin
 from serve.middleware.proxy import MAX_BODY_BYTES
 
 SECRET_VARIABLE = "MAGICID_WEBHOOK_SECRET"
-API_CPUS, DISPATCHER_CPUS = 0.2, 0.1  # what their processes ask of Ray
+API_CPUS, DISPATCHER_CPUS = 0.2, 0.1  # The CPUs that each of these actors reserves in Ray.
 
 
 class ServeSettings(BaseModel):
-    """Settings of the endpoint. Locations are local paths or fsspec URLs; `data` holds what has none of its own."""
+    """The server's settings. Locations are local paths or fsspec URLs."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
-    recipe: str = Field("face-world", description="a shipped recipe or a .toml file: base model and sampling")
-    base: str = Field("", description="the base model's name in model names; empty: the recipe's name")
-    adapters: str = Field("runs/demo", description="run directory whose adapters/ are served")
-    data: str = Field("runs/serve", description="folder for the records and clips that have no location of their own")
-    database: str = Field("", description="SQLAlchemy URL; empty: SQLite in `data`")
-    clips: str = Field("", description="where videos are kept; empty: in `data`")
+    recipe: str = Field(
+        "face-world",
+        description="Name of a built-in recipe or path of a .toml file. It selects the base model and the sampling "
+        "defaults.",
+    )
+    base: str = Field("", description="Name of the base model in model names. If empty, the recipe's name is used.")
+    adapters: str = Field(
+        "runs/demo", description="Run directory (local path or fsspec URL) whose adapters are served."
+    )
+    data: str = Field(
+        "runs/serve",
+        description="Local folder for the SQLite database, the videos and the self-signed certificate, unless "
+        "`database`, `clips` or `certificate` puts them elsewhere.",
+    )
+    database: str = Field(
+        "",
+        description="SQLAlchemy URL of the database. If empty, a SQLite file in `data` is used. Use PostgreSQL for "
+        "several nodes.",
+    )
+    clips: str = Field(
+        "", description="Local path or fsspec URL for finished videos. If empty, the folder `clips` in `data` is used."
+    )
 
-    max_batch: int = Field(4, ge=1, description="Videos that one replica denoises together. The default is 1 on a GPU.")
+    max_batch: int = Field(
+        4, ge=1, description="Maximum number of videos that one replica denoises together. The default is 1 on a GPU."
+    )
     cache_bytes: int = Field(
         2 << 30,
         ge=1,
-        description="Bytes of adapters that one replica keeps in memory; those of a single video may exceed it. If not "
-        "given, it is lowered when the GPU requires it.",
+        description="Size of each replica's adapter cache, in bytes. The adapters of a single video may exceed it. If "
+        "it is not set, it is lowered when the GPU's memory requires that.",
     )
-    max_replicas: int = Field(1, ge=1)
-    min_replicas: int = Field(0, ge=0)
-    api_replicas: int = Field(1, ge=1, description="processes of the HTTP API; with two, one answers while one starts")
-    replica_cpus: float = Field(0.5, ge=0)
-    replica_gpus: float = Field(0, ge=0)
+    max_replicas: int = Field(1, ge=1, description="Maximum number of engine replicas, which generate the videos.")
+    min_replicas: int = Field(
+        0,
+        ge=0,
+        description="Number of engine replicas that keep running without work; 0 scales to zero. `magicid serve` "
+        "defaults to 1.",
+    )
+    api_replicas: int = Field(
+        1, ge=1, description="Number of HTTP API processes. With two, one serves requests while the other restarts."
+    )
+    replica_cpus: float = Field(0.5, ge=0, description="Number of CPUs that each engine replica reserves in Ray.")
+    replica_gpus: float = Field(
+        0,
+        ge=0,
+        description="Number of GPUs that each engine replica reserves in Ray. A fraction shares a GPU between "
+        "replicas; 0 generates on the CPU.",
+    )
     compiler: str = Field(
         "",
-        description="backend of torch.compile for the denoiser, such as inductor; empty: not compiled. Only `eager` "
-        "was tried. Set either this or the recipe's `backbone.compile`",
+        description="`torch.compile` backend for the transformer, such as `inductor`. If empty, it is not compiled. "
+        "Only `eager` has been tested. Set either this or the recipe's `backbone.compile`.",
     )
-    threads: int = Field(1, ge=0, description="torch threads of a replica; 0: torch's default")
-    idle_s: float = Field(300, ge=0, description="a replica without work is stopped after this")
-    drain_s: float = Field(60, gt=0, description="replicas are added until the queue would be done in this time")
-    shutdown_s: float = Field(3600, gt=0, description="a replica that stops may finish its videos for this long")
+    threads: int = Field(1, ge=0, description="Number of PyTorch CPU threads per replica; 0 keeps PyTorch's default.")
+    idle_s: float = Field(300, ge=0, description="Seconds without work after which a replica is stopped.")
+    drain_s: float = Field(
+        60,
+        gt=0,
+        description="Autoscaling target in seconds: replicas are added until the queue would be empty in this time.",
+    )
+    shutdown_s: float = Field(3600, gt=0, description="Seconds that a stopping replica has to finish its videos.")
 
-    max_queued: int = Field(1000, ge=1, description="open jobs of all tenants; above: 429")
-    max_body_bytes: int = Field(64 << 10, ge=1 << 10, le=MAX_BODY_BYTES)
-    max_frames: int = Field(0, ge=0, description="0: the recipe's")
-    max_steps: int = Field(100, ge=1)
-    lease_s: float = Field(30, gt=0, description="a replica that is silent for this long has lost its jobs")
-    max_attempts: int = Field(5, ge=1)
-    dedupe_s: float = Field(
-        60, ge=0, description="a POST that says it is a retry is the equal one before, if so recent"
+    max_queued: int = Field(
+        1000,
+        ge=1,
+        description="Maximum number of queued and running videos of all tenants together. Further requests return 429.",
     )
-    retention_s: float = Field(7 * 24 * 3600, gt=0, description="a finished video is kept for this long")
+    max_body_bytes: int = Field(
+        64 << 10, ge=1 << 10, le=MAX_BODY_BYTES, description="Maximum size of a request body, in bytes."
+    )
+    max_frames: int = Field(
+        0, ge=0, description="Maximum number of frames that a request may ask for; 0 uses the recipe's frame count."
+    )
+    max_steps: int = Field(100, ge=1, description="Maximum number of denoising steps that a request may ask for.")
+    lease_s: float = Field(
+        30, gt=0, description="Seconds without a heartbeat after which a replica's videos return to the queue."
+    )
+    max_attempts: int = Field(
+        5, ge=1, description="Number of interrupted attempts after which a video fails with `attempts_exhausted`."
+    )
+    dedupe_s: float = Field(
+        60,
+        ge=0,
+        description="Deduplication window in seconds. A POST that is marked as a retry returns the video of an "
+        "identical POST from within this time instead of creating another.",
+    )
+    retention_s: float = Field(7 * 24 * 3600, gt=0, description="Seconds that a finished video is kept.")
     allowed_origins: str = Field(
         "",
-        description="sites whose pages may call the endpoint, such as https://app.example.com, with commas between; "
-        "empty: its own page only",
+        description="Comma-separated origins that may call the API from a browser (CORS), such as "
+        "`https://app.example.com`. If empty, only the server's own page may.",
     )
     public_url: str = Field(
         "",
         pattern=r"^(https?://[^\s/?#]+[^\s?#]*)?$",
-        description="the endpoint's address for clients, for the links it gives; empty: the one that a request names",
+        description="Base URL of the server as clients reach it, used in download links. If empty, the address of the "
+        "request is used.",
     )
-    webhook_secret: str = Field("", description="signs webhooks; empty: webhook_url is refused", repr=False)
+    webhook_secret: str = Field(
+        "",
+        description="Secret that signs webhooks: at least 24 bytes in base64, optionally prefixed with `whsec_`. "
+        f"Defaults to `${SECRET_VARIABLE}`. Without a secret, requests with `webhook_url` are rejected.",
+        repr=False,
+    )
     webhooks_to_this_machine_for_development: bool = Field(
-        False, description="webhooks may also go to 127.0.0.1 and ::1, to try them; never where others have keys"
+        False,
+        description="Allow webhooks to loopback addresses (127.0.0.1 and ::1) for local testing. Never enable this on "
+        "a server to which other people have API keys.",
     )
     certificate: str = Field(
-        "", description="PEM file with the chain that signs provenance; empty: self-made in `data`"
+        "",
+        description="PEM file with the certificate chain that signs the videos' provenance metadata. If empty, a "
+        "self-signed certificate is created in `data`.",
     )
-    private_key: str = Field("", description="PEM file of its key")
-    log_level: Literal["DEBUG", "INFO", "WARNING", "ERROR"] = "INFO"
-    log_prompts: bool = Field(False, description="write prompts to the logs")
+    private_key: str = Field("", description="PEM file with the private key of `certificate`.")
+    log_level: Literal["DEBUG", "INFO", "WARNING", "ERROR"] = Field(
+        "INFO", description="Lowest level of the messages that the server logs."
+    )
+    log_prompts: bool = Field(False, description="Include prompts in the logs.")
 
     @model_validator(mode="before")
     @classmethod
     def _one_video_per_gpu(cls, values: Any) -> Any:
-        """A single clip of a real model keeps a GPU busy, so a batch would only take more memory."""
+        """Default `max_batch` to 1 on a GPU: one clip of a real model saturates it, so batching only costs memory."""
         with suppress(AttributeError, TypeError, ValueError):  # the field's own validation reports these
             if float(values.get("replica_gpus", 0)):
                 return {"max_batch": 1, **values}
@@ -98,27 +159,27 @@ class ServeSettings(BaseModel):
 
     @field_validator("min_replicas")
     @classmethod
-    def _check_replicas(cls, value: int, given: ValidationInfo) -> int:
-        if value > given.data.get("max_replicas", value):
-            raise ValueError(f"{value} are more than max_replicas={given.data['max_replicas']}: raise that too")
+    def _check_replicas(cls, value: int, info: ValidationInfo) -> int:
+        if value > info.data.get("max_replicas", value):
+            raise ValueError(f"{value} is more than max_replicas={info.data['max_replicas']}: raise that too")
         return value
 
     @property
     def database_url(self) -> str:
-        """The database, with its default."""
+        """The `database` setting, or the URL of the default SQLite file in `data`."""
         return self.database or f"sqlite:///{Path(self.data).absolute() / 'records.sqlite'}"
 
     @property
     def clips_location(self) -> str:
-        """Where videos are kept, with its default."""
+        """The `clips` setting, or the default folder in `data`."""
         return self.clips or f"{self.data.rstrip('/')}/clips"
 
 
 def load(values: dict[str, Any]) -> ServeSettings:
-    """Settings from strings or values; without a webhook secret among them, $MAGICID_WEBHOOK_SECRET is taken.
+    """Validate settings given as strings or typed values. `webhook_secret` defaults to $MAGICID_WEBHOOK_SECRET.
 
     Raises:
-        RecipeError: naming the key.
+        RecipeError: A setting is unknown or invalid. The message names its key.
     """
     if secret := os.environ.get(SECRET_VARIABLE):
         values = {"webhook_secret": secret, **values}

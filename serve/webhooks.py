@@ -75,7 +75,7 @@ def is_public(address: Address) -> bool:
     return address.is_global and not (address.is_multicast or address.is_reserved)
 
 
-def policy_of(settings: ServeSettings) -> AddressPolicy:
+def address_policy(settings: ServeSettings) -> AddressPolicy:
     """Where an endpoint's webhooks may go: to public addresses, and to this machine where a developer says so."""
     here = settings.webhooks_to_this_machine_for_development
     return lambda address: is_public(address) or (here and address.is_loopback)

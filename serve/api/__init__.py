@@ -19,8 +19,8 @@ from serve.api.models import CreateVideo, ErrorBody, Health, Ready
 from serve.metrics import queue_metrics
 from serve.middleware import body_bounds, cross_origin
 from serve.middleware.body_bounds import BodyBounds
+from serve.readiness import DATABASE, FAILURE_DESCRIPTIONS
 from serve.settings import ServeSettings
-from serve.troubles import DATABASE, MEANING
 
 __all__ = ["Parts", "create_api"]
 
@@ -69,9 +69,9 @@ def _health(request: Request) -> Health:
 def _ready(request: Request) -> Ready:
     """Whether videos are taken and made now. Raises ApiError (503): why they are not."""
     context: Context = request.app.state.context
-    troubles, replicas = context.parts.troubles.now(), context.parts.engine().alive
+    troubles, replicas = context.parts.readiness.failures(), context.parts.engine().alive
     for trouble in troubles:
-        raise errors.ApiError(503, trouble, MEANING[trouble], retry_after_s=_START_S)
+        raise errors.ApiError(503, trouble, FAILURE_DESCRIPTIONS[trouble], retry_after_s=_START_S)
     work = context.parts.jobs.open_work()
     waiting = work.queued + work.in_progress
     if replicas:
@@ -85,7 +85,7 @@ def _ready(request: Request) -> Ready:
 def _metrics(request: Request) -> Response:
     """The queue, the replicas and what is in the way, in Prometheus' text format."""
     parts = request.app.state.context.parts
-    troubles = parts.troubles.now()
+    troubles = parts.readiness.failures()
     work = None if DATABASE in troubles else parts.jobs.open_work()
     return Response(queue_metrics(work, parts.engine().alive, troubles), media_type=_METRICS)
 

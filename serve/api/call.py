@@ -20,13 +20,13 @@ from serve.api.links import Links
 from serve.api.models import Video
 from serve.catalog import Catalog
 from serve.clips import Clips
+from serve.readiness import EngineStatus, ReadinessChecks
 from serve.records.audit import AuditLog
 from serve.records.jobs import JobStore
 from serve.records.tenants import Tenant, TenantStore
 from serve.records.usage import TenantUsage
 from serve.schema import COMPLETED, QUEUED, Job
 from serve.settings import ServeSettings
-from serve.troubles import Engine, Troubles
 
 VideoId = Annotated[str, Path(description="`id` of a video")]
 
@@ -40,7 +40,7 @@ class Parts:
         links: makes links to videos' content.
         usage: what a tenant (None: all) has had from one day to another.
         engine: tells of the engine's replicas.
-        troubles: tells what is in the way of videos.
+        readiness: tells what is in the way of videos.
     """
 
     jobs: JobStore
@@ -51,8 +51,8 @@ class Parts:
     signer: Signer
     links: Links
     usage: Callable[[date, date, str | None], list[TenantUsage]]
-    engine: Callable[[], Engine]
-    troubles: Troubles
+    engine: Callable[[], EngineStatus]
+    readiness: ReadinessChecks
 
 
 class Context:
@@ -104,7 +104,7 @@ class Call:
         if job.status == COMPLETED:
             link = f"{self.address}/v1/videos/{job.id}/content?{self.context.parts.links.query(job.id, self.tenant)}"
         tenant = job.tenant if self.tenant.admin else None
-        takes = self.jobs.takes_beside(job)
+        takes = self.jobs.sibling_takes(job)
         return Video.of(job, queue_position, other_takes=takes, content_url=link, tenant=tenant)
 
     def note(self, action: str, subject: str, connection: sa.Connection | None = None, /, **detail: Any) -> None:
@@ -132,7 +132,7 @@ def count(request: Request, tenant: Tenant) -> None:
     """Note whose request this is, and count it against their rate. Raises ApiError (429)."""
     context: Context = request.app.state.context
     request.state.tenant = tenant.name
-    wait_s = context.parts.tenants.take(tenant)
+    wait_s = context.parts.tenants.count_request(tenant)
     most, left = tenant.requests_per_minute, context.parts.tenants.remaining(tenant)
     request.state.headers = {  # as the `openai` client's own service tells them
         "x-ratelimit-limit-requests": f"{most}",

@@ -33,7 +33,7 @@ def find(
     parts = context.parts
     try:
         job = parts.jobs.get(video_id, None)
-        holder = parts.links.holder(job.id, expires, signature, parts.tenants.who_see(job.tenant))
+        holder = parts.links.holder(job.id, expires, signature, parts.tenants.viewers_of(job.tenant))
     except NotFound:  # answered as a wrong signature is: a link tells nothing of what is there
         holder = None
     if holder is None:

@@ -19,9 +19,9 @@ from starlette.responses import JSONResponse
 from magicid.errors import StorageError
 from serve.api.lora import FORMS
 from serve.catalog import Refused, UnknownModel
-from serve.database import AWAY
+from serve.database import UNAVAILABLE_ERRORS
 from serve.logs import describe
-from serve.records.job_limits import NoRoom
+from serve.records.job_limits import CapacityError
 from serve.records.jobs import NotFound
 
 _log = logging.getLogger("magicid.serve")
@@ -79,13 +79,13 @@ def from_exception(error: BaseException) -> ApiError:
             return ApiError(404, "model_not_found", str(error), param="model")
         case Refused():
             return ApiError(403, "not_consented", str(error), param="model")
-        case NoRoom():
+        case CapacityError():
             return ApiError(429, error.code, str(error), retry_after_s=error.retry_after_s)
         case RequestValidationError():
             return field_error(error.errors()[0])
         case HTTPException():
             return _http(error)
-        case _ if isinstance(error, (StorageError, *AWAY)):
+        case _ if isinstance(error, (StorageError, *UNAVAILABLE_ERRORS)):
             return ApiError(503, "unavailable", "storage cannot be reached: try again", retry_after_s=_BUSY_RETRY_S)
         case _:
             return ApiError(500, "internal_error", "the endpoint failed; its log has the reason under this request id")
@@ -104,7 +104,7 @@ def install(app: FastAPI) -> None:
     async def answer(request: Request, error: Exception) -> JSONResponse:
         return from_exception(error).response()
 
-    for kind in (ApiError, NotFound, UnknownModel, Refused, NoRoom, RequestValidationError, HTTPException):
+    for kind in (ApiError, NotFound, UnknownModel, Refused, CapacityError, RequestValidationError, HTTPException):
         app.add_exception_handler(kind, answer)
 
 

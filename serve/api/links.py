@@ -44,7 +44,7 @@ class Links:
         return None
 
     def _signature(self, video_id: str, tenant: Tenant, expires: int) -> str:
-        about = f"{video_id} {expires} ".encode() + tenant.seal  # another key of the same tenant has another seal
+        about = f"{video_id} {expires} ".encode() + tenant.key_hash  # another key of the same tenant has another seal
         return hmac.new(self._secret, about, hashlib.sha256).hexdigest()
 
     @cached_property

@@ -39,7 +39,7 @@ from serve.api.prompt_tags import read_tags, without_tags
 from serve.api.texts import Name
 from serve.clips import remove_all
 from serve.schema import OPEN, Job, ScaledTarget, VideoRequest
-from serve.webhooks import check_url, policy_of
+from serve.webhooks import address_policy, check_url
 
 _log = logging.getLogger("magicid.serve")
 _POLL_MS, _POLL_MS_PER_PLACE, _POLL_MS_MOST = 1000, 100, 10_000  # who is far back in the queue need not ask often
@@ -146,7 +146,7 @@ def measure_prompt(call: Authorized, body: Prompt) -> PromptLength:
 @router.get("/v1/videos/{video_id}", response_model=Video)
 def retrieve_video(call: Authorized, video_id: VideoId) -> Response:
     """One video. While it is open, `openai-poll-after-ms` says when to ask again."""
-    return _answer(call.video(*call.jobs.look(video_id, call.scope)))
+    return _answer(call.video(*call.jobs.get_with_position(video_id, call.scope)))
 
 
 @router.post("/v1/videos/{video_id}/cancel", response_model=Video)
@@ -256,7 +256,7 @@ def _check_webhook(call: Call, url: str | None) -> None:
     if not call.context.settings.webhook_secret:
         raise ApiError(400, "invalid_value", "webhook_url: webhooks are not set up here", param="webhook_url")
     try:
-        check_url(url, policy=policy_of(call.context.settings))
+        check_url(url, policy=address_policy(call.context.settings))
     except MagicIDError as error:
         raise ApiError(400, "invalid_value", f"webhook_url: {error}", param="webhook_url") from None
 

@@ -15,7 +15,7 @@ import sqlalchemy as sa
 from pydantic import BaseModel, Field, TypeAdapter
 
 from serve.database import jobs, usage
-from serve.records.job_limits import NoRoom, room_in_s
+from serve.records.job_limits import CapacityError, room_in_s
 from serve.schema import OPEN, VideoRequest
 
 _REQUEST = TypeAdapter(VideoRequest)
@@ -31,7 +31,7 @@ class TenantBudget(BaseModel):
     renewed_on: date = Field(description="The first day of the next month, in UTC.")
 
 
-class BudgetSpent(NoRoom):
+class BudgetSpent(CapacityError):
     """The requested videos do not fit into the tenant's budget."""
 
     code = "budget_spent"

@@ -11,7 +11,7 @@ from serve.schema import OPEN
 _RECENT = 16  # ends that tell how fast the queue moves
 
 
-class NoRoom(MagicIDError):
+class CapacityError(MagicIDError):
     """No more videos for now.
 
     Attributes:
@@ -26,13 +26,13 @@ class NoRoom(MagicIDError):
         self.retry_after_s = retry_after_s
 
 
-class QueueFull(NoRoom):
+class QueueFull(CapacityError):
     """All tenants together have too many open videos."""
 
     code = "queue_full"
 
 
-class QuotaExceeded(NoRoom):
+class QuotaExceeded(CapacityError):
     """This tenant has too many open videos."""
 
     code = "quota_exceeded"

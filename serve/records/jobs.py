@@ -44,8 +44,8 @@ from serve.schema import (
     IN_PROGRESS,
     OPEN,
     QUEUED,
+    GenerationResult,
     Job,
-    Made,
     ScaledTarget,
     Target,
     VideoRequest,
@@ -133,7 +133,7 @@ class JobStore:
             dedupe_key: what makes two calls of a tenant the same call.
             dedupe_s: how far back to look for the last one, among those that have not failed; 0 for a call that is no
                 repeated one; `math.inf` for a key that the client chose, which means one job for as long as it is kept.
-            others: further videos of this call: all are made or none. `takes_beside` finds them.
+            others: further videos of this call: all are made or none. `sibling_takes` finds them.
             further: adapters of each of them beside the target's.
             limit: open jobs that this tenant may have.
             gpu_seconds_per_month: this tenant's budget.
@@ -143,7 +143,7 @@ class JobStore:
             The job, the first of its takes, and whether it is new.
 
         Raises:
-            NoRoom: too many open jobs, or the budget is spent; a repeated call is answered all the same.
+            CapacityError: too many open jobs, or the budget is spent; a repeated call is answered all the same.
         """
         with self._database.session() as connection:
             self._database.exclusively(connection, "create")
@@ -191,7 +191,7 @@ class JobStore:
                 note(connection, made[-1])
             return made[0], True
 
-    def takes_beside(self, job: Job) -> Sequence[str]:
+    def sibling_takes(self, job: Job) -> Sequence[str]:
         """Ids of the other videos that the same call made, in their order; those that are deleted are left out."""
         if job.takes == 1:
             return []
@@ -200,9 +200,9 @@ class JobStore:
 
     def get(self, job_id: str, tenant: str | None) -> Job:
         """One record; tenant None looks at all tenants'. Raises NotFound."""
-        return self.look(job_id, tenant)[0]
+        return self.get_with_position(job_id, tenant)[0]
 
-    def look(self, job_id: str, tenant: str | None) -> tuple[Job, int | None]:
+    def get_with_position(self, job_id: str, tenant: str | None) -> tuple[Job, int | None]:
         """`get` and `queue_position` at one moment, by one statement. Raises NotFound."""
         asked = {"job_id": job_id, "of_tenant": tenant}
         with self._database.reading() as connection:
@@ -313,7 +313,7 @@ class JobStore:
         *,
         video_uri: str,
         video_sha256: str,
-        made: Made | None = None,
+        made: GenerationResult | None = None,
         gpu_seconds: float = 0.0,
     ) -> bool:
         """End a job with its video. False: the claim is old or the job was cancelled, and the video is not wanted.
@@ -324,7 +324,9 @@ class JobStore:
         values = {"progress": 100, "video_uri": video_uri, "video_sha256": video_sha256}
         return self._end_held(job_id, fence, gpu_seconds, COMPLETED, made, **values) == COMPLETED
 
-    def fail(self, job_id: str, fence: int, code: str, *, made: Made | None = None, gpu_seconds: float = 0.0) -> bool:
+    def fail(
+        self, job_id: str, fence: int, code: str, *, made: GenerationResult | None = None, gpu_seconds: float = 0.0
+    ) -> bool:
         """End a job without a video; one that was to be cancelled ends as such. False: the claim is old.
 
         Args:
@@ -489,7 +491,7 @@ class JobStore:
         return self._end(connection, row, FAILED) if row["status"] == QUEUED else row
 
     def _end_held(
-        self, job_id: str, fence: int, gpu_seconds: float, status: str, made: Made | None, **values: Any
+        self, job_id: str, fence: int, gpu_seconds: float, status: str, made: GenerationResult | None, **values: Any
     ) -> str | None:
         """End a job for its worker, and note what it took; returns how it ended, None where the claim is old."""
         with self._database.session() as connection:

@@ -20,7 +20,7 @@ from serve.records import budget, keys
 from serve.records.audit import AuditLog
 from serve.records.budget import TenantBudget
 
-EVERYBODY = "*"  # the owner of adapters that every tenant may use, such as styles
+ALL_TENANTS = "*"  # the owner of adapters that every tenant may use, such as styles
 _SHORTEST_KEY = 32
 _KEYS_RETIRED = {"keys_retired": True}  # marks the audit entries of versions that record retired keys
 BELIEVED_S = 1.0  # what a process knows of a key; a removed one works this long in others than the remover's
@@ -48,7 +48,7 @@ class Tenant:
         max_open: videos that may wait or run at once.
         grants: ids of others' identities that this tenant may use.
         gpu_seconds_per_month: of finished videos and failed ones; infinity: no bound.
-        seal: changes with the tenant's key, which cannot be told from it.
+        key_hash: changes with the tenant's key, which cannot be told from it.
     """
 
     name: str
@@ -58,7 +58,7 @@ class Tenant:
     requests_per_minute: int
     grants: frozenset[str]
     gpu_seconds_per_month: float = math.inf
-    seal: bytes = field(default=b"", repr=False, compare=False)
+    key_hash: bytes = field(default=b"", repr=False, compare=False)
 
 
 @dataclass(frozen=True)
@@ -79,7 +79,7 @@ class Revocations:
 def may_use(tenant: Tenant, identity_id: str, owner: str | None) -> bool:
     """Whether a tenant may make videos of an identity."""
     granted = ids.known_as(identity_id, tenant.grants) in tenant.grants
-    return tenant.admin or owner in (tenant.name, EVERYBODY) or granted
+    return tenant.admin or owner in (tenant.name, ALL_TENANTS) or granted
 
 
 class TenantStore:
@@ -117,7 +117,7 @@ class TenantStore:
         Raises:
             TenantError: the name is taken, or a value cannot be.
         """
-        if not name or name == EVERYBODY or not name.isprintable():
+        if not name or name == ALL_TENANTS or not name.isprintable():
             raise TenantError(f"{name!r} cannot be a tenant's name", "use a few printable characters")
         limits = _checked(
             name,
@@ -297,7 +297,7 @@ class TenantStore:
             rows = connection.execute(sa.select(tenants).order_by(tenants.c.name)).mappings().all()
             return [_tenant(row, _granted(connection, row["name"])) for row in rows]
 
-    def who_see(self, name: str) -> Sequence[Tenant]:
+    def viewers_of(self, name: str) -> Sequence[Tenant]:
         """Those who see a tenant's videos, once for each of their keys: it, if it is still there, and admins."""
         query = sa.select(_BY_KEY).where(sa.or_(_BY_KEY.c.name == name, _BY_KEY.c.admin))
         with self._database.reading() as connection:
@@ -313,7 +313,7 @@ class TenantStore:
         with self._database.reading() as connection:
             return [budget.look(connection, *row, self._clock()) for row in connection.execute(query).all()]
 
-    def take(self, tenant: Tenant) -> float:
+    def count_request(self, tenant: Tenant) -> float:
         """Count one request of a tenant against its rate, over all the endpoint's processes.
 
         The bucket in the database is charged for a second's worth at a time, so that not every poll writes there.

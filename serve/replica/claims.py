@@ -24,7 +24,7 @@ from serve.replica.gpu_time import GpuTime
 from serve.replica.job_adapters import JobAdapters
 from serve.replica.likeness import SteeringTargets
 from serve.replica.sampler import BatchSampler
-from serve.schema import CANCELLED, Job, Made, VideoRequest
+from serve.schema import CANCELLED, GenerationResult, Job, VideoRequest
 
 if TYPE_CHECKING:
     from magicid.clips.steering import Steering
@@ -69,7 +69,7 @@ class Claim:
     started: float = field(default_factory=time.monotonic)
     percent: int = 0
     candidates: int = 0
-    best: tuple[np.ndarray, Made] | None = None
+    best: tuple[np.ndarray, GenerationResult] | None = None
 
     @property
     def next_request(self) -> VideoRequest:
@@ -161,7 +161,7 @@ class Claims:
             except OUTAGE as error:  # the database may be back before the leases lapse
                 _log.warning("leases could not be renewed: %s", type(error).__name__, extra={"error": describe(error)})
 
-    def fail(self, claim: Claim, code: str, error: Exception, made: Made | None = None) -> None:
+    def fail(self, claim: Claim, code: str, error: Exception, made: GenerationResult | None = None) -> None:
         """Fail the job permanently. The client sees only the code, because the error's text may name folders."""
         _log.warning("job %s failed: %s", claim.job.id, code, extra=claim.log_context(error) | {"code": code})
         try:

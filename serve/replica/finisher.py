@@ -24,7 +24,7 @@ from serve.replica.gpu_time import GpuTime
 from serve.replica.job_adapters import JobAdapters
 from serve.replica.optional_model import OptionalModel
 from serve.replica.sampler import BatchSampler
-from serve.schema import COMPLETED, LIKENESS_UNKNOWN, NOT_VERIFIED, PEOPLE_NOT_FOUND, Job, Likeness, Made
+from serve.schema import COMPLETED, LIKENESS_UNKNOWN, NOT_VERIFIED, PEOPLE_NOT_FOUND, GenerationResult, Job, Likeness
 
 if TYPE_CHECKING:
     from serve.replica.clip_writer import ClipWriter
@@ -92,7 +92,7 @@ class Finisher:
         elif claim.best is not None or (lacks_people and not claim.has_enough_candidates):
             return True
         else:
-            made = Made(claim.job.request.seed, claim.candidates, ()) if claim.candidates else None
+            made = GenerationResult(claim.job.request.seed, claim.candidates, ()) if claim.candidates else None
             self._claims.fail(claim, PEOPLE_NOT_FOUND if lacks_people else _GENERATION_FAILED, error, made)
         return False
 
@@ -145,7 +145,7 @@ class Finisher:
         """Rate the newest candidate and compare it with the best one so far. Raises as `_rate`."""
         seed = claim.job.request.candidate(claim.candidates - 1).seed
         status, steered = claim.steering_targets.outcome(claim.steering)
-        made = Made(seed, claim.candidates, self._rate(claim, frames), status, steered)
+        made = GenerationResult(seed, claim.candidates, self._rate(claim, frames), status, steered)
         if claim.best is None or (made.likeness or 0) > (claim.best[1].likeness or 0):
             claim.best = (frames, made)
 
@@ -191,7 +191,7 @@ class Finisher:
         else:
             self._claims.close(claim, COMPLETED if self._store(claim.job, frames, made) else LOST)
 
-    def _store(self, job: Job, frames: np.ndarray, made: Made) -> bool:
+    def _store(self, job: Job, frames: np.ndarray, made: GenerationResult) -> bool:
         """Write the clip and then complete the job. Return False if it was deleted, cancelled or reassigned."""
         uri, digest = self._clips.write(job, frames)
         self._gpu_time.save()  # a client that sees the completed video also sees its usage

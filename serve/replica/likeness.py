@@ -51,7 +51,7 @@ class SteeringTargets:
         return iter(self.embeddings.values())
 
     def outcome(self, steering: Steering | None) -> tuple[SteeringStatus, tuple[int, ...]]:
-        """Return `Made.steering` and `Made.steered` of a finished clip, from the object that steered it."""
+        """Return the steering status and the steered adapters of a clip, from the object that steered it."""
         if steering is None:
             return self.skipped, ()
         moved = tuple(adapter for person, adapter in enumerate(self.embeddings) if person in steering.moved_toward)

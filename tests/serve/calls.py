@@ -33,7 +33,7 @@ def post(client: httpx.Client, **fields: Any) -> dict[str, Any]:
     return dict(answer.json())
 
 
-def finished(endpoint: Endpoint, client: httpx.Client, **fields: Any) -> Job:
+def finished_job(endpoint: Endpoint, client: httpx.Client, **fields: Any) -> Job:
     video = post(client, **fields)
     job = endpoint.finish(endpoint.claim())
     assert job.id == video["id"]

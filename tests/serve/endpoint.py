@@ -28,13 +28,13 @@ from serve.api.links import Links
 from serve.catalog import Catalog
 from serve.database import Database
 from serve.parts import open_signer
+from serve.readiness import EngineStatus, ReadinessChecks
 from serve.records import usage
 from serve.records.audit import AuditLog
 from serve.records.jobs import JobStore
 from serve.records.tenants import TenantStore
-from serve.schema import Job, Made
+from serve.schema import GenerationResult, Job
 from serve.settings import ServeSettings
-from serve.troubles import Engine, Troubles
 
 BASE = "face-world"
 BASE_SHA256 = "b" * 64
@@ -48,7 +48,7 @@ def publish(run: str, identity_id: str, owner: str, value: float = 1.0) -> Adapt
     return adapters.publish(run, identity_id, adapters.to_bytes(tensors, 1, 1.0), manifest)
 
 
-def train(run: str, name: str, photos: Iterable[np.ndarray] = ()) -> None:
+def store_identity(run: str, name: str, photos: Iterable[np.ndarray] = ()) -> None:
     """What a run keeps of a person: photos (H, W, 3) and a record."""
     uris = []
     for number, pixels in enumerate(photos):
@@ -93,7 +93,7 @@ class Endpoint:
         self.catalog = Catalog(self.run, BASE, BASE_SHA256, refresh_s=0)
         self.keys = {name: self.tenants.add(name) for name in ("team-a", "team-b")}
         self.keys["root"] = self.tenants.add("root", admin=True)
-        self.engine = Engine(1)
+        self.engine = EngineStatus(1)
         self.signer, self.links = open_signer(self.settings), Links(self.database)
         parts = Parts(
             jobs=self.jobs,
@@ -105,7 +105,7 @@ class Endpoint:
             links=self.links,
             usage=functools.partial(usage.read, self.database),
             engine=lambda: self.engine,
-            troubles=Troubles(self.database, self.settings.clips_location, lambda: self.engine),
+            readiness=ReadinessChecks(self.database, self.settings.clips_location, lambda: self.engine),
         )
         self.app = create_api(self.settings, parts)
 
@@ -119,7 +119,7 @@ class Endpoint:
         assert job is not None
         return job
 
-    def finish(self, job: Job, made: Made | None = None) -> Job:
+    def finish(self, job: Job, made: GenerationResult | None = None) -> Job:
         """Write a clip for a claimed job and complete it."""
         uri = f"{job.id[-2:]}/{job.id}-{job.fence}.mp4"
         claim = Claim(BASE, BASE_SHA256, job.target.version, "2030-01-01T00:00:00+00:00")

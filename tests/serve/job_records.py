@@ -29,7 +29,7 @@ def open_store(database: Database, clock: Callable[[], float] | None = None, *, 
     return JobStore(database, lease_s=30, max_attempts=3, retention_s=600, max_queued=max_queued, clock=clock)
 
 
-def make(
+def make_job(
     store: JobStore, tenant: str = "t", *, steps: int = 10, candidates: int = 1, target: Target = ADA, **options: Any
 ) -> Job:
     options = {"request_id": "r", "dedupe_key": os.urandom(8).hex(), "dedupe_s": 60.0} | options

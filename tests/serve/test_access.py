@@ -7,7 +7,7 @@ from pathlib import Path
 import httpx
 
 from magicid import storage
-from tests.serve.calls import as_tenant, error_of, finished, post
+from tests.serve.calls import as_tenant, error_of, finished_job, post
 from tests.serve.endpoint import BASE, Endpoint, Server
 
 
@@ -25,7 +25,7 @@ def test_without_a_key_nothing_is_told(endpoint: Endpoint, server: Server) -> No
 def test_anothers_video_is_answered_exactly_as_one_that_is_not(
     endpoint: Endpoint, client: httpx.Client, server: Server
 ) -> None:
-    job = finished(endpoint, client, model=f"{BASE}:ada")
+    job = finished_job(endpoint, client, model=f"{BASE}:ada")
     with as_tenant(server, endpoint, "team-b") as other, as_tenant(server, endpoint, "root") as admin:
         for method, suffix in (("GET", ""), ("GET", "/content"), ("POST", "/cancel"), ("DELETE", "")):
             answers = [other.request(method, f"/v1/videos/{name}{suffix}") for name in (job.id, "video_0", "a%00b")]

@@ -15,7 +15,7 @@ from serve.database import audit
 from serve.parts import open_database, open_jobs, open_tenants
 from serve.records.tenants import Tenant
 from serve.settings import ServeSettings
-from tests.serve.job_records import claim, make
+from tests.serve.job_records import claim, make_job
 
 
 def test_a_tenant_is_added_used_granted_and_removed(tmp_path: Path) -> None:
@@ -77,7 +77,7 @@ def test_who_removes_a_tenant_says_what_becomes_of_its_queue(tmp_path: Path, mon
     def left(*arguments: str, **options: Any) -> tuple[int, str]:
         """Exit code of a removal, and what its tenant's two videos are then: one had begun, one waits."""
         run(app, ["add", "team-a", setting])
-        running, waiting = make(jobs, "team-a"), make(jobs, "team-a")
+        running, waiting = make_job(jobs, "team-a"), make_job(jobs, "team-a")
         claim(jobs)
         done = run(app, ["remove", "team-a", setting, *arguments], **options)
         found = [jobs.get(job.id, None) for job in (running, waiting)]
@@ -96,7 +96,7 @@ def test_a_queue_that_was_left_can_be_cancelled_later(tmp_path: Path) -> None:
     setting, run = f"data={tmp_path}", CliRunner().invoke
     jobs = open_jobs(ServeSettings(data=str(tmp_path)))
     run(app, ["add", "team-a", setting])
-    waiting = make(jobs, "team-a")
+    waiting = make_job(jobs, "team-a")
     left = run(app, ["remove", "team-a", setting])
     assert "1 videos of team-a are still made; `remove team-a --queue cancel` stops them" in left.stderr
     assert run(app, ["remove", "team-a", setting, "--queue", "cancel"]).exit_code == 0

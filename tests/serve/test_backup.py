@@ -18,7 +18,7 @@ from magicid.operations import erasure
 from magicid.people import consent, permission
 from serve.database import Database
 from serve.records.tenants import TenantStore
-from tests.serve.job_records import make, open_store
+from tests.serve.job_records import make_job, open_store
 
 RUNBOOK = Path(__file__).parents[2] / "docs" / "runbook.md"
 
@@ -40,7 +40,7 @@ def filled(url: str) -> str:
     database = Database(url)
     database.migrate()
     key = TenantStore(database).add("team-a", grants=["ada"])
-    make(open_store(database), "team-a")
+    make_job(open_store(database), "team-a")
     database.close()
     return key
 

@@ -13,10 +13,10 @@ from serve.records import usage
 from serve.records.budget import BudgetSpent
 from serve.records.jobs import JobStore
 from serve.records.tenants import TenantStore
-from serve.schema import Made
+from serve.schema import GenerationResult
 from tests.serve.calls import as_tenant, error_of, post
 from tests.serve.endpoint import Endpoint, Server
-from tests.serve.job_records import ADA, REQUEST, Clock, claim, make
+from tests.serve.job_records import ADA, REQUEST, Clock, claim, make_job
 
 NEW_YEARS_EVE = datetime(2029, 12, 31, 23, 59, 0, tzinfo=UTC).timestamp()
 
@@ -32,18 +32,18 @@ def test_a_month_holds_what_is_made_and_what_waits(database: Database, store: Jo
     tenants.add("a", gpu_seconds_per_month=100)
     tenants.add("b")
     mine = {"gpu_seconds_per_month": 100.0}
-    make(store, "a", **mine)
+    make_job(store, "a", **mine)
     finish(store, 40)
-    make(store, "b")
+    make_job(store, "b")
     finish(store, 500)  # another's
-    make(store, "a", **mine)  # probably 40 more
+    make_job(store, "a", **mine)  # probably 40 more
     (budget,) = tenants.budgets(None)
     assert (budget.tenant, budget.gpu_seconds_left, budget.renewed_on) == ("a", pytest.approx(20), date(2030, 1, 1))
     with pytest.raises(BudgetSpent, match=r"60 GPU-seconds are left this month, and your open videos") as spent:
-        make(store, "a", **mine)
+        make_job(store, "a", **mine)
     assert spent.value.retry_after_s < 60, "not until the next month: these may be cancelled, or be cheaper"
     finish(store, 10)  # it was cheaper: 50 are left, and one takes 25
-    make(store, "a", **mine)
+    make_job(store, "a", **mine)
     assert tenants.budgets("a")[0].gpu_seconds_left == pytest.approx(25)
     clock.now += 60
     assert tenants.budgets("a")[0].gpu_seconds_left == pytest.approx(75), "a new month; one video still waits"
@@ -52,18 +52,18 @@ def test_a_month_holds_what_is_made_and_what_waits(database: Database, store: Jo
 
 def test_a_small_budget_has_its_one_video_a_month(database: Database, store: JobStore, clock: Clock) -> None:
     clock.now = NEW_YEARS_EVE
-    make(store, "b")
+    make_job(store, "b")
     finish(store, 500)
     small = {"gpu_seconds_per_month": 100.0}  # less than a video takes, by everybody's mean
-    make(store, "a", **small)
+    make_job(store, "a", **small)
     with pytest.raises(BudgetSpent):
-        make(store, "a", **small)
+        make_job(store, "a", **small)
     finish(store, 400)
     with pytest.raises(BudgetSpent, match=r"0 of your 100 GPU-seconds .* 2030-01-01 \(UTC\)") as spent:
-        make(store, "a", **small)
+        make_job(store, "a", **small)
     assert spent.value.retry_after_s == 60
     clock.now += 60
-    make(store, "a", **small)
+    make_job(store, "a", **small)
 
 
 def fits(store, videos=1, **changes):
@@ -74,22 +74,22 @@ def fits(store, videos=1, **changes):
         first, _ = store.create("t", ADA, request, others=[request] * (videos - 1), **call)
     except BudgetSpent:
         return False
-    for job_id in (*store.takes_beside(first), first.id):
+    for job_id in (*store.sibling_takes(first), first.id):
         store.delete(job_id, None)
     return True
 
 
 def test_the_estimate_covers_all_candidates_and_the_size_of_each_clip(store):
-    make(store, candidates=4)
+    make_job(store, candidates=4)
     job = claim(store)  # two clips of 4.9 s each, so 100.2 s are left
-    store.complete(job.id, job.fence, video_uri="v", video_sha256="0", made=Made(7, 2, ()), gpu_seconds=9.8)
+    store.complete(job.id, job.fence, video_uri="v", video_sha256="0", made=GenerationResult(7, 2, ()), gpu_seconds=9.8)
     assert [fits(store, videos) for videos in (20, 21)] == [True, False]
     assert [fits(store, videos, candidates=5) for videos in (4, 5)] == [True, False]
     for size in ("steps", "frames", "height", "width"):
         assert [fits(store, videos, **{size: 2 * getattr(REQUEST, size)}) for videos in (10, 11)] == [True, False]
     assert [fits(store, steps=1000, candidates=count) for count in (1, 2)] == [True, False], "one clip may always start"
 
-    make(store, candidates=8)
+    make_job(store, candidates=8)
     assert [fits(store, videos) for videos in (12, 13)] == [True, False], "an open video reserves its candidates"
     running = claim(store)
     store.heartbeat("w", {running.id: (running.fence, 50)})
@@ -105,17 +105,17 @@ def test_usage_from_an_earlier_version_gives_an_estimate_per_clip(database, stor
 
 def test_without_any_estimate_one_post_is_open_at_a_time(store):
     assert fits(store, 4)
-    make(store)
+    make_job(store)
     assert not fits(store)
     finish(store, 1)
-    make(store)
+    make_job(store)
     assert fits(store)
 
 
 def test_gpu_time_stays_with_a_removed_tenant_when_its_name_is_reused(database, store, clock):
     tenants = TenantStore(database, clock)
     tenants.add("t")
-    make(store)
+    make_job(store)
     job = claim(store)
     tenants.remove("t")
     tenants.add("t")

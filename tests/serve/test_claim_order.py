@@ -14,7 +14,7 @@ from serve.database import Database, jobs, shares
 from serve.records.jobs import JobStore
 from serve.records.tenants import TenantStore
 from serve.schema import Job
-from tests.serve.job_records import ADA, Clock, claim, make, open_store
+from tests.serve.job_records import ADA, Clock, claim, make_job, open_store
 
 WEIGHTS = {"a": 1.0, "b": 2.0, "c": 0.7}
 STEPS = st.tuples(st.sampled_from(sorted(WEIGHTS)), st.sampled_from([4, 10, 50]))
@@ -75,7 +75,7 @@ def test_videos_are_claimed_in_the_fair_order(
             assert (job.id if (job := weighted.claim("w")) else None) == rule.next()
         else:
             tenant, steps = operation
-            rule.create(tenant, clock.now, steps, make(weighted, tenant, steps=steps).id)
+            rule.create(tenant, clock.now, steps, make_job(weighted, tenant, steps=steps).id)
     while (expected := rule.next()) is not None:
         assert claim(weighted).id == expected
     assert weighted.claim("w") is None
@@ -91,7 +91,7 @@ def test_the_place_in_the_queue_is_the_order_of_claims(
     held: list[Job] = []
     for operation in operations:
         if isinstance(operation, tuple):
-            made.append(make(weighted, operation[0], steps=operation[1]))
+            made.append(make_job(weighted, operation[0], steps=operation[1]))
         elif operation == "claim":
             held += [job] if (job := weighted.claim("w")) else []
         elif operation == "release" and held:
@@ -101,7 +101,7 @@ def test_the_place_in_the_queue_is_the_order_of_claims(
             weighted.cancel(made[len(made) // 2].id, None)
             held = [job for job in held if job.id != made[len(made) // 2].id]
     places = {job.id: weighted.queue_position(job) for job in made}
-    assert {job.id: weighted.look(job.id, job.tenant) for job in made} == {
+    assert {job.id: weighted.get_with_position(job.id, job.tenant) for job in made} == {
         job_id: (weighted.get(job_id, None), place) for job_id, place in places.items()
     }
     waiting = sorted(
@@ -116,39 +116,39 @@ def test_the_place_in_the_queue_is_the_order_of_claims(
 
 def test_busy_tenants_share_by_weight_and_an_idle_one_saves_up_nothing(weighted: JobStore) -> None:
     for _ in range(60):
-        make(weighted, "a")
-        make(weighted, "b")
+        make_job(weighted, "a")
+        make_job(weighted, "b")
     first = [claim(weighted).tenant for _ in range(30)]
     assert (first.count("a"), first.count("b")) == (10, 20)
     for _ in range(30):
-        make(weighted, "c")  # idle until now
+        make_job(weighted, "c")  # idle until now
     then = [claim(weighted).tenant for _ in range(37)]
     assert all(abs(then.count(name) - 10 * weight) <= 1 for name, weight in WEIGHTS.items())
 
 
 def test_cancelled_videos_are_not_held_against_their_tenant(weighted: JobStore, clock: Clock) -> None:
-    for job in [make(weighted, "a") for _ in range(20)]:
+    for job in [make_job(weighted, "a") for _ in range(20)]:
         weighted.cancel(job.id, "a")
-    mine = make(weighted, "a")
+    mine = make_job(weighted, "a")
     clock.now += 1
     for _ in range(5):
-        make(weighted, "b")
+        make_job(weighted, "b")
     assert claim(weighted).id == mine.id
 
 
 def test_of_equal_rights_a_resident_adapter_comes_first(store: JobStore, clock: Clock) -> None:
     made = []
     for tenant, place in (("a", "far"), ("b", "near"), ("c", "near"), ("a", "near")):
-        made.append(make(store, tenant, target=replace(ADA, location=place)).id)
+        made.append(make_job(store, tenant, target=replace(ADA, location=place)).id)
         clock.now += 1
     taken = [store.claim("w", resident={"near"}).id for _ in made]
     assert taken == [made[1], made[2], made[0], made[3]]
 
 
 def test_a_resident_adapter_passes_others_by_one_video_at_most(store: JobStore, clock: Clock) -> None:
-    far = [make(store, "a", target=replace(ADA, location="far")).id for _ in range(2)]
+    far = [make_job(store, "a", target=replace(ADA, location="far")).id for _ in range(2)]
     clock.now += 1
-    near = [make(store, "b", target=replace(ADA, location="near")).id for _ in range(3)]
+    near = [make_job(store, "b", target=replace(ADA, location="near")).id for _ in range(3)]
     # start tags: far 0, 10; near 0, 10, 20, of which a claim takes 10 off: -10, 0, 10; the lower tag where equal
     taken = [store.claim("w", resident={"near"}).id for _ in range(5)]
     assert taken == [near[0], far[0], near[1], far[1], near[2]]
@@ -158,7 +158,7 @@ def test_the_order_holds_among_thousands_of_open_videos(tmp_path: Path) -> None:
     database = Database(f"sqlite:///{tmp_path / 'records.sqlite'}")
     database.migrate()
     store = open_store(database, max_queued=10_000)
-    last = make(store)
+    last = make_job(store)
     with database.session() as connection:
         row = dict(connection.execute(sa.select(jobs)).mappings().one())
         copies = [

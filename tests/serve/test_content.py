@@ -13,12 +13,12 @@ from magicid import storage
 from magicid.adapters import provenance
 from magicid.clips.mp4 import decode_mp4
 from serve.api.models import REASONS
-from tests.serve.calls import error_of, finished, post
+from tests.serve.calls import error_of, finished_job, post
 from tests.serve.endpoint import BASE, BASE_SHA256, Endpoint
 
 
 def test_content_comes_whole_in_parts_and_as_pictures(endpoint: Endpoint, client: httpx.Client) -> None:
-    job = finished(endpoint, client, model=f"{BASE}:ada", seed=5)
+    job = finished_job(endpoint, client, model=f"{BASE}:ada", seed=5)
     data, url = storage.read_bytes(endpoint.file(job)), f"/v1/videos/{job.id}/content"
     whole = client.get(url)
     assert whole.content == data
@@ -70,7 +70,7 @@ def test_content_comes_whole_in_parts_and_as_pictures(endpoint: Endpoint, client
 
 @pytest.mark.parametrize("variant", ["video", "thumbnail", "spritesheet"])
 def test_everything_served_says_that_it_is_made_by_ai(endpoint: Endpoint, client: httpx.Client, variant: str) -> None:
-    job = finished(endpoint, client, model=f"{BASE}:ada", seed=5)
+    job = finished_job(endpoint, client, model=f"{BASE}:ada", seed=5)
     answer = client.get(f"/v1/videos/{job.id}/content", params={"variant": variant})
     found = provenance.read(answer.content)
     assert (found.state, found.ai_generated) == ("valid", True)

@@ -31,7 +31,7 @@ from serve.records.audit import AuditLog
 from serve.records.jobs import JobStore
 from serve.records.tenants import Tenant, TenantStore
 from serve.schema import VideoRequest
-from tests.serve.job_records import ADA, REQUEST, claim, make, open_store
+from tests.serve.job_records import ADA, REQUEST, claim, make_job, open_store
 from tests.serve.processes import in_processes
 
 _KEY = "a key from before that is long enough"
@@ -164,13 +164,13 @@ def test_an_old_replica_cannot_claim_a_video_with_a_field_that_it_would_ignore(d
         job, _ = store.create("t", ADA, replace(REQUEST, **{name: value}), **call)
         assert not _is_claimable_before_0008(database, job.id), name
         assert claim(store).id == job.id
-    assert _is_claimable_before_0008(database, make(store).id)
+    assert _is_claimable_before_0008(database, make_job(store).id)
 
 
 def test_the_upgrade_keeps_steered_videos_that_are_already_open_from_old_replicas(database_url: str) -> None:
     opened = _of_release(database_url, "0008")
     store = open_store(opened)
-    running, steered, plain = (make(store) for _ in range(3))
+    running, steered, plain = (make_job(store) for _ in range(3))
     assert claim(store).id == running.id
     with opened.session() as connection:  # as the last release stored them: without a fence
         request = asdict(replace(REQUEST, steering=0.4))
@@ -298,7 +298,7 @@ def test_leases_and_ends_are_reckoned_by_the_databases_clock(
     store, tenants = open_store(here), TenantStore(here)
     old = tenants.add("t")
     new = tenants.rotate("t", keep_s=600)
-    job = make(store, "t")
+    job = make_job(store, "t")
     assert claim(store).lease_until == pytest.approx(real() + 30, abs=5)
     query = Links(here).query(job.id, tenants.authenticate(new))
     monkeypatch.setattr(time, "time", lambda: real() + 7200)  # another machine, whose clock is two hours ahead
@@ -308,6 +308,6 @@ def test_leases_and_ends_are_reckoned_by_the_databases_clock(
     known = TenantStore(there)
     assert known.authenticate(old).name == "t"
     link = dict(parse_qsl(query))
-    assert Links(there).holder(job.id, int(link["expires"]), link["signature"], known.who_see("t")).name == "t"
+    assert Links(there).holder(job.id, int(link["expires"]), link["signature"], known.viewers_of("t")).name == "t"
     for each in (here, there):
         each.close()

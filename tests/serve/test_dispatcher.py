@@ -16,11 +16,11 @@ from serve import clips, dispatcher
 from serve.clips import clip_uri
 from serve.database import Database
 from serve.dispatcher import Dispatcher, nudges_wanted
+from serve.readiness import CLIPS
 from serve.records.jobs import JobStore, NotFound, TenantQueue
 from serve.schema import IN_PROGRESS, QUEUED, Job
 from serve.settings import ServeSettings
-from serve.troubles import CLIPS
-from tests.serve.job_records import Clock, make
+from tests.serve.job_records import Clock, make_job
 
 
 class Bench:
@@ -88,7 +88,7 @@ def test_calls_in_flight_are_as_many_as_wanted(bench: Bench) -> None:
         await bench.one.nudge()
         assert bench.calls == []
         for _ in range(3):
-            make(bench.jobs)
+            make_job(bench.jobs)
         for _ in range(2):  # a second round adds nothing
             await bench.one.nudge()
             await asyncio.sleep(0)
@@ -118,7 +118,7 @@ def test_calls_in_flight_are_as_many_as_wanted(bench: Bench) -> None:
 def test_after_a_restart_the_queue_has_its_replicas_at_once(tmp_path: Path) -> None:
     bench = Bench(tmp_path, max_batch=1, max_replicas=8, drain_s=600)
     for _ in range(100):
-        make(bench.jobs)
+        make_job(bench.jobs)
     bench.one.learn()
     assert bench.one.job_s == 0
     first = bench.jobs.claim("w")
@@ -141,7 +141,7 @@ def test_after_a_restart_the_queue_has_its_replicas_at_once(tmp_path: Path) -> N
 
 
 def test_no_video_is_made_that_could_not_be_stored(bench: Bench) -> None:
-    make(bench.jobs)
+    make_job(bench.jobs)
 
     async def play() -> None:
         for bench.troubles, calls in (({CLIPS}, 0), (set(), 1)):
@@ -156,7 +156,7 @@ def test_no_video_is_made_that_could_not_be_stored(bench: Bench) -> None:
 
 
 def test_a_lost_workers_video_is_queued_again(bench: Bench) -> None:
-    job = make(bench.jobs)
+    job = make_job(bench.jobs)
     bench.jobs.claim("w")
     bench.one.reclaim()
     assert bench.jobs.get(job.id, None).status == IN_PROGRESS
@@ -167,7 +167,7 @@ def test_a_lost_workers_video_is_queued_again(bench: Bench) -> None:
 
 
 def test_a_dead_workers_videos_are_queued_before_their_leases_lapse(bench: Bench) -> None:
-    jobs = [make(bench.jobs) for _ in range(4)]
+    jobs = [make_job(bench.jobs) for _ in range(4)]
     held = {worker: bench.jobs.claim(worker) for worker in ("here", "other", "elsewhere")}
     bench.alive = {"here", "other"}
     bench.one.reclaim()
@@ -202,7 +202,7 @@ def test_a_dead_workers_videos_are_queued_before_their_leases_lapse(bench: Bench
 def test_videos_past_their_time_lose_their_file_first(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     done = []
     for number in range(2):
-        make(bench.jobs)
+        make_job(bench.jobs)
         job = bench.jobs.claim("w")
         uri = f"{number}/{job.id}.mp4"
         storage.write_bytes(storage.join(bench.settings.clips_location, uri), b"clip")
@@ -231,7 +231,7 @@ def test_videos_past_their_time_lose_their_file_first(bench: Bench, monkeypatch:
 
 
 def test_clips_that_a_dead_worker_left_go_with_the_record(bench: Bench) -> None:
-    job = make(bench.jobs)
+    job = make_job(bench.jobs)
     folder = Path(bench.settings.clips_location, job.id[-2:])
     folder.mkdir(parents=True)
     bench.jobs.claim("w")
@@ -257,9 +257,9 @@ async def _until(condition: Callable[[], Any]) -> None:
 
 def test_a_chore_that_fails_ends_nothing(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dispatcher, "TIDY_S", 0.02)
-    lost = make(bench.jobs, "a")
+    lost = make_job(bench.jobs, "a")
     bench.jobs.claim("w")
-    waiting = make(bench.jobs, "b")
+    waiting = make_job(bench.jobs, "b")
 
     async def play() -> None:
         task = asyncio.ensure_future(bench.one.run())

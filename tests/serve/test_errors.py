@@ -12,7 +12,7 @@ from sqlalchemy import exc
 
 from magicid import storage
 from serve.api.errors import from_exception
-from tests.serve.calls import error_of, finished
+from tests.serve.calls import error_of, finished_job
 from tests.serve.endpoint import Endpoint
 
 
@@ -45,7 +45,7 @@ def test_a_failure_inside_tells_nothing_and_logs_no_prompt(
 
 
 def test_storage_that_is_away_is_told_as_such(endpoint: Endpoint, client: httpx.Client) -> None:
-    job = finished(endpoint, client)
+    job = finished_job(endpoint, client)
     storage.remove(endpoint.file(job))
     for variant in ("video", "thumbnail"):
         answer = client.get(f"/v1/videos/{job.id}/content", params={"variant": variant})

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import httpx
 
-from serve.troubles import Engine
+from serve.readiness import EngineStatus
 from tests.serve.calls import error_of, post
 from tests.serve.endpoint import Endpoint, Server
 
 
 def test_ready_says_whether_videos_are_made(endpoint: Endpoint, client: httpx.Client) -> None:
     assert client.get("/readyz").json() == {"status": "ready", "replicas": 1, "detail": None}
-    endpoint.engine = Engine(0)
+    endpoint.engine = EngineStatus(0)
     idle = client.get("/readyz").json()
     assert (idle["status"], idle["replicas"]) == ("ready", 0)
     assert "scaled to zero" in idle["detail"]

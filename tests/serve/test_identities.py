@@ -16,9 +16,9 @@ from magicid.runs.directory import clip_uri
 from magicid.schema import MetricRow, ScoredClip
 from serve.api import identities
 from serve.database import metadata
-from serve.schema import Likeness, Made
+from serve.schema import GenerationResult, Likeness
 from tests.report.fake_run import fill
-from tests.serve.calls import as_tenant, error_of, finished, post
+from tests.serve.calls import as_tenant, error_of, finished_job, post
 from tests.serve.endpoint import BASE, Endpoint, Server, publish
 
 
@@ -43,9 +43,9 @@ def test_a_deleted_person_leaves_nothing(tmp_path: Path) -> None:
         assert error_of(guest.delete("/v1/identities/..%2Fada"), 404)["code"] == "not_found"
         endpoint.tenants.grant("team-b", "ada")
         assert error_of(guest.delete("/v1/identities/ada"), 403)["code"] == "not_the_owner"
-        done = finished(endpoint, owner, model=f"{BASE}:ada")
-        theirs = finished(endpoint, guest, model=f"{BASE}:ada")
-        other = finished(endpoint, guest, model=f"{BASE}:bruno")
+        done = finished_job(endpoint, owner, model=f"{BASE}:ada")
+        theirs = finished_job(endpoint, guest, model=f"{BASE}:ada")
+        other = finished_job(endpoint, guest, model=f"{BASE}:bruno")
         running, waiting = (post(owner, model=f"{BASE}:ada", seed=seed)["id"] for seed in (8, 9))
         job = endpoint.claim()
         assert job.id == running
@@ -117,7 +117,7 @@ def test_an_admin_removes_a_person_of_whom_only_records_tell(tmp_path: Path) -> 
     endpoint = Endpoint(tmp_path)
     with Server(endpoint.app) as server:
         with as_tenant(server, endpoint, "team-a") as owner:
-            job = finished(endpoint, owner, model=f"{BASE}:ada")
+            job = finished_job(endpoint, owner, model=f"{BASE}:ada")
         for manifest in (tmp_path / "run" / "adapters" / "ada").glob("*/manifest.json"):
             manifest.write_text("{")
         with as_tenant(server, endpoint, "root") as admin:
@@ -133,7 +133,7 @@ def test_whoever_is_deleted_from_the_run_first_is_deleted_here_afterwards(tmp_pa
         as_tenant(server, endpoint, "team-a") as owner,
         as_tenant(server, endpoint, "team-b") as other,
     ):
-        job = finished(endpoint, owner, model=f"{BASE}:ada")
+        job = finished_job(endpoint, owner, model=f"{BASE}:ada")
         erasure.delete(endpoint.run, "ada")
         assert error_of(other.delete("/v1/identities/ada"), 404) == error_of(other.delete("/v1/identities/nobody"), 404)
         assert owner.delete("/v1/identities/ada").json()["videos"] == 1
@@ -155,7 +155,7 @@ def test_an_admin_purges_a_person_who_was_deleted_from_the_run_after_their_video
     ):
         for name in ("ada", "bruno"):
             post(guest, model=f"{BASE}:{name}")
-            job = endpoint.finish(endpoint.claim(), Made(1, 1, (Likeness(0.1, False),)))
+            job = endpoint.finish(endpoint.claim(), GenerationResult(1, 1, (Likeness(0.1, False),)))
             endpoint.jobs.forget([job.id])  # as the dispatcher does after `retention_s`
         erasure.delete(endpoint.run, "ada")
         error_of(guest.delete(f"/v1/identities/{spelling}"), 404)
@@ -173,7 +173,7 @@ def test_no_table_but_the_audit_log_names_a_deleted_person(tmp_path: Path) -> No
     with Server(endpoint.app) as server, as_tenant(server, endpoint, "team-a") as owner:
         for lora in ([{"name": "chidi"}], [{"name": "ada"}, {"name": "chidi"}], [{"name": "ada"}]):
             post(owner, model=BASE, lora=lora)
-            endpoint.finish(endpoint.claim(), Made(1, 1, (Likeness(0.9, True),) * len(lora)))
+            endpoint.finish(endpoint.claim(), GenerationResult(1, 1, (Likeness(0.9, True),) * len(lora)))
         assert tables_that_name(endpoint, "chidi") == {"jobs", "verified", "grants", "audit"}
         assert owner.delete("/v1/identities/chidi").json()["videos"] == 2
     assert tables_that_name(endpoint, "chidi") == {"audit"}
@@ -208,7 +208,7 @@ def test_a_video_accepted_by_an_api_that_has_not_seen_the_removal_goes_too(
 def test_who_withdraws_is_named_and_refused_and_so_is_what_waits(tmp_path: Path) -> None:
     endpoint = Endpoint(tmp_path)
     with Server(endpoint.app) as server, as_tenant(server, endpoint, "team-a") as owner:
-        job = finished(endpoint, owner, model=f"{BASE}:ada")
+        job = finished_job(endpoint, owner, model=f"{BASE}:ada")
         permission.note(endpoint.run, [ManifestRow("ada", [], consent="withdrawn 3 May")], Identities())
         (ada,) = [model for model in owner.get("/v1/models").json()["data"] if model["identity"] == "ada"]
         assert ada["warning"].startswith("ada has not consented: DELETE /v1/identities/ada removes")

@@ -19,13 +19,13 @@ from serve.database import Database, jobs, outbox
 from serve.records.job_limits import QueueFull, QuotaExceeded
 from serve.records.jobs import EXHAUSTED, JobStore, NotFound, OpenWork
 from serve.schema import CANCELLED, COMPLETED, FAILED, IN_PROGRESS, QUEUED, Job, ScaledTarget, Target
-from tests.serve.job_records import ADA, REQUEST, Clock, claim, make, open_store
+from tests.serve.job_records import ADA, REQUEST, Clock, claim, make_job, open_store
 from tests.serve.processes import in_processes
 
 UNKNOWN = f"video_{'0' * 32}"
 
 
-# Made exactly once
+# GenerationResult exactly once
 
 
 def test_a_record_comes_back_as_it_was_made(store: JobStore, clock: Clock) -> None:
@@ -38,11 +38,11 @@ def test_a_record_comes_back_as_it_was_made(store: JobStore, clock: Clock) -> No
     )  # fmt: skip
     assert (job, new) == (expected, True)
     assert store.get(job.id, "t") == store.get(job.id, None) == expected
-    assert make(store).id != job.id
+    assert make_job(store).id != job.id
 
 
 def test_an_unknown_video_and_anothers_are_told_apart_by_nothing(store: JobStore) -> None:
-    job = make(store, "t")
+    job = make_job(store, "t")
     calls = (store.get, store.look, store.cancel, store.delete, lambda video, tenant: store.list(tenant, after=video))
     for call in calls:
         with pytest.raises(NotFound) as theirs:
@@ -57,13 +57,13 @@ def test_an_unknown_video_and_anothers_are_told_apart_by_nothing(store: JobStore
 
 
 def test_a_repeated_call_finds_the_first_video(store: JobStore, clock: Clock) -> None:
-    first = make(store, dedupe_key="k")
+    first = make_job(store, dedupe_key="k")
     clock.now += 59
-    assert make(store, dedupe_key="k") == first
-    assert make(store, "other", dedupe_key="k").id != first.id
+    assert make_job(store, dedupe_key="k") == first
+    assert make_job(store, "other", dedupe_key="k").id != first.id
     clock.now += 2  # 61 s after the first
-    assert store.get(make(store, dedupe_key="k", dedupe_s=math.inf).id, "t") == first
-    assert make(store, dedupe_key="k").id != first.id
+    assert store.get(make_job(store, dedupe_key="k", dedupe_s=math.inf).id, "t") == first
+    assert make_job(store, dedupe_key="k").id != first.id
 
 
 def test_eight_threads_make_one_video(database: Database) -> None:
@@ -92,7 +92,7 @@ def _create_and_die(start: Any, place: int, url: str, folder: Path) -> None:
     made = 0
     for _ in range(10):  # 5 places are taken: 15 are left for these 80 calls
         try:
-            make(store)
+            make_job(store)
             made += 1
         except QueueFull:
             pass
@@ -116,25 +116,25 @@ def test_eight_processes_make_each_video_once_and_keep_the_limit(
 
 def test_too_many_open_videos_are_refused_with_a_time_to_come_back(database: Database, clock: Clock) -> None:
     store = open_store(database, clock, max_queued=3)
-    first = make(store, "a", limit=2)
-    make(store, "a", limit=2, dedupe_key="k")
+    first = make_job(store, "a", limit=2)
+    make_job(store, "a", limit=2, dedupe_key="k")
     with pytest.raises(QuotaExceeded) as quota:
-        make(store, "a", limit=2)
+        make_job(store, "a", limit=2)
     assert quota.value.retry_after_s == 30  # nothing has ended yet: one lease
     clock.now += 1
-    make(store, "b", limit=2)
+    make_job(store, "b", limit=2)
     with pytest.raises(QueueFull):
-        make(store, "c", limit=2)
-    assert make(store, "a", limit=2, dedupe_key="k").tenant == "a"  # a repeated call is no new video
+        make_job(store, "c", limit=2)
+    assert make_job(store, "a", limit=2, dedupe_key="k").tenant == "a"  # a repeated call is no new video
 
     clock.now += 10
     claimed = claim(store)
     assert claimed.id == first.id
     assert store.complete(first.id, claimed.fence, video_uri="u", video_sha256="s")
-    make(store, "c", limit=2)
+    make_job(store, "c", limit=2)
     clock.now += 8
     with pytest.raises(QueueFull) as full:
-        make(store, "c", limit=2)
+        make_job(store, "c", limit=2)
     assert full.value.retry_after_s == 8  # one end in the last 8 s
 
 
@@ -152,7 +152,7 @@ def _claim_all(start: Any, place: int, url: str, folder: Path) -> None:
 
 def test_four_processes_never_get_the_same_video(database: Database, database_url: str, tmp_path: Path) -> None:
     store = open_store(database)
-    made = {make(store, f"t{number % 5}").id for number in range(80)}
+    made = {make_job(store, f"t{number % 5}").id for number in range(80)}
     in_processes(4, _claim_all, database_url, tmp_path)
     taken = [tuple(claim) for place in range(4) for claim in json.loads((tmp_path / str(place)).read_text())]
     assert len(taken) == 80
@@ -163,7 +163,7 @@ def test_four_processes_never_get_the_same_video(database: Database, database_ur
 
 
 def test_a_claim_is_held_by_heartbeats_and_ends_with_its_video(store: JobStore, clock: Clock) -> None:
-    made = make(store)
+    made = make_job(store)
     clock.now = 1010
     job = claim(store, "w")
     assert job == replace(
@@ -184,7 +184,7 @@ def test_a_claim_is_held_by_heartbeats_and_ends_with_its_video(store: JobStore, 
 
 
 def test_a_lapsed_lease_goes_back_and_its_old_holder_may_write_nothing(store: JobStore, clock: Clock) -> None:
-    made = make(store)
+    made = make_job(store)
     old = claim(store, "old")
     store.heartbeat("old", {old.id: (1, 70)})
     clock.now += 31
@@ -207,7 +207,7 @@ def test_a_lapsed_lease_goes_back_and_its_old_holder_may_write_nothing(store: Jo
 
 
 def test_a_video_whose_workers_are_always_lost_is_given_up(store: JobStore, clock: Clock) -> None:
-    job = make(store)
+    job = make_job(store)
     for attempt in (1, 2, 3):
         assert claim(store).attempt == attempt
         clock.now += 31
@@ -218,7 +218,7 @@ def test_a_video_whose_workers_are_always_lost_is_given_up(store: JobStore, cloc
 
 
 def test_a_released_video_is_first_in_line_again(store: JobStore) -> None:
-    first, second = make(store), make(store)
+    first, second = make_job(store), make_job(store)
     held = claim(store)
     store.heartbeat("w", {held.id: (1, 50)})
     assert store.release(held.id, held.fence)
@@ -231,7 +231,7 @@ def test_a_released_video_is_first_in_line_again(store: JobStore) -> None:
 
 
 def test_cancelling_stops_what_waits_and_flags_what_runs(store: JobStore, clock: Clock) -> None:
-    running, waiting = make(store), make(store)
+    running, waiting = make_job(store), make_job(store)
     held = claim(store)
     stopped = store.cancel(waiting.id, "t")
     assert (stopped.status, stopped.error_code, stopped.completed_at) == (FAILED, CANCELLED, 1000.0)
@@ -248,7 +248,7 @@ def test_cancelling_stops_what_waits_and_flags_what_runs(store: JobStore, clock:
 
 @pytest.mark.parametrize("end", ["complete", "fail", "release", "lapse"])
 def test_a_flagged_video_ends_cancelled_whatever_its_worker_does(store: JobStore, clock: Clock, end: str) -> None:
-    job_id = make(store, webhook_url="https://example.com").id
+    job_id = make_job(store, webhook_url="https://example.com").id
     held = claim(store)
     store.cancel(job_id, "t")
     if end == "complete":
@@ -270,7 +270,7 @@ def test_a_finished_video_is_moved_by_nothing(store: JobStore, clock: Clock) -> 
         lambda held: store.complete(held.id, 1, video_uri="u", video_sha256="s"),
         lambda held: store.fail(held.id, 1, "boom"),
     ):
-        make(store)
+        make_job(store)
         held = claim(store)
         assert finish(held)
         ended = store.get(held.id, None)
@@ -287,7 +287,7 @@ def test_a_finished_video_is_moved_by_nothing(store: JobStore, clock: Clock) -> 
 def test_cancel_and_delete_race_with_the_worker(database: Database) -> None:
     """Whoever wins, the answers agree with what is then in the database, and no video is lost between two states."""
     store = open_store(database)
-    made = [make(store).id for _ in range(30)]
+    made = [make_job(store).id for _ in range(30)]
     told: dict[str, str] = {}
     start = threading.Barrier(3)
 
@@ -335,8 +335,8 @@ def test_the_end_of_a_video_is_told_once_in_the_same_transaction(store: JobStore
             found = connection.execute(sa.select(outbox).order_by(outbox.c.due_at)).mappings().all()
             return [json.loads(row["body"]) for row in found]
 
-    job = make(store, webhook_url="https://example.com/hook")
-    make(store)  # without one
+    job = make_job(store, webhook_url="https://example.com/hook")
+    make_job(store)  # without one
     held = claim(store)
     store.release(held.id, held.fence)
     claim(store)
@@ -352,7 +352,7 @@ def test_the_end_of_a_video_is_told_once_in_the_same_transaction(store: JobStore
 
 
 def test_records_expire_after_their_time(store: JobStore, clock: Clock) -> None:
-    done, waiting = make(store), make(store)
+    done, waiting = make_job(store), make_job(store)
     store.complete(claim(store).id, 1, video_uri="clips/1.mp4", video_sha256="s")
     clock.now += 600
     assert store.expired() == []
@@ -369,7 +369,7 @@ def test_an_identity_takes_all_its_records_with_it(store: JobStore, clock: Clock
     theirs = replace(ADA, owner="team-b")
     made = []
     for tenant, target in (("t", ADA), ("u", replace(ADA, version="v2")), ("u", theirs)):
-        made.append(make(store, tenant, target=target))
+        made.append(make_job(store, tenant, target=target))
         clock.now += 1
     claim(store, "w")
     assert [job.id for job in store.of_identity("ada", "team-a")] == [made[0].id, made[1].id]
@@ -386,10 +386,10 @@ def test_an_identity_takes_all_its_records_with_it(store: JobStore, clock: Clock
 def test_an_identity_takes_the_records_where_it_is_one_of_several(store: JobStore) -> None:
     style, other = Target("base:oil@v1", "oil", "v1", "run/oil/v1", "team-b"), replace(ADA, owner="team-b")
     beside = [ScaledTarget(style, 0.5), ScaledTarget(replace(style, identity_id="ink"), 2.0), ScaledTarget(ADA, 1.0)]
-    both = make(store, target=replace(ADA, identity_id="eve"), further=beside)
+    both = make_job(store, target=replace(ADA, identity_id="eve"), further=beside)
     assert both.further == store.get(both.id, None).further == tuple(beside)
     assert both.adapters == (ScaledTarget(replace(ADA, identity_id="eve"), REQUEST.lora_scale), *beside)
-    foreign = make(store, target=style, further=[ScaledTarget(other, 1.0)])
+    foreign = make_job(store, target=style, further=[ScaledTarget(other, 1.0)])
     assert (store.owners_of("ada"), store.owners_of("ink"), store.owners_of("nobody")) == (
         {"team-a", "team-b"},
         {"team-b"},
@@ -412,7 +412,7 @@ def test_a_replica_that_knows_less_claims_no_video_that_needs_more(
         with database.session() as connection:
             connection.execute(sa.update(jobs).where(jobs.c.id == job.id).values(values))
 
-    one, several = make(store), make(store, **options)
+    one, several = make_job(store), make_job(store, **options)
     claim_as_before(one)
     for _ in range(2):
         with pytest.raises(sa.exc.IntegrityError):
@@ -429,7 +429,7 @@ def test_a_replica_that_knows_less_claims_no_video_that_needs_more(
 def test_open_work_counts_what_is_not_finished(store: JobStore, clock: Clock) -> None:
     assert store.open_work() == OpenWork(0, 0, 0, 0.0)
     for steps in (10, 20, 30, 40):
-        make(store, steps=steps)
+        make_job(store, steps=steps)
         clock.now += 5
     claim(store)
     store.fail(claim(store).id, 1, "boom")
@@ -439,8 +439,8 @@ def test_open_work_counts_what_is_not_finished(store: JobStore, clock: Clock) ->
 def test_pages_hold_every_record_once_also_those_of_one_moment(store: JobStore, clock: Clock) -> None:
     made = []
     for number in range(11):
-        made.append(make(store, "t"))
-        make(store, "other")
+        made.append(make_job(store, "t"))
+        make_job(store, "other")
         clock.now += number % 4 == 3  # up to four records share a time
     expected = [job.id for job in sorted(made, key=lambda job: (job.created_at, job.id))]
     for order, wanted in (("asc", expected), ("desc", expected[::-1])):
@@ -456,9 +456,9 @@ def test_pages_hold_every_record_once_also_those_of_one_moment(store: JobStore, 
 
 
 def test_a_failed_video_is_not_the_answer_to_asking_again(store: JobStore) -> None:
-    first = make(store, dedupe_key="k")
+    first = make_job(store, dedupe_key="k")
     store.cancel(first.id, "t")
-    assert make(store, dedupe_key="k").id != first.id
-    chosen = make(store, dedupe_key="mine", dedupe_s=math.inf)
+    assert make_job(store, dedupe_key="k").id != first.id
+    chosen = make_job(store, dedupe_key="mine", dedupe_s=math.inf)
     store.cancel(chosen.id, "t")
-    assert make(store, dedupe_key="mine", dedupe_s=math.inf).id == chosen.id
+    assert make_job(store, dedupe_key="mine", dedupe_s=math.inf).id == chosen.id

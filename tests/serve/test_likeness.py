@@ -30,15 +30,15 @@ from serve.schema import (
     MAX_TAKES,
     NOT_VERIFIED,
     PEOPLE_NOT_FOUND,
+    GenerationResult,
     Job,
     Likeness,
-    Made,
     ScaledTarget,
     Target,
 )
 from tests.serve.calls import as_tenant, error_of, post
-from tests.serve.endpoint import BASE, Endpoint, Server, publish, train
-from tests.serve.job_records import ADA, REQUEST, Clock, claim, make
+from tests.serve.endpoint import BASE, Endpoint, Server, publish, store_identity
+from tests.serve.job_records import ADA, REQUEST, Clock, claim, make_job
 from tests.serve.test_worker import Bench, bench, models, until
 
 __all__ = ["bench", "models"]
@@ -77,7 +77,7 @@ def test_a_clip_is_compared_with_the_photos_of_the_run_until_the_person_is_delet
 ) -> None:
     run, prompt = str(tmp_path), ["a person nods in the kitchen"]
     for name, sitter in zip(("ada", "bruno"), sitters):
-        train(run, name, sitter.photos)
+        store_identity(run, name, sitter.photos)
     judge = Judge.of_recipe(RECIPE, run)
     assert judge is not None
     ada, bruno = (acting(sitter, prompt, [3])[0] for sitter in sitters)
@@ -191,7 +191,7 @@ def test_a_candidate_without_its_people_is_followed_by_another(bench: Bench, mon
     assert (made.seed, made.candidates) == (job.request.seed + MAX_TAKES, 3)
     nobody = bench.make(1)
     assert bench.take().result(30) == PEOPLE_NOT_FOUND
-    assert bench.record(nobody).made == Made(nobody.request.seed, 1, ()), "its tries are counted too"
+    assert bench.record(nobody).made == GenerationResult(nobody.request.seed, 1, ()), "its tries are counted too"
 
 
 def test_a_lost_video_begins_with_its_first_candidate_again(bench: Bench) -> None:
@@ -220,10 +220,10 @@ def test_who_asks_for_candidates_waits_for_what_they_took(store: JobStore, datab
         with database.reading() as connection:
             return float(connection.execute(sa.select(shares.c.finish_tag)).scalar_one())
 
-    make(store)
+    make_job(store)
     job = claim(store)
     before = tag()
-    made = Made(7, 3, (Likeness(0.6, True),))
+    made = GenerationResult(7, 3, (Likeness(0.6, True),))
     assert store.complete(job.id, job.fence, video_uri="v", video_sha256="0", made=made)
     assert tag() - before == 2 * job.request.steps
     assert store.get(job.id, None).made == made
@@ -235,18 +235,18 @@ def test_candidates_are_no_way_to_more_than_ones_share(store: JobStore, clock: C
         while sum(had.values()) < clips:
             job = claim(store)
             had[job.tenant] += job.request.candidates
-            made = Made(7, job.request.candidates, (Likeness(0.1, False),))
+            made = GenerationResult(7, job.request.candidates, (Likeness(0.1, False),))
             store.complete(job.id, job.fence, video_uri="v", video_sha256="0", made=made)
         return had
 
     for tenant, candidates in (("a", 4), ("a", 4), ("a", 4), ("b", 1), ("b", 1), ("b", 1), ("b", 1)):
         clock.now += 1
-        make(store, tenant, candidates=candidates)
+        make_job(store, tenant, candidates=candidates)
     assert serve(12) == {"a": 8, "b": 4}
     serve(4)
     for tenant in ("b",) * 8 + ("a",):
         clock.now += 1
-        last = make(store, tenant)
+        last = make_job(store, tenant)
     assert store.queue_position(last) == 5, "the clips of the last video, not all that a had while nobody else asked"
 
 
@@ -257,7 +257,7 @@ def test_a_blend_of_people_does_not_count_for_any_of_them(
     bruno = ScaledTarget(replace(ADA, identity_id="bruno"), 1.0)
     call: dict[str, Any] = {"request_id": "r", "dedupe_key": "k", "dedupe_s": 0.0}
     store.create("t", ADA, replace(REQUEST, people=side_by_side), further=[bruno], **call)
-    job, made = claim(store), Made(7, 1, (Likeness(0.3, False), Likeness(0.2, False)))
+    job, made = claim(store), GenerationResult(7, 1, (Likeness(0.3, False), Likeness(0.2, False)))
     store.complete(job.id, job.fence, video_uri="v", video_sha256="0", made=made)
     assert [each.identity_id for each in store.verified(None)] == counted
 
@@ -268,9 +268,9 @@ def test_people_who_are_hardly_ever_verified_are_named_once(
     dispatcher = Dispatcher(endpoint.settings, store, lambda: None, lambda: None)
     for name, good in (("ada", 1), ("bruno", 5)):
         for number in range(10):
-            make(store, target=replace(ADA, identity_id=name))
+            make_job(store, target=replace(ADA, identity_id=name))
             job = claim(store)
-            made = Made(7, 1, (Likeness(0.4, number < good),))
+            made = GenerationResult(7, 1, (Likeness(0.4, number < good),))
             store.complete(job.id, job.fence, video_uri="v", video_sha256="0", made=made)
     with caplog.at_level(logging.WARNING):
         dispatcher.name_unlike()
@@ -284,7 +284,7 @@ def test_people_who_are_hardly_ever_verified_are_named_once(
 
 @pytest.fixture
 def trained(endpoint: Endpoint) -> Endpoint:
-    train(endpoint.run, "ada")
+    store_identity(endpoint.run, "ada")
     return endpoint
 
 
@@ -295,7 +295,7 @@ def test_likeness_is_told_with_the_video_the_person_and_the_webhook(
     assert (made["candidates"], made["candidates_made"], made["likeness"], made["verified"]) == (3, None, None, None)
     job = trained.claim()
     assert job.request.candidates == 3
-    trained.finish(job, Made(57, 2, (Likeness(0.61, True),)))
+    trained.finish(job, GenerationResult(57, 2, (Likeness(0.61, True),)))
     video = client.get(f"/v1/videos/{job.id}").json()
     name = f"ada@{trained.ada.version}"
     assert video["likenesses"] == [{"name": name, "likeness": 0.61, "verified": True}]
@@ -305,7 +305,7 @@ def test_likeness_is_told_with_the_video_the_person_and_the_webhook(
     with as_tenant(server, trained, "root") as admin, as_tenant(server, trained, "team-b") as guest:
         trained.tenants.grant("team-b", "ada")
         post(guest, model=f"{BASE}:ada")
-        trained.finish(trained.claim(), Made(7, 1, (Likeness(0.2, False),)))
+        trained.finish(trained.claim(), GenerationResult(7, 1, (Likeness(0.2, False),)))
         for key, counts in ((client, (1, 1)), (guest, (1, 0)), (admin, (2, 1))):
             model = key.get(f"/v1/models/{BASE}:ada").json()
             assert (model["videos"], model["verified"]) == counts
@@ -314,9 +314,9 @@ def test_likeness_is_told_with_the_video_the_person_and_the_webhook(
 
 
 def test_the_webhook_says_how_much_it_is_the_person(store: JobStore, database: Database) -> None:
-    make(store, webhook_url="https://example.com")
+    make_job(store, webhook_url="https://example.com")
     job = claim(store)
-    made = Made(7, 1, (Likeness(0.61, True), None, Likeness(0.5, False)))
+    made = GenerationResult(7, 1, (Likeness(0.61, True), None, Likeness(0.5, False)))
     store.complete(job.id, job.fence, video_uri="v", video_sha256="0", made=made)
     with database.reading() as connection:
         body = json.loads(connection.execute(sa.select(outbox.c.body)).scalar_one())
@@ -331,7 +331,7 @@ def test_only_who_can_be_compared_can_be_required(trained: Endpoint, client: htt
     for fields, param in (({}, "require_verified"), ({"candidates": 9}, "candidates")):
         assert error_of(client.post("/v1/videos", json=strict | fields), 400)["param"] == param
     publish(trained.run, "eve", "team-a")
-    train(trained.run, "eve")
+    store_identity(trained.run, "eve")
     blend = {"lora": [{"name": "ada"}, {"name": "eve"}]}
     assert "a blend" in error_of(client.post("/v1/videos", json=strict | blend), 400)["message"]
     storage.remove(Run(trained.run).path("identities", "ada"))

@@ -7,7 +7,7 @@ from pathlib import Path
 import httpx
 
 from serve.api.links import Links
-from tests.serve.calls import as_tenant, error_of, finished, post
+from tests.serve.calls import as_tenant, error_of, finished_job, post
 from tests.serve.endpoint import BASE, Endpoint, Server
 
 
@@ -19,7 +19,7 @@ def test_a_player_without_a_key_gets_what_the_key_gets(endpoint: Endpoint, serve
     with as_tenant(server, endpoint, "team-a") as client, httpx.Client(trust_env=False) as player:
         assert post(client)["content_url"] is None
         endpoint.finish(endpoint.claim())
-        job = finished(endpoint, client, model=f"{BASE}:ada")
+        job = finished_job(endpoint, client, model=f"{BASE}:ada")
         url = link(client, job.id)
         assert url.startswith(f"{server.address}/v1/videos/{job.id}/content?")
         assert url == link(client, job.id) == client.get("/v1/videos").json()["data"][0]["content_url"]
@@ -33,7 +33,7 @@ def test_a_player_without_a_key_gets_what_the_key_gets(endpoint: Endpoint, serve
 
 def test_a_link_is_for_one_video_and_one_end(endpoint: Endpoint, server: Server) -> None:
     with as_tenant(server, endpoint, "team-a") as client, httpx.Client(trust_env=False) as player:
-        job, other = finished(endpoint, client), finished(endpoint, client)
+        job, other = finished_job(endpoint, client), finished_job(endpoint, client)
         url = httpx.URL(link(client, job.id))
         assert player.get(url).status_code == 200
         later = url.copy_set_param("expires", int(url.params["expires"]) + 1)
@@ -64,7 +64,7 @@ def test_a_link_ends_by_itself_and_is_signed_by_the_endpoint(endpoint: Endpoint)
 def test_a_link_ends_with_its_video_and_with_its_key(endpoint: Endpoint, server: Server) -> None:
     with httpx.Client(trust_env=False) as player:
         with as_tenant(server, endpoint, "team-a") as client, as_tenant(server, endpoint, "root") as admin:
-            deleted, job = finished(endpoint, client), finished(endpoint, client)
+            deleted, job = finished_job(endpoint, client), finished_job(endpoint, client)
             gone, url, admins = link(client, deleted.id), link(client, job.id), link(admin, job.id)
             client.delete(f"/v1/videos/{deleted.id}")
         assert [player.get(each).status_code for each in (gone, url, admins)] == [403, 200, 200]
@@ -86,5 +86,5 @@ def test_a_slash_at_the_end_leads_nowhere_else(client: httpx.Client) -> None:
 def test_links_name_the_address_that_clients_use(tmp_path: Path) -> None:
     endpoint = Endpoint(tmp_path, public_url="https://videos.example.com/magicid/")
     with Server(endpoint.app) as server, as_tenant(server, endpoint, "team-a") as client:
-        job = finished(endpoint, client)
+        job = finished_job(endpoint, client)
         assert link(client, job.id).startswith(f"https://videos.example.com/magicid/v1/videos/{job.id}/content?")

@@ -13,7 +13,7 @@ from magicid import adapters, recipe
 from magicid.errors import MagicIDError
 from magicid.runs.directory import Run
 from serve import local
-from serve.local_access import open_door
+from serve.local_access import set_up_access
 from serve.parts import open_database, open_tenants
 from serve.records.audit import AuditLog
 from serve.settings import ServeSettings, load
@@ -24,13 +24,13 @@ def test_a_start_replaces_no_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     monkeypatch.delenv("MAGICID_API_KEY", raising=False)
     settings = ServeSettings(adapters=str(tmp_path / "run"), data=str(tmp_path / "data"))
     publish(settings.adapters, "ada", "team-a")
-    first = open_door(settings, ["ada"])
+    first = set_up_access(settings, ["ada"])
     given = open_tenants(settings).rotate("team-a")  # by the operator
-    again = open_door(settings, ["ada"])
+    again = set_up_access(settings, ["ada"])
     assert f"magicid admin rotate team-a data={tmp_path}/data" in again
     monkeypatch.setenv("MAGICID_API_KEY", own := "a key that the operator has of elsewhere")
     for _ in range(2):
-        assert open_door(settings, ["ada"]) == "the one in MAGICID_API_KEY"
+        assert set_up_access(settings, ["ada"]) == "the one in MAGICID_API_KEY"
     found = [open_tenants(settings).authenticate(key) for key in (first, given, own)]
     assert [each and each.name for each in found] == [None, "team-a", "team-a"]
     log = AuditLog(open_database(settings.database_url)).read(subject="team-a")
@@ -48,7 +48,7 @@ def test_a_key_that_was_there_before_the_demo_opens_its_identities(
     for people in ([], ["ada"], ["ada", "bruno"]):
         for person in people:
             publish(settings.adapters, person, "face-world")
-        open_door(settings, adapters.list_identities(settings.adapters))
+        set_up_access(settings, adapters.list_identities(settings.adapters))
         tenant = open_tenants(settings).authenticate(key)
         assert (tenant.name, tenant.grants) == ("local", frozenset(people))
 

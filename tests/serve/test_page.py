@@ -17,10 +17,10 @@ import pytest
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 from magicid import adapters
-from serve.schema import Likeness, Made, VideoRequest
-from serve.troubles import MACHINE, Engine
+from serve.readiness import MACHINE, EngineStatus
+from serve.schema import GenerationResult, Likeness, VideoRequest
 from tests.serve.calls import as_tenant, post
-from tests.serve.endpoint import BASE, Endpoint, Server, publish, train
+from tests.serve.endpoint import BASE, Endpoint, Server, publish, store_identity
 
 BROWSERS = ("chromium", "chromium-browser", "google-chrome", "chrome")
 ARGUMENTS = [
@@ -189,7 +189,7 @@ def test_use_again_restores_every_setting(endpoint: Endpoint, page: Page) -> Non
 
 
 def test_a_clip_says_whether_it_is_the_person(endpoint: Endpoint, page: Page) -> None:
-    train(endpoint.run, "ada")
+    store_identity(endpoint.run, "ada")
     sign_in(page, endpoint.keys["team-a"])
     page.get_by_label("What happens").fill("a person nods")
     page.get_by_text("More", exact=True).click()
@@ -200,7 +200,7 @@ def test_a_clip_says_whether_it_is_the_person(endpoint: Endpoint, page: Page) ->
     expect(page.locator("#words")).to_have_text("a person nods")
     job = endpoint.claim()
     assert (job.request.candidates, job.request.require_verified) == (3, True)
-    endpoint.finish(job, Made(57, 2, (Likeness(0.31, False),), "no_face"))
+    endpoint.finish(job, GenerationResult(57, 2, (Likeness(0.31, False),), "no_face"))
     expect(page.locator("#facts")).to_contain_text(
         "Likenessnot verified, 0.31Steeringnot applied: no face was foundTries2"
     )
@@ -373,7 +373,7 @@ def test_it_says_what_it_waits_for(endpoint: Endpoint, page: Page) -> None:
 
 
 def test_it_says_why_clips_have_to_wait(endpoint: Endpoint, page: Page) -> None:
-    endpoint.engine = Engine(0, MACHINE, "no node has a GPU")
+    endpoint.engine = EngineStatus(0, MACHINE, "no node has a GPU")
     sign_in(page, endpoint.keys["team-a"])
     page.get_by_label("What happens").fill("a person nods")
     page.get_by_role("button", name="Make the clip").click()

@@ -23,7 +23,7 @@ from serve.database import Database, jobs
 from serve.records.jobs import JobStore
 from serve.replica.sampler import BatchSampler
 from serve.schema import IN_PROGRESS, PEOPLE_NOT_FOUND, QUEUED
-from tests.serve.calls import as_tenant, error_of, finished, post
+from tests.serve.calls import as_tenant, error_of, finished_job, post
 from tests.serve.endpoint import BASE, Endpoint, Server, publish
 from tests.serve.job_records import ADA, claim
 from tests.serve.job_records import REQUEST as RECORD
@@ -104,8 +104,8 @@ def test_only_the_own_people_may_be_shown_and_who_is_deleted_takes_the_video(
     assert told[0].replace("bruno", "nobody") == told[1]
     endpoint.tenants.grant("team-b", "ada")
     with as_tenant(server, endpoint, "team-b") as guest:
-        theirs = finished(endpoint, guest, people=["bruno", "ada"])
-    ours = finished(endpoint, client, people=["ada", "eve"])
+        theirs = finished_job(endpoint, guest, people=["bruno", "ada"])
+    ours = finished_job(endpoint, client, people=["ada", "eve"])
     assert client.delete("/v1/identities/ada").json()["videos"] == 2
     assert [storage.exists(endpoint.file(job)) for job in (theirs, ours)] == [False, False]
 

@@ -12,8 +12,8 @@ import pytest
 from magicid import adapters, storage
 from magicid.people.identities import Identity
 from magicid.runs.directory import Run, identity_uri
-from serve.records.tenants import EVERYBODY, TenantError
-from tests.serve.calls import as_tenant, error_of, finished, post
+from serve.records.tenants import ALL_TENANTS, TenantError
+from tests.serve.calls import as_tenant, error_of, finished_job, post
 from tests.serve.endpoint import BASE, Endpoint, Server, publish
 
 
@@ -177,16 +177,16 @@ def test_anothers_style_is_answered_as_one_that_is_not(endpoint: Endpoint, clien
 def test_a_style_of_everybodys_is_for_all_to_use_and_for_admins_to_remove(
     endpoint: Endpoint, server: Server, client: httpx.Client
 ) -> None:
-    publish(endpoint.run, "ink", EVERYBODY, value=5.0)
+    publish(endpoint.run, "ink", ALL_TENANTS, value=5.0)
     with as_tenant(server, endpoint, "team-b") as other:
         for tenant, person in ((client, "ada"), (other, "bruno")):
             assert f"{BASE}:ink" in [model["id"] for model in tenant.get("/v1/models").json()["data"]]
-            finished(endpoint, tenant, lora=[{"name": person}, {"name": "ink"}])
+            finished_job(endpoint, tenant, lora=[{"name": person}, {"name": "ink"}])
             assert error_of(tenant.delete("/v1/identities/ink"), 403)["code"] == "not_the_owner"
     with as_tenant(server, endpoint, "root") as admin:
         assert admin.delete("/v1/identities/ink").json()["videos"] == 2
     with pytest.raises(TenantError, match="cannot be a tenant's name"):
-        endpoint.tenants.add(EVERYBODY)
+        endpoint.tenants.add(ALL_TENANTS)
 
 
 def test_versions_and_aliases_hold_for_each(endpoint: Endpoint, client: httpx.Client) -> None:
@@ -225,8 +225,8 @@ def test_a_deleted_person_takes_the_videos_where_they_were_one_of_several(
 ) -> None:
     endpoint.tenants.grant("team-b", "ada")
     with as_tenant(server, endpoint, "team-b") as guest:
-        theirs = finished(endpoint, guest, lora=[{"name": "bruno"}, {"name": "ada"}][::order])
-    ours, style = finished(endpoint, client, lora=BOTH[::order]), finished(endpoint, client, lora=BOTH[1])
+        theirs = finished_job(endpoint, guest, lora=[{"name": "bruno"}, {"name": "ada"}][::order])
+    ours, style = finished_job(endpoint, client, lora=BOTH[::order]), finished_job(endpoint, client, lora=BOTH[1])
     assert client.delete("/v1/identities/ada").json()["videos"] == 2
     assert [storage.exists(endpoint.file(job)) for job in (theirs, ours, style)] == [False, False, True]
     assert [video["id"] for video in client.get("/v1/videos").json()["data"]] == [style.id]

@@ -16,7 +16,7 @@ from magicid.schema import Identity
 from serve.parts import open_jobs
 from serve.replica import deployment
 from serve.replica.likeness import steered_toward
-from serve.schema import Made, ScaledTarget, Target, VideoRequest
+from serve.schema import GenerationResult, ScaledTarget, Target, VideoRequest
 from tests.serve import people
 from tests.serve.calls import post
 from tests.serve.endpoint import BASE
@@ -168,9 +168,9 @@ def test_the_response_reports_the_steering_that_was_applied(endpoint, client):
         return [video[field] for field in ("steering", "steering_requested", "steering_status", "steered_toward")]
 
     for made, expected in (
-        (Made(7, 1, (), "applied", (0,)), [0.3, 0.3, "applied", [f"ada@{endpoint.ada.version}"]]),
-        (Made(7, 1, (), "no_face"), [0.0, 0.3, "no_face", []]),
-        (Made(7, 1, ()), [0.3, 0.3, None, []]),  # as an earlier version stored it
+        (GenerationResult(7, 1, (), "applied", (0,)), [0.3, 0.3, "applied", [f"ada@{endpoint.ada.version}"]]),
+        (GenerationResult(7, 1, (), "no_face"), [0.0, 0.3, "no_face", []]),
+        (GenerationResult(7, 1, ()), [0.3, 0.3, None, []]),  # as an earlier version stored it
     ):
         queued = post(client, model=f"{BASE}:ada", steering=0.3)
         assert steering(queued) == [0.3, 0.3, None, []]

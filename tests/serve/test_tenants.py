@@ -16,7 +16,7 @@ import sqlalchemy as sa
 from serve.database import Database, former_keys, tenants
 from serve.records import usage
 from serve.records.tenants import Tenant, TenantError, TenantStore, may_use
-from tests.serve.job_records import Clock, claim, make, open_store
+from tests.serve.job_records import Clock, claim, make_job, open_store
 from tests.serve.processes import in_processes
 
 
@@ -136,7 +136,7 @@ def test_a_removed_tenant_is_gone_with_its_grants(store: TenantStore) -> None:
     ada = signed_in(store, key)
     store.remove("ada")
     assert store.authenticate(key) is None
-    assert store.take(ada) == 0.0  # a request that was let in before
+    assert store.count_request(ada) == 0.0  # a request that was let in before
     assert signed_in(store, store.add("ada")).grants == frozenset()
 
 
@@ -154,7 +154,7 @@ def test_a_new_key_changes_nothing_else_and_the_old_ones_end_in_their_time(
         return [answer is not None for answer in answers]
 
     assert opened() == [True, True, True]
-    assert len({tenant.seal for tenant in store.who_see("ada")}) == 3, "links of each key hold as long as it"
+    assert len({tenant.key_hash for tenant in store.viewers_of("ada")}) == 3, "links of each key hold as long as it"
     clock.now += 50
     assert opened() == [False, False, True], "an old key ends no later than asked for last"
     fourth = store.rotate("ada")
@@ -180,7 +180,7 @@ def test_a_name_that_comes_back_has_nothing_of_who_had_it(store: TenantStore, da
     jobs = open_store(database, clock)
     store.add("ada")
     for _ in range(2):
-        made, waiting = make(jobs, "ada"), make(jobs, "ada")
+        made, waiting = make_job(jobs, "ada"), make_job(jobs, "ada")
         job = claim(jobs)
         jobs.complete(job.id, job.fence, video_uri="v", video_sha256="0", gpu_seconds=2.5)
         store.remove("ada")
@@ -220,29 +220,29 @@ def test_a_seconds_worth_is_paid_at_once_and_no_more_than_the_rate(
 ) -> None:
     ada = signed_in(store, store.add("ada", requests_per_minute=600))
     other = TenantStore(database, clock)
-    assert [store.take(ada), other.take(ada)] == [0.0, 0.0]
+    assert [store.count_request(ada), other.count_request(ada)] == [0.0, 0.0]
     with database.reading() as connection:
         assert connection.execute(sa.select(tenants.c.tokens)).scalar_one() == 600 - 2 * 10
-    allowed = 2 + sum(each.take(ada) == 0.0 for _ in range(400) for each in (store, other))
+    allowed = 2 + sum(each.count_request(ada) == 0.0 for _ in range(400) for each in (store, other))
     assert allowed == 600
 
 
 def test_the_rate_is_a_bucket_that_fills_with_time(store: TenantStore, clock: Clock) -> None:
     ada = signed_in(store, store.add("ada", requests_per_minute=30))
     bob = signed_in(store, store.add("bob", requests_per_minute=30))
-    assert [store.take(ada) for _ in range(30)] == [0.0] * 30
-    assert store.take(ada) == pytest.approx(2.0)
+    assert [store.count_request(ada) for _ in range(30)] == [0.0] * 30
+    assert store.count_request(ada) == pytest.approx(2.0)
     clock.now += 0.5
-    assert store.take(ada) == pytest.approx(1.5)
-    assert store.take(bob) == 0.0
+    assert store.count_request(ada) == pytest.approx(1.5)
+    assert store.count_request(bob) == 0.0
     clock.now += 1.5
-    assert store.take(ada) == 0.0
-    assert store.take(ada) == pytest.approx(2.0)
+    assert store.count_request(ada) == 0.0
+    assert store.count_request(ada) == pytest.approx(2.0)
     clock.now -= 50  # another machine's clock
-    assert store.take(ada) == pytest.approx(2.0)
+    assert store.count_request(ada) == pytest.approx(2.0)
     clock.now += 1_000_000
-    assert [store.take(ada) for _ in range(30)] == [0.0] * 30
-    assert store.take(ada) > 0
+    assert [store.count_request(ada) for _ in range(30)] == [0.0] * 30
+    assert store.count_request(ada) > 0
 
 
 def _take(start: Any, place: int, url: str, key: str, folder: Path) -> None:
@@ -251,7 +251,7 @@ def _take(start: Any, place: int, url: str, key: str, folder: Path) -> None:
     start.wait(60)
     with ThreadPoolExecutor(4) as pool:
         (folder / str(place)).write_text(
-            str(sum(wait == 0.0 for wait in pool.map(lambda _: store.take(ada), range(40))))
+            str(sum(wait == 0.0 for wait in pool.map(lambda _: store.count_request(ada), range(40))))
         )
 
 

@@ -11,7 +11,7 @@ from serve.records import usage
 from serve.records.usage import TenantUsage
 from tests.serve.calls import as_tenant, error_of, post
 from tests.serve.endpoint import Endpoint, Server
-from tests.serve.job_records import Clock, claim, make, open_store
+from tests.serve.job_records import Clock, claim, make_job, open_store
 
 DAY = 86400.0
 
@@ -21,18 +21,18 @@ def test_what_ends_a_video_counts_it_on_its_day(database: Database) -> None:
     store = open_store(database, clock)
     for day, tenant in ((0, "a"), (0, "a"), (1, "a"), (1, "b")):
         clock.now = 1000.0 + day * DAY
-        make(store, tenant)
+        make_job(store, tenant)
         job = claim(store)
         assert store.complete(job.id, job.fence, video_uri="v", video_sha256="0", gpu_seconds=2.5)
         assert not store.complete(job.id, job.fence, video_uri="v", video_sha256="0", gpu_seconds=2.5)
-    make(store, "a")
+    make_job(store, "a")
     job = claim(store)
     store.fail(job.id, job.fence, "generation_failed", gpu_seconds=1.0)  # it made no video, and took its time
-    make(store, "a")
+    make_job(store, "a")
     job = claim(store)
     store.cancel(job.id, "a")
     assert not store.complete(job.id, job.fence, video_uri="v", video_sha256="0", gpu_seconds=4.0)
-    store.cancel(make(store, "c").id, "c")  # had nothing
+    store.cancel(make_job(store, "c").id, "c")  # had nothing
     for job in store.list(None)[0]:
         store.delete(job.id, None)
     first, second = date(1970, 1, 1), date(1970, 1, 2)

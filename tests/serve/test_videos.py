@@ -16,7 +16,7 @@ from magicid import storage
 from serve.api.models import CreateVideo
 from serve.clips import clip_uri
 from serve.database import jobs
-from tests.serve.calls import as_tenant, error_of, finished, post
+from tests.serve.calls import as_tenant, error_of, finished_job, post
 from tests.serve.endpoint import BASE, Endpoint, Server, publish
 
 OPEN_FIELDS = {"created_at", "id", "seed"}
@@ -220,7 +220,7 @@ def test_cancel_and_delete(endpoint: Endpoint, client: httpx.Client) -> None:
     assert client.post(f"/v1/videos/{running}/cancel").json()["status"] == "in_progress"
     assert endpoint.jobs.heartbeat("worker", {job.id: (job.fence, 10)}) == {job.id}
     assert endpoint.jobs.fail(job.id, job.fence, "cancelled")
-    job = finished(endpoint, client, seed=3)
+    job = finished_job(endpoint, client, seed=3)
     assert client.post(f"/v1/videos/{job.id}/cancel").json()["status"] == "completed"
     answer = client.delete(f"/v1/videos/{job.id}")
     assert answer.json() == {"id": job.id, "object": "video.deleted", "deleted": True}
@@ -238,7 +238,7 @@ def test_many_are_cancelled_in_one_call(endpoint: Endpoint, server: Server, clie
         return int(answer.json()["cancelled"])
 
     style = publish(endpoint.run, "ink", "*")
-    done = finished(endpoint, client)
+    done = finished_job(endpoint, client)
     running = post(client)["id"]
     endpoint.claim()
     ada, inked, *others = [

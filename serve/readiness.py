@@ -14,10 +14,10 @@ from fsspec.implementations.local import LocalFileSystem
 
 from magicid.errors import StorageError
 from magicid.storage import check_writable, open_fs
-from serve.database import AWAY, Database, own_words
+from serve.database import UNAVAILABLE_ERRORS, Database, outage_reason
 
 DATABASE, CLIPS, MACHINE, MODEL = "database", "clips", "machine", "model"
-MEANING = {  # for everybody who reaches the endpoint: what exactly is wrong names folders and hosts
+FAILURE_DESCRIPTIONS = {  # for everybody who reaches the endpoint: what exactly is wrong names folders and hosts
     DATABASE: "no video is taken: the database is away, or its disk is full",
     CLIPS: "finished videos cannot be stored: their storage is away or full",
     MACHINE: "no machine has what a replica asks for, such as a free GPU",
@@ -31,7 +31,7 @@ _log = logging.getLogger("magicid.serve")
 
 
 @dataclass(frozen=True)
-class Engine:
+class EngineStatus:
     """The replicas as Ray Serve sees them.
 
     Attributes:
@@ -45,7 +45,7 @@ class Engine:
     told: str = ""
 
 
-class Troubles:
+class ReadinessChecks:
     """Looks at database, clips and replicas when it is asked, each at most so often. Safe for several threads.
 
     Args:
@@ -53,7 +53,7 @@ class Troubles:
         engine: tells of the replicas.
     """
 
-    def __init__(self, database: Database, clips: str, engine: Callable[[], Engine]) -> None:
+    def __init__(self, database: Database, clips: str, engine: Callable[[], EngineStatus]) -> None:
         fs, path = open_fs(clips)
         is_local = isinstance(fs, LocalFileSystem)
         self._engine = engine
@@ -65,7 +65,7 @@ class Troubles:
         self._found: dict[str, tuple[float, str]] = {}  # believed until then (monotonic), and what is wrong
         self._told: set[str] = set()
 
-    def now(self) -> dict[str, str]:
+    def failures(self) -> dict[str, str]:
         """What is in the way, and why, for the operator."""
         # A storage that is away may take minutes to say so. Meanwhile what was known is good enough: whoever waits here
         # holds one of the API's threads.
@@ -81,14 +81,14 @@ class Troubles:
         engine = self._engine()
         return found | ({engine.trouble: engine.told} if engine.trouble else {})
 
-    def tell(self) -> set[str]:
+    def log_changes(self) -> set[str]:
         """The names of what is in the way. The log has one line when something comes there, and one when it is gone."""
-        found = self.now()
+        found = self.failures()
         for name in found.keys() - self._told:
             told = {"trouble": name, "problem": found[name]}
-            _log.error("%s: %s", MEANING[name], found[name], extra=told)
+            _log.error("%s: %s", FAILURE_DESCRIPTIONS[name], found[name], extra=told)
         for name in self._told - found.keys():
-            _log.warning("over: %s", MEANING[name], extra={"trouble": name})
+            _log.warning("over: %s", FAILURE_DESCRIPTIONS[name], extra={"trouble": name})
         self._told = set(found)
         return self._told
 
@@ -99,8 +99,8 @@ def _wrong(check: Callable[[], object]) -> str:
         check()
     except StorageError as error:
         return error.problem
-    except AWAY as error:
-        return own_words(error)
+    except UNAVAILABLE_ERRORS as error:
+        return outage_reason(error)
     return ""
 
 

@@ -20,11 +20,11 @@ from ray.serve.schema import DeploymentStatusOverview
 from sqlalchemy.exc import OperationalError
 
 from magicid.errors import StorageError
-from serve import parts, troubles
+from serve import parts, readiness
 from serve.api import errors
-from serve.app import NO_PLACE, read_engine
+from serve.app import NO_PLACE, read_engine_status
+from serve.readiness import CLIPS, DATABASE, MACHINE, MODEL, EngineStatus, ReadinessChecks
 from serve.settings import ServeSettings
-from serve.troubles import CLIPS, DATABASE, MACHINE, MODEL, Engine, Troubles
 from tests.serve.calls import error_of
 from tests.serve.endpoint import Endpoint
 
@@ -35,12 +35,12 @@ def status(message: str, trigger: str = "AUTOSCALING", **replicas: int) -> Deplo
 
 def test_ray_serves_status_tells_why_no_replica_is_there() -> None:
     waits = f"Deployment 'Engine' has 1 replicas that have taken more than 30s {NO_PLACE}. Resources: GPU 1"
-    assert read_engine(status("", RUNNING=2, STARTING=1)) == Engine(2)
-    assert read_engine(status("", STARTING=1)) == Engine(0), "it loads its model"
-    assert read_engine(status(waits, STARTING=1)) == Engine(0, MACHINE, waits)
-    assert read_engine(status(waits, RUNNING=1, STARTING=1)) == Engine(1), "videos are made"
-    failed = read_engine(status("failed to start 3 times.\nError:\n no weights", "REPLICA_STARTUP_FAILED"))
-    assert failed == Engine(0, MODEL, "failed to start 3 times. Error: no weights")
+    assert read_engine_status(status("", RUNNING=2, STARTING=1)) == EngineStatus(2)
+    assert read_engine_status(status("", STARTING=1)) == EngineStatus(0), "it loads its model"
+    assert read_engine_status(status(waits, STARTING=1)) == EngineStatus(0, MACHINE, waits)
+    assert read_engine_status(status(waits, RUNNING=1, STARTING=1)) == EngineStatus(1), "videos are made"
+    failed = read_engine_status(status("failed to start 3 times.\nError:\n no weights", "REPLICA_STARTUP_FAILED"))
+    assert failed == EngineStatus(0, MODEL, "failed to start 3 times. Error: no weights")
     assert NO_PLACE in inspect.getsource(deployment_state), "Ray Serve says it otherwise now"
 
 
@@ -78,9 +78,9 @@ def test_a_database_or_disk_that_cannot_is_told_everywhere(
     said: str,
 ) -> None:
     now, later = time.monotonic, [0]
-    monkeypatch.setattr(troubles.time, "monotonic", lambda: now() + later[0])
-    watch = Troubles(endpoint.database, endpoint.settings.clips_location, lambda: endpoint.engine)
-    watch.tell()
+    monkeypatch.setattr(readiness.time, "monotonic", lambda: now() + later[0])
+    watch = ReadinessChecks(endpoint.database, endpoint.settings.clips_location, lambda: endpoint.engine)
+    watch.log_changes()
     assert client.get("/readyz").status_code == 200
     assert 'magicid_trouble{reason="database"} 0.0' in client.get("/metrics").text
     later[0] += 100  # what was believed is asked again
@@ -94,9 +94,9 @@ def test_a_database_or_disk_that_cannot_is_told_everywhere(
         for name in (DATABASE, CLIPS, MACHINE, MODEL):
             assert f'magicid_trouble{{reason="{name}"}} {float(name in found)}' in metrics.text
         for _ in range(3):
-            watch.tell()
+            watch.log_changes()
     later[0] += 100
-    watch.tell()
+    watch.log_changes()
     lines = [record for record in caplog.records if hasattr(record, "trouble")]
     assert {record.trouble for record in lines} == found
     assert len(lines) == 2 * len(found), "one line when it begins, one when it is over"
@@ -104,7 +104,7 @@ def test_a_database_or_disk_that_cannot_is_told_everywhere(
 
 
 def test_nobody_waits_for_a_storage_that_does_not_answer(endpoint: Endpoint, monkeypatch: pytest.MonkeyPatch) -> None:
-    watch = Troubles(endpoint.database, endpoint.settings.clips_location, lambda: endpoint.engine)
+    watch = ReadinessChecks(endpoint.database, endpoint.settings.clips_location, lambda: endpoint.engine)
     asked, answers = threading.Event(), threading.Event()
 
     def hang(location: str) -> None:
@@ -112,17 +112,17 @@ def test_nobody_waits_for_a_storage_that_does_not_answer(endpoint: Endpoint, mon
         assert answers.wait(60)
         raise StorageError("the bucket does not answer", "wait")
 
-    monkeypatch.setattr(troubles, "check_writable", hang)
+    monkeypatch.setattr(readiness, "check_writable", hang)
     with ThreadPoolExecutor(1) as pool:
-        first = pool.submit(watch.now)
+        first = pool.submit(watch.failures)
         assert asked.wait(60)
-        assert watch.now() == {}
+        assert watch.failures() == {}
         answers.set()
-        assert first.result(60) == watch.now() == {CLIPS: "the bucket does not answer"}
+        assert first.result(60) == watch.failures() == {CLIPS: "the bucket does not answer"}
 
 
 def test_no_replica_is_told_with_its_reason(endpoint: Endpoint, client: httpx.Client) -> None:
-    endpoint.engine = Engine(0, MACHINE, "1 GPU is asked for, and 0 are there")
+    endpoint.engine = EngineStatus(0, MACHINE, "1 GPU is asked for, and 0 are there")
     assert "free GPU" in error_of(client.get("/readyz"), 503)["message"]
     assert 'magicid_trouble{reason="machine"} 1.0' in client.get("/metrics").text
 
