@@ -1,7 +1,8 @@
-"""Captions of reference photos, by the vision-language model that rates clips too.
+"""Caption reference photos with the vision-language model that also scores clips.
 
-What a photo is captioned decides what an adapter learns of it (docs/method.md): under what the photo shows, only the
-person is new. The person's word in it becomes `{class_word}`; "a bride in a garden" gets one in front.
+A caption determines what an adapter learns from a photo (docs/method.md): if the caption describes the scene, the
+person is the only new information. The word for the person is replaced with `{class_word}`. A caption without such a
+word, like "a bride in a garden", gets the placeholder as a prefix.
 """
 
 from __future__ import annotations
@@ -28,15 +29,18 @@ __all__ = ["caption_row", "record", "with_token"]
 def caption_row(
     row: ManifestRow, model: SemanticsReward, recipe: Recipe, told: Callable[[], None] = lambda: None
 ) -> tuple[ManifestRow, list[Rejected]]:
-    """The row with a caption for each photo that has none, and the photos that cannot be captioned, with reasons.
+    """Caption the photos of a row that have no caption yet.
 
     Args:
-        model: from the recipe's `rewards.semantics`.
-        told: called after each photo.
+        model: The model that the recipe's `rewards.semantics` names.
+        told: A progress callback, called after each photo.
+
+    Returns:
+        The updated row, and the photos that could not be captioned, with reasons.
     """
     captions, rejected = [], []
-    for place, location in enumerate(row.photos):
-        caption = row.captions[place] if row.captions else ""
+    for index, location in enumerate(row.photos):
+        caption = row.captions[index] if row.captions else ""
         if not caption:
             try:
                 caption = _caption(location, row.class_word, model, recipe)
@@ -48,17 +52,18 @@ def caption_row(
 
 
 def with_token(caption: str, class_word: str) -> str:
-    """The caption with `{class_word}` where it first names the person, or in front where another noun does.
+    """Replace the first word for the person with `{class_word}`, or add the placeholder as a prefix if there is none.
 
-    "An old man in a kitchen." -> "An old {class_word} in a kitchen"; "A bride." -> "A {class_word}: a bride"
+    "An old man in a kitchen." becomes "An old {class_word} in a kitchen", and "A bride." becomes "A {class_word}: a
+    bride".
     """
     caption = caption.strip().rstrip(".")
-    others = {"woman": ("man", "boy"), "man": ("woman", "girl")}
-    others |= {"girl": others["woman"], "boy": others["man"]}
-    for word in (class_word, *(word for word in PEOPLE if word not in others.get(class_word, ()))):
-        named, found = re.subn(rf"\b{re.escape(word)}\b", TOKEN, caption, count=1, flags=re.IGNORECASE)
-        if found:
-            return named
+    excluded = {"woman": ("man", "boy"), "man": ("woman", "girl")}
+    excluded |= {"girl": excluded["woman"], "boy": excluded["man"]}
+    for word in (class_word, *(word for word in PEOPLE if word not in excluded.get(class_word, ()))):
+        replaced, replacements = re.subn(rf"\b{re.escape(word)}\b", TOKEN, caption, count=1, flags=re.IGNORECASE)
+        if replacements:
+            return replaced
     return f"A {TOKEN}: {re.sub('^(An?|The) ', lambda article: article[0].lower(), caption)}" if caption else ""
 
 

@@ -108,38 +108,38 @@ def record_manifest(run: str, rows: Iterable[ManifestRow], limits: Identities) -
         StorageError: The run cannot be read or written.
     """
     deleted = tombstones.erased(run)
-    listed = {person: row for row in rows if (person := tombstone(row.id)) not in deleted}
-    snapshot, first = consent_log.read(run), consent_log.first_grants(run)
+    rows_by_hash = {person: row for row in rows if (person := tombstone(row.id)) not in deleted}
+    snapshot, first_grants = consent_log.read(run), consent_log.first_grants(run)
     with_data = functools.cache(lambda: {tombstone(name) for name in _people_with_data(run)})
 
-    def change(person: str, known: Snapshot) -> str | None:
+    def pending_status(person: str, state: Snapshot) -> str | None:
         return _next_status(
-            listed[person], limits, known.current(person), lambda: person in first or person in with_data()
+            rows_by_hash[person], limits, state.current(person), lambda: person in first_grants or person in with_data()
         )
 
     def record(person: str) -> None:
-        row, known = listed[person], snapshot
-        while (status := change(person, known)) and not tombstones.exists(run, row.id):
-            if _append(run, known, row.id, status, MANIFEST, _evidence(row)):
+        row, state = rows_by_hash[person], snapshot
+        while (status := pending_status(person, state)) and not tombstones.exists(run, row.id):
+            if _append(run, state, row.id, status, MANIFEST, _evidence(row)):
                 return
-            known = consent_log.read(run, only=[row.id])
+            state = consent_log.read(run, only=[row.id])
 
-    changed = {person for person in listed if change(person, snapshot)}
+    changed = {person for person in rows_by_hash if pending_status(person, snapshot)}
     consent_log.in_parallel(record, changed)  # withdrawals come first, in case the caller is interrupted
-    new = [
+    new_grants = [
         ConsentEvent(row.id, 0, GRANTED, MANIFEST, row.consent or "", _now())
-        for person, row in listed.items()
-        if person not in first and person not in changed and snapshot.current(person) is None
+        for person, row in rows_by_hash.items()
+        if person not in first_grants and person not in changed and snapshot.current(person) is None
         if row.declared_status(required=True) == GRANTED
     ]
-    consent_log.add_first_grants(run, new)
-    if new:  # a deletion that ran meanwhile has not seen the new file
-        for person in tombstones.erased(run) & listed.keys():
-            forget(run, listed[person].id)
+    consent_log.add_first_grants(run, new_grants)
+    if new_grants:  # a deletion that ran meanwhile has not seen the new file
+        for person in tombstones.erased(run) & rows_by_hash.keys():
+            forget(run, rows_by_hash[person].id)
 
 
 def with_recorded_grant(row: ManifestRow, current: ConsentEvent | None) -> ManifestRow:
-    """Fill in a row whose consent cells are empty, if the event that counts is a grant by command."""
+    """Fill in a row whose consent cells are empty, if the person's current event is a grant by command."""
     is_empty = not row.consent_status and is_missing(row.consent or "")
     if is_empty and current and (current.status, current.source) == (GRANTED, COMMAND):
         return replace(row, consent_status=GRANTED, consent=f"consent record {current.sequence}")
@@ -177,7 +177,7 @@ def known_people(run: str) -> set[str]:
 
 
 def _people_with_data(run: str) -> set[str]:
-    """Return the ids of the people of whom the run holds photos or adapters. Raises StorageError."""
+    """Return the ids of the people whose photos or adapters the run holds. Raises StorageError."""
     folders = (SENT_PHOTOS, "identities", "adapters")
     return {name for folder in folders for name in storage.list_folder(storage.join(run, folder))[1]}
 

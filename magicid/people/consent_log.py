@@ -1,6 +1,6 @@
 """The files in which a run stores consent events. Only `consent` and `permission` use this module.
 
-    consent/events/<hash>/<sequence>.json   one event of one person; the event with the highest sequence counts
+    consent/events/<hash>/<sequence>.json   one event of one person; the event with the highest sequence is in force
     consent/first-grants/<random>.jsonl     the first grants that one manifest gave, one row per person
     consent/<time>-<random>.jsonl           events of earlier versions, in the order of their names
 
@@ -66,7 +66,7 @@ class ConsentEvent:
 
     @property
     def denies(self) -> bool:
-        """Whether the person may not be used while this event counts."""
+        """Whether the person may not be used while this event is in force."""
         return self.status not in (GRANTED, ERASED)
 
 
@@ -83,7 +83,7 @@ class Snapshot:
     legacy: Mapping[str, ConsentEvent] = field(default_factory=dict)
 
     def current(self, person: str) -> ConsentEvent | None:
-        """Return the event that counts for the hash of an id, or None if there is none.
+        """Return the event that is in force for the hash of an id, or None if there is none.
 
         An earlier version may still be writing during an upgrade. Its denial counts unless a sequenced event was
         written in knowledge of it. Its grant never reverses a sequenced denial.
@@ -111,11 +111,17 @@ def read(run: str, before: Snapshot | None = None, only: Collection[str] | None 
         StorageError: The run cannot be read.
     """
     people = None if only is None else {tombstone(identity_id) for identity_id in only}
-    known = before.events if before else {}
-    last = {person: max(sequences) for person, sequences in _sequences(run, people).items() if sequences}
-    events = {person: known[person] for person in last if person in known and known[person].sequence == last[person]}
-    unread = [person for person in last if person not in events]
-    for person, event in zip(unread, in_parallel(lambda each: _read_last(run, each, last[each]), unread)):
+    cached_events = before.events if before else {}
+    last_sequences = {person: max(sequences) for person, sequences in _sequences(run, people).items() if sequences}
+    events = {
+        person: cached_events[person]
+        for person in last_sequences
+        if person in cached_events and cached_events[person].sequence == last_sequences[person]
+    }
+    unread = [person for person in last_sequences if person not in events]
+    for person, event in zip(
+        unread, in_parallel(lambda id_hash: _read_last(run, id_hash, last_sequences[id_hash]), unread)
+    ):
         if event is not None:
             events[person] = event
     legacy = _legacy_events(run)
@@ -164,8 +170,10 @@ def all_events(run: str, identity_id: str | None = None) -> list[ConsentEvent]:
         stored = (_read_event(run, person, sequence) for sequence in sorted(sequences.get(person, [])))
         return [*legacy.get(person, []), *filter(None, [first.get(person), *stored])]
 
-    found = [events for events in in_parallel(events_of, people or {*legacy, *first, *sequences}) if events]
-    return [event for events in sorted(found, key=lambda each: ids.key(each[0].identity_id)) for event in events]
+    histories = [events for events in in_parallel(events_of, people or {*legacy, *first, *sequences}) if events]
+    return [
+        event for events in sorted(histories, key=lambda history: ids.key(history[0].identity_id)) for event in events
+    ]
 
 
 def remove_events(run: str, identity_id: str, before_sequence: int) -> list[str]:
@@ -178,7 +186,7 @@ def remove_events(run: str, identity_id: str, before_sequence: int) -> list[str]
         StorageError: The run cannot be read or written.
     """
     person = tombstone(identity_id)
-    sequences = sorted(each for each in _sequences(run, {person})[person] if each < before_sequence)
+    sequences = sorted(number for number in _sequences(run, {person})[person] if number < before_sequence)
     files = [_event_file(run, person, sequence) for sequence in sequences]
     for file in files:
         storage.remove(file)
@@ -228,10 +236,10 @@ def _sequences(run: str, people: Collection[str] | None) -> dict[str, list[int]]
             person, _, name = file.partition("/")
             names.setdefault(person, []).append(name)
     else:
-        listed = in_parallel(lambda person: storage.list_folder(storage.join(run, EVENTS, person))[0], people)
-        names = dict(zip(people, listed))
+        listings = in_parallel(lambda person: storage.list_folder(storage.join(run, EVENTS, person))[0], people)
+        names = dict(zip(people, listings))
     return {
-        person: [int(found[1]) for name in files if (found := _EVENT_FILE.fullmatch(name))]
+        person: [int(match[1]) for name in files if (match := _EVENT_FILE.fullmatch(name))]
         for person, files in names.items()
     }
 
@@ -239,7 +247,7 @@ def _sequences(run: str, people: Collection[str] | None) -> dict[str, list[int]]
 def _read_last(run: str, person: str, sequence: int) -> ConsentEvent | None:
     """Read a person's last event. A deletion may have replaced it with a later event since it was listed."""
     while (event := _read_event(run, person, sequence)) is None:
-        later = [each for each in _sequences(run, {person})[person] if each > sequence]
+        later = [number for number in _sequences(run, {person})[person] if number > sequence]
         if not later:
             return None
         sequence = max(later)

@@ -1,6 +1,6 @@
-"""What a run would make of people's photos, found out before it: a page with what would be trained on, and why not all.
+"""Build an HTML contact sheet that shows which photos a run would train on, and why it would skip the others.
 
-The verdict is the run's own (`check_identity`); nothing is kept but small pictures.
+The photos go through `check_identity`, exactly as in a run. Only thumbnails are kept.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ from magicid.rewards.identity import IdentityReward
 from magicid.schema import Rejected
 from magicid.storage import join, public_text
 
-SHOWN = 1000  # people on the page; a browser holds no more
-_HEIGHT = 144  # px, of a picture there
+SHOWN = 1000  # The maximum number of people on the page; browsers cannot handle more.
+_THUMBNAIL_HEIGHT = 144  # pixels
 
 
 @dataclass(frozen=True)
 class Looked:
-    """One person's photos as a run would take them, as JPEG; or `problem` and `action`, why it would not."""
+    """The result of checking one person: JPEG thumbnails of the usable photos, or a `problem` and its `action`."""
 
     id: str
     owner: str
@@ -49,62 +49,64 @@ class Looked:
 
 
 def look(rows: Sequence[ManifestRow], recipe: Recipe, workers: int) -> Iterator[Looked]:
-    """Check people's photos in their order, in so many processes.
+    """Check the photos of each row in a pool of `workers` processes, and yield the results in row order.
 
     Raises:
-        RewardError: the recipe's recogniser cannot be loaded.
-        IdentityError: a photo, or too little memory, ended a process.
+        RewardError: The recipe's face recogniser cannot be loaded.
+        IdentityError: A worker process died, because of a photo or because memory ran out.
     """
     settings = recipe.model_dump(mode="json")
     context = multiprocessing.get_context("spawn")  # a fork would inherit the threads of the libraries
     with ProcessPoolExecutor(workers, context) as pool:
         try:
-            yield from pool.map(_look, rows, [settings] * len(rows))
+            yield from pool.map(_check_row, rows, [settings] * len(rows))
         except BrokenProcessPool as error:
             raise IdentityError(
-                "a process ended while it checked photos", "try fewer --workers: each photo needs up to a gigabyte"
+                "a worker process died while checking photos", "try fewer --workers: each photo needs up to a gigabyte"
             ) from error
 
 
 def page(people: Sequence[Looked], rejected: Sequence[Rejected], recipe: str) -> str:
-    """The contact sheet as one HTML file.
+    """Render the contact sheet as one self-contained HTML page.
 
     Args:
-        rejected: who is not among the people because a row cannot be used.
-        recipe: its name.
+        rejected: The manifest rows that could not be read, and are therefore missing from `people`.
+        recipe: The recipe's name.
     """
     template = Path(__file__).with_name("contact_sheet.html.jinja").read_text(encoding="utf-8")
     environment = jinja2.Environment(autoescape=True, undefined=jinja2.StrictUndefined)
     environment.filters["picture"] = lambda data: f"data:image/jpeg;base64,{base64.b64encode(data).decode()}"
     used = [person for person in people if not person.problem]
-    aside = [Rejected("identity", person.id, person.problem, person.action) for person in people if person.problem]
+    failed = [Rejected("identity", person.id, person.problem, person.action) for person in people if person.problem]
     return environment.from_string(template).render(
         used=used[:SHOWN], more=len(used[SHOWN:]), total=len(people) + len(rejected), count=len(used),
-        rejected=[*rejected, *aside][:SHOWN], recipe=recipe,
+        rejected=[*rejected, *failed][:SHOWN], recipe=recipe,
     )  # fmt: skip
 
 
-def _look(row: ManifestRow, settings: dict[str, Any]) -> Looked:
+def _check_row(row: ManifestRow, settings: dict[str, Any]) -> Looked:
     recipe = Recipe.model_validate(settings)
-    faces = _faces(recipe.rewards.identity, recipe.rewards.detection_size, recipe.identities.detection_threshold)
+    faces = _load_face_reader(
+        recipe.rewards.identity, recipe.rewards.detection_size, recipe.identities.detection_threshold
+    )
     with tempfile.TemporaryDirectory() as run:
         try:
             person = check_identity(row, recipe, faces, None, run)
         except MagicIDError as error:
             return Looked(row.id, row.owner, problem=public_text(error.problem), action=error.action)
-        photos = [_small(join(run, photo)) for photo in person.photos]
+        photos = [_thumbnail(join(run, photo)) for photo in person.photos]
     return Looked(row.id, row.owner, photos, person.captions, person.warnings, originals=person.originals)
 
 
 @functools.cache
-def _faces(model: str, size: int, threshold: float) -> FaceReader:
-    """The recogniser of this process."""
+def _load_face_reader(model: str, size: int, threshold: float) -> FaceReader:
+    """Load the face recogniser, once per process."""
     return IdentityReward.from_pretrained(resolve(model), detection_size=size, detection_threshold=threshold)
 
 
-def _small(location: str) -> bytes:
+def _thumbnail(location: str) -> bytes:
     photo = Image.fromarray(read_image(location))
-    photo.thumbnail((4 * _HEIGHT, _HEIGHT))
+    photo.thumbnail((4 * _THUMBNAIL_HEIGHT, _THUMBNAIL_HEIGHT))
     data = io.BytesIO()
     photo.save(data, "JPEG", quality=80)
     return data.getvalue()

@@ -1,4 +1,4 @@
-"""What faces say of a person's photos: who is on them, whether it is one person, whether a photo lies on its side."""
+"""Check the faces in a person's photos: their number and size, their rotation, and whether all are one person."""
 
 from __future__ import annotations
 
@@ -11,72 +11,77 @@ from numpy.typing import NDArray
 from magicid import recipe
 from magicid.errors import PhotoError
 
-_TURN_IT = "turn the photo and save it again"
+_ROTATE_ACTION = "rotate the photo and save it again"
 
-_UPRIGHT_AFTER = {1: "a quarter turn to the left", 2: "half a turn", 3: "a quarter turn to the right"}  # as np.rot90
-_TILTED = 60  # degrees; heads are held at up to 45
+# The keys are counterclockwise quarter turns, as in np.rot90.
+_ROTATION_NAMES = {1: "a quarter turn to the left", 2: "half a turn", 3: "a quarter turn to the right"}
+_MAX_TILT_DEGREES = 60  # People tilt their heads by up to 45 degrees.
 
 
 class Face(Protocol):
-    """One detected face: box (4,) x1 y1 x2 y2 px, unit embedding (D,), detector score 0..1.
+    """One detected face, with its bounding box, embedding and detector score.
 
-    Where it has `landmarks` (5, 2) too, eyes first and corners of the mouth last, they tell how the face is turned.
+    A face may also have `landmarks` of shape (5, 2), with the eyes first and the mouth corners last. They are used to
+    detect rotated photos.
     """
 
     @property
     def box(self) -> NDArray[np.float32]:
-        """x1, y1, x2, y2 in px."""
+        """The bounding box (x1, y1, x2, y2) in pixels."""
 
     @property
     def embedding(self) -> NDArray[np.float32]:
-        """Unit length."""
+        """The unit-length face embedding, of shape (D,)."""
 
     @property
     def score(self) -> float:
-        """Of the detector."""
+        """The detector's confidence, from 0 to 1."""
 
 
 class FaceReader(Protocol):
-    """Finds and embeds faces; `magicid.rewards.identity.IdentityReward` is one."""
+    """A face detector and embedder, such as `magicid.rewards.identity.IdentityReward`."""
 
     def detect(self, image_HWC: NDArray[np.uint8]) -> Sequence[Face]:
-        """All faces of an RGB photo, the largest first."""
+        """Return all faces in an RGB photo, the largest first."""
 
 
 def one_face(pixels_HWC: NDArray[np.uint8], name: str, limits: recipe.Identities, faces: FaceReader) -> Face:
-    """The one face of a photo that is large enough; smaller ones in the background do not count.
+    """Return the only face in a photo that has at least `limits.min_face_px`. Smaller background faces are ignored.
 
     Args:
-        name: what the photo is called in errors.
+        name: The photo's name in error messages.
 
     Raises:
-        PhotoError: none, several, one that is too small, or one that is upright only when the photo is turned.
+        PhotoError: The photo has no face, several large faces or only small faces, or it is rotated.
     """
-    found = _faces(pixels_HWC, limits, faces)
-    large = [face for face in found if shorter_side(face) >= limits.min_face_px]
-    if not found:
-        if lies := turned(pixels_HWC, limits, faces):
-            raise PhotoError(f"{name} {lies}", _TURN_IT)
-        raise PhotoError(f"{name} shows no face", "give a photo in which the face is seen clearly")
+    detected = _detect(pixels_HWC, limits, faces)
+    large = [face for face in detected if shorter_side(face) >= limits.min_face_px]
+    if not detected:
+        if problem := turned(pixels_HWC, limits, faces):
+            raise PhotoError(f"{name} {problem}", _ROTATE_ACTION)
+        raise PhotoError(f"{name} shows no face", "use a photo in which the face is clearly visible")
     if not large:
-        size = max(shorter_side(face) for face in found)
+        size = max(shorter_side(face) for face in detected)
         raise PhotoError(
             f"{name} shows a face of {size:.0f} px, {limits.min_face_px} are needed", "give a larger photo of the face"
         )
     if len(large) > 1:
         raise PhotoError(f"{name} shows {len(large)} faces", "give a photo of one person, or crop it")
-    if turn := _turn_by_landmarks(large[0]):
-        raise PhotoError(f"{name} {_upright_after(turn)}", _TURN_IT)
+    if quarter_turns := _quarter_turns_from_landmarks(large[0]):
+        raise PhotoError(f"{name} {_rotation_problem(quarter_turns)}", _ROTATE_ACTION)
     return large[0]
 
 
 def unlike(embeddings: NDArray[np.float32], threshold: float) -> dict[int, float]:
-    """Which faces (N, D) are not the person's, and their mean cosine with the person's.
+    """Find the embeddings (N, D) that belong to other people.
 
-    The person is the largest group of faces that look alike, of equal ones the first.
+    The embeddings are clustered, and the largest cluster is taken to be the person. In a tie, the first cluster wins.
 
     Args:
-        threshold: mean cosine from which two groups are one person.
+        threshold: The mean cosine similarity at which two clusters are merged.
+
+    Returns:
+        A mapping from each outlier's index to its mean cosine similarity with the person's embeddings.
     """
     from scipy.cluster.hierarchy import fcluster, linkage
 
@@ -85,7 +90,7 @@ def unlike(embeddings: NDArray[np.float32], threshold: float) -> dict[int, float
     faces = embeddings.astype(np.float64)
     groups = fcluster(linkage(faces, "average", metric="cosine"), 1 - threshold, "distance").tolist()
     person = np.array(groups) == max(groups, key=groups.count)
-    return {int(place): float((faces[person] @ faces[place]).mean()) for place in np.flatnonzero(~person)}
+    return {int(index): float((faces[person] @ faces[index]).mean()) for index in np.flatnonzero(~person)}
 
 
 def turned(
@@ -94,39 +99,39 @@ def turned(
     faces: FaceReader,
     person: NDArray[np.float32] | None = None,
 ) -> str:
-    """That a photo lies on its side or upside down, and how to turn it; "" where no turn makes it a usable one.
+    """Return a message that says how to rotate a sideways or upside-down photo, or "" if no rotation makes it usable.
 
     Args:
-        person: faces (N, D), one of which it must then show; None: anybody.
+        person: Embeddings (N, D) that the rotated face must match. None accepts any face.
     """
-    best, score = 0, 0.0
-    for turn in _UPRIGHT_AFTER:
-        for face in _faces(np.ascontiguousarray(np.rot90(pixels_HWC, turn)), limits, faces):
-            known = person is None or float((person @ face.embedding).mean()) >= limits.outlier_similarity
-            if known and face.score > score and shorter_side(face) >= limits.min_face_px:
-                best, score = turn, face.score
-    return _upright_after(best) if best else ""
+    best_turns, best_score = 0, 0.0
+    for quarter_turns in _ROTATION_NAMES:
+        for face in _detect(np.ascontiguousarray(np.rot90(pixels_HWC, quarter_turns)), limits, faces):
+            matches = person is None or float((person @ face.embedding).mean()) >= limits.outlier_similarity
+            if matches and face.score > best_score and shorter_side(face) >= limits.min_face_px:
+                best_turns, best_score = quarter_turns, face.score
+    return _rotation_problem(best_turns) if best_turns else ""
 
 
 def shorter_side(face: Face) -> float:
-    """Of the face's box, px."""
+    """Return the shorter side of the face's bounding box, in pixels."""
     x1, y1, x2, y2 = face.box
     return float(min(x2 - x1, y2 - y1))
 
 
-def _faces(pixels_HWC: NDArray[np.uint8], limits: recipe.Identities, faces: FaceReader) -> list[Face]:
+def _detect(pixels_HWC: NDArray[np.uint8], limits: recipe.Identities, faces: FaceReader) -> list[Face]:
     return [face for face in faces.detect(pixels_HWC) if face.score >= limits.detection_threshold]
 
 
-def _turn_by_landmarks(face: Face) -> int:
-    """The turn after which the mouth is below the eyes; 0 where it is, or where the reader gives no landmarks."""
+def _quarter_turns_from_landmarks(face: Face) -> int:
+    """Return the quarter turns that put the mouth below the eyes, or 0 if the face is upright or has no landmarks."""
     landmarks = getattr(face, "landmarks", None)
     if landmarks is None:
         return 0
     right, down = landmarks[3:].mean(axis=0) - landmarks[:2].mean(axis=0)
     angle = float(np.degrees(np.arctan2(-right, down)))
-    return round(angle / 90) % 4 if abs(angle) > _TILTED else 0
+    return round(angle / 90) % 4 if abs(angle) > _MAX_TILT_DEGREES else 0
 
 
-def _upright_after(turn: int) -> str:
-    return f"is turned: its face is upright after {_UPRIGHT_AFTER[turn]}"
+def _rotation_problem(turn: int) -> str:
+    return f"is rotated: its face is upright after {_ROTATION_NAMES[turn]}"

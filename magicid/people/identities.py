@@ -1,7 +1,7 @@
-"""Checked identities: every photo decoded safely, one usable face on each, all of the same person.
+"""Validate a person's photos: each must decode safely and show one usable face, and all must show the same person.
 
-A photo that cannot be used is left out with a warning as long as enough remain; otherwise the identity is set aside
-with all reasons. `read_manifest` and `ManifestRow` come from manifests.py.
+An unusable photo is skipped with a warning as long as enough photos remain. Otherwise the identity is rejected, and the
+error lists every reason. `read_manifest` and `ManifestRow` are re-exported from manifests.py.
 """
 
 from __future__ import annotations
@@ -35,13 +35,14 @@ from magicid.storage import file_size, join, public_name, public_text, read_byte
 
 __all__ = ["Face", "FaceReader", "ManifestRow", "check_consent", "check_identity", "read_manifest"]
 
-_NOTICEABLE = 0.05  # of a photo left out: it is said
-_IN_CLIP = 0.5  # of min_face_px: so large must a face be in the clips, which are smaller than most photos
+_CROP_WARNING_FRACTION = 0.05  # Cropping away more than this fraction of a photo causes a warning.
+# The fraction of `min_face_px` that a face must keep in clips, which are smaller than most photos.
+_MIN_FACE_FRACTION_IN_CLIP = 0.5
 
 
 @dataclass(frozen=True)
 class _Photo:
-    """A usable photo: its name in messages, caption, pixels and face."""
+    """A usable photo with its display name, caption, pixels, detected face and training crop."""
 
     name: str
     caption: str
@@ -55,32 +56,33 @@ def check_identity(
 ) -> Identity:
     """Check one person's photos and write normalised PNG copies to `<run>/identities/<id>/photo-<n>.png`.
 
-    A copy is upright RGB without metadata, in the photo's own shape and as large as the clips made of it (framing.py).
+    Each copy is upright RGB without metadata. It keeps the photo's aspect ratio and has the size of the training clips
+    that are made from it (see framing.py).
 
     Args:
-        faces: the reward recogniser; its embeddings are the references and find outliers.
-        metric_faces: the evaluation's recogniser, for `metric_references`; None: none are made.
-        run: the run directory, a path or fsspec URL.
+        faces: The reward's face recogniser. Its embeddings become the references and are used to find outliers.
+        metric_faces: The evaluation's face recogniser, which computes `metric_references`. None skips them.
+        run: The run directory, as a path or fsspec URL.
 
     Raises:
-        IdentityError: no consent reference, an override the recipe refuses, or too few usable photos: all reasons are
-            named.
-        StorageError: the storage of a photo does not answer, or the copies cannot be written.
+        IdentityError: The row does not grant consent, the recipe rejects an override, or too few photos are usable. The
+            message lists every reason.
+        StorageError: A photo's storage is unavailable, or the copies cannot be written.
     """
     try:
-        own = recipe.for_identity(row.overrides)
+        identity_recipe = recipe.for_identity(row.overrides)
     except RecipeError as error:
         raise IdentityError(f"{row.id}: {error.problem}", error.action) from error
-    if lacking := rewarded(own).keys() - rewarded(recipe).keys():
+    if missing := rewarded(identity_recipe).keys() - rewarded(recipe).keys():
         raise IdentityError(
-            f"{row.id}: its own settings need the reward {' and '.join(sorted(lacking))}, which the run does not have",
-            "leave selection and hpo out of its overrides, or begin a run whose recipe needs it too",
+            f"{row.id}: its overrides need the reward {' and '.join(sorted(missing))}, which the run does not have",
+            "remove the selection and hpo overrides, or start a run whose recipe uses that reward",
         )
-    limits = own.identities
+    limits = identity_recipe.identities
     check_consent(row, limits)
     originals = [""] * len(row.photos)
-    usable, warnings = _usable(row, limits, recipe, faces, originals)
-    usable, outliers = _of_one_person(usable, limits, faces)
+    usable, warnings = _load_usable_photos(row, limits, recipe, faces, originals)
+    usable, outliers = _drop_outliers(usable, limits, faces)
     warnings += outliers
     if len(usable) < limits.min_photos:
         reasons = "; ".join(warnings) or f"the manifest names {len(row.photos)}"
@@ -88,14 +90,18 @@ def check_identity(
             f"{row.id} has {len(usable)} usable photos, {limits.min_photos} are needed: {reasons}",
             "replace these photos, or lower identities.min_photos",
         )
-    metric_references, without = _metric_references(usable, metric_faces)
-    warnings += without + _nameless(usable, row.class_word) + _too_long(usable, row.class_word, recipe)
+    metric_references, metric_warnings = _metric_references(usable, metric_faces)
+    warnings += (
+        metric_warnings
+        + _class_word_warnings(usable, row.class_word)
+        + _caption_length_warnings(usable, row.class_word, recipe)
+    )
     uris = []
     for number, photo in enumerate(usable, start=1):
         uri = f"identities/{row.id}/photo-{number}.png"
-        if photo.framed.left_out > _NOTICEABLE:
-            warnings.append(_cropped(photo))
-        write_bytes(join(run, uri), _png(photo.framed.pixels))
+        if photo.framed.left_out > _CROP_WARNING_FRACTION:
+            warnings.append(_crop_warning(photo))
+        write_bytes(join(run, uri), _encode_png(photo.framed.pixels))
         uris.append(uri)
     return Identity(
         identity_id=row.id,
@@ -114,50 +120,51 @@ def check_identity(
     )
 
 
-def _usable(
+def _load_usable_photos(
     row: ManifestRow, limits: recipes.Identities, recipe: Recipe, faces: FaceReader, originals: list[str]
 ) -> tuple[list[_Photo], list[str]]:
-    """The photos that show one usable face each, at most `max_photos`; and why the others are left out.
+    """Return up to `max_photos` photos that show one usable face each, and a warning for every skipped photo.
 
     Args:
-        originals: takes the SHA-256 of each file that is read, at its photo's place.
+        originals: Receives the SHA-256 of each file that is read, at the photo's index.
     """
     usable: list[_Photo] = []
     warnings: list[str] = []
     copies = Copies()
-    for place, (location, caption) in enumerate(itertools.zip_longest(row.photos, row.captions, fillvalue="")):
+    for index, (location, caption) in enumerate(itertools.zip_longest(row.photos, row.captions, fillvalue="")):
         name = "/".join(public_name(location).rsplit("/", 2)[-2:])
         if len(usable) == limits.max_photos:
-            warnings.append(f"{name} is left out: {limits.max_photos} photos are enough")
+            warnings.append(f"{name} is skipped: identities.max_photos is {limits.max_photos}")
             continue
         try:
-            data = _read(location, name, limits)
-            originals[place] = sha256_bytes(data)
+            data = _read_photo_file(location, name, limits)
+            originals[index] = sha256_bytes(data)
             pixels = decode_photo(data, name, limits)
-            if same := copies.earlier(pixels, name):
-                raise PhotoError(f"{name} is the same picture as {same}", "give different photos")
+            if duplicate := copies.earlier(pixels, name):
+                raise PhotoError(f"{name} is the same picture as {duplicate}", "give different photos")
             face = one_face(pixels, name, limits, faces)
-            framed = _framed(pixels, face, name, limits, recipe)
+            framed = _frame_photo(pixels, face, name, limits, recipe)
             usable.append(_Photo(name, " ".join(caption.split()), pixels, face, framed))
         except MagicIDError as error:
-            if storage_errors.transient(error):  # that says nothing of the photo, and what is kept is kept for good
+            # An outage is not the photo's fault, and a skipped photo would stay skipped.
+            if storage_errors.transient(error):
                 raise
             warnings.append(error.problem)
-        except Exception as error:  # a recogniser that fails on one photo; the person's others go on
+        except Exception as error:  # If the recogniser fails on one photo, continue with the other photos.
             warnings.append(f"{name} cannot be checked: {public_text(described(error))}")
     return usable, warnings
 
 
 def _metric_references(photos: list[_Photo], faces: FaceReader | None) -> tuple[list[list[float]], list[str]]:
-    """The evaluation recogniser's embeddings; and which photos have none, and why."""
+    """Return the evaluation recogniser's embeddings, and a warning for each photo that has none."""
     references: list[list[float]] = []
     warnings: list[str] = []
     if faces is None:
         return references, warnings
     for photo in photos:
         try:
-            if found := faces.detect(photo.pixels):
-                references.append([float(x) for x in found[0].embedding])
+            if detected := faces.detect(photo.pixels):
+                references.append([float(x) for x in detected[0].embedding])
             else:
                 warnings.append(f"{photo.name} shows no face to the evaluation's recogniser")
         except Exception as error:
@@ -166,80 +173,82 @@ def _metric_references(photos: list[_Photo], faces: FaceReader | None) -> tuple[
     return references, warnings
 
 
-def _nameless(photos: list[_Photo], class_word: str) -> list[str]:
-    """Which captions do not call the person what prompts will call them; the person is learned under other words."""
+def _class_word_warnings(photos: list[_Photo], class_word: str) -> list[str]:
+    """Warn about captions without the class word: training would tie the person to words that prompts do not use."""
     return [
-        f"the caption of {photo.name} does not say {class_word!r} or {{class_word}}, which prompts call the person"
+        f"the caption of {photo.name} does not say {class_word!r} or {{class_word}}, which prompts use for the person"
         for photo in photos
         if photo.caption and not re.search(rf"\b{re.escape(class_word)}\b", for_class(photo.caption, class_word))
     ]
 
 
-def _too_long(photos: list[_Photo], class_word: str, recipe: Recipe) -> list[str]:
-    """Which captions the video model reads only in part; none where it is not on this machine."""
+def _caption_length_warnings(photos: list[_Photo], class_word: str, recipe: Recipe) -> list[str]:
+    """Warn about captions that the video model truncates. Return no warnings if the model is not on this machine."""
     try:
         lengths = [prompt_length(recipe, for_class(photo.caption, class_word)) for photo in photos]
-    except BackboneError:  # photos may be looked at before the video model is there
+    except BackboneError:  # Photos can be checked before the video model is downloaded.
         return []
     return [f"the caption of {photo.name} {length}" for photo, length in zip(photos, lengths) if length.too_long]
 
 
-def _framed(pixels: NDArray[np.uint8], face: Face, name: str, limits: recipes.Identities, recipe: Recipe) -> Framed:
-    """The photo as it is trained on. Raises PhotoError: its face is too small there, however large the photo is."""
+def _frame_photo(
+    pixels: NDArray[np.uint8], face: Face, name: str, limits: recipes.Identities, recipe: Recipe
+) -> Framed:
+    """Crop and resize a photo for training. Raises PhotoError if the face is too small after resizing."""
     step = video_models.get(recipe.backbone.kind).pixel_step
     framed = frame(pixels, face.box, recipe.sampling.height, recipe.sampling.width, step)
-    size, needed = shorter_side(face) * framed.scale, limits.min_face_px * _IN_CLIP
+    size, needed = shorter_side(face) * framed.scale, limits.min_face_px * _MIN_FACE_FRACTION_IN_CLIP
     if size < needed:
         raise PhotoError(
-            f"{name} shows a face that has {size:.0f} px in the clips, {needed:.0f} are needed",
+            f"{name} shows a face of only {size:.0f} px at the clip size, {needed:.0f} are needed",
             "crop it around the head",
         )
     return framed
 
 
-def _cropped(photo: _Photo) -> str:
-    """That a photo is too long or too wide to be trained on as it is."""
+def _crop_warning(photo: _Photo) -> str:
+    """Return the warning for a photo that is too tall or too wide for a clip and had to be cropped."""
     height, width = photo.pixels.shape[:2]
     framed = photo.framed
-    head = "the head is whole" if framed.head_is_whole else "and part of the head with it"
-    return f"{photo.name} ({width}x{height}) does not fit a clip: {framed.left_out:.0%} of it is left out, {head}"
+    head = "the head is whole" if framed.head_is_whole else "including part of the head"
+    return f"{photo.name} ({width}x{height}) does not fit a clip: {framed.left_out:.0%} of it is cropped, {head}"
 
 
-def _read(location: str, name: str, limits: recipes.Identities) -> bytes:
-    """The bytes of a photo file; its size is checked before it is read."""
+def _read_photo_file(location: str, name: str, limits: recipes.Identities) -> bytes:
+    """Read a photo file after checking its size."""
     try:
         size = file_size(location)
     except StorageError as error:
         folder, _, file = location.rpartition("/")
         if os.path.exists(f"{folder}/.{file}.icloud"):
-            raise PhotoError(f"{name} is only a placeholder of iCloud", "download it") from error
-        if "://" not in location and (near := as_on_disk(location)) != location:
-            problem = f"{name} is not there, but {os.path.relpath(near, folder)} is"
-            raise PhotoError(problem, "write the name as the disk has it") from error
+            raise PhotoError(f"{name} is only an iCloud placeholder", "download it") from error
+        if "://" not in location and (on_disk := as_on_disk(location)) != location:
+            problem = f"{name} does not exist, but {os.path.relpath(on_disk, folder)} does"
+            raise PhotoError(problem, "spell the name as it is on disk") from error
         raise
     check_size(size, name, limits)
     return read_bytes(location)
 
 
-def _of_one_person(
+def _drop_outliers(
     photos: list[_Photo], limits: recipes.Identities, faces: FaceReader
 ) -> tuple[list[_Photo], list[str]]:
-    """The photos of whom most of them show, and why the others are left out."""
+    """Return the photos of the person who appears most often, and a warning for each other photo."""
     if not photos:
         return [], []
     embeddings = np.stack([photo.face.embedding for photo in photos])
-    others = unlike(embeddings, limits.outlier_similarity)
-    person = np.delete(embeddings, list(others), axis=0)
+    outliers = unlike(embeddings, limits.outlier_similarity)
+    person = np.delete(embeddings, list(outliers), axis=0)
     warnings = []
-    for place, similarity in others.items():
-        why = f"does not look like the same person as the others (similarity {similarity:.2f})"
-        photo = photos[place]
-        warnings.append(f"{photo.name} {turned(photo.pixels, limits, faces, person) or why}")
-    return [photo for place, photo in enumerate(photos) if place not in others], warnings
+    for index, similarity in outliers.items():
+        reason = f"does not look like the same person as the others (similarity {similarity:.2f})"
+        photo = photos[index]
+        warnings.append(f"{photo.name} {turned(photo.pixels, limits, faces, person) or reason}")
+    return [photo for index, photo in enumerate(photos) if index not in outliers], warnings
 
 
-def _png(pixels: NDArray[np.uint8]) -> bytes:
-    """Pixels alone: no metadata of the original (place, device) travels on."""
+def _encode_png(pixels: NDArray[np.uint8]) -> bytes:
+    """Encode pixels as a PNG, which drops the original's metadata, such as location and device."""
     buffer = io.BytesIO()
     Image.fromarray(np.ascontiguousarray(pixels)).save(buffer, "PNG")
     return buffer.getvalue()

@@ -1,7 +1,7 @@
-"""Lists of people on any fsspec URL, as files or as a folder of folders -> rows, and those set aside.
+"""Read identity manifests from any fsspec URL. A manifest is a table, or a folder with one photo folder per person.
 
-A list that cannot be read as a whole is an error; a row that cannot be used is set aside and the others go on.
-The parts that it is read with are in `magicid.people.lists`.
+An unreadable manifest raises an error. An invalid row is only rejected, and the other rows are still read. The parsers
+are in `magicid.people.lists`.
 """
 
 from __future__ import annotations
@@ -30,135 +30,145 @@ from magicid.storage import file_version, public_name, public_text, sha256_json
 
 __all__ = ["COLUMNS", "OVERRIDE_PREFIX", "ManifestRow", "fingerprint", "read_manifest"]
 
-_USUAL = ("manifest.jsonl", "manifest.csv", "manifest.parquet")  # read before any other list in a folder
-_LONGEST_NAME = 200  # characters, of who is set aside
-_NAMED = 5  # folders without a row that are named
-_PERSON = re.compile(r"([^/]+=[^/]*/)*[^/=]+/")  # what lies in a person's folder, not in one of a table's parts
-_PLAIN = ManifestRow("", [])
+# These take precedence over other manifests in a folder.
+_PREFERRED_NAMES = ("manifest.jsonl", "manifest.csv", "manifest.parquet")
+_MAX_NAME_CHARS = 200  # A rejected row's name is truncated to this length.
+_MAX_NAMES_LOGGED = 5  # per warning
+# Matches paths inside a person's folder, but not inside a table partition such as `owner=studio/`.
+_IN_PERSON_FOLDER = re.compile(r"([^/]+=[^/]*/)*[^/=]+/")
+_DEFAULT_ROW = ManifestRow("", [])
 _log = logging.getLogger(__name__)
 
 
 def read_manifest(location: str) -> tuple[list[ManifestRow], list[Rejected]]:
-    """Read a list of people: usable rows in its order, and the rows set aside.
+    """Read an identity manifest, and return its valid rows in order and its rejected rows.
 
-    Columns: id and photos (a list; in one cell separated by ";"; relative to the list), and where wanted captions (what
-    each photo shows, as many as photos), owner, class_word, consent_status, consent, priority (higher is earlier),
-    deadline (ISO 8601) and overrides (a mapping, or columns `recipe.<dotted key>`). Rows with one photo each and the
-    same id are one person. If one of a person's rows denies consent, the person's row denies it.
-    A folder is read through the one list in it; without one, each folder in it is a person named like the folder.
-    docs/people.md says what else is understood.
+    The required columns are `id` and `photos` (a list, or one cell separated by ";", with paths relative to the
+    manifest). The optional columns are `captions` (one per photo), `owner`, `class_word`, `consent_status`, `consent`,
+    `priority` (higher runs earlier), `deadline` (ISO 8601) and `overrides` (a mapping, or columns named `recipe.<dotted
+    key>`). Rows that have the same id and one photo each are merged into one person. If any of a person's rows denies
+    consent, the merged row denies it.
+
+    If `location` is a folder, the manifest inside it is read. Without one, each subfolder is a person whose id is the
+    folder's name. docs/people.md describes all accepted formats.
 
     Raises:
-        ManifestError: nothing there, another format, a column that is misspelt (the known one is named) or missing, a
-            truncated or unreadable file, or one beyond the limits.
+        ManifestError: The manifest is missing, truncated, unreadable, too large or in an unsupported format, or a
+            column is missing or misspelt. For a misspelling, the error suggests the correct name.
     """
-    location, people = str(location), _People()
-    shown = public_name(location)
+    location, collector = str(location), _RowCollector()
+    display_name = public_name(location)
     try:
         is_file = _is_file(location)
         files = [] if is_file else folders.listing(location)
-        lists = [location] if is_file else _lists(location, files)
-        for file in lists:
+        tables = [location] if is_file else _select_manifests(location, files)
+        for file in tables:
             base = posixpath.dirname(re.split(r"[?#]", file)[0] if "://" in file else file)
-            part = "" if is_file else posixpath.dirname(*folders.relative(location, [file]))
-            people.take(read_table(file, part=part), public_name(file), base.removesuffix(f"/{part}" if part else ""))
-        if not lists:
-            people.take(enumerate(folders.people(location, files), start=1), shown, None)
+            partition = "" if is_file else posixpath.dirname(*folders.relative(location, [file]))
+            collector.add_records(
+                read_table(file, part=partition),
+                public_name(file),
+                base.removesuffix(f"/{partition}" if partition else ""),
+            )
+        if not tables:
+            collector.add_records(enumerate(folders.people(location, files), start=1), display_name, None)
     except StorageError as error:
         raise ManifestError(f"cannot read the manifest: {error.problem}", error.action) from error
-    rows = people.finish()
-    if not rows and not people.rejected:
-        raise ManifestError(f"{shown} names no identity", f"add a row for each person; {HELP}")
-    if lists and files:
-        _name_without_row(location, files, rows)
-    _name_likely_same({row.class_word for row in rows}, shown)
-    return rows, people.rejected
+    rows = collector.finish()
+    if not rows and not collector.rejected:
+        raise ManifestError(f"{display_name} names no identity", f"add a row for each person; {HELP}")
+    if tables and files:
+        _warn_of_unlisted_folders(location, files, rows)
+    _warn_of_similar_class_words({row.class_word for row in rows}, display_name)
+    return rows, collector.rejected
 
 
 def fingerprint(location: str) -> str:
-    """Changes when the manifest does: of its file, or of the names of all files where it is a folder.
+    """Return a string that changes when the manifest changes. For a folder, it also covers the names of all files.
 
     Raises:
-        ManifestError: nothing is there, or it cannot be reached.
+        ManifestError: The location does not exist or is unreachable.
     """
     try:
         if _is_file(location):
             return file_version(location)
         files = folders.listing(location)
-        return sha256_json([files, [fingerprint(file) for file in _beside(location, files)]])
+        return sha256_json([files, [fingerprint(file) for file in _candidate_manifests(location, files)]])
     except StorageError as error:
         raise ManifestError(f"cannot read the manifest: {error.problem}", "check the location") from error
 
 
-class _People:
-    """The rows of a list so far, by what ids are compared by."""
+class _RowCollector:
+    """Collects a manifest's rows by `ids.key`, and merges the rows that belong to one person."""
 
     def __init__(self) -> None:
         self.rows: dict[str, ManifestRow] = {}
         self.rejected: list[Rejected] = []
-        self._in_parts: set[str] = set()  # people of whom each row names one photo
+        self._one_photo_per_row: set[str] = set()  # people whose photos are spread over several rows
         self._struck: dict[str, tuple[ManifestRow, Rejected]] = {}  # rows that are struck out with their consent
 
     def finish(self) -> list[ManifestRow]:
         """Return the rows. A row that is struck out with its consent withdraws it, unless another row replaces it."""
-        withdrawals = {key: found for key, found in self._struck.items() if key not in self.rows}
+        withdrawals = {key: entry for key, entry in self._struck.items() if key not in self.rows}
         accepted = {id(rejection) for _, rejection in withdrawals.values()}
         self.rejected = [rejection for rejection in self.rejected if id(rejection) not in accepted]
         return [*self.rows.values(), *(row for row, _ in withdrawals.values())]
 
-    def take(self, found: Iterable[tuple[int, dict[str, Any] | Rejected]], shown: str, base: str | None) -> None:
-        """Take the numbered records of a file or folder, called so in messages; `base` as `read_row` has it."""
-        for number, record in found:
+    def add_records(
+        self, records: Iterable[tuple[int, dict[str, Any] | Rejected]], display_name: str, base: str | None
+    ) -> None:
+        """Add the numbered records of a file or folder. `base` is passed on to `read_row`."""
+        for number, record in records:
             if isinstance(record, Rejected):
                 self.rejected.append(record)
                 continue
             try:
-                self._add(_read(record, base))
+                self._add(_parse_record(record, base))
             except ManifestError as error:
                 name = str(record.get("id") or f"row {number}").encode(errors="backslashreplace").decode()
-                problem = f"{posixpath.basename(shown.rstrip('/'))} row {number}: {public_text(error.problem)}"
-                self.rejected.append(Rejected("identity", name[:_LONGEST_NAME], problem, error.action))
+                problem = f"{posixpath.basename(display_name.rstrip('/'))} row {number}: {public_text(error.problem)}"
+                self.rejected.append(Rejected("identity", name[:_MAX_NAME_CHARS], problem, error.action))
                 if row := _struck_consent(record):
                     self._struck[ids.key(row.id)] = (row, self.rejected[-1])
 
     def _add(self, row: ManifestRow) -> None:
-        """Take a person, or another photo of a known one. Raises ManifestError: it is neither."""
+        """Add a new person, or another photo of a known person. Raises ManifestError if the row is neither."""
         key = ids.key(row.id)
-        known = self.rows.setdefault(key, row)
-        if known is row:
+        existing = self.rows.setdefault(key, row)
+        if existing is row:
             return
-        if denials := [each for each in (known, row) if each.denies_consent]:
-            denial = max(denials, key=lambda each: each.declared_status(required=False) == WITHDRAWN)
-            self.rows[key] = replace(known, consent=denial.consent, consent_status=denial.consent_status)
+        if denials := [candidate for candidate in (existing, row) if candidate.denies_consent]:
+            denial = max(denials, key=lambda candidate: candidate.declared_status(required=False) == WITHDRAWN)
+            self.rows[key] = replace(existing, consent=denial.consent, consent_status=denial.consent_status)
             return
-        if known.id != row.id:
-            problem = f"id {row.id!r} is there twice, before as {known.id!r}"
-            raise ManifestError(problem, "write it the same in all rows of a person, or give each an id of their own")
-        one_each = len(row.photos) == 1 and (len(known.photos) == 1 or key in self._in_parts)
-        if not one_each or row.photos[0] in known.photos:
-            action = "give each person an id of their own; the first is used"
-            raise ManifestError(f"id {row.id!r} is there twice", action)
+        if existing.id != row.id:
+            problem = f"id {row.id!r} appears twice, first as {existing.id!r}"
+            raise ManifestError(problem, "spell the id identically in all rows of a person, or use a unique id")
+        is_one_photo_per_row = len(row.photos) == 1 and (len(existing.photos) == 1 or key in self._one_photo_per_row)
+        if not is_one_photo_per_row or row.photos[0] in existing.photos:
+            action = "give each person a unique id; the first row is used"
+            raise ManifestError(f"id {row.id!r} appears twice", action)
         for column in ("owner", "class_word", *CONSENT_COLUMNS, "priority", "overrides", "deadline"):
-            value, before, usual = (getattr(each, column) for each in (row, known, _PLAIN))
-            if value not in (before, usual):
+            value, before, default = (getattr(candidate, column) for candidate in (row, existing, _DEFAULT_ROW))
+            if value not in (before, default):
                 raise ManifestError(
-                    f"id {row.id!r} is there before with {column} {short(before)}, here with {short(value)}",
-                    "write the same in all rows of a person, or give each person an id of their own",
+                    f"id {row.id!r} has {column} {short(before)} in an earlier row, but {short(value)} here",
+                    "use the same value in all rows of a person, or give each person a unique id",
                 )
-        self._in_parts.add(key)
-        if row.captions or known.captions:
-            known.captions.extend([""] * (len(known.photos) - len(known.captions)) + (row.captions or [""]))
-        known.photos.append(row.photos[0])
+        self._one_photo_per_row.add(key)
+        if row.captions or existing.captions:
+            existing.captions.extend([""] * (len(existing.photos) - len(existing.captions)) + (row.captions or [""]))
+        existing.photos.append(row.photos[0])
 
 
-def _read(record: dict[str, Any], base: str | None) -> ManifestRow:
-    """A record as a row. One that says no is a row without photos where it can be read no further.
+def _parse_record(record: dict[str, Any], base: str | None) -> ManifestRow:
+    """Parse a record into a row. An invalid record that denies consent becomes a row without photos.
 
     Raises:
-        ManifestError: it cannot be used.
+        ManifestError: The record is invalid and does not deny consent.
     """
     try:
-        return _with_folder(read_row(record, base))
+        return _expand_photo_folder(read_row(record, base))
     except ManifestError:
         if not _struck_consent(record) and (denial := read_refusal(record)):
             return denial
@@ -175,66 +185,78 @@ def _struck_consent(record: dict[str, Any]) -> ManifestRow | None:
         return None
 
 
-def _with_folder(row: ManifestRow) -> ManifestRow:
-    """The row with the photos of the folder that it names in place of a photo; one that is not there stays, as photos
-    do that are not."""
-    place = row.photos[0]
-    is_folder = place.endswith("/") if "://" in place else os.path.isdir(place)
-    if len(row.photos) > 1 or has_ending(place, PHOTO_ENDINGS) or not is_folder:
+def _expand_photo_folder(row: ManifestRow) -> ManifestRow:
+    """If a row names a folder instead of photos, replace the folder with the photos and captions in it.
+
+    A path that does not exist is left unchanged, like any other missing photo.
+    """
+    location = row.photos[0]
+    is_folder = location.endswith("/") if "://" in location else os.path.isdir(location)
+    if len(row.photos) > 1 or has_ending(location, PHOTO_ENDINGS) or not is_folder:
         return row
-    photos, captions = folders.photos_of(place)
+    photos, captions = folders.photos_of(location)
     if not photos:
-        raise ManifestError(f"{public_name(place)} has no photo that is read", "put the person's photos there")
+        raise ManifestError(
+            f"{public_name(location)} has no photo in a supported format", "put the person's photos there"
+        )
     return replace(row, photos=photos, captions=captions)
 
 
-def _name_likely_same(class_words: set[str], shown: str) -> None:
-    """Say which class words differ in capitals only: the clips that all of one class word share are made for each."""
+def _warn_of_similar_class_words(class_words: set[str], display_name: str) -> None:
+    """Warn about class words that differ only in case, because shared clips are generated once per class word."""
     for _, words in itertools.groupby(sorted(class_words, key=lambda word: (word.lower(), word)), str.lower):
         if len(names := [repr(word) for word in words]) > 1:
-            _log.warning("%s: %s are taken for different class words; write one", shown, " and ".join(names))
+            _log.warning(
+                "%s: %s are treated as different class words; use one spelling", display_name, " and ".join(names)
+            )
 
 
-# ---- lists in folders --------------------------------------------------------------------------------------------
+# ---- manifests in folders ----------------------------------------------------------------------------------------
 
 
 def _is_file(location: str) -> bool:
     return is_table(location) and not folders.is_folder(location)
 
 
-def _beside(location: str, files: list[str]) -> list[str]:
-    """The files directly in a folder that may be lists, or in folders of a table's parts: `owner=studio`."""
+def _candidate_manifests(location: str, files: list[str]) -> list[str]:
+    """Return the files that may be manifests: those directly in the folder, or in partitions such as `owner=studio`."""
     names = folders.relative(location, files)
     return [
-        file for file, name in zip(files, names) if not _PERSON.match(name) and may_be_list(posixpath.basename(name))
+        file
+        for file, name in zip(files, names)
+        if not _IN_PERSON_FOLDER.match(name) and may_be_list(posixpath.basename(name))
     ]
 
 
-def _lists(location: str, files: list[str]) -> list[str]:
-    """The files of a folder that say who its people are: one list, or the parts of one; [] where the folders do."""
-    beside = _beside(location, files)
-    found = [file for file in beside if posixpath.basename(file) in _USUAL]
-    if found and (others := [posixpath.basename(x) for x in beside if x not in found and not is_metadata(x)]):
-        _log.warning("%s is read, and not %s beside it", public_name(found[0]), ", ".join(others[:_NAMED]))
-    if not found:
-        for file in beside:
+def _select_manifests(location: str, files: list[str]) -> list[str]:
+    """Return a folder's manifest file or its Parquet parts, or [] if the subfolders define the people."""
+    candidates = _candidate_manifests(location, files)
+    selected = [file for file in candidates if posixpath.basename(file) in _PREFERRED_NAMES]
+    if selected and (
+        ignored := [posixpath.basename(x) for x in candidates if x not in selected and not is_metadata(x)]
+    ):
+        _log.warning("using %s and ignoring %s", public_name(selected[0]), ", ".join(ignored[:_MAX_NAMES_LOGGED]))
+    if not selected:
+        for file in candidates:
             if has_people(file):
-                found.append(file)
-            elif not is_metadata(file):  # that has the photos' captions
-                _log.warning("%s is not read: its first row names no id and photos", public_name(file))
-    if len(found) > 1 and not all(has_ending(file, PARQUET) for file in found):
-        names = ", ".join(posixpath.basename(file) for file in found)
+                selected.append(file)
+            elif not is_metadata(file):  # A metadata file holds captions, so it needs no warning.
+                _log.warning("%s is ignored: its first row has no id and photos", public_name(file))
+    if len(selected) > 1 and not all(has_ending(file, PARQUET) for file in selected):
+        names = ", ".join(posixpath.basename(file) for file in selected)
         raise ManifestError(
             f"{public_name(location)} holds several manifests: {names}", "keep one, or name the file itself"
         )
-    return found
+    return selected
 
 
-def _name_without_row(location: str, files: list[str], rows: Iterable[ManifestRow]) -> None:
-    """Say whose folders the list beside them leaves out."""
+def _warn_of_unlisted_folders(location: str, files: list[str], rows: Iterable[ManifestRow]) -> None:
+    """Warn about photo folders that the manifest beside them does not mention."""
     photos = list(itertools.chain.from_iterable(row.photos for row in rows))
     listed = {name.split("/")[0] for name in folders.relative(location, photos)}
-    there = {name.split("/")[0] for name in folders.relative(location, files) if _PERSON.match(name)}
-    if without := sorted(name for name in there - listed if not name.startswith((".", "_"))):
-        names = ", ".join(without[:_NAMED]) + (f" and {len(without) - _NAMED} more" if len(without) > _NAMED else "")
-        _log.warning("%s: its list names no photo of these folders: %s", public_name(location), names)
+    existing = {name.split("/")[0] for name in folders.relative(location, files) if _IN_PERSON_FOLDER.match(name)}
+    if unlisted := sorted(name for name in existing - listed if not name.startswith((".", "_"))):
+        names = ", ".join(unlisted[:_MAX_NAMES_LOGGED]) + (
+            f" and {len(unlisted) - _MAX_NAMES_LOGGED} more" if len(unlisted) > _MAX_NAMES_LOGGED else ""
+        )
+        _log.warning("%s: the manifest lists no photo from these folders: %s", public_name(location), names)

@@ -1,7 +1,7 @@
-"""Whether a row still means the photos that a person was checked with: new ones may lie under the old names, and the
-same ones elsewhere.
+"""Detect whether a manifest row still refers to the photos that a person was checked with.
 
-Where sizes and times, or the ETags of object stores, are as they were, nothing has changed. Else content decides.
+Paths are not enough, because photos can be replaced under the same name or moved. If the files' sizes and modification
+times (or ETags, on object stores) are unchanged, the photos are unchanged. Otherwise their content hashes decide.
 """
 
 from __future__ import annotations
@@ -14,40 +14,40 @@ from magicid.errors import StorageError
 from magicid.people.lists.rows import ManifestRow
 from magicid.schema import Identity
 
-_ASKED_AT_ONCE = 8  # photos; object stores take a while to answer
+_THREADS = 8  # Object stores have a high latency per request.
 
 
 def stamp(photos: Sequence[str]) -> str:
-    """A short hash of the photos' sizes and times, or ETags; they are not read."""
-    with ThreadPoolExecutor(_ASKED_AT_ONCE) as pool:
+    """Return a short hash of the photos' sizes and modification times, or ETags, without reading the photos."""
+    with ThreadPoolExecutor(_THREADS) as pool:
         return storage.sha256_json(list(pool.map(_version, photos)))[:16]
 
 
 def settings_sha256(row: ManifestRow) -> str:
-    """Hash of what a row says of a person's adapter beside the photos."""
+    """Hash the row's fields that affect the adapter, other than the photos."""
     return storage.sha256_json([row.owner, row.class_word, row.overrides, row.captions])
 
 
 def is_same(row: ManifestRow, person: Identity, *, unchanged: bool) -> bool:
-    """Whether a row means what a person was checked with, wherever the photos lie now.
+    """Return whether a row has the settings and photo contents that `person` was checked with. Paths may differ.
 
     Args:
-        unchanged: the photos have the `stamp` that they had then, and are not read.
+        unchanged: Whether the photos still have the same `stamp`. If so, they are not read.
 
     Raises:
-        StorageError: a photo cannot be read.
+        StorageError: A photo cannot be read.
     """
     if settings_sha256(row) != person.row_sha256 or len(row.photos) != len(person.originals):
         return False
     return unchanged or all(
-        storage.sha256_bytes(storage.read_bytes(photo)) == known
-        for photo, known in zip(row.photos, person.originals)
-        if known
+        storage.sha256_bytes(storage.read_bytes(photo)) == digest
+        for photo, digest in zip(row.photos, person.originals)
+        if digest
     )
 
 
 def _version(photo: str) -> str:
     try:
         return storage.file_version(photo)
-    except StorageError:  # a photo that is not there is another one than one that is
+    except StorageError:  # A missing photo must get a different stamp than an existing one.
         return ""

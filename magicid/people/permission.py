@@ -1,6 +1,6 @@
-"""Decide whether a person may be trained, measured, served, sent or published. All code that does so asks here.
+"""Decide whether a person may be trained, measured, served, sent or published. All such code calls this module.
 
-Each of these denies permission:
+Each of these sources can deny permission:
 
     erased/      the person was deleted (runs/tombstones.py)
     consent/     the person's last consent event is a withdrawal, or consent was never confirmed (consent.py)
@@ -36,7 +36,12 @@ _WITHDRAWN_BY = {
     consent_log.DELETION: "the person withdrew consent and was deleted",
     consent_log.DAMAGED: "the last consent event is damaged, which counts as a withdrawal",
 }
-_LEFT = {SENT_PHOTOS: "sent photos", "identities": "photos", "scored": "clips", "training": "training files"}
+_PERSON_DATA_FOLDERS = {
+    SENT_PHOTOS: "sent photos",
+    "identities": "photos",
+    "scored": "clips",
+    "training": "training files",
+}
 
 
 @dataclass(frozen=True)
@@ -60,8 +65,10 @@ class Refusals:
         """Return whether the person was deleted from the run."""
         return tombstone(identity_id) in self.deleted
 
-    def said(self, identity_id: str, consent: str = "") -> str | None:
-        """Return the denial reason, which is `DELETED` or a text for `told`, or None if the person may be used.
+    def denial_reason(self, identity_id: str, consent: str = "") -> str | None:
+        """Return the denial reason, or None if the person may be used.
+
+        The reason is either `DELETED` or a text for `format_denial_reason`.
 
         Args:
             consent: The reference that an adapter's manifest quotes. It is empty if there is none, as for a style.
@@ -76,26 +83,31 @@ class Refusals:
             return None
         return self.withdrawn.get(ids.key(identity_id), consent if is_refusal(consent) else None)
 
+    said = denial_reason  # released name
+
     def may_be_served(self, identity_id: str, consent: str) -> bool:
         """Return whether a published adapter may generate videos, and whether its videos may be shown.
 
         Args:
-            consent: The reference that the adapter's manifest quotes. Earlier versions trained on texts that are not a
-                grant today. `said` reports those people, but they are still served unless the text plainly says no.
+            consent: The reference that the adapter's manifest quotes. Earlier versions accepted some texts that no
+                longer count as a grant. `denial_reason` reports those people, but they are still served unless the text
+                plainly says no.
         """
-        return self.said(identity_id, consent if says_no(consent) else "") is None
+        return self.denial_reason(identity_id, consent if says_no(consent) else "") is None
 
     def why(self, identity_id: str, consent: str = "") -> IdentityError | None:
-        """Return the result of `said` as an error with the next action."""
-        reason, run = self.said(identity_id, consent), storage.public_name(self.run)
+        """Return the result of `denial_reason` as an error that names the next action, or None."""
+        reason, run = self.denial_reason(identity_id, consent), storage.public_name(self.run)
         if reason is None:
             return None
         delete = f"magicid identities delete {identity_id} --run {run}"
         if reason == DELETED:
             allow = f"to allow the id again, remove {TOMBSTONES}/{tombstone(identity_id)}.json there"
-            return IdentityError(f"{identity_id} was deleted from {run}", f"remove what is back: {delete}; {allow}")
+            action = f"remove any restored data: {delete}; {allow}"
+            return IdentityError(f"{identity_id} was deleted from {run}", action)
         grant = f"magicid identities grant {identity_id} --run {run} --reference REFERENCE"
-        return IdentityError(f"{identity_id} has not consented: {told(reason)}", f"{delete}; if they consent: {grant}")
+        problem = f"{identity_id} has not consented: {format_denial_reason(reason)}"
+        return IdentityError(problem, f"{delete}; if they consent: {grant}")
 
     def resolve_rows(self, rows: Iterable[ManifestRow], known: Iterable[str]) -> list[ManifestRow]:
         """Apply `rows_as_known`, and fill in the empty consent cells of people who have a grant by command."""
@@ -103,11 +115,14 @@ class Refusals:
         return [with_recorded_grant(row, self.snapshot.current(tombstone(row.id))) for row in renamed]
 
 
-def told(said: str) -> str:
+def format_denial_reason(said: str) -> str:
     """Format a denial reason for a message."""
     if said in _WITHDRAWN_BY.values():
         return said
     return f"the manifest said {short(said)}" if said else "the manifest gave no consent reference"
+
+
+told = format_denial_reason  # released name
 
 
 def read(run: str, before: Refusals | None = None, *, only: Collection[str] | None = None) -> Refusals:
@@ -125,11 +140,11 @@ def read(run: str, before: Refusals | None = None, *, only: Collection[str] | No
     if only is None:
         deleted = frozenset(tombstones.erased(run))
     else:
-        found = consent_log.in_parallel(lambda identity_id: is_deleted(run, identity_id), only)
-        deleted = frozenset(tombstone(identity_id) for identity_id, gone in zip(only, found) if gone)
+        deletion_flags = consent_log.in_parallel(lambda identity_id: is_deleted(run, identity_id), only)
+        deleted = frozenset(tombstone(identity_id) for identity_id, is_gone in zip(only, deletion_flags) if is_gone)
     current = filter(None, map(snapshot.current, {*snapshot.events, *snapshot.legacy}))
     withdrawn = {
-        ids.key(each.identity_id): _denial_reason(each) for each in current if each.denies and each.identity_id
+        ids.key(event.identity_id): _denial_reason(event) for event in current if event.denies and event.identity_id
     }
     parts = tuple(sorted({event.legacy_file for event in snapshot.legacy.values()}))
     return Refusals(run, deleted, withdrawn, parts, snapshot)
@@ -167,24 +182,24 @@ def rows_as_known(
         known: The ids in the run.
         deleted: The hashes of the deleted people's ids.
     """
-    listed, written = list(rows), {ids.key(each): each for each in known}
-    names = {row.id for row in listed}
+    all_rows, spellings = list(rows), {ids.key(known_id): known_id for known_id in known}
+    names = {row.id for row in all_rows}
 
     def name_of(row: ManifestRow) -> str:
         number = ids.as_number(row.id)
-        is_known = number in written or (number != "" and tombstone(number) in deleted)
-        earlier = number if is_known and number not in names else row.id
-        return written.get(ids.key(row.id), earlier)
+        is_known = number in spellings or (number != "" and tombstone(number) in deleted)
+        legacy_id = number if is_known and number not in names else row.id
+        return spellings.get(ids.key(row.id), legacy_id)
 
-    named = [(row, name_of(row)) for row in listed]
+    named = [(row, name_of(row)) for row in all_rows]
     return [row if row.id == name else replace(row, id=name) for row, name in named]
 
 
 def check_consent(row: ManifestRow, limits: Identities) -> None:
-    """Check that a manifest row grants consent, without asking a run.
+    """Check that a manifest row grants consent, without reading a run's consent record.
 
     Raises:
-        IdentityError: It does not. The error quotes the cell and says what to write there.
+        IdentityError: The row does not grant consent. The error quotes the cell and says what to write there.
     """
     if row.declared_status(required=limits.require_consent) == GRANTED:
         return
@@ -217,16 +232,18 @@ def check_row(row: ManifestRow, limits: Identities, run: str) -> None:
     try:
         check_consent(row, limits)
     except IdentityError as error:
-        left: list[str] = []
+        remaining: list[str] = []
         with suppress(StorageError):  # the denial holds even if the remaining data cannot be listed
-            left = [
-                what for folder, what in _LEFT.items() if any(storage.list_folder(storage.join(run, folder, row.id)))
+            remaining = [
+                label
+                for folder, label in _PERSON_DATA_FOLDERS.items()
+                if any(storage.list_folder(storage.join(run, folder, row.id)))
             ]
-        if not left:
+        if not remaining:
             raise
         where = f"{row.id} --run {storage.public_name(run)}"
         raise IdentityError(
-            f"{error.problem}; the run still has {' and '.join(left)} of {row.id}",
+            f"{error.problem}; the run still has {' and '.join(remaining)} of {row.id}",
             f"remove them: magicid identities delete {where}; if they consent, correct the row and run "
             f"magicid identities grant {where} --reference REFERENCE",
         ) from error
@@ -250,7 +267,7 @@ def _denial_reason(event: consent_log.ConsentEvent) -> str:
 
 
 class Watch:
-    """A cached `read` for a process that asks often, such as an endpoint. It is thread-safe.
+    """A thread-safe cache around `read`, for a process that checks permission often, such as an endpoint.
 
     Args:
         clock: Returns monotonic seconds.
@@ -258,11 +275,11 @@ class Watch:
 
     def __init__(self, run: str, clock: Callable[[], float] = time.monotonic) -> None:
         self._run, self._clock = run, clock
-        self._known: tuple[float, Refusals] | None = None
+        self._cached: tuple[float, Refusals] | None = None
 
     def now(self, refresh_s: float) -> Refusals:
         """Return a result that is less than `refresh_s` seconds old. Raises StorageError."""
-        known, now = self._known, self._clock()
-        if known is None or now - known[0] >= refresh_s:
-            known = self._known = (now, read(self._run, known[1] if known else None))
-        return known[1]
+        cached, now = self._cached, self._clock()
+        if cached is None or now - cached[0] >= refresh_s:
+            cached = self._cached = (now, read(self._run, cached[1] if cached else None))
+        return cached[1]

@@ -1,6 +1,6 @@
-"""What a photo file is, told by its first bytes: only the decoder of that one format is given them.
+"""Identify a photo's file format from its first bytes, so that only the matching decoder sees the data.
 
-A format that cannot be read is known by name too, so that the error says what the file is and not that it is broken.
+Unsupported formats are recognised too, so that the error can name the format instead of calling the file corrupt.
 """
 
 from __future__ import annotations
@@ -21,17 +21,17 @@ RAW_ENDINGS = (
 
 @dataclass(frozen=True, slots=True)
 class Format:
-    """A file format: the name of its Pillow decoder, or, where there is none, what the file is and what to do."""
+    """A file format. A supported one has a Pillow `decoder`; others have a description `is_a` and an `action`."""
 
     decoder: str = ""
     is_a: str = ""
     action: str = f"save it as {READABLE}"
 
 
-RAW = Format(is_a="a camera's RAW file", action="develop it and give the photo as JPEG, TIFF or PNG")
+RAW = Format(is_a="a camera's RAW file", action="export the photo as JPEG, TIFF or PNG")
 _VIDEO = Format(is_a="a video", action="give still photos")
-_JXL = Format(is_a="JPEG XL, which is not read")
-_JPEG_2000 = Format(is_a="JPEG 2000, which is not read")
+_JXL = Format(is_a="JPEG XL, which is not supported")
+_JPEG_2000 = Format(is_a="JPEG 2000, which is not supported")
 _SIGNATURES = (
     (b"\xff\xd8\xff", Format("JPEG")),
     (b"\x89PNG\r\n\x1a\n", Format("PNG")),
@@ -40,7 +40,7 @@ _SIGNATURES = (
     (b"FUJIFILMCCD-RAW", RAW),
     (b"FOVb", RAW),  # Sigma
     (b"\0MRM", RAW),  # Minolta
-    (b"IIRO", RAW),  # Olympus, as the next two
+    (b"IIRO", RAW),  # Olympus, like the next two
     (b"IIRS", RAW),
     (b"MMOR", RAW),
     (b"IIU\0", RAW),  # Panasonic and Leica
@@ -54,7 +54,7 @@ _SIGNATURES = (
     (b"\xff\x4f\xff\x51", _JPEG_2000),
     (b"8BPS", Format(is_a="a Photoshop document")),
     (b"%PDF", Format(is_a="not an image but a PDF")),
-    (b"\x76\x2f\x31\x01", Format(is_a="OpenEXR, which is not read")),
+    (b"\x76\x2f\x31\x01", Format(is_a="OpenEXR, which is not supported")),
     (b"PK\x03\x04", Format(is_a="a zip archive", action="unpack it and give the photos in it")),
     (b"\x1a\x45\xdf\xa3", _VIDEO),
     (b"version https://git-lfs", Format(is_a="a git-lfs pointer, not the photo", action="run `git lfs pull`")),
@@ -62,23 +62,23 @@ _SIGNATURES = (
 
 
 def format_of(data: bytes) -> Format | None:
-    """The format whose signature a file begins with; None where it is none that is known."""
+    """Return the format whose signature the data starts with, or None if the signature is unknown."""
     if data[:4] == b"RIFF":
         return Format("WEBP") if data[8:12] == b"WEBP" else _VIDEO
     if data[4:8] == b"ftyp":
-        return _of_brands(data)
+        return _format_from_brands(data)
     if data[:4] in (b"II*\0", b"MM\0*") and data[8:10] == b"CR":  # Canon
         return RAW
-    return next((known for signature, known in _SIGNATURES if data.startswith(signature)), None)
+    return next((file_format for signature, file_format in _SIGNATURES if data.startswith(signature)), None)
 
 
 def has_ending(name: str, endings: tuple[str, ...]) -> bool:
-    """Whether a file's name ends so, in capitals or not."""
+    """Return whether a file name has one of these extensions, ignoring case."""
     return posixpath.splitext(name)[1].lower() in endings
 
 
-def _of_brands(data: bytes) -> Format:
-    """HEIF, AVIF, RAW and videos share one container; the brands in its first box tell them apart."""
+def _format_from_brands(data: bytes) -> Format:
+    """Distinguish HEIF, AVIF, RAW and video files, which share a container, by the brands in the `ftyp` box."""
     box = data[8 : min(int.from_bytes(data[:4], "big"), 256)]
     brands = {box[:4], *(box[start : start + 4] for start in range(8, len(box) - 3, 4))}
     if b"crx " in brands:

@@ -1,4 +1,4 @@
-"""Reference photos from outside, decoded safely: every limit is checked on the file's header before pixels are made."""
+"""Decode untrusted reference photos safely: every limit is checked on the file's header before pixels are decoded."""
 
 from __future__ import annotations
 
@@ -15,50 +15,53 @@ from magicid.people import hdr
 from magicid.people.photo_formats import RAW, RAW_ENDINGS, READABLE, format_of, has_ending
 from magicid.storage import read_bytes
 
-_THUMBNAIL = 16  # px, of the small pictures by which copies are found
-_COPY = 0.04  # of their contrast: two such pictures of one photo differ less, shots of one burst more
-# Tags of TIFF, and what they say where a file is not what Pillow takes it for.
+_THUMBNAIL_PX = 16  # Duplicates are found by comparing thumbnails of this size.
+# The mean difference between two thumbnails, as a fraction of their contrast. Copies of one photo differ by less, and
+# different shots from one burst differ by more.
+_DUPLICATE_THRESHOLD = 0.04
+# TIFF tags, and the tag values that mark files which Pillow would misread.
 _SUBFILE, _BITS, _PHOTOMETRIC, _PLANES, _DNG = 254, 258, 262, 284, 50706
 _PREVIEW, _MASK, _SEPARATE, _SENSOR, _WHITE_IS_ZERO = 1, 4, 2, (32803, 34892), 0
 
 
 def decode_photo(data: bytes, name: str, limits: recipe.Identities) -> NDArray[np.uint8]:
-    """A photo's pixels uint8 RGB (H, W, 3), upright (EXIF orientation applied), in sRGB, transparency on white.
+    """Decode a photo to uint8 sRGB pixels (H, W, 3), with EXIF orientation applied and transparency on white.
 
     Args:
-        data: the bytes of the file; its name's ending is not trusted.
-        name: what the photo is called in errors.
+        data: The file's bytes. They determine the format; the file extension is not trusted.
+        name: The photo's name in error messages.
 
     Raises:
-        PhotoError: empty, too large in bytes or pixels, text, another format, animated, truncated or corrupt.
+        PhotoError: The file is empty, has too many bytes or pixels, is not a supported image, or is animated, truncated
+            or corrupt.
     """
     check_size(len(data), name, limits)
-    known = format_of(data)
-    if known is not None and not known.decoder:
-        raise PhotoError(f"{name} is {known.is_a}", known.action)
+    file_format = format_of(data)
+    if file_format is not None and not file_format.decoder:
+        raise PhotoError(f"{name} is {file_format.is_a}", file_format.action)
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # Pillow's remarks on odd files; whatever matters is an error here
+        warnings.simplefilter("ignore")  # Pillow warns about unusual files; real problems raise errors below.
         try:
-            if known is None:
+            if file_format is None:
                 raise UnidentifiedImageError
-            with _open(data, known.decoder) as image:
+            with _open(data, file_format.decoder) as image:
                 _check_header(image, name, limits)
                 image.load()
                 return _upright_rgb(image, hdr.signal(image, data))
         except PhotoError:
             raise
         except UnidentifiedImageError as error:
-            raise _unreadable(data, name, known.decoder if known else "") from error
+            raise _unreadable_error(data, name, file_format.decoder if file_format else "") from error
         except Image.DecompressionBombError as error:
             raise _too_many_pixels(name, limits) from error
         except Exception as error:  # decoders of broken files raise a dozen different types
-            raise PhotoError(f"{name} is truncated or corrupt: {error}", "give the whole file again") from error
+            raise PhotoError(f"{name} is truncated or corrupt: {error}", "replace it with a complete copy") from error
 
 
 def check_size(size: int, name: str, limits: recipe.Identities) -> None:
-    """Refuse a file by its size in bytes alone. Raises PhotoError: empty, or over `max_megabytes`."""
+    """Check a file's size in bytes. Raises PhotoError if the file is empty or larger than `max_megabytes`."""
     if size == 0:
-        raise PhotoError(f"{name} is empty", "give the whole file again")
+        raise PhotoError(f"{name} is empty", "replace it with a complete copy")
     if size > limits.max_megabytes * 1e6:
         raise PhotoError(
             f"{name} has {size / 1e6:.1f} MB, more than {limits.max_megabytes:g}",
@@ -67,25 +70,25 @@ def check_size(size: int, name: str, limits: recipe.Identities) -> None:
 
 
 class Copies:
-    """Finds photos that are there twice, also in another format, size or quality."""
+    """Detects duplicate photos, even if they differ in format, size or quality."""
 
     def __init__(self) -> None:
         self._seen: list[tuple[str, float, NDArray[np.float32]]] = []
 
     def earlier(self, pixels: NDArray[np.uint8], name: str) -> str | None:
-        """The name of the photo before that shows the very same picture; where there is none, this one is remembered.
+        """Return the name of an earlier photo that shows the same picture. If there is none, remember this photo.
 
         Args:
-            pixels: RGB (H, W, 3).
+            pixels: An RGB image (H, W, 3).
         """
         height, width = pixels.shape[:2]
-        small = Image.fromarray(pixels).resize((_THUMBNAIL, _THUMBNAIL), Image.Resampling.BICUBIC)
-        colours = np.asarray(small, np.float32)
-        for known, aspect, other in self._seen:
-            contrast = max(float(other.std()), 1.0)
+        thumbnail = Image.fromarray(pixels).resize((_THUMBNAIL_PX, _THUMBNAIL_PX), Image.Resampling.BICUBIC)
+        colours = np.asarray(thumbnail, np.float32)
+        for earlier_name, aspect, earlier_colours in self._seen:
+            contrast = max(float(earlier_colours.std()), 1.0)
             same_shape = abs(aspect * height / width - 1) < 0.02
-            if same_shape and float(np.abs(colours - other).mean()) < _COPY * contrast:
-                return known
+            if same_shape and float(np.abs(colours - earlier_colours).mean()) < _DUPLICATE_THRESHOLD * contrast:
+                return earlier_name
         self._seen.append((name, width / height, colours))
         return None
 
@@ -93,27 +96,28 @@ class Copies:
 def _open(data: bytes, decoder: str) -> Image.Image:
     if decoder != "HEIF":
         return Image.open(io.BytesIO(data), formats=(decoder,))
-    from pi_heif import HeifImageFile  # not registered with Pillow, which would offer it every file of the process
+    # Not registered with Pillow, which would then try it on every image in the process.
+    from pi_heif import HeifImageFile
 
     try:
         return HeifImageFile(io.BytesIO(data))
-    except SyntaxError as error:  # Pillow's word for: not mine
+    except SyntaxError as error:  # Pillow's decoders raise this for a file of another format.
         raise UnidentifiedImageError(str(error)) from error
 
 
 def _check_header(image: Image.Image, name: str, limits: recipe.Identities) -> None:
-    """Limits that the header alone shows: nothing has been decompressed yet."""
+    """Check the limits that the header alone reveals, before anything is decompressed."""
     if image.width * image.height > limits.max_megapixels * 1e6:
         raise _too_many_pixels(name, limits, f" ({image.width}x{image.height})")
     if image.format == "TIFF":
         _check_tiff(image, name)
-    still = image.format in ("MPO", "HEIF")  # a phone's photo with a preview, a depth map or a burst behind it
-    if not still and any(not _is_preview(image, page) for page in range(1, getattr(image, "n_frames", 1))):
+    is_still = image.format in ("MPO", "HEIF")  # Phones append previews, depth maps or burst shots to a still photo.
+    if not is_still and any(not _is_preview(image, page) for page in range(1, getattr(image, "n_frames", 1))):
         raise PhotoError(f"{name} is animated, or has several pages", "give one still photo per file")
 
 
 def _is_preview(image: Image.Image, page: int) -> bool:
-    """Whether a later page of a TIFF is a smaller copy of the first, or its mask."""
+    """Return whether a later page of a TIFF is a preview or a mask of the first page."""
     if image.format != "TIFF":
         return False
     image.seek(page)
@@ -123,7 +127,7 @@ def _is_preview(image: Image.Image, page: int) -> bool:
 
 
 def _check_tiff(image: Image.Image, name: str) -> None:
-    """Refuse what Pillow opens and reads wrongly: the preview in a RAW file, separate planes of 16 bits, odd depths."""
+    """Reject TIFFs that Pillow opens but misreads: RAW previews, planar 16-bit data and unusual bit depths."""
     tags = image.tag_v2  # type: ignore[attr-defined]
     preview = tags.get(_SUBFILE, 0) & _PREVIEW
     if _DNG in tags or preview or tags.get(_PHOTOMETRIC) in _SENSOR or has_ending(name, RAW_ENDINGS):
@@ -131,34 +135,34 @@ def _check_tiff(image: Image.Image, name: str) -> None:
     bits = set(tags.get(_BITS, (1,)))
     planes = tags.get(_PLANES) == _SEPARATE and len(tags.get(_BITS, (1,))) > 1
     if image.mode == "F" or not bits <= {1, 2, 4, 8, 16} or (planes and max(bits) > 8):
-        kind = "floating-point numbers" if image.mode == "F" else f"{max(bits)} bits a channel in an unusual order"
-        raise PhotoError(f"{name} is a TIFF of {kind}, which is not read", "save it with 8 bits a channel")
+        kind = "floating-point numbers" if image.mode == "F" else f"{max(bits)} bits per channel in an unusual layout"
+        raise PhotoError(f"{name} is a TIFF of {kind}, which is not supported", "save it with 8 bits per channel")
 
 
-def _unreadable(data: bytes, name: str, decoder: str) -> PhotoError:
-    """Why no decoder takes a file."""
+def _unreadable_error(data: bytes, name: str, decoder: str) -> PhotoError:
+    """Return the error that explains why no decoder accepts a file."""
     if _is_text(data):
         return PhotoError(f"{name} is text, not an image", f"give a photo as {READABLE}")
     if has_ending(name, RAW_ENDINGS):
         return PhotoError(f"{name} is {RAW.is_a}", RAW.action)
     if decoder:
-        problem = f"{name} is a {decoder} file of a kind that is not read, or corrupt: not an image that can be read"
-        return PhotoError(problem, "save it again with 8 bits a channel, or as JPEG or PNG")
+        problem = f"{name} is not an image that can be read: it is a corrupt or unsupported {decoder} file"
+        return PhotoError(problem, "save it again with 8 bits per channel, or as JPEG or PNG")
     return PhotoError(f"{name} is not an image that can be read", f"give a photo as {READABLE}")
 
 
 def _too_many_pixels(name: str, limits: recipe.Identities, size: str = "") -> PhotoError:
-    most = 2 * (Image.MAX_IMAGE_PIXELS or 0) / 1e6  # Pillow's own bound, which no recipe lifts
-    if limits.max_megapixels > most:
-        return PhotoError(f"{name}{size} has more than {most:.0f} megapixels", "give a smaller photo")
+    pillow_limit = 2 * (Image.MAX_IMAGE_PIXELS or 0) / 1e6  # in megapixels; no recipe can raise it
+    if limits.max_megapixels > pillow_limit:
+        return PhotoError(f"{name}{size} has more than {pillow_limit:.0f} megapixels", "give a smaller photo")
     return PhotoError(
         f"{name}{size} has more than {limits.max_megapixels:g} megapixels",
         "give a smaller photo, or raise identities.max_megapixels",
     )
 
 
-def _upright_rgb(image: Image.Image, light: hdr.Signal | None) -> NDArray[np.uint8]:
-    ImageOps.exif_transpose(image, in_place=True)  # another copy of a phone's photo has 250 MB
+def _upright_rgb(image: Image.Image, colour_signal: hdr.Signal | None) -> NDArray[np.uint8]:
+    ImageOps.exif_transpose(image, in_place=True)  # Work in place, because a copy of a phone's photo can take 250 MB.
     if image.mode.startswith("I"):
         grey = np.asarray(image).astype(np.float64)  # Pillow keeps 16-bit grey as I;16 or I
         if image.format == "TIFF" and image.tag_v2.get(_PHOTOMETRIC) == _WHITE_IS_ZERO:  # type: ignore[attr-defined]
@@ -167,14 +171,14 @@ def _upright_rgb(image: Image.Image, light: hdr.Signal | None) -> NDArray[np.uin
         return np.repeat(pixels[..., None], 3, axis=-1)
     if image.has_transparency_data:
         image = image.convert("RGBA")
-    upright = hdr.tone_mapped(image, light) if light else _in_srgb(image)
+    upright = hdr.tone_mapped(image, colour_signal) if colour_signal else _apply_icc_profile(image)
     if upright.has_transparency_data:
         upright = Image.alpha_composite(Image.new("RGBA", upright.size, "white"), upright.convert("RGBA"))
     return np.array(upright if upright.mode == "RGB" else upright.convert("RGB"))
 
 
-def _in_srgb(image: Image.Image) -> Image.Image:
-    """The same colours in sRGB, which models and screens expect; phones write Display P3, cameras Adobe RGB."""
+def _apply_icc_profile(image: Image.Image) -> Image.Image:
+    """Convert an image from its ICC profile to sRGB, which models expect. Phones use Display P3, cameras Adobe RGB."""
     if not image.info.get("icc_profile"):
         return image
     try:
@@ -192,7 +196,7 @@ def _in_srgb(image: Image.Image) -> Image.Image:
             outputMode="RGBA" if image.mode == "RGBA" else "RGB",
             flags=ImageCms.Flags.BLACKPOINTCOMPENSATION,
         )
-    except (ImageCms.PyCMSError, OSError, ValueError):  # a broken profile, or one of another kind of picture
+    except (ImageCms.PyCMSError, OSError, ValueError):  # The profile is corrupt or does not match the image mode.
         return image
     return converted if converted is not None else image
 
@@ -206,5 +210,5 @@ def _is_text(data: bytes) -> bool:
 
 
 def read_image(location: str) -> NDArray[np.uint8]:
-    """An image that a run made itself, RGB (H, W, 3). Raises StorageError when it is not there."""
+    """Read a trusted image that a run wrote, as RGB (H, W, 3). Raises StorageError if it is missing."""
     return np.asarray(Image.open(io.BytesIO(read_bytes(location))).convert("RGB"))

@@ -1,4 +1,7 @@
-"""People who have photos in common: one of them is trained as another, and stays when the other is deleted."""
+"""Find identities that share photos.
+
+A shared photo trains one identity on another person's face, and it stays in the run when that person is deleted.
+"""
 
 from __future__ import annotations
 
@@ -16,63 +19,62 @@ from magicid.errors import StorageError
 from magicid.runs import tombstones
 from magicid.runs.directory import Run, identity_uri
 
-_NAMED = 5  # people in a message
-_READERS = 16  # tables at once
+_MAX_NAMES_SHOWN = 5  # per message
+_THREADS = 16  # for reading identity tables
 
 
 def remarks(photos: Mapping[str, Sequence[str]]) -> list[str]:
-    """Who has photos in common, a sentence for each group.
+    """Return one warning for each group of people who share photos.
 
     Args:
-        photos: person -> what tells the photos apart, a location or a hash; hundreds of thousands of people may have
-            some.
+        photos: Each person's photos, as locations or content hashes. It may hold hundreds of thousands of people.
     """
     hashes = np.fromiter((hash(photo) for photo in chain.from_iterable(photos.values())), np.int64)
-    found, counts = np.unique(hashes, return_counts=True)
-    several = set(found[counts > 1].tolist())
-    people: dict[str, dict[str, None]] = {}
-    for person, theirs in photos.items() if several else ():
-        for photo in theirs:
-            if photo and hash(photo) in several:
-                people.setdefault(photo, {})[person] = None
-    groups = Counter(tuple(names) for names in people.values() if len(names) > 1)
+    unique_hashes, counts = np.unique(hashes, return_counts=True)
+    repeated = set(unique_hashes[counts > 1].tolist())
+    people_by_photo: dict[str, dict[str, None]] = {}
+    for person, person_photos in photos.items() if repeated else ():
+        for photo in person_photos:
+            if photo and hash(photo) in repeated:
+                people_by_photo.setdefault(photo, {})[person] = None
+    groups = Counter(tuple(names) for names in people_by_photo.values() if len(names) > 1)
     return [
-        f"the same photos: {_listed(names)} have {count} in common; is each the right person's?"
+        f"shared photos: {_join_names(names)} have {count} in common; check that each shows the right person"
         for names, count in groups.items()
     ]
 
 
 def kept_with(run: Run, identity_id: str) -> dict[str, int]:
-    """Who else in a run was trained on photos of a person, and on how many; also of a person who was deleted.
+    """Return how many of a person's photos each other identity in the run shares. The person may already be deleted.
 
-    Nothing is known of people whose record is damaged or of an early version.
+    Identities whose table is damaged, or was written by an early version without photo hashes, are not found.
 
     Raises:
-        StorageError: the run cannot be listed.
+        StorageError: The run cannot be listed.
     """
 
-    theirs = photos_of(run, identity_id)
-    names = storage.list_names(run.path("identities")) if theirs else []
+    person_photos = photos_of(run, identity_id)
+    names = storage.list_names(run.path("identities")) if person_photos else []
     others = [name for name in names if ids.key(name) != ids.key(identity_id)]
-    with ThreadPoolExecutor(_READERS) as pool:
-        found = zip(others, pool.map(partial(_originals, run), others))
-        return {name: len(theirs & photos) for name, photos in found if theirs & photos}
+    with ThreadPoolExecutor(_THREADS) as pool:
+        photos_by_name = zip(others, pool.map(partial(_originals, run), others))
+        return {name: len(person_photos & photos) for name, photos in photos_by_name if person_photos & photos}
 
 
 def photos_of(run: Run, identity_id: str) -> set[str]:
-    """SHA-256 of the photos that were given for a person, also of one who was deleted. Raises StorageError."""
-    here = ids.known_as(identity_id, storage.list_names(run.path("identities")))
-    return _originals(run, here) | set(tombstones.memory(run.location, identity_id).get("photos", []))
+    """Return the SHA-256 hashes of a person's original photos, even after deletion. Raises StorageError."""
+    stored_id = ids.known_as(identity_id, storage.list_names(run.path("identities")))
+    return _originals(run, stored_id) | set(tombstones.memory(run.location, identity_id).get("photos", []))
 
 
 def _originals(run: Run, identity_id: str) -> set[str]:
-    with suppress(StorageError):  # damaged, or of an early version
-        found = storage.read_table(run.path(identity_uri(identity_id)), ["originals"])
-        return {photo for row in found for photo in row.get("originals") or [] if photo}
+    with suppress(StorageError):  # The table is damaged, or an early version wrote it without this column.
+        rows = storage.read_table(run.path(identity_uri(identity_id)), ["originals"])
+        return {photo for row in rows for photo in row.get("originals") or [] if photo}
     return set()
 
 
-def _listed(names: Sequence[str]) -> str:
-    if len(names) > _NAMED:
-        return f"{', '.join(names[:_NAMED])} and {len(names) - _NAMED} more"
+def _join_names(names: Sequence[str]) -> str:
+    if len(names) > _MAX_NAMES_SHOWN:
+        return f"{', '.join(names[:_MAX_NAMES_SHOWN])} and {len(names) - _MAX_NAMES_SHOWN} more"
     return f"{', '.join(names[:-1])} and {names[-1]}"

@@ -1,4 +1,4 @@
-"""Send a local manifest and its photos into a run that a cluster works on.
+"""Upload a local manifest and its photos into a run directory, where a cluster can read them.
 
     sent.jsonl                   the manifest; a running job picks up changes to it
     sent/<id>/<hash>-<name>      photos, named by their content, so that none is sent twice
@@ -28,23 +28,24 @@ from magicid.recipe import Identities
 from magicid.runs.directory import SENT_LIST, SENT_PHOTOS, Run
 from magicid.schema import Rejected
 
-MOST_GB = 2.0  # of a list's photos
-_AT_ONCE = 16  # files on their way
-_ELSEWHERE = "or copy the list with its photos to where the cluster reads them, and give that location"
+MOST_GB = 2.0  # The maximum total size of a manifest's local photos.
+_UPLOAD_THREADS = 16
+_ALTERNATIVE_ACTION = "or copy the manifest and its photos to storage that the cluster can read, and pass that location"
 
 
 @dataclass
 class Sent:
-    """What has arrived.
+    """The result of uploading a manifest.
 
     Attributes:
-        location: of the list.
-        people, photos: how many.
-        rejected: rows that could not be read.
-        missing: photos that the list names and this machine does not have.
-        held_back: people whose row or consent record denies consent; their photos were not sent.
-        deleted: people who were deleted from the run.
-        absent: people whom the run's last list had and this one has not.
+        location: The location of the uploaded manifest.
+        people: The number of people in it.
+        photos: The number of uploaded photos that it refers to.
+        rejected: The rows that could not be read.
+        missing: The photos that the manifest names but this machine does not have.
+        held_back: The people whose row or consent record denies consent. Their photos were not sent.
+        deleted: The people who were deleted from the run.
+        absent: The people who were in the previously uploaded manifest but are not in this one.
     """
 
     location: str
@@ -58,59 +59,67 @@ class Sent:
 
 
 def send(people: str, run: str, limits: Identities) -> Sent:
-    """Write a list and the photos that it names on this machine into a run; URLs stay as they are.
+    """Copy a manifest and its local photos into a run. Photos that are given as URLs are not copied.
 
     Args:
-        people: as `read_manifest` takes it.
-        run: the run directory, on a location that this machine and the cluster reach.
-        limits: say whether somebody without a word on consent is taken.
+        people: The manifest's location, as for `read_manifest`.
+        run: The run directory, on storage that both this machine and the cluster can reach.
+        limits: The identity settings, which say whether a row needs a consent reference.
 
     Raises:
-        ManifestError: the list cannot be read, names nobody, or has more than `MOST_GB` of photos.
-        StorageError: the run cannot be written from here.
+        ManifestError: The manifest is unreadable or empty, or its photos exceed `MOST_GB`.
+        StorageError: This machine cannot write to the run.
     """
     rows, rejected = read_manifest(people)
     sent = Sent(storage.join(run, SENT_LIST), rejected=rejected)
     try:
-        before = _listed(sent.location)
+        previous = _read_sent_manifest(sent.location)
         refusals = permission.read(run)
-        rows = refusals.resolve_rows(rows, before)
+        rows = refusals.resolve_rows(rows, previous)
         granting = {row.id for row in rows if row.declared_status(required=limits.require_consent) == GRANTED}
         recorded_limits = _limits_of_run(run, limits)
         # Withdrawals take effect at once, even if the rest of the manifest cannot be sent.
         if denying := [row for row in rows if row.id not in granting]:
             permission.note(run, denying, recorded_limits)
-        here = {row.id: [_path(photo) for photo in row.photos if "://" not in _path(photo)] for row in rows}
-        sent.missing = [photo for photos in here.values() for photo in photos if not _is_readable(photo)]
-        _check_size(people, [photo for name in granting for photo in here[name]])
+        local_photos = {row.id: [_path(photo) for photo in row.photos if "://" not in _path(photo)] for row in rows}
+        sent.missing = [photo for photos in local_photos.values() for photo in photos if not _is_readable(photo)]
+        _check_size(people, [photo for name in granting for photo in local_photos[name]])
         refusals = permission.note(run, rows, recorded_limits)
-        there = storage.file_sizes(storage.join(run, SENT_PHOTOS))
-        going = [row for row in rows if not refusals.is_deleted(row.id)]
-        sent.held_back = [row.id for row in going if row.id not in granting or refusals.said(row.id) is not None]
+        uploaded_sizes = storage.file_sizes(storage.join(run, SENT_PHOTOS))
+        active_rows = [row for row in rows if not refusals.is_deleted(row.id)]
+        sent.held_back = [
+            row.id for row in active_rows if row.id not in granting or refusals.denial_reason(row.id) is not None
+        ]
         held_back = set(sent.held_back)
-        with ThreadPoolExecutor(_AT_ONCE) as pool:
-            names = list(pool.map(lambda row: _photos(row, run, there, row.id in held_back), going))
-        lines = {row.id: {**record(row), "photos": photos} for row, photos in zip(going, names)}
-        for name in before.keys() & lines.keys() - held_back:
-            if not {*here[name]}.isdisjoint(sent.missing):  # a photo that went from here is no correction
-                lines[name] = before[name]
+        with ThreadPoolExecutor(_UPLOAD_THREADS) as pool:
+            names = list(
+                pool.map(lambda row: _upload_photos(row, run, uploaded_sizes, row.id in held_back), active_rows)
+            )
+        lines = {row.id: {**record(row), "photos": photos} for row, photos in zip(active_rows, names)}
+        for name in previous.keys() & lines.keys() - held_back:
+            # If a local photo has gone missing, keep the row that was uploaded before.
+            if not {*local_photos[name]}.isdisjoint(sent.missing):
+                lines[name] = previous[name]
         refusals = permission.read(run, refusals)  # a person may have been deleted during the upload
         sent.deleted = [row.id for row in rows if refusals.is_deleted(row.id)]
         lines = {name: line for name, line in lines.items() if not refusals.is_deleted(name)}
-        if lines != before or not storage.exists(sent.location):
+        if lines != previous or not storage.exists(sent.location):
             text = "".join(json.dumps(line) + "\n" for line in lines.values())
             storage.write_bytes(sent.location, text.encode())
         photos = [photo for line in lines.values() for photo in line["photos"]]
         kept = {photo.partition("/")[2] for photo in photos if photo.startswith(f"{SENT_PHOTOS}/")}
-        whose = {photo.split("/")[0] for photo in kept}
-        replaced = {photo for photo in there.keys() - kept if photo.split("/")[0] in whose}
+        kept_ids = {photo.split("/")[0] for photo in kept}
+        replaced = {photo for photo in uploaded_sizes.keys() - kept if photo.split("/")[0] in kept_ids}
         folders = set(storage.list_folder(storage.join(run, SENT_PHOTOS))[1])
-        for name in replaced | (folders - whose):  # who withdrew, was deleted or left goes as a whole
+        # Also remove the whole folder of anyone who withdrew, was deleted or left the manifest.
+        for name in replaced | (folders - kept_ids):
             storage.remove(storage.join(run, SENT_PHOTOS, name))
     except StorageError as error:
-        raise StorageError(f"{people} cannot be sent: {error.problem}", f"{error.action}; {_ELSEWHERE}") from error
+        raise StorageError(
+            f"{people} cannot be sent: {error.problem}", f"{error.action}; {_ALTERNATIVE_ACTION}"
+        ) from error
     sent.people, sent.photos = len(lines), len(kept)
-    sent.absent = sorted(name for name in before.keys() - {row.id for row in rows} if not refusals.is_deleted(name))
+    sent.absent = sorted(name for name in previous.keys() - {row.id for row in rows} if not refusals.is_deleted(name))
     return sent
 
 
@@ -125,8 +134,8 @@ def _limits_of_run(run: str, requested: Identities) -> Identities:
 def _check_size(people: str, photos: Iterable[str]) -> None:
     size = sum(os.path.getsize(photo) for photo in photos if _is_readable(photo))
     if size > MOST_GB * 1e9:
-        problem = f"the photos of {people} have {size / 1e9:.1f} GB, and no more than {MOST_GB:g} GB are sent"
-        raise ManifestError(problem, f"give the run fewer people, {_ELSEWHERE}")
+        problem = f"the photos of {people} total {size / 1e9:.1f} GB, but the upload limit is {MOST_GB:g} GB"
+        raise ManifestError(problem, f"submit fewer people, {_ALTERNATIVE_ACTION}")
 
 
 def _path(photo: str) -> str:
@@ -137,22 +146,22 @@ def _is_readable(photo: str) -> bool:
     return os.path.isfile(photo) and os.access(photo, os.R_OK)
 
 
-def _listed(location: str) -> dict[str, dict[str, Any]]:
-    """The list that was sent before, by id."""
+def _read_sent_manifest(location: str) -> dict[str, dict[str, Any]]:
+    """Return the rows of the previously uploaded manifest, by id."""
     lines = storage.read_bytes(location).decode().splitlines() if storage.exists(location) else []
     return {str(line["id"]): line for line in map(json.loads, lines)}
 
 
-def _photos(row: ManifestRow, run: str, there: dict[str, int], held_back: bool) -> list[str]:
-    """A person's photos as the sent list names them, relative to it; those that are not `there` are sent."""
+def _upload_photos(row: ManifestRow, run: str, uploaded_sizes: dict[str, int], held_back: bool) -> list[str]:
+    """Upload a person's photos that the run does not have yet, and return their paths for the uploaded manifest."""
     names = []
     for photo in map(_path, row.photos):
-        if held_back or not _is_readable(photo):  # the run says what is the matter with them
+        if held_back or not _is_readable(photo):  # Keep the path, so that the job reports the problem.
             names.append(photo)
             continue
         data = Path(photo).read_bytes()
         name = f"{storage.sha256_bytes(data)[:12]}-{re.sub(r'[^A-Za-z0-9._-]+', '-', os.path.basename(photo))[-60:]}"
-        if there.get(f"{row.id}/{name}") != len(data):
+        if uploaded_sizes.get(f"{row.id}/{name}") != len(data):
             storage.write_bytes(storage.join(run, SENT_PHOTOS, row.id, name), data)
         names.append(f"{SENT_PHOTOS}/{row.id}/{name}")
     return names

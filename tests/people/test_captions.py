@@ -1,4 +1,4 @@
-"""Captions of photos by the face world's vision-language model, loaded as production loads its own."""
+"""Tests for captioning photos with the face world's vision-language model, loaded as in production."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ cli = CliRunner()
 
 
 @pytest.mark.parametrize(
-    ("said", "class_word", "caption"),
+    ("model_output", "class_word", "caption"),
     [
         ("a person in the snow", "person", "a {class_word} in the snow"),
         ("An old man in a kitchen.", "old man", "An {class_word} in a kitchen"),
@@ -31,11 +31,11 @@ cli = CliRunner()
         ("", "person", ""),
     ],
 )
-def test_the_person_is_named_by_the_token(said: str, class_word: str, caption: str) -> None:
-    assert with_token(said, class_word) == caption
+def test_the_word_for_the_person_becomes_the_placeholder(model_output: str, class_word: str, caption: str) -> None:
+    assert with_token(model_output, class_word) == caption
 
 
-def test_photos_are_captioned_and_what_is_captioned_stays(tmp_path: Path) -> None:
+def test_missing_captions_are_added_and_existing_ones_are_kept(tmp_path: Path) -> None:
     (truth,) = [json.loads(line) for line in (EXAMPLES / "manifest.jsonl").read_text().splitlines() if '"ada"' in line]
     shutil.copytree(EXAMPLES / "ada", tmp_path / "ada")
     (tmp_path / "ada" / "02.png").write_text("this is no picture")
@@ -52,12 +52,14 @@ def test_photos_are_captioned_and_what_is_captioned_stays(tmp_path: Path) -> Non
     (before,), _ = read_manifest(str(tmp_path / "people.jsonl"))
     (after,), rejected = read_manifest(out)
     assert rejected == []
-    assert after.captions == ["mine: a {class_word}", "", *truth["captions"][2:]], "the truth, by the model"
+    assert after.captions == ["mine: a {class_word}", "", *truth["captions"][2:]], (
+        "the model reproduces the true captions"
+    )
     for name in ("id", "photos", "owner", "class_word", "consent", "priority", "deadline", "overrides"):
         assert getattr(after, name) == getattr(before, name), name
 
 
-def test_photos_of_somebody_who_says_no_are_not_described(tmp_path: Path) -> None:
+def test_photos_of_a_person_without_consent_are_not_captioned(tmp_path: Path) -> None:
     rows = [{"id": "ada", "photos": [str(EXAMPLES / "ada" / "01.png")], "consent": "no"}, {"id": "bo", "consent": "no"}]
     (tmp_path / "people.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     out = str(tmp_path / "captioned.jsonl")
@@ -70,7 +72,9 @@ def test_photos_of_somebody_who_says_no_are_not_described(tmp_path: Path) -> Non
     ]
 
 
-def test_the_list_may_be_written_elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_captioned_manifest_can_be_written_to_another_folder(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / "in").mkdir()
     (tmp_path / "in" / "people.csv").write_text(
         "id,photos,captions\nada,1.png,at sea\nbo,https://example.org/1.png,x\n"
@@ -83,7 +87,7 @@ def test_the_list_may_be_written_elsewhere(tmp_path: Path, monkeypatch: pytest.M
     assert "let its name end with .jsonl" in cli.invoke(app, [*command, "captioned.csv"]).stderr
 
 
-def test_a_recipe_without_its_model_says_so(tmp_path: Path) -> None:
+def test_a_missing_caption_model_is_reported(tmp_path: Path) -> None:
     out = tmp_path / "captioned.jsonl"
     result = cli.invoke(
         app, ["identities", "caption", str(EXAMPLES), "--out", str(out), "--rewards.semantics=models/none"]

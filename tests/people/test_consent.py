@@ -1,4 +1,4 @@
-"""What a manifest's column consent may say, and whom each recipe takes."""
+"""Tests for the texts that the manifest column `consent` accepts, with and without `require_consent`."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from magicid.people.identities import check_consent
 from magicid.people.lists.consent import is_agreement
 from magicid.people.manifests import ManifestRow, read_manifest
 
-STRICT, DRAWN = (recipes.load(name).identities for name in ("hunyuan-480p", "face-world"))
+CONSENT_REQUIRED, CONSENT_OPTIONAL = (recipes.load(name).identities for name in ("hunyuan-480p", "face-world"))
 
-# Forms, spreadsheets, databases, surveys and services for signatures write these; "§" parts them.
+# Texts from forms, spreadsheets, databases, surveys and e-signature services, separated by "§".
 REFERENCES = r"""form-0§form-17§Form 3§form_17§FORM-0017/2026§form 17a§#17§17§0017§№ 17§No. 17§no 2026-17§NO-17
     NE-2026-17§c17§CONS-0012§Ref: ABC123456§form-12; form-13§2026-01-03§2026-01-03 10:12:01§2026-01-03T10:12:01Z
     12-Mar-2026§3/1/2026 10:12:01 AM§2026年3月12日§signed 12 March 2026§Signed: 12/03/2026§Signed 3rd of May 2026
@@ -62,13 +62,13 @@ def cells(text: str) -> list[str]:
 
 @pytest.mark.parametrize("cell", cells(REFERENCES) + cells(AGREEMENTS))
 def test_a_reference_or_a_plain_yes_is_consent(cell: str) -> None:
-    for limits in (STRICT, DRAWN):
+    for limits in (CONSENT_REQUIRED, CONSENT_OPTIONAL):
         check_consent(ManifestRow("ada", [], consent=cell), limits)
 
 
 @pytest.mark.parametrize("cell", cells(REFUSALS))
 def test_nothing_else_is_consent_in_any_recipe(cell: str) -> None:
-    for limits in (STRICT, DRAWN):
+    for limits in (CONSENT_REQUIRED, CONSENT_OPTIONAL):
         with pytest.raises(IdentityError, match=r"^ada has not consented: ") as caught:
             check_consent(ManifestRow("ada", [], consent=cell), limits)
         assert repr(cell) in caught.value.problem
@@ -79,14 +79,14 @@ def test_nothing_else_is_consent_in_any_recipe(cell: str) -> None:
 def test_an_empty_cell_is_no_reference(cell: str) -> None:
     row = ManifestRow("ada", [], consent=cell)
     with pytest.raises(IdentityError, match=r"^ada has no consent reference") as caught:
-        check_consent(row, STRICT)
+        check_consent(row, CONSENT_REQUIRED)
     assert repr(cell) in caught.value.problem or not cell
-    check_consent(row, DRAWN)  # which asks for none
+    check_consent(row, CONSENT_OPTIONAL)  # This recipe requires no reference.
 
 
-def test_a_long_cell_is_quoted_in_part_and_read_at_once() -> None:
+def test_a_long_cell_is_truncated_in_the_error_and_parsed_without_backtracking() -> None:
     with pytest.raises(IdentityError) as caught:
-        check_consent(ManifestRow("ada", [], consent="no, " + "x" * 1000), STRICT)
+        check_consent(ManifestRow("ada", [], consent="no, " + "x" * 1000), CONSENT_REQUIRED)
     assert len(str(caught.value)) < 300
     assert not any(map(is_agreement, ("on file " * 125 + "x", "1-" * 500 + "é", "a." * 500)))
 
@@ -106,7 +106,9 @@ def test_a_long_cell_is_quoted_in_part_and_read_at_once() -> None:
     ],
 )
 @pytest.mark.parametrize("form", ["jsonl", "parquet"])
-def test_values_of_databases_are_answers_too(tmp_path: Path, form: str, value: Any, agreed: bool) -> None:
+def test_booleans_and_numbers_from_databases_are_interpreted(
+    tmp_path: Path, form: str, value: Any, agreed: bool
+) -> None:
     table = pa.Table.from_pylist([{"id": "ada", "photos": ["1.png"], "consent": value}])
     location = tmp_path / f"manifest.{form}"
     if form == "parquet":
@@ -116,10 +118,11 @@ def test_values_of_databases_are_answers_too(tmp_path: Path, form: str, value: A
     (row,), rejected = read_manifest(str(location))
     assert rejected == []
     if agreed:
-        check_consent(row, STRICT)
+        check_consent(row, CONSENT_REQUIRED)
         return
     is_empty = value is None or value != value  # nan
-    for limits in (STRICT,) if is_empty else (STRICT, DRAWN):  # a 0 is an answer, also where none is asked for
+    # 0 denies consent even when consent is optional.
+    for limits in (CONSENT_REQUIRED,) if is_empty else (CONSENT_REQUIRED, CONSENT_OPTIONAL):
         with pytest.raises(IdentityError):
             check_consent(row, limits)
 
@@ -137,16 +140,18 @@ def test_a_date_is_a_reference(tmp_path: Path) -> None:
         {"photos": ["1.png", "2.png"], "consent": "No"},  # answered twice
         {"photos": ["3.png"], "consent": "no"},  # a photo for each row
         {"photos": ["1.png"], "consent": "form-1, withdrawn"},
-        {"photos": [], "consent": "ask her"},  # nothing else of the row can be used
+        {"photos": [], "consent": "ask her"},  # the rest of the row is invalid
         {"photos": ["1.png"], "consent": False, "deadline": "soon"},
         {"id": "ADA", "photos": ["1.png"], "consent": "no"},
     ],
 )
-def test_one_row_that_says_no_stops_a_person_of_several(tmp_path: Path, refusing: dict[str, Any]) -> None:
+def test_one_denying_row_denies_consent_for_a_person_with_several_rows(
+    tmp_path: Path, refusing: dict[str, Any]
+) -> None:
     agreeing = [{"id": "ada", "photos": [f"{n}.png"], "consent": "yes"} for n in (1, 2)]
     for rows in ([*agreeing, refusing], [refusing, *agreeing]):
         (tmp_path / "people.jsonl").write_text("".join(json.dumps({"id": "ada", **row}) + "\n" for row in rows))
         (ada,), rejected = read_manifest(str(tmp_path / "people.jsonl"))
         assert rejected == []
         with pytest.raises(IdentityError, match="has not consented"):
-            check_consent(ada, DRAWN)
+            check_consent(ada, CONSENT_OPTIONAL)

@@ -342,6 +342,6 @@ def test_checking_one_person_reads_no_other_persons_events(run: str, monkeypatch
     opened, open_fs = [], storage.open_fs
     for module in (storage.files, storage.listing):
         monkeypatch.setattr(module, "open_fs", lambda location: opened.append(location) or open_fs(location))
-    assert permission.read(run, only=["p1"]).said("p1") == "no"
+    assert permission.read(run, only=["p1"]).denial_reason("p1") == "no"
     assert [location for location in opened if tombstone("p1") not in location] == [f"{run}/consent"]
     assert storage.list_folder(f"{run}/consent") == ([], ["events", "first-grants"])

@@ -1,4 +1,4 @@
-"""What faces say of photos: two people in one folder, photos on their side, faces that clips are too small for."""
+"""Tests for face checks: several people in one folder, rotated photos, and faces that are too small at clip size."""
 
 from __future__ import annotations
 
@@ -26,22 +26,22 @@ LIMITS = recipes.load("hunyuan-480p").identities
     [
         ([0, 10, 20], []),
         ([0, 10, 100, 20], [2]),
-        ([0, 5, 3, 90, 95, 93], [3, 4, 5]),  # as many of each: the first are kept
+        ([0, 5, 3, 90, 95, 93], [3, 4, 5]),  # a tie: the first cluster is kept
         ([90, 0, 5, 95, 3, 93, 2], [0, 3, 5]),
-        ([0, 30, 60, 90], []),  # nobody is far from the rest
+        ([0, 30, 60, 90], []),  # no face is far from the others
         ([0], []),
     ],
 )
 def test_the_largest_group_that_looks_alike_is_the_person(degrees: list[int], others: list[int]) -> None:
     turns = np.deg2rad(degrees)
     faces = np.stack([np.cos(turns), np.sin(turns)], -1).astype(np.float32)
-    found = unlike(faces, 0.3)
-    assert sorted(found) == others
-    assert all(similarity < 0.3 for similarity in found.values())
+    outliers = unlike(faces, 0.3)
+    assert sorted(outliers) == others
+    assert all(similarity < 0.3 for similarity in outliers.values())
 
 
 @dataclass
-class Found:
+class FakeFace:
     landmarks: NDArray[np.float32]
     box: NDArray[np.float32]
     embedding: NDArray[np.float32]
@@ -49,16 +49,16 @@ class Found:
 
 
 @dataclass
-class Tilted:
-    """Finds one face, held at an angle: degrees to the right."""
+class TiltedFaceReader:
+    """Detects one face that is tilted clockwise by `degrees`."""
 
     degrees: float
 
-    def detect(self, image_HWC: NDArray[np.uint8]) -> Sequence[Found]:
+    def detect(self, image_HWC: NDArray[np.uint8]) -> Sequence[FakeFace]:
         upright = np.array([[-10, -10], [10, -10], [0, 0], [-8, 12], [8, 12]], np.float32)
         sine, cosine = np.sin(np.deg2rad(self.degrees)), np.cos(np.deg2rad(self.degrees))
         landmarks = upright @ np.array([[cosine, sine], [-sine, cosine]], np.float32)
-        return [Found(landmarks + 50, np.array([20, 20, 80, 80], np.float32), np.ones(1, np.float32))]
+        return [FakeFace(landmarks + 50, np.array([20, 20, 80, 80], np.float32), np.ones(1, np.float32))]
 
 
 @pytest.mark.parametrize(
@@ -70,14 +70,14 @@ class Tilted:
         (75, "to the left"),
     ],
 )
-def test_landmarks_tell_a_turned_photo_also_where_its_face_is_found(degrees: int, turn: str) -> None:
-    with pytest.raises(PhotoError, match=f"^1.jpg is turned: its face is upright after .*{turn} — turn the photo"):
-        one_face(np.zeros((100, 100, 3), np.uint8), "1.jpg", LIMITS, Tilted(degrees))
+def test_landmarks_reveal_a_rotated_photo_even_if_its_face_is_detected(degrees: int, turn: str) -> None:
+    with pytest.raises(PhotoError, match=f"^1.jpg is rotated: its face is upright after .*{turn} — rotate the photo"):
+        one_face(np.zeros((100, 100, 3), np.uint8), "1.jpg", LIMITS, TiltedFaceReader(degrees))
 
 
 @pytest.mark.parametrize("degrees", [0, 40, -45])
-def test_a_tilted_head_is_no_turned_photo(degrees: int) -> None:
-    assert one_face(np.zeros((100, 100, 3), np.uint8), "1.jpg", LIMITS, Tilted(degrees)).score == 0.9
+def test_a_tilted_head_is_not_a_rotated_photo(degrees: int) -> None:
+    assert one_face(np.zeros((100, 100, 3), np.uint8), "1.jpg", LIMITS, TiltedFaceReader(degrees)).score == 0.9
 
 
 @pytest.fixture(scope="module")
@@ -85,7 +85,7 @@ def faces(tmp_path_factory: pytest.TempPathFactory) -> IdentityReward:
     return IdentityReward.from_pretrained(real_faces.identity_folder(tmp_path_factory.mktemp("models") / "faces"))
 
 
-def test_a_photo_that_lost_its_exif_is_said_to_be_turned(tmp_path: Path, faces: IdentityReward) -> None:
+def test_a_photo_that_lost_its_exif_is_reported_as_rotated(tmp_path: Path, faces: IdentityReward) -> None:
     upright = [real_faces.photo("a1"), real_faces.photo("a2"), real_faces.photo("a2")[:, ::-1]]
     other = np.pad(real_faces.photo("a1")[:, ::-1], ((30, 0), (0, 30), (0, 0)))
     for number, pixels in enumerate([*upright, np.rot90(other), np.rot90(other, 2), np.rot90(other, 3)]):
@@ -98,7 +98,7 @@ def test_a_photo_that_lost_its_exif_is_said_to_be_turned(tmp_path: Path, faces: 
     assert len(person.photos) == 3
 
 
-def test_a_face_is_measured_in_the_clip_too(tmp_path: Path, faces: IdentityReward) -> None:
+def test_face_size_is_also_checked_at_clip_size(tmp_path: Path, faces: IdentityReward) -> None:
     for number, name in enumerate(("a1", "a2")):
         photo = real_faces.photo(name)
         around = np.full((photo.shape[0] * 14, photo.shape[1] * 14, 3), 128, np.uint8)
@@ -107,11 +107,11 @@ def test_a_face_is_measured_in_the_clip_too(tmp_path: Path, faces: IdentityRewar
     row = ManifestRow("ada", [str(tmp_path / "0.png"), str(tmp_path / "1.png")], consent="form-1")
 
     @dataclass
-    class Near:
-        """Looks where the person is: the detector sees a photo of this size much smaller."""
+    class CornerFaceReader:
+        """Searches only the corner with the face, because the detector would shrink the whole photo too much."""
 
-        def detect(self, image_HWC: NDArray[np.uint8]) -> Sequence[Found]:
+        def detect(self, image_HWC: NDArray[np.uint8]) -> Sequence[FakeFace]:
             return faces.detect(image_HWC[:360, :289])
 
-    with pytest.raises(IdentityError, match=r"0\.png shows a face that has \d+ px in the clips, 24 are needed"):
-        check_identity(row, recipes.load("hunyuan-480p"), Near(), None, str(tmp_path / "run"))
+    with pytest.raises(IdentityError, match=r"0\.png shows a face of only \d+ px at the clip size, 24 are needed"):
+        check_identity(row, recipes.load("hunyuan-480p"), CornerFaceReader(), None, str(tmp_path / "run"))

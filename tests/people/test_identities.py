@@ -1,4 +1,4 @@
-"""Identities checked by a face reader whose answers the photos spell out."""
+"""Tests for `check_identity`, using a fake face reader that decodes faces from a photo's first pixel row."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ class PictureReader:
     """A face reader that reads the photo's first row: pixel k = (angle in degrees, size in px, 1) is one face."""
 
     def detect(self, image_HWC: np.ndarray) -> list[Face]:
-        found = []
-        for angle, size, there in image_HWC[0].astype(float):
-            if there == 1:
+        detected = []
+        for angle, size, is_face in image_HWC[0].astype(float):
+            if is_face == 1:
                 turn = np.deg2rad(angle)
                 embedding = np.array([np.cos(turn), np.sin(turn)], np.float32)
-                found.append(Face(np.array([5, 5, 5 + size, 6 + size], np.float32), embedding))
-        return found
+                detected.append(Face(np.array([5, 5, 5 + size, 6 + size], np.float32), embedding))
+        return detected
 
 
 def photo(*faces: tuple[int, int], seed: int = 0, height: int = 40) -> bytes:
@@ -88,7 +88,7 @@ def test_captions_stay_with_their_photos(tmp_path: Path) -> None:
     assert "the caption of in/3.png does not say 'man'" in no_name
 
 
-def test_a_caption_that_the_model_reads_in_part_is_a_warning_without_its_text(tmp_path: Path) -> None:
+def test_a_truncated_caption_causes_a_warning_that_omits_its_text(tmp_path: Path) -> None:
     photos = [photo((angle, 25), seed=angle) for angle in (0, 10, 20)]
     captions = ["a {class_word} " + "in the snow" + " in the snow" * 4, "a {class_word}" + " in the snow" * 6, ""]
     person = check(tmp_path, photos, captions=captions)
@@ -100,16 +100,16 @@ def test_a_caption_that_the_model_reads_in_part_is_a_warning_without_its_text(tm
     assert check(tmp_path / "again", photos, elsewhere, captions=captions).warnings == []
 
 
-@pytest.mark.parametrize(("face", "head"), [(25, "the head is whole"), (100, "and part of the head with it")])
-def test_a_photo_that_fits_no_clip_is_named(tmp_path: Path, face: int, head: str) -> None:
+@pytest.mark.parametrize(("face", "head"), [(25, "the head is whole"), (100, "including part of the head")])
+def test_a_cropped_photo_causes_a_warning(tmp_path: Path, face: int, head: str) -> None:
     photos = [photo((angle, face), seed=angle, height=120) for angle in (0, 10, 20)]
     person = check(tmp_path, photos)
     assert person.warnings == [
-        f"in/{n}.png (40x120) does not fit a clip: 67% of it is left out, {head}" for n in range(3)
+        f"in/{n}.png (40x120) does not fit a clip: 67% of it is cropped, {head}" for n in range(3)
     ]
 
 
-def test_bad_photos_are_left_out_with_a_warning_each(tmp_path: Path) -> None:
+def test_each_bad_photo_is_skipped_with_a_warning(tmp_path: Path) -> None:
     good = [photo((angle, 25), seed=angle) for angle in (0, 10, 20)]
     bad = [
         b"", b"a text", good[0][:200], photo(seed=7), photo((0, 25), (90, 25), seed=8), photo((0, 12), seed=9), good[1],
@@ -131,7 +131,7 @@ def test_bad_photos_are_left_out_with_a_warning_each(tmp_path: Path) -> None:
 
 
 class FailingReader(PictureReader):
-    """Fails on photos whose face is turned by the angle."""
+    """Raises an error for photos whose first face has the given angle."""
 
     def __init__(self, angle: int) -> None:
         self.angle = angle
@@ -142,7 +142,7 @@ class FailingReader(PictureReader):
         return super().detect(image_HWC)
 
 
-def test_a_recogniser_that_fails_on_one_photo_costs_that_photo_only(tmp_path: Path) -> None:
+def test_a_recogniser_failure_skips_only_that_photo(tmp_path: Path) -> None:
     locations = []
     for angle in (0, 10, 20, 30):
         (tmp_path / f"{angle}.png").write_bytes(photo((angle, 25), seed=angle))
@@ -163,7 +163,7 @@ def test_a_small_face_in_the_background_does_not_count(tmp_path: Path) -> None:
     assert person.warnings == []
 
 
-def test_an_outlier_is_left_out(tmp_path: Path) -> None:
+def test_an_outlier_is_skipped(tmp_path: Path) -> None:
     photos = [photo((angle, 25), seed=angle) for angle in (0, 10, 120, 20)]
     person = check(tmp_path, photos)
     assert len(person.photos) == 3
@@ -174,7 +174,7 @@ def test_an_outlier_is_left_out(tmp_path: Path) -> None:
     np.testing.assert_allclose(np.array(person.references)[:, 0], np.cos(np.deg2rad([0, 10, 20])), atol=1e-6)
 
 
-def test_too_few_usable_photos_name_all_reasons(tmp_path: Path) -> None:
+def test_the_error_for_too_few_photos_lists_every_reason(tmp_path: Path) -> None:
     with pytest.raises(IdentityError) as caught:
         check(tmp_path, [photo((0, 25)), b"", photo(seed=1)])
     problem = caught.value.problem
@@ -190,37 +190,39 @@ def test_a_missing_photo_is_named(tmp_path: Path) -> None:
         check_identity(row, RECIPE, PictureReader(), None, str(tmp_path))
 
 
-def test_a_refusal_shows_no_secret_of_a_signed_location(tmp_path: Path) -> None:
+def test_errors_do_not_leak_the_secrets_of_a_signed_url(tmp_path: Path) -> None:
     row = ManifestRow("ada", ["nosuch://key:pass@h.example/1.png?X-Amz-Signature=5ec2e7/2"])
-    with pytest.raises(IdentityError, match=r"nosuch://h\.example/1\.png") as refused:
+    with pytest.raises(IdentityError, match=r"nosuch://h\.example/1\.png") as raised:
         check_identity(row, RECIPE, PictureReader(), None, str(tmp_path))
-    assert "5ec2e7" not in str(refused.value)
-    assert "pass" not in str(refused.value)
+    assert "5ec2e7" not in str(raised.value)
+    assert "pass" not in str(raised.value)
 
 
-def test_a_store_that_is_away_is_no_photos_fault(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def away(location: str) -> int:
+def test_a_storage_outage_raises_instead_of_skipping_the_photo(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def unavailable(location: str) -> int:
         raise StorageError(f"cannot read {location}", "wait") from ConnectionResetError()
 
     photos = [photo((angle, 25), seed=angle) for angle in (0, 10, 20)]
-    monkeypatch.setattr(identities, "file_size", lambda name: (away if name.endswith("3.png") else file_size)(name))
+    monkeypatch.setattr(
+        identities, "file_size", lambda name: (unavailable if name.endswith("3.png") else file_size)(name)
+    )
     with pytest.raises(StorageError):
         check(tmp_path, [*photos, photo((30, 25), seed=30)])
     assert not (tmp_path / "run").exists()
 
 
-def test_more_photos_than_wanted_are_left_out(tmp_path: Path) -> None:
+def test_photos_beyond_max_photos_are_skipped(tmp_path: Path) -> None:
     settings = RECIPE.with_overrides({"identities.max_photos": 3})
     person = check(tmp_path, [photo((angle, 25), seed=angle) for angle in range(5)], settings)
     assert len(person.photos) == 3
-    assert [w.split(" is left out")[0] for w in person.warnings] == ["in/3.png", "in/4.png"]
+    assert [w.split(" is skipped")[0] for w in person.warnings] == ["in/3.png", "in/4.png"]
 
 
 @pytest.mark.parametrize(
     ("overrides", "problem"),
     [({"hpo.bta": "5"}, "hpo.bta"), ({"hpo.beta": "-1"}, "hpo.beta"), ({"backbone.path": "x"}, "cannot override")],
 )
-def test_a_refused_override_names_the_identity_and_the_key(
+def test_an_invalid_override_names_the_identity_and_the_key(
     tmp_path: Path, overrides: dict[str, str], problem: str
 ) -> None:
     with pytest.raises(IdentityError, match=f"ada: .*{problem}"):
@@ -281,7 +283,7 @@ def test_a_person_without_a_consent_reference_is_refused_before_a_photo_is_read(
     assert not (tmp_path / "run").exists()
 
 
-def test_who_has_a_consent_reference_passes_and_no_row_can_lift_the_rule(tmp_path: Path) -> None:
+def test_a_consent_reference_passes_and_overrides_cannot_disable_the_requirement(tmp_path: Path) -> None:
     settings = RECIPE.with_overrides({"identities.require_consent": True})
     photos = [photo((angle, 25), seed=angle) for angle in (0, 10, 20)]
     assert check(tmp_path, photos, settings, consent="form-17").consent == "form-17"
@@ -291,5 +293,5 @@ def test_who_has_a_consent_reference_passes_and_no_row_can_lift_the_rule(tmp_pat
 
 
 @pytest.mark.parametrize("name", recipes.shipped())
-def test_only_the_recipe_of_drawn_people_asks_for_no_consent(name: str) -> None:
+def test_only_the_face_world_recipe_requires_no_consent(name: str) -> None:
     assert recipes.load(name).identities.require_consent is (name != "face-world")

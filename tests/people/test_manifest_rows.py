@@ -1,4 +1,4 @@
-"""Manifests of every form and fault: the same rows from each, and a bad one costs nobody else."""
+"""Tests that every manifest format gives the same rows, and that an invalid row does not affect the others."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ RECORDS: list[dict[str, Any]] = [
 
 @pytest.mark.parametrize("form", ["jsonl", "csv", "parquet"])
 @pytest.mark.parametrize("by_folder", [False, True])
-def test_every_form_gives_the_same_rows(tmp_path: Path, form: str, by_folder: bool) -> None:
+def test_every_format_gives_the_same_rows(tmp_path: Path, form: str, by_folder: bool) -> None:
     location = write_manifest(tmp_path, form, RECORDS)
     rows, rejected = read_manifest(str(tmp_path) if by_folder else location)
     assert rejected == []
@@ -87,7 +87,7 @@ def test_a_folder_of_folders_needs_no_manifest(tmp_path: Path) -> None:
     ]
 
 
-def test_manifests_lie_on_any_fsspec_url() -> None:
+def test_manifests_are_read_from_any_fsspec_url() -> None:
     fs = fsspec.filesystem("memory")
     fs.pipe_file("/people/manifest.jsonl", json.dumps({"id": "ada", "photos": ["ada/1.png"]}).encode())
     fs.pipe_file("/folders/bob/1.png", b"x")
@@ -105,7 +105,7 @@ def test_manifests_lie_on_any_fsspec_url() -> None:
 
 
 @pytest.mark.parametrize("form", ["jsonl", "csv", "parquet"])
-def test_bad_rows_are_set_aside_and_the_others_go_on(tmp_path: Path, form: str) -> None:
+def test_invalid_rows_are_rejected_and_the_others_are_read(tmp_path: Path, form: str) -> None:
     ids = ["ada", "a/b", "..", "../ada", "a.b", "a b", "x" * 64, "-a", "ADA", "ada", "ok_1"]
     location = write_manifest(tmp_path, form, [{"id": name, "photos": ["1.png"]} for name in ids])
     rows, rejected = read_manifest(location)
@@ -115,8 +115,8 @@ def test_bad_rows_are_set_aside_and_the_others_go_on(tmp_path: Path, form: str) 
         assert item.kind == "identity"
         assert item.problem.startswith(f"manifest.{form} row {number}: id ")
         assert item.action
-    assert "is there twice" in rejected[-1].problem
-    assert "is there twice" in rejected[-2].problem  # file systems may not tell ADA from ada
+    assert "appears twice" in rejected[-1].problem
+    assert "appears twice" in rejected[-2].problem  # Some file systems ignore case.
 
 
 @pytest.mark.parametrize(
@@ -127,7 +127,7 @@ def test_bad_rows_are_set_aside_and_the_others_go_on(tmp_path: Path, form: str) 
         ({"photos": []}, "photos"),
         ({"photos": [1]}, "photos"),
         ({"class_word": "man}{"}, "class_word"),
-        ({"captions": ["one", "two"]}, "2 captions of 1 photos"),
+        ({"captions": ["one", "two"]}, "2 captions for 1 photos"),
         ({"captions": [3]}, "captions [3]"),
         ({"captions": {"1.png": "one"}}, "captions {"),
         ({"captions": ["a" * 1001]}, "more than 1000 characters"),
@@ -147,7 +147,7 @@ def test_bad_rows_are_set_aside_and_the_others_go_on(tmp_path: Path, form: str) 
         ({"overrides": "{"}, "overrides"),
     ],
 )
-def test_a_bad_value_is_named_with_its_row(tmp_path: Path, record: dict[str, Any], problem: str) -> None:
+def test_an_invalid_value_is_reported_with_its_row_number(tmp_path: Path, record: dict[str, Any], problem: str) -> None:
     good = {"id": "good", "photos": ["1.png"]}
     rows, (rejected,) = read_manifest(
         write_manifest(tmp_path, "jsonl", [{"id": "ada", "photos": ["1"], **record}, good])
@@ -168,7 +168,7 @@ def test_the_largest_priorities_fit_a_table(tmp_path: Path) -> None:
     assert table["priority"].to_pylist() == wanted
 
 
-def test_a_value_of_parquet_that_json_cannot_hold_sets_aside_its_row(tmp_path: Path) -> None:
+def test_a_parquet_value_that_json_cannot_encode_rejects_its_row(tmp_path: Path) -> None:
     records = [
         {"id": "ada", "photos": ["1"], "recipe.sft.prompt": b"\xff"},
         {"id": "bob", "photos": ["1"], "recipe.sft.prompt": None},
@@ -178,7 +178,7 @@ def test_a_value_of_parquet_that_json_cannot_hold_sets_aside_its_row(tmp_path: P
     assert "the override 'sft.prompt' cannot be used" in rejected.problem
 
 
-def test_errors_show_no_secret_of_a_signed_location(tmp_path: Path) -> None:
+def test_errors_do_not_leak_the_secrets_of_a_signed_url(tmp_path: Path) -> None:
     signed = "nosuch://key:pass@h.example/{}?X-Amz-Signature=5ec2e7/2"
     problems = []
     for name in ("people", "manifest.csv"):
@@ -194,7 +194,7 @@ def test_errors_show_no_secret_of_a_signed_location(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("form", ["jsonl", "csv", "parquet"])
-def test_a_wrong_column_names_the_nearest(tmp_path: Path, form: str) -> None:
+def test_a_misspelt_column_suggests_the_correct_name(tmp_path: Path, form: str) -> None:
     location = write_manifest(tmp_path, form, [{"id": "ada", "photos": ["1.png"], "class_wrod": "man"}])
     with pytest.raises(ManifestError, match="unknown column 'class_wrod'") as caught:
         read_manifest(location)
@@ -204,7 +204,7 @@ def test_a_wrong_column_names_the_nearest(tmp_path: Path, form: str) -> None:
         read_manifest(location)
 
 
-def test_locations_without_a_list_are_named(tmp_path: Path) -> None:
+def test_locations_without_exactly_one_manifest_raise_an_error(tmp_path: Path) -> None:
     with pytest.raises(ManifestError, match=r"absent\.jsonl"):
         read_manifest(str(tmp_path / "absent.jsonl"))
     for location in (tmp_path / "nowhere", tmp_path):

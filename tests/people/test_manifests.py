@@ -1,4 +1,4 @@
-"""Lists of people as spreadsheets and databases write them: read like a clean one, or refused with the cause."""
+"""Tests for manifests as spreadsheets and databases write them: each is read correctly or rejected with a reason."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ from magicid.schema import Rejected
 
 
 def rows_of(folder: Path, name: str, data: bytes | str) -> list[ManifestRow]:
-    """The rows of a list in which nobody may be set aside."""
+    """Write a manifest and return its rows, asserting that none is rejected."""
     (folder / name).write_bytes(data if isinstance(data, bytes) else data.encode())
     rows, rejected = read_manifest(str(folder / name))
     assert rejected == []
     return rows
 
 
-def test_a_folder_of_parquet_parts_is_one_list(tmp_path: Path) -> None:
+def test_a_folder_of_parquet_parts_is_one_manifest(tmp_path: Path) -> None:
     folder = tmp_path / "people.parquet"
     folder.mkdir()
     (folder / "_SUCCESS").touch()
@@ -44,7 +44,7 @@ def test_a_folder_of_parquet_parts_is_one_list(tmp_path: Path) -> None:
     assert fingerprint(str(folder)) != before
 
 
-def test_a_semicolon_within_a_caption_is_asked_about(tmp_path: Path) -> None:
+def test_an_ambiguous_semicolon_in_captions_is_rejected(tmp_path: Path) -> None:
     def read(captions: str, photos: str = "1.png;2.png") -> tuple[list[ManifestRow], list[Rejected]]:
         (tmp_path / "people.csv").write_text(f'id,photos,captions\nada,{photos},"{captions}"\n')
         return read_manifest(str(tmp_path / "people.csv"))
@@ -66,12 +66,12 @@ def test_folders_of_a_partitioned_table_are_columns(tmp_path: Path, caplog: pyte
         part.parent.mkdir(parents=True)
         pq.write_table(pa.table({"id": [name], "photos": [f"{name}/1.png"]}), part)
     rows, rejected = read_manifest(str(tmp_path / "people"))
-    found = [("ada", "Studio A", f"{tmp_path}/people/ada/1.png"), ("bob", "b", f"{tmp_path}/people/bob/1.png")]
-    assert [(row.id, row.owner, *row.photos) for row in rows] == found
+    expected = [("ada", "Studio A", f"{tmp_path}/people/ada/1.png"), ("bob", "b", f"{tmp_path}/people/bob/1.png")]
+    assert [(row.id, row.owner, *row.photos) for row in rows] == expected
     assert (rejected, caplog.messages) == ([], [])
 
 
-def test_names_hold_commas_and_urls_are_long(tmp_path: Path) -> None:
+def test_file_names_may_contain_commas_and_urls_may_be_long(tmp_path: Path) -> None:
     signed = [f"https://bucket.example/{n}.jpg?X-Amz-Signature={'a' * 2000}" for n in range(120)]
     photos = {"Miller, Ann 1.jpg, Miller, Ann 2.jpg": 2, ";".join(signed): 120, ", ".join(signed): 120}
     for cell, count in photos.items():
@@ -80,7 +80,7 @@ def test_names_hold_commas_and_urls_are_long(tmp_path: Path) -> None:
     assert row.photos == signed
 
 
-def test_paths_as_people_copy_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pasted_paths_are_normalised(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", "/home/ann")
     cells = ["'ada/1.png'", "~/2.png", "file:///data/my%20photos/3.png", " ada\\4.png ", "s3://bucket/a b.png"]
     (row,) = rows_of(tmp_path, "people.jsonl", json.dumps({"id": "ada", "photos": cells}))
@@ -91,10 +91,10 @@ def test_paths_as_people_copy_them(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     for path in ("C:\\Photos\\1.png", "file:///C:/Photos/1.png", "\\\\server\\photos\\1.png"):
         (tmp_path / "people.jsonl").write_text(json.dumps({"id": "ada", "photos": [path]}))
         _, (rejected,) = read_manifest(str(tmp_path / "people.jsonl"))
-        assert "is a path of a Windows machine" in rejected.problem
+        assert "is a Windows path" in rejected.problem
 
 
-def test_attachments_are_their_urls(tmp_path: Path) -> None:
+def test_airtable_attachments_resolve_to_their_urls(tmp_path: Path) -> None:
     urls = [f"https://files.example/{number}/a%20b.png" for number in (1, 2)]
     attached = [f"Ann, {number} (copy).png ({url})" for number, url in enumerate(urls)]
     for cell in (",".join(attached), "; ".join(attached), "\n".join(attached)):
@@ -103,16 +103,16 @@ def test_attachments_are_their_urls(tmp_path: Path) -> None:
 
 
 def test_paths_are_found_as_browsers_and_pages_write_them(tmp_path: Path) -> None:
-    there = tmp_path / "Ada L" / "Zoë 1.png"
-    touch(there.parent, there.name, "50%20.png")
+    target = tmp_path / "Ada L" / "Zoë 1.png"
+    touch(target.parent, target.name, "50%20.png")
     cells = ("Ada%20L/Zo%C3%AB%201.png", "\u202aAda L/Zoë 1.png", "Ada L/Zoë\xa01\u200b.png", "Ada L/50%20.png")
     (row,) = rows_of(tmp_path, "people.csv", f"id,photos\nada,{';'.join(cells)}\n")
-    assert row.photos == [*[str(there)] * 3, f"{there.parent}/50%20.png"]
+    assert row.photos == [*[str(target)] * 3, f"{target.parent}/50%20.png"]
     ada, bob = rows_of(tmp_path, "people.csv", "id,photos\nada,Ada%20L/\nbob,~root/1.png\n")
-    assert set(ada.photos) == {str(there), f"{there.parent}/50%20.png"}
+    assert set(ada.photos) == {str(target), f"{target.parent}/50%20.png"}
     assert bob.photos == [f"{tmp_path}/~root/1.png"]
     (tmp_path / "people.csv").write_text("id,photos\nada,\u202aC:\\photos\\1.png\n")
-    assert "is a path of a Windows machine" in read_manifest(str(tmp_path / "people.csv"))[1][0].problem
+    assert "is a Windows path" in read_manifest(str(tmp_path / "people.csv"))[1][0].problem
 
 
 def test_dates_are_read_as_people_write_them(tmp_path: Path) -> None:
@@ -126,27 +126,27 @@ def test_dates_are_read_as_people_write_them(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("on_disk", "in_list"), [("NFC", "NFD"), ("NFD", "NFC")])
-def test_names_are_found_however_they_are_spelled(tmp_path: Path, on_disk: str, in_list: str) -> None:
+def test_file_names_match_across_unicode_normal_forms(tmp_path: Path, on_disk: str, in_list: str) -> None:
     def spelled(name: str) -> str:
         return unicodedata.normalize(in_list, name)  # type: ignore[arg-type]
 
-    there = tmp_path / unicodedata.normalize(on_disk, "Müller/Zoë 8.55\u202fPM.png")  # type: ignore[arg-type]
-    touch(there.parent, there.name)
+    target = tmp_path / unicodedata.normalize(on_disk, "Müller/Zoë 8.55\u202fPM.png")  # type: ignore[arg-type]
+    touch(target.parent, target.name)
     (row,) = rows_of(tmp_path, "people.csv", f"id,photos\nada,{spelled('Müller/Zoë 8.55 PM.png')}\n")
-    assert row.photos == [str(there)]
-    (there.parent / spelled("Zoë 8.55 PM.txt")).write_text("at sea")
+    assert row.photos == [str(target)]
+    (target.parent / spelled("Zoë 8.55 PM.txt")).write_text("at sea")
     (row,) = rows_of(tmp_path, "people.csv", f"id,photos\nada,{spelled('Müller/')}\n")
-    assert (row.photos, row.captions) == ([str(there)], ["at sea"])
+    assert (row.photos, row.captions) == ([str(target)], ["at sea"])
 
 
-def test_a_photo_in_other_capitals_is_named(tmp_path: Path) -> None:
+def test_a_file_name_in_the_wrong_case_is_reported(tmp_path: Path) -> None:
     touch(tmp_path, "IMG_1.JPG")
     row = ManifestRow("ada", [f"{tmp_path}/img_1.jpg"])
-    with pytest.raises(IdentityError, match=r"img_1\.jpg is not there, but IMG_1\.JPG is"):
+    with pytest.raises(IdentityError, match=r"img_1\.jpg does not exist, but IMG_1\.JPG does"):
         check_identity(row, recipe.load("face-world"), None, None, str(tmp_path / "run"))  # type: ignore[arg-type]
 
 
-def test_limits_are_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oversized_cells_are_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     good = {"id": "ada", "photos": ["1.png"]}
     long = {
         "owner": "x" * 1001, "consent": "x" * 1001, "photos": ["x" * 20_000], "overrides": {"sft.prompt": "x" * 10_001}
@@ -158,7 +158,7 @@ def test_limits_are_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
         assert len(rejected.problem) < 300
 
 
-def test_too_many_rows_are_refused_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_too_many_rows_are_rejected_before_parsing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "MOST_ROWS", 3)
     people = [{"id": f"p{number}", "photos": ["1.png"], "captions": ["a\nb"]} for number in range(40)]
 
@@ -191,23 +191,23 @@ def touch(folder: Path, *names: str) -> None:
         (folder / name).touch()
 
 
-def test_nobody_with_a_folder_vanishes(tmp_path: Path) -> None:
-    there = tmp_path / "people"
-    touch(there, "ada/1.jfif", "bob/1.HEIC", "chidi/1", "dana/1.CR2", "dana/2.CR2", "ada/.checkpoints/1.png")
-    touch(there, "ada/@eaDir/1.jfif/small.jpg", "__MACOSX/ada/1.png")
+def test_every_folder_is_either_read_or_rejected(tmp_path: Path) -> None:
+    target = tmp_path / "people"
+    touch(target, "ada/1.jfif", "bob/1.HEIC", "chidi/1", "dana/1.CR2", "dana/2.CR2", "ada/.checkpoints/1.png")
+    touch(target, "ada/@eaDir/1.jfif/small.jpg", "__MACOSX/ada/1.png")
     touch(tmp_path, "elsewhere/1.png")
-    (there / "eve").symlink_to(tmp_path / "elsewhere")
-    (there / "ada" / "up").symlink_to(there)
-    (there / "fay").mkdir()
-    (there / "gil").symlink_to(tmp_path / "nowhere")
-    rows, rejected = read_manifest(str(there))
+    (target / "eve").symlink_to(tmp_path / "elsewhere")
+    (target / "ada" / "up").symlink_to(target)
+    (target / "fay").mkdir()
+    (target / "gil").symlink_to(tmp_path / "nowhere")
+    rows, rejected = read_manifest(str(target))
     assert {row.id: [os.path.basename(photo) for photo in row.photos] for row in rows} == {
         "ada": ["1.jfif"], "bob": ["1.HEIC"], "chidi": ["1"], "eve": ["1.png"],
     }  # fmt: skip
     dana, fay, gil = rejected
     assert (dana.name, fay.name, gil.name) == ("dana", "fay", "gil")
-    assert "people/dana has no photo that is read; its files are 2 .cr2" in dana.problem
-    assert "develop it" in dana.action
+    assert "people/dana has no photo in a supported format; it holds 2 .cr2" in dana.problem
+    assert "export the photo" in dana.action
 
 
 def test_a_text_beside_a_photo_is_its_caption(tmp_path: Path) -> None:
@@ -216,8 +216,8 @@ def test_a_text_beside_a_photo_is_its_caption(tmp_path: Path) -> None:
     (ada, bob), _ = read_manifest(str(tmp_path))
     assert (ada.captions, bob.captions) == (["", "a {class_word} in the snow, smiling"], [])
     (tmp_path / "ada" / "1.txt").write_bytes("женщина".encode("cp1251"))
-    (still,), (rejected,) = read_manifest(str(tmp_path))
-    assert (still.id, rejected.name) == ("bob", "ada")
+    (remaining,), (rejected,) = read_manifest(str(tmp_path))
+    assert (remaining.id, rejected.name) == ("bob", "ada")
     assert "ada/1.txt is not UTF-8 text" in rejected.problem
 
 
@@ -235,7 +235,7 @@ def test_a_text_beside_a_photo_is_its_caption(tmp_path: Path) -> None:
         {"metadata.csv": "file_name,captions,width\n./ada/1.PNG,at sea,9\nada\\2.png,at home,9\n"},
     ],
 )
-def test_captions_are_read_as_other_trainers_keep_them(
+def test_captions_are_read_in_the_layouts_of_other_trainers(
     tmp_path: Path, files: dict[str, str], caplog: pytest.LogCaptureFixture
 ) -> None:
     touch(tmp_path, "ada/1.png", "ada/2.png", "bob/1.png")
@@ -245,27 +245,27 @@ def test_captions_are_read_as_other_trainers_keep_them(
     assert (ada.captions, bob.captions, rejected, caplog.messages) == (["at sea", "at home"], [], [], [])
 
 
-def test_captions_without_a_photo_are_named(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_unmatched_captions_are_reported(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     touch(tmp_path, "ada/1.png", "bob/1.png")
     (tmp_path / "ada" / "1.json").write_text('{"title": "1.png"}')
     (tmp_path / "bob" / "metadata.csv").write_text("photo,caption\n1.png,at sea\n")
     (tmp_path / "metadata.csv").write_text("file_name,text\nada/2.png,at sea\n")
     rows, rejected = read_manifest(str(tmp_path))
     assert ([row.captions for row in rows], rejected) == ([[""], []], [])
-    lost, ada, bob = caplog.messages
-    assert lost == f"1 captions fit no photo, such as that of {tmp_path}/ada/2.png"
-    assert ada == f"{tmp_path}/ada/1.json is not read: it has none of caption, text, prompt"
+    unmatched, ada, bob = caplog.messages
+    assert unmatched == f"1 captions match no photo, such as the one for {tmp_path}/ada/2.png"
+    assert ada == f"{tmp_path}/ada/1.json is ignored: it has none of the keys caption, text, prompt"
     assert bob.startswith(f"{tmp_path}/bob/metadata.csv has no column 'file_name' — it has 'photo', 'caption'")
 
 
-def test_placeholders_of_icloud_are_named(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_icloud_placeholders_are_reported(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     touch(tmp_path, "ada/1.png", "ada/.2.heic.icloud", "bob/.1.heic.icloud", "bob/.2.heic.icloud")
     (ada,), (bob,) = read_manifest(str(tmp_path))
     assert ada.photos == [f"{tmp_path}/ada/1.png"]
-    assert "ada: 1 photos are placeholders of iCloud and are not used; download them" in caplog.text
-    assert bob.problem.endswith("/bob has no photo: 2 photos are placeholders of iCloud")
+    assert "ada: 1 photos are iCloud placeholders and are not used; download them" in caplog.text
+    assert bob.problem.endswith("/bob has no photo: 2 photos are iCloud placeholders")
     row = ManifestRow("bob", [f"{tmp_path}/bob/1.heic"])
-    with pytest.raises(IdentityError, match=r"bob/1\.heic is only a placeholder of iCloud"):
+    with pytest.raises(IdentityError, match=r"bob/1\.heic is only an iCloud placeholder"):
         check_identity(row, recipe.load("face-world"), None, None, str(tmp_path / "run"))  # type: ignore[arg-type]
 
 
@@ -278,23 +278,27 @@ def test_a_row_may_name_a_folder_of_photos(tmp_path: Path) -> None:
     assert ada.photos == [f"{tmp_path}/in/ada/1.png", f"{tmp_path}/in/ada/2.png"]
     assert (ada.captions, ada.consent) == (["", "a {class_word} at sea"], "form-1")
     assert cy.photos == [f"{tmp_path}/in/cy"]
-    assert (bob.name, bob.problem) == ("bob", f"people.csv row 2: {tmp_path}/in/bob/ has no photo that is read")
+
+    assert (bob.name, bob.problem) == (
+        "bob",
+        f"people.csv row 2: {tmp_path}/in/bob/ has no photo in a supported format",
+    )
 
 
-def test_a_list_beside_the_folders_is_read(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_manifest_beside_the_folders_is_read(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     touch(tmp_path, "ada/1.png", "bob/1.png")
     (tmp_path / "budget.csv").write_text("item,price\nlight,3\n")
     (tmp_path / "customers.csv").write_text("id,photos,consent\nada,ada/1.png,form-1\n")
     assert read_manifest(str(tmp_path)) == ([ManifestRow("ada", [f"{tmp_path}/ada/1.png"], consent="form-1")], [])
-    assert any("budget.csv is not read" in said for said in caplog.messages)
-    assert any("names no photo of these folders: bob" in said for said in caplog.messages)
+    assert any("budget.csv is ignored" in message for message in caplog.messages)
+    assert any("lists no photo from these folders: bob" in message for message in caplog.messages)
     (tmp_path / "more.csv").write_text("id,photos\nbob,bob/1.png\n")
     with pytest.raises(ManifestError, match=r"several manifests: customers\.csv, more\.csv"):
         read_manifest(str(tmp_path))
     (tmp_path / "manifest.jsonl").write_text('{"id": "bob", "photos": ["bob/1.png"]}')
     assert [row.id for row in read_manifest(str(tmp_path))[0]] == ["bob"]
     assert any(
-        "manifest.jsonl is read, and not budget.csv, customers.csv, more.csv" in said for said in caplog.messages
+        "manifest.jsonl and ignoring budget.csv, customers.csv, more.csv" in message for message in caplog.messages
     )
 
 

@@ -1,4 +1,4 @@
-"""One answer to whether somebody may be used: by the list, by what lists have said since, and by deletions."""
+"""Tests for permission checks, which combine manifests, the consent record and deletions."""
 
 from __future__ import annotations
 
@@ -27,32 +27,32 @@ def rows(**consents: str) -> list[ManifestRow]:
     return [ManifestRow(name, ["1.png"], consent=text) for name, text in consents.items()]
 
 
-def test_an_outage_is_no_consent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_storage_outage_does_not_grant_permission(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     run = str(tmp_path)
     permission.note(run, rows(ada="no"), LIMITS)
 
-    def away(location: str) -> None:
+    def unavailable(location: str) -> None:
         raise StorageError(f"cannot read {location}: 503", "wait")
 
     for call in ("list_folder", "read_bytes"):
         with monkeypatch.context() as patched:
-            patched.setattr(storage, call, away)
+            patched.setattr(storage, call, unavailable)
             with pytest.raises(StorageError, match="503"):
                 permission.check(run, "ada")
 
 
-def test_who_asks_again_and_again_reads_what_is_new(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watch_caches_and_reads_only_new_events(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     run, clock = str(tmp_path), SimpleNamespace(now=0.0)
     permission.note(run, rows(ada="no"), LIMITS)
     watch = permission.Watch(run, lambda: clock.now)
-    assert watch.now(2).said("ada") == "no"
+    assert watch.now(2).denial_reason("ada") == "no"
     consent.grant(run, "ada", "form-2")
-    assert watch.now(2).said("ada") == "no"
+    assert watch.now(2).denial_reason("ada") == "no"
     clock.now = 2
-    assert watch.now(2).said("ada") is None
-    monkeypatch.setattr(storage, "read_bytes", None)  # nothing is new: nothing is read
+    assert watch.now(2).denial_reason("ada") is None
+    monkeypatch.setattr(storage, "read_bytes", None)  # Without new events, no file may be read.
     clock.now = 4
-    assert watch.now(2).said("ada") is None
+    assert watch.now(2).denial_reason("ada") is None
 
 
 def publish(run: str, name: str, reference: str = "form-1") -> adapters.AdapterRef:
@@ -60,11 +60,11 @@ def publish(run: str, name: str, reference: str = "form-1") -> adapters.AdapterR
     return adapters.publish(run, name, name.encode(), manifest)
 
 
-def test_adapters_of_people_who_may_not_be_used_are_named_and_kept_out(tmp_path: Path) -> None:
+def test_adapters_of_denied_people_are_listed_and_rejected(tmp_path: Path) -> None:
     run = str(tmp_path)
     ada, bo, cy, eve = (publish(run, name) for name in ("ada", "bo", "cy", "eve"))
     permission.note(run, rows(ada="withdrawn"), LIMITS)
-    storage.write_json(f"{run}/erased/{erasure.tombstone('bo')}.json", {})  # and a backup has brought the adapter back
+    storage.write_json(f"{run}/erased/{erasure.tombstone('bo')}.json", {})  # as if a backup had restored the adapter
     assert refusals.refused(run) == {"ada": "withdrawn", "bo": permission.DELETED}
     for ref in (ada, bo):
         with pytest.raises(IdentityError):
@@ -75,11 +75,11 @@ def test_adapters_of_people_who_may_not_be_used_are_named_and_kept_out(tmp_path:
         refusals.check(ref.location)
 
 
-def test_words_that_an_earlier_version_took_are_named_and_served_unless_they_plainly_say_no() -> None:
-    known = permission.Refusals("run")
+def test_references_from_earlier_versions_are_reported_but_served_unless_they_say_no() -> None:
+    permissions = permission.Refusals("run")
     for text, served in (("form of ada", True), ("I do not agree", False), ("nein", False), ("", True)):
-        assert known.may_be_served("ada", text) == served, text
-    assert known.said("ada", "form of ada") == "form of ada"
+        assert permissions.may_be_served("ada", text) == served, text
+    assert permissions.denial_reason("ada", "form of ada") == "form of ada"
 
 
 def test_clips_of_people_who_have_not_consented_are_not_measured(
@@ -88,30 +88,34 @@ def test_clips_of_people_who_have_not_consented_are_not_measured(
     for name in ("ada", "BO", "ada+bo", "cy"):
         storage.write_bytes(tmp_path / "clips" / name / "a person nods.mp4", b"")
     (tmp_path / "people.csv").write_text("id,photos,consent\nada,1.png,no\nbo,2.png,form-2\ncy,,form-3\n")
-    asked = []
-    monkeypatch.setattr("magicid.evaluation.folder.read_people", lambda found, *_: asked.extend(r.id for r in found))
+    measured_ids = []
+    monkeypatch.setattr(
+        "magicid.evaluation.folder.read_people", lambda found, *_: measured_ids.extend(r.id for r in found)
+    )
     settings = SimpleNamespace(identities=LIMITS)
     waiting, _ = resumable.prepare(settings, None, f"{tmp_path}/clips", f"{tmp_path}/people.csv", f"{tmp_path}/rows")
-    assert (asked, [clip.identity_id for clip in waiting]) == (["bo"], ["BO"])
-    told = capsys.readouterr().err
-    assert "set aside identity ada: ada has not consented" in told
-    assert "set aside identity cy: people.csv row 3: it has no photos" in told
+    assert (measured_ids, [clip.identity_id for clip in waiting]) == (["bo"], ["BO"])
+    stderr = capsys.readouterr().err
+    assert "set aside identity ada: ada has not consented" in stderr
+    assert "set aside identity cy: people.csv row 3: it has no photos" in stderr
 
 
-def test_a_list_that_changes_capitals_is_about_the_same_people() -> None:
+def test_changing_the_case_of_an_id_does_not_create_a_person() -> None:
     assert [row.id for row in permission.rows_as_known(rows(ADA="", Bo=""), {"ada": 1, "cy": 2})] == ["ada", "Bo"]
 
 
-def test_who_was_7_before_is_nobody_else_as_0007() -> None:
-    def known(*listed: str) -> list[str]:
-        found = rows(**dict.fromkeys(listed, ""))
-        return [row.id for row in permission.rows_as_known(found, ["7", "010"], {tombstone("8")})]
+def test_an_id_once_read_as_7_stays_the_same_person_as_0007() -> None:
+    def resolved_ids(*manifest_ids: str) -> list[str]:
+        manifest_rows = rows(**dict.fromkeys(manifest_ids, ""))
+        return [row.id for row in permission.rows_as_known(manifest_rows, ["7", "010"], {tombstone("8")})]
 
-    assert known("0007", "008", "009", "010", "0") == ["7", "8", "009", "010", "0"], "a deleted person stays deleted"
-    assert known("0007", "7") == ["0007", "7"], "two people"
+    assert resolved_ids("0007", "008", "009", "010", "0") == ["7", "8", "009", "010", "0"], (
+        "a deleted person stays deleted"
+    )
+    assert resolved_ids("0007", "7") == ["0007", "7"], "two people"
 
 
-def test_who_has_withdrawn_is_on_no_page(tmp_path: Path) -> None:
+def test_a_withdrawn_person_is_omitted_from_reports_and_studies(tmp_path: Path) -> None:
     run = fill(str(tmp_path), ("ada", "bruno"), takes=1)
     permission.note(run.location, rows(Ada="withdrawn"), LIMITS)
     assert [person.identity.identity_id for person in reading.read(run, 9).people] == ["bruno"]

@@ -1,4 +1,4 @@
-"""Photos from outside: good ones come out upright and exact, bad ones as an error that names file, fault and action."""
+"""Tests for decoding photos: valid ones come out upright and exact, and errors name the file, problem and action."""
 
 from __future__ import annotations
 
@@ -36,14 +36,14 @@ def png_header(width: int, height: int) -> bytes:
 
 
 @pytest.mark.parametrize("kind", ["PNG", "BMP", "TIFF"])
-def test_lossless_formats_come_back_exactly(kind: str) -> None:
+def test_lossless_formats_decode_exactly(kind: str) -> None:
     assert np.array_equal(decode_photo(encoded(Image.fromarray(PIXELS), kind), "a.png", LIMITS), PIXELS)
 
 
 @pytest.mark.parametrize("kind", ["JPEG", "WEBP"])
-def test_lossy_formats_come_back_nearly(kind: str) -> None:
+def test_lossy_formats_decode_approximately(kind: str) -> None:
     smooth = np.tile(np.linspace(0, 255, 64, dtype=np.uint8)[:, None, None], (1, 48, 3))
-    decoded = decode_photo(encoded(Image.fromarray(smooth), kind, quality=95), "photo.png", LIMITS)  # the name lies
+    decoded = decode_photo(encoded(Image.fromarray(smooth), kind, quality=95), "photo.png", LIMITS)  # wrong extension
     assert np.abs(decoded.astype(int) - smooth).max() <= 8
 
 
@@ -100,7 +100,7 @@ def bad_photos() -> dict[str, tuple[bytes, str]]:
 
 
 @pytest.mark.parametrize("name", list(bad_photos()))
-def test_bad_photos_are_named(name: str) -> None:
+def test_errors_for_bad_photos_name_the_file_and_the_problem(name: str) -> None:
     data, message = bad_photos()[name]
     with pytest.raises(PhotoError, match=message) as caught:
         decode_photo(data, "ada/03.png", LIMITS)
@@ -117,7 +117,7 @@ def test_the_pixel_limit_is_checked_before_decoding(monkeypatch: pytest.MonkeyPa
         decode_photo(png_header(16_000, 8_000), "a.png", LIMITS)
 
 
-def test_the_byte_limit() -> None:
+def test_files_over_the_byte_limit_are_rejected() -> None:
     noise = np.random.default_rng(1).integers(0, 256, (300, 200, 3), dtype=np.uint8)
     data = encoded(Image.fromarray(noise))
     with pytest.raises(PhotoError, match=r"has 0\.2 MB, more than 0\.1"):

@@ -1,4 +1,4 @@
-"""People who have photos in common are named: before a run, and when one of them is deleted."""
+"""Tests for reporting people who share photos, both before a run and when one of them is deleted."""
 
 from __future__ import annotations
 
@@ -20,30 +20,30 @@ cli = CliRunner()
 EXAMPLES = Path(__file__).parents[2] / "examples" / "identities"
 
 
-def test_a_group_is_one_sentence() -> None:
+def test_each_group_gets_one_warning() -> None:
     photos = {"ada": ["1", "2", "2"], "bob": ["1", "2"], "cy": ["3", "4"], "di": ["4", ""], "eve": ["5", ""]}
     assert same_photos.remarks(photos) == [
-        "the same photos: ada and bob have 2 in common; is each the right person's?",
-        "the same photos: cy and di have 1 in common; is each the right person's?",
+        "shared photos: ada and bob have 2 in common; check that each shows the right person",
+        "shared photos: cy and di have 1 in common; check that each shows the right person",
     ]
-    (many,) = same_photos.remarks({f"p{number}": ["1"] for number in range(9)})
-    assert many.startswith("the same photos: p0, p1, p2, p3, p4 and 4 more have 1 in common")
+    (warning,) = same_photos.remarks({f"p{number}": ["1"] for number in range(9)})
+    assert warning.startswith("shared photos: p0, p1, p2, p3, p4 and 4 more have 1 in common")
     assert same_photos.remarks({}) == []
 
 
-def test_a_list_with_anothers_photos_is_remarked_on_and_copies_are_found_by_their_content(tmp_path: Path) -> None:
+def test_shared_photos_are_found_by_path_and_by_content(tmp_path: Path) -> None:
     people = tmp_path / "people.csv"
     people.write_text("id,photos\nada,1.png;2.png;3.png\nbob,1.png;2.png;3.png\n")
-    shown = cli.invoke(app, ["identities", str(people)], env={"COLUMNS": "200"}).output
-    assert "ada and bob have 3 in common" in shown
+    output = cli.invoke(app, ["identities", str(people)], env={"COLUMNS": "200"}).output
+    assert "ada and bob have 3 in common" in output
     for name in ("ada", "bob"):
         shutil.copytree(EXAMPLES / "ada", tmp_path / "people" / name)
     page = str(tmp_path / "people.html")
-    shown = cli.invoke(app, ["identities", "check", str(tmp_path / "people"), "--out", page, "--workers", "1"]).output
-    assert "ada and bob have 5 in common" in shown
+    output = cli.invoke(app, ["identities", "check", str(tmp_path / "people"), "--out", page, "--workers", "1"]).output
+    assert "ada and bob have 5 in common" in output
 
 
-def test_the_proof_of_a_deletion_names_who_keeps_the_photos(tmp_path: Path) -> None:
+def test_the_deletion_proof_names_people_who_share_the_photos(tmp_path: Path) -> None:
     run = fill(str(tmp_path / "run"), ("ada", "bruno", "cy"), takes=1)
     for name, originals in (("ada", ["a", "b", ""]), ("bruno", ["b", "c", ""]), ("cy", ["d", ""])):
         run.write(identity_uri(name), [replace(run.identity(name), originals=originals)], Identity)
@@ -52,14 +52,14 @@ def test_the_proof_of_a_deletion_names_who_keeps_the_photos(tmp_path: Path) -> N
     assert first.exit_code == 1
     assert "1 photos of ada were given for bruno too" in first.output
     assert f"magicid identities delete bruno --run {run.location}" in first.output
-    (told,) = json.loads((tmp_path / "proof.json").read_text())["runs"]
-    assert (told["named_in"], told["photos_kept_with"]) == ([], {"bruno": 1})
+    (run_proof,) = json.loads((tmp_path / "proof.json").read_text())["runs"]
+    assert (run_proof["named_in"], run_proof["photos_kept_with"]) == ([], {"bruno": 1})
     assert cli.invoke(app, ["identities", "delete", "cy", "--run", run.location, "--yes"]).exit_code == 0
 
 
-def test_nothing_is_known_of_people_whom_an_early_version_checked(tmp_path: Path) -> None:
+def test_tables_of_early_versions_report_no_shared_photos(tmp_path: Path) -> None:
     run = fill(str(tmp_path), ("ada", "bruno"), takes=1)
     for name in ("ada", "bruno"):
-        place = run.path(identity_uri(name))
-        parquet.write_table(parquet.read_table(place).drop_columns(["originals"]), place)
+        table_path = run.path(identity_uri(name))
+        parquet.write_table(parquet.read_table(table_path).drop_columns(["originals"]), table_path)
     assert same_photos.kept_with(run, "ada") == {}

@@ -1,4 +1,4 @@
-"""Lists that are sent into a run: whole, once, and nobody who did not agree or was deleted."""
+"""Tests for uploading a manifest into a run: completely, only once, and without denied or deleted people."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ LIMITS = Identities()
 
 
 def write(folder: Path, **consents: str) -> str:
-    """A list of people with two photos each, one of them in common; their names are no simple ones."""
+    """Write a manifest in which each person has a photo with an awkward name, a photo that all share, and a URL."""
     rows = []
     for name, consent in consents.items():
         (folder / name).mkdir(exist_ok=True)
@@ -35,7 +35,7 @@ def write(folder: Path, **consents: str) -> str:
 
 
 @pytest.mark.parametrize("scheme", ["", "memory://"])
-def test_the_sent_list_says_what_the_first_one_said(scheme: str, tmp_path: Path) -> None:
+def test_the_uploaded_manifest_matches_the_original(scheme: str, tmp_path: Path) -> None:
     people, run = write(tmp_path, ada="form-1", bo="form-2"), f"{scheme}{tmp_path}/run"
     sent = sending.send(people, run, LIMITS)
     assert (sent.people, sent.photos, sent.rejected, sent.missing) == (2, 4, [], [])
@@ -50,31 +50,31 @@ def test_the_sent_list_says_what_the_first_one_said(scheme: str, tmp_path: Path)
     assert (ada.consent, ada.captions, ada.overrides) == ("form-1", ["a", "b", ""], {"sft.steps": "5"})
 
 
-def test_what_is_there_is_not_sent_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unchanged_files_are_not_uploaded_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     people, run, written = write(tmp_path, ada="form-1", bo="form-2"), str(tmp_path / "run"), []
     write_bytes = storage.write_bytes
-    monkeypatch.setattr(storage, "write_bytes", lambda place, data: written.append(place) or write_bytes(place, data))
+    monkeypatch.setattr(storage, "write_bytes", lambda path, data: written.append(path) or write_bytes(path, data))
     for expected in (6, 0):  # four photos, the manifest and the first grants
         sending.send(people, run, LIMITS)
         assert len(written) == expected
         written.clear()
     (tmp_path / "ada" / "both.png").write_text("another")
     sending.send(people, run, LIMITS)
-    assert len(written) == 2, "the photo that changed, and the list that names it"
+    assert len(written) == 2, "the photo that changed, and the manifest that names it"
 
 
-def test_photos_of_people_who_have_not_agreed_stay_here(tmp_path: Path) -> None:
+def test_photos_of_people_without_consent_are_not_uploaded(tmp_path: Path) -> None:
     people, run = write(tmp_path, ada="no", bo="", cy="yes"), str(tmp_path / "run")
     rows, _ = read_manifest(sending.send(people, run, LIMITS).location)
     assert [(row.id, row.consent) for row in rows] == [("ada", "no"), ("bo", None), ("cy", "yes")], (
-        "the run refuses them"
+        "the job will reject them"
     )
     assert [folder.name for folder in (tmp_path / "run" / "sent").iterdir()] == ["cy"]
     sending.send(people, run, Identities(require_consent=False))
     assert sorted(folder.name for folder in (tmp_path / "run" / "sent").iterdir()) == ["bo", "cy"]
 
 
-def test_whoever_is_deleted_goes_with_the_photos_and_is_not_sent_again(tmp_path: Path) -> None:
+def test_a_deleted_person_is_removed_and_not_uploaded_again(tmp_path: Path) -> None:
     people, run = write(tmp_path, ada="yes", bo="yes"), str(tmp_path / "run")
     location = sending.send(people, run, LIMITS).location
     assert {"sent/ada", "sent.jsonl: 1 rows"} <= set(erasure.delete(run, "ada"))
@@ -85,7 +85,7 @@ def test_whoever_is_deleted_goes_with_the_photos_and_is_not_sent_again(tmp_path:
     assert [storage.exists(photo) for photo in bo.photos[:2]] == [True, True]
 
 
-def test_only_the_persons_own_row_goes(tmp_path: Path) -> None:
+def test_deletion_removes_only_the_persons_own_row(tmp_path: Path) -> None:
     rows = [
         {"id": "12", "photos": ["https://example.org/a.jpg"], "consent": "yes"},
         {"id": "7", "photos": ["https://example.org/8/12.jpg"], "consent": "forms/12.pdf"},
@@ -93,13 +93,13 @@ def test_only_the_persons_own_row_goes(tmp_path: Path) -> None:
     (tmp_path / "people.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     run = str(tmp_path / "run")
     location = sending.send(str(tmp_path / "people.jsonl"), run, LIMITS).location
-    assert erasure.find_runs(run) == [run], "before any job has begun"
+    assert erasure.find_runs(run) == [run], "before any job has started"
     erasure.delete(run, "12")
     assert [row.id for row in read_manifest(location)[0]] == ["7"]
     assert scan(run, "12", set()).found == []
 
 
-def test_what_is_replaced_missing_or_left_out_is_told(tmp_path: Path) -> None:
+def test_replaced_photos_are_removed_and_missing_photos_and_people_are_reported(tmp_path: Path) -> None:
     people, run = write(tmp_path, ada="yes", bo="yes"), str(tmp_path / "run")
     sending.send(people, run, LIMITS)
     (tmp_path / "ada" / "both.png").write_text("somebody else's, corrected")
@@ -108,11 +108,11 @@ def test_what_is_replaced_missing_or_left_out_is_told(tmp_path: Path) -> None:
     assert sent.missing == [str(tmp_path / "bo" / "both.png")]
     (ada, bo), _ = read_manifest(sent.location)
     assert sorted(storage.list_files(f"{run}/sent/ada")) == sorted(ada.photos[:2]), "the replaced one is gone"
-    assert storage.read_bytes(bo.photos[1]) == b"both", "what was lost here is no correction"
+    assert storage.read_bytes(bo.photos[1]) == b"both", "a photo that is missing locally stays in the run"
     assert sending.send(write(tmp_path, ada="yes"), run, LIMITS).absent == ["bo"]
 
 
-def test_a_folder_that_was_lost_here_is_no_correction(tmp_path: Path) -> None:
+def test_a_folder_that_is_missing_locally_keeps_its_uploaded_photos(tmp_path: Path) -> None:
     write(tmp_path, ada="yes")
     (tmp_path / "folders.csv").write_text("id,photos,consent\nada,ada/,yes\n")
     run = str(tmp_path / "run")
@@ -122,7 +122,7 @@ def test_a_folder_that_was_lost_here_is_no_correction(tmp_path: Path) -> None:
     assert (sent.missing, sent.absent, sent.people, sent.photos) == ([f"{tmp_path}/ada/"], [], 1, 2)
 
 
-def test_who_withdraws_consent_takes_the_photos_along(tmp_path: Path) -> None:
+def test_a_withdrawal_removes_the_uploaded_photos(tmp_path: Path) -> None:
     people, run = write(tmp_path, ada="yes", bo="yes"), str(tmp_path / "run")
     sending.send(people, run, LIMITS)
     people = write(tmp_path, ada="no", bo="yes")
@@ -131,10 +131,10 @@ def test_who_withdraws_consent_takes_the_photos_along(tmp_path: Path) -> None:
     sent = sending.send(people, run, LIMITS)
     assert [(row.id, row.consent) for row in read_manifest(sent.location)[0]] == [("ada", "no"), ("bo", "yes")]
     assert [folder.name for folder in (tmp_path / "run" / "sent").iterdir()] == ["bo"]
-    assert permission.read(run).said("ada") == "no", "at once, also where a cluster has no time yet"
+    assert permission.read(run).denial_reason("ada") == "no", "recorded before any job starts"
 
 
-def test_a_list_that_changes_capitals_sends_nobody_twice(tmp_path: Path) -> None:
+def test_changing_the_case_of_an_id_does_not_upload_the_person_twice(tmp_path: Path) -> None:
     people, run = write(tmp_path, ada="yes", bo="yes"), str(tmp_path / "run")
     sending.send(people, run, LIMITS)
     text = Path(people).read_text()
@@ -144,14 +144,14 @@ def test_a_list_that_changes_capitals_sends_nobody_twice(tmp_path: Path) -> None
     assert sorted(folder.name for folder in (tmp_path / "run" / "sent").iterdir()) == ["ada", "bo"]
 
 
-def test_who_is_deleted_while_photos_are_on_their_way_does_not_come_back(tmp_path: Path, monkeypatch) -> None:
+def test_a_person_deleted_during_the_upload_is_not_restored(tmp_path: Path, monkeypatch) -> None:
     people, run = write(tmp_path, ada="yes", bo="yes"), str(tmp_path / "run")
     write_bytes = storage.write_bytes
 
-    def write_and_delete(place: str, data: bytes) -> str:
-        if "/sent/bo/" in place and not (tmp_path / "run" / "erased").exists():
+    def write_and_delete(path: str, data: bytes) -> str:
+        if "/sent/bo/" in path and not (tmp_path / "run" / "erased").exists():
             storage.write_json(f"{run}/erased/{tombstone('ada')}.json", {})
-        return write_bytes(place, data)
+        return write_bytes(path, data)
 
     monkeypatch.setattr(storage, "write_bytes", write_and_delete)
     sent = sending.send(people, run, LIMITS)
@@ -160,12 +160,12 @@ def test_who_is_deleted_while_photos_are_on_their_way_does_not_come_back(tmp_pat
     assert [folder.name for folder in (tmp_path / "run" / "sent").iterdir()] == ["bo"]
 
 
-def test_what_cannot_be_sent_is_said_before_anything_is(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_impossible_upload_fails_before_anything_is_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     people = write(tmp_path, ada="yes")
     (tmp_path / "file").write_text("")
-    with pytest.raises(StorageError, match=r"people\.jsonl cannot be sent: cannot .*/file/run.*copy the list"):
+    with pytest.raises(StorageError, match=r"people\.jsonl cannot be sent: cannot .*/file/run.*copy the manifest"):
         sending.send(people, f"{tmp_path}/file/run", LIMITS)
     monkeypatch.setattr(sending, "MOST_GB", 1e-9)
-    with pytest.raises(ManifestError, match=r"have 0\.0 GB, and no more than 1e-09 GB are sent.*copy the list"):
+    with pytest.raises(ManifestError, match=r"total 0\.0 GB, but the upload limit is 1e-09 GB.*copy the manifest"):
         sending.send(people, str(tmp_path / "run"), LIMITS)
     assert not (tmp_path / "run").exists()

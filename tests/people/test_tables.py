@@ -1,4 +1,4 @@
-"""Tables as spreadsheets, databases and people write them: each is read as it looks, or refused with the cause."""
+"""Tests for table files: each is read as it looks in a spreadsheet, or rejected with a reason."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ UUID = uuid.UUID(int=7 << 120)
 
 
 def xlsx(text: str, edit: Callable[[Worksheet], object] = lambda sheet: None, first: str = "A1") -> bytes:
-    """A workbook with the cells of a CSV, whole numbers as numbers."""
+    """Build an Excel workbook from CSV text, storing integers as numbers."""
     book, data = openpyxl.Workbook(), io.BytesIO()
     corner = book.active[first]
     for down, cells in enumerate(csv.reader(io.StringIO(text))):
@@ -52,7 +52,7 @@ def xlsx(text: str, edit: Callable[[Worksheet], object] = lambda sheet: None, fi
 
 
 def ods(*rows: str, styles: str = "", packed: str = "") -> bytes:
-    """A sheet of LibreOffice; a row is its cells parted by |, or XML. `packed` says how it is."""
+    """Build a LibreOffice workbook. A row is XML or cells separated by |, and `packed` goes into its manifest.xml."""
     names, data = ("office", "style", "table", "text"), io.BytesIO()
     spaces = " ".join(f'xmlns:{name}="urn:oasis:names:tc:opendocument:xmlns:{name}:1.0"' for name in names)
     body = "".join(row if row.startswith("<") else ods_row(row) for row in rows)
@@ -90,7 +90,7 @@ def lines(*records: Mapping[str, Any]) -> str:
 
 
 def edited(*edits: tuple[str, str, object]) -> Callable[[Worksheet], None]:
-    """Changes to a sheet: a cell, its attribute, the value."""
+    """Return a function that applies (cell, attribute, value) edits to a sheet."""
 
     def edit(sheet: Worksheet) -> None:
         for cell, name, value in edits:
@@ -99,7 +99,7 @@ def edited(*edits: tuple[str, str, object]) -> Callable[[Worksheet], None]:
     return edit
 
 
-# ---- one list in every spelling ------------------------------------------------------------------------------------
+# ---- one manifest in every format ----------------------------------------------------------------------------------
 
 HEADER = "id,owner,photos,consent,priority"
 CLEAN = f"{HEADER}\nada,Studio Müller,ada/1.png;ada/2.png,form-1,4\nbob,Café Zoë,bob/1.png;bob/2.png,form-2,0\n"
@@ -137,8 +137,8 @@ SPELLINGS: dict[str, tuple[str, bytes | str]] = {
     "names in capitals": ("people.csv", CLEAN.replace(HEADER, "ID, Owner ,Photos,CONSENT,Priority")),
     "decimal priorities": ("people.csv", CLEAN.replace(",4\n", ",4.0\n")),
     "priorities with exponents": ("people.csv", CLEAN.replace(",4\n", ",4E+00\n").replace(",0\n", ",0.00E+00\n")),
-    "photos parted by commas": ("people.csv", CLEAN.replace(PHOTOS, '"ada/1.png, ada/2.png"')),
-    "photos parted by lines": ("people.csv", CLEAN.replace(PHOTOS, '"ada/1.png\nada/2.png"')),
+    "photos separated by commas": ("people.csv", CLEAN.replace(PHOTOS, '"ada/1.png, ada/2.png"')),
+    "photos separated by lines": ("people.csv", CLEAN.replace(PHOTOS, '"ada/1.png\nada/2.png"')),
     "photos as Python lists": ("people.csv", CLEAN.replace(PHOTOS, "\"['ada/1.png', 'ada/2.png']\"")),
     "photos as numpy lists": ("people.csv", CLEAN.replace(PHOTOS, "['ada/1.png' 'ada/2.png']")),
     "Windows' slashes": ("people.csv", CLEAN.replace("/", "\\")),
@@ -158,7 +158,7 @@ SPELLINGS: dict[str, tuple[str, bytes | str]] = {
     "a workbook of LibreOffice": ("people.ods", ods(*(line.replace(",", "|") for line in CLEAN.splitlines()))),
 }  # fmt: skip
 
-# ---- what is stored otherwise than it looks, asked about or refused -----------------------------------------------
+# ---- formatted, ambiguous and invalid tables ----------------------- -----------------------------------------------
 
 ROWS = "id,photos,consent\nada,1.png,form-1\nbob,2.png,form-2\n"
 ADA, BOB = {"photos": ["1.png"], "consent": "form-1"}, {"photos": ["2.png"], "consent": "form-2"}
@@ -181,11 +181,11 @@ STRUCK_ODS = "".join(
 
 
 def merged(*cells: str) -> Callable[[Worksheet], None]:
-    return lambda sheet: [sheet.merge_cells(each) for each in cells] and None
+    return lambda sheet: [sheet.merge_cells(item) for item in cells] and None
 
 
 def second_sheet(title: str, state: str, first: str = "id") -> Callable[[Worksheet], None]:
-    """Another sheet with eve in the place of ada; the first sheet's header then begins so."""
+    """Return an edit that copies the sheet with eve in place of ada, and sets the original's first header."""
 
     def edit(sheet: Worksheet) -> None:
         other = sheet.parent.copy_worksheet(sheet)
@@ -199,7 +199,7 @@ def partly_struck(before: str, out: str) -> CellRichText:
 
 
 def renamed(workbook: bytes, old: str, new: str) -> bytes:
-    """A workbook whose files have other names, which others of its files say."""
+    """Rename parts of a workbook, and update the references to them."""
     data = io.BytesIO()
     with zipfile.ZipFile(io.BytesIO(workbook)) as before, zipfile.ZipFile(data, "w") as after:
         for name in before.namelist():
@@ -217,7 +217,7 @@ HIDDEN = {"ada": "row 1: the row is hidden in the sheet", "bob": BOB}
 OUT = {"ada": {"photos": [], "consent": struck("form-1")}, "bob": BOB}
 
 Expected = Mapping[str, Mapping[str, Any] | str] | str
-"""By id what the columns hold, or the problem for which somebody is set aside; or the error that ends it."""
+"""Each id's expected fields or rejection message, or else the error that the whole manifest raises."""
 
 WORKBOOKS: dict[str, tuple[str, bytes, Expected, str]] = {
     "merged cells": ("p.xlsx", xlsx(MERGED, merged("A2:A4", "B2:B4")), MERGED_PEOPLE, ""),
@@ -246,14 +246,16 @@ WORKBOOKS: dict[str, tuple[str, bytes, Expected, str]] = {
         ods("id|photos|consent", ods_row("ada|1.png|form-1", ' table:visibility="filter"'), "bob|2.png|form-2"),
         HIDDEN, "",
     ),
-    "a hidden column": ("p.xlsx", HIDDEN_COLUMN, {"ada": {"photos": ["2.png"]}}, "not used: '(hidden) photo 1'"),
+    "a hidden column": (
+        "p.xlsx", HIDDEN_COLUMN, {"ada": {"photos": ["2.png"]}}, "ignored columns: '(hidden) photo 1'",
+    ),
     "a hidden column of LibreOffice": (
         "p.ods",
         ods(
             '<table:table-column/><table:table-column table:visibility="collapse"/>',
             "id|photo 1|photo 2", "ada|1.png|2.png",
         ),
-        {"ada": {"photos": ["2.png"]}}, "not used: '(hidden) photo 1'",
+        {"ada": {"photos": ["2.png"]}}, "ignored columns: '(hidden) photo 1'",
     ),
     "a hidden consent counts": ("p.xlsx", HIDDEN_CONSENT, {"ada": ADA, "bob": BOB}, ""),
     "a no in a hidden row": (
@@ -271,11 +273,11 @@ WORKBOOKS: dict[str, tuple[str, bytes, Expected, str]] = {
     ),
     "a struck photo": (
         "p.xlsx", xlsx(ROWS, edited(("B2", "value", partly_struck("1.png;", "old.png")))), {"ada": ADA, "bob": BOB},
-        "not read: what is struck out in photos of ada",
+        "ignored values: struck-out text in photos of ada",
     ),
     "a struck photo of Excel itself": (
         "p.xlsx", renamed(xlsx("id,photos\nada,1.png;2.png\n"), "<t>1.png;2.png</t>", STRUCK_RUN),
-        {"ada": {"photos": ["1.png"]}}, "not read: what is struck out in photos of ada",
+        {"ada": {"photos": ["1.png"]}}, "ignored values: struck-out text in photos of ada",
     ),
     "a struck photo of LibreOffice": (
         "p.ods",
@@ -283,7 +285,7 @@ WORKBOOKS: dict[str, tuple[str, bytes, Expected, str]] = {
             "id|photos|consent", 'ada|1.png;<text:span text:style-name="letters">old.png</text:span>|form-1',
             styles=STRUCK_ODS,
         ),
-        {"ada": ADA}, "not read: what is struck out in photos of ada",
+        {"ada": ADA}, "ignored values: struck-out text in photos of ada",
     ),
     "a struck consent": (
         "p.xlsx", xlsx(ROWS, edited(("C2", "value", partly_struck("", "form-1")), ("C3", "font", STRUCK))),
@@ -291,16 +293,17 @@ WORKBOOKS: dict[str, tuple[str, bytes, Expected, str]] = {
     ),
     "a formula that failed": (
         "p.xlsx", xlsx("id,photos,owner\nada,1.png,#REF!\nbob,2.png,x\n", edited(("C2", "data_type", "e"))),
-        {"ada": {"photos": ["1.png"]}, "bob": {"photos": ["2.png"], "owner": "x"}}, "not read: #REF! in owner of ada",
+        {"ada": {"photos": ["1.png"]}, "bob": {"photos": ["2.png"], "owner": "x"}},
+        "ignored values: #REF! in owner of ada",
     ),
     "a formula of LibreOffice that failed": (
         "p.ods",
         ods("id|owner|photos", FAILED),
-        {"ada": {"photos": ["1.png"]}}, "not read: #REF! in owner of ada",
+        {"ada": {"photos": ["1.png"]}}, "ignored values: #REF! in owner of ada",
     ),
     "a formula that was never calculated": (
         "p.xlsx", xlsx('id,photos,class_word\nada,1.png,"=IF(1=1,""woman"",""man"")"\n'),
-        {"ada": {"photos": ["1.png"]}}, "not read: #NEVER-CALCULATED! in class_word of ada",
+        {"ada": {"photos": ["1.png"]}}, "ignored values: #NEVER-CALCULATED! in class_word of ada",
     ),
     "ids with zeros": (
         "p.xlsx",
@@ -317,14 +320,14 @@ WORKBOOKS: dict[str, tuple[str, bytes, Expected, str]] = {
     "an id that became a date": (
         "p.xlsx",
         xlsx("id,photos\nx,1.png\n", edited(("A2", "value", datetime.date(2026, 3, 1)))),
-        {"2026-03-01": "id 2026-03-01 is a date that a spreadsheet has made of it; format the column as text"}, "",
+        {"2026-03-01": "id 2026-03-01 was converted to a date by a spreadsheet; format the column as text"}, "",
     ),
     "a password of Excel": (
         "p.xlsx", b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1" + bytes(600) + "EncryptedPackage".encode("utf-16-le"),
         "is protected by a password", "",
     ),
     "a password of LibreOffice": ("p.ods", ods(packed="<manifest:encryption-data/>"), "is protected by a password", ""),
-    "half a workbook": ("p.xlsx", b"PK\x03\x04", "is not a whole workbook", ""),
+    "half a workbook": ("p.xlsx", b"PK\x03\x04", "is not a valid workbook", ""),
 }  # fmt: skip
 
 
@@ -344,9 +347,10 @@ TEXTS: dict[str, tuple[tuple[str, bytes | str], Expected, str]] = {
     "formulas that failed": (
         csv_of("owner,captions", "ada,1.png;2.png,#REF!,#VALUE!;#VALUE!", "bob,2.png,#NV,#N/A", "cy,3.png,Err:502,"),
         {"ada": {"photos": ["1.png", "2.png"]}, "bob": {"photos": ["2.png"]}, "cy": {"photos": ["3.png"]}},
-        "not read: #REF! in owner of ada, #VALUE! in captions of ada, #NV in owner of bob, #N/A in captions of bob",
+        "ignored values: #REF! in owner of ada, #VALUE! in captions of ada, #NV in owner of bob, "
+        "#N/A in captions of bob",
     ),
-    "names that look like nothing": (
+    "names that look like null values": (
         csv_of("consent", "null,None,form-1"), {"null": {"photos": ["None"], "consent": "form-1"}}, "",
     ),
     "a Japanese keyboard": (
@@ -355,7 +359,7 @@ TEXTS: dict[str, tuple[tuple[str, bytes | str], Expected, str]] = {
     "class words in other capitals": (
         csv_of("class_word", "ada,1.png,Woman", "bea,1.png,woman"),
         {"ada": {"photos": ["1.png"], "class_word": "Woman"}, "bea": {"photos": ["1.png"], "class_word": "woman"}},
-        "'Woman' and 'woman' are taken for different class words",
+        "'Woman' and 'woman' are treated as different class words",
     ),
     "a photo a row": (
         csv_of("owner,caption", "ada,1.png,x,at sea", "bob,9.png,x,", "ada,2.png,x,", "ada,3.png,,at home; asleep"),
@@ -364,7 +368,7 @@ TEXTS: dict[str, tuple[tuple[str, bytes | str], Expected, str]] = {
     ),
     "a person of two owners": (
         csv_of("owner", "ada,1.png,x", "ada,2.png,y"),
-        {"ada": "row 2: id 'ada' is there before with owner 'x', here with 'y'"}, "",
+        {"ada": "row 2: id 'ada' has owner 'x' in an earlier row, but 'y' here"}, "",
     ),
     **{
         f"photos in columns {names}": (
@@ -372,7 +376,9 @@ TEXTS: dict[str, tuple[tuple[str, bytes | str], Expected, str]] = {
         )
         for names in ("photos,photos,photos", "photo 1,photo 2,photo 3", "photos,photos.1,photos.2")
     },
-    "other columns": (csv_of("email,notes", "ada,1.png,a@x.example,VIP"), ONE, "p.csv: not used: 'email', 'notes'"),
+    "other columns": (
+        csv_of("email,notes", "ada,1.png,a@x.example,VIP"), ONE, "p.csv: ignored columns: 'email', 'notes'",
+    ),
     "Windows-1252": (("people.csv", CLEAN.encode("cp1252")), PEOPLE, "is read as Windows-1252"),
     "a short last line without an end": (
         ("p.csv", ROWS.removesuffix(",form-2\n")), {"ada": ADA, "bob": {"photos": ["2.png"]}}, "the last line is short",
@@ -381,7 +387,7 @@ TEXTS: dict[str, tuple[tuple[str, bytes | str], Expected, str]] = {
         ("p.jsonl", '{"id": "ada", "photos": ["1.png"], "owner": "a\u2028b"}\n'),
         {"ada": {"photos": ["1.png"], "owner": "a\u2028b"}}, "",
     ),
-    "captions with what nobody sees": (
+    "captions with invisible characters": (
         ("p.jsonl", lines({"id": "ada", "photos": ["1", "2"], "captions": ["a\xa0man", "\x1b[31mat\0 sea\x1b[0m"]})),
         {"ada": {"photos": ["1", "2"], "captions": ["a man", "at sea"]}}, "",
     ),
@@ -399,7 +405,7 @@ TEXTS: dict[str, tuple[tuple[str, bytes | str], Expected, str]] = {
             "id": pa.array([UUID.bytes], pa.uuid()), "photos": [b"1.png"], "consent": [b"form-1"],
             "until": pa.array([2**31 - 1], pa.int32()).cast(pa.date32()), "recipe.hpo.beta": [5.0],
         })),
-        {str(UUID): {**ADA, "overrides": {"hpo.beta": "5.0"}}}, "not used: 'until'",
+        {str(UUID): {**ADA, "overrides": {"hpo.beta": "5.0"}}}, "ignored columns: 'until'",
     ),
     "an id with decimals": (csv_of("", "7.0,1.png"), {"7": {"photos": ["1.png"]}}, ""),
     "captions in brackets": (
@@ -408,23 +414,23 @@ TEXTS: dict[str, tuple[tuple[str, bytes | str], Expected, str]] = {
     ),
     "an id that lost digits": (
         ("p.parquet", parquet({"id": [1234567890123456789.0], "photos": ["1.png"]})),
-        {"1.2345678901234568e+18": "is a number whose last digits a spreadsheet has lost; format the column as text"},
+        {"1.2345678901234568e+18": "lost its last digits in a spreadsheet; format the column as text"},
         "",
     ),
     "an id cut by Excel": (
         csv_of("", "1.23457E+11,1.png"),
-        {"1.23457E+11": "is a number that a spreadsheet has shortened; format the column as text"}, "",
+        {"1.23457E+11": "was rounded by a spreadsheet; format the column as text"}, "",
     ),
     **{
         f"the date {day} in place of an id": (
             csv_of("", f"{day},1.png"),
-            {day: "is a date that a spreadsheet has made of it; format the column as text"}, ""
+            {day: "was converted to a date by a spreadsheet; format the column as text"}, ""
         )
         for day in ("02-Sep", "1-Mar", "Mar-45")
     },
     "ids with months": (csv_of("", "Jan-12,1.png"), {"Jan-12": {"photos": ["1.png"]}}, ""),
     "a name as id": (
-        csv_of("", "Anna Müller,1.png"), {"Anna Müller": "a letter or digit first, such as 'Anna-Muller'"}, "",
+        csv_of("", "Anna Müller,1.png"), {"Anna Müller": "starting with a letter or digit, such as 'Anna-Muller'"}, "",
     ),
     "no photos": (csv_of("", "ada,"), {"ada": "it has no photos"}, ""),
     "one or several photos": (
@@ -455,46 +461,46 @@ TEXTS: dict[str, tuple[tuple[str, bytes | str], Expected, str]] = {
     ),
     "no time": (csv_of("deadline", "ada,1.png,soon"), {"ada": "deadline 'soon' is not a time"}, ""),
     "March or May": (
-        csv_of("deadline", "ada,1.png,05/03/2027"), {"ada": "'05/03/2027' is 5 March 2027 or 3 May 2027"}, "",
+        csv_of("deadline", "ada,1.png,05/03/2027"), {"ada": "'05/03/2027' could be 5 March 2027 or 3 May 2027"}, "",
     ),
-    "an archive": (("p.zip", b"PK\x03\x04"), "is an archive, which no run can read photos from — unpack it", ""),
-    "Numbers": (("p.numbers", b"PK\x03\x04"), "a document of Numbers, which no run can read — export it as CSV", ""),
+    "an archive": (("p.zip", b"PK\x03\x04"), "is an archive, which is not supported — unpack it", ""),
+    "Numbers": (("p.numbers", b"PK\x03\x04"), "an Apple Numbers document, which is not supported — export it", ""),
     "a web page": (("p.xls", b"<html><table>"), "is a web page or XML, not a table", ""),
     "half of a compressed file": (
-        ("p.csv.gz", gzip.compress(b"id,photos\n" * 99, mtime=0)[:-9]), "is not a whole compressed file", "",
+        ("p.csv.gz", gzip.compress(b"id,photos\n" * 99, mtime=0)[:-9]), "is not a valid compressed file", "",
     ),
-    "DOS": (("p.csv", "id,photos,owner\nada,1.png,Müller\n".encode("cp850")), "line 2 does not tell what it is", ""),
+    "DOS": (("p.csv", "id,photos,owner\nada,1.png,Müller\n".encode("cp850")), "line 2 has an unknown encoding", ""),
     "an old Mac": (("p.csv", "id,photos\nzoe,Zoë/1.png".encode("mac-roman")), "is not UTF-8", ""),
-    "Russian": (("p.csv", "id,photos,owner\nada,1.png,Анна\n".encode("cp1251")), "line 2 does not tell what it is", ""),
-    "half of UTF-16": (("p.txt", "id,photos\nada,1.png\n".encode("utf-16")[:-1]), "is not whole UTF-16 text", ""),
+    "Russian": (("p.csv", "id,photos,owner\nada,1.png,Анна\n".encode("cp1251")), "line 2 has an unknown encoding", ""),
+    "half of UTF-16": (("p.txt", "id,photos\nada,1.png\n".encode("utf-16")[:-1]), "is not valid UTF-16 text", ""),
     "a cut quote": (csv_of("", 'ada,"1.png'), "is not CSV", ""),
     "more cells than columns": (
-        csv_of("", "ada,1.png,2.png"), "line 2 has another number of cells than the header", "",
+        csv_of("", "ada,1.png,2.png"), "line 2 has more cells than the header", "",
     ),
     "a column twice": (csv_of("owner,Owner", "ada,1.png,x,y"), "has the column 'owner' more than once", ""),
-    "a key twice": (("p.jsonl", '{"id": "ada", "id": "bob", "photos": ["1.png"]}\n'), "'id' is there twice", ""),
+    "a key twice": (("p.jsonl", '{"id": "ada", "id": "bob", "photos": ["1.png"]}\n'), "'id' appears twice", ""),
     "half a line of JSON": (
         ("p.jsonl", lines({"id": "ada", "photos": ["1"]}) + '{"id": "bob", "pho'), "line 2 is not JSON", "",
     ),
     "JSON of something else": (("p.jsonl", "[1]\n"), "row 1 is not a JSON object", ""),
-    "half of Parquet": (("p.parquet", parquet({"id": ["ada"]})[:-20]), "is not a whole Parquet file", ""),
+    "half of Parquet": (("p.parquet", parquet({"id": ["ada"]})[:-20]), "is not a valid Parquet file", ""),
     "another language": (("p.csv", "id,Fotos\nada,1.png\n"), "no column 'photos' — it has 'id', 'Fotos'", ""),
     "nothing": (("p.jsonl", ""), "names no identity", ""),
     "a header alone": (csv_of(""), "names no identity", ""),
 }  # fmt: skip
-CASES = {name: (*file, expected, said) for name, (file, expected, said) in TEXTS.items()} | WORKBOOKS
+CASES = {name: (*file, expected, warning) for name, (file, expected, warning) in TEXTS.items()} | WORKBOOKS
 
 
 def columns(row: ManifestRow, folder: Path) -> dict[str, Any]:
-    """What a row says beside the defaults, photos relative to the list."""
-    usual = asdict(ManifestRow(row.id, []))
-    found = {name: value for name, value in asdict(row).items() if value != usual[name]}
-    return {**found, "photos": [photo.removeprefix(f"{folder}/") for photo in row.photos]}
+    """Return a row's non-default fields, with photo paths relative to the manifest."""
+    defaults = asdict(ManifestRow(row.id, []))
+    actual = {name: value for name, value in asdict(row).items() if value != defaults[name]}
+    return {**actual, "photos": [photo.removeprefix(f"{folder}/") for photo in row.photos]}
 
 
 @pytest.mark.parametrize("case", [*SPELLINGS, *CASES])
 def test_a_table_is_read_as_it_looks(tmp_path: Path, caplog: pytest.LogCaptureFixture, case: str) -> None:
-    name, data, expected, said = CASES[case] if case in CASES else (*SPELLINGS[case], PEOPLE, "")
+    name, data, expected, warning = CASES[case] if case in CASES else (*SPELLINGS[case], PEOPLE, "")
     (tmp_path / name).write_bytes(data if isinstance(data, bytes) else data.encode())
     caplog.set_level(logging.INFO)
     if isinstance(expected, str):
@@ -503,11 +509,11 @@ def test_a_table_is_read_as_it_looks(tmp_path: Path, caplog: pytest.LogCaptureFi
         assert expected in str(caught.value)
         return
     rows, rejected = read_manifest(str(tmp_path / name))
-    found: dict[str, Any] = {row.id: columns(row, tmp_path) for row in rows}
-    found |= {each.name: f"{each.problem}; {each.action}" for each in rejected}
+    actual: dict[str, Any] = {row.id: columns(row, tmp_path) for row in rows}
+    actual |= {item.name: f"{item.problem}; {item.action}" for item in rejected}
     for person, problem in expected.items():
-        if isinstance(problem, str) and problem in found[person]:
-            found[person] = problem
-    assert found == expected
-    assert len(caplog.messages) == bool(said)
-    assert said in "".join(caplog.messages)
+        if isinstance(problem, str) and problem in actual[person]:
+            actual[person] = problem
+    assert actual == expected
+    assert len(caplog.messages) == bool(warning)
+    assert warning in "".join(caplog.messages)

@@ -1,6 +1,7 @@
-"""The parts that `magicid.people.manifests` reads lists of people with.
+"""The parsers behind `magicid.people.manifests`.
 
-`tables` reads files into records, with `columns`, `text`, `limits` and `workbooks`, which asks `looks` what a sheet
-shows; `folders` reads folders, with the captions of `sidecars`; `rows` says what a row may hold, `photo_paths` where
-its photos lie, `dates` which day is meant, `consent` whether a person agreed, by its `consent_words`.
+`tables` reads files into records. It uses `columns` for column names, `text` for encodings, `limits` for size limits
+and `workbooks` for spreadsheets, whose formatting `looks` reads. `folders` reads photo folders, and `sidecars` reads
+their caption files. `rows` validates a record, using `photo_paths`, `dates` and `consent`, whose vocabulary is in
+`consent_words`.
 """

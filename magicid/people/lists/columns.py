@@ -1,4 +1,4 @@
-"""The columns of a list of people, however their author writes them: `ID`, ` owner `, `Class word`, `photo 2`."""
+"""Map a manifest's column headers, such as `ID`, ` owner `, `Class word` or `photo 2`, to the known column names."""
 
 from __future__ import annotations
 
@@ -19,50 +19,51 @@ COLUMNS = (
 CONSENT_COLUMNS = ("consent_status", "consent")
 OVERRIDE_PREFIX = "recipe."  # a column `recipe.hpo.beta` is one override
 NEEDED = ("id", "photos")
-UNSEEN = ""  # no column's name: why a row is no part of what people see of a list
-HELP = f"the columns are {', '.join(COLUMNS)} and {OVERRIDE_PREFIX}<key>; id and photos are needed"
+UNSEEN = ""  # The record key under which a hidden or struck-out row stores the reason. No column has this name.
+HELP = f"the columns are {', '.join(COLUMNS)} and {OVERRIDE_PREFIX}<key>; id and photos are required"
 
 _PHOTO = re.compile(r"photos?([_.]?\d+)?")  # one column for each photo
-_INDEX = re.compile(r"|unnamed:_\d+|__index_level_\d+__|level_\d+|index")  # what pandas adds
-_TYPO = 0.8  # how alike a name is to a known one that was surely meant
-_STATUS_TYPO = 0.92  # stricter, because existing manifests have columns such as consent_start, which are ignored
-_NAMED = 12  # columns or cells in a message
-STROKE = "\u0336"  # follows each letter that is struck out
+_INDEX = re.compile(r"|unnamed:_\d+|__index_level_\d+__|level_\d+|index")  # index columns that pandas adds
+_TYPO_CUTOFF = 0.8  # A header that is at least this similar to a known column is reported as a misspelling.
+_STATUS_TYPO_CUTOFF = 0.92  # stricter, because existing manifests have columns such as consent_start, which are ignored
+_MAX_NAMES_SHOWN = 12  # columns or cells in a message
+STROKE = "\u0336"  # the combining character that follows each struck-out letter
 STRUCK_ROW = "is struck out in the sheet"  # a value of UNSEEN
 _STRUCK = re.compile(f".{STROKE}", re.DOTALL)
-# What spreadsheets of all languages show for a formula without a value, alone or as one of several captions.
-_FAILED = re.compile(r"(?:^|(?<=[;\n]))\s*(#[^\s;#a-z]{2,16}[!?]|#[^\W\d]/[^\W\d]|#NV|Err:\d+)\s*(?=$|[;\n])")
-_NOTHING = frozenset(["nan", "NaN", "NaT", "<NA>", "NULL", "null", "None", "\\N"])  # empty cells of programs
+# A formula error such as #REF!, in any spreadsheet locale, as a whole cell or as one of several captions.
+_FORMULA_ERROR = re.compile(r"(?:^|(?<=[;\n]))\s*(#[^\s;#a-z]{2,16}[!?]|#[^\W\d]/[^\W\d]|#NV|Err:\d+)\s*(?=$|[;\n])")
+_NULL_TEXTS = frozenset(["nan", "NaN", "NaT", "<NA>", "NULL", "null", "None", "\\N"])  # how programs export empty cells
 _log = logging.getLogger(__name__)
 
 
 class MissingColumn(ManifestError):
-    """A table has not the columns that it needs: it is a table of something else, or in another language."""
+    """A table lacks a required column. It may be an unrelated table, or its headers may be in another language."""
 
 
 class Columns:
-    """The columns of one table: its own names to the known ones.
+    """Maps the headers of one table to known column names, and turns its rows into records.
 
     Args:
-        shown: what the table is called in messages.
+        shown: The table's name in messages.
     """
 
-    names: tuple[str, ...] = COLUMNS  # that others may be misspelt from; none: others are expected
+    # Headers are checked for misspellings of these names. If it is empty, unknown headers are expected.
+    names: tuple[str, ...] = COLUMNS
     needed: tuple[str, ...] = NEEDED
     help = HELP
 
     def __init__(self, shown: str) -> None:
         self.shown = shown
-        self.hidden: set[int] = set()  # places of columns that a sheet does not show
-        self._known: dict[str, str | None] = {}
-        self._lost: list[str] = []  # cells that are read as empty
+        self.hidden: set[int] = set()  # indices of the sheet's hidden columns
+        self._header_names: dict[str, str | None] = {}
+        self._ignored_cells: list[str] = []  # descriptions of cell contents that were ignored
 
     def known(self, given: str) -> str | None:
-        """The column that a name stands for; None where it is none."""
+        """Return the known column that a header stands for, or None."""
         return known_name(given)
 
     def is_header(self, cells: Iterable[Any]) -> bool:
-        """Whether a row of a table names the columns that are needed."""
+        """Return whether a row names all required columns."""
         return set(self.needed) <= {self.known(cell) for cell in cells if isinstance(cell, str)}
 
     def hide(self, given: str) -> str:
@@ -70,18 +71,18 @@ class Columns:
         return given if self.known(given) in ("id", *CONSENT_COLUMNS) else f"(hidden) {given}"
 
     def record(self, cells: Iterable[tuple[str, Any]]) -> dict[str, Any]:
-        """One row's values by known columns, without what is struck out; several columns of photos are one list.
+        """Return one row's values by known column name. Struck-out text is dropped, and photo columns are merged.
 
         Raises:
-            ManifestError: a column is a known one misspelt, or there twice.
+            ManifestError: A column is misspelt or appears twice.
         """
         record: dict[str, Any] = {}
-        lost: list[str] = []
+        ignored: list[str] = []
         for given, value in cells:
-            name = self._known[given] if given in self._known else self._learn(given)
+            name = self._header_names[given] if given in self._header_names else self._resolve_header(given)
             if name is None:
                 continue
-            value = _seen(name, value, lost)
+            value = _visible_value(name, value, ignored)
             if name not in record:
                 record[name] = value
             elif name != "photos":
@@ -89,58 +90,65 @@ class Columns:
             elif value is not None:
                 before = record[name] if record[name] is not None else []
                 record[name] = [*(before if isinstance(before, list) else [before]), value]
-        who = str(record.get(self.needed[0]))
-        if STROKE in who:
-            letters = {
+        row_id = str(record.get(self.needed[0]))
+        if STROKE in row_id:
+            unstruck = {
                 name: value.replace(STROKE, "")
                 for name, value in record.items()
                 if isinstance(value, str) and name not in CONSENT_COLUMNS
             }
-            return {**record, **letters, UNSEEN: STRUCK_ROW}
-        if len(self._lost) < _NAMED:
-            self._lost += [f"{cell} of {who}" for cell in lost]
+            return {**record, **unstruck, UNSEEN: STRUCK_ROW}
+        if len(self._ignored_cells) < _MAX_NAMES_SHOWN:
+            self._ignored_cells += [f"{cell} of {row_id}" for cell in ignored]
         return record
 
     def check(self) -> None:
-        """Raises MissingColumn: one that is needed was in no row so far."""
+        """Raise MissingColumn if a required column has not appeared in any row so far."""
         for column in self.needed:
-            if self._known and column not in self._known.values():
+            if self._header_names and column not in self._header_names.values():
                 problem = f"{self.shown} has no column {column!r}"
-                raise MissingColumn(problem, f"it has {_names(map(repr, self._known))}; {self.help}")
+                raise MissingColumn(problem, f"it has {_join_names(map(repr, self._header_names))}; {self.help}")
 
-    def tell(self) -> None:
-        """Say, once all rows are read, what was left out."""
+    def log_ignored(self) -> None:
+        """Log the columns and cell contents that were ignored. Call it after the last row."""
         unused = [
-            given for given, name in self._known.items() if name is None and not _INDEX.fullmatch(plain_name(given))
+            given
+            for given, name in self._header_names.items()
+            if name is None and not _INDEX.fullmatch(plain_name(given))
         ]
         if unused and self.names:
-            _log.warning("%s: not used: %s; %s", self.shown, _names(map(repr, unused)), self.help)
-        if self._lost:
-            _log.warning("%s: not read: %s", self.shown, _names(self._lost))
+            _log.warning("%s: ignored columns: %s; %s", self.shown, _join_names(map(repr, unused)), self.help)
+        if self._ignored_cells:
+            _log.warning("%s: ignored values: %s", self.shown, _join_names(self._ignored_cells))
 
-    def _learn(self, given: str) -> str | None:
-        """The known column of a name that was not met yet; None: it is left out."""
+    tell = log_ignored  # released name
+
+    def _resolve_header(self, given: str) -> str | None:
+        """Resolve and cache a header that is seen for the first time. Return None if the column is ignored."""
         name = self.known(given)
-        if name is None and (near := self._misspelt(plain_name(given))):
-            raise ManifestError(f"{self.shown} has an unknown column {given!r}", f"did you mean {near!r}? {HELP}")
-        self._known[given] = name
+        if name is None and (suggestion := self._misspelt(plain_name(given))):
+            problem = f"{self.shown} has an unknown column {given!r}"
+            raise ManifestError(problem, f"did you mean {suggestion!r}? {HELP}")
+        self._header_names[given] = name
         return name
 
     def _misspelt(self, plain: str) -> str | None:
         """Return the known column of which a name is probably a misspelling."""
-        for near in difflib.get_close_matches(plain, self.names, cutoff=_TYPO):
-            if near != "consent_status" or difflib.get_close_matches(plain, [near], cutoff=_STATUS_TYPO):
-                return near
+        for candidate in difflib.get_close_matches(plain, self.names, cutoff=_TYPO_CUTOFF):
+            if candidate != "consent_status" or difflib.get_close_matches(
+                plain, [candidate], cutoff=_STATUS_TYPO_CUTOFF
+            ):
+                return candidate
         return None
 
 
 def struck(text: str) -> str:
-    """The text with each letter struck out."""
+    """Return the text with every character struck out."""
     return "".join(letter + STROKE for letter in text)
 
 
 def known_name(given: str) -> str | None:
-    """The column of a list of people that a name stands for; None where it is none."""
+    """Return the manifest column that a header stands for, or None."""
     plain = plain_name(given)
     if plain.startswith(OVERRIDE_PREFIX):
         return plain
@@ -151,16 +159,16 @@ def known_name(given: str) -> str | None:
     return plain if plain in COLUMNS else None
 
 
-def _seen(name: str, value: Any, lost: list[str]) -> Any:
-    """What a column's value shows: bytes of databases are text, and what is struck out or failed is not there.
+def _visible_value(name: str, value: Any, ignored: list[str]) -> Any:
+    """Return a cell's value as a reader sees it: bytes are decoded, and struck-out text and formula errors are dropped.
 
-    Struck letters stay in a consent, which is none then, and where nothing else is left of an id.
+    Struck-out text is kept in the consent columns, where it denies consent, and in an id that is entirely struck out.
 
     Args:
-        lost: takes what is left out.
+        ignored: Receives a description of everything that is dropped.
     """
     if isinstance(value, list):
-        return [_seen(name, each, lost) for each in value]
+        return [_visible_value(name, item, ignored) for item in value]
     if isinstance(value, uuid.UUID):
         return str(value)
     if isinstance(value, bytes):
@@ -168,25 +176,26 @@ def _seen(name: str, value: Any, lost: list[str]) -> Any:
             value = value.decode()
     if not isinstance(value, str):
         return value
-    if value in _NOTHING and name not in ("id", "photos", *CONSENT_COLUMNS):  # where it may be a name, or an answer
+    # In the id, photo and consent columns, a text such as "null" may be a real value.
+    if value in _NULL_TEXTS and name not in ("id", "photos", *CONSENT_COLUMNS):
         return None
     if STROKE in value:
         visible = _STRUCK.sub("", value).strip()
         if name in CONSENT_COLUMNS or (name == "id" and not visible):
             return value
-        lost.append(f"what is struck out in {name}")
+        ignored.append(f"struck-out text in {name}")
         return visible or None
-    if ("#" in value or "Err:" in value) and (failed := _FAILED.search(value)):
-        lost.append(f"{failed[1]} in {name}")
-        value = _FAILED.sub("", value)
+    if ("#" in value or "Err:" in value) and (formula_error := _FORMULA_ERROR.search(value)):
+        ignored.append(f"{formula_error[1]} in {name}")
+        value = _FORMULA_ERROR.sub("", value)
         return value if value.strip(" ;\n") else None
     return value
 
 
-def _names(names: Iterable[str]) -> str:
-    return ", ".join(itertools.islice(names, _NAMED))
+def _join_names(names: Iterable[str]) -> str:
+    return ", ".join(itertools.islice(names, _MAX_NAMES_SHOWN))
 
 
 def plain_name(given: str) -> str:
-    """A column's name in small letters, with _ between its words."""
+    """Return a header in lower case, with underscores between its words."""
     return re.sub(r"[\s-]+", "_", given.strip(" \t\r\n\xa0\ufeff\u200b\"'").lower())

@@ -1,7 +1,8 @@
-"""The words that a manifest's `consent` may hold, parted by commas: plain agreements, and what names a reference.
+"""The vocabulary that a manifest's `consent` column may use, as comma-separated lists.
 
-Any other word sets the person aside. So one belongs here only if it turns beside no other into a "no", a "not yet" or a
-"not for this": "given" is missing because a form that was given to somebody is not signed.
+`AGREEMENTS` are plain ways to say yes, and `NAMING` are words that describe a reference. Any other word denies consent.
+No combination of these words may mean "no", "not yet" or "not for this purpose". For example, "given" is absent because
+a form that was given to a person has not necessarily been signed.
 """
 
 from __future__ import annotations

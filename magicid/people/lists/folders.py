@@ -1,4 +1,4 @@
-"""A folder with a folder of photos for each person: who they are, and who has a folder and no photo that is read."""
+"""Read a folder that holds one photo folder per person as a manifest."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from magicid.people.lists.sidecars import captions, is_metadata, metadata
 from magicid.people.photo_formats import PHOTO_ENDINGS, RAW, RAW_ENDINGS, has_ending
 from magicid.schema import Rejected
 
-_MACHINES_OWN = ("@eaDir", "__MACOSX", "$RECYCLE.BIN", "System Volume Information", "Thumbs.db", "desktop.ini")
-_IN_ICLOUD, _DOWNLOAD = ".icloud", "download them, in Finder with a right click on the folder"
+_SYSTEM_NAMES = ("@eaDir", "__MACOSX", "$RECYCLE.BIN", "System Volume Information", "Thumbs.db", "desktop.ini")
+_ICLOUD_SUFFIX, _DOWNLOAD_ACTION = ".icloud", "download them by right-clicking the folder in Finder"
 _VIDEO_ENDINGS = (".mp4", ".mov", ".m4v", ".mkv", ".webm", ".avi")
-_NAMED = 3  # videos in a warning
+_MAX_NAMES_SHOWN = 3  # videos in a warning
 _log = logging.getLogger(__name__)
 
 
 def is_folder(location: str) -> bool:
-    """Whether a location that is named like a file is a folder, such as one of Parquet parts. Raises StorageError."""
+    """Return whether a location with a file extension is a folder, e.g. of Parquet parts. Raises StorageError."""
     fs, path = storage.open_fs(location)
     if isinstance(fs, LocalFileSystem):
         return os.path.isdir(path)
@@ -34,12 +34,12 @@ def is_folder(location: str) -> bool:
 
 
 def listing(location: str) -> list[str]:
-    """Sorted full locations of the files below a folder, also behind links; [] where it is missing.
+    """Return the sorted locations of all files below a folder, following symlinks, or [] if the folder is missing.
 
-    On a disk, a folder in it without files and a link to nothing are there too, and end with "/".
+    On a local disk, the result also includes empty subfolders and broken symlinks, with a trailing "/".
 
     Raises:
-        StorageError: it cannot be listed.
+        StorageError: The folder cannot be listed.
     """
     fs, path = storage.open_fs(location)
     if not isinstance(fs, LocalFileSystem):
@@ -52,108 +52,114 @@ def listing(location: str) -> list[str]:
 
 
 def people(location: str, files: list[str]) -> Iterator[dict[str, Any] | Rejected]:
-    """A record with id, photos and captions for each person's folder, by name; and who has no photo that is read.
+    """Yield a record (id, photos, captions) for each person's folder, or a `Rejected` if the folder is unusable.
 
-    Captions are those that `sidecars` finds beside the photos.
+    Folders are sorted by name. Captions come from the files that `sidecars` finds beside the photos.
 
     Args:
-        files: the `listing` of the location.
+        files: The result of `listing(location)`.
 
     Raises:
-        ManifestError: no folder in it has photos.
-        StorageError: a caption cannot be read.
+        ManifestError: No subfolder has photos.
+        StorageError: A caption cannot be read.
     """
-    shown = storage.public_name(location)
+    display_name = storage.public_name(location)
     folders: dict[str, list[str]] = {}
-    loose, above = 0, list[str]()
+    loose_photos, metadata_files = 0, list[str]()
     for file, path in zip(files, relative(location, files)):
         folder, _, name = path.rpartition("/")
         if not folder and is_metadata(path):
-            above.append(file)
-        if not _is_machines_own(path):
-            loose += not folder and has_ending(name, PHOTO_ENDINGS)
+            metadata_files.append(file)
+        if not _is_system_file(path):
+            loose_photos += not folder and has_ending(name, PHOTO_ENDINGS)
             if folder:
                 folders.setdefault(folder, []).append(file)
-    photos = {folder: _photos(found) for folder, found in folders.items()}
-    if not any(photos.values()) and not any(map(_in_icloud, folders.values())):
-        action = "name the folder above it" if loose else "check the location"
-        raise ManifestError(f"{shown} is neither a manifest nor a folder with a folder of photos per person", action)
-    if loose:
-        _log.warning("%s: %d photos lie in no person's folder and are not used", shown, loose)
-    listed = metadata(above, itertools.chain.from_iterable(photos.values()))
-    inner = {folder.rsplit("/", 1)[0] for folder, found in photos.items() if found and "/" in folder}
+    photos = {folder: _select_photos(paths) for folder, paths in folders.items()}
+    if not any(photos.values()) and not any(map(_describe_placeholders, folders.values())):
+        action = "pass its parent folder" if loose_photos else "check the location"
+        raise ManifestError(
+            f"{display_name} is neither a manifest nor a folder with a folder of photos per person", action
+        )
+    if loose_photos:
+        _log.warning("%s: %d photos are outside any person's folder and are ignored", display_name, loose_photos)
+    metadata_captions = metadata(metadata_files, itertools.chain.from_iterable(photos.values()))
+    parent_folders = {folder.rsplit("/", 1)[0] for folder, paths in photos.items() if paths and "/" in folder}
     for folder in sorted(folders):
         if photos[folder]:
             try:
-                found = captions(photos[folder], folders[folder], listed)
-            except ManifestError as error:  # one caption in an unknown code page ends nobody else
+                folder_captions = captions(photos[folder], folders[folder], metadata_captions)
+            except ManifestError as error:  # A caption in an unknown encoding rejects only this person.
                 yield Rejected("identity", folder, error.problem, error.action)
                 continue
-            _warn_of_unused_files(f"{shown}/{folder}", folders[folder])
-            yield {"id": folder, "photos": photos[folder], "captions": found}
-        elif folder not in inner and "/" not in folder:
-            yield _without_photos(shown, folder, folders[folder])
+            _warn_of_unused_files(f"{display_name}/{folder}", folders[folder])
+            yield {"id": folder, "photos": photos[folder], "captions": folder_captions}
+        elif folder not in parent_folders and "/" not in folder:
+            yield _reject_folder(display_name, folder, folders[folder])
 
 
 def photos_of(location: str) -> tuple[list[str], list[str]]:
-    """The photos of one person's folder, and their captions as `people` has them; none where it is no folder.
+    """Return the photos in one person's folder and their captions. Both are empty if the folder does not exist.
 
     Raises:
-        ManifestError: a caption is in no encoding that can be told.
-        StorageError: the folder cannot be listed, or a caption not be read.
+        ManifestError: The encoding of a caption file cannot be detected.
+        StorageError: The folder cannot be listed, or a caption cannot be read.
     """
-    found = listing(location)
-    files = [file for file, path in zip(found, relative(location, found)) if not _is_machines_own(path)]
+    all_files = listing(location)
+    files = [file for file, path in zip(all_files, relative(location, all_files)) if not _is_system_file(path)]
     _warn_of_unused_files(storage.public_name(location), files)
-    photos = _photos(files)
+    photos = _select_photos(files)
     return photos, captions(photos, files)
 
 
 def relative(location: str, files: list[str]) -> list[str]:
-    """Listed files relative to the location they were listed from."""
+    """Return the paths of files from `listing(location)` relative to `location`."""
     fs, root = storage.open_fs(location)
-    below = str(root).rstrip("/")
+    prefix = str(root).rstrip("/")
     paths = files if isinstance(fs, LocalFileSystem) else [str(fs._strip_protocol(file)) for file in files]
-    return [path.removeprefix(below).lstrip("/") for path in paths]
+    return [path.removeprefix(prefix).lstrip("/") for path in paths]
 
 
-def _is_machines_own(path: str) -> bool:
-    """Whether a file or a folder above it is hidden, or a machine's own, such as its thumbnails; no placeholder is."""
+def _is_system_file(path: str) -> bool:
+    """Return whether a path is hidden or system-generated, such as a thumbnail cache. iCloud placeholders are not."""
     folder, _, name = path.rpartition("/")
-    parts = [*folder.split("/"), name.removeprefix(".") if name.endswith(_IN_ICLOUD) else name]
-    return any(part.startswith(".") or part in _MACHINES_OWN for part in parts)
+    parts = [*folder.split("/"), name.removeprefix(".") if name.endswith(_ICLOUD_SUFFIX) else name]
+    return any(part.startswith(".") or part in _SYSTEM_NAMES for part in parts)
 
 
-def _photos(files: list[str]) -> list[str]:
-    """The photos of a folder: by their endings, or those without any where no file has one."""
+def _select_photos(files: list[str]) -> list[str]:
+    """Return the files with a photo extension or, if there are none, the files without any extension."""
     named = [file for file in files if has_ending(file, PHOTO_ENDINGS)]
     return named or [file for file in files if not posixpath.splitext(file)[1] and not file.endswith("/")]
 
 
 def _warn_of_unused_files(folder: str, files: list[str]) -> None:
     """Log the files in a person's folder that a user may expect to be trained on, but that are ignored."""
-    if waiting := _in_icloud(files):
-        _log.warning("%s: %s and are not used; %s", folder, waiting, _DOWNLOAD)
+    if placeholders := _describe_placeholders(files):
+        _log.warning("%s: %s and are not used; %s", folder, placeholders, _DOWNLOAD_ACTION)
     if videos := [posixpath.basename(file) for file in files if has_ending(file, _VIDEO_ENDINGS)]:
-        names = ", ".join(videos[:_NAMED]) + (f" and {len(videos) - _NAMED} more" if len(videos) > _NAMED else "")
+        names = ", ".join(videos[:_MAX_NAMES_SHOWN]) + (
+            f" and {len(videos) - _MAX_NAMES_SHOWN} more" if len(videos) > _MAX_NAMES_SHOWN else ""
+        )
         _log.warning("%s: videos are not used for training (%s); export frames as photos to use them", folder, names)
 
 
-def _in_icloud(files: Iterable[str]) -> str:
-    """How many photos of a folder are only promised: `.1.heic.icloud` stands for 1.heic. "" for none."""
-    count = sum(file.endswith(_IN_ICLOUD) for file in files)
-    return f"{count} photos are placeholders of iCloud" if count else ""
+def _describe_placeholders(files: Iterable[str]) -> str:
+    """Describe how many files are iCloud placeholders (`.1.heic.icloud` for `1.heic`), or return "" if none is."""
+    count = sum(file.endswith(_ICLOUD_SUFFIX) for file in files)
+    return f"{count} photos are iCloud placeholders" if count else ""
 
 
-def _without_photos(shown: str, folder: str, files: list[str]) -> Rejected:
-    """Why a person's folder gives nobody."""
-    name = f"{posixpath.basename(shown.rstrip('/'))}/{folder}"
-    if waiting := _in_icloud(files):
-        return Rejected("identity", folder, f"{name} has no photo: {waiting}", _DOWNLOAD)
-    endings = Counter(posixpath.splitext(file)[1].lower() for file in files if not file.endswith("/"))
-    if not endings:
-        return Rejected("identity", folder, f"{name} is empty, or a link to nothing", "put the person's photos there")
-    held = ", ".join(f"{count} {ending or 'without an ending'}" for ending, count in endings.most_common(5))
-    raw = any(ending in RAW_ENDINGS for ending in endings)
-    action = RAW.action if raw else f"give the photos as {', '.join(PHOTO_ENDINGS[:4])} or another usual format"
-    return Rejected("identity", folder, f"{name} has no photo that is read; its files are {held}", action)
+def _reject_folder(display_name: str, folder: str, files: list[str]) -> Rejected:
+    """Explain why a person's folder has no usable photo."""
+    name = f"{posixpath.basename(display_name.rstrip('/'))}/{folder}"
+    if placeholders := _describe_placeholders(files):
+        return Rejected("identity", folder, f"{name} has no photo: {placeholders}", _DOWNLOAD_ACTION)
+    extensions = Counter(posixpath.splitext(file)[1].lower() for file in files if not file.endswith("/"))
+    if not extensions:
+        return Rejected("identity", folder, f"{name} is empty, or a broken link", "put the person's photos there")
+    contents = ", ".join(
+        f"{count} {extension or 'without an extension'}" for extension, count in extensions.most_common(5)
+    )
+    raw = any(extension in RAW_ENDINGS for extension in extensions)
+    action = RAW.action if raw else f"give the photos as {', '.join(PHOTO_ENDINGS[:4])} or another common format"
+    return Rejected("identity", folder, f"{name} has no photo in a supported format; it holds {contents}", action)

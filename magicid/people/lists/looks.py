@@ -1,6 +1,7 @@
-"""What a sheet shows beside its values: what is hidden or struck out, zeros before a number, formulas that failed.
+"""Read the formatting of a sheet: hidden rows and columns, struck-out text, leading zeros and formula errors.
 
-The reader of workbooks knows none of these. The XML does, in which Excel and LibreOffice keep their workbooks.
+python-calamine, which reads the cell values, exposes none of this, so this module parses the XML inside Excel and
+LibreOffice workbooks.
 """
 
 from __future__ import annotations
@@ -16,18 +17,23 @@ from xml.etree import ElementTree
 
 from magicid.people.lists.columns import STROKE, struck
 
-_UNKNOWN = "#NEVER-CALCULATED!"  # as sheets show a formula that failed
-_ZEROS = re.compile(r'((?:"[^"]*"|\\.|[-_])*)(0+)')  # a format of numbers such as 0000 or "K-"000
+_NEVER_CALCULATED = "#NEVER-CALCULATED!"  # formatted like a spreadsheet's formula errors
+_ZEROS = re.compile(r'((?:"[^"]*"|\\.|[-_])*)(0+)')  # a number format such as 0000 or "K-"000
 _AS_SHOWN = re.compile(r"[A-Za-z_-]*\d+|#.*|Err:\d+")  # numbers in such a format, and failed formulas
 _OFFICE, _STYLE, _TABLE, _TEXT = (
     f"{{urn:oasis:names:tc:opendocument:xmlns:{name}:1.0}}" for name in ("office", "style", "table", "text")
 )
-_MOST = 1 << 20  # rows of a sheet
+_MAX_SHEET_ROWS = 1 << 20
 
 
 @dataclass
 class Look:
-    """Rows and columns count from 0; `cells` has what one shows in place of its value, or what makes that of it."""
+    """The formatting of one sheet. Rows and columns are counted from 0.
+
+    Attributes:
+        cells: By row and column, the text that a cell displays instead of its value, or a function that computes that
+            text from the value.
+    """
 
     hidden_rows: set[int] = field(default_factory=set)
     hidden_columns: set[int] = field(default_factory=set)
@@ -35,10 +41,11 @@ class Look:
 
 
 def look(archive: zipfile.ZipFile, sheet: str) -> Look:
-    """How a sheet of a workbook looks, by its name.
+    """Read the formatting of the sheet with this name.
 
     Raises:
-        LookupError, ValueError, ElementTree.ParseError, zipfile.BadZipFile: of another kind, or damaged.
+        LookupError, ValueError, ElementTree.ParseError, zipfile.BadZipFile: The workbook is damaged or has another
+            format.
     """
     return _libreoffice(archive, sheet) if "content.xml" in archive.namelist() else _excel(archive, sheet)
 
@@ -53,108 +60,114 @@ def _excel(archive: zipfile.ZipFile, sheet: str) -> Look:
         return ElementTree.fromstring(archive.read(files[name.lower()]))
 
     def links(name: str) -> dict[str | None, str]:
-        """The parts that one refers to, by their ids and kinds."""
+        """Return the paths of the parts that a part refers to, by relationship id and by relationship type."""
         folder, file = posixpath.split(name)
-        found: dict[str | None, str] = {}
+        targets: dict[str | None, str] = {}
         for link in part(posixpath.join(folder, "_rels", f"{file}.rels")):
-            place = posixpath.normpath(posixpath.join(folder, link.get("Target", "")))
-            found |= {link.get("Id"): place, link.get("Type", "").rpartition("/")[2]: place}
-        return found
+            target = posixpath.normpath(posixpath.join(folder, link.get("Target", "")))
+            targets |= {link.get("Id"): target, link.get("Type", "").rpartition("/")[2]: target}
+        return targets
 
     book = links("/")["officeDocument"]
     parts = links(book)
-    (found,) = (each for each in part(book).iterfind("{*}sheets/{*}sheet") if each.get("name") == sheet)
-    (place,) = (parts[value] for name, value in found.items() if name.endswith("}id"))
+    (sheet_element,) = (
+        candidate for candidate in part(book).iterfind("{*}sheets/{*}sheet") if candidate.get("name") == sheet
+    )
+    (sheet_path,) = (parts[value] for name, value in sheet_element.items() if name.endswith("}id"))
     styles = _styles(part(parts["styles"])) if "styles" in parts else {}
     strings = archive.read(files[parts["sharedStrings"].lower()]) if "sharedStrings" in parts else b""
-    texts = [_letters(text) for text in ElementTree.fromstring(strings)] if b"strike" in strings else []
-    shown, number = Look(), 0
-    with archive.open(files[place.lower()]) as xml:
+    texts = [_text_with_strikes(text) for text in ElementTree.fromstring(strings)] if b"strike" in strings else []
+    formatting, number = Look(), 0
+    with archive.open(files[sheet_path.lower()]) as xml:
         for _, element in ElementTree.iterparse(xml):
-            if element.tag.endswith("}col") and _is_on(element.get("hidden")):
-                shown.hidden_columns |= {*range(int(element.get("min", "1")) - 1, int(element.get("max", "1")))}
+            if element.tag.endswith("}col") and _is_true(element.get("hidden")):
+                formatting.hidden_columns |= {*range(int(element.get("min", "1")) - 1, int(element.get("max", "1")))}
             elif element.tag.endswith("}row"):
                 number = int(element.get("r", number + 1))
-                if _is_on(element.get("hidden")):
-                    shown.hidden_rows.add(number - 1)
+                if _is_true(element.get("hidden")):
+                    formatting.hidden_rows.add(number - 1)
                 changes = {
-                    _column(cell.get("r", "")) if cell.get("r") else column: change
+                    _column_index(cell.get("r", "")) if cell.get("r") else column: change
                     for column, cell in enumerate(element)
-                    if (change := _shown(cell, texts) or styles.get(cell.get("s", "0")))
+                    if (change := _displayed_text(cell, texts) or styles.get(cell.get("s", "0")))
                 }
                 if changes:
-                    shown.cells[number - 1] = changes
+                    formatting.cells[number - 1] = changes
                 element.clear()
-    return shown
+    return formatting
 
 
-def _is_on(value: str | None) -> bool:
+def _is_true(value: str | None) -> bool:
     return value in ("1", "true")
 
 
-def _column(cell: str) -> int:
-    """The place of a column: 2 of C7."""
-    return functools.reduce(lambda place, letter: 26 * place + ord(letter) - 64, cell.rstrip("0123456789"), 0) - 1
+def _column_index(cell: str) -> int:
+    """Return the zero-based column of a cell reference, e.g. 2 for C7."""
+    return functools.reduce(lambda index, letter: 26 * index + ord(letter) - 64, cell.rstrip("0123456789"), 0) - 1
 
 
-def _shown(cell: ElementTree.Element, texts: Sequence[str]) -> str:
-    """What a cell shows where the reader of workbooks has something else; "" where it has the same."""
+def _displayed_text(cell: ElementTree.Element, texts: Sequence[str]) -> str:
+    """Return the text that a cell displays if it differs from the value that calamine reads, and "" otherwise."""
     kind = cell.get("t")
     if kind == "s":
         return texts[int(cell.findtext("{*}v") or 0)] if texts else ""
     if kind == "inlineStr":
-        return "".join(map(_letters, cell))
+        return "".join(map(_text_with_strikes, cell))
     if kind == "e":
         return cell.findtext("{*}v") or ""
     is_formula = len(cell) and cell[0].tag.endswith("}f")
-    return _UNKNOWN if is_formula and kind != "str" and not cell.findtext("{*}v") else ""
+    return _NEVER_CALCULATED if is_formula and kind != "str" and not cell.findtext("{*}v") else ""
 
 
-def _letters(text: ElementTree.Element) -> str:
-    """A text of which some letters are struck out; "" where none is."""
+def _text_with_strikes(text: ElementTree.Element) -> str:
+    """Return rich text with its struck-out characters marked, or "" if nothing is struck out."""
     runs = [(run.findtext("{*}t") or "", _is_struck(run.find("{*}rPr"))) for run in text.iterfind("{*}r")]
-    return "".join(struck(run) if out else run for run, out in runs) if any(out for _, out in runs) else ""
+    has_strikes = any(is_struck for _, is_struck in runs)
+    return "".join(struck(run) if is_struck else run for run, is_struck in runs) if has_strikes else ""
 
 
 def _is_struck(font: ElementTree.Element | None) -> bool:
     line = None if font is None else font.find("{*}strike")
-    return line is not None and _is_on(line.get("val", "1"))
+    return line is not None and _is_true(line.get("val", "1"))
 
 
 def _styles(sheet: ElementTree.Element) -> dict[str, Callable[[Any], Any]]:
-    """By the numbers of cell styles: what makes a value look otherwise."""
+    """Return, by cell style index, a function that formats a value. Only strikethrough and zero padding are covered."""
     fonts = [_is_struck(font) for font in sheet.iterfind("{*}fonts/{*}font")]
-    codes = {each.get("numFmtId"): each.get("formatCode", "") for each in sheet.iterfind("{*}numFmts/{*}numFmt")}
-    found: dict[str, Callable[[Any], Any]] = {}
+    codes = {entry.get("numFmtId"): entry.get("formatCode", "") for entry in sheet.iterfind("{*}numFmts/{*}numFmt")}
+    formatters: dict[str, Callable[[Any], Any]] = {}
     for number, cell in enumerate(sheet.iterfind("{*}cellXfs/{*}xf")):
         if fonts and fonts[int(cell.get("fontId", "0"))]:
-            found[str(number)] = lambda value: struck(str(value))
+            formatters[str(number)] = lambda value: struck(str(value))
         elif zeros := _ZEROS.fullmatch(codes.get(cell.get("numFmtId"), "")):
-            found[str(number)] = functools.partial(_padded, re.sub(r'["\\]', "", zeros[1]), len(zeros[2]))
-    return found
+            formatters[str(number)] = functools.partial(_zero_padded, re.sub(r'["\\]', "", zeros[1]), len(zeros[2]))
+    return formatters
 
 
-def _padded(before: str, digits: int, value: Any) -> Any:
-    """0007 of 7."""
-    return f"{before}{round(value):0{digits}}" if isinstance(value, int | float) else value
+def _zero_padded(prefix: str, digits: int, value: Any) -> Any:
+    """Format a number with a prefix and leading zeros, e.g. 7 as 0007. Other values are returned unchanged."""
+    return f"{prefix}{round(value):0{digits}}" if isinstance(value, int | float) else value
 
 
 # ---- LibreOffice -------------------------------------------------------------------------------------------------
 
 
 def _libreoffice(archive: zipfile.ZipFile, sheet: str) -> Look:
-    """All sheets are in one file."""
-    out: set[str | None] = set()  # styles whose letters are struck out
-    shown, row, styles = Look(), 0, list[str | None]()  # of columns
+    """Read the formatting of a sheet from an ODS workbook, which stores all sheets in one XML file."""
+    struck_styles: set[str | None] = set()  # names of styles with strikethrough
+    formatting, row, styles = Look(), 0, list[str | None]()  # `styles` holds each column's default style
 
-    def letters(node: ElementTree.Element, above: bool) -> str:
-        above = above or node.get(f"{_TEXT}style-name") in out
-        own = {f"{_TEXT}s": " ", f"{_TEXT}line-break": "\n"}.get(node.tag, node.text or "")
-        parts = [marked(own, above), *(letters(part, above) + marked(part.tail or "", above) for part in node)]
+    def text_of(node: ElementTree.Element, is_struck: bool) -> str:
+        is_struck = is_struck or node.get(f"{_TEXT}style-name") in struck_styles
+        node_text = {f"{_TEXT}s": " ", f"{_TEXT}line-break": "\n"}.get(node.tag, node.text or "")
+        parts = [
+            marked(node_text, is_struck),
+            *(text_of(part, is_struck) + marked(part.tail or "", is_struck) for part in node),
+        ]
         return "".join(parts)
 
-    def marked(text: str, is_out: bool) -> str:
-        return struck(text) if is_out else text
+    def marked(text: str, strike: bool) -> str:
+        return struck(text) if strike else text
 
     for name in sorted({"content.xml", "styles.xml"}.intersection(archive.namelist()), reverse=True):
         for _, element in ElementTree.iterparse(archive.open(name)):
@@ -162,37 +175,39 @@ def _libreoffice(archive: zipfile.ZipFile, sheet: str) -> Look:
             if element.tag == f"{_STYLE}style":
                 font = element.find(f"{_STYLE}text-properties")
                 line = None if font is None else font.get(f"{_STYLE}text-line-through-style")
-                if line not in (None, "none") or (line is None and element.get(f"{_STYLE}parent-style-name") in out):
-                    out.add(element.get(f"{_STYLE}name"))
+                if line not in (None, "none") or (
+                    line is None and element.get(f"{_STYLE}parent-style-name") in struck_styles
+                ):
+                    struck_styles.add(element.get(f"{_STYLE}name"))
             elif kind == "table-column":
-                count = _times(element, "columns")
+                count = _repeat_count(element, "columns")
                 if _is_hidden(element):
-                    shown.hidden_columns |= {*range(len(styles), len(styles) + count)}
+                    formatting.hidden_columns |= {*range(len(styles), len(styles) + count)}
                 styles += [element.get(f"{_TABLE}default-cell-style-name")] * count
             elif kind == "table-row":
-                rows, column = range(row, row + _times(element, "rows")), 0
+                rows, column = range(row, row + _repeat_count(element, "rows")), 0
                 if _is_hidden(element):
-                    shown.hidden_rows |= {*rows}
+                    formatting.hidden_rows |= {*rows}
                 for cell in element:
-                    columns = range(column, column + _times(cell, "columns"))
+                    columns = range(column, column + _repeat_count(cell, "columns"))
                     style = cell.get(f"{_TABLE}style-name", styles[column] if column < len(styles) else None)
-                    text = "\n".join(letters(part, style in out) for part in cell.iterfind(f"{_TEXT}p"))
+                    text = "\n".join(text_of(part, style in struck_styles) for part in cell.iterfind(f"{_TEXT}p"))
                     value = cell.get(f"{_OFFICE}value", cell.get(f"{_OFFICE}string-value", text))
                     if (text != value and _AS_SHOWN.fullmatch(text)) or STROKE in text:
-                        for each in rows:
-                            shown.cells.setdefault(each, {}).update(dict.fromkeys(columns, text))
+                        for row_index in rows:
+                            formatting.cells.setdefault(row_index, {}).update(dict.fromkeys(columns, text))
                     column = columns.stop
                 row = rows.stop
                 element.clear()
             elif kind == "table":
                 if element.get(f"{_TABLE}name") == sheet:
-                    return shown
-                shown, row, styles = Look(), 0, []
-    return shown
+                    return formatting
+                formatting, row, styles = Look(), 0, []
+    return formatting
 
 
-def _times(element: ElementTree.Element, of: str) -> int:
-    return min(int(element.get(f"{_TABLE}number-{of}-repeated", "1")), _MOST)
+def _repeat_count(element: ElementTree.Element, axis: str) -> int:
+    return min(int(element.get(f"{_TABLE}number-{axis}-repeated", "1")), _MAX_SHEET_ROWS)
 
 
 def _is_hidden(element: ElementTree.Element) -> bool:

@@ -1,4 +1,4 @@
-"""What a row of a list of people may say: a record's values, checked and made the same however they were written."""
+"""Validate and normalise the values of a manifest record, and turn it into a `ManifestRow`."""
 
 from __future__ import annotations
 
@@ -20,29 +20,34 @@ from magicid.people.lists.consent import GRANTED, declared_status, is_missing
 from magicid.people.lists.dates import MONTHS, readings
 from magicid.people.lists.photo_paths import listed, locate, short, split_photos
 
-LONGEST_TEXT = 1000  # characters, of an owner, a consent and a caption
+LONGEST_TEXT = 1000  # characters in an owner, a consent reference or a caption
 LONGEST_OVERRIDE = 10_000  # characters
 
 _ID = re.compile(r"[a-z0-9][a-z0-9_-]{0,62}", re.IGNORECASE | re.ASCII)
 _CLASS_WORD = re.compile(r"[^\W\d_][\w' -]{0,39}")
 _SPACE = re.compile(r"[\x00-\x1f\x7f\xa0]+")  # line ends, tabs and no-break spaces within a name
-_UNPRINTED = re.compile(r"\x1b\[[0-9;]*[A-Za-z]|[\x00-\x08\x0e-\x1f\x7f]")  # colours of a terminal, NULs
-_WHOLE = re.compile(r"([+-]?\d+)[.,]0{1,2}")  # as tables write numbers beside empty cells; 1.000 may be a thousand
+_CONTROL_CODES = re.compile(r"\x1b\[[0-9;]*[A-Za-z]|[\x00-\x08\x0e-\x1f\x7f]")  # terminal colour codes, NULs
+# Tools export the integers of a column with empty cells as 4.0. Three zeros are excluded: 1.000 may mean a thousand.
+_WHOLE_NUMBER = re.compile(r"([+-]?\d+)[.,]0{1,2}")
 _EXPONENT = re.compile(r"(\d)(?:[.,](\d+))?E\+?(\d\d?)", re.IGNORECASE)  # Excel's 1.2E+01
 _THOUSANDS = re.compile(r"[+-]?[1-9]\d{0,2}(?:[.,]\d{3})+(?:[.,]\d+)?")  # 1.500 may be 1500
-_COMMA = re.compile(r"^([+-]?\d+),(\d+)$")  # a decimal one
+_DECIMAL_COMMA = re.compile(r"^([+-]?\d+),(\d+)$")
 _MONTH = "|".join(MONTHS)
 _DATE = re.compile(rf"\d\d?\.?[ -](?:{_MONTH})\.?|(?=(?-i:[A-Z]))(?:{_MONTH})-(?:3[2-9]|[4-9]\d|00)", re.IGNORECASE)
-_EXACT = 15  # digits that a spreadsheet keeps of a number
-_SAYS_WHO = re.compile(rf"{re.escape(TOKEN)}|\b({'|'.join(PEOPLE)})\b", re.IGNORECASE)
+_SPREADSHEET_DIGITS = 15  # significant digits that a spreadsheet keeps
+_MENTIONS_PERSON = re.compile(rf"{re.escape(TOKEN)}|\b({'|'.join(PEOPLE)})\b", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True)
 class ManifestRow:
-    """One person as the manifest names them; `photos` are full locations, `overrides` dotted recipe keys -> TOML.
+    """One person in an identity manifest.
 
-    `captions` describe the photos in their order, with an empty text for a photo without one, or the list is empty.
-    `consent_status` is the cell in lower case, which may be invalid, and `consent` is the reference to the evidence.
+    Attributes:
+        photos: The full locations of the photos.
+        consent: The reference to the evidence of consent.
+        overrides: Recipe overrides, from dotted key to TOML value.
+        captions: One caption per photo, with "" for a photo without one. The list is empty if there are no captions.
+        consent_status: The cell's text in lower case, which may be an invalid status.
     """
 
     id: str
@@ -67,18 +72,18 @@ class ManifestRow:
 
 
 def read_row(record: dict[str, Any], base: str | None) -> ManifestRow:
-    """A record of known columns as a row, its values checked.
+    """Validate a record whose keys are known column names, and return it as a row.
 
     Args:
-        base: the folder that photos are relative to; None: they are locations as they stand.
+        base: The folder that photo paths are relative to, or None if they are already full locations.
 
     Raises:
-        ManifestError: names the column and its value.
+        ManifestError: A value is invalid. The message names the column and the value.
     """
-    identity = _identity(record)
+    identity = _identity_id(record)
     if UNSEEN in record:
-        raise ManifestError(f"the row {record[UNSEEN]}", "show it as the others to take the person, or remove it")
-    # Ｗｏｍａｎ comes from Japanese keyboards.
+        raise ManifestError(f"the row {record[UNSEEN]}", "make it a normal row to include the person, or remove it")
+    # Japanese keyboards produce full-width letters, such as Ｗｏｍａｎ.
     class_word = unicodedata.normalize("NFKC", _text(record, "class_word") or "person")
     if not _CLASS_WORD.fullmatch(class_word):
         raise ManifestError(f"class_word {short(class_word)} is not a word", 'use a noun such as "person" or "woman"')
@@ -86,7 +91,7 @@ def read_row(record: dict[str, Any], base: str | None) -> ManifestRow:
     row = ManifestRow(
         id=identity,
         photos=photos,
-        owner=sys.intern(_text(record, "owner") or "default"),  # one object for all its people
+        owner=sys.intern(_text(record, "owner") or "default"),  # rows of one owner share the string
         class_word=sys.intern(class_word),
         consent=_consent(record, "consent"),
         consent_status=_consent_status(record),
@@ -95,12 +100,12 @@ def read_row(record: dict[str, Any], base: str | None) -> ManifestRow:
         overrides=_overrides(record),
         captions=_captions(record.get("captions"), len(photos)),
     )
-    try:  # JSON can spell half a character (a lone surrogate), which no table can hold
+    try:  # JSON can encode a lone surrogate, which Parquet tables cannot store.
         texts = [row.owner, row.consent or "", *row.photos, *row.captions, *row.overrides, *row.overrides.values()]
         "".join(texts).encode()
     except UnicodeEncodeError as error:
         problem = f"a text of {identity!r} is not Unicode: {error.reason}"
-        raise ManifestError(problem, "write it in whole letters") from error
+        raise ManifestError(problem, "remove the invalid characters") from error
     return row
 
 
@@ -112,11 +117,11 @@ def read_refusal(record: dict[str, Any]) -> ManifestRow | None:
     """
     text = _consent(record, "consent")
     row = ManifestRow("", [], consent=text and _encodable(text), consent_status=_consent_status(record))
-    return replace(row, id=_identity(record)) if row.denies_consent else None
+    return replace(row, id=_identity_id(record)) if row.denies_consent else None
 
 
 def record(row: ManifestRow) -> dict[str, Any]:
-    """The row as one of a JSON-lines manifest; columns without a value are left out."""
+    """Convert a row to a record for a JSON Lines manifest, omitting empty columns."""
     columns = {name: value for name, value in asdict(row).items() if value not in (None, [], {})}
     if row.deadline is not None:
         columns["deadline"] = datetime.fromtimestamp(row.deadline, UTC).isoformat()
@@ -124,7 +129,7 @@ def record(row: ManifestRow) -> dict[str, Any]:
 
 
 def _text(record: dict[str, Any], column: str) -> str | None:
-    """A cell as text, as CSV would have it: numbers and dates may name an owner or a form. None where it is blank."""
+    """Return a cell as text, or None if it is blank. Numbers and dates are converted, since they can be names."""
     value = record.get(column)
     if isinstance(value, str):
         if not value.isascii() or not value.isprintable():
@@ -135,13 +140,13 @@ def _text(record: dict[str, Any], column: str) -> str | None:
         value = str(value.date() if value.time() == datetime.min.time() else value)
     elif isinstance(value, bool) or not isinstance(value, int | date | None):
         raise ManifestError(f"{column} {short(value)} is neither text nor a number", "write it as text")
-    return _limited(column, "" if value is None else str(value).strip()) or None
+    return _check_length(column, "" if value is None else str(value).strip()) or None
 
 
-def _limited(name: str, text: str, most: int = LONGEST_TEXT) -> str:
-    """The text. Raises ManifestError: it has more characters than it may."""
-    if len(text) > most:
-        raise ManifestError(f"{name} has more than {most} characters", "write a shorter one")
+def _check_length(name: str, text: str, max_chars: int = LONGEST_TEXT) -> str:
+    """Return the text, or raise ManifestError if it is longer than `max_chars`."""
+    if len(text) > max_chars:
+        raise ManifestError(f"{name} has more than {max_chars} characters", "write a shorter one")
     return text
 
 
@@ -160,36 +165,36 @@ def _consent(record: dict[str, Any], column: str) -> str | None:
     if value in ("\0", "\1"):
         value = value == "\1"
     is_text = isinstance(value, str | int | float | date | None) and not isinstance(value, bool)
-    return _text(record, column) if is_text else _limited(column, str(value))
+    return _text(record, column) if is_text else _check_length(column, str(value))
 
 
-def _identity(record: dict[str, Any]) -> str:
-    given, found = record.get("id"), _text(record, "id")
-    if found is None:
-        raise ManifestError("it has no id", "give each person one, in every row of theirs")
-    if isinstance(given, float) and abs(given) >= 10**_EXACT:
-        problem = f"id {found} is a number whose last digits a spreadsheet has lost"
+def _identity_id(record: dict[str, Any]) -> str:
+    given, text = record.get("id"), _text(record, "id")
+    if text is None:
+        raise ManifestError("it has no id", "fill in the id in every row")
+    if isinstance(given, float) and abs(given) >= 10**_SPREADSHEET_DIGITS:
+        problem = f"id {text} lost its last digits in a spreadsheet"
         raise ManifestError(problem, "format the column as text")
-    if isinstance(given, date) or _DATE.fullmatch(found):  # of MARCH1 and SEP2
-        raise ManifestError(f"id {found} is a date that a spreadsheet has made of it", "format the column as text")
-    if number := _WHOLE.fullmatch(found):
-        found = number[1]
-    if _ID.fullmatch(found):
-        return found
-    if _EXPONENT.fullmatch(found):
-        raise ManifestError(f"id {found} is a number that a spreadsheet has shortened", "format the column as text")
-    letters = unicodedata.normalize("NFKD", found.replace("ß", "ss")).encode("ascii", "ignore").decode()
-    near = re.sub(r"[^A-Za-z0-9_]+", "-", letters).strip("-_")[:63]
-    action = "use 1 to 63 letters, digits, - and _, a letter or digit first"
-    if "/" in found:
-        action += "; people's folders lie directly in the folder that is named"
-    elif near:
-        action += f", such as {near!r}"
+    if isinstance(given, date) or _DATE.fullmatch(text):  # Spreadsheets turn ids such as MARCH1 and SEP2 into dates.
+        raise ManifestError(f"id {text} was converted to a date by a spreadsheet", "format the column as text")
+    if number := _WHOLE_NUMBER.fullmatch(text):
+        text = number[1]
+    if _ID.fullmatch(text):
+        return text
+    if _EXPONENT.fullmatch(text):
+        raise ManifestError(f"id {text} was rounded by a spreadsheet", "format the column as text")
+    ascii_text = unicodedata.normalize("NFKD", text.replace("ß", "ss")).encode("ascii", "ignore").decode()
+    suggestion = re.sub(r"[^A-Za-z0-9_]+", "-", ascii_text).strip("-_")[:63]
+    action = "use 1 to 63 letters, digits, - and _, starting with a letter or digit"
+    if "/" in text:
+        action += "; each person's folder must be directly inside the folder that you pass"
+    elif suggestion:
+        action += f", such as {suggestion!r}"
     raise ManifestError(f"id {short(given)} cannot be used", action)
 
 
 def _captions(value: Any, photos: int) -> list[str]:
-    """As many captions as photos, empty for a photo that has none; or no captions at all."""
+    """Return one caption per photo, with "" for a photo without one, or [] if the cell is empty."""
     if value is None or value == "" or value == []:
         return []
     if isinstance(value, str):
@@ -198,36 +203,37 @@ def _captions(value: Any, photos: int) -> list[str]:
         raise ManifestError(f"captions {short(value)} is not a list of texts", 'list them; in CSV separated by ";"')
     if len(value) != photos:
         raise ManifestError(
-            f"there are {len(value)} captions of {photos} photos",
+            f"there are {len(value)} captions for {photos} photos",
             'write one for each, "" for none; where a caption holds ";", write all as ["...", "..."]',
         )
-    captions = [_UNPRINTED.sub("", caption or "").replace("\xa0", " ").strip() for caption in value]
-    return [_limited(f"the caption {caption[:24]!r}...", caption) for caption in captions]
+    captions = [_CONTROL_CODES.sub("", caption or "").replace("\xa0", " ").strip() for caption in value]
+    return [_check_length(f"the caption {caption[:24]!r}...", caption) for caption in captions]
 
 
 def _split_captions(text: str, photos: int) -> list[Any]:
-    """The captions in one cell: a list as Python or JSON writes it, a line each, or parted by ";"."""
-    if (found := listed(text.strip())) is not None:
-        return found
+    """Split a cell into captions. It may be a Python or JSON list, one caption per line, or separated by ";"."""
+    if (items := listed(text.strip())) is not None:
+        return items
     lines, parts = text.strip().splitlines(), text.split(";")
-    within = any(
-        part.startswith(" ") and part.strip() and _SAYS_WHO.search(before) and not _SAYS_WHO.search(part)
+    has_inner_semicolon = any(
+        part.startswith(" ") and part.strip() and _MENTIONS_PERSON.search(before) and not _MENTIONS_PERSON.search(part)
         for before, part in itertools.pairwise(parts)
     )
-    if photos == 1 or (len(lines) == photos and (within or len(parts) != photos)):
+    if photos == 1 or (len(lines) == photos and (has_inner_semicolon or len(parts) != photos)):
         return lines if len(lines) == photos else [text]
-    if within or len(lines) == photos:
+    if has_inner_semicolon or len(lines) == photos:
         problem = f"captions {short(text)} may be {len(parts)} captions, or have a ';' within one"
-        raise ManifestError(problem, 'write them as ["...", "..."], or each in a line')
+        raise ManifestError(problem, 'write them as ["...", "..."], or one per line')
     return parts
 
 
 def _priority(record: dict[str, Any]) -> int:
-    """A whole number that a table's 64-bit column can hold; 0 where there is none."""
+    """Return the priority as an integer that fits a 64-bit column, or 0 if the cell is empty."""
     text = _text(record, "priority") or "0"
-    if whole := _WHOLE.fullmatch(text):
+    if whole := _WHOLE_NUMBER.fullmatch(text):
         text = whole[1]
-    elif (shown := _EXPONENT.fullmatch(text)) and len(shown[2] or "") >= int(shown[3]):  # no digit is hidden
+    elif (scientific := _EXPONENT.fullmatch(text)) and len(scientific[2] or "") >= int(scientific[3]):
+        # the notation has not dropped any digit
         text = f"{float(text.replace(',', '.')):.15g}"
     try:
         number = int(text)
@@ -240,20 +246,21 @@ def _priority(record: dict[str, Any]) -> int:
 
 
 def _deadline(record: dict[str, Any]) -> float | None:
-    """Unix seconds of a time as people write it; without a zone it is UTC. None where there is none."""
+    """Return the deadline in Unix seconds, or None if the cell is empty. A time without a zone is UTC."""
     value, text = record.get("deadline"), _text(record, "deadline")
     if text is None:
         return None
     try:
-        found = [value if isinstance(value, datetime) else datetime.fromisoformat(text)]
+        times = [value if isinstance(value, datetime) else datetime.fromisoformat(text)]
     except ValueError:
-        found = readings(text)
-    if len(found) > 1:
-        days = " or ".join(f"{day.day} {day:%B %Y}" for day in found)
-        raise ManifestError(f"deadline {short(value)} is {days}", f"write the one that is meant: {found[0]:%Y-%m-%d}")
-    if not found:
+        times = readings(text)
+    if len(times) > 1:
+        days = " or ".join(f"{day.day} {day:%B %Y}" for day in times)
+        action = f"write it as year-month-day, such as {times[0]:%Y-%m-%d}"
+        raise ManifestError(f"deadline {short(value)} could be {days}", action)
+    if not times:
         raise ManifestError(f"deadline {short(value)} is not a time", "write it like 2027-01-31T18:00:00+00:00")
-    return (found[0] if found[0].tzinfo else found[0].replace(tzinfo=UTC)).timestamp()
+    return (times[0] if times[0].tzinfo else times[0].replace(tzinfo=UTC)).timestamp()
 
 
 def _overrides(record: dict[str, Any]) -> dict[str, str]:
@@ -266,7 +273,7 @@ def _overrides(record: dict[str, Any]) -> dict[str, str]:
     if not isinstance(given, dict):
         raise ManifestError(f"overrides {short(given)} is not a mapping", 'write {"hpo.beta": 500}')
     columns = {key.removeprefix(OVERRIDE_PREFIX): value for key, value in record.items() if key not in COLUMNS}
-    # JSON numbers, booleans and lists are TOML as they stand; text stays text and is parsed with the recipe.
+    # JSON numbers, booleans and lists are already valid TOML. Text is kept and parsed with the recipe.
     overrides = {}
     for key, value in {**given, **columns}.items():
         if value is not None:
@@ -277,7 +284,9 @@ def _overrides(record: dict[str, Any]) -> dict[str, str]:
                     f"the override {key!r} cannot be used: {error}", "write a number or a text"
                 ) from error
             if isinstance(value, str) and _THOUSANDS.fullmatch(value):
-                problem = f"the override {key!r} {text!r} may be a number of thousands, or have decimals"
+                problem = f"the override {key!r} {text!r} may be using a thousands separator or a decimal one"
                 raise ManifestError(problem, "write it like 1500 or 1.5")
-            overrides[str(key)] = _limited(f"the override {key!r}", _COMMA.sub(r"\1.\2", text), LONGEST_OVERRIDE)
+            overrides[str(key)] = _check_length(
+                f"the override {key!r}", _DECIMAL_COMMA.sub(r"\1.\2", text), LONGEST_OVERRIDE
+            )
     return overrides

@@ -1,7 +1,7 @@
-"""Captions of photos as trainers keep them: a file beside each photo, or one for the whole folder.
+"""Read photo captions from sidecar files, in the layouts that other training tools use.
 
-`1.txt`, `1.caption`, `1.json` or `1.png.txt` beside `1.png`; a table called `metadata` with `file_name`. It is enough
-that names are `alike`.
+The caption of `1.png` is in `1.txt`, `1.caption`, `1.json` or `1.png.txt`, or in a table named `metadata` that has a
+`file_name` column. File names are compared with `alike`.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from magicid.people.lists.tables import may_be_list, read_table
 from magicid.people.lists.text import open_text
 from magicid.people.photo_formats import has_ending
 
-_ENDINGS = (".txt", ".caption", ".json")  # the first that is there
+_ENDINGS = (".txt", ".caption", ".json")  # in order of precedence
 _KEYS = ("caption", "text", "prompt")
-_READERS = 16  # files at once
+_THREADS = 16  # for reading caption files
 _log = logging.getLogger(__name__)
 
 
-class _Columns(Columns):
-    """Those of `metadata`."""
+class _MetadataColumns(Columns):
+    """The columns of a `metadata` table of captions."""
 
     names, needed, help = (), ("file_name",), f"captions are in {', '.join(_KEYS)}"
 
@@ -37,73 +37,77 @@ class _Columns(Columns):
 
 
 def is_metadata(file: str) -> bool:
-    """Whether a file is named like one with the captions of many photos."""
+    """Return whether a file is named like a table of captions, such as `metadata.csv`."""
     name = posixpath.basename(file).lower()
     return name.startswith("metadata.") and may_be_list(name)
 
 
 def captions(photos: Sequence[str], files: Iterable[str], above: Mapping[str, str] | None = None) -> list[str]:
-    """The captions of a folder's photos, "" where there is none; [] where there is none at all.
+    """Return one caption per photo, with "" for a photo without one, or [] if no photo has a caption.
 
     Args:
-        files: full locations of what lies beside the photos.
-        above: `metadata` of the folders above.
+        files: The full locations of the files in the photos' folder.
+        above: The captions that `metadata` read from parent folders.
 
     Raises:
-        ManifestError: a caption is in no encoding that can be told, or the folder's metadata cannot be read.
-        StorageError: a file cannot be read.
+        ManifestError: The encoding of a caption file cannot be detected, or the folder's metadata table is invalid.
+        StorageError: A file cannot be read.
     """
-    notes = [file for file in files if has_ending(file, _ENDINGS) or is_metadata(file)]
-    listed = {**(above or {}), **metadata(filter(is_metadata, notes), photos)}
-    if not notes and not listed:
+    caption_files = [file for file in files if has_ending(file, _ENDINGS) or is_metadata(file)]
+    tabled = {**(above or {}), **metadata(filter(is_metadata, caption_files), photos)}
+    if not caption_files and not tabled:
         return []
-    beside = {**{alike(file): file for file in notes}, **{file: file for file in notes}}
+    files_by_name = {**{alike(file): file for file in caption_files}, **{file: file for file in caption_files}}
 
-    def own(photo: str) -> str | None:
+    def sidecar_of(photo: str) -> str | None:
         names = [stem + ending for ending in _ENDINGS for stem in (posixpath.splitext(photo)[0], photo)]
-        return next((beside[name] for name in [*names, *map(alike, names)] if name in beside), None)
+        return next((files_by_name[name] for name in [*names, *map(alike, names)] if name in files_by_name), None)
 
-    texts = [own(photo) for photo in photos]
-    if not any(texts) and listed.keys().isdisjoint(map(alike, photos)):
+    sidecars = [sidecar_of(photo) for photo in photos]
+    if not any(sidecars) and tabled.keys().isdisjoint(map(alike, photos)):
         return []
-    with ThreadPoolExecutor(_READERS) as pool:
-        found = pool.map(lambda photo, file: _text(file) if file else listed.get(alike(photo), ""), photos, texts)
-        return [" ".join(text.split()) for text in found]
+    with ThreadPoolExecutor(_THREADS) as pool:
+        texts = pool.map(
+            lambda photo, file: _read_caption_file(file) if file else tabled.get(alike(photo), ""), photos, sidecars
+        )
+        return [" ".join(text.split()) for text in texts]
 
 
 def metadata(files: Iterable[str], photos: Iterable[str]) -> dict[str, str]:
-    """The captions in such files, by what is `alike` of the photos' full locations. Raises as `captions`.
+    """Read metadata tables, and return their captions by `alike(photo location)`. Raises like `captions`.
 
     Args:
-        photos: those that may have a caption there; the log says which captions fit none.
+        photos: The photos that exist. A warning reports captions that match none of them.
     """
-    found: dict[str, str] = {}
+    by_photo: dict[str, str] = {}
     for file in files:
         try:
-            for _, row in read_table(file, _Columns):
+            for _, row in read_table(file, _MetadataColumns):
                 if row.get("file_name") and UNSEEN not in row:
                     photo = alike(storage.join(posixpath.dirname(file), str(row["file_name"])))
-                    found[photo] = str(next((row[key] for key in _KEYS if row.get(key)), ""))
-        except MissingColumn as error:  # a table of something else
+                    by_photo[photo] = str(next((row[key] for key in _KEYS if row.get(key)), ""))
+        except MissingColumn as error:  # The table is not about captions.
             _log.warning("%s; no caption is taken from it", error)
-    if lost := sorted(found.keys() - set(map(alike, photos))) if found else []:
-        _log.warning("%d captions fit no photo, such as that of %s", len(lost), storage.public_name(lost[0]))
-    return found
+    if unmatched := sorted(by_photo.keys() - set(map(alike, photos))) if by_photo else []:
+        _log.warning(
+            "%d captions match no photo, such as the one for %s", len(unmatched), storage.public_name(unmatched[0])
+        )
+    return by_photo
 
 
-def _text(file: str) -> str:
+def _read_caption_file(file: str) -> str:
     text = open_text(storage.read_bytes(file), storage.public_name(file)).read()
     if not file.lower().endswith(".json"):
         return text
     try:
-        found = _caption(json.loads(text))
+        caption = _caption_from_json(json.loads(text))
     except (ValueError, RecursionError):
-        found = ""
-    if not found:
-        _log.warning("%s is not read: it has none of %s", storage.public_name(file), ", ".join(_KEYS))
-    return found
+        caption = ""
+    if not caption:
+        _log.warning("%s is ignored: it has none of the keys %s", storage.public_name(file), ", ".join(_KEYS))
+    return caption
 
 
-def _caption(record: Any) -> str:
+def _caption_from_json(record: Any) -> str:
     texts = [record.get(key) for key in _KEYS] if isinstance(record, dict) else [record]
     return next((text for text in texts if isinstance(text, str)), "")

@@ -1,7 +1,7 @@
-"""Tables of people and captions: CSV, JSON, Parquet and workbooks -> plain records, one at a time.
+"""Read CSV, JSON, Parquet and workbook files as a stream of records, for manifests and caption tables.
 
-What spreadsheets and data tools add is not taken for people: a title above the header, blank rows, an index column, the
-header once more. What a file is decides its content; only between text formats does the ending.
+Titles above the header, blank rows, index columns and repeated headers are skipped. The format is detected from the
+file's content; the extension chooses between the text formats.
 """
 
 from __future__ import annotations
@@ -30,51 +30,52 @@ from magicid.people.lists.text import open_text
 from magicid.people.lists.workbooks import Row, read_sheet
 from magicid.storage import file_size, public_name, read_bytes
 
-Record = tuple[int, dict[str, Any]]  # the row's number below the header, from 1, and its values by known columns
+# The row's number, counted from 1 below the header, and its values by known column name.
+Record = tuple[int, dict[str, Any]]
 
-_LONGEST_CELL = 16 * 10**6  # characters; signed URLs of a hundred photos have a quarter of a million
-_HEAD = 1 << 16  # characters in which the header is looked for
-_LETTER = re.compile(r"\S")
+_MAX_CELL_CHARS = 16 * 10**6  # A hundred signed photo URLs take about 250,000 characters.
+_HEADER_SEARCH_CHARS = 1 << 16
+_NON_SPACE = re.compile(r"\S")
 _DELIMITERS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "bars"}
-_ROWS_AT_ONCE = 8192
+_PARQUET_BATCH_ROWS = 8192
 _log = logging.getLogger(__name__)
 
 _JSON = (".jsonl", ".ndjson", ".json")
 _WORKBOOKS = (".xlsx", ".xlsm", ".xlsb", ".ods")
 PARQUET = (".parquet", ".pq")
 _ENDINGS = (*_JSON, ".csv", ".tsv", ".tab", *PARQUET, *_WORKBOOKS, ".xls")
-_PACKED: dict[str, tuple[bytes, Callable[..., Any]]] = {
+_COMPRESSIONS: dict[str, tuple[bytes, Callable[..., Any]]] = {
     ".gz": (b"\x1f\x8b", gzip.open),
     ".bz2": (b"BZh", bz2.open),
     ".xz": (b"\xfd7zXZ", lzma.open),
 }
 _ARCHIVES = (".zip", ".tar", ".tgz", ".7z", ".rar", ".tar.gz", ".tar.bz2", ".tar.xz")
-_DOCUMENTS = {".numbers": "a document of Numbers", ".gsheet": "a link to Google Sheets"}
+_DOCUMENTS = {".numbers": "an Apple Numbers document", ".gsheet": "a link to Google Sheets"}
 
 
 def is_table(location: str) -> bool:
-    """Whether a location is named like a file with a list of people.
+    """Return whether a location has the file extension of a manifest.
 
     Raises:
-        ManifestError: it is named like an archive or a document that cannot be read.
+        ManifestError: The extension is that of an archive or of an unsupported document.
     """
     shown = public_name(location)
     name = shown.rstrip("/").lower()
     if name.endswith(_ARCHIVES):
-        action = "unpack it where every node reaches it, and name the folder"
-        raise ManifestError(f"{shown} is an archive, which no run can read photos from", action)
-    if kind := _DOCUMENTS.get(_ending(name)):
-        raise ManifestError(f"{shown} is {kind}, which no run can read", "export it as CSV or Excel")
-    return _ending(name) in (*_ENDINGS, ".txt")
+        action = "unpack it to storage that every node can reach, and pass the folder"
+        raise ManifestError(f"{shown} is an archive, which is not supported", action)
+    if kind := _DOCUMENTS.get(_extension(name)):
+        raise ManifestError(f"{shown} is {kind}, which is not supported", "export it as CSV or Excel")
+    return _extension(name) in (*_ENDINGS, ".txt")
 
 
 def may_be_list(name: str) -> bool:
-    """Whether a file that lies beside people's folders may be a list of them, by its name."""
-    return _ending(name) in _ENDINGS and not name.startswith((".", "_"))
+    """Return whether a file next to the photo folders could be a manifest, judging by its name."""
+    return _extension(name) in _ENDINGS and not name.startswith((".", "_"))
 
 
 def has_people(location: str) -> bool:
-    """Whether a table's first row names a person and photos. Raises as `read_table`."""
+    """Return whether a table's first row has the columns `id` and `photos`. Raises like `read_table`."""
     try:
         return set(NEEDED) <= next(read_table(location), (0, {}))[1].keys()
     except MissingColumn:
@@ -82,52 +83,52 @@ def has_people(location: str) -> bool:
 
 
 def read_table(location: str, kind: type[Columns] = Columns, part: str = "") -> Iterator[Record]:
-    """The rows of a table, in its order; blank rows count and are left out.
+    """Yield a table's rows in order, with their numbers. Blank rows are skipped but still counted.
 
     Args:
-        kind: the columns that it may have: those of a list of people, or of captions.
-        part: columns that its folders say, as databases export them: `owner=studio/priority=3`.
+        kind: The column schema, which is that of a manifest or of a caption table.
+        part: The file's Hive partition path, such as `owner=studio/priority=3`, which adds columns to every row.
 
     Raises:
-        MissingColumn: it has not the columns that are needed.
-        ManifestError: cut, too large, or of another format.
-        StorageError: missing or unreadable.
+        MissingColumn: The table lacks a required column.
+        ManifestError: The file is truncated, too large or in an unsupported format.
+        StorageError: The file is missing or unreadable.
     """
     columns = kind(public_name(location))
     check_bytes(file_size(location), columns.shown)
-    data = _unpacked(read_bytes(location), columns.shown)
+    data = _decompress(read_bytes(location), columns.shown)
     names = (unquote(name).partition("=") for name in part.split("/") if name)
-    folders = columns.record((name, value) for name, _, value in names)
-    for number, record in _reader(data[:64], columns.shown)(data, columns):
+    partition_values = columns.record((name, value) for name, _, value in names)
+    for number, record in _choose_reader(data[:64], columns.shown)(data, columns):
         check_rows(number, columns.shown)
-        yield number, {**folders, **record}
+        yield number, {**partition_values, **record}
     columns.check()
-    columns.tell()
+    columns.log_ignored()
 
 
-def _ending(name: str) -> str:
-    """The ending of a file's name, in small letters; where it is compressed, that of what is in it."""
+def _extension(name: str) -> str:
+    """Return a file's extension in lower case, ignoring a compression suffix such as `.gz`."""
     stem, ending = posixpath.splitext(name.lower())
-    return posixpath.splitext(stem)[1] if ending in _PACKED else ending
+    return posixpath.splitext(stem)[1] if ending in _COMPRESSIONS else ending
 
 
-def _unpacked(data: bytes, shown: str) -> bytes:
-    """The bytes of a list that may be compressed."""
-    for signature, unpack in _PACKED.values():
+def _decompress(data: bytes, shown: str) -> bytes:
+    """Decompress gzip, bzip2 or xz data. Other data is returned unchanged."""
+    for signature, unpack in _COMPRESSIONS.values():
         if data.startswith(signature):
-            found = io.BytesIO()
+            output = io.BytesIO()
             try:
                 with unpack(io.BytesIO(data)) as stream:
-                    while found.write(stream.read(1 << 20)):
-                        check_bytes(found.tell(), shown)
+                    while output.write(stream.read(1 << 20)):
+                        check_bytes(output.tell(), shown)
             except (OSError, EOFError, lzma.LZMAError) as error:
-                raise ManifestError(f"{shown} is not a whole compressed file: {error}", "compress it again") from error
-            return found.getvalue()
+                raise ManifestError(f"{shown} is not a valid compressed file: {error}", "compress it again") from error
+            return output.getvalue()
     return data
 
 
-def _reader(start: bytes, shown: str) -> Callable[[bytes, Columns], Iterator[Record]]:
-    ending = _ending(shown)
+def _choose_reader(start: bytes, shown: str) -> Callable[[bytes, Columns], Iterator[Record]]:
+    ending = _extension(shown)
     if start.startswith(b"PAR1") or ending in PARQUET:
         return _read_parquet
     if start.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0")) or ending in _WORKBOOKS:
@@ -140,35 +141,35 @@ def _reader(start: bytes, shown: str) -> Callable[[bytes, Columns], Iterator[Rec
 # ---- rows of cells -----------------------------------------------------------------------------------------------
 
 
-def _records(rows: Iterable[Row], columns: Columns, quote: str) -> Iterator[Record]:
-    """What lies below the header, which may have a title above it.
+def _records(rows: Iterable[Row], columns: Columns, overflow_action: str) -> Iterator[Record]:
+    """Find the header, which may be below a title, and yield the rows below it as records.
 
     Args:
-        quote: what to do about a row with too many cells.
+        overflow_action: The action to suggest when a row has more cells than the header.
     """
-    plain = ((line, [_plain(cell) for cell in cells], unseen) for line, cells, unseen in rows)
-    first = list(itertools.islice(plain, HEADER_WITHIN))
-    # Without a header, the cells of the first row that has any are what the error names.
-    starts = [place for place, (_, cells, _) in enumerate(first) if columns.is_header(cells)]
-    starts += [place for place, (_, cells, _) in enumerate(first) if _has_any(cells)]
+    stripped = ((line, [_strip_cell(cell) for cell in cells], unseen) for line, cells, unseen in rows)
+    top_rows = list(itertools.islice(stripped, HEADER_WITHIN))
+    # If no row is a header, use the first non-empty row, so that the error can list its cells.
+    starts = [index for index, (_, cells, _) in enumerate(top_rows) if columns.is_header(cells)]
+    starts += [index for index, (_, cells, _) in enumerate(top_rows) if _has_any(cells)]
     if not starts:
         return
-    header = [str(cell or "") for cell in first[starts[0]][1]]
+    header = [str(cell or "") for cell in top_rows[starts[0]][1]]
     while header and not header[-1]:
         header.pop()
-    names = [columns.hide(name) if place in columns.hidden else name for place, name in enumerate(header)]
+    names = [columns.hide(name) if index in columns.hidden else name for index, name in enumerate(header)]
     columns.record((name, None) for name in names)
     columns.check()
-    for number, (line, cells, unseen) in enumerate(itertools.chain(first[starts[0] + 1 :], plain), start=1):
+    for number, (line, cells, unseen) in enumerate(itertools.chain(top_rows[starts[0] + 1 :], stripped), start=1):
         if _has_any(cells[len(header) :]):
-            raise ManifestError(f"{columns.shown} line {line} has another number of cells than the header", quote)
+            raise ManifestError(f"{columns.shown} line {line} has more cells than the header", overflow_action)
         if _has_any(cells) and cells[: len(header)] != header:
             record = columns.record(zip(names, cells))
             yield number, {**record, UNSEEN: unseen} if unseen else record
 
 
-def _plain(cell: Any) -> Any:
-    """A cell without the space around its text; None where it is blank."""
+def _strip_cell(cell: Any) -> Any:
+    """Strip whitespace from a text cell, and return None if it is blank."""
     return (cell.strip() or None) if isinstance(cell, str) else cell
 
 
@@ -177,16 +178,16 @@ def _has_any(cells: list[Any]) -> bool:
 
 
 def _read_csv(data: bytes, columns: Columns) -> Iterator[Record]:
-    csv.field_size_limit(_LONGEST_CELL)
+    csv.field_size_limit(_MAX_CELL_CHARS)
     with open_text(data, columns.shown, newline="") as text:
-        delimiter = _delimiter(text.read(_HEAD), columns)
+        delimiter = _detect_delimiter(text.read(_HEADER_SEARCH_CHARS), columns)
         text.seek(0)
         reader = csv.reader(text, delimiter=delimiter)
         try:
             widths = [len(cells) for cells in reader]
-            check_rows(len(widths) - HEADER_WITHIN, columns.shown)  # before any is looked at closer
+            check_rows(len(widths) - HEADER_WITHIN, columns.shown)  # fail early, before any row is parsed
             if sorted(widths[-2:]) != widths[-2:] and not data[-4:].rstrip(b"\0").endswith((b"\r", b"\n")):
-                _log.warning("%s: the last line is short and has no end; is the file whole?", columns.shown)
+                _log.warning("%s: the last line is short and has no line break; is the file truncated?", columns.shown)
             text.seek(0)
             reader = csv.reader(text, delimiter=delimiter, strict=True)
             rows = ((reader.line_num, cells, "") for cells in reader)
@@ -196,15 +197,15 @@ def _read_csv(data: bytes, columns: Columns) -> Iterator[Record]:
             raise ManifestError(problem, "correct that line") from error
 
 
-def _delimiter(head: str, columns: Columns) -> str:
-    """What parts the cells: with it, a row is a header, or has the most known columns."""
+def _detect_delimiter(head: str, columns: Columns) -> str:
+    """Return the CSV delimiter that yields a header row, or else the one that yields the most known columns."""
 
-    def known(delimiter: str) -> tuple[bool, int]:
+    def score(delimiter: str) -> tuple[bool, int]:
         rows = itertools.islice(csv.reader(io.StringIO(head, newline=""), delimiter=delimiter), HEADER_WITHIN)
         counts = [(columns.is_header(cells), sum(columns.known(cell) is not None for cell in cells)) for cells in rows]
         return max(counts, default=(False, 0))
 
-    return max(_DELIMITERS, key=known)
+    return max(_DELIMITERS, key=score)
 
 
 # ---- records -----------------------------------------------------------------------------------------------------
@@ -215,54 +216,59 @@ def _read_parquet(data: bytes, columns: Columns) -> Iterator[Record]:
         file = pq.ParquetFile(io.BytesIO(data))
         check_rows(file.metadata.num_rows, columns.shown)
         columns.record((name, None) for name in file.schema_arrow.names)
-        used = [name for name in file.schema_arrow.names if columns.known(name)]  # others may hold what Python cannot
-        batches = file.iter_batches(_ROWS_AT_ONCE, columns=used)
+        # Other columns may hold values that Python cannot represent.
+        used = [name for name in file.schema_arrow.names if columns.known(name)]
+        batches = file.iter_batches(_PARQUET_BATCH_ROWS, columns=used)
         records = (record for batch in batches for record in batch.to_pylist(maps_as_pydicts="strict"))
         for number, record in enumerate(records, start=1):
             yield number, columns.record(record.items())
     except OverflowError as error:
-        raise ManifestError(f"{columns.shown} cannot be read: {error}", "write no infinite dates") from error
+        raise ManifestError(f"{columns.shown} cannot be read: {error}", "remove infinite dates") from error
     except (pa.ArrowException, OSError) as error:
-        raise ManifestError(f"{columns.shown} is not a whole Parquet file: {error}", "write it again") from error
+        raise ManifestError(f"{columns.shown} is not a valid Parquet file: {error}", "write it again") from error
 
 
 def _read_json(data: bytes, columns: Columns) -> Iterator[Record]:
-    """Objects, on a line each or not, or one document."""
+    """Read JSON Lines, concatenated JSON objects or a single JSON document."""
     with open_text(data, columns.shown) as file:
         text = file.read()
-    check_rows(text.count("\n{"), columns.shown)  # before any is looked at closer
+    check_rows(text.count("\n{"), columns.shown)  # fail early, before any row is parsed
     if len(data) > MOST_JSON_BYTES and text.lstrip().startswith("["):
         problem = f"{columns.shown} has more than {MOST_JSON_BYTES / 1e6:g} MB"
-        raise ManifestError(problem, "write one whole JSON object per line")
-    for number, record in enumerate(itertools.chain.from_iterable(_values(text, columns)), start=1):
+        raise ManifestError(problem, "write one complete JSON object per line")
+    for number, record in enumerate(itertools.chain.from_iterable(_json_values(text, columns)), start=1):
         if not isinstance(record, dict):
             raise ManifestError(f"{columns.shown} row {number} is not a JSON object", "write one for each person")
         yield number, columns.record(record.items())
 
 
-def _values(text: str, columns: Columns) -> Iterator[list[Any]]:
-    """The people of each JSON value in a text."""
-    decoder, end = json.JSONDecoder(object_pairs_hook=_object), 0
-    while start := _LETTER.search(text, end):
+def _json_values(text: str, columns: Columns) -> Iterator[list[Any]]:
+    """Yield the records of each top-level JSON value in a text."""
+    decoder, end = json.JSONDecoder(object_pairs_hook=_object_without_duplicates), 0
+    while start := _NON_SPACE.search(text, end):
         try:
             value, end = decoder.raw_decode(text, start.start())
         except (ValueError, RecursionError) as error:
             line = getattr(error, "lineno", text.count("\n", 0, start.start()) + 1)
-            action = "write one whole JSON object per line, or an array of them"
+            action = "write one complete JSON object per line, or an array of them"
             raise ManifestError(f"{columns.shown} line {line} is not JSON: {error}", action) from error
-        yield _people(value, columns)
+        yield _json_records(value, columns)
 
 
-def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    found = dict(pairs)
-    if len(found) < len(pairs):
+def _object_without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    result = dict(pairs)
+    if len(result) < len(pairs):
         names = [name for name, _ in pairs]
-        raise ValueError(f"{next(name for name in names if names.count(name) > 1)!r} is there twice")
-    return found
+        raise ValueError(f"{next(name for name in names if names.count(name) > 1)!r} appears twice")
+    return result
 
 
-def _people(value: Any, columns: Columns) -> list[Any]:
-    """The people of a JSON value: an array of them, alone or under one name, columns as pandas writes them, or one."""
+def _json_records(value: Any, columns: Columns) -> list[Any]:
+    """Return the records in one JSON value.
+
+    The value may be an array of records, an object that wraps such an array, the column-oriented layout of pandas, or a
+    single record.
+    """
     if not isinstance(value, dict):
         return value if isinstance(value, list) else [value]
     parts = list(value.values())

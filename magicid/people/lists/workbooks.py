@@ -1,7 +1,7 @@
-"""Workbooks: the rows of the one sheet that has people, as somebody sees them who opens it.
+"""Read the manifest sheet of a workbook as a person who opens it would see it.
 
-Merged cells have their first one's value. Rows and columns that are hidden, and letters that are struck out, are told
-from the others. The reader of workbooks knows none of these: a workbook's own XML does.
+Merged cells take the value of their first cell. Hidden rows, hidden columns and struck-out text are marked; `looks`
+reads that formatting from the workbook's XML.
 """
 
 from __future__ import annotations
@@ -24,71 +24,81 @@ from magicid.people.lists.looks import Look, look
 if TYPE_CHECKING:
     from python_calamine import CalamineSheet
 
-Row = tuple[int, Sequence[Any], str]  # the line of the file it ends on, its cells, and why nobody sees it or ""
+# The line on which a row ends, its cells, and the reason why it is hidden ("" if it is visible).
+Row = tuple[int, Sequence[Any], str]
 
 _ENCRYPTED = re.compile("EncryptedPackage".encode("utf-16-le") + b"|encryption-data")  # by Excel, by LibreOffice
-_PACKING = "META-INF/manifest.xml"
+_ODS_MANIFEST = "META-INF/manifest.xml"
 _log = logging.getLogger(__name__)
 
 
 def read_sheet(data: bytes, columns: Columns) -> Iterator[Row]:
-    """The rows of the one sheet with the columns that are needed, else of the first that holds anything.
+    """Yield the rows of the sheet that has the required columns or, failing that, of the first non-empty sheet.
 
     Raises:
-        ManifestError: protected, damaged, too large, or with people on several sheets.
+        ManifestError: The workbook is password-protected, damaged or too large, or several sheets have the columns.
     """
     from python_calamine import CalamineError, CalamineWorkbook, PasswordError, SheetVisibleEnum
 
     shown = columns.shown
     try:
         archive = zipfile.ZipFile(io.BytesIO(data)) if zipfile.is_zipfile(io.BytesIO(data)) else None
-        packed = archive.infolist() if archive else []
-        check_bytes(sum(part.file_size for part in packed), shown)
-        if _ENCRYPTED.search(b"".join(archive.read(x) for x in packed if x.filename == _PACKING) if archive else data):
+        parts = archive.infolist() if archive else []
+        check_bytes(sum(part.file_size for part in parts), shown)
+        if _ENCRYPTED.search(
+            b"".join(archive.read(x) for x in parts if x.filename == _ODS_MANIFEST) if archive else data
+        ):
             raise PasswordError
         book = CalamineWorkbook.from_filelike(io.BytesIO(data))
         sheets = [book.get_sheet_by_name(name) for name in book.sheet_names]
     except PasswordError as error:
         raise ManifestError(f"{shown} is protected by a password", "save it without one") from error
     except (CalamineError, OSError, zipfile.BadZipFile) as error:
-        raise ManifestError(f"{shown} is not a whole workbook: {error}", "save it again, or as CSV") from error
-    lists = [
+        raise ManifestError(f"{shown} is not a valid workbook: {error}", "save it again, or as CSV") from error
+    matching = [
         sheet for sheet in sheets if any(map(columns.is_header, itertools.islice(sheet.iter_rows(), HEADER_WITHIN)))
     ]
     hidden = [sheet.name for sheet in book.sheets_metadata if sheet.visible != SheetVisibleEnum.Visible]
-    lists = [sheet for sheet in lists if sheet.name not in hidden] or lists
-    if len(lists) > 1:
-        names = ", ".join(repr(sheet.name) for sheet in lists)
+    matching = [sheet for sheet in matching if sheet.name not in hidden] or matching
+    if len(matching) > 1:
+        names = ", ".join(repr(sheet.name) for sheet in matching)
         raise ManifestError(f"{shown} has people on several sheets: {names}", "keep one, or save each as CSV")
-    for sheet in lists or [sheet for sheet in sheets if sheet.height][:1]:
+    for sheet in matching or [sheet for sheet in sheets if sheet.height][:1]:
         if sheet.name in hidden:
             _log.warning("%s: the sheet %r, which has the people, is hidden", shown, sheet.name)
-        known = Look()
+        formatting = Look()
         try:
-            known = look(archive, sheet.name) if archive else known
+            formatting = look(archive, sheet.name) if archive else formatting
         except (zipfile.BadZipFile, zlib.error, ElementTree.ParseError, LookupError, ValueError):
             archive = None
         if not archive:
-            _log.warning("%s: what is hidden or struck out cannot be told; save it anew as .xlsx if anything is", shown)
-        first = (sheet.start or (0, 0))[1]  # the reader begins with the first column that holds anything
-        columns.hidden = {place - first for place in known.hidden_columns}
-        for row, cells in enumerate(_filled(sheet, first, known, columns)):
-            yield row + 1, cells, "is hidden in the sheet" if row in known.hidden_rows else ""
+            _log.warning("%s: cannot detect hidden or struck-out cells; if it has any, save it as .xlsx", shown)
+        first_column = (sheet.start or (0, 0))[1]  # calamine starts at the first non-empty column.
+        columns.hidden = {index - first_column for index in formatting.hidden_columns}
+        for row, cells in enumerate(_formatted_rows(sheet, first_column, formatting, columns)):
+            yield row + 1, cells, "is hidden in the sheet" if row in formatting.hidden_rows else ""
 
 
-def _filled(sheet: CalamineSheet, first: int, known: Look, columns: Columns) -> Iterator[Sequence[Any]]:
-    """The rows of a sheet, merged cells filled: downwards, in the header also to the right, as over several photos."""
+def _formatted_rows(
+    sheet: CalamineSheet, first_column: int, formatting: Look, columns: Columns
+) -> Iterator[Sequence[Any]]:
+    """Yield a sheet's rows with formatting applied and merged cells filled in.
+
+    A merged value is repeated downwards. In the header it is also repeated to the right, so that `photos` can span
+    several columns.
+    """
     merged: dict[int, list[tuple[int, int, int]]] = {}  # row -> first column, last column, first row
     for (top, left), (bottom, right) in sheet.merged_cell_ranges or ():
-        if first <= left < first + sheet.width:  # not beside everything that the sheet holds
+        if first_column <= left < first_column + sheet.width:  # Ignore ranges outside the columns that hold data.
             for row in range(top, min(bottom, sheet.total_height) + 1):
-                merged.setdefault(row, []).append((left - first, right - first, top))
+                merged.setdefault(row, []).append((left - first_column, right - first_column, top))
     values: dict[tuple[int, int], Any] = {}
     for row, cells in enumerate(sheet.iter_rows()):
-        for place, change in known.cells.get(row, {}).items():
-            if 0 <= place - first < len(cells):
-                cells[place - first] = change(cells[place - first]) if callable(change) else change
-        if row in merged and any(cell != "" for cell in cells):  # one that is blank beside its merged cells is blank
+        for column, change in formatting.cells.get(row, {}).items():
+            if 0 <= column - first_column < len(cells):
+                cells[column - first_column] = change(cells[column - first_column]) if callable(change) else change
+        # A row that is blank apart from merged cells stays blank.
+        if row in merged and any(cell != "" for cell in cells):
             wide = list(cells)
             for left, right, top in merged[row]:
                 cells[left] = values.setdefault((top, left), cells[left] if top == row else "")
