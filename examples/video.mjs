@@ -1,12 +1,12 @@
-// A video by the endpoint's HTTP API, in Node: the key is in $MAGICID_API_KEY, the clip goes to clip.mp4.
+// Generate a video through the HTTP API with Node. Reads the API key from $MAGICID_API_KEY and writes clip.mp4.
 import { writeFile } from "node:fs/promises"
 
 const call = async (path, body) => {
   const headers = { Authorization: `Bearer ${process.env.MAGICID_API_KEY}`, "Content-Type": "application/json" }
-  const answer = await fetch(`http://127.0.0.1:8000/v1/videos${path}`, {
+  const response = await fetch(`http://127.0.0.1:8000/v1/videos${path}`, {
     method: body ? "POST" : "GET", headers, body: body && JSON.stringify(body) })
-  if (!answer.ok) throw new Error((await answer.json()).error.message)
-  return answer
+  if (!response.ok) throw new Error((await response.json()).error.message)
+  return response
 }
 let video = await (await call("", { model: "face-world:ada", prompt: "a person jumps on the beach" })).json()
 while (["queued", "in_progress"].includes(video.status)) {

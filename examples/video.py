@@ -1,4 +1,4 @@
-"""A video by the endpoint's HTTP API, with httpx: the key is in $MAGICID_API_KEY, the clip goes to clip.mp4."""
+"""Generate a video through the HTTP API with httpx. Reads the API key from $MAGICID_API_KEY and writes clip.mp4."""
 
 import os
 import time
@@ -7,8 +7,8 @@ import httpx
 
 headers = {"Authorization": f"Bearer {os.environ['MAGICID_API_KEY']}"}
 with httpx.Client(base_url="http://127.0.0.1:8000/v1", headers=headers) as api:
-    asked = {"model": "face-world:ada", "prompt": "a person jumps on the beach"}
-    video = api.post("/videos", json=asked).raise_for_status().json()
+    request = {"model": "face-world:ada", "prompt": "a person jumps on the beach"}
+    video = api.post("/videos", json=request).raise_for_status().json()
     while video["status"] in ("queued", "in_progress"):
         time.sleep(1)
         video = api.get(f"/videos/{video['id']}").raise_for_status().json()

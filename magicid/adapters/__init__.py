@@ -1,4 +1,4 @@
-"""Published adapters of a run: their versions, the names that stand for these, and what they are written for."""
+"""Publish, list, verify and delete the LoRA adapters of a run, and manage their versions and aliases."""
 
 from magicid.adapters.names import (
     ALIASES_NAME,

@@ -1,9 +1,10 @@
-"""Which adapter of a preference training is published: the one whose clips are best, which need not be the last.
+"""Choose which HPO checkpoint to publish: the one with the best validation clips, which need not be the last.
 
-Each adapter that the training kept makes a few clips with the prompts and seeds of V_t, the SFT adapter's. So adapters
-are compared clip by clip, which takes a fortieth of the clips that other seeds would: R_id of a clip differs by 0.03
-between two adapters, and by 0.16 between prompts (standard deviations on eight people of the face world, by the table's
-recogniser: docs/results/test-captions.parquet, steps 145 and 170).
+Each kept checkpoint generates a few clips with the prompts and seeds of V_t, the SFT adapter's clips. Adapters are
+therefore compared on paired clips, which needs a fortieth of the clips that independent seeds would need. A clip's
+identity reward (R_id) varies by 0.03 between two adapters and by 0.16 between prompts. These are standard deviations
+over eight people of the face world, measured with the results table's recogniser (docs/results/test-captions.parquet,
+steps 145 and 170).
 """
 
 from __future__ import annotations
@@ -15,52 +16,61 @@ import numpy as np
 from magicid.errors import MagicIDError
 from magicid.schema import Candidate, ScoredClip
 
-# Between neighbouring adapters of the face world, R_id of a clip differs by 0.03 and R_dy by 12 % (standard deviation).
-# What is below both numbers says nothing of two adapters.
+# Between consecutive checkpoints in the face world, a clip's identity reward (R_id) varies by 0.03 and its motion
+# reward (R_dy) by 12% (standard deviations). Differences within the two margins below are treated as noise.
 LIKENESS_NOISE = 0.05  # R_id
-MOTION_KEPT = 0.8  # of the SFT adapter's motion, which preferences are to raise
+# The fraction of the SFT adapter's motion that a checkpoint must keep. HPO is meant to increase motion.
+MOTION_KEPT = 0.8
 
 
 def judge(trained: Sequence[ScoredClip], kept: Mapping[int, Sequence[ScoredClip]]) -> list[Candidate]:
-    """The SFT adapter and those that HPO kept, by rising step, with how much their clips resemble the person and move.
+    """Estimate the likeness and motion of the SFT adapter and of each kept HPO checkpoint.
 
-    Of the SFT adapter it is the mean of all V_t. The others have that, changed as the clips changed that all have made.
+    The SFT adapter gets the mean over all of its clips. Each checkpoint gets that mean, adjusted by how it differs from
+    the SFT adapter on the seeds that all adapters have: by the difference for likeness, by the ratio for motion.
 
     Args:
-        trained: the person's V_t, with R_id.
-        kept: step of HPO -> its clips, with R_id.
+        trained: The SFT adapter's scored clips of the person (V_t).
+        kept: The scored clips of each checkpoint, by HPO step.
 
     Returns:
-        [] where no clip of the SFT adapter or none of the others shows a face. An adapter without one is left out.
+        The candidates in order of step, starting with the SFT adapter at step 0. A checkpoint whose clips show no face
+        is omitted. The list is empty if the SFT adapter's clips, or those of all checkpoints, show no face.
     """
-    complete = {step: _complete(clips) for step, clips in {0: trained, **kept}.items()}
+    complete = {step: _scored_by_seed(clips) for step, clips in {0: trained, **kept}.items()}
     complete = {step: clips for step, clips in sorted(complete.items()) if clips}
     if 0 not in complete or len(complete) == 1:
         return []
     common, sft = set.intersection(*map(set, complete.values())), complete[0]
-    likeness, motion = _mean(sft, sft)
-    judged = []
+    likeness, motion = _mean_rewards(sft, sft)
+    candidates = []
     for step, clips in complete.items():
-        # Where an adapter lacks the clips of another, each is compared with the SFT adapter on those that it has.
+        # If no seed is common to all adapters, compare each with the SFT adapter on the seeds that the two share.
         seeds = sorted(common or clips.keys() & sft.keys())
-        own, before = (_mean(clips, seeds), _mean(sft, seeds)) if seeds else (_mean(clips, clips), (likeness, motion))
-        judged.append(
+        means, baseline = (
+            (_mean_rewards(clips, seeds), _mean_rewards(sft, seeds))
+            if seeds
+            else (_mean_rewards(clips, clips), (likeness, motion))
+        )
+        candidates.append(
             Candidate(
                 step=step,
-                likeness=likeness + own[0] - before[0],
-                motion=motion * own[1] / max(before[1], 1e-6),
+                likeness=likeness + means[0] - baseline[0],
+                motion=motion * means[1] / max(baseline[1], 1e-6),
                 video_uri=clips[min(seeds or clips)].video_uri,
             )
         )
-    return judged
+    return candidates
 
 
 def best(sft: Candidate, kept: Sequence[Candidate]) -> Candidate:
-    """Of the adapters that move nearly as much as the SFT adapter, the one that resembles the person most; where none
-    does, the one that moves most. Of equals the last: it has learnt the most from the pairs.
+    """Return the checkpoint with the highest likeness among those that keep most of the SFT adapter's motion.
+
+    If no checkpoint keeps enough motion, return the one that moves most. Ties, including differences within
+    `LIKENESS_NOISE`, go to the latest checkpoint, because it has trained longest on the preference pairs.
 
     Args:
-        kept: at least one, by rising step. The SFT adapter itself, with which HPO begins, is none of them.
+        kept: At least one HPO checkpoint, in order of step. It does not include the SFT adapter.
     """
     moving = [candidate for candidate in kept if candidate.motion >= MOTION_KEPT * sft.motion]
     if not moving:
@@ -70,31 +80,32 @@ def best(sft: Candidate, kept: Sequence[Candidate]) -> Candidate:
 
 
 def not_learnt(chosen: Candidate | None, least: float) -> MagicIDError | None:
-    """Why the person of an adapter that is published all the same may not be learnt, and what to do; None: learnt.
+    """Return a warning if the published adapter may not have learnt the person, or None if it has.
 
     Args:
-        least: R_id that two photos of one person have, `identities.outlier_similarity`.
+        chosen: The published candidate, or None if its validation clips show no face.
+        least: The minimum similarity between two photos of one person, `identities.outlier_similarity`.
     """
-    if chosen is None:  # which the prompts of so few clips can also be the reason for
+    if chosen is None:  # With so few clips, the prompts alone can be the cause.
         return MagicIDError(
-            "published, but nothing tells whether the person is learnt: its validation clips show no face",
+            "published, but the likeness could not be measured: its validation clips show no face",
             "look at its clips in report.html",
         )
     if chosen.likeness >= least:
         return None
     return MagicIDError(
         f"published, but the person is not learnt: its clips resemble the photos by {chosen.likeness:.2f}; two photos "
-        f"of one person do by {least:g} or more",
-        "look at them in report.html; begin a run with sharper, more varied photos with captions, or more sft.steps",
+        f"of one person score {least:g} or more",
+        "look at them in report.html; start a run with sharper, more varied, captioned photos, or more sft.steps",
     )
 
 
-def _complete(clips: Sequence[ScoredClip]) -> dict[int, ScoredClip]:
-    """Seed -> clip, of those that have both rewards."""
+def _scored_by_seed(clips: Sequence[ScoredClip]) -> dict[int, ScoredClip]:
+    """Return the clips that have both an identity and a motion reward, by seed."""
     return {clip.seed: clip for clip in clips if None not in (clip.identity_reward, clip.motion_reward)}
 
 
-def _mean(clips: Mapping[int, ScoredClip], seeds: Iterable[int]) -> tuple[float, float]:
-    """R_id and R_dy."""
+def _mean_rewards(clips: Mapping[int, ScoredClip], seeds: Iterable[int]) -> tuple[float, float]:
+    """Return the mean identity reward and the mean motion reward of the clips with these seeds."""
     likeness, motion = np.array([(clips[seed].identity_reward, clips[seed].motion_reward) for seed in seeds]).mean(0)
     return float(likeness), float(motion)

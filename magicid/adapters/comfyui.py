@@ -1,9 +1,11 @@
-"""Published adapters as LoRA files for ComfyUI, which knows the original models' layers and ignores other names; and
-back, also from kohya's trainers, which write the same layers in other letters.
+"""Convert adapters between diffusers' LoRA format and ComfyUI's.
 
-An original layer may hold several of diffusers' modules, one below the other: q, k and v, for example. Their LoRAs
-become one whose rank is the sum of theirs. It changes the weights exactly as they do: the A are stacked, and the B are
-the blocks of a matrix that is zero elsewhere. On the way back what is zero goes.
+ComfyUI uses the layer names of the original models and ignores all other names. kohya's trainers use the same layers
+with a different spelling, which `restore` also reads.
+
+One original layer can stack several diffusers modules, such as q, k and v. Their LoRAs are fused into one whose rank is
+the sum of their ranks: the A matrices are concatenated, and the B matrices form a block-diagonal matrix. The weight
+update is exactly the same. Converting back drops the zero blocks.
 """
 
 from __future__ import annotations
@@ -19,30 +21,30 @@ from magicid import video_models
 from magicid.errors import AdapterError
 from magicid.video_models.base import VideoModel
 
-_MLP_RATIO = 4  # HunyuanVideo's: rows of `proj_mlp` for each of `to_q`
-_ORIGINAL = re.compile(
+_MLP_RATIO = 4  # In HunyuanVideo, `proj_mlp` has this many times the rows of `to_q`.
+_ORIGINAL_KEY = re.compile(
     r"(?:diffusion_model\.|transformer\.|lora_unet_)?([a-z_]+)[._](\d+)[._](.+)\.(?:lora_(down|up|A|B)\.weight|alpha)"
 )
 _NOTE = "Makes AI-generated pictures of a real person: use it only for what that person has agreed to."
 
 
 def convert(published: dict[str, Tensor], rank: int, alpha: float) -> dict[str, Tensor]:
-    """LoRA tensors by published name -> `lora_down.weight`, `lora_up.weight` and `alpha` of each original layer.
+    """Convert published LoRA tensors to ComfyUI's `lora_down.weight`, `lora_up.weight` and `alpha` per layer.
 
     Args:
         published: `transformer.<module>.lora_A.weight` (rank, in) and `.lora_B.weight` (out, rank) of every module.
-        alpha: a module's weight changes by alpha / rank * B @ A.
+        alpha: The LoRA alpha. A module's weight changes by alpha / rank * B @ A.
 
     Raises:
-        AdapterError: a tensor has no place in ComfyUI's form; none is ever left out.
+        AdapterError: A tensor has no equivalent in ComfyUI's format. No tensor is ever silently dropped.
     """
-    left, converted = dict(published), {}
+    remaining, converted = dict(published), {}
     blocks = {name: layers for model in video_models.known().values() for name, layers in model.comfyui.items()}
     for block in sorted({".".join(name.split(".")[1:3]) for name in published}):
         kind, _, number = block.partition(".")
         original, layers = blocks.get(kind, ("", {}))
         for layer, parts in layers.items():
-            loras = [_take(left, f"transformer.{block}.{part}") for part in parts]
+            loras = [_pop_lora(remaining, f"transformer.{block}.{part}") for part in parts]
             if not any(loras):
                 continue
             down = torch.cat([lora[0] for lora in loras if lora])
@@ -52,62 +54,63 @@ def convert(published: dict[str, Tensor], rank: int, alpha: float) -> dict[str, 
             converted[f"{name}.lora_down.weight"] = down
             converted[f"{name}.lora_up.weight"] = torch.block_diag(*ups)
             converted[f"{name}.alpha"] = torch.tensor(alpha / rank * len(down))  # ComfyUI divides it by len(down)
-    if left:
+    if remaining:
         raise AdapterError(
-            f"{min(left)} has no place in ComfyUI's form of a LoRA",
-            "train an adapter that is made of LoRAs in the transformer's blocks alone, as the shipped recipes do",
+            f"{min(remaining)} has no equivalent in ComfyUI's LoRA format",
+            "train an adapter with LoRA layers only in the transformer's blocks, as the shipped recipes do",
         )
     return converted
 
 
 def restore(original: dict[str, Tensor], model: VideoModel) -> dict[str, Tensor] | None:
-    """The opposite of `convert`: tensors by published name, so that each module's change is B A x.
+    """Invert `convert`: return tensors under their published names, with the scale folded into B.
 
     Args:
-        original: `lora_down.weight` or `lora_A.weight`, `lora_up.weight` or `lora_B.weight` and, where it is not the
-            rank, `alpha` of each layer. Layers are named as by ComfyUI (`diffusion_model.double_blocks.0.img_attn_qkv`)
-            or by kohya's trainers (`lora_unet_double_blocks_0_img_attn_qkv`).
+        original: Each layer's `lora_down.weight` or `lora_A.weight`, its `lora_up.weight` or `lora_B.weight`, and its
+            `alpha` if that differs from the rank. Layer names may be ComfyUI's
+            (`diffusion_model.double_blocks.0.img_attn_qkv`) or kohya's (`lora_unet_double_blocks_0_img_attn_qkv`).
 
     Returns:
-        None where a tensor is none of these. Modules that do not change are left out.
+        The tensors, without modules whose update is zero, or None if any tensor is not in this format.
 
     Raises:
-        RuntimeError: a layer's rows cannot be those of its modules.
+        RuntimeError: A layer's rows cannot be split among its modules.
     """
     modules = {
         (blocks, layer.replace(".", "_")): (kind, parts)
         for kind, (blocks, layers) in model.comfyui.items()
         for layer, parts in layers.items()
     }
-    found: dict[tuple[str, str, str], dict[str, Tensor]] = {}
+    loras: dict[tuple[str, str, str], dict[str, Tensor]] = {}
     for name, tensor in original.items():
-        match = _ORIGINAL.fullmatch(name)
+        match = _ORIGINAL_KEY.fullmatch(name)
         if match is None or (match[1], match[3].replace(".", "_")) not in modules:
             return None
         half = {"A": "down", "B": "up", None: "alpha"}.get(match[4], match[4])
-        found.setdefault((match[1], match[2], match[3].replace(".", "_")), {})[half] = tensor
+        loras.setdefault((match[1], match[2], match[3].replace(".", "_")), {})[half] = tensor
     restored = {}
-    for (blocks, number, layer), lora in found.items():
+    for (blocks, number, layer), lora in loras.items():
         if not lora.keys() >= {"down", "up"}:
             return None
         kind, parts = modules[blocks, layer]
         down, up = lora["down"], lora["up"]
         if "alpha" in lora and (scale := float(lora["alpha"]) / len(down)) != 1:
             up = (up.float() * scale).to(up.dtype)
-        heights = [down.shape[1]] * (len(parts) - 1)  # q, k and v are as high as they are wide
+        heights = [down.shape[1]] * (len(parts) - 1)  # q, k and v are square
         for part, rows in zip(parts, up.split([*heights, len(up) - sum(heights)]), strict=True):
-            acting = rows.any(0)
-            if acting.any():
-                restored[f"transformer.{kind}.{number}.{part}.lora_A.weight"] = down[acting]
-                restored[f"transformer.{kind}.{number}.{part}.lora_B.weight"] = rows[:, acting]
+            nonzero = rows.any(0)
+            if nonzero.any():
+                restored[f"transformer.{kind}.{number}.{part}.lora_A.weight"] = down[nonzero]
+                restored[f"transformer.{kind}.{number}.{part}.lora_B.weight"] = rows[:, nonzero]
     return restored
 
 
 def by_expert(published: dict[str, Tensor]) -> dict[str, dict[str, Tensor]]:
-    """The tensors of each transformer, named as if it were the only one; ComfyUI has a LoRA file for each.
+    """Split the tensors by transformer, because ComfyUI needs one LoRA file for each.
 
     Returns:
-        "" -> all tensors, or of a model with two experts "high-noise" and "low-noise" -> theirs.
+        `{"": published}` for a model with one transformer. For a model with two experts, the keys are "high-noise" and
+        "low-noise", and the tensors of both are named with the prefix `transformer.`.
     """
     second = {name: tensor for name, tensor in published.items() if name.startswith("transformer_2.")}
     if not second:
@@ -120,7 +123,7 @@ def by_expert(published: dict[str, Tensor]) -> dict[str, dict[str, Tensor]]:
 
 
 def base_model(published: dict[str, Tensor]) -> str | None:
-    """The published model that the tensors fit, by blocks and width; None: another one, such as the face world's."""
+    """Return the name of the public model whose blocks and width fit the tensors, or None, as for the face world."""
     experts = len(by_expert(published))
     for name, tensor in published.items():
         if name.endswith(".to_q.lora_A.weight"):
@@ -131,16 +134,17 @@ def base_model(published: dict[str, Tensor]) -> str | None:
 
 
 def to_bytes(published: dict[str, Tensor], rank: int, alpha: float, version: str, base: str | None = None) -> bytes:
-    """`convert` as a safetensors file; the metadata names base model and version, and nobody.
+    """Serialise the result of `convert` as a safetensors file. Raises AdapterError like `convert`.
 
-    The same tensors always give the same bytes. Raises AdapterError as `convert`.
+    The metadata names the base model and the adapter version, but not the person. The output is deterministic.
     """
-    about = {"adapter_version": version, "base_model": base or base_model(published) or "unknown", "note": _NOTE}
-    metadata = {"magicid": json.dumps(about, sort_keys=True)}  # one key: several are written in random order
+    details = {"adapter_version": version, "base_model": base or base_model(published) or "unknown", "note": _NOTE}
+    # Use one key, because safetensors writes several keys in random order.
+    metadata = {"magicid": json.dumps(details, sort_keys=True)}
     return safetensors.torch.save(convert(published, rank, alpha), metadata=metadata)
 
 
-def _take(tensors: dict[str, Tensor], module: str) -> tuple[Tensor, Tensor] | None:
-    """Remove a module's A and B from `tensors`; None where it has not both."""
+def _pop_lora(tensors: dict[str, Tensor], module: str) -> tuple[Tensor, Tensor] | None:
+    """Remove and return a module's A and B matrices, or return None if either is missing."""
     names = f"{module}.lora_A.weight", f"{module}.lora_B.weight"
     return (tensors.pop(names[0]), tensors.pop(names[1])) if tensors.keys() >= set(names) else None

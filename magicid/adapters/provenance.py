@@ -1,9 +1,11 @@
-"""Provenance: a signed C2PA manifest inside a clip or image which says that it is made by AI, and by which model.
+"""Sign and read C2PA manifests, which mark a clip or image as AI-generated and name the model that made it.
 
-It names the generator, the base model and the adapter's version, which is a hash: no person, owner, prompt or request.
-Whoever passes a clip on passes its manifest on, and the person on it did not ask to be named there; the one who runs
-magicid finds the person by the version. Nothing here reaches the network: no timestamp authority is asked, no
-revocation looked up, no manifest fetched that is kept elsewhere.
+A manifest names the generator, the base model and the adapter's version, which is a hash. It names no person, owner,
+prompt or request, because it travels with the clip and the person has not agreed to be named. The operator can find the
+person from the version.
+
+This module never uses the network: it contacts no timestamp authority, checks no revocation and fetches no remote
+manifest.
 """
 
 from __future__ import annotations
@@ -36,14 +38,14 @@ _SETTINGS = {
 
 @dataclass(frozen=True)
 class Claim:
-    """What a manifest says of a clip.
+    """The statements that a C2PA manifest makes about a clip.
 
     Attributes:
-        base: the base model's name.
-        base_sha256: hex SHA-256 of its weights.
-        adapter_version: of the identity's adapter, with `+` between several; None: the base model alone.
-        created: ISO 8601 with its zone.
-        generator: what made it; None: this version of magicid.
+        base: The base model's name.
+        base_sha256: The hex SHA-256 of the base model's weights.
+        adapter_version: The adapter's version, or several joined by `+`. None means that no adapter was used.
+        created: The creation time in ISO 8601, with a time zone.
+        generator: The generating software as `name/version`. None means this version of magicid.
     """
 
     base: str
@@ -55,16 +57,17 @@ class Claim:
 
 @dataclass(frozen=True)
 class Provenance:
-    """What was found in a file.
+    """The result of reading a file's C2PA manifest.
 
     Attributes:
-        state: `valid`: the bytes are those that were signed; `invalid`: they or the manifest were changed, or the file
-            cannot be read; `none`: it holds no manifest.
-        trusted: the signer's certificate leads to the root that `read` was given. Without that anybody may have signed.
-        ai_generated: the manifest says so.
-        claim: None where magicid did not write the manifest, or it cannot be read. Believe it only when valid.
-        signed_by: names in the signer's certificate.
-        problems: why it is invalid, or where its manifest is kept instead.
+        state: `valid` if the file is unchanged since it was signed, `invalid` if the file or its manifest was changed
+            or cannot be read, and `none` if it has no manifest.
+        trusted: Whether the signer's certificate chains to the root that was passed to `read`. If not, anyone could
+            have signed the file.
+        ai_generated: Whether the manifest declares the content AI-generated.
+        claim: The claim, or None if the manifest is unreadable or not magicid's. Rely on it only if `state` is `valid`.
+        signed_by: The names in the signer's certificate.
+        problems: Why the manifest is invalid, or where a remote manifest is stored.
     """
 
     state: str
@@ -77,7 +80,7 @@ class Provenance:
 
 @dataclass(frozen=True)
 class Signer:
-    """A certificate chain (PEM, the own one first) and its key (PEM, PKCS #8), as C2PA's `algorithm`."""
+    """A C2PA signing `algorithm`, a PEM certificate `chain` with the leaf first, and its PKCS #8 PEM `key`."""
 
     algorithm: str
     chain: bytes
@@ -85,32 +88,39 @@ class Signer:
 
     @classmethod
     def from_files(cls, certificate: str | Path, key: str | Path) -> Signer:
-        """A signer from two PEM files, tried out. Raises ProvenanceError: unreadable, no pair, or refused by C2PA."""
+        """Load a signer from two PEM files, and test it by signing an image.
+
+        Raises:
+            ProvenanceError: A file is unreadable, the key does not match the certificate, or C2PA rejects them.
+        """
         signer = cls(*load_files(Path(certificate), Path(key)))
         pixel = io.BytesIO()
         Image.new("L", (1, 1)).save(pixel, "PNG")
         try:
             sign(pixel.getvalue(), Claim("", "", None, "1970-01-01T00:00:00+00:00"), signer)
         except ProvenanceError as error:
-            action = (
-                "see C2PA's certificate profile: no CA or self-signed certificate, with a key usage that C2PA lists"
-            )
-            raise ProvenanceError(f"the certificate {certificate} is no use: {error.problem}", action) from error
+            action = "see C2PA's certificate profile: it must not be a CA or self-signed, and needs a listed key usage"
+            raise ProvenanceError(f"the certificate {certificate} cannot sign: {error.problem}", action) from error
         return signer
 
     @classmethod
     def self_made(cls, folder: str | Path) -> Signer:
-        """The signer kept in a folder of its own, made there once: `certificate.pem`, `key.pem` (mode 0600), and
-        `root.pem`, which readers give to `read`. Raises ProvenanceError: the folder cannot be written or read."""
+        """Load the signer from a dedicated folder, and generate its files on first use.
+
+        The folder holds `certificate.pem`, `key.pem` (mode 0600) and `root.pem`, which verifiers pass to `read`.
+
+        Raises:
+            ProvenanceError: The folder cannot be written or read.
+        """
         make_files(Path(folder))
         return cls.from_files(Path(folder) / CERTIFICATE_NAME, Path(folder) / KEY_NAME)
 
 
 def sign(data: bytes, claim: Claim, signer: Signer) -> bytes:
-    """An MP4, PNG, JPEG or WebP with the claim in it; pictures and sound stay as they are.
+    """Return an MP4, PNG, JPEG or WebP file with the signed claim embedded. Pictures and sound are not re-encoded.
 
     Raises:
-        ProvenanceError: none of these formats, damaged, or the certificate is refused.
+        ProvenanceError: The file is damaged or in another format, or C2PA rejects the certificate.
     """
     name, _, version = (claim.generator or f"{_GENERATOR}/{magicid.__version__}").partition("/")
     parameters = {_BASE_SHA256: claim.base_sha256, _ADAPTER_VERSION: claim.adapter_version}
@@ -139,30 +149,32 @@ def sign(data: bytes, claim: Claim, signer: Signer) -> bytes:
 
 
 def read(data: bytes, root: bytes | None = None) -> Provenance:
-    """What a file says of its origin.
+    """Read and validate a file's C2PA manifest.
 
     Args:
-        data: an MP4, PNG, JPEG or another file that C2PA knows.
-        root: PEM certificates that the signer's must lead to for `trusted`.
+        data: An MP4, PNG, JPEG or any other file that C2PA supports.
+        root: PEM root certificates. The result is `trusted` only if the signer's certificate chains to one of them.
 
     Raises:
         ProvenanceError: `root` is not PEM.
     """
-    settings: dict[str, Any] = _SETTINGS if root is None else _SETTINGS | {"trust": {"user_anchors": _text(root)}}
+    settings: dict[str, Any] = (
+        _SETTINGS if root is None else _SETTINGS | {"trust": {"user_anchors": _root_pem_text(root)}}
+    )
     try:
         with (
             c2pa.Context.from_dict(settings) as context,
             c2pa.Reader(None, io.BytesIO(data), context=context) as reader,
         ):
-            state, found = reader.get_validation_state(), json.loads(reader.json())
+            state, store = reader.get_validation_state(), json.loads(reader.json())
     except c2pa.C2paError as error:
         absent = isinstance(error, c2pa.C2paError.ManifestNotFound)
-        elsewhere = str(error).startswith("Remote:")  # it has no class of its own
+        is_remote = str(error).startswith("Remote:")  # c2pa has no exception class for this case.
         problems = () if absent else (str(error),)
-        return Provenance(NONE if absent or elsewhere else INVALID, problems=problems)
-    manifest = found.get("manifests", {}).get(found.get("active_manifest"), {})
+        return Provenance(NONE if absent or is_remote else INVALID, problems=problems)
+    manifest = store.get("manifests", {}).get(store.get("active_manifest"), {})
     signature = manifest.get("signature_info", {})
-    statuses = found.get("validation_status", [])
+    statuses = store.get("validation_status", [])
     return Provenance(
         state=VALID if state in ("Valid", "Trusted") else INVALID,
         trusted=state == "Trusted",
@@ -176,12 +188,14 @@ def read(data: bytes, root: bytes | None = None) -> Provenance:
 
 
 def _actions(manifest: dict[str, Any]) -> list[dict[str, Any]]:
-    assertions = [each for each in manifest.get("assertions", []) if each["label"].startswith("c2pa.actions")]
-    return [action for each in assertions for action in each["data"].get("actions", [])]
+    assertions = [
+        assertion for assertion in manifest.get("assertions", []) if assertion["label"].startswith("c2pa.actions")
+    ]
+    return [action for assertion in assertions for action in assertion["data"].get("actions", [])]
 
 
 def _claim(manifest: dict[str, Any]) -> Claim | None:
-    """The claim that `sign` wrote; None for anything else, as anybody may write a manifest."""
+    """Return the claim that `sign` wrote, or None if the manifest has another structure, since anyone can write one."""
     for action in _actions(manifest):
         try:
             parameters, generator = action["parameters"], manifest["claim_generator_info"][0]
@@ -209,7 +223,7 @@ def _media_type(data: bytes) -> str:
     raise ProvenanceError("this is neither an MP4 nor a PNG, JPEG or WebP", "sign one of these")
 
 
-def _text(root: bytes) -> str:
+def _root_pem_text(root: bytes) -> str:
     if b"-----BEGIN CERTIFICATE-----" not in root:
         raise ProvenanceError("the root certificate is not PEM", "give a file that begins with BEGIN CERTIFICATE")
     return root.decode("ascii", "replace")

@@ -1,4 +1,4 @@
-"""Published adapters of people who may not be used: who did not agree, or no longer, or was deleted and is back."""
+"""Find published adapters that may not be used, because the person has not consented, withdrew or was deleted."""
 
 from __future__ import annotations
 
@@ -9,52 +9,53 @@ from magicid import adapters, storage
 from magicid.errors import AdapterError, IdentityError
 from magicid.people import permission
 
-_READERS = 32  # manifests at once: an object store answers each after tens of milliseconds
+_THREADS = 32  # An object store needs tens of milliseconds per manifest.
 
 
 def refused(run: str) -> dict[str, str]:
-    """The identities of a run with an adapter that may not be used, and what says so; every manifest is read once.
+    """Return the denial reason for each identity whose adapter may not be used. Every manifest is read once.
 
     Raises:
-        StorageError: the adapters cannot be listed, or a manifest not be read.
+        StorageError: The adapters cannot be listed, or a manifest cannot be read.
     """
-    files, now = adapters.listing(run), permission.read(run)
-    places = [(person, version) for person in sorted(files) for version in adapters.whole_versions(files[person])]
+    files, permissions = adapters.listing(run), permission.read(run)
+    versions = [(person, version) for person in sorted(files) for version in adapters.whole_versions(files[person])]
 
-    def said(place: tuple[str, str]) -> str | None:
+    def denial_reason(version_key: tuple[str, str]) -> str | None:
         try:
-            consent = adapters.read_manifest(storage.join(run, "adapters", *place)).get("consent")
-        except AdapterError:  # `magicid adapters verify` says why
+            consent = adapters.read_manifest(storage.join(run, "adapters", *version_key)).get("consent")
+        except AdapterError:  # `magicid adapters verify` reports the damage.
             consent = None
-        return now.said(place[0], str(consent or ""))
+        return permissions.denial_reason(version_key[0], str(consent or ""))
 
-    with ThreadPoolExecutor(_READERS) as pool:
-        return {person: no for (person, _), no in zip(places, pool.map(said, places)) if no is not None}
+    with ThreadPoolExecutor(_THREADS) as pool:
+        reasons = pool.map(denial_reason, versions)
+        return {person: reason for (person, _), reason in zip(versions, reasons) if reason is not None}
 
 
 def check(location: str) -> None:
-    """See that videos may be made with a published adapter, `<run>/adapters/<id>/<version>`.
+    """Check that the published adapter at `<run>/adapters/<id>/<version>` may generate videos.
 
     Raises:
-        AdapterError: it is not there, or no longer.
-        IdentityError: the person may not be used.
-        StorageError: that cannot be known.
+        AdapterError: The adapter does not exist, or was removed.
+        IdentityError: The person may not be used.
+        StorageError: The run cannot be read.
     """
     run, _, identity_id, _ = location.rstrip("/").rsplit("/", 3)
     consent = str(adapters.read_manifest(location).get("consent") or "")
-    now = permission.read(run, only=[identity_id])
-    if not now.may_be_served(identity_id, consent) and (error := now.why(identity_id, consent)):
+    permissions = permission.read(run, only=[identity_id])
+    if not permissions.may_be_served(identity_id, consent) and (error := permissions.why(identity_id, consent)):
         raise error
 
 
 def errors(run: str, refusals: Mapping[str, str]) -> dict[str, IdentityError]:
-    """What `refused` found as errors by identity, which say how to delete the person."""
+    """Turn the result of `refused` into one error per identity, whose action is the command that deletes the person."""
     return {
         person: IdentityError(
-            f"{person} {said}, and an adapter is back"
-            if said == permission.DELETED
-            else f"{person} has an adapter and has not consented: {permission.told(said)}",
+            f"{person} {reason}, and an adapter is back"
+            if reason == permission.DELETED
+            else f"{person} has an adapter and has not consented: {permission.format_denial_reason(reason)}",
             f"magicid identities delete {person} --run {storage.public_name(run)}",
         )
-        for person, said in refusals.items()
+        for person, reason in refusals.items()
     }

@@ -1,6 +1,6 @@
-"""Adapters that leave a run and come into one, by the Hugging Face hub or a folder on any storage.
+"""Push adapters to the Hugging Face Hub or to a folder on any storage, and pull them into a run.
 
-Where an adapter was pushed to stands beside it in the run, so that whoever deletes the person knows what is left.
+Each push is recorded next to the adapter, so that deleting the person can list the copies that remain.
 """
 
 from __future__ import annotations
@@ -23,17 +23,17 @@ FIGURES = ("face_sim", "dynamic_magnitude", "prompt_score")
 
 
 def push(run: str, adapter: str, to: str, *, public: bool = False) -> AdapterRef:
-    """Copy an adapter with its manifest and a model card to where a team keeps its models.
+    """Copy an adapter, its manifest and a model card to a Hub repository or a folder.
 
     Args:
-        adapter: as `adapters.find` takes it.
-        to: `hf://OWNER/NAME`, made where there is none, or a folder on any fsspec URL.
-        public: whether a new repository of the hub is open to everybody.
+        adapter: The adapter's name, as for `adapters.find`.
+        to: `hf://OWNER/NAME`, which is created if necessary, or a folder on any fsspec URL.
+        public: Whether to create a new Hub repository as public, and to allow a push to an existing public one.
 
     Raises:
-        AdapterError: there is no such adapter, or it is damaged.
-        IdentityError: the person may not be used.
-        BackboneError, StorageError: the hub or storage does not take it.
+        AdapterError: The adapter does not exist or is damaged.
+        IdentityError: The person may not be used.
+        BackboneError, StorageError: The upload failed.
     """
     ref = adapters.find(run, adapter)
     manifest = adapters.verify(ref.location)
@@ -43,11 +43,13 @@ def push(run: str, adapter: str, to: str, *, public: bool = False) -> AdapterRef
     files = {
         WEIGHTS_NAME: storage.read_bytes(ref.weights),
         CARD_NAME: card(run, ref, manifest, to).encode(),
-        MANIFEST_NAME: json.dumps(manifest, indent=2, sort_keys=True).encode(),  # last: it marks the folder as whole
+        # written last, to mark the copy as complete
+        MANIFEST_NAME: json.dumps(manifest, indent=2, sort_keys=True).encode(),
     }
-    places = storage.join(ref.location, PUSHED_NAME)  # before the copy, which may be cut off
-    known = storage.read_json(places) if storage.exists(places) else []
-    storage.write_json(places, sorted({*known, storage.public_name(to)}))
+    # Record the destination first, because the copy may be interrupted.
+    pushed_file = storage.join(ref.location, PUSHED_NAME)
+    destinations = storage.read_json(pushed_file) if storage.exists(pushed_file) else []
+    storage.write_json(pushed_file, sorted({*destinations, storage.public_name(to)}))
     if to.startswith(HUB):
         hub.upload(to.removeprefix(HUB), files, public=public)
     else:
@@ -57,16 +59,17 @@ def push(run: str, adapter: str, to: str, *, public: bool = False) -> AdapterRef
 
 
 def pull(source: str, run: str, *, name: str = "", owner: str = "") -> AdapterRef:
-    """Publish an adapter that was pushed as one of a run.
+    """Download a pushed adapter and publish it in a run.
 
     Args:
         source: `hf://OWNER/NAME`, or a folder on any fsspec URL.
-        name: of the identity; empty: as it was.
-        owner: the tenant that it belongs to here; empty: as it was.
+        name: The identity id in this run. If empty, the original id is kept.
+        owner: The tenant that owns the adapter in this run. If empty, the original owner is kept.
 
     Raises:
-        AdapterError: no adapter of magicid, damaged, or its name is another owner's or of somebody who may not be used.
-        BackboneError, StorageError: it does not come.
+        AdapterError: The source is damaged or is not a magicid adapter, or the name belongs to another owner or to a
+            person who withdrew consent or was deleted.
+        BackboneError, StorageError: The download failed.
     """
 
     def read(file: str) -> bytes:
@@ -74,43 +77,49 @@ def pull(source: str, run: str, *, name: str = "", owner: str = "") -> AdapterRe
             return hub.read(source.removeprefix(HUB), file)
         return storage.read_bytes(storage.join(source, file))
 
-    shown = storage.public_name(source)
-    found = adapters.parse_manifest(read(MANIFEST_NAME), source)
+    display_name = storage.public_name(source)
+    stored = adapters.parse_manifest(read(MANIFEST_NAME), source)
     weights = read(WEIGHTS_NAME)
-    if storage.sha256_bytes(weights) != found["sha256"]:
-        raise AdapterError(f"{shown} is cut off, or two adapters in one", "push it again")
-    adapters.parse_weights(weights, shown)
-    name, owner = name or str(found.get("identity_id", "")), owner or str(found.get("owner", ""))
-    known = {field.name for field in fields(AdapterManifest)}
+    if storage.sha256_bytes(weights) != stored["sha256"]:
+        raise AdapterError(f"{display_name} is truncated, or mixes the files of two adapters", "push it again")
+    adapters.parse_weights(weights, display_name)
+    name, owner = name or str(stored.get("identity_id", "")), owner or str(stored.get("owner", ""))
+    field_names = {field.name for field in fields(AdapterManifest)}
     try:
-        manifest = AdapterManifest(**{key: value for key, value in found.items() if key in known} | {"owner": owner})
+        manifest = AdapterManifest(
+            **{key: value for key, value in stored.items() if key in field_names} | {"owner": owner}
+        )
     except TypeError as error:
-        raise AdapterError(f"{shown}: {MANIFEST_NAME} lacks its keys", "push it again") from error
+        raise AdapterError(f"{display_name}: {MANIFEST_NAME} lacks required keys", "push it again") from error
     name = adapters.check_may_enter(run, name, owner, manifest.consent)
     return adapters.publish(run, name, weights, manifest)
 
 
 def card(run: str, ref: AdapterRef, manifest: Mapping[str, Any], to: str) -> str:
-    """The model card: what the adapter is for, how to load it, its figures. Of consent it has the reference alone."""
+    """Render the model card with the adapter's purpose, loading code, consent reference and metrics."""
     recipe = Run(run).recipe() if Run(run).has("recipe.toml") else None
     source = sources.find(recipe.backbone.path) if recipe else None
     base = f"base_model: {source.repository}\n" if source and source.repository else ""
     lines = [f"---\n{base}library_name: diffusers\npipeline_tag: text-to-video\ntags: [lora, magicid]\n---\n"]
     lines.append(f"# {ref.identity_id}\n\nA personal adapter of one video model, trained by magicid. Prompts call the ")
-    lines.append(f"person `a {_plain(manifest.get('class_word') or 'person')}`.\n\n")
+    lines.append(f"person `a {_code_span_text(manifest.get('class_word') or 'person')}`.\n\n")
     if recipe:
         pipeline = video_models.get(recipe.backbone.kind).pipeline
-        where = source.repository if source else "FOLDER"
-        lines.append(f"    from diffusers import {pipeline}\n    pipe = {pipeline}.from_pretrained({where!r})\n")
-        place = storage.public_name(to).removeprefix(HUB)
-        lines.append(f"    pipe.load_lora_weights({place!r})\n")
+        base_location = source.repository if source else "FOLDER"
+        lines.append(
+            f"    from diffusers import {pipeline}\n    pipe = {pipeline}.from_pretrained({base_location!r})\n"
+        )
+        adapter_location = storage.public_name(to).removeprefix(HUB)
+        lines.append(f"    pipe.load_lora_weights({adapter_location!r})\n")
         for expert in video_models.get(recipe.backbone.kind).experts[1:]:
             options = f"weight_name={WEIGHTS_NAME!r}, prefix={expert!r}"
-            lines.append(f"    pipe.{expert}.load_lora_adapter({place!r}, {options})\n")
+            lines.append(f"    pipe.{expert}.load_lora_adapter({adapter_location!r}, {options})\n")
         lines.append("\n")
-    facts = {"consent": manifest.get("consent") or "none is named", "version": ref.version}
+    facts = {"consent": manifest.get("consent") or "not specified", "version": ref.version}
     facts |= {"base model's SHA-256": manifest["base_sha256"], "rank": manifest["rank"]}
-    lines.append(markdown.table(["", ""], [[name, f"`{_plain(fact)}`"] for name, fact in facts.items()], left=2))
+    lines.append(
+        markdown.table(["", ""], [[name, f"`{_code_span_text(fact)}`"] for name, fact in facts.items()], left=2)
+    )
     metrics = manifest.get("metrics") or {}
     rows = [
         [name, *(f"{metrics.get(f'{name}{end}', 0):.3g}" for end in ("", "_low", "_high")), f"{metrics[f'{name}_n']:g}"]
@@ -122,6 +131,6 @@ def card(run: str, ref: AdapterRef, manifest: Mapping[str, Any], to: str) -> str
     return "".join(lines)
 
 
-def _plain(text: object) -> str:
-    """A user's text for a code span of one line."""
+def _code_span_text(text: object) -> str:
+    """Make user-supplied text safe for a one-line Markdown code span."""
     return " ".join(str(text).replace("`", "'").replace("|", "/").split())

@@ -1,4 +1,4 @@
-"""Published adapters: `adapters/<identity>/<version>/`, a LoRA file for the pipeline's own loader, and a manifest.
+"""Store and read published adapters: `adapters/<identity>/<version>/` holds a diffusers LoRA file and a manifest.
 
 The version is the start of the file's SHA-256, so identical weights are one version. The `sequence` in the manifests
 orders an identity's versions; `created` is the publishing machine's time and is only displayed.
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 WEIGHTS_NAME = "pytorch_lora_weights.safetensors"  # what `load_lora_weights` looks for in a folder
 MANIFEST_NAME = "manifest.json"
-PUSHED_NAME = "pushed.json"  # beside an adapter: where copies of it went
+PUSHED_NAME = "pushed.json"  # lists the destinations to which an adapter was pushed
 _PREFIX = "transformer"
 VERSION_LENGTH = 12
 VERSION = re.compile(rf"[0-9a-f]{{{VERSION_LENGTH}}}")
@@ -32,10 +32,12 @@ _IDENTITY = re.compile(r"[A-Za-z0-9_-]+")
 
 @dataclass(frozen=True)
 class AdapterManifest:
-    """What an adapter was made of. Hashes are hex SHA-256; empty where there is none (an SFT adapter has no pairs).
+    """The inputs and settings that produced an adapter.
+
+    Hashes are hex SHA-256, and are empty where they do not apply; for example, an SFT adapter has no preference pairs.
 
     Attributes:
-        class_word: what prompts call the person; empty: as the run's record of the person says.
+        class_word: The word for the person in prompts. If empty, the run's identity table provides it.
     """
 
     base_sha256: str
@@ -52,7 +54,7 @@ class AdapterManifest:
 
 @dataclass(frozen=True)
 class AdapterRef:
-    """A published adapter; `location` is its folder, `sha256` that of the weights file."""
+    """A reference to a published adapter. `location` is its folder, and `sha256` is the hash of its weights file."""
 
     identity_id: str
     version: str
@@ -61,7 +63,7 @@ class AdapterRef:
 
     @property
     def weights(self) -> str:
-        """Location of the weights file."""
+        """The location of the weights file."""
         return join(self.location, WEIGHTS_NAME)
 
 
@@ -76,20 +78,20 @@ def publish(
     The manifest is written last and marks the version as complete.
 
     Args:
-        weights: a file made by `to_bytes`.
+        weights: The output of `to_bytes`.
 
     Raises:
-        StorageError: the location cannot be read or written.
+        StorageError: The run cannot be read or written.
     """
     digest = sha256_bytes(weights)
     version = digest[:VERSION_LENGTH]
     ref = AdapterRef(identity_id, version, join(run, "adapters", identity_id, version), digest)
     content = asdict(manifest) | {"identity_id": identity_id, "version": version, "sha256": digest}
     try:
-        known = verify(ref.location, manifest.base_sha256)
-        if list_versions(run, identity_id)[-1] == ref and known.items() >= content.items():
+        existing = verify(ref.location, manifest.base_sha256)
+        if list_versions(run, identity_id)[-1] == ref and existing.items() >= content.items():
             return ref
-    except AdapterError:  # not there yet, or damaged
+    except AdapterError:  # The version is new or damaged.
         write_bytes(ref.weights, weights)
     sequence = 1 + max((version_order(other, "")[0] for _, other in _manifests(run, identity_id)), default=0)
     created = datetime.now(UTC).isoformat(timespec="milliseconds")
@@ -111,9 +113,11 @@ def version_order(manifest: Mapping[str, Any], version: str) -> tuple[int, str, 
 
 
 def to_bytes(published: dict[str, Tensor], rank: int, alpha: float) -> bytes:
-    """LoRA tensors under published names as a safetensors file, with the metadata from which diffusers takes rank and
-    alpha. The same tensors always give the same bytes (one metadata key: several are written in random order)."""
-    import safetensors.torch  # where adapters are listed and published, nobody needs torch
+    """Serialise LoRA tensors as a safetensors file, with the metadata from which diffusers reads rank and alpha.
+
+    The output is deterministic. It uses a single metadata key, because safetensors writes several in random order.
+    """
+    import safetensors.torch  # Import lazily, so that listing adapters does not load torch.
 
     modules: dict[str, set[str]] = {}  # transformer -> its adapted modules
     for name in published:
@@ -131,17 +135,18 @@ def to_bytes(published: dict[str, Tensor], rank: int, alpha: float) -> bytes:
 
 
 def verify(location: str, base_sha256: str | None = None) -> dict[str, Any]:
-    """Check an adapter folder; returns its manifest.
+    """Check an adapter's files against its manifest, and return the manifest.
 
     Args:
-        base_sha256: the base it shall be used with; None: not compared.
+        base_sha256: The hash of the base model that the adapter will be used with. None skips this check.
 
     Raises:
-        AdapterError: a file is missing, truncated, corrupt or not safetensors, or it was made for another base.
+        AdapterError: A file is missing, truncated, corrupt or not safetensors, or the adapter is for another base
+            model.
     """
     weights = join(location, WEIGHTS_NAME)
     manifest = read_manifest(location)
-    if sha256_bytes(_part(location, WEIGHTS_NAME)) != manifest["sha256"]:
+    if sha256_bytes(_read_adapter_file(location, WEIGHTS_NAME)) != manifest["sha256"]:
         raise AdapterError(
             f"{weights} is truncated or corrupt: its SHA-256 differs from the manifest's", "publish it again"
         )
@@ -155,18 +160,18 @@ def verify(location: str, base_sha256: str | None = None) -> dict[str, Any]:
 
 
 def load(weights: str) -> dict[str, Tensor]:
-    """The tensors of a weights file, by published name.
+    """Read an adapter's weights file, and return its tensors by published name.
 
     Raises:
-        AdapterError: missing, not safetensors, no LoRA.
-        StorageError: the storage does not answer.
+        AdapterError: The file is missing, is not safetensors or is not a LoRA.
+        StorageError: The storage is unavailable.
     """
     folder, _, name = weights.rpartition("/")
-    return parse_weights(_part(folder, name), weights)
+    return parse_weights(_read_adapter_file(folder, name), weights)
 
 
 def parse_weights(data: bytes, weights: str) -> dict[str, Tensor]:
-    """`load` of a file's bytes; `weights` is for messages."""
+    """Parse the bytes of a weights file like `load`. `weights` is the file's name in messages."""
     import safetensors.torch
 
     try:
@@ -179,44 +184,45 @@ def parse_weights(data: bytes, weights: str) -> dict[str, Tensor]:
 
 
 def read_manifest(location: str) -> dict[str, Any]:
-    """The manifest in an adapter's folder.
+    """Read the manifest in an adapter's folder.
 
     Raises:
-        AdapterError: missing, not JSON, or without its keys.
-        StorageError: the storage does not answer, which says nothing about the adapter.
+        AdapterError: The manifest is missing, is not JSON or lacks required keys.
+        StorageError: The storage is unavailable. The adapter itself may be intact.
     """
-    return parse_manifest(_part(location, MANIFEST_NAME), location)
+    return parse_manifest(_read_adapter_file(location, MANIFEST_NAME), location)
 
 
-def _part(location: str, name: str) -> bytes:
+def _read_adapter_file(location: str, name: str) -> bytes:
     try:
         return read_bytes(join(location, name))
     except StorageError as error:
         if not storage.is_missing(error):
             raise
-        raise AdapterError(f"adapter {location} is not whole: {error.problem}", "publish it again") from error
+        raise AdapterError(f"adapter {location} is incomplete: {error.problem}", "publish it again") from error
 
 
 def parse_manifest(data: bytes, location: str) -> dict[str, Any]:
-    """A manifest from its bytes; `location` is for messages. Raises AdapterError: not JSON, or without its keys."""
+    """Parse the bytes of a manifest. `location` is for messages. Raises AdapterError if they are invalid."""
     try:
         manifest = json.loads(data)
     except ValueError as error:
-        problem = f"adapter {public_name(location)} is not whole: {MANIFEST_NAME} is not valid JSON: {error}"
+        problem = f"adapter {public_name(location)} is incomplete: {MANIFEST_NAME} is not valid JSON: {error}"
         raise AdapterError(problem, "publish it again") from error
     if not isinstance(manifest, dict) or not {"sha256", "base_sha256", "rank", "alpha"} <= manifest.keys():
-        raise AdapterError(f"adapter {public_name(location)}: {MANIFEST_NAME} lacks its keys", "publish it again")
+        raise AdapterError(f"adapter {public_name(location)}: {MANIFEST_NAME} lacks required keys", "publish it again")
     return manifest
 
 
 def listing(run: str, identity_id: str | None = None) -> dict[str, dict[str, str]]:
-    """What lies under `adapters/`, of all identities or one, by a single listing; no file is opened.
+    """List the files under `adapters/` for one identity or for all, with a single listing and without opening a file.
 
     Returns:
-        identity -> `<version>/manifest.json`, `aliases.json`, ... -> a text that changes when the file does.
+        For each identity, a mapping from relative path (`<version>/manifest.json`, `aliases.json`, ...) to a
+        fingerprint that changes when the file changes.
 
     Raises:
-        StorageError: the storage cannot be listed.
+        StorageError: The storage cannot be listed.
     """
     folder = join(run, "adapters") if identity_id is None else folder_of(run, identity_id)
     people: dict[str, dict[str, str]] = {}
@@ -228,18 +234,18 @@ def listing(run: str, identity_id: str | None = None) -> dict[str, dict[str, str
 
 
 def list_folders(run: str) -> list[str]:
-    """The names under `adapters/`, by a listing of one level: what may be an identity. Raises StorageError."""
+    """Return the names directly under `adapters/`, which may include incomplete adapters. Raises StorageError."""
     return storage.list_names(join(run, "adapters"))
 
 
 def whole_versions(files: dict[str, str]) -> list[str]:
-    """The versions in one identity's part of a `listing` that have both files, sorted by name."""
+    """Return the versions that have both weights and a manifest in one identity's `listing`, sorted by name."""
     folders = {name.split("/")[0] for name in files if name.count("/") == 1}
     return sorted(v for v in folders if f"{v}/{MANIFEST_NAME}" in files and f"{v}/{WEIGHTS_NAME}" in files)
 
 
 def list_identities(run: str) -> list[str]:
-    """The identities with a published adapter, sorted."""
+    """Return the sorted ids of the identities that have a published adapter."""
     return sorted(identity_id for identity_id, files in listing(run).items() if whole_versions(files))
 
 
@@ -248,35 +254,35 @@ def list_versions(run: str, identity_id: str) -> list[AdapterRef]:
 
     Raises StorageError when one of them cannot be read.
     """
-    found = sorted(_manifests(run, identity_id), key=lambda item: version_order(item[1], item[0].version))
-    return [ref for ref, _ in found]
+    ordered = sorted(_manifests(run, identity_id), key=lambda item: version_order(item[1], item[0].version))
+    return [ref for ref, _ in ordered]
 
 
 def _manifests(run: str, identity_id: str) -> list[tuple[AdapterRef, dict[str, Any]]]:
-    found = []
+    manifests = []
     for version in whole_versions(listing(run, identity_id).get(identity_id, {})):
         location = join(folder_of(run, identity_id), version)
         try:
             manifest = read_manifest(location)
-        except AdapterError:  # `verify` says why
+        except AdapterError:  # `verify` reports the damage.
             continue
-        found.append((AdapterRef(identity_id, version, location, manifest["sha256"]), manifest))
-    return found
+        manifests.append((AdapterRef(identity_id, version, location, manifest["sha256"]), manifest))
+    return manifests
 
 
 def pushed_to(run: str, identity_id: str, version: str | None = None) -> list[str]:
-    """Where copies of a person's adapters went, or of one version. Raises AdapterError, StorageError."""
+    """Return where a person's adapters, or one version, were pushed. Raises AdapterError or StorageError."""
     folder = join(folder_of(run, spelled(run, identity_id)), *([version] if version else []))
-    return sorted({place for file in storage.list_files(folder, PUSHED_NAME) for place in storage.read_json(file)})
+    return sorted({target for file in storage.list_files(folder, PUSHED_NAME) for target in storage.read_json(file)})
 
 
 def spelled(run: str, identity_id: str) -> str:
-    """An id as the run writes it: ADA finds ada. Raises StorageError."""
+    """Return an id as the run spells it, so that ADA finds ada. Raises StorageError."""
     return ids.known_as(identity_id, [*list_folders(run), *storage.list_names(join(run, "identities"))])
 
 
 def folder_of(run: str, identity_id: str) -> str:
-    """An identity's folder; names may come from a command line or a request."""
+    """Return an identity's adapter folder. The id is validated, because it may come from a command or a request."""
     if not _IDENTITY.fullmatch(identity_id):
         raise AdapterError(f"{identity_id!r} is not an identity's id", "use letters, digits, - and _")
     return join(run, "adapters", identity_id)

@@ -1,4 +1,4 @@
-"""Published adapters: read by the pipeline's own loader, content-addressed, refused when damaged or foreign."""
+"""Tests for published adapters: diffusers loads them, versions are content hashes, and damaged files are rejected."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def transformer() -> HunyuanVideoTransformer3DModel:
     ).eval()
 
 
-def file(state: dict[str, torch.Tensor]) -> bytes:
+def weights_file(state: dict[str, torch.Tensor]) -> bytes:
     return to_bytes({f"transformer.{name}": tensor for name, tensor in state.items()}, MANIFEST.rank, MANIFEST.alpha)
 
 
@@ -65,13 +65,13 @@ def output(model: HunyuanVideoTransformer3DModel) -> torch.Tensor:
 
 @pytest.fixture
 def published(tmp_path: Path) -> AdapterRef:
-    return publish(str(tmp_path), "anna", file(trained(transformer())), MANIFEST)
+    return publish(str(tmp_path), "anna", weights_file(trained(transformer())), MANIFEST)
 
 
 def test_the_pipelines_own_loader_reads_it_with_rank_and_alpha(tmp_path: Path) -> None:
     model = transformer()
     base = output(model)
-    ref = publish(str(tmp_path), "anna", file(trained(model)), MANIFEST)
+    ref = publish(str(tmp_path), "anna", weights_file(trained(model)), MANIFEST)
     expected = output(model)
     assert float((expected - base).abs().max()) > 1e-3
     plain = transformer()
@@ -90,17 +90,17 @@ def test_the_pipelines_own_loader_reads_it_with_rank_and_alpha(tmp_path: Path) -
 
 def test_publishing_twice_changes_nothing(tmp_path: Path, published: AdapterRef) -> None:
     files = {f: f.stat().st_mtime_ns for f in tmp_path.rglob("*") if f.is_file()}
-    again = publish(str(tmp_path), "anna", file(trained(transformer())), MANIFEST)
+    again = publish(str(tmp_path), "anna", weights_file(trained(transformer())), MANIFEST)
     assert again == published
     assert {f: f.stat().st_mtime_ns for f in tmp_path.rglob("*") if f.is_file()} == files
-    other = publish(str(tmp_path), "anna", file(trained(transformer(), seed=1)), MANIFEST)
+    other = publish(str(tmp_path), "anna", weights_file(trained(transformer(), seed=1)), MANIFEST)
     assert {ref.version for ref in list_versions(str(tmp_path), "anna")} == {published.version, other.version}
     assert list_versions(str(tmp_path), "nobody") == []
 
 
-def test_the_last_one_published_is_the_newest_with_its_manifest(tmp_path: Path) -> None:
+def test_republishing_a_version_makes_it_the_newest_and_updates_its_manifest(tmp_path: Path) -> None:
     run = str(tmp_path)
-    first, second = light(run, 1), light(run, 2)
+    first, second = publish_tiny(run, 1), publish_tiny(run, 2)
     assert adapters.find(run, "anna").version == second
     weights = Path(run, "adapters", "anna", first, "pytorch_lora_weights.safetensors").read_bytes()
     name = adapters.check_may_enter(run, "ANNA", MANIFEST.owner)
@@ -111,38 +111,38 @@ def test_the_last_one_published_is_the_newest_with_its_manifest(tmp_path: Path) 
     assert (manifest["owner"], manifest["consent"]) == ("team-a", "form-17")
 
 
-def test_a_storage_that_does_not_answer_says_nothing_of_an_adapter(
+def test_a_storage_outage_is_not_reported_as_a_damaged_adapter(
     tmp_path: Path, published: AdapterRef, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def away(location: str) -> bytes:
+    def unavailable(location: str) -> bytes:
         raise StorageError(f"cannot read {location}: 503", "wait")
 
-    monkeypatch.setattr("magicid.adapters.versions.read_bytes", away)
-    for ask in (list_versions, lambda run, name: adapters.check_may_enter(run, name, "somebody else")):
+    monkeypatch.setattr("magicid.adapters.versions.read_bytes", unavailable)
+    for operation in (list_versions, lambda run, name: adapters.check_may_enter(run, name, "somebody else")):
         with pytest.raises(StorageError, match="503"):
-            ask(str(tmp_path), "anna")
+            operation(str(tmp_path), "anna")
 
 
-def test_digits_that_begin_several_versions_are_asked_about(tmp_path: Path) -> None:
+def test_an_ambiguous_version_prefix_is_rejected(tmp_path: Path) -> None:
     run = str(tmp_path)
-    versions = [light(run, seed) for seed in range(1, 18)]  # of sixteen digits one comes twice
+    versions = [publish_tiny(run, seed) for seed in range(1, 18)]  # Of 17 versions, two start with the same hex digit.
     digit = next(v[0] for v in versions if sum(other[0] == v[0] for other in versions) > 1)
     with pytest.raises(AdapterError, match=rf"anna@{digit} may be \d+ versions: .* — give more digits"):
         adapters.find(run, f"anna@{digit}")
     assert adapters.find(run, f"anna@{versions[0][:11]}").version == versions[0]
 
 
-def test_a_rollback_passes_over_versions_that_are_deleted(tmp_path: Path) -> None:
+def test_rollback_skips_deleted_versions(tmp_path: Path) -> None:
     run = str(tmp_path)
-    one, two = light(run, 1), light(run, 2)
-    for version in (one, two, one):
+    first_version, second_version = publish_tiny(run, 1), publish_tiny(run, 2)
+    for version in (first_version, second_version, first_version):
         adapters.set_alias(run, "anna", "prod", version)
-    adapters.delete(run, "anna", two)
-    with pytest.raises(AdapterError, match=f"has only ever been {one}"):
+    adapters.delete(run, "anna", second_version)
+    with pytest.raises(AdapterError, match=f"has no existing version to restore before {first_version}"):
         adapters.rollback(run, "anna", "prod")
 
 
-def test_the_manifest_says_what_it_was_made_of(published: AdapterRef) -> None:
+def test_the_manifest_records_how_the_adapter_was_made(published: AdapterRef) -> None:
     manifest = verify(published.location, "b" * 64)
     assert manifest["sha256"] == published.sha256
     assert published.version == published.sha256[:12]
@@ -173,7 +173,7 @@ def test_damage_is_refused_and_publishing_repairs_it(tmp_path: Path, published: 
         manifest.write_text("[]")
     with pytest.raises(AdapterError, match="publish it again"):
         verify(published.location)
-    publish(str(tmp_path), "anna", file(trained(transformer())), MANIFEST)
+    publish(str(tmp_path), "anna", weights_file(trained(transformer())), MANIFEST)
     verify(published.location, "b" * 64)
 
 
@@ -189,26 +189,26 @@ def test_a_file_that_is_not_safetensors_is_refused_even_with_its_hash(published:
         verify(published.location)
 
 
-def light(run: str, seed: int, identity_id: str = "anna") -> str:
-    """Publish an adapter of one small tensor; returns its version."""
+def publish_tiny(run: str, seed: int, identity_id: str = "anna") -> str:
+    """Publish an adapter with one small tensor, and return its version."""
     weights = to_bytes({"transformer.block.to_q.lora_A.weight": torch.full((1, 2), float(seed))}, 1, 1.0)
     return publish(run, identity_id, weights, MANIFEST).version
 
 
-def test_identities_are_those_with_a_whole_adapter(tmp_path: Path) -> None:
+def test_only_identities_with_a_complete_adapter_are_listed(tmp_path: Path) -> None:
     run = str(tmp_path)
     assert adapters.list_identities(run) == []
-    light(run, 1, "bruno"), light(run, 1, "anna")
-    half = tmp_path / "adapters" / "eve" / "0123456789ab"
-    half.mkdir(parents=True)
-    (half / "manifest.json").write_text("{}")
+    publish_tiny(run, 1, "bruno"), publish_tiny(run, 1, "anna")
+    incomplete = tmp_path / "adapters" / "eve" / "0123456789ab"
+    incomplete.mkdir(parents=True)
+    (incomplete / "manifest.json").write_text("{}")
     assert adapters.list_identities(run) == ["anna", "bruno"]
     assert adapters.list_identities(f"{run}/nowhere") == []
 
 
 def test_a_damaged_manifest_hides_no_other_version(tmp_path: Path) -> None:
     run = str(tmp_path)
-    first, second = light(run, 1), light(run, 2)
+    first, second = publish_tiny(run, 1), publish_tiny(run, 2)
     (tmp_path / "adapters" / "anna" / first / "manifest.json").write_text("{")
     assert [ref.version for ref in list_versions(run, "anna")] == [second]
     with pytest.raises(AdapterError, match="not valid JSON"):
@@ -216,23 +216,25 @@ def test_a_damaged_manifest_hides_no_other_version(tmp_path: Path) -> None:
     assert adapters.read_manifest(f"{run}/adapters/anna/{second}")["version"] == second
 
 
-def test_an_alias_moves_and_goes_back(tmp_path: Path) -> None:
+def test_an_alias_can_be_moved_and_rolled_back(tmp_path: Path) -> None:
     run = str(tmp_path)
-    one, two, three = (light(run, seed) for seed in (1, 2, 3))
+    first_version, second_version, third_version = (publish_tiny(run, seed) for seed in (1, 2, 3))
     assert adapters.aliases(run, "anna") == {}
-    adapters.set_alias(run, "anna", "prod", one)
-    adapters.set_alias(run, "anna", "prod", one)  # nothing new: no past
-    adapters.set_alias(run, "anna", "prod", two)
-    adapters.set_alias(run, "anna", "prod", two, canary_version=three, canary_share=0.25)
-    adapters.set_alias(run, "anna", "next", three)
+    adapters.set_alias(run, "anna", "prod", first_version)
+    adapters.set_alias(run, "anna", "prod", first_version)  # A repeated call adds no history.
+    adapters.set_alias(run, "anna", "prod", second_version)
+    adapters.set_alias(run, "anna", "prod", second_version, canary_version=third_version, canary_share=0.25)
+    adapters.set_alias(run, "anna", "next", third_version)
     assert adapters.aliases(run, "anna") == {
-        "prod": Alias(two, three, 0.25, (one,)),
-        "next": Alias(three),
+        "prod": Alias(second_version, third_version, 0.25, (first_version,)),
+        "next": Alias(third_version),
     }
-    assert adapters.rollback(run, "anna", "prod") == Alias(two, previous=(one,))  # first the canary ends
-    assert adapters.rollback(run, "anna", "prod") == Alias(one)
-    assert adapters.aliases(run, "anna") == {"prod": Alias(one), "next": Alias(three)}
-    with pytest.raises(AdapterError, match="only ever been"):
+    assert adapters.rollback(run, "anna", "prod") == Alias(
+        second_version, previous=(first_version,)
+    )  # first the canary ends
+    assert adapters.rollback(run, "anna", "prod") == Alias(first_version)
+    assert adapters.aliases(run, "anna") == {"prod": Alias(first_version), "next": Alias(third_version)}
+    with pytest.raises(AdapterError, match="no existing version to restore"):
         adapters.rollback(run, "anna", "prod")
     with pytest.raises(AdapterError, match="its aliases: next, prod"):
         adapters.rollback(run, "anna", "beta")
@@ -241,7 +243,7 @@ def test_an_alias_moves_and_goes_back(tmp_path: Path) -> None:
 def test_an_adapter_is_found_by_version_or_alias(tmp_path: Path) -> None:
     run = str(tmp_path)
     for seed in (1, 2):
-        light(run, seed)
+        publish_tiny(run, seed)
     older, newest = list_versions(run, "anna")
     adapters.set_alias(run, "anna", "prod", older.version)
     assert adapters.find(run, "anna") == adapters.find(run, "anna@latest") == newest
@@ -253,8 +255,8 @@ def test_an_adapter_is_found_by_version_or_alias(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["latest", "0123456789ab", "", "a/b", "..", "a b", "ä", "x" * 64, "prod\n"])
-def test_names_that_cannot_be_aliases(tmp_path: Path, name: str) -> None:
-    version = light(str(tmp_path), 1)
+def test_invalid_alias_names_are_rejected(tmp_path: Path, name: str) -> None:
+    version = publish_tiny(str(tmp_path), 1)
     with pytest.raises(AdapterError, match="cannot be an alias"):
         adapters.set_alias(str(tmp_path), "anna", name, version)
     assert adapters.aliases(str(tmp_path), "anna") == {}
@@ -263,60 +265,60 @@ def test_names_that_cannot_be_aliases(tmp_path: Path, name: str) -> None:
 @pytest.mark.parametrize("share", [0.0, -0.1, 1.1, float("nan")])
 def test_a_canary_needs_a_share(tmp_path: Path, share: float) -> None:
     run = str(tmp_path)
-    one, two = light(run, 1), light(run, 2)
+    first_version, second_version = publish_tiny(run, 1), publish_tiny(run, 2)
     with pytest.raises(AdapterError, match="canary"):
-        adapters.set_alias(run, "anna", "prod", one, canary_version=two, canary_share=share)
+        adapters.set_alias(run, "anna", "prod", first_version, canary_version=second_version, canary_share=share)
     with pytest.raises(AdapterError, match="canary"):
-        adapters.set_alias(run, "anna", "prod", one, canary_share=0.5)
+        adapters.set_alias(run, "anna", "prod", first_version, canary_share=0.5)
 
 
-def test_an_alias_stands_only_for_a_whole_version(tmp_path: Path) -> None:
+def test_an_alias_can_point_only_to_an_intact_version(tmp_path: Path) -> None:
     run = str(tmp_path)
-    one, two = light(run, 1), light(run, 2)
-    with pytest.raises(AdapterError, match=f"it has: {'.*'.join(sorted([one, two]))}"):
+    first_version, second_version = publish_tiny(run, 1), publish_tiny(run, 2)
+    with pytest.raises(AdapterError, match=f"it has: {'.*'.join(sorted([first_version, second_version]))}"):
         adapters.set_alias(run, "anna", "prod", "../bruno")
-    weights = tmp_path / "adapters" / "anna" / two / adapters.WEIGHTS_NAME
+    weights = tmp_path / "adapters" / "anna" / second_version / adapters.WEIGHTS_NAME
     weights.write_bytes(weights.read_bytes()[:-1])
     with pytest.raises(AdapterError, match="truncated"):
-        adapters.set_alias(run, "anna", "prod", two)
+        adapters.set_alias(run, "anna", "prod", second_version)
     with pytest.raises(AdapterError, match="truncated"):
-        adapters.set_alias(run, "anna", "prod", one, canary_version=two, canary_share=0.5)
+        adapters.set_alias(run, "anna", "prod", first_version, canary_version=second_version, canary_share=0.5)
     assert adapters.aliases(run, "anna") == {}
 
 
 @pytest.mark.parametrize("content", ["{", "[]", '{"prod": "x"}', '{"prod": {"version": "x", "canary_share": 2}}'])
-def test_damaged_aliases_are_said(tmp_path: Path, content: str) -> None:
-    light(str(tmp_path), 1)
+def test_a_damaged_aliases_file_raises_an_error(tmp_path: Path, content: str) -> None:
+    publish_tiny(str(tmp_path), 1)
     (tmp_path / "adapters" / "anna" / "aliases.json").write_text(content)
     with pytest.raises(AdapterError, match=r"aliases\.json is damaged"):
         adapters.aliases(str(tmp_path), "anna")
 
 
-def test_a_version_in_use_is_not_deleted_and_one_deleted_is_no_past(tmp_path: Path) -> None:
+def test_deletion_spares_aliased_versions_and_clears_the_rollback_history(tmp_path: Path) -> None:
     run = str(tmp_path)
-    one, two, three = (light(run, seed) for seed in (1, 2, 3))
-    adapters.set_alias(run, "anna", "prod", one)
-    adapters.set_alias(run, "anna", "prod", two)
-    adapters.set_alias(run, "anna", "prod", two, canary_version=three, canary_share=0.5)
-    for version in (two, three):
+    first_version, second_version, third_version = (publish_tiny(run, seed) for seed in (1, 2, 3))
+    adapters.set_alias(run, "anna", "prod", first_version)
+    adapters.set_alias(run, "anna", "prod", second_version)
+    adapters.set_alias(run, "anna", "prod", second_version, canary_version=third_version, canary_share=0.5)
+    for version in (second_version, third_version):
         with pytest.raises(AdapterError, match="in use as prod"):
             adapters.delete(run, "anna", version)
-    assert adapters.delete(run, "anna", one) == [one]
-    assert {ref.version for ref in list_versions(run, "anna")} == {two, three}
+    assert adapters.delete(run, "anna", first_version) == [first_version]
+    assert {ref.version for ref in list_versions(run, "anna")} == {second_version, third_version}
     assert adapters.aliases(run, "anna")["prod"].previous == ()
     with pytest.raises(AdapterError, match="has no adapter"):
-        adapters.delete(run, "anna", one)
+        adapters.delete(run, "anna", first_version)
 
 
 @pytest.mark.parametrize("damaged", [False, True])
-def test_all_of_an_identity_goes_and_nothing_of_others(tmp_path: Path, damaged: bool) -> None:
+def test_deleting_an_identity_keeps_other_identities(tmp_path: Path, damaged: bool) -> None:
     run = str(tmp_path)
-    one, two, other = light(run, 1), light(run, 2), light(run, 1, "anna-2")
-    adapters.set_alias(run, "anna", "prod", one)
+    first_version, second_version, other = publish_tiny(run, 1), publish_tiny(run, 2), publish_tiny(run, 1, "anna-2")
+    adapters.set_alias(run, "anna", "prod", first_version)
     if damaged:
-        (tmp_path / "adapters" / "anna" / two / "manifest.json").unlink()
+        (tmp_path / "adapters" / "anna" / second_version / "manifest.json").unlink()
         (tmp_path / "adapters" / "anna" / "aliases.json").write_text("{")
-    assert adapters.delete(run, "anna") == sorted([one, two])
+    assert adapters.delete(run, "anna") == sorted([first_version, second_version])
     assert not (tmp_path / "adapters" / "anna").exists()
     assert [ref.version for ref in list_versions(run, "anna-2")] == [other]
     with pytest.raises(AdapterError, match="no adapter of anna"):
@@ -326,20 +328,20 @@ def test_all_of_an_identity_goes_and_nothing_of_others(tmp_path: Path, damaged: 
 @pytest.mark.parametrize("name", ["..", ".", "", "a/b", "anna/../bruno", "a\n"])
 def test_an_id_is_never_a_path(tmp_path: Path, name: str) -> None:
     run = str(tmp_path / "run")
-    light(run, 1)
-    for act in (adapters.delete, adapters.list_versions, adapters.aliases):
+    publish_tiny(run, 1)
+    for operation in (adapters.delete, adapters.list_versions, adapters.aliases):
         with pytest.raises(AdapterError, match="not an identity's id"):
-            act(run, name)
+            operation(run, name)
     assert adapters.list_identities(run) == ["anna"]
 
 
-def test_it_is_the_same_on_an_object_store() -> None:
+def test_aliases_and_deletion_work_on_an_object_store() -> None:
     run = "memory://adapters-test/run"
-    one, two = light(run, 1), light(run, 2)
-    adapters.set_alias(run, "anna", "prod", one)
-    adapters.set_alias(run, "anna", "prod", two)
-    assert adapters.rollback(run, "anna", "prod") == Alias(one)
+    first_version, second_version = publish_tiny(run, 1), publish_tiny(run, 2)
+    adapters.set_alias(run, "anna", "prod", first_version)
+    adapters.set_alias(run, "anna", "prod", second_version)
+    assert adapters.rollback(run, "anna", "prod") == Alias(first_version)
     assert adapters.list_identities(run) == ["anna"]
-    assert adapters.delete(run, "anna", two) == [two]
-    assert adapters.delete(run, "anna") == [one]
+    assert adapters.delete(run, "anna", second_version) == [second_version]
+    assert adapters.delete(run, "anna") == [first_version]
     assert adapters.list_identities(run) == []

@@ -1,4 +1,4 @@
-"""Which adapter of a training is published, and who counts as learnt."""
+"""Tests for choosing the checkpoint to publish, and for the warning about low likeness."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ SFT = Candidate(0, 0.5, 2.0)
 
 
 def clips(kind: str, *rewards: tuple[float | None, float | None]) -> list[ScoredClip]:
-    """A clip for each (R_id, R_dy), the seeds 0, 1, ..."""
+    """Return one clip for each (identity reward, motion reward) pair, with the seeds 0, 1, ..."""
     return [
         ScoredClip(
             f"{kind}{seed}", kind, "ada", "sft", "p", "a person nods", seed, video_uri=f"{kind}{seed}.mp4",
@@ -25,7 +25,7 @@ TRAINED = clips(TRAINED_CLIP, (0.2, 1.0), (0.4, 2.0), (0.6, 3.0), (0.8, 6.0))
 
 
 def test_adapters_are_compared_on_the_same_clips() -> None:
-    """Prompts differ more than adapters: these two clips are unlike the person, and become more alike."""
+    """Prompts vary more than adapters do: these two clips score below the mean, but improve on their own seeds."""
     judged = judge(TRAINED, {50: clips("b", (0.3, 2.0), (0.5, 4.0)), 25: clips("a", (0.2, 1.0), (0.4, 0.5))})
     assert [candidate.step for candidate in judged] == [0, 25, 50]
     assert [candidate.likeness for candidate in judged] == pytest.approx([0.5, 0.5, 0.6])
@@ -33,7 +33,7 @@ def test_adapters_are_compared_on_the_same_clips() -> None:
     assert [candidate.video_uri for candidate in judged] == [f"{TRAINED_CLIP}0.mp4", "a0.mp4", "b0.mp4"]
 
 
-def test_a_clip_that_one_adapter_lacks_counts_for_none() -> None:
+def test_a_seed_that_one_adapter_lacks_is_ignored_for_all() -> None:
     lacks = clips("a", (None, 2.0), (0.5, 2.0))
     first, other, last = judge(TRAINED, {25: lacks, 50: clips("b", (0.9, 9.0), (0.5, 2.0))})
     assert (other.likeness, other.motion) == (last.likeness, last.motion)
@@ -45,7 +45,8 @@ def test_adapters_without_a_clip_in_common_are_judged_by_those_they_have() -> No
     no_face, first, second = (None, 2.0), clips("a", (0.3, 2.0), (None, 2.0)), clips("b", (None, 2.0), (0.6, 2.0))
     judged = judge(TRAINED, {25: first, 50: second})
     assert [candidate.likeness for candidate in judged] == pytest.approx([0.5, 0.6, 0.7])
-    judged = judge(clips(TRAINED_CLIP, no_face, (0.6, 2.0)), {50: clips("a", (0.7, 3.0))})  # what SFT made has no face
+    # The SFT clip with the same seed has no face.
+    judged = judge(clips(TRAINED_CLIP, no_face, (0.6, 2.0)), {50: clips("a", (0.7, 3.0))})
     assert (judged[-1].likeness, judged[-1].motion) == pytest.approx((0.7, 3.0))
 
 
@@ -61,7 +62,7 @@ def test_an_adapter_without_a_face_or_a_clip_is_no_candidate() -> None:
     ("kept", "step"),
     [
         ([(0.6, 2.0), (0.5, 2.5)], 1),  # clearly more alike
-        ([(0.6, 2.0), (0.58, 2.0)], 2),  # no more than clips differ anyway: the last
+        ([(0.6, 2.0), (0.58, 2.0)], 2),  # within the noise, so the last wins
         ([(0.7, 1.0), (0.5, 1.9)], 2),  # more alike because it stands still
         ([(0.7, 1.0), (0.9, 0.5)], 1),  # none moves enough: the one that moves most
         ([(0.7, 1.0), (0.9, 1.0)], 2),
@@ -72,7 +73,7 @@ def test_the_best_resembles_the_person_and_moves(kept: list[tuple[float, float]]
     assert best(SFT, [Candidate(number, *values) for number, values in enumerate(kept, 1)]).step == step
 
 
-def test_who_is_not_learnt_is_told_with_the_figure() -> None:
+def test_the_low_likeness_warning_gives_the_score() -> None:
     assert not_learnt(Candidate(50, 0.3, 1.0), 0.3) is None
-    assert "by 0.21; two photos of one person do by 0.3" in str(not_learnt(Candidate(50, 0.21, 1.0), 0.3))
+    assert "by 0.21; two photos of one person score 0.3" in str(not_learnt(Candidate(50, 0.21, 1.0), 0.3))
     assert "show no face" in str(not_learnt(None, 0.3))

@@ -1,7 +1,7 @@
-"""The LoRA that ComfyUI reads changes the original models' weights as the published one changes diffusers'.
+"""Tests that an exported LoRA changes the original model's weights exactly as the published one does in diffusers.
 
-Modules have the published models' sizes, on the meta device; diffusers' own converters of original checkpoints say
-which rows of an original layer are which module.
+Modules have the published models' sizes, on the meta device; diffusers' checkpoint converters define
+which rows of an original layer belong to which module.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ MODELS = {
 
 
 def published(name: str, **changes: str) -> dict[str, torch.Tensor]:
-    """Random LoRA tensors of every module that the recipe adapts."""
+    """Return random LoRA tensors for every module that the recipe adapts."""
     make, _ = MODELS[name]
     settings = recipe.load(name, {f"lora.{key}": value for key, value in changes.items()})
     with torch.device("meta"):
@@ -48,8 +48,8 @@ def published(name: str, **changes: str) -> dict[str, torch.Tensor]:
     }
 
 
-def changed(scale: float, up: torch.Tensor, down: torch.Tensor) -> torch.Tensor:
-    """What a change of weights does to three fixed inputs: (out, 3), a column each."""
+def apply_update(scale: float, up: torch.Tensor, down: torch.Tensor) -> torch.Tensor:
+    """Apply a weight update to three fixed inputs, and return the outputs as the columns of an (out, 3) tensor."""
     inputs = torch.randn(down.shape[1], 3, generator=torch.Generator().manual_seed(1))
     return scale * up @ (down @ inputs)
 
@@ -72,16 +72,16 @@ def test_the_original_layers_change_as_the_modules_do(name: str, changes: dict[s
         if key.endswith(".alpha"):
             layer = key.removesuffix(".alpha")
             up, down = converted[f"{layer}.lora_up.weight"], converted[f"{layer}.lora_down.weight"]
-            scale = float(alpha) / len(down)  # as ComfyUI takes it
-            original[f"{layer.removeprefix('diffusion_model.')}.weight"] = changed(scale, up, down)
+            scale = float(alpha) / len(down)  # as ComfyUI computes it
+            original[f"{layer.removeprefix('diffusion_model.')}.weight"] = apply_update(scale, up, down)
     assert 3 * len(original) == len(converted)
     modules = MODELS[name][1](original)
     for key, up in tensors.items():
         if key.endswith(".lora_B.weight"):
             module, down = key.removesuffix(".lora_B.weight"), tensors[key.replace("lora_B", "lora_A")]
-            found = modules.pop(f"{module.removeprefix('transformer.')}.weight")
-            torch.testing.assert_close(found, changed(ALPHA / RANK, up, down))
-    assert all(not module.any() for module in modules.values())  # rows of a layer of which other rows are adapted
+            actual = modules.pop(f"{module.removeprefix('transformer.')}.weight")
+            torch.testing.assert_close(actual, apply_update(ALPHA / RANK, up, down))
+    assert all(not module.any() for module in modules.values())  # The other modules of a fused layer must not change.
 
 
 @pytest.mark.parametrize(
@@ -94,18 +94,18 @@ def test_the_original_layers_change_as_the_modules_do(name: str, changes: dict[s
         "transformer.single_transformer_blocks.7.proj_out.lora_A.weight",  # without its B
     ],
 )
-def test_what_has_no_place_is_named_and_nothing_is_dropped(name: str) -> None:
+def test_an_unconvertible_tensor_raises_instead_of_being_dropped(name: str) -> None:
     with pytest.raises(AdapterError, match=name):
         comfyui.convert({**published("hunyuan-480p"), name: torch.ones(2, 2)}, RANK, ALPHA)
 
 
-def test_the_file_names_base_and_version_and_is_always_the_same() -> None:
+def test_the_file_names_base_and_version_and_is_deterministic() -> None:
     tensors = published("wan-480p")
     data = comfyui.to_bytes(tensors, RANK, ALPHA, "0123456789ab")
     assert comfyui.to_bytes(dict(reversed(tensors.items())), RANK, ALPHA, "0123456789ab") == data
     header = json.loads(data[8 : 8 + int.from_bytes(data[:8], "little")])
-    about = json.loads(header["__metadata__"]["magicid"])
-    assert (about["base_model"], about["adapter_version"]) == ("Wan 2.1 14B", "0123456789ab")
+    details = json.loads(header["__metadata__"]["magicid"])
+    assert (details["base_model"], details["adapter_version"]) == ("Wan 2.1 14B", "0123456789ab")
     assert safetensors.torch.load(data).keys() == comfyui.convert(tensors, RANK, ALPHA).keys()
 
 

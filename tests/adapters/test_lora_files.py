@@ -1,4 +1,4 @@
-"""LoRA files of other tools become adapters that change the model as they do in diffusers."""
+"""Tests that imported LoRA files become adapters that change the model as they do in diffusers."""
 
 from __future__ import annotations
 
@@ -40,14 +40,14 @@ def folders(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
 
 
 def write(file: Path, tensors: dict[str, Tensor], **settings: Any) -> str:
-    """A file as diffusers saves it, with the settings that it finds in PEFT's configuration."""
+    """Write a LoRA file as diffusers does, with PEFT's settings in its metadata."""
     metadata = {"lora_adapter_metadata": json.dumps({f"transformer.{key}": value for key, value in settings.items()})}
     file.write_bytes(safetensors.torch.save(tensors, metadata=metadata if settings else None))
     return str(file)
 
 
 def changes(tensors: dict[str, Tensor], scale: float = 1.0) -> dict[str, Tensor]:
-    """Module -> what is added to its weight."""
+    """Return each module's weight update."""
     return {
         key.replace(".lora_A.weight", ""): scale * tensors[key.replace("_A.", "_B.")] @ tensors[key]
         for key in tensors
@@ -89,7 +89,7 @@ def test_a_file_of_several_ranks_and_alphas_acts_as_in_diffusers(
 def test_a_lora_of_all_layers_with_biases_acts_in_a_batch_as_in_diffusers(
     folders: dict[str, Path], tmp_path: Path, name: str
 ) -> None:
-    """As few-step LoRAs are that were taken out of whole models."""
+    """Few-step LoRAs that were extracted from full models have this form."""
     recipe = tiny_recipe(name, folders[name])
     pipeline, random = plain_pipeline(recipe), torch.Generator().manual_seed(0)
     state = {}
@@ -115,15 +115,15 @@ def test_a_lora_of_all_layers_with_biases_acts_in_a_batch_as_in_diffusers(
     sampler, sampling = BatchSampler(backbone, max_batch=3), recipe.sampling
     numbers = {key: getattr(sampling, key) for key in ("frames", "height", "width", "fps", "steps", "guidance_scale")}
     requests = [VideoRequest(prompt, **numbers, seed=seed, lora_scale=0.5) for prompt, seed in zip(PROMPTS, SEEDS)]
-    for others in ([], [None]):  # all rows alike, and not
+    for others in ([], [None]):  # one adapter for all rows, then a mixed batch
         for number, request in enumerate(requests):
             sampler.admit(str(number), request, lora)
         for _ in others:
             sampler.admit("base", requests[0])
-        found = finish(sampler)
-        torch.testing.assert_close(torch.cat([found["0"], found["1"]]), expected, atol=1e-5, rtol=0)
+        result = finish(sampler)
+        torch.testing.assert_close(torch.cat([result["0"], result["1"]]), expected, atol=1e-5, rtol=0)
     plain = plain_call(plain_pipeline(recipe), recipe)
-    torch.testing.assert_close(found["base"], plain[:1], atol=1e-5, rtol=0)
+    torch.testing.assert_close(result["base"], plain[:1], atol=1e-5, rtol=0)
     assert (plain - expected).abs().max() > 1e-2
 
     again = plain_pipeline(recipe)
@@ -133,7 +133,7 @@ def test_a_lora_of_all_layers_with_biases_acts_in_a_batch_as_in_diffusers(
 
 
 def kohya(tensors: dict[str, Tensor]) -> dict[str, Tensor]:
-    """ComfyUI's names as kohya's trainers write them."""
+    """Rename ComfyUI's tensors to the names that kohya's trainers use."""
     named = {}
     for key, tensor in tensors.items():
         layer, dot, half = key.removeprefix("diffusion_model.").partition(".lora_")
@@ -143,7 +143,7 @@ def kohya(tensors: dict[str, Tensor]) -> dict[str, Tensor]:
 
 
 def peft(tensors: dict[str, Tensor]) -> dict[str, Tensor]:
-    """ComfyUI's names with PEFT's halves and no alpha, which is then the rank."""
+    """Rename ComfyUI's down and up matrices to PEFT's A and B, and fold alpha into B."""
     return {
         key.replace("lora_down", "lora_A").replace("lora_up", "lora_B"): tensor
         * (tensors[key.replace("lora_up.weight", "alpha")] / tensor.shape[1] if "lora_up" in key else 1)
@@ -155,7 +155,7 @@ def peft(tensors: dict[str, Tensor]) -> dict[str, Tensor]:
 @pytest.mark.parametrize("names", [dict, kohya, peft])
 @pytest.mark.parametrize("layers", ["attention", "all"])
 @pytest.mark.parametrize("name", RECIPES[:2])
-def test_what_was_exported_for_comfyui_comes_back_as_it_was(
+def test_a_comfyui_export_can_be_imported_again(
     folders: dict[str, Path], tmp_path: Path, name: str, layers: str, names: Callable[..., dict[str, Tensor]]
 ) -> None:
     recipe = tiny_recipe(name, folders[name], lora__layers=layers)
@@ -163,10 +163,10 @@ def test_what_was_exported_for_comfyui_comes_back_as_it_was(
     exported = safetensors.torch.load(comfyui.to_bytes(state, 4, 8, "v1"))
     file = write(tmp_path / "comfyui.safetensors", names(exported))
     ref = lora_files.add(str(tmp_path / "run"), "style", [file], recipe)
-    found, scale = adapters.load(ref.weights), 8 / 4
-    assert found.keys() == state.keys()
+    result, scale = adapters.load(ref.weights), 8 / 4
+    assert result.keys() == state.keys()
     for key, tensor in state.items():
-        torch.testing.assert_close(found[key], tensor if ".lora_A." in key else scale * tensor)
+        torch.testing.assert_close(result[key], tensor if ".lora_A." in key else scale * tensor)
 
 
 def test_a_file_for_wan_21_acts_in_both_experts_of_wan_22(folders: dict[str, Path], tmp_path: Path) -> None:
@@ -179,15 +179,15 @@ def test_a_file_for_wan_21_acts_in_both_experts_of_wan_22(folders: dict[str, Pat
     ]
     high, low = (changes(safetensors.torch.load(Path(file).read_bytes())) for file in files)
 
-    def of(expert: str, found: dict[str, Tensor]) -> dict[str, Tensor]:
-        return {key.replace(expert, "transformer", 1): value for key, value in found.items() if f"{expert}." in key}
+    def expert_updates(expert: str, result: dict[str, Tensor]) -> dict[str, Tensor]:
+        return {key.replace(expert, "transformer", 1): value for key, value in result.items() if f"{expert}." in key}
 
     for given, second in ((files[:1], high), (files, low)):
-        found = published(lora_files.add(run, "style", given, recipe))
-        assert len(found) == 2 * len(high)
+        result = published(lora_files.add(run, "style", given, recipe))
+        assert len(result) == 2 * len(high)
         for part, expected in (("transformer", high), ("transformer_2", second)):
-            assert of(part, found).keys() == expected.keys()
-            assert all(torch.equal(of(part, found)[key], expected[key]) for key in expected)
+            assert expert_updates(part, result).keys() == expected.keys()
+            assert all(torch.equal(expert_updates(part, result)[key], expected[key]) for key in expected)
 
 
 def test_the_command_publishes_for_the_recipe_that_it_is_given(tmp_path: Path) -> None:
@@ -196,19 +196,19 @@ def test_the_command_publishes_for_the_recipe_that_it_is_given(tmp_path: Path) -
     added = CliRunner().invoke(app, ["adapters", "add", run, "ink", file, "--recipe", "face-world", "--owner", "*"])
     (ref,) = adapters.list_versions(run, "ink")
     assert added.output == f"ink@{ref.version} is in {run}\n"
-    found = Catalog(run, "face-world", base_sha256(shipped))
+    result = Catalog(run, "face-world", base_sha256(shipped))
     tenant = Tenant("team-a", False, weight=1, max_open=1, requests_per_minute=1, grants=frozenset())
-    assert found.resolve("face-world:ink", tenant, draw=0).location == ref.location
+    assert result.resolve("face-world:ink", tenant, draw=0).location == ref.location
     refused = CliRunner().invoke(app, ["adapters", "add", run, "ink", __file__, "--recipe", "face-world"])
     assert refused.exit_code == 2
-    no = CliRunner().invoke(
+    without_consent = CliRunner().invoke(
         app, ["adapters", "add", run, "ada", file, "--recipe", "face-world", "--consent", "ask her"]
     )
-    assert (no.exit_code, adapters.list_versions(run, "ada")) == (2, [])
-    assert "--consent 'ask her' is no consent" in no.stderr
+    assert (without_consent.exit_code, adapters.list_versions(run, "ada")) == (2, [])
+    assert "--consent 'ask her' is no consent" in without_consent.stderr
 
 
-def test_what_cannot_be_served_is_refused_and_nothing_is_published(folders: dict[str, Path], tmp_path: Path) -> None:
+def test_invalid_files_are_rejected_and_nothing_is_published(folders: dict[str, Path], tmp_path: Path) -> None:
     recipe, run = tiny_recipe("wan-480p", folders["wan-480p"]), str(tmp_path / "run")
     _, state = trained_lora(recipe)
     key = min(state)
@@ -225,15 +225,15 @@ def test_what_cannot_be_served_is_refused_and_nothing_is_published(folders: dict
         ({**state, **bias}, "another width than its layer"),
         ({**state, "transformer.proj_out.lora_B.bias": torch.zeros(16)}, "a bias has no LoRA beside it"),
         ({**state, **embedder}, "does not fit"),
-        ({"diffusion_model.elsewhere.lora_down.weight": torch.zeros(4, 4)}, "no LoRA that diffusers reads for Wan 2.1"),
+        ({"diffusion_model.elsewhere.lora_down.weight": torch.zeros(4, 4)}, "diffusers can load for Wan 2.1"),
         ({**state, "transformer.blocks.0.attn1.to_q.dora_scale": torch.zeros(24)}, "it is a DoRA"),
         ({key: tensor * (".lora_A." in key) for key, tensor in state.items()}, "9.safetensors would change nothing"),
-        ({"lora_unet_input_blocks_1_0.lora_down.weight": torch.ones(4, 4)}, "no LoRA that diffusers reads"),
+        ({"lora_unet_input_blocks_1_0.lora_down.weight": torch.ones(4, 4)}, "not a LoRA that diffusers can load"),
         ({}, "there is no LoRA in it"),
     ]
-    for number, (given, told) in enumerate(cases):
+    for number, (given, message) in enumerate(cases):
         file = given if isinstance(given, str) else write(tmp_path / f"{number}.safetensors", given)
-        with pytest.raises(AdapterError, match=told):
+        with pytest.raises(AdapterError, match=message):
             lora_files.add(run, "style", [file], recipe)
     other = write(tmp_path / "other.safetensors", {"lora_unet_input_blocks_1_0.lora_up.weight": torch.ones(4, 4)})
     with pytest.raises(AdapterError, match="lora_unet_input_blocks_1_0"):
@@ -241,11 +241,11 @@ def test_what_cannot_be_served_is_refused_and_nothing_is_published(folders: dict
     good = write(tmp_path / "good.safetensors", state)
     with pytest.raises(AdapterError, match="not an identity's id"):
         lora_files.add(run, "../style", [good], recipe)
-    with pytest.raises(AdapterError, match="takes no 2 files"):
+    with pytest.raises(AdapterError, match="cannot take 2 files"):
         lora_files.add(run, "style", [good, good], recipe)
     assert adapters.list_identities(run) == []
     lora_files.add(run, "style", [good], recipe, owner="team-a")
-    with pytest.raises(AdapterError, match="is there already, of 'team-a'"):
+    with pytest.raises(AdapterError, match="already exists and belongs to 'team-a'"):
         lora_files.add(run, "style", [good], recipe, owner="team-b")
     erasure.delete(run, "style")
     with pytest.raises(AdapterError, match="style was deleted from"):

@@ -1,4 +1,4 @@
-"""Provenance: clips that still play, changed bytes that are found, keys that stay private, and no network."""
+"""Tests for C2PA provenance: signed clips play, tampering is detected, keys stay private and no network is used."""
 
 from __future__ import annotations
 
@@ -54,20 +54,25 @@ def signed(video: bytes, signer: Signer) -> bytes:
     return sign(video, CLAIM, signer)
 
 
-def test_a_signed_clip_says_what_made_it(signed: bytes, folder: Path) -> None:
-    found = read(signed, (folder / "root.pem").read_bytes())
-    assert (found.state, found.trusted, found.ai_generated, found.problems) == (VALID, True, True, ())
-    assert found.claim == Claim(**vars(CLAIM) | {"generator": f"magicid/{magicid.__version__}"})
-    assert found.signed_by == "magicid"
+def test_a_signed_clip_names_its_generator_and_model(signed: bytes, folder: Path) -> None:
+    provenance = read(signed, (folder / "root.pem").read_bytes())
+    assert (provenance.state, provenance.trusted, provenance.ai_generated, provenance.problems) == (
+        VALID,
+        True,
+        True,
+        (),
+    )
+    assert provenance.claim == Claim(**vars(CLAIM) | {"generator": f"magicid/{magicid.__version__}"})
+    assert provenance.signed_by == "magicid"
 
 
 def test_the_base_model_alone_has_no_adapter(video: bytes, signer: Signer) -> None:
-    found = read(sign(video, Claim("face-world", "b" * 64, None, CLAIM.created), signer))
-    assert found.claim is not None
-    assert found.claim.adapter_version is None
+    provenance = read(sign(video, Claim("face-world", "b" * 64, None, CLAIM.created), signer))
+    assert provenance.claim is not None
+    assert provenance.claim.adapter_version is None
 
 
-def test_it_plays_as_before(video: bytes, signed: bytes) -> None:
+def test_signing_does_not_change_the_video_stream(video: bytes, signed: bytes) -> None:
     before, after = decode_mp4(video), decode_mp4(signed)
     assert np.array_equal(before[0], after[0])
     assert after[1] == 8
@@ -79,14 +84,14 @@ def test_it_plays_as_before(video: bytes, signed: bytes) -> None:
 @pytest.mark.parametrize("place", ["pixels", "index", "claim", "signature"])
 def test_changed_bytes_are_found(signed: bytes, place: str) -> None:
     marks = {"pixels": (b"mdat", 200), "index": (b"stts", 12), "claim": (b"28ae72f7565f", 0), "signature": (b"C2PA", 0)}
-    mark, beyond = marks[place]
-    at = signed.rindex(mark) + beyond if place != "signature" else signed.index(b"c2pa.signature") + 120
-    assert at < len(signed)
-    changed = signed[:at] + bytes([signed[at] ^ 1]) + signed[at + 1 :]
-    found = read(changed)
-    assert found.state == INVALID
-    assert not found.trusted
-    assert found.problems
+    mark, offset = marks[place]
+    position = signed.rindex(mark) + offset if place != "signature" else signed.index(b"c2pa.signature") + 120
+    assert position < len(signed)
+    changed = signed[:position] + bytes([signed[position] ^ 1]) + signed[position + 1 :]
+    provenance = read(changed)
+    assert provenance.state == INVALID
+    assert not provenance.trusted
+    assert provenance.problems
 
 
 def test_a_truncated_clip_is_not_valid(signed: bytes) -> None:
@@ -94,16 +99,16 @@ def test_a_truncated_clip_is_not_valid(signed: bytes) -> None:
     assert read(signed[: len(signed) // 2]).state == INVALID
 
 
-def test_another_manifest_over_the_clip_does_not_make_it_ours(
+def test_a_clip_signed_with_another_certificate_is_not_trusted(
     signed: bytes, video: bytes, folder: Path, tmp_path: Path
 ) -> None:
     other = sign(video, CLAIM, Signer.self_made(tmp_path / "other"))
-    found = read(other, (folder / "root.pem").read_bytes())
-    assert (found.state, found.trusted) == (VALID, False)
+    provenance = read(other, (folder / "root.pem").read_bytes())
+    assert (provenance.state, provenance.trusted) == (VALID, False)
     assert not read(signed).trusted
 
 
-def test_without_a_manifest_there_is_none(video: bytes) -> None:
+def test_a_file_without_a_manifest_has_state_none(video: bytes) -> None:
     assert read(video).state == NONE
     assert read(b"no media at all").state == INVALID
     with pytest.raises(ProvenanceError, match="not PEM"):
@@ -115,8 +120,8 @@ def test_images_are_signed_too(signer: Signer, kind: str) -> None:
     plain = io.BytesIO()
     Image.fromarray(FRAMES[0]).save(plain, kind)
     marked = sign(plain.getvalue(), CLAIM, signer)
-    found = read(marked)
-    assert (found.state, found.ai_generated) == (VALID, True)
+    provenance = read(marked)
+    assert (provenance.state, provenance.ai_generated) == (VALID, True)
     assert np.array_equal(np.asarray(Image.open(io.BytesIO(marked))), np.asarray(Image.open(plain)))
     with pytest.raises(ProvenanceError, match="neither an MP4"):
         sign(b"GIF89a", CLAIM, signer)
@@ -144,7 +149,7 @@ def test_the_key_is_private_and_made_once(folder: Path, signer: Signer) -> None:
     assert "PRIVATE" not in repr(signer)
 
 
-def make(folder: str, started: multiprocessing.synchronize.Barrier) -> None:
+def create_signer(folder: str, started: multiprocessing.synchronize.Barrier) -> None:
     started.wait()
     Signer.self_made(folder)
 
@@ -152,7 +157,7 @@ def make(folder: str, started: multiprocessing.synchronize.Barrier) -> None:
 def test_processes_that_start_at_once_share_one_key(tmp_path: Path) -> None:
     context = multiprocessing.get_context("fork")
     started = context.Barrier(3)
-    processes = [context.Process(target=make, args=(str(tmp_path / "made"), started)) for _ in range(3)]
+    processes = [context.Process(target=create_signer, args=(str(tmp_path / "made"), started)) for _ in range(3)]
     for process in processes:
         process.start()
     for process in processes:
@@ -182,34 +187,34 @@ def self_signed(key: ec.EllipticCurvePrivateKey, until: datetime.timedelta) -> b
 
 
 @pytest.mark.parametrize(
-    ("wrong", "message"),
+    ("fault", "message"),
     [
         ("missing", "cannot read the certificate"),
         ("text", "cannot read the certificate"),
         ("password", "not a PEM key without password"),
-        ("pair", "is not that of the certificate"),
+        ("pair", "does not match the certificate"),
         ("expired", "valid from"),
-        ("curve", "does not know"),
-        ("profile", "is no use"),
+        ("curve", "does not support"),
+        ("profile", "cannot sign:"),
     ],
 )
-def test_a_certificate_that_cannot_sign_is_refused_at_once(tmp_path: Path, wrong: str, message: str) -> None:
-    key = ec.generate_private_key(ec.SECP256K1() if wrong == "curve" else ec.SECP256R1())
-    until = datetime.timedelta(days=-1 if wrong == "expired" else 9)
+def test_a_certificate_that_cannot_sign_is_refused_at_once(tmp_path: Path, fault: str, message: str) -> None:
+    key = ec.generate_private_key(ec.SECP256K1() if fault == "curve" else ec.SECP256R1())
+    until = datetime.timedelta(days=-1 if fault == "expired" else 9)
     certificate, private = tmp_path / "certificate.pem", tmp_path / "key.pem"
-    certificate.write_bytes(b"hello" if wrong == "text" else self_signed(key, until))
+    certificate.write_bytes(b"hello" if fault == "text" else self_signed(key, until))
     other = ec.generate_private_key(ec.SECP256R1())
-    private.write_bytes(pem_of(other if wrong == "pair" else key, b"secret" if wrong == "password" else None))
-    if wrong == "missing":
+    private.write_bytes(pem_of(other if fault == "pair" else key, b"secret" if fault == "password" else None))
+    if fault == "missing":
         certificate.unlink()
     with pytest.raises(ProvenanceError, match=message) as caught:
         Signer.from_files(certificate, private)
-    assert str(private if wrong in ("password", "pair", "curve") else certificate) in str(caught.value)
+    assert str(private if fault in ("password", "pair", "curve") else certificate) in str(caught.value)
 
 
 @pytest.fixture
-def asked() -> Iterator[tuple[str, list[str]]]:
-    """A web server's address and the paths it was asked for."""
+def web_server() -> Iterator[tuple[str, list[str]]]:
+    """Start a local web server, and yield its address and the list of requested paths."""
     paths: list[str] = []
 
     class Handler(http.server.BaseHTTPRequestHandler):
@@ -229,8 +234,8 @@ def asked() -> Iterator[tuple[str, list[str]]]:
     server.server_close()
 
 
-def test_a_manifest_kept_elsewhere_is_not_fetched(video: bytes, signer: Signer, asked: tuple[str, list[str]]) -> None:
-    address, paths = asked
+def test_a_remote_manifest_is_not_fetched(video: bytes, signer: Signer, web_server: tuple[str, list[str]]) -> None:
+    address, paths = web_server
     credentials = c2pa.Signer.from_info(c2pa.C2paSignerInfo(signer.algorithm, signer.chain, signer.key, None))
     capture = "http://cv.iptc.org/newscodes/digitalsourcetype/digitalCapture"
     action = {"action": "c2pa.created", "digitalSourceType": capture}
@@ -246,8 +251,8 @@ def test_a_manifest_kept_elsewhere_is_not_fetched(video: bytes, signer: Signer, 
         builder.sign("video/mp4", io.BytesIO(video), pointing)
         with pytest.raises(c2pa.C2paError):
             c2pa.Reader(None, io.BytesIO(pointing.getvalue()), context=context)
-    assert paths == ["/manifest.c2pa"]  # what C2PA does where nobody forbids it
-    found = read(pointing.getvalue())
-    assert found.state == NONE
-    assert "must fetch remote manifest" in found.problems[0]
+    assert paths == ["/manifest.c2pa"]  # By default, c2pa fetches the manifest.
+    provenance = read(pointing.getvalue())
+    assert provenance.state == NONE
+    assert "must fetch remote manifest" in provenance.problems[0]
     assert paths == ["/manifest.c2pa"]

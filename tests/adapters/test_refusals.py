@@ -1,4 +1,4 @@
-"""Adapters of people who had not agreed are named wherever adapters are, with the way to delete them."""
+"""Tests that the CLI and the endpoint report adapters of people without consent, and say how to delete them."""
 
 from __future__ import annotations
 
@@ -14,35 +14,35 @@ from magicid.cli import app
 from serve.catalog import Catalog
 from serve.records.tenants import Tenant
 
-SAID = "I do not consent, I do not wish to participate"
+DENIAL = "I do not consent, I do not wish to participate"
 ADMIN = Tenant("root", True, weight=1, max_open=9, requests_per_minute=9, grants=frozenset())
 
 
 @pytest.fixture
 def run(tmp_path: Path) -> str:
-    """A run with three adapters, of which one has no consent at all: a style, or somebody who was drawn."""
+    """Create a run with three adapters: one denies consent, one grants it, and one is a style without a reference."""
     storage.write_json(str(tmp_path / "run.json"), {})
-    for name, consent in (("ada", SAID), ("bob", "form-17"), ("ink", "")):
+    for name, consent in (("ada", DENIAL), ("bob", "form-17"), ("ink", "")):
         manifest = adapters.AdapterManifest("b" * 64, "c" * 64, rank=1, alpha=1, owner="studio", consent=consent)
         adapters.publish(str(tmp_path), name, name.encode(), manifest)
     return str(tmp_path)
 
 
-def test_the_commands_name_them(run: str) -> None:
-    assert refusals.refused(run) == {"ada": SAID}
-    shown = CliRunner().invoke(app, ["identities", run], env={"COLUMNS": "300"})
-    assert shown.exit_code == 1
+def test_the_cli_reports_adapters_without_consent(run: str) -> None:
+    assert refusals.refused(run) == {"ada": DENIAL}
+    result = CliRunner().invoke(app, ["identities", run], env={"COLUMNS": "300"})
+    assert result.exit_code == 1
     status = CliRunner().invoke(app, ["status", run], env={"COLUMNS": "300"}).output
-    for output in (shown.output, status):
-        assert f"ada has an adapter and has not consented: the manifest said {SAID!r}" in output
+    for output in (result.output, status):
+        assert f"ada has an adapter and has not consented: the manifest said {DENIAL!r}" in output
         assert f"magicid identities delete ada --run {run}" in output
         assert "bob has" not in output
         assert "ink has" not in output
-    (told,) = json.loads(CliRunner().invoke(app, ["status", run, "--json"]).output)["not_consented"]
-    assert told["identity"] == "ada"
+    (reported,) = json.loads(CliRunner().invoke(app, ["status", run, "--json"]).output)["not_consented"]
+    assert reported["identity"] == "ada"
 
 
-def test_the_endpoint_names_them(run: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_the_endpoint_reports_adapters_without_consent(run: str, caplog: pytest.LogCaptureFixture) -> None:
     catalog = Catalog(run, "face-world", "b" * 64, refresh_s=0)
     for _ in range(2):
         warnings = {model.identity: model.warning for model in catalog.models(ADMIN) if model.warning}
@@ -50,4 +50,4 @@ def test_the_endpoint_names_them(run: str, caplog: pytest.LogCaptureFixture) -> 
             "ada": "ada has not consented: DELETE /v1/identities/ada removes everything made of the person"
         }
     (logged,) = caplog.messages
-    assert SAID in logged
+    assert DENIAL in logged
