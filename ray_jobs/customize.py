@@ -12,18 +12,21 @@ from __future__ import annotations
 import os
 import signal
 import sys
+import threading
 import time
 import traceback
 import uuid
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
+from contextlib import contextmanager
+from typing import Any
 
 import ray
 import typer
 from rich.console import Console
 from rich.text import Text
 
-from magicid import recipe, storage
+from magicid import api, recipe, storage
 from magicid.backbones import base_sha256
 from magicid.backbones.prompt_length import prompt_length
 from magicid.clips import prompts
@@ -33,6 +36,7 @@ from magicid.models.locations import is_remote, model_locations, require, resolv
 from magicid.people.manifests import ManifestRow
 from magicid.planning import plan
 from magicid.recipe import Recipe
+from magicid.runs import ledger
 from magicid.runs.attempts import Attempts
 from magicid.runs.directory import Run
 from magicid.runs.lease import Lease
@@ -51,13 +55,37 @@ from ray_jobs.monitoring.summary import summarise, write_report
 from ray_jobs.monitoring.tracing import Traces, provider
 from ray_jobs.waves import wave_size, waves_at_once
 
-LOOK_S = 5.0  # how often the driver looks after its waves
+_POLL_S = 5.0  # how often the driver checks its waves
+_NONE_PUBLISHED, _ERROR, _INTERRUPTED, _SOME_FAILED = 1, 2, 3, 4  # exit codes
+_NAMED_FAILURES = 5
+
+
+def train(identities: str, out: str, recipe_name: str, overrides: dict[str, Any]) -> api.TrainResult:
+    """Connect to Ray and run the whole job. `magicid.api.train` documents the arguments and errors."""
+    run = Run(run_location(out))
+    check_list(identities)
+    settings, explicit = run.recipe_for(recipe_name, overrides), recipe.explicit_keys(recipe_name, overrides)
+    with _keeping_sigterm_handler():
+        connect(settings)
+    try:
+        return customize(settings, identities, out, explicit=explicit)
+    except ray.exceptions.RayError as error:
+        raise MagicIDError(cause(error), "run the same command again to resume") from error
+
+
+@contextmanager
+def _keeping_sigterm_handler() -> Iterator[None]:
+    """Restore the caller's SIGTERM handler, which `ray.init` replaces."""
+    handler = signal.getsignal(signal.SIGTERM)
+    yield
+    if handler is not None and threading.current_thread() is threading.main_thread():
+        signal.signal(signal.SIGTERM, handler)
 
 
 def customize(
     settings: Recipe, people: str, out: str, console: Console | None = None, explicit: Collection[str] = ()
-) -> int:
-    """Run the whole job on the connected Ray cluster, and return the number of adapters published.
+) -> api.TrainResult:
+    """Run the whole job on the connected Ray cluster.
 
     Args:
         explicit: dotted recipe keys that the user set, which are not changed to fit the GPU.
@@ -84,7 +112,7 @@ def customize(
             lease.release()
 
 
-def _drive(settings: Recipe, run: Run, people: str, display: Display, lease: Lease) -> int:
+def _drive(settings: Recipe, run: Run, people: str, display: Display, lease: Lease) -> api.TrainResult:
     name, book = uuid.uuid4().hex[:12], Ledger(run, lease.fence, may_write=lease.check)
     accounts = Accounts(settings, run, book, display, FleetMetrics(), Traces(run.location, provider()))
     try:
@@ -103,7 +131,20 @@ def _drive(settings: Recipe, run: Run, people: str, display: Display, lease: Lea
     report = write_report(accounts)
     Attempts(run, name, 0).forget()
     storage.remove(run.path("ray_train"))
-    return summarise(accounts, people, report)
+    summarise(accounts, people, report)
+    return _result(accounts)
+
+
+def _result(accounts: Accounts) -> api.TrainResult:
+    records = accounts.ledger.records.values()
+    adapters = {
+        record.identity_id: accounts.run.path("adapters", record.identity_id, record.adapter or "")
+        for record in records
+        if record.state == ledger.DONE
+    }
+    failed = {row.name: row.problem for row in accounts.rejected if row.kind == "identity"}  # rows without a record too
+    failed |= {record.identity_id: record.problem for record in records if record.state == ledger.FAILED}
+    return api.TrainResult(adapters, failed)
 
 
 def customize_everybody(job: Job) -> None:
@@ -123,7 +164,7 @@ def customize_everybody(job: Job) -> None:
             waves[threads.submit(method.customize, job, rows)] = rows
         if not waves:
             return
-        over, _ = wait(waves, min(LOOK_S, fleet.manifest_s), FIRST_COMPLETED)
+        over, _ = wait(waves, min(_POLL_S, fleet.manifest_s), FIRST_COMPLETED)
         for wave in over:
             arrivals.give_back(waves.pop(wave))
             wave.result()
@@ -147,34 +188,36 @@ app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
 def main(
     context: typer.Context,
     identities: str = typer.Option(
-        ..., help="folder of folders, or a JSONL, CSV or Parquet manifest, on any fsspec URL"
+        ..., help="A manifest, or a folder with one folder of photos per person, as a path or an fsspec URL."
     ),
-    out: str = typer.Option(..., help="run directory, on any fsspec URL; the same one resumes"),
-    recipe_name: str = typer.Option("face-world", "--recipe", help="a shipped recipe or a .toml file"),
+    out: str = typer.Option(..., help="The run directory, as a path or an fsspec URL. An existing run is resumed."),
+    recipe_name: str = typer.Option("face-world", "--recipe", help="The name of a shipped recipe, or a .toml file."),
+    strict: bool = typer.Option(False, "--strict", help="Exit with code 4 if any identity failed or was rejected."),
 ) -> None:
-    """Customise every identity. Any recipe key can follow as --section.key=value."""
-    console, code = Console(), 2
+    """Train one LoRA adapter per identity, on this machine or on the Ray cluster that runs this command.
+
+    Repeat the command to resume. Override any recipe key with --section.key=value.
+    """
+    console, code = Console(), _ERROR
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # `ray job stop` sends it
     try:
-        run = Run(run_location(out))
-        check_list(identities)
-        overrides = recipe.parse_overrides(context.args)
-        settings, explicit = run.recipe_for(recipe_name, overrides), recipe.explicit_keys(recipe_name, overrides)
-        connect(settings)
-        signal.signal(signal.SIGTERM, signal.default_int_handler)  # `ray job stop`
-        code = 0 if customize(settings, identities, out, console, explicit) else 1
+        result = api.train(identities, out, recipe=recipe_name, overrides=recipe.parse_overrides(context.args))
     except MagicIDError as error:
         console.print(Text(f"error {error}", style="red"), soft_wrap=True)
     except KeyboardInterrupt:
-        console.print(Text("stopped; run the same command again to go on", style="yellow"))
-        code = 3
-    except ray.exceptions.RayError as error:
-        console.print(Text(f"error {cause(error)} — run the same command again to go on", style="red"), soft_wrap=True)
+        console.print(Text("stopped; run the same command again to resume", style="yellow"))
+        code = _INTERRUPTED
     except Exception:
         traceback.print_exc()
-    if code > 1:  # Python would wait for the threads of waves that are under way
-        sys.stdout.flush()
-        os._exit(code)
-    sys.exit(code)
+    else:
+        if strict and result.adapters and result.failed:
+            names = ", ".join(list(result.failed)[:_NAMED_FAILURES])
+            problem = f"--strict: {len(result.failed)} failed or were rejected, including {names}"
+            console.print(Text(f"error {problem} — see the reasons above", style="red"), soft_wrap=True)
+            sys.exit(_SOME_FAILED)
+        sys.exit(0 if result.adapters else _NONE_PUBLISHED)
+    sys.stdout.flush()
+    os._exit(code)  # a normal exit would wait for the threads of running waves
 
 
 if __name__ == "__main__":

@@ -9,7 +9,7 @@ import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from magicid.planning import fitting
-from magicid.planning.detection import Gpu, check_generation, local_gpus
+from magicid.planning.detection import Gpu, local_gpus, usable_gib
 from magicid.planning.sizes import sizes
 from magicid.recipe import Memory, Recipe
 from magicid.runs.directory import Run
@@ -49,11 +49,9 @@ def fit_to_cluster(
         gpus = ray.get(_probe.options(num_gpus=0.01).remote())  # the request makes an autoscaler add a node
     else:
         gpus = []
-    for gpu in gpus:
-        check_generation(recipe, gpu)
+    gpu_gib = usable_gib(recipe, gpus)
     if not requests_gpus:
         return recipe, recipe
-    gpu_gib = recipe.memory.gpu_gib or min((gpu.gib for gpu in gpus), default=0.0)
     if not gpu_gib:
         report("The GPU's memory is unknown, so no memory-saving setting was chosen. Set --memory.gpu_gib to give it.")
         return recipe, recipe

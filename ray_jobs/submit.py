@@ -21,17 +21,19 @@ import shlex
 import sys
 import urllib.request
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from typing import Any
 from urllib.parse import urlsplit
 
 import tenacity
 import typer
 from ray.exceptions import AuthenticationError
-from ray.job_submission import JobDetails, JobStatus, JobSubmissionClient
+from ray.job_submission import JobDetails, JobSubmissionClient
 from rich.console import Console
 from rich.text import Text
 
-from magicid import recipe, storage
+from magicid import api, recipe, storage
 from magicid.errors import BackboneError, MagicIDError, StorageError, cause
 from magicid.models.locations import is_remote, model_folders
 from magicid.operations.status import GO_ON
@@ -45,7 +47,8 @@ _PATIENCE_S = 300  # a head's parts start one after the other: until its agent i
 _RACES = 5
 _SAID_ROWS, _SAID_NAMES = 20, 5  # of a list that is sent
 _LOOPBACK = "localhost,127.0.0.1,::1"
-_ENDS = (0, 1, 2)  # exit codes of a job that ended by itself and has said why
+SOME_FAILED = 4  # exit code of a strict job in which an identity failed
+_ENDS = (0, 1, 2, SOME_FAILED)  # exit codes of a job that ended by itself and has said why
 
 Say = Callable[[str], None]
 
@@ -117,7 +120,7 @@ def _jobs_of_run(client: JobSubmissionClient, first_id: str) -> dict[int, JobDet
     return {int(found[1] or 1): job for job in jobs if (found := numbered.fullmatch(job.submission_id or ""))}
 
 
-async def follow(client: JobSubmissionClient, name: str, write: Say) -> JobDetails:
+async def follow(client: JobSubmissionClient, name: str, write: Callable[[str], object]) -> JobDetails:
     """Write the job's log until the job ends, and return its final details."""
     async for lines in client.tail_job_logs(name):
         write(lines)
@@ -214,6 +217,62 @@ def _send(people: str, run: str, limits: Identities, say: Say) -> str:
     return sent.location
 
 
+def submit_run(
+    identities: str, out: str, recipe_name: str, overrides: dict[str, Any], *,
+    address: str | None, working_dir: str | None, wait: bool, strict: bool, log: Callable[[str], object],
+) -> api.Submission:  # fmt: skip
+    """Check, upload and submit a run, and follow its job. `magicid.api.submit` documents the arguments and errors."""
+
+    def report(line: str) -> None:
+        log(f"{line}\n")
+
+    if recipe_name in recipe.shipped():
+        settings = recipe.load(recipe_name, overrides)  # so that a wrong key fails here and not in the job
+        if working_dir:
+            check_models(settings)
+    else:  # The file is on the cluster. Photos are uploaded only with consent, unless an override says otherwise.
+        limits = {key: value for key, value in overrides.items() if key.startswith("identities.")}
+        settings = recipe.load("hunyuan-480p", limits)
+    run = location(out)
+    if not wait or "://" not in run:  # A caller who waits sees the error in the job's log, even without bucket access.
+        check_recipe(run, recipe_name, overrides)
+    client = connect(address)
+    if "://" not in identities and not os.path.isabs(identities):
+        identities = _send(identities, run, settings.identities, report)
+    options = [*(["--strict"] if strict else []), *recipe.format_overrides(overrides)]
+    job_id = submit(client, submission_id(run), entrypoint(recipe_name, identities, run, options), working_dir, report)
+
+    ray_job = f"{_PREFERRED}={storage.public_name(address)} ray job" if address else "ray job"
+    if not wait:
+        report(
+            f"follow it with `{ray_job} logs {job_id} --follow`, or `magicid status {storage.public_name(run)} --watch`"
+        )
+        return api.Submission(job_id, "unfinished")
+    continues = f"{job_id} continues; the same command follows it again, `{ray_job} stop {job_id}` ends it"
+    try:
+        with ThreadPoolExecutor(1) if _in_event_loop() else nullcontext() as thread:
+            following = follow(client, job_id, log)
+            ended = thread.submit(asyncio.run, following).result() if thread else asyncio.run(following)
+    except KeyboardInterrupt:
+        report(continues)
+        raise
+    except (RuntimeError, OSError) as error:
+        report(f"the connection is lost ({cause(error)}): {continues}")
+        return api.Submission(job_id, "unfinished")
+    state = ended.status.value.lower()
+    report(f"{job_id} {state}" + ("" if ended.driver_exit_code in _ENDS else f": {GO_ON}"))
+    return api.Submission(job_id, state, ended.driver_exit_code)
+
+
+def _in_event_loop() -> bool:
+    """Return whether this thread runs an event loop, as in a notebook, where `asyncio.run` cannot be called."""
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
+
+
 app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
 
 
@@ -221,55 +280,38 @@ app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
 def main(
     context: typer.Context,
     identities: str = typer.Option(
-        ..., help="list or folder of people: relative, it is sent from here; a URL or absolute path is the cluster's"
+        ...,
+        help="A manifest or folder of people. A relative path is uploaded from this machine; an absolute path or URL "
+        "is read on the cluster.",
     ),
-    out: str = typer.Option(..., help="run directory, on a URL or an absolute path that all nodes share"),
-    recipe_name: str = typer.Option("face-world", "--recipe", help="a shipped recipe or a .toml file of the cluster"),
-    address: str | None = typer.Option(None, help="the cluster's dashboard; without it RAY_ADDRESS"),
-    working_dir: str | None = typer.Option(None, help="code to send along to nodes that have only its packages: `.`"),
-    wait: bool = typer.Option(True, help="follow the job to its end; its exit code tells"),
+    out: str = typer.Option(..., help="The run directory, as a URL or an absolute path that all nodes share."),
+    recipe_name: str = typer.Option(
+        "face-world", "--recipe", help="The name of a shipped recipe, or a .toml file on the cluster."
+    ),
+    address: str | None = typer.Option(None, help="The URL of the cluster's dashboard. The default is RAY_ADDRESS."),
+    working_dir: str | None = typer.Option(
+        None, help="A checkout to upload, such as `.`, for nodes that have magicid's dependencies but not magicid."
+    ),
+    wait: bool = typer.Option(True, help="Follow the job's log until it ends, and exit with its result."),
+    strict: bool = typer.Option(False, "--strict", help="Exit with code 4 if any identity failed or was rejected."),
 ) -> None:
-    """Submit a run, or follow the one that is under way. Any recipe key can follow as --section.key=value."""
-    console = Console(highlight=False)
+    """Submit a run to a Ray cluster, or follow the run's job if one is running.
 
-    def say(text: str) -> None:
-        console.print(Text(text), soft_wrap=True)
-
+    Repeat the command to resume. Override any recipe key with --section.key=value.
+    """
     try:
-        overrides = recipe.parse_overrides(context.args)
-        if recipe_name in recipe.shipped():
-            settings = recipe.load(recipe_name, overrides)  # told here, not by a job
-            if working_dir:
-                check_models(settings)
-        else:  # its file is the cluster's: unless the command says so, nobody is sent unasked
-            told = {key: value for key, value in overrides.items() if key.startswith("identities.")}
-            settings = recipe.load("hunyuan-480p", told)
-        place = location(out)
-        if (
-            not wait or "://" not in place
-        ):  # who waits reads it in the job's log, where the storage is sure to be reached
-            check_recipe(place, recipe_name, overrides)
-        client = connect(address)
-        if "://" not in identities and not os.path.isabs(identities):
-            identities = _send(identities, place, settings.identities, say)
-        command = entrypoint(recipe_name, identities, place, context.args)
-        name = submit(client, submission_id(place), command, working_dir, say)
+        job = api.submit(
+            identities, out, recipe=recipe_name, overrides=recipe.parse_overrides(context.args),
+            address=address, working_dir=working_dir, wait=wait, strict=strict,
+        )  # fmt: skip
     except MagicIDError as error:
-        console.print(Text(f"error {error}", style="red"), soft_wrap=True)
+        Console(highlight=False).print(Text(f"error {error}", style="red"), soft_wrap=True)
         sys.exit(ERROR)
-    there = f"{_PREFERRED}={storage.public_name(address)} " if address else ""
-    if not wait:
-        look = f"magicid status {storage.public_name(place)} --watch"
-        say(f"follow it with `{there}ray job logs {name} --follow`, or `{look}`")
-        return
-    try:
-        ended = asyncio.run(follow(client, name, lambda text: print(text, end="", flush=True)))
-    except (KeyboardInterrupt, RuntimeError, OSError) as error:
-        lost = "" if isinstance(error, KeyboardInterrupt) else f"the connection is lost ({cause(error)}): "
-        say(f"{lost}{name} goes on; the same command follows it again, `{there}ray job stop {name}` ends it")
+    except KeyboardInterrupt:
         sys.exit(LEFT)
-    say(f"{name} {ended.status.value.lower()}" + ("" if ended.driver_exit_code in _ENDS else f": {GO_ON}"))
-    sys.exit(0 if ended.status == JobStatus.SUCCEEDED else NOT_DONE)
+    if job.state == "unfinished":
+        sys.exit(LEFT if wait else 0)
+    sys.exit(0 if job.state == "succeeded" else SOME_FAILED if job.exit_code == SOME_FAILED else NOT_DONE)
 
 
 if __name__ == "__main__":

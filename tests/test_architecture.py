@@ -16,7 +16,7 @@ ORDER = {
     "magicid": """
         moved extras ids storage_errors errors storage schema markdown terminal devices
         video_models recipe recipes out_of_memory models runs backbones rewards clips training world
-        people adapters evaluation planning operations study report laboratory cli
+        people adapters evaluation planning operations study report laboratory api cli
     """,
     "ray_jobs": """
         ray_data process_limits ray_start cluster gpus people clips short_tasks monitoring training

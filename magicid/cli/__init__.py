@@ -43,6 +43,7 @@ from magicid.cli import (
     captions,
     consent,
     evaluation,
+    generate,
     identities,
     models,
     plan,
@@ -76,6 +77,7 @@ def options(
 
 recipes.register(app)
 programs.register(app)
+generate.register(app)
 plan.register(app)
 runs.register(app)
 app.add_typer(adapters.app, name="adapters")

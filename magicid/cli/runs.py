@@ -42,16 +42,21 @@ def status(
     one went silent. Interrupted are the people who were under way when it went. Time left is at this driver's own pace.
     Device-seconds are those of GPUs, or of workers where there are none; clips that people share are nobody's.
     """
+    from dataclasses import replace
     from functools import partial
 
     from rich.console import Console
 
+    from magicid import api
     from magicid.adapters import refusals
     from magicid.operations import status as numbers
     from magicid.operations import status_view
-    from magicid.runs.directory import Run
 
-    read = partial(numbers.read, Run(run), not_consented=refusals.refused(run))  # once: it takes a while
+    not_consented = refusals.refused(run)  # read once, because it is too slow for every refresh of --watch
+
+    def read() -> Status:
+        return replace(api.status(run, check_consent=False), not_consented=not_consented)
+
     if as_json:
         typer.echo(json.dumps(numbers.to_json(read()), indent=2))
         return

@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 import os
 import subprocess
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from magicid.errors import MagicIDError
@@ -41,6 +42,17 @@ def local_gpus() -> list[Gpu]:
         ]
     except (OSError, ValueError, subprocess.SubprocessError):
         return []
+
+
+def usable_gib(recipe: Recipe, gpus: Sequence[Gpu], *, trains: bool = True) -> float:
+    """Return the GPU memory to plan for: `memory.gpu_gib`, or else the smallest GPU's, or 0 if neither is known.
+
+    Raises:
+        MagicIDError: a GPU is too old for the recipe; see `check_generation`.
+    """
+    for gpu in gpus:
+        check_generation(recipe, gpu, trains=trains)
+    return recipe.memory.gpu_gib or min((gpu.gib for gpu in gpus), default=0.0)
 
 
 def check_generation(recipe: Recipe, gpu: Gpu, *, trains: bool = True) -> None:

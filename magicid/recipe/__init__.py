@@ -11,7 +11,7 @@ from magicid.recipe.cluster import Fleet, Pool, Resources
 from magicid.recipe.evaluation import Evaluation
 from magicid.recipe.memory import Memory
 from magicid.recipe.people import Identities
-from magicid.recipe.reading import explicit_keys, from_toml, load, parse_overrides, shipped
+from magicid.recipe.reading import explicit_keys, format_overrides, from_toml, load, parse_overrides, shipped
 from magicid.recipe.section import Section
 from magicid.recipe.training import Hpo, Lora, Sft, Trainer, Training
 from magicid.recipe.video import ATTENTION, SAVINGS, Backbone, Sampling
@@ -20,6 +20,6 @@ from magicid.recipe.whole import IDENTITY_SECTIONS, NO_CONTENT, Recipe, S, known
 __all__ = [
     "ATTENTION", "IDENTITY_SECTIONS", "NO_CONTENT", "SAVINGS", "Backbone", "Evaluation", "Fleet", "Hpo",
     "Identities", "Lora", "Memory", "Pool", "Prompts", "Recipe", "RecipeError", "Repository", "Resources", "Rewards",
-    "S", "Sampling", "Section", "Selection", "Sft", "Trainer", "Training", "explicit_keys", "from_toml",
-    "known_keys", "load", "parse_overrides", "parse_value", "shipped",
+    "S", "Sampling", "Section", "Selection", "Sft", "Trainer", "Training", "explicit_keys", "format_overrides",
+    "from_toml", "known_keys", "load", "parse_overrides", "parse_value", "shipped",
 ]  # fmt: skip

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import difflib
+import json
 import tomllib
 from collections.abc import Iterator
 from importlib import resources
@@ -32,6 +33,21 @@ def parse_overrides(arguments: list[str]) -> dict[str, Any]:
             raise RecipeError(f"cannot read the argument {argument!r}", "recipe keys are given as --section.key=value")
         overrides[key] = parse_value(text)
     return overrides
+
+
+def format_overrides(overrides: dict[str, Any]) -> list[str]:
+    """Return overrides as the command-line arguments that `parse_overrides` reads."""
+    return [
+        f"--{key}={value if isinstance(value, str) and parse_value(value) == value else _toml(value)}"
+        for key, value in overrides.items()
+    ]
+
+
+def _toml(value: Any) -> str:
+    """Return a value as inline TOML, which equals JSON except for tables."""
+    if isinstance(value, dict):
+        return "{" + ", ".join(f"{_toml(key)} = {_toml(item)}" for key, item in value.items()) + "}"
+    return json.dumps(value, ensure_ascii=False, default=str)
 
 
 def load(name_or_path: str | Path, overrides: dict[str, Any] | None = None) -> Recipe:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 from collections import Counter
 from pathlib import Path
 
@@ -12,6 +13,7 @@ from magicid import adapters, storage
 from magicid.evaluation import results
 from magicid.runs.directory import Run
 from magicid.schema import MetricRow, Rejected, ScoredClip
+from tests.api_examples import example
 from tests.head.conftest import SMALL
 from tests.head.shell import sh
 from tests.ray_jobs import job
@@ -101,6 +103,11 @@ def test_every_file_is_declared_and_deleting_a_person_leaves_only_the_other(fini
 def test_a_second_start_on_this_machine_alone_changes_nothing(finished: Path, home: Path, head: dict[str, str]) -> None:
     before, adapter = job.clips(finished), job.adapter_sha256(finished, "ada")
     here = {name: value for name, value in head.items() if name not in ("RAY_ADDRESS", "RAY_AUTH_MODE")}
-    sh(f"magicid run --identities people/demo.jsonl --out runs/submitted {SMALL}", home, here)
+    command = f"magicid run --identities people/demo.jsonl --out runs/submitted --strict {SMALL}"
+    assert sh(f"{command}; echo exit code $?", home, here).endswith("exit code 4\n")  # the manifest has bad rows
+    script = example("train").replace("runs/demo", "runs/submitted")
+    output = sh(f"python -c {shlex.quote(script)}", home, here)
+    assert f"\n{finished}/adapters/ada/{adapter[:12]}\n" in output
+    assert "\nempty failed: " in output
     assert job.clips(finished) == before
     assert job.adapter_sha256(finished, "ada") == adapter

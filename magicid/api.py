@@ -1,0 +1,156 @@
+"""magicid's Python API: train adapters, submit a run to a cluster, read its status and generate a video.
+
+The commands `magicid run`, `submit`, `status` and `generate` call these functions. Each function imports Ray or torch
+only when it needs them. docs/python-api.md has an example of each.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, Literal
+
+if TYPE_CHECKING:
+    from magicid.operations.status import Status
+
+__all__ = ["Submission", "TrainResult", "generate", "status", "submit", "train"]
+
+Location = str | os.PathLike[str]
+"""A local path or an fsspec URL."""
+
+
+@dataclass(frozen=True)
+class TrainResult:
+    """The outcome of `train`.
+
+    Attributes:
+        adapters: the folder of each finished identity's adapter, by identity id.
+        failed: the reason for each identity or manifest row that failed or was rejected, by its id or name.
+    """
+
+    adapters: Mapping[str, str]
+    failed: Mapping[str, str]
+
+
+@dataclass(frozen=True)
+class Submission:
+    """The outcome of `submit`.
+
+    Attributes:
+        job_id: Ray's submission id, as `ray job logs` and `ray job stop` take it.
+        state: `unfinished` if the call did not wait or lost its connection, and otherwise how the job ended.
+        exit_code: the exit code of the job's driver, as for `magicid run`; None if it is not known.
+    """
+
+    job_id: str
+    state: Literal["unfinished", "succeeded", "failed", "stopped"]
+    exit_code: int | None = None
+
+
+def train(
+    identities: Location, out: Location, *, recipe: Location = "face-world", overrides: Mapping[str, Any] | None = None
+) -> TrainResult:
+    """Train one adapter per identity, and block until all are finished. The same call resumes an interrupted run.
+
+    This process becomes the Ray driver. It uses the cluster that it is connected to or runs on, and otherwise starts
+    Ray on this machine. Progress is printed to standard output. An identity that fails does not stop the others.
+
+    Args:
+        identities: a manifest, or a folder with one folder of photos per person.
+        out: the run directory.
+        recipe: the name of a shipped recipe, or a TOML file.
+        overrides: recipe values by dotted key, such as `{"hpo.steps": 50}`.
+
+    Raises:
+        MagicIDError: the run cannot start or continue, or no identity of the manifest can be used.
+    """
+    job = import_module("ray_jobs.customize")  # by name, because the library itself does not depend on Ray
+    result: TrainResult = job.train(os.fspath(identities), os.fspath(out), os.fspath(recipe), dict(overrides or {}))
+    return result
+
+
+def submit(
+    identities: Location,
+    out: Location,
+    *,
+    recipe: Location = "face-world",
+    overrides: Mapping[str, Any] | None = None,
+    address: str | None = None,
+    working_dir: str | None = None,
+    wait: bool = True,
+    strict: bool = False,
+    log: Callable[[str], object] = lambda text: print(text, end="", flush=True),
+) -> Submission:
+    """Submit a run as a Ray job, or attach to the run's job if one is pending or running.
+
+    Args:
+        identities: a manifest or folder. A relative path is uploaded from this machine with its photos; an absolute
+            path or URL must be readable on the cluster.
+        out: the run directory, as a URL or an absolute path that all nodes share.
+        recipe: the name of a shipped recipe, or a TOML file on the cluster.
+        overrides: recipe values by dotted key.
+        address: the URL of the cluster's dashboard. None uses RAY_ADDRESS.
+        working_dir: a checkout to upload, for nodes that have magicid's dependencies but not magicid.
+        wait: whether to follow the job's log until it ends.
+        strict: whether the job fails, with exit code 4, if any identity failed.
+        log: receives messages and the job's log, with their line breaks.
+
+    Raises:
+        MagicIDError: the job could not be submitted. A job that fails is reported in the result instead.
+    """
+    result: Submission = import_module("ray_jobs.submit").submit_run(
+        os.fspath(identities), os.fspath(out), os.fspath(recipe), dict(overrides or {}),
+        address=address, working_dir=working_dir, wait=wait, strict=strict, log=log,
+    )  # fmt: skip
+    return result
+
+
+def status(run: Location, *, check_consent: bool = True) -> Status:
+    """Read a run's state from its directory. No cluster is needed.
+
+    Args:
+        check_consent: whether to fill `Status.not_consented`, which reads the manifest of every adapter.
+
+    Raises:
+        StorageError: no run has started there, or it cannot be read.
+    """
+    from magicid.adapters import refusals
+    from magicid.operations.status import read
+    from magicid.runs.directory import Run
+
+    location = os.fspath(run)
+    return read(Run(location), not_consented=refusals.refused(location) if check_consent else None)
+
+
+def generate(
+    run: Location,
+    identity: str,
+    prompt: str,
+    out: Location,
+    *,
+    seed: int = 0,
+    overrides: Mapping[str, Any] | None = None,
+    device: str = "auto",
+) -> str:
+    """Generate one video of a person in this process, write it to `out` as MP4, and return that location.
+
+    Every call loads the video model, so use the endpoint for many videos.
+
+    Args:
+        run: the run directory. Its stored recipe gives the model and the sampling settings.
+        identity: `ID` for the newest adapter, `ID@VERSION` or `ID@ALIAS`.
+        overrides: recipe values by dotted key, such as `{"sampling.steps": 20}`, or `backbone.path` if the model is in
+            another folder on this machine.
+        device: a torch device. `auto` uses a GPU if there is one.
+
+    Raises:
+        AdapterError: the adapter does not exist, is damaged, or belongs to another base model.
+        IdentityError: the person withdrew consent or was deleted.
+        MagicIDError: the model cannot be loaded or does not fit the GPU, or `out` cannot be written.
+    """
+    from magicid.operations.video import generate_video
+
+    generate_video(os.fspath(run), identity, prompt, os.fspath(out), seed, dict(overrides or {}), device)
+    return os.fspath(out)

@@ -1,0 +1,35 @@
+"""`magicid generate`: one video from a published adapter, without starting the endpoint."""
+
+from __future__ import annotations
+
+import typer
+
+from magicid import api
+from magicid.cli.options import RUN
+from magicid.terminal import OVERRIDES, exits_on_error
+
+
+def register(app: typer.Typer) -> None:
+    """Add the command."""
+    app.command(context_settings=OVERRIDES)(generate)
+
+
+@exits_on_error
+def generate(
+    context: typer.Context,
+    run: str = RUN,
+    identity: str = typer.Argument(..., metavar="ID", help="The person's id, ID@VERSION or ID@ALIAS."),
+    prompt: str = typer.Argument(..., help="What the video should show."),
+    out: str = typer.Option(..., help="The MP4 file to write, as a path or an fsspec URL."),
+    seed: int = typer.Option(0, help="Seed of the noise. The same seed gives the same video."),
+    device: str = typer.Option("auto", help="A torch device, such as cpu or cuda. `auto` uses a GPU if there is one."),
+) -> None:
+    """Generate one video of a person on this machine.
+
+    The run's recipe gives the model and the sampling settings. Override a key with --section.key=value.
+    """
+    from magicid import recipe, storage
+
+    overrides = recipe.parse_overrides(context.args)
+    location = api.generate(run, identity, prompt, out, seed=seed, overrides=overrides, device=device)
+    typer.echo(storage.public_name(location))

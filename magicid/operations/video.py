@@ -1,0 +1,81 @@
+"""Generates one video from a published adapter in this process, without Ray or the endpoint."""
+
+from __future__ import annotations
+
+import logging
+import posixpath
+import tempfile
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any
+
+from magicid import adapters, storage
+from magicid.adapters import provenance, refusals
+from magicid.backbones import base_sha256, load_backbone
+from magicid.clips.mp4 import encode_mp4
+from magicid.devices import device_name
+from magicid.errors import MagicIDError
+from magicid.out_of_memory import explained
+from magicid.planning import fitting
+from magicid.planning.detection import local_gpus, usable_gib
+from magicid.planning.memory import Replica
+from magicid.planning.sizes import sizes
+from magicid.recipe import Recipe
+from magicid.runs.directory import Run, identity_uri
+
+if TYPE_CHECKING:
+    from magicid.backbones.pipeline import PipelineBackbone
+    from magicid.clips.steering import Steering
+
+_log = logging.getLogger(__name__)
+
+
+def generate_video(
+    run: str, identity: str, prompt: str, out: str, seed: int, overrides: dict[str, Any], device: str
+) -> None:
+    """Generate a video and write it to `out`. `magicid.api.generate` documents the arguments and errors."""
+    if not prompt.strip():
+        raise MagicIDError("the prompt is empty", 'describe the video, as in "a person walks on the beach"')
+    if not out.lower().endswith(".mp4"):
+        raise MagicIDError(f"the output {storage.public_name(out)} is not an MP4 file", "give a name that ends in .mp4")
+    if not 0 <= seed < 2**63:
+        raise MagicIDError(f"the seed {seed} is out of range", "give a seed from 0 to 2**63 - 1")
+    adapter = adapters.find(run, identity)
+    refusals.check(adapter.location)
+    storage.check_writable(posixpath.dirname(out) or ".")
+    recipe, device = Run(run).recipe().with_overrides(overrides), device_name(device)
+    manifest = adapters.verify(adapter.location, base_sha256(recipe))
+    recipe = recipe.with_overrides({"lora.alpha": manifest["alpha"]})  # an added adapter may have its own
+    if device.startswith("cuda") and (gpu_gib := usable_gib(recipe, local_gpus(), trains=False)):
+        fit = fitting.require_fit(recipe, sizes(recipe), gpu_gib, explicit=overrides, replica=Replica(cache_bytes=0))
+        recipe = fit.recipe
+        _log.warning("%s", fit.summary())
+
+    with explained("generation", recipe):
+        backbone = load_backbone(recipe, device=device, only_clips=True)
+        backbone.load_adapter(adapters.load(adapter.weights))
+        latents = backbone.sample([prompt], [seed], steering=_steering(backbone, Run(run), adapter.identity_id, seed))
+    with explained("decoding", recipe):
+        frames = backbone.decode(latents)[0]
+    refusals.check(adapter.location)  # the person may have withdrawn during the minutes of sampling
+    storage.write_bytes(out, _signed(encode_mp4(frames, recipe.sampling.fps), recipe, adapter.version))
+
+
+def _steering(backbone: PipelineBackbone, run: Run, identity_id: str, seed: int) -> list[Steering]:
+    """Return the steering that the recipe asks for. It needs the run's embeddings of the person's photos."""
+    from magicid.clips.steering import Steerer
+
+    recipe = backbone.recipe
+    if not recipe.sampling.steering:
+        return []
+    references = run.identity(identity_id).references if run.has(identity_uri(identity_id)) else []
+    if not references:
+        _log.warning("The video is not steered, because the run has no photos of %s.", identity_id)
+        return []
+    return [Steerer(backbone).clip([references], recipe.sampling.steering, seed)]
+
+
+def _signed(video: bytes, recipe: Recipe, version: str) -> bytes:
+    """Mark the video as AI-generated, as the endpoint does. The certificate is used once, so no verifier trusts it."""
+    claim = provenance.Claim(recipe.name, base_sha256(recipe), version, datetime.now(UTC).isoformat(timespec="seconds"))
+    with tempfile.TemporaryDirectory() as folder:
+        return provenance.sign(video, claim, provenance.Signer.self_made(f"{folder}/certificate"))
