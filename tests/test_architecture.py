@@ -23,7 +23,7 @@ ORDER = {
         waves arrivals job method customize evaluate submit
     """,
     "serve": """
-        database schema logs records middleware settings admin catalog clips page name_lookup webhooks troubles
+        database schema logs records middleware settings admin catalog clips page name_lookup webhooks readiness
         metrics api parts replica dispatcher app local_access local migrations
     """,
 }
