@@ -1,0 +1,77 @@
+"""Let a machine without a GPU or trained video weights stand in for one with both: see ../test_real_small_gpu.py.
+
+Python imports this file at startup in every process that has this folder on its path. Each hook is applied when its
+module is first imported, so processes that load no model start as quickly as usual.
+"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import wrapt
+
+PHOTO = Path(__file__).parents[2] / "photos" / "a2.jpg"
+
+
+def hook(module: str, name: str):
+    """Return a decorator that wraps `module.name` as soon as the module is imported."""
+    return lambda wrapper: wrapt.register_post_import_hook(
+        lambda imported: wrapt.wrap_function_wrapper(imported, name, wrapper), module
+    )
+
+
+# ---- Stand-ins
+
+
+@hook("magicid.planning.fitting", "_needs")
+def estimate_at_full_size(needs, instance, args, kwargs):
+    """Estimate memory for the published models and the shipped clip size. Narrow layers would need no savings."""
+    from magicid import recipe as recipes
+    from magicid.planning.sizes import published_sizes
+
+    recipe, _, replica = args
+    shipped = recipes.load(recipe.name)
+    full_size = {f"sampling.{key}": getattr(shipped.sampling, key) for key in ("frames", "height", "width")}
+    full_size["rewards.semantics_frames"] = shipped.rewards.semantics_frames
+    return needs(recipe.with_overrides(full_size), published_sizes(shipped), replica)
+
+
+@hook("magicid.backbones.pipeline", "PipelineBackbone.decode")
+def show_a_face(decode, backbone, args, kwargs):
+    """Blend a photograph into every decoded clip. Random weights draw no face, and without one there are no pairs."""
+    import numpy as np
+    from PIL import Image, ImageOps
+
+    clips = decode(*args, **kwargs)
+    height, width = clips.shape[2:4]
+    with Image.open(PHOTO) as photo:
+        picture = np.asarray(ImageOps.pad(photo.convert("RGB"), (width, height), color="gray"))
+    return (0.9 * picture + 0.1 * clips).astype(np.uint8)
+
+
+@hook("serve.replica.deployment", "own_device")
+def compute_on_the_cpu(own_device, instance, args, kwargs):
+    """A replica refuses to start if Ray gives it a GPU that torch cannot use."""
+    return "cpu"
+
+
+# ---- Observers, which change nothing
+
+
+def observe(module: str, name: str, event: str) -> None:
+    """Create the file `EVENT.PID` in the folder $MAGICID_TEST_EVENTS when a process calls `module.name`."""
+
+    @hook(module, name)
+    def record(function, instance, args, kwargs):
+        Path(os.environ["MAGICID_TEST_EVENTS"], f"{event}.{os.getpid()}").touch()
+        return function(*args, **kwargs)
+
+
+observe("ray_jobs.clips.stages", "GenerateClips.__init__", "generator")
+observe("ray_jobs.clips.stages", "ScoreSemantics.__init__", "scorer")
+observe("ray_jobs.training.worker", "TrainingWorker.__init__", "trainer")
+observe("serve.replica.deployment", "own_device", "replica")
+observe("magicid.backbones.offload", "apply_group_offloading", "offloaded_text_encoder")
+observe("magicid.backbones.offload", "_to_host", "offloaded_activations")
+observe("diffusers.models.autoencoders.autoencoder_kl_wan", "AutoencoderKLWan.tiled_decode", "tiled_decode")

@@ -1,0 +1,140 @@
+"""A user's first run on one 24 GB GPU: fetch the models of `wan22-5b`, submit the job, and serve its adapter.
+
+The photographs and the face models are real. The other models have narrow layers and random weights, in their
+published layout, and the GPU is one of Ray's logical GPUs. small_gpu/ holds the stand-ins that this requires.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import tomllib
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from magicid import adapters, recipe, storage
+from magicid.clips.mp4 import decode_mp4
+from magicid.models.locations import model_locations
+from magicid.runs.directory import Run, training_uri
+from magicid.schema import TRAINED_CLIP, MetricRow, ScoredClip
+from tests.hub_server import hub_server
+from tests.models.download.layouts import publish
+from tests.models.download.test_fetch import magicid
+from tests.ray_jobs import job, nodes
+from tests.real_faces import PHOTOS
+from tests.serve.deployed import deployed
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("ray")]
+
+STAND_INS = Path(__file__).with_name("small_gpu")
+FRAMES, HEIGHT, WIDTH = 5, 160, 288  # The autoencoder uses tiles only for frames with a side of more than 256 pixels.
+# These settings make the job short. None of them concerns memory or placement.
+SHORT_JOB = {
+    "sampling.frames": FRAMES, "sampling.height": HEIGHT, "sampling.width": WIDTH, "sampling.steps": 2,
+    "identities.min_photos": 2, "rewards.semantics_frames": 2, "repository.trained_clips": 2,
+    "repository.sampling_steps": 0, "selection.still_pairs": 2, "sft.steps": 2, "hpo.steps": 2, "hpo.validate_every": 0,
+    "trainer.log_every": 1, "evaluation.clips": 1,
+}  # fmt: skip
+
+
+@pytest.fixture(scope="module")
+def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return the user's working directory, with the recipe's models fetched into `models/`."""
+    folder, publishers = tmp_path_factory.mktemp("home"), tmp_path_factory.mktemp("publishers")
+    raft = publish(publishers)
+    with hub_server(publishers) as server:
+        fetched = magicid(server, raft, folder, "models", "fetch", "--recipe", "wan22-5b", "--yes")
+    assert fetched.returncode == 0, fetched
+    # The test hub has no real AuraFace, so the real SFace takes its place.
+    shutil.rmtree(folder / "models" / "auraface")
+    shutil.copytree(folder / "models" / "sface", folder / "models" / "auraface")
+    (folder / "events").mkdir()
+    return folder
+
+
+@pytest.fixture(scope="module")
+def head(home: Path) -> Iterator[dict[str, str]]:
+    """Start a Ray head with one logical GPU, which `nvidia-smi` reports as an L4."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(home)
+        patch.setenv("PATH", str(STAND_INS), prepend=os.pathsep)
+        patch.setenv("PYTHONPATH", os.pathsep.join([str(STAND_INS), str(job.ROOT)]))
+        patch.setenv("MAGICID_TEST_EVENTS", str(home / "events"))
+        patch.setenv("COLUMNS", "300")
+        with nodes.alone(home, "--num-cpus=8", "--num-gpus=1") as environment:
+            patch.undo()
+            yield environment
+
+
+@pytest.fixture(scope="module")
+def job_output(head: dict[str, str], home: Path) -> str:
+    """Run the job into `home/run`, and return what it printed."""
+    photos = [str(PHOTOS / "a1.jpg"), str(PHOTOS / "a2.jpg")]
+    row = {"id": "alex", "owner": "team-a", "consent": "form-1", "class_word": "man", "photos": photos}
+    (home / "people.jsonl").write_text(json.dumps(row) + "\n")
+    arguments = ["--recipe", "wan22-5b", "--identities", str(home / "people.jsonl"), "--out", str(home / "run")]
+    # The job runs in Ray's copy of the checkout, so it needs absolute paths to the models.
+    models = {key: str(home / path) for key, path in model_locations(recipe.load("wan22-5b")).items()}
+    arguments += [f"--{key}={json.dumps(value)}" for key, value in (SHORT_JOB | models).items()]
+    submitted = job.submit(["python", "-m", "ray_jobs.customize", *arguments], head)
+    assert submitted.returncode == 0, submitted.stdout[-4000:] + submitted.stderr[-2000:]
+    return submitted.stdout
+
+
+def processes(home: Path, event: str) -> set[str]:
+    """Return the ids of the processes in which small_gpu/sitecustomize.py observed an event; there must be one."""
+    found = {file.suffix for file in (home / "events").glob(f"{event}.*")}
+    assert found, f"no process reported the event {event}"
+    return found
+
+
+def test_the_job_chooses_prints_and_applies_the_24_gb_settings(job_output: str, home: Path) -> None:
+    assert (
+        "Enabled memory.offload_text_encoder=true, memory.offload_activations=true, "
+        "backbone.tile_vae=true (changes results) for a GPU with 22 GiB."
+    ) in " ".join(job_output.split())
+    generators = processes(home, "generator")
+    assert generators <= processes(home, "offloaded_text_encoder")
+    assert generators & processes(home, "tiled_decode")
+    assert processes(home, "trainer") <= processes(home, "offloaded_activations")
+    assert not generators & processes(home, "scorer"), "the video model and the scorers do not fit the GPU together"
+
+
+@pytest.mark.usefixtures("job_output")
+def test_the_run_stores_only_the_choice_that_changes_results(home: Path) -> None:
+    stored = tomllib.loads((home / "run" / "recipe.toml").read_text())
+    assert stored["backbone"]["tile_vae"] is True
+    assert not {"offload_text_encoder", "offload_activations"} & stored.get("memory", {}).keys()
+
+
+@pytest.mark.usefixtures("job_output")
+def test_every_stage_of_the_method_ran(home: Path) -> None:
+    run = Run(str(home / "run"))
+    first_photo, second_photo = run.identity("alex").references
+    assert sum(a * b for a, b in zip(first_photo, second_photo)) > 0.55, "the real recogniser sees one person"
+    clips = [clip for clip in run.read_parts("scored", ScoredClip) if clip.kind == TRAINED_CLIP]
+    assert len(clips) == 2
+    assert all(None not in (clip.embeddings, clip.motion_reward, clip.semantics_reward) for clip in clips)
+    hpo_log = storage.read_table(run.path(training_uri("alex", "hpo", "log.parquet")))
+    assert [row["step"] for row in hpo_log if -1 <= row["likeness"] <= 1] == [1, 2], "HPO used the face gradient"
+    assert job.adapter_sha256(home / "run", "alex") != job.sft_sha256(run, "alex")
+    evaluated = run.read_parts("evaluation/alex", MetricRow)
+    assert {row.method for row in evaluated if row.error is None} == {"base", "sft", "hpo"}
+
+
+@pytest.mark.usefixtures("job_output")
+def test_the_endpoint_serves_the_adapter_on_the_same_gpu(head: dict[str, str], home: Path, tmp_path: Path) -> None:
+    run = str(home / "run")
+    with deployed(head, home / "head.log", tmp_path, "team-a", recipe="wan22-5b", adapters=run) as endpoint:
+        video, content = endpoint.generate(
+            model="wan22-5b:alex", prompt="a {class_word} walks on the beach", size=f"{WIDTH}x{HEIGHT}",
+            num_frames=FRAMES, num_inference_steps=2,
+        )  # fmt: skip
+    (published,) = adapters.list_versions(run, "alex")
+    assert video["lora_version"] == published.version
+    frames, fps = decode_mp4(content)
+    assert (frames.shape, fps) == ((FRAMES, HEIGHT, WIDTH, 3), 24)
+    assert processes(home, "replica") <= processes(home, "offloaded_text_encoder") & processes(home, "tiled_decode")
