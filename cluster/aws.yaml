@@ -1,64 +1,67 @@
-# The same cluster on AWS without Kubernetes: `ray up cluster/aws.yaml`. An on-demand head that runs no work, spot GPU machines
-# that come with work and go after it, and two on-demand ones for when there are no spot machines.
+# The cluster of kuberay/cluster.yaml on AWS without Kubernetes. Start it with `ray up cluster/aws.yaml`. It has an
+# on-demand head that runs no tasks, autoscaled spot GPU instances, and up to two on-demand GPU instances as a fallback.
 cluster_name: magicid
-max_workers: 15  # of both types together; a run asks for all that it has work for
-upscaling_speed: 1.0  # at most double at a time: a mistaken request does not start fifteen machines at once
-idle_timeout_minutes: 10  # loading 26 GB takes minutes: a pause between two stages must not cost it again
+max_workers: 15  # total of both GPU node types; a run requests as many GPUs as it has work for
+upscaling_speed: 1.0  # at most doubles the cluster per step, so a mistaken request cannot start 15 instances at once
+idle_timeout_minutes: 10  # loading a model takes minutes, so keep nodes through the pauses between stages
 
 provider:
   type: aws
   region: us-east-1
-  availability_zone: us-east-1a,us-east-1b,us-east-1c  # spot machines run out zone by zone: more zones, fewer waits
-  cache_stopped_nodes: false  # a stopped machine keeps its disk, with clips and embeddings of people, and costs money
+  availability_zone: us-east-1a,us-east-1b,us-east-1c  # spot capacity varies by zone, so more zones mean shorter waits
+  cache_stopped_nodes: false  # a stopped instance costs money, and its disk still holds clips and face embeddings
 
 auth:
-  ssh_user: ubuntu  # user 1000 on Ubuntu's machines, as in the image: what Ray mounts belongs to both
+  ssh_user: ubuntu  # has UID 1000, like the image's user, so both can read the files that Ray mounts
 
 docker:
   image: registry.example.com/magicid:0.1.0
   container_name: magicid
   pull_before_run: true
   run_options:
-    - --ulimit nofile=65536:65536  # a raylet holds a socket for each worker and each peer
+    - --ulimit nofile=65536:65536  # a raylet holds one socket per worker and per peer
     - --volume /opt/models:/opt/magicid/models:ro  # where recipes look for `models/...`
 
-# No file_mounts: `ray up` itself brings the token of its user (~/.ray/auth_token, made if there is none) to all machines, and
-# Ray answers nobody who does not send it.
+# No file_mounts are needed. `ray up` copies your token (~/.ray/auth_token, created if missing) to all nodes, and Ray
+# rejects requests without it.
 
 initialization_commands:
-  # On the machine, before the container: the weights, from the bucket that the instance profile may read.
+  # These run on the host before the container starts. They copy the weights from the bucket.
   - sudo mkdir -p /opt/models && sudo chown ubuntu /opt/models
   - aws s3 sync --only-show-errors s3://bucket/models /opt/models
 
 head_node_type: head
 available_node_types:
   head:
-    resources: {CPU: 0}  # the head schedules and runs drivers; an actor that fills its memory would end every job
+    resources: {CPU: 0}  # keeps actors off the head, where running out of memory would end every job
     node_config:
-      InstanceType: m6i.xlarge  # 4 CPUs, 16 GiB: a row per identity and clip, GCS, dashboard
-      ImageId: &image ami-00000000000000000  # yours, see docs/runbook.md: an AMI with Docker and an NVIDIA driver >= 580
-      IamInstanceProfile: {Name: magicid-head}  # starts and stops machines, passes magicid-worker on, reads and writes the bucket
+      InstanceType: m6i.xlarge  # 4 CPUs and 16 GiB for the driver (one row per identity and clip), GCS and dashboard
+      # replace with an AMI that has Docker and an NVIDIA driver >= 580 (docs/runbook.md)
+      ImageId: &image ami-00000000000000000
+      # must start and stop instances, pass the magicid-worker role, and read and write the bucket
+      IamInstanceProfile: {Name: magicid-head}
       BlockDeviceMappings: &disk
-        # The image (12 GB), the weights (60 GB), spilled objects and logs.
+        # The disk holds the image (12 GB), the weights, spilled objects and logs.
         - {DeviceName: /dev/sda1, Ebs: {VolumeSize: 300, VolumeType: gp3, Encrypted: true}}
-      MetadataOptions: &metadata {HttpTokens: required, HttpPutResponseHopLimit: 2}  # 2: the container is one hop further
+      # the container adds one network hop
+      MetadataOptions: &metadata {HttpTokens: required, HttpPutResponseHopLimit: 2}
   gpu-spot:
     resources: {CPU: 16, GPU: 1}
     min_workers: 0
     max_workers: 13
     node_config: &gpu
-      InstanceType: p5.4xlarge  # one H100 with 80 GB, 16 CPUs, 256 GiB
+      InstanceType: p5.4xlarge  # one 80 GB H100, 16 CPUs and 256 GiB of RAM; compare with `magicid plan --recipe NAME`
       ImageId: *image
-      IamInstanceProfile: {Name: magicid-worker}  # reads and writes the bucket, nothing else
+      IamInstanceProfile: {Name: magicid-worker}  # needs only read and write access to the bucket
       BlockDeviceMappings: *disk
       MetadataOptions: *metadata
       InstanceMarketOptions:
         MarketType: spot
-        SpotOptions: {SpotInstanceType: one-time}  # taken back means gone: the autoscaler asks anew
+        SpotOptions: {SpotInstanceType: one-time}  # the autoscaler replaces a reclaimed instance
   gpu-on-demand:
     resources: {CPU: 16, GPU: 1}
     min_workers: 0
-    max_workers: 2  # so that a run goes on when all spot machines are taken back at once
+    max_workers: 2  # keeps a run going if all spot instances are reclaimed at once
     node_config:
       InstanceType: p5.4xlarge
       ImageId: *image
@@ -68,7 +71,7 @@ available_node_types:
 
 head_start_ray_commands:
   - ray stop
-  # The dashboard listens on this machine only: `ray dashboard cluster/aws.yaml` and `ray submit` go through SSH.
+  # The dashboard listens on localhost only. `ray dashboard cluster/aws.yaml` and `ray submit` connect over SSH.
   - >-
     cd /opt/magicid && ulimit -n 65536 &&
     ray start --head --port=6379 --num-cpus=0 --metrics-export-port=8080

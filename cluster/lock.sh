@@ -1,16 +1,17 @@
 #!/usr/bin/env bash
-# Makes the two locks again from pyproject.toml: requirements.lock, the packages of the image, and requirements-dev.lock, what
-# a checkout has beside them. They hold for Python 3.11 and 3.12 on Linux, and as far as packages are made for it on macOS.
+# Regenerates the two lock files from pyproject.toml. requirements.lock has the image's packages, and
+# requirements-dev.lock has the additional packages for development. They cover Python 3.11 and 3.12 on Linux, and macOS
+# where wheels exist.
 #
-#   bash cluster/lock.sh                          versions that are locked stay; new packages come in, unused ones go
-#   bash cluster/lock.sh --upgrade                the newest of everything
-#   bash cluster/lock.sh --upgrade-package ray    the newest of one
+#   bash cluster/lock.sh                          keep locked versions, add new packages and drop unused ones
+#   bash cluster/lock.sh --upgrade                upgrade every package
+#   bash cluster/lock.sh --upgrade-package ray    upgrade one package
 set -euo pipefail
 cd "$(dirname "$0")/.."
 image=cluster/requirements.lock dev=cluster/requirements-dev.lock
 
-# insightface asks for opencv-python, which needs a desktop's libraries (libGL); opencv-python-headless is the same module.
-# The locks are installed with --no-deps, so leaving it out of the list leaves it out of the environment.
+# insightface depends on opencv-python, which needs desktop libraries (libGL). opencv-python-headless provides the same
+# module. The locks are installed with --no-deps, so omitting opencv-python here keeps it out of the environment.
 compile() {
   .venv/bin/uv pip compile pyproject.toml cluster/requirements.in --extra s3 --extra gcs --extra postgres --extra tracing \
     --extra tensorboard --universal --python-version 3.11 --no-emit-package opencv-python --generate-hashes --no-annotate \

@@ -1,9 +1,9 @@
-# For `serve deploy serve/config.yaml`, and as the serveConfigV2 of a KubeRay RayService.
-# Settings are those of serve/settings.py; an unknown one is refused when the application is built.
-proxy_location: EveryNode  # a client may come in through any node
+# The configuration for `serve deploy serve/config.yaml`, and the serveConfigV2 of the KubeRay RayService.
+# docs/reference/server-settings.md describes the settings under `args`. Unknown settings are rejected.
+proxy_location: EveryNode  # clients may connect to any node
 controller_options:
   runtime_env:
-    env_vars:  # what each node's proxy puts in front of the API; docs/serving.md says why
+    env_vars:  # adds middleware to each node's proxy; see docs/serving-operations.md
       RAY_SERVE_HTTP_PROXY_CALLBACK_IMPORT_PATH: serve.middleware.proxy:middlewares
 http_options:
   host: 0.0.0.0
@@ -14,18 +14,18 @@ applications:
     route_prefix: /
     args:
       recipe: hunyuan-480p
-      adapters: s3://bucket/run-1  # a run of the batch job; new versions and aliases are seen without a redeploy
+      adapters: s3://bucket/run-1  # a run directory; new versions and aliases are picked up without a redeploy
       clips: s3://bucket/clips
-      database: postgresql+psycopg://magicid@postgres/magicid  # the password from PGPASSWORD or a .pgpass file
-      public_url: https://magicid.example.com  # the gateway's, for the links that clients are given
-      max_batch: 1  # a clip of 25,000 tokens may fill a card alone: benchmarks/bench_mixed_batch.py tells
-      api_replicas: 2  # one answers while the other starts
-      min_replicas: 0  # no GPU is held while nobody asks
+      database: postgresql+psycopg://magicid@postgres/magicid  # the password comes from PGPASSWORD or .pgpass
+      public_url: https://magicid.example.com  # the gateway's address, used in download links
+      max_batch: 1  # one 25,000-token clip may saturate a GPU; measure with benchmarks/bench_mixed_batch.py
+      api_replicas: 2  # one replica responds while the other restarts
+      min_replicas: 0  # holds no GPU while the endpoint is idle
       max_replicas: 8
       replica_cpus: 4
       replica_gpus: 1
       threads: 0
-      idle_s: 900  # loading 26 GB takes minutes: do not stop a replica at the first pause
-      drain_s: 600  # replicas are added until the queue would be done in this time
+      idle_s: 900  # loading the model takes minutes, so keep a replica through short pauses
+      drain_s: 600  # replicas are added until they could empty the queue in this time
       lease_s: 60
-      shutdown_s: 3600  # longer than any video
+      shutdown_s: 3600  # must be longer than any video takes

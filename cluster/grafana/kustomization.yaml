@@ -1,5 +1,5 @@
-# The dashboards as a ConfigMap that Grafana's sidecar (kube-prometheus-stack) takes up: kubectl apply -k cluster/grafana
-# Grafana without Kubernetes: provisioning/.
+# Packages the dashboards as a ConfigMap for the Grafana sidecar of kube-prometheus-stack. Apply it with `kubectl apply
+# -k cluster/grafana`. For Grafana without Kubernetes, see provisioning/.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: monitoring
@@ -9,5 +9,5 @@ configMapGenerator:
       - fleet.json
       - magicid.json
     options:
-      labels: {grafana_dashboard: "1"}  # the sidecar looks for it
-      disableNameSuffixHash: true  # one ConfigMap, changed in place: the sidecar sees changes
+      labels: {grafana_dashboard: "1"}  # the sidecar loads ConfigMaps with this label
+      disableNameSuffixHash: true  # updates one ConfigMap in place, which the sidecar detects

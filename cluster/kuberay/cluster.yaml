@@ -1,38 +1,39 @@
-# A standing cluster for `ray job submit` (KubeRay 1.7, Ray 2.61). It costs one CPU machine while nothing runs: GPU machines
-# come with work and go ten minutes after it. For one run with a cluster of its own: job.yaml.
+# A long-running cluster for `ray job submit` (KubeRay 1.7, Ray 2.61). While idle, it uses one CPU node. The autoscaler
+# adds GPU nodes when there is work and removes them after ten idle minutes. For one cluster per run, see job.yaml.
 apiVersion: ray.io/v1
 kind: RayCluster
 metadata:
-  name: magicid-batch  # not the endpoint's name: both make a service NAME-head-svc
+  name: magicid-batch  # must differ from the endpoint's name, because both create a service NAME-head-svc
   namespace: magicid
 spec:
-  rayVersion: "2.61.0"  # that of the image: KubeRay chooses probes and start options by it
+  rayVersion: "2.61.0"  # must match the image, because KubeRay chooses probes and start options by version
   authOptions:
-    mode: token  # whoever can reach the dashboard's port could otherwise run code on every node
-    secretName: magicid-ray-token  # key auth_token; KubeRay gives it to all pods as RAY_AUTH_TOKEN
+    mode: token  # without a token, anyone who can reach the dashboard port could run code on every node
+    secretName: magicid-ray-token  # KubeRay passes its key auth_token to all pods as RAY_AUTH_TOKEN
   enableInTreeAutoscaling: true
   autoscalerOptions:
-    version: v2  # v2 drains a node before it removes it, and knows priority and idleTimeoutSeconds of a group
+    version: v2  # v2 drains nodes before removing them, and supports per-group priority and idleTimeoutSeconds
     upscalingMode: Default
-    idleTimeoutSeconds: 600  # loading 26 GB takes minutes: a pause between two stages must not cost it again
-    securityContext: &unprivileged  # what the namespace asks of every container
+    idleTimeoutSeconds: 600  # loading a model takes minutes, so keep nodes through the pauses between stages
+    securityContext: &unprivileged  # the namespace requires this of every container
       allowPrivilegeEscalation: false
       capabilities: {drop: [ALL]}
     resources:
-      requests: &autoscaler {cpu: 500m, memory: 1Gi}  # 512Mi, the default, is short with hundreds of waiting requests
+      # the default of 512Mi is too small for hundreds of pending requests
+      requests: &autoscaler {cpu: 500m, memory: 1Gi}
       limits: *autoscaler
   headGroupSpec:
     rayStartParams:
-      num-cpus: "0"  # the head schedules and runs drivers; an actor that fills its memory would end every job
+      num-cpus: "0"  # keeps actors off the head, where running out of memory would end every job
     template:
       metadata:
         labels:
           app.kubernetes.io/component: cluster
       spec:
         serviceAccountName: magicid
-        automountServiceAccountToken: true  # the autoscaler beside the head asks Kubernetes for pods
-        nodeSelector: {karpenter.sh/capacity-type: on-demand}  # with the head goes the cluster: never on a spot machine
-        securityContext: &nobody
+        automountServiceAccountToken: true  # the autoscaler sidecar creates pods through the Kubernetes API
+        nodeSelector: {karpenter.sh/capacity-type: on-demand}  # losing the head ends the cluster, so avoid spot nodes
+        securityContext: &non-root
           runAsNonRoot: true
           runAsUser: 1000  # the image's user
           fsGroup: 1000
@@ -45,13 +46,14 @@ spec:
               - {name: gcs-server, containerPort: 6379}
               - {name: dashboard, containerPort: 8265}
               - {name: metrics, containerPort: 8080}
-              - {name: as-metrics, containerPort: 44217}  # the autoscaler's
+              - {name: as-metrics, containerPort: 44217}  # autoscaler metrics
               - {name: dash-metrics, containerPort: 44227}
             envFrom: &storage
-              - secretRef: {name: magicid-storage, optional: true}  # AWS_ACCESS_KEY_ID ... where no role gives the right
+              # AWS_ACCESS_KEY_ID etc., if no IAM role grants access
+              - secretRef: {name: magicid-storage, optional: true}
             resources:
-              # The driver holds a row per identity and clip; GCS and dashboard keep what happened. Requests are limits, so
-              # that the head is the last pod a full node evicts.
+              # The driver holds one row per identity and clip, and the GCS and dashboard keep the job history. Requests
+              # equal limits, so the head is the last pod that a node under pressure evicts.
               requests: &head-size {cpu: "4", memory: 16Gi, ephemeral-storage: 20Gi}
               limits: *head-size
             volumeMounts: &models
@@ -61,10 +63,10 @@ spec:
             persistentVolumeClaim: {claimName: magicid-models, readOnly: true}
   workerGroupSpecs:
     - groupName: gpu-spot
-      priority: 10  # the autoscaler asks here first: a third of the price, and a lost node costs one checkpoint interval
+      priority: 10  # tried first: spot costs about a third, and a lost node loses one checkpoint interval
       replicas: 0
       minReplicas: 0
-      maxReplicas: 13  # with on-demand 15 GPUs: a run asks for all that it has work for
+      maxReplicas: 13  # 15 GPUs with the on-demand group; a run requests as many as it has work for
       idleTimeoutSeconds: 600
       rayStartParams: {}
       template:
@@ -76,10 +78,10 @@ spec:
           automountServiceAccountToken: false
           nodeSelector: {karpenter.sh/capacity-type: spot}
           tolerations: &gpu-taint
-            - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}  # GPU machines keep other pods away with it
-          # AWS takes a spot machine back two minutes after saying so.
+            - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}  # this taint keeps other pods off GPU nodes
+          # AWS reclaims a spot instance two minutes after its notice.
           terminationGracePeriodSeconds: 120
-          securityContext: *nobody
+          securityContext: *non-root
           containers:
             - &worker
               name: ray-worker
@@ -91,21 +93,22 @@ spec:
               lifecycle:
                 preStop:
                   exec:
-                    # Before the pod is stopped Ray is told: nothing new is placed on the node, and what runs may finish
-                    # for 110 s, ten less than the grace period. The node leaves as soon as it is idle.
+                    # Drain the Ray node before the pod stops. Ray schedules nothing new on it, and running work gets
+                    # 110 s, which is 10 s less than the grace period. The node exits as soon as it is idle.
                     command: [bash, -c, "ray drain-node --reason DRAIN_NODE_REASON_PREEMPTION --reason-message 'the pod is being stopped' --deadline-remaining-seconds 110 && sleep 110"]
               resources:
-                # One 80 GB GPU with 16 CPUs and 256 GiB (AWS p5.4xlarge), less what Kubernetes keeps for itself. Memory: a
-                # base model is read through it once, and Ray's object store takes up to 30 %. Disk: spilled objects, logs.
+                # These fit an AWS p5.4xlarge (one 80 GB GPU, 16 CPUs, 256 GiB) after Kubernetes' own reservation. Ray's
+                # object store takes up to 30% of the memory, and the rest must cover the host memory that `magicid
+                # plan` reports. The disk holds spilled objects and logs.
                 requests: &gpu-size {cpu: "14", memory: 200Gi, ephemeral-storage: 100Gi, nvidia.com/gpu: "1"}
                 limits: *gpu-size
               volumeMounts: *models
           volumes: *volumes
     - groupName: gpu-on-demand
-      priority: 0  # when no spot machine is to be had
+      priority: 0  # used when no spot node is available
       replicas: 0
       minReplicas: 0
-      maxReplicas: 2  # so that a run goes on when all spot machines are taken back at once
+      maxReplicas: 2  # keeps a run going if all spot nodes are reclaimed at once
       idleTimeoutSeconds: 600
       rayStartParams: {}
       template:
@@ -115,7 +118,7 @@ spec:
           automountServiceAccountToken: false
           nodeSelector: {karpenter.sh/capacity-type: on-demand}
           tolerations: *gpu-taint
-          terminationGracePeriodSeconds: 120  # one number for both groups: a longer one would only delay a node's upgrade
-          securityContext: *nobody
+          terminationGracePeriodSeconds: 120  # same as for spot; a longer period would only delay node upgrades
+          securityContext: *non-root
           containers: [*worker]
           volumes: *volumes

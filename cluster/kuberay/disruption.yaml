@@ -1,6 +1,8 @@
-# With a head goes its cluster, and all that runs there starts again from storage. So an upgrade of Kubernetes' nodes waits
-# for a head until its run ends or somebody ends it; workers drain and are not named here. minAvailable as a number is the
-# only form for pods that no ReplicaSet owns. While two endpoints run (an upgrade), one of the heads may be evicted.
+# Evicting a head ends its cluster, and all its work must restart from storage. These budgets therefore make a
+# Kubernetes node upgrade wait until the head's run finishes or is deleted. Workers drain on their own and need no
+# budget.
+# Pods that no ReplicaSet owns support only a numeric minAvailable. During an endpoint upgrade there are two heads, so
+# one of them may be evicted.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -17,7 +19,7 @@ metadata:
   name: job-head
   namespace: magicid
 spec:
-  # With n runs at once n - 1 of them could be evicted: a run resumes, so this budget is for the common case of one.
+  # This fully protects a single run. With n concurrent runs, n - 1 heads may be evicted, and those runs then resume.
   minAvailable: 1
   selector:
     matchLabels: {ray.io/node-type: head, app.kubernetes.io/component: job}

@@ -1,6 +1,6 @@
-# The endpoint's door: here TLS ends, with the certificate in the secret magicid-tls. The gateway that KubeRay makes for
-# upgrades in steps (magicid-gateway) speaks plain HTTP and keeps no other listener, so it stays inside and this one stands
-# before it. Whoever has an HTTPS gateway already routes that to the same service instead.
+# The endpoint's public gateway (magicid-door), which terminates TLS with the certificate in the secret magicid-tls. It
+# forwards to the internal gateway that KubeRay creates for incremental upgrades (magicid-gateway), which supports only
+# plain HTTP. If you already have an HTTPS gateway, route it to the same service instead.
 apiVersion: gateway.networking.k8s.io/v1
 kind: GatewayClass
 metadata:
@@ -8,16 +8,16 @@ metadata:
 spec:
   controllerName: istio.io/gateway-controller
 ---
-# What Istio (1.26 or later) changes in the pods and services of all gateways of that class.
+# Istio (1.26 or later) applies these patches to the pods and services of every gateway of this class.
 apiVersion: v1
 kind: ConfigMap
 metadata:
   name: magicid-gateways
-  namespace: istio-system  # Istio reads it nowhere else
+  namespace: istio-system  # Istio reads class defaults only from this namespace
   labels:
     gateway.istio.io/defaults-for-class: magicid
 data:
-  deployment: |  # or the namespace, which is `restricted`, refuses the pods
+  deployment: |  # without a seccomp profile, the `restricted` namespace rejects the pods
     spec: {template: {spec: {securityContext: {seccompProfile: {type: RuntimeDefault}}}}}
   service: |
     spec: {type: ClusterIP}
@@ -28,7 +28,7 @@ metadata:
   name: magicid-door
   namespace: magicid
 data:
-  service: |  # annotations for your cloud's load balancer belong here
+  service: |  # add annotations for your cloud's load balancer here
     spec: {type: LoadBalancer}
 ---
 apiVersion: gateway.networking.k8s.io/v1
@@ -41,7 +41,7 @@ spec:
   infrastructure:
     parametersRef: {group: "", kind: ConfigMap, name: magicid-door}
   listeners:
-    - name: https  # and no http: a key sent without TLS reaches nobody
+    - name: https  # there is no HTTP listener, so that API keys are never sent without TLS
       protocol: HTTPS
       port: 443
       tls:
@@ -58,4 +58,4 @@ spec:
     - {name: magicid-door}
   rules:
     - backendRefs:
-        - {name: magicid-gateway-magicid, port: 80}  # Istio's service for KubeRay's gateway: its name, then its class
+        - {name: magicid-gateway-magicid, port: 80}  # Istio names the service <gateway>-<gateway class>

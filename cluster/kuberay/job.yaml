@@ -1,33 +1,35 @@
-# One run with a cluster of its own, made for it and removed after it. `kubectl create -f` twice is refused, and so is a
-# second submission under one id: a run is started once. What the cluster is made of, and why, is said in cluster.yaml; a
-# test holds them together. In a Kueue queue: ../kueue/job-patch.yaml.
+# One run on its own cluster, which is deleted afterwards. A run cannot start twice: both a second `kubectl create -f`
+# and a second submission with the same id are rejected. cluster.yaml explains the cluster's settings, and a test keeps
+# the two files consistent. To submit through Kueue, see ../kueue/job-patch.yaml.
 apiVersion: ray.io/v1
 kind: RayJob
 metadata:
   name: run-1
   namespace: magicid
 spec:
-  jobId: run-1  # the submission id is the run's name, and the last part of --out
+  jobId: run-1  # the submission id must match the run's name and the last part of --out
   entrypoint: >-
     python -m ray_jobs.customize
     --recipe hunyuan-480p
     --identities s3://bucket/people.jsonl
     --out s3://bucket/run-1
-  backoffLimit: 3  # three more clusters, each of which goes on where --out stands; a fault that returns stops there
+  backoffLimit: 3  # retries on up to three new clusters, each of which resumes from --out
   submitterConfig:
-    backoffLimit: 2  # the submitter only watches; losing it twice is no reason to lose the run
-  preRunningDeadlineSeconds: 3600  # no machine for the head within an hour: Failed, and said so, instead of waiting for ever
-  # No activeDeadlineSeconds: a thousand people take days, and a run that is stuck is seen by its status.
+    backoffLimit: 2  # the submitter only follows the job, so restarting it does not affect the run
+  preRunningDeadlineSeconds: 3600  # fails the job if the head gets no node within an hour
+  # There is no activeDeadlineSeconds, because a thousand identities take days. `magicid status` reveals a stuck run.
   deletionStrategy:
     deletionRules:
       - policy: DeleteCluster
-        condition: {jobStatus: SUCCEEDED, ttlSeconds: 300}  # all results are in --out: machines go after five minutes
+        # all results are in --out, so release the nodes after five minutes
+        condition: {jobStatus: SUCCEEDED, ttlSeconds: 300}
       - policy: DeleteCluster
-        condition: {jobStatus: FAILED, ttlSeconds: 3600}  # an hour to read logs on the nodes
+        condition: {jobStatus: FAILED, ttlSeconds: 3600}  # leaves an hour to read the logs on the nodes
       - policy: DeleteCluster
         condition: {jobDeploymentStatus: Failed, ttlSeconds: 3600}
       - policy: DeleteSelf
-        condition: {jobStatus: SUCCEEDED, ttlSeconds: 604800}  # a week in `kubectl get rayjobs`; the name is free after it
+        # listed by `kubectl get rayjobs` for a week; then the name is free
+        condition: {jobStatus: SUCCEEDED, ttlSeconds: 604800}
       - policy: DeleteSelf
         condition: {jobStatus: FAILED, ttlSeconds: 604800}
       - policy: DeleteSelf
@@ -38,7 +40,7 @@ spec:
       serviceAccountName: magicid
       automountServiceAccountToken: false
       nodeSelector: {karpenter.sh/capacity-type: on-demand}
-      securityContext: &nobody
+      securityContext: &non-root
         runAsNonRoot: true
         runAsUser: 1000
         fsGroup: 1000
@@ -50,7 +52,7 @@ spec:
             allowPrivilegeEscalation: false
             capabilities: {drop: [ALL]}
           resources:
-            requests: &submitter-size {cpu: 500m, memory: 512Mi}  # one `ray job submit` that follows the log
+            requests: &submitter-size {cpu: 500m, memory: 512Mi}  # runs only `ray job submit`
             limits: *submitter-size
   rayClusterSpec:
     rayVersion: "2.61.0"
@@ -77,7 +79,7 @@ spec:
           serviceAccountName: magicid
           automountServiceAccountToken: true
           nodeSelector: {karpenter.sh/capacity-type: on-demand}
-          securityContext: *nobody
+          securityContext: *non-root
           containers:
             - name: ray-head
               image: registry.example.com/magicid:0.1.0
@@ -117,7 +119,7 @@ spec:
             tolerations: &gpu-taint
               - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
             terminationGracePeriodSeconds: 120
-            securityContext: *nobody
+            securityContext: *non-root
             containers:
               - &worker
                 name: ray-worker
@@ -138,7 +140,7 @@ spec:
       - groupName: gpu-on-demand
         priority: 0
         replicas: 1
-        minReplicas: 1  # unlike the standing cluster: one machine that is never taken back, so that a run always moves
+        minReplicas: 1  # unlike cluster.yaml, keeps one on-demand node so that the run always makes progress
         maxReplicas: 2
         idleTimeoutSeconds: 600
         rayStartParams: {}
@@ -150,6 +152,6 @@ spec:
             nodeSelector: {karpenter.sh/capacity-type: on-demand}
             tolerations: *gpu-taint
             terminationGracePeriodSeconds: 120
-            securityContext: *nobody
+            securityContext: *non-root
             containers: [*worker]
             volumes: *volumes

@@ -1,5 +1,6 @@
-# Where everything lives, and who the pods are. `restricted`: the API server refuses a pod that runs as root, gains
-# privileges or keeps capabilities. The pods of these manifests pass, and those that KubeRay and Istio add.
+# The namespace, service account and model volume. The `restricted` Pod Security Standard rejects pods that run as root,
+# escalate privileges or keep capabilities. All pods of these manifests comply, including those that KubeRay and Istio
+# add.
 apiVersion: v1
 kind: Namespace
 metadata:
@@ -7,26 +8,29 @@ metadata:
   labels:
     pod-security.kubernetes.io/enforce: restricted
 ---
-# The pods' right to the bucket, without a stored key (EKS: IAM roles for service accounts). Elsewhere: the same idea under
-# another annotation, or keys in the Secret magicid-storage.
+# Gives the pods access to the bucket without a stored key, using EKS IAM roles for service accounts. On other clouds,
+# use the equivalent annotation, or put keys in the Secret magicid-storage.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: magicid
   namespace: magicid
   annotations:
-    eks.amazonaws.com/role-arn: arn:aws:iam::000000000000:role/magicid  # yours: read and write on the run's bucket
-automountServiceAccountToken: false  # no pod talks to Kubernetes, but for the head's autoscaler
+    # replace with a role that can read and write the bucket
+    eks.amazonaws.com/role-arn: arn:aws:iam::000000000000:role/magicid
+automountServiceAccountToken: false  # only the autoscaler on the head needs the Kubernetes API
 ---
-# Base models and reward models, one folder for all pods. Fill it once (docs/runbook.md); every pod reads it only.
+# The shared volume for base models and reward models. Fill it once (docs/runbook.md). Pods mount it read-only.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
   name: magicid-models
   namespace: magicid
 spec:
-  accessModes: [ReadWriteMany]  # written once, read by pods on many nodes: a network file system
-  storageClassName: efs  # yours
+  accessModes: [ReadWriteMany]  # pods on many nodes read it, so it needs a network file system
+  storageClassName: efs  # replace with your storage class
   resources:
     requests:
-      storage: 200Gi  # HunyuanVideo 40, the 7B rating model 16, detectors and RAFT 1: two backbones and room
+      # HunyuanVideo takes 40 GB, the 7B reward model 16 GB, and detectors and RAFT 1 GB; the rest is for a second video
+      # model
+      storage: 200Gi

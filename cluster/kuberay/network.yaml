@@ -1,5 +1,6 @@
-# Who may talk to whom. Pods of this namespace get nothing that is not listed here; needs a network plugin that enforces
-# NetworkPolicy (Calico, Cilium, the VPC CNI with policies on). The token guards what these rules let through.
+# Network policies for the namespace. All traffic that is not listed here is denied. This requires a network plugin that
+# enforces NetworkPolicy, such as Calico, Cilium or the VPC CNI with policies enabled. The Ray token protects the ports
+# that these rules open.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -9,7 +10,7 @@ spec:
   podSelector: {}
   policyTypes: [Ingress, Egress]
 ---
-# Ray's nodes among themselves: GCS, raylets, object transfer and workers use ports of their own choice, so all of them.
+# Allows all ports between Ray nodes, because the GCS, raylets, object transfer and workers choose their own ports.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -28,7 +29,8 @@ spec:
         - podSelector:
             matchLabels: {ray.io/is-ray-node: "yes"}
 ---
-# The dashboard, which takes jobs: for the operator and for a RayJob's submitter. People go through `kubectl port-forward`.
+# Lets the KubeRay operator and RayJob submitters reach the dashboard, which accepts jobs. Users connect with `kubectl
+# port-forward`.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -63,8 +65,8 @@ spec:
       ports:
         - {protocol: TCP, port: 8265}
 ---
-# The world comes in through the door (gateway.yaml), where TLS ends, and on to KubeRay's gateway, which divides requests
-# between two versions.
+# External traffic enters through the public gateway (gateway.yaml), which terminates TLS. It continues to KubeRay's
+# gateway, which splits requests between two versions during an upgrade.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -77,7 +79,7 @@ spec:
   ingress:
     - ports:
         - {protocol: TCP, port: 443}
-        - {protocol: TCP, port: 15021}  # where load balancers ask whether it is well
+        - {protocol: TCP, port: 15021}  # health checks from load balancers
   egress:
     - to:
         - podSelector:
@@ -120,7 +122,7 @@ spec:
   egress:
     - to:
         - namespaceSelector:
-            matchLabels: {kubernetes.io/metadata.name: istio-system}  # certificates and routes come from there
+            matchLabels: {kubernetes.io/metadata.name: istio-system}  # istiod supplies certificates and routes
       ports:
         - {protocol: TCP, port: 15012}
 ---
@@ -138,11 +140,13 @@ spec:
         - podSelector:
             matchLabels: {gateway.networking.k8s.io/gateway-name: magicid-gateway}
         - namespaceSelector:
-            matchLabels: {kubernetes.io/metadata.name: kuberay-system}  # sends a head requests only while its proxy answers
+            # the operator checks the head's proxy before routing to it
+            matchLabels: {kubernetes.io/metadata.name: kuberay-system}
       ports:
         - {protocol: TCP, port: 8000}
 ---
-# Prometheus: Ray's metrics on every node, autoscaler and dashboard on the head, the endpoint's queue (/metrics on 8000).
+# Lets Prometheus scrape Ray's metrics on every node, the autoscaler and dashboard on the head, and the endpoint's
+# /metrics on port 8000.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -162,9 +166,9 @@ spec:
         - {protocol: TCP, port: 44227}
         - {protocol: TCP, port: 8000}
 ---
-# What all pods may reach outside: names, object storage and Kubernetes over TLS, the database. Not the machine's metadata
-# service, whose answers are the machine's own credentials: the pods have a role of their own. Cilium matches no address of
-# the cluster itself with ipBlock: there the head needs a CiliumNetworkPolicy with `toEntities: [kube-apiserver]` besides.
+# Lets all pods reach DNS, object storage, the Kubernetes API and the database. The instance metadata service is
+# blocked, because it returns the node's credentials and the pods have their own role. In Cilium, ipBlock does not match
+# addresses inside the cluster, so the head also needs a CiliumNetworkPolicy with `toEntities: [kube-apiserver]`.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -184,6 +188,6 @@ spec:
         - ipBlock: {cidr: 0.0.0.0/0, except: [169.254.169.254/32]}
       ports:
         - {protocol: TCP, port: 443}   # S3, webhooks; the API server on most clouds
-        - {protocol: TCP, port: 6443}  # the API server elsewhere
+        - {protocol: TCP, port: 6443}  # the API server on other clusters
         - {protocol: TCP, port: 5432}  # PostgreSQL
         - {protocol: TCP, port: 4318}  # traces to a collector (OTLP over HTTP), in the cluster or outside

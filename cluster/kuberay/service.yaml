@@ -1,6 +1,6 @@
-# The endpoint. Needs gateway.yaml, for upgrades that move traffic step by step and for TLS, and a PostgreSQL that all
-# replicas reach, named in serveConfigV2. What the cluster is made of, and why, is said in cluster.yaml; here only
-# what differs.
+# The endpoint as a RayService. It requires gateway.yaml, for TLS and incremental upgrades, and a PostgreSQL database
+# that all replicas can reach, set in serveConfigV2. cluster.yaml explains the cluster's settings; the comments here
+# cover only the differences.
 apiVersion: ray.io/v1
 kind: RayService
 metadata:
@@ -8,24 +8,24 @@ metadata:
   namespace: magicid
 spec:
   upgradeStrategy:
-    # A change of rayClusterConfig starts a second cluster beside the first; a change of serveConfigV2 alone is deployed in
-    # place. Records are durable and both clusters claim from the same ones: no video is lost or made twice meanwhile.
+    # Changing rayClusterConfig starts a second cluster next to the first. Changing only serveConfigV2 updates the
+    # cluster in place. Both clusters claim videos from the same database, so no video is lost or generated twice.
     type: NewClusterWithIncrementalUpgrade
     clusterUpgradeOptions:
       gatewayClassName: magicid  # gateway.yaml
-      maxSurgePercent: 50  # at most half the GPUs again while both run; 100 wants twice the machines at once
-      stepSizePercent: 25  # four steps, so that a bad version meets a quarter of the requests first
-      intervalSeconds: 300  # between steps: a replica loads 26 GB in minutes, and errors need time to show
-  # The old cluster goes this long after the last request has moved. Longer than shutdown_s (3600), which lets replicas
-  # finish: the default of 60 s would cut every video that runs.
+      maxSurgePercent: 50  # needs at most 50% more GPUs during an upgrade; 100 would need twice as many
+      stepSizePercent: 25  # a faulty version first receives only a quarter of the requests
+      intervalSeconds: 300  # pause between steps, for replicas to load the model and for errors to appear
+  # The old cluster is deleted this long after all traffic has moved. The delay exceeds shutdown_s (3600) so that
+  # replicas can finish their videos. The default of 60 s would interrupt them.
   rayClusterDeletionDelaySeconds: 3900
   serveConfigV2: |
-    # For `serve deploy serve/config.yaml`, and as the serveConfigV2 of a KubeRay RayService.
-    # Settings are those of serve/settings.py; an unknown one is refused when the application is built.
-    proxy_location: EveryNode  # a client may come in through any node
+    # The configuration for `serve deploy serve/config.yaml`, and the serveConfigV2 of the KubeRay RayService.
+    # docs/reference/server-settings.md describes the settings under `args`. Unknown settings are rejected.
+    proxy_location: EveryNode  # clients may connect to any node
     controller_options:
       runtime_env:
-        env_vars:  # what each node's proxy puts in front of the API; docs/serving.md says why
+        env_vars:  # adds middleware to each node's proxy; see docs/serving-operations.md
           RAY_SERVE_HTTP_PROXY_CALLBACK_IMPORT_PATH: serve.middleware.proxy:middlewares
     http_options:
       host: 0.0.0.0
@@ -36,27 +36,27 @@ spec:
         route_prefix: /
         args:
           recipe: hunyuan-480p
-          adapters: s3://bucket/run-1  # a run of the batch job; new versions and aliases are seen without a redeploy
+          adapters: s3://bucket/run-1  # a run directory; new versions and aliases are picked up without a redeploy
           clips: s3://bucket/clips
-          database: postgresql+psycopg://magicid@postgres/magicid  # the password from PGPASSWORD or a .pgpass file
-          public_url: https://magicid.example.com  # the gateway's, for the links that clients are given
-          max_batch: 1  # a clip of 25,000 tokens may fill a card alone: benchmarks/bench_mixed_batch.py tells
-          api_replicas: 2  # one answers while the other starts
-          min_replicas: 0  # no GPU is held while nobody asks
+          database: postgresql+psycopg://magicid@postgres/magicid  # the password comes from PGPASSWORD or .pgpass
+          public_url: https://magicid.example.com  # the gateway's address, used in download links
+          max_batch: 1  # one 25,000-token clip may saturate a GPU; measure with benchmarks/bench_mixed_batch.py
+          api_replicas: 2  # one replica responds while the other restarts
+          min_replicas: 0  # holds no GPU while the endpoint is idle
           max_replicas: 8
           replica_cpus: 4
           replica_gpus: 1
           threads: 0
-          idle_s: 900  # loading 26 GB takes minutes: do not stop a replica at the first pause
-          drain_s: 600  # replicas are added until the queue would be done in this time
+          idle_s: 900  # loading the model takes minutes, so keep a replica through short pauses
+          drain_s: 600  # replicas are added until they could empty the queue in this time
           lease_s: 60
-          shutdown_s: 3600  # longer than any video
+          shutdown_s: 3600  # must be longer than any video takes
   rayClusterConfig:
     rayVersion: "2.61.0"
     authOptions:
       mode: token
       secretName: magicid-ray-token
-    enableInTreeAutoscaling: true  # incremental upgrades need it
+    enableInTreeAutoscaling: true  # required for incremental upgrades
     autoscalerOptions:
       version: v2
       upscalingMode: Default
@@ -78,7 +78,7 @@ spec:
           serviceAccountName: magicid
           automountServiceAccountToken: true
           nodeSelector: {karpenter.sh/capacity-type: on-demand}
-          securityContext: &nobody
+          securityContext: &non-root
             runAsNonRoot: true
             runAsUser: 1000
             fsGroup: 1000
@@ -93,11 +93,11 @@ spec:
                 - {name: metrics, containerPort: 8080}
                 - {name: as-metrics, containerPort: 44217}
                 - {name: dash-metrics, containerPort: 44227}
-                - {name: serve, containerPort: 8000}  # KubeRay makes the service and the route from this name
+                - {name: serve, containerPort: 8000}  # KubeRay creates the service and the route from this port name
               envFrom: &storage
                 - secretRef: {name: magicid-storage, optional: true}
               env: &environment
-                - name: PGPASSWORD  # the database's URL names no password, so that it is in no log and no status
+                - name: PGPASSWORD  # kept out of the database URL, so that it appears in no log or status
                   valueFrom:
                     secretKeyRef: {name: magicid-database, key: password}
               resources:
@@ -110,10 +110,10 @@ spec:
               persistentVolumeClaim: {claimName: magicid-models, readOnly: true}
     workerGroupSpecs:
       - groupName: door
-        # The API and the dispatcher, which run always: without CPUs of their own they would hold a GPU machine.
+        # CPU nodes for the API and the dispatcher, which always run and would otherwise keep a GPU node alive.
         replicas: 1
         minReplicas: 1
-        maxReplicas: 2  # the second while the first is replaced
+        maxReplicas: 2  # allows a second node while the first is being replaced
         rayStartParams: {}
         template:
           metadata: &worker-labels
@@ -123,21 +123,22 @@ spec:
             serviceAccountName: magicid
             automountServiceAccountToken: false
             nodeSelector: {karpenter.sh/capacity-type: on-demand}
-            terminationGracePeriodSeconds: 60  # an answer takes seconds; the longest, a download, has begun before
-            securityContext: *nobody
+            terminationGracePeriodSeconds: 60  # even the longest response, a download, takes only seconds
+            securityContext: *non-root
             containers:
               - name: ray-worker
                 image: registry.example.com/magicid:0.1.0
                 securityContext: *unprivileged
                 ports: &worker-ports
                   - {name: metrics, containerPort: 8080}
-                  - {name: serve, containerPort: 8000}  # every node has a proxy; KubeRay's readiness probe asks it
+                  # every node runs a proxy, which KubeRay's readiness probe checks
+                  - {name: serve, containerPort: 8000}
                 envFrom: *storage
                 env: *environment
                 resources:
                   requests: &door-size {cpu: "2", memory: 8Gi, ephemeral-storage: 20Gi}
                   limits: *door-size
-                volumeMounts: *models  # the base model's hash names the adapters that fit it
+                volumeMounts: *models  # the API hashes the base model to find compatible adapters
             volumes: *volumes
       - groupName: gpu-spot
         priority: 10
@@ -154,10 +155,10 @@ spec:
             nodeSelector: {karpenter.sh/capacity-type: spot}
             tolerations: &gpu-taint
               - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
-            # A spot machine is gone after two minutes whatever is said here; its videos go back to the queue. For all
-            # other ends of a pod (a node's upgrade, an eviction) this is how long its videos may take.
+            # This is how long running videos may take when a pod is evicted or its node is upgraded. A reclaimed spot
+            # instance stops after two minutes regardless, and its videos return to the queue.
             terminationGracePeriodSeconds: 3900
-            securityContext: *nobody
+            securityContext: *non-root
             containers:
               - &worker
                 name: ray-worker
@@ -169,8 +170,8 @@ spec:
                 lifecycle:
                   preStop:
                     exec:
-                      # Drained nodes get no new replica and Serve stops the old ones, which finish their videos for up to
-                      # shutdown_s. The node leaves when it is idle, and with it this wait ends.
+                      # Ray Serve places no new replica on a draining node and stops the existing ones, which get up to
+                      # shutdown_s to finish their videos. The node exits once it is idle, which also ends the sleep.
                       command: [bash, -c, "ray drain-node --reason DRAIN_NODE_REASON_PREEMPTION --reason-message 'the pod is being stopped' --deadline-remaining-seconds 3700 && sleep 3700"]
                 resources:
                   requests: &gpu-size {cpu: "14", memory: 200Gi, ephemeral-storage: 100Gi, nvidia.com/gpu: "1"}
@@ -181,7 +182,7 @@ spec:
         priority: 0
         replicas: 0
         minReplicas: 0
-        maxReplicas: 2  # with spot the 8 replicas that serveConfigV2 allows, one GPU each
+        maxReplicas: 2  # with the spot group, one GPU for each of the 8 replicas that serveConfigV2 allows
         idleTimeoutSeconds: 600
         rayStartParams: {}
         template:
@@ -192,6 +193,6 @@ spec:
             nodeSelector: {karpenter.sh/capacity-type: on-demand}
             tolerations: *gpu-taint
             terminationGracePeriodSeconds: 3900
-            securityContext: *nobody
+            securityContext: *non-root
             containers: [*worker]
             volumes: *volumes

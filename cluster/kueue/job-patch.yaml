@@ -1,4 +1,4 @@
-# What a RayJob of ../kuberay/job.yaml changes to wait in a queue (a merge patch):
+# A merge patch that submits the RayJob in ../kuberay/job.yaml through a Kueue queue:
 #
 #   kubectl patch --local -f cluster/kuberay/job.yaml --type merge --patch-file cluster/kueue/job-patch.yaml -o yaml \
 #     | kubectl create -f -
@@ -6,10 +6,11 @@ metadata:
   labels:
     kueue.x-k8s.io/queue-name: runs
   annotations:
-    kueue.x-k8s.io/elastic-job: "true"  # quota follows the autoscaler; without it Kueue refuses a cluster that grows
+    # makes the quota follow the autoscaler; without it, Kueue rejects autoscaling clusters
+    kueue.x-k8s.io/elastic-job: "true"
 spec:
   suspend: true  # until Kueue admits it
-  # Kueue asks for this way of cleaning up, and KubeRay takes no deletion rules beside it.
+  # Kueue requires shutdownAfterJobFinishes, which KubeRay does not allow together with deletion rules.
   deletionStrategy: null
   shutdownAfterJobFinishes: true
-  ttlSecondsAfterFinished: 300  # the machines count against the quota meanwhile
+  ttlSecondsAfterFinished: 300  # the nodes count against the quota until then

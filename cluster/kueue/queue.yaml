@@ -1,5 +1,5 @@
-# A queue before the cluster (Kueue 0.19): runs wait here until their machines fit the quota, in order of priority and age.
-# It divides GPUs between runs. Between the people and tenants of one run the job's own queue divides them.
+# A Kueue 0.19 queue. Runs wait here, ordered by priority and age, until their nodes fit within the quota. Kueue divides
+# GPUs between runs. Within a run, magicid's own scheduler divides them between identities and tenants.
 apiVersion: kueue.x-k8s.io/v1beta2
 kind: ResourceFlavor
 metadata:
@@ -21,12 +21,13 @@ metadata:
 spec:
   namespaceSelector:
     matchLabels: {kubernetes.io/metadata.name: magicid}
-  queueingStrategy: BestEffortFIFO  # a run that does not fit yet lets smaller ones pass; StrictFIFO would idle GPUs
+  queueingStrategy: BestEffortFIFO  # smaller runs may pass one that does not fit; StrictFIFO would leave GPUs idle
   preemption:
-    withinClusterQueue: LowerPriority  # a more important run may suspend another, which resumes from its run directory
+    withinClusterQueue: LowerPriority  # a preempted run later resumes from its run directory
   resourceGroups:
-    # All that a pod asks for must be named, or no run is ever admitted. The quota is two runs of ../kuberay/job.yaml at
-    # their largest, for each: head 4.5 CPUs and 17 GiB, submitter 0.5 and 0.5 GiB, 2 on-demand and 13 spot machines.
+    # List every resource that a pod requests, or Kueue never admits a run. The quota covers two runs of
+    # ../kuberay/job.yaml at maximum size. Each has a head (4.5 CPUs, 17 GiB), a submitter (0.5 CPUs, 0.5 GiB), 2
+    # on-demand nodes and 13 spot nodes.
     - coveredResources: [cpu, memory, ephemeral-storage, nvidia.com/gpu]
       flavors:
         - name: on-demand

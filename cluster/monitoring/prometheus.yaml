@@ -1,5 +1,5 @@
-# What Prometheus (its operator) reads. `release: prometheus` is the label by which a kube-prometheus-stack of that name finds
-# monitors; network.yaml lets it in from the namespace `monitoring`.
+# Scrape targets and alerts for the Prometheus operator. A kube-prometheus-stack release named `prometheus` finds them
+# by the label `release: prometheus`. network.yaml allows scrapes from the namespace `monitoring`.
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
@@ -11,24 +11,25 @@ spec:
     matchLabels: {ray.io/is-ray-node: "yes"}
   podTargetLabels: [app.kubernetes.io/component]
   podMetricsEndpoints:
-    - port: metrics  # Ray's own and all of magicid's metrics of this node
+    - port: metrics  # Ray's and magicid's metrics for this node
       interval: 15s  # a denoising step takes seconds; the dashboards average over minutes
-      authorization: &token  # the cluster's, without which Ray answers 401
+      authorization: &token  # without the cluster's token, Ray returns 401
         credentials: {name: magicid-ray-token, key: auth_token}
       relabelings: &cluster
         - sourceLabels: [__meta_kubernetes_pod_label_ray_io_cluster]
           targetLabel: ray_io_cluster
       metricRelabelings:
-        # Ray 2.61 puts the unit "1" into every name: ray_magicid_videos_1_total. Dashboards and alerts ask for the name alone.
+        # Ray 2.61 adds the unit "1" to every name, as in ray_magicid_videos_1_total. The dashboards and alerts use
+        # names without it.
         - sourceLabels: [__name__]
           regex: (ray_.+)_1(|_total|_bucket|_sum|_count)
           targetLabel: __name__
           replacement: $1$2
-    - port: as-metrics  # heads only: the autoscaler
+    - port: as-metrics  # autoscaler metrics, on heads only
       interval: 30s
       authorization: *token
       relabelings: *cluster
-    - port: dash-metrics  # heads only
+    - port: dash-metrics  # dashboard metrics, on heads only
       interval: 30s
       authorization: *token
       relabelings: *cluster
@@ -40,13 +41,13 @@ metadata:
   namespace: magicid
   labels: {release: prometheus}
 spec:
-  # The queue as the records know it: the same from every node, so one of each cluster is enough.
+  # Queue metrics come from the database and are the same on every node, so only the head is scraped.
   selector:
     matchLabels: {ray.io/node-type: head, app.kubernetes.io/component: serve}
   podMetricsEndpoints:
     - port: serve
       path: /metrics
-      interval: 30s  # each reading is a query of the database
+      interval: 30s  # each scrape queries the database
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
@@ -63,46 +64,46 @@ spec:
           for: 2m
           labels: {severity: critical}
           annotations:
-            summary: "Videos are refused or not made: {{ $labels.reason }}. The dispatcher's log has the reason; see the runbook."
+            summary: "Videos are being rejected or not generated (reason: {{ $labels.reason }}). Check the dispatcher's log and the runbook."
         - alert: MagicidNoMachine
           expr: max(magicid_trouble{reason="machine"}) > 0
-          for: 20m  # the autoscaler's new GPU machine comes sooner
+          for: 20m  # longer than the autoscaler needs to add a GPU node
           labels: {severity: critical}
           annotations:
-            summary: Videos wait, and no machine has the GPU that a replica asks for.
+            summary: Videos are queued, but no node has the GPUs that a replica requests. Check `ray status`.
         - alert: MagicidEndpointAway
           expr: up{job="magicid/magicid-endpoint"} == 0
-          for: 5m  # it starts in less
+          for: 5m  # longer than a normal start
           labels: {severity: critical}
           annotations:
-            summary: The endpoint does not answer. While its database is away, it does not start; its log says so.
+            summary: The endpoint is not responding. It cannot start while its database is unavailable; check its log.
         - alert: MagicidVideosWait
           expr: max(magicid_queue_oldest_seconds) > 1800
-          for: 10m  # a cold start of a GPU machine with 26 GB to load is shorter
+          for: 10m  # longer than a GPU node needs to start and load the model
           labels: {severity: warning}
           annotations:
-            summary: The longest-waiting video has waited for half an hour; no replica takes work or there are too few.
+            summary: The oldest queued video has waited for over 30 minutes. Either no replica is working or there are too few.
         - alert: MagicidVideosFail
           expr: >-
             sum(increase(ray_magicid_videos_total{outcome!~"completed|cancelled|lost"}[30m]))
             > 0.05 * sum(increase(ray_magicid_videos_total[30m]))
-          for: 10m  # other outcomes are error codes; "lost" is a claim that another replica took over
+          for: 10m  # all other outcomes are error codes; "lost" means that another replica took over the video
           labels: {severity: warning}
           annotations:
-            summary: More than one video in twenty has failed in the last half hour.
+            summary: More than 5% of videos failed in the last 30 minutes. The replicas' logs give the error codes.
         - alert: MagicidTenantWaits
           expr: >-
             max by (owner) (ray_magicid_fleet_queue_age_seconds) > 6 * 3600
             and on () (sum(rate(ray_magicid_fleet_device_seconds_total[1h])) < 0.5)
-          for: 15m  # a wait while GPUs are at work is only a long queue
+          for: 15m  # the second condition excludes long queues on busy GPUs
           labels: {severity: warning}
           annotations:
-            summary: An identity has waited for six hours while hardly a GPU is at work; is a quota too small, or do no machines come?
+            summary: An identity has waited for six hours while the GPUs are nearly idle. Check the quotas and the autoscaler.
         - alert: MagicidIdentitiesFail
           expr: >-
             sum(ray_magicid_fleet_identities{state="failed"})
             > 0.1 * sum(ray_magicid_fleet_identities{state=~"done|failed"})
-          for: 10m  # the first of a run to end may be a failed one
+          for: 10m  # the first identity to finish in a run may happen to be a failed one
           labels: {severity: warning}
           annotations:
-            summary: More than one identity in ten has failed; `magicid status RUN --failed` says why.
+            summary: More than 10% of the finished identities have failed. Run `magicid status RUN --failed` for the causes.

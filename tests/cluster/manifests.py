@@ -1,4 +1,4 @@
-"""The manifests of cluster/ as data."""
+"""Helpers that load the manifests in cluster/."""
 
 from __future__ import annotations
 
@@ -16,29 +16,29 @@ Manifest = dict[str, Any]
 
 
 def documents(*names: str) -> list[Manifest]:
-    """All documents of files below cluster/; without names, of every file with Kubernetes objects."""
+    """Load all YAML documents of the named files in cluster/, or of every Kubernetes manifest if none is named."""
     files = [CLUSTER / name for name in names] or sorted(
         file for folder in ("kuberay", "kueue", "monitoring") for file in (CLUSTER / folder).glob("*.yaml")
         if file.name != "job-patch.yaml"
     )  # fmt: skip
-    loaded = [document for file in files for document in yaml.safe_load_all(file.read_text())]
-    return [json.loads(json.dumps(document)) for document in loaded]  # what YAML aliases share becomes copies
+    loaded = [item for file in files for item in yaml.safe_load_all(file.read_text())]
+    return [json.loads(json.dumps(item)) for item in loaded]  # copies the objects that YAML aliases share
 
 
-def one(name: str) -> Manifest:
-    """The only document of a file below cluster/."""
-    (document,) = documents(name)
-    return document
+def document(name: str) -> Manifest:
+    """Load the only YAML document of a file in cluster/."""
+    (only,) = documents(name)
+    return only
 
 
 def queued_job() -> Manifest:
-    """job.yaml with the merge patch for Kueue."""
-    patched: Manifest = merged(one("kuberay/job.yaml"), one("kueue/job-patch.yaml"))
+    """Return job.yaml with the Kueue merge patch applied."""
+    patched: Manifest = merged(document("kuberay/job.yaml"), document("kueue/job-patch.yaml"))
     return patched
 
 
 def merged(value: Any, patch: Any) -> Any:
-    """A JSON merge patch (RFC 7396)."""
+    """Apply a JSON merge patch (RFC 7396)."""
     if not isinstance(patch, dict):
         return patch
     result = dict(value) if isinstance(value, dict) else {}
@@ -51,36 +51,36 @@ def merged(value: Any, patch: Any) -> Any:
 
 
 def ray_clusters() -> dict[str, Manifest]:
-    """RayCluster specs: of the standing cluster, of a run, of the endpoint."""
+    """Return the RayCluster specs of the long-running cluster, the RayJob and the RayService."""
     return {
-        "cluster": one("kuberay/cluster.yaml")["spec"],
-        "job": one("kuberay/job.yaml")["spec"]["rayClusterSpec"],
-        "serve": one("kuberay/service.yaml")["spec"]["rayClusterConfig"],
+        "cluster": document("kuberay/cluster.yaml")["spec"],
+        "job": document("kuberay/job.yaml")["spec"]["rayClusterSpec"],
+        "serve": document("kuberay/service.yaml")["spec"]["rayClusterConfig"],
     }
 
 
 def groups(cluster: Manifest) -> list[Manifest]:
-    """Head and worker groups of a RayCluster spec."""
+    """Return the head group and the worker groups of a RayCluster spec."""
     return [cluster["headGroupSpec"], *cluster["workerGroupSpecs"]]
 
 
 def ray_pods() -> Iterator[tuple[str, Manifest]]:
-    """(name, pod template) of every pod with Ray in it, the job's submitter included."""
+    """Yield (name, pod template) for every Ray pod, including the job submitter."""
     for name, cluster in ray_clusters().items():
         for group in groups(cluster):
             yield f"{name} {group.get('groupName', 'head')}", group["template"]
-    yield "submitter", one("kuberay/job.yaml")["spec"]["submitterPodTemplate"]
+    yield "submitter", document("kuberay/job.yaml")["spec"]["submitterPodTemplate"]
 
 
 def container(template: Manifest) -> Manifest:
-    """The one container of a pod template."""
+    """Return the only container of a pod template."""
     (only,) = template["spec"]["containers"]
-    found: Manifest = only
-    return found
+    typed: Manifest = only
+    return typed
 
 
 def amount(quantity: str | float) -> float:
-    """A Kubernetes quantity as a number: "500m" is 0.5, "2Gi" is 2147483648."""
+    """Parse a Kubernetes quantity: "500m" is 0.5, and "2Gi" is 2147483648."""
     text = str(quantity)
     for suffix, factor in (("Ki", 2**10), ("Mi", 2**20), ("Gi", 2**30), ("Ti", 2**40), ("m", 1e-3)):
         if text.endswith(suffix):

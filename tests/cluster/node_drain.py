@@ -1,8 +1,6 @@
-"""A process of its own: two Ray nodes behind a token; one is drained by a pod's preStop script.
+"""A script that starts two Ray nodes with token authentication and drains one with a pod's preStop script.
 
-Prints what was seen, as JSON.
-
-python node_drain.py SCRIPT
+It prints its observations as JSON. Usage: python node_drain.py SCRIPT
 """
 
 from __future__ import annotations
@@ -33,41 +31,44 @@ class Work:
 
 
 def main() -> None:
-    cluster = patiently(lambda: Cluster(initialize_head=True, head_node_args={"num_cpus": 0, **quiet(free_port())}))
+    cluster = start_with_retries(
+        lambda: Cluster(initialize_head=True, head_node_args={"num_cpus": 0, **node_options(free_port())})
+    )
     port = free_port()
-    node = patiently(lambda: cluster.add_node(num_cpus=1, **quiet(port)))
+    node = start_with_retries(lambda: cluster.add_node(num_cpus=1, **node_options(port)))
     ray.init(address=cluster.address, log_to_driver=False, logging_level="ERROR")
-    seen: dict[str, Any] = {"health": [health(port, path) for path in ("local_raylet_healthz", "healthz")]}
+    observed: dict[str, Any] = {"health": [health(port, path) for path in ("local_raylet_healthz", "healthz")]}
     end = os.path.join(os.environ["RAY_TMPDIR"], "end")
     busy = Work.remote()
     ray.get(busy.__ray_ready__.remote())
     running = busy.run.remote(end)
-    # In a pod this node is the only one; here it must be named.
+    # A pod has a single Ray node. Here there are two, so the command must name the node to drain.
     script = sys.argv[1].replace("drain-node", f"drain-node --node-id {node.node_id}")
     environment = {**os.environ, "RAY_ADDRESS": cluster.address}
     hook = subprocess.Popen(["bash", "-c", script], env=environment, start_new_session=True, stdout=sys.stderr)
     try:
-        wait_until(lambda: any(line.startswith(b"sleep") for line in commands(hook.pid)))  # Ray has been told
-        seen["placed while draining"] = bool(ray.wait([Work.remote().__ray_ready__.remote()], timeout=3)[0])
-        seen["hook waits"] = hook.poll() is None
+        # the drain request has been sent
+        wait_until(lambda: any(line.startswith(b"sleep") for line in commands(hook.pid)))
+        observed["placed while draining"] = bool(ray.wait([Work.remote().__ray_ready__.remote()], timeout=3)[0])
+        observed["hook waits"] = hook.poll() is None
         open(end, "w").close()
-        seen["work"] = ray.get(running)
+        observed["work"] = ray.get(running)
         ray.kill(busy)
-        wait_until(lambda: node.node_id not in {each["NodeID"] for each in ray.nodes() if each["Alive"]})
-        seen["left when idle"] = True
+        wait_until(lambda: node.node_id not in {entry["NodeID"] for entry in ray.nodes() if entry["Alive"]})
+        observed["left when idle"] = True
     finally:
         os.killpg(hook.pid, signal.SIGKILL)
-    print(json.dumps(seen), flush=True)
+    print(json.dumps(observed), flush=True)
     ray.shutdown()
     cluster.shutdown()
 
 
-def quiet(port: int) -> dict[str, Any]:
+def node_options(port: int) -> dict[str, Any]:
     return {"include_dashboard": False, "dashboard_agent_listen_port": port}
 
 
-def patiently(start: Callable[[], T]) -> T:
-    """Ray gives a node 30 s to start, which a busy machine may miss."""
+def start_with_retries(start: Callable[[], T]) -> T:
+    """Call `start` up to three times, because a busy machine may miss Ray's 30 s start-up timeout."""
     for _ in range(2):
         try:
             return start()
@@ -84,17 +85,17 @@ def free_port() -> int:
 
 
 def health(port: int, path: str) -> str:
-    """What the node's agent answers to the image's health check and to KubeRay's probes, asked without a token."""
+    """Query a health route of the node's agent without a token, as the image's health check and KubeRay do."""
     for _ in range(60):
         try:
             return urllib.request.urlopen(f"http://127.0.0.1:{port}/api/{path}", timeout=5).read().decode()
         except OSError:
             time.sleep(0.5)
-    return "no answer"
+    return "no response"
 
 
 def commands(group: int) -> list[bytes]:
-    """The command lines of a process group."""
+    """Return the command lines of a process group."""
     return subprocess.run(["ps", "-o", "args=", "-g", str(group)], capture_output=True).stdout.splitlines()
 
 

@@ -1,7 +1,7 @@
-"""The pods that KubeRay and Istio make of the manifests, and what Kubernetes says to them.
+"""A model of the pods that KubeRay and Istio create from the manifests, and of the Kubernetes policies on them.
 
-After the source of KubeRay v1.7.0 (`ray-operator/controllers/ray`) and Istio 1.30.3 (`kube-gateway.yaml`,
-`deploymentcontroller.go`): what the security standard and the network policies look at, and no more.
+It follows the source of KubeRay v1.7.0 (`ray-operator/controllers/ray`) and Istio 1.30.3 (`kube-gateway.yaml`,
+`deploymentcontroller.go`), and covers only the fields that pod security and network policies examine.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 import yaml
 
-from tests.cluster.manifests import Manifest, documents, groups, merged, one, ray_clusters
+from tests.cluster.manifests import Manifest, document, documents, groups, merged, ray_clusters
 
 NAMESPACE = "magicid"
 _GATEWAY = "gateway.networking.k8s.io/gateway-name"
@@ -20,100 +20,102 @@ _GATEWAY = "gateway.networking.k8s.io/gateway-name"
 
 @dataclass(frozen=True)
 class Pod:
-    """A pod, or with no namespace somebody outside the cluster."""
+    """A pod, or a host outside the cluster if `namespace` is empty."""
 
     namespace: str
     labels: dict[str, str] = field(default_factory=dict)
     spec: Manifest = field(default_factory=dict)
 
 
-# What is made
+# Objects that the operators create
 
 
 def pods() -> dict[str, Pod]:
-    """All pods of our namespace, by `cluster group`, and those of the gateways by their names."""
-    made = {}
+    """Return all pods of the namespace. Ray pods are keyed by "<cluster> <group>", and gateway pods by name."""
+    ray_pods = {}
     for name, cluster in ray_clusters().items():
         for group in groups(cluster):
-            made[f"{name} {group.get('groupName', 'head')}"] = _ray_pod(cluster, group)
-    submitter = one("kuberay/job.yaml")["spec"]["submitterPodTemplate"]
-    made["submitter"] = Pod(NAMESPACE, {"ray.io/originated-from-crd": "RayJob"}, submitter["spec"])
-    return made | {gateway["metadata"]["name"]: _gateway_pod(gateway) for gateway in gateways()}
+            ray_pods[f"{name} {group.get('groupName', 'head')}"] = _ray_pod(cluster, group)
+    submitter = document("kuberay/job.yaml")["spec"]["submitterPodTemplate"]
+    ray_pods["submitter"] = Pod(NAMESPACE, {"ray.io/originated-from-crd": "RayJob"}, submitter["spec"])
+    return ray_pods | {gateway["metadata"]["name"]: _gateway_pod(gateway) for gateway in gateways()}
 
 
 def _ray_pod(cluster: Manifest, group: Manifest) -> Pod:
     spec = copy.deepcopy(group["template"]["spec"])
     ray = spec["containers"][0]
-    if worker := "groupName" in group:  # waits for the head, with the rights of Ray's container
+    if worker := "groupName" in group:  # workers wait for the head in an init container with the same security context
         spec["initContainers"] = [{"name": "wait-gcs-ready", "securityContext": ray["securityContext"]}]
     else:
-        rights = cluster["autoscalerOptions"]["securityContext"]
-        spec["containers"].append({"name": "autoscaler", "securityContext": rights})
+        security_context = cluster["autoscalerOptions"]["securityContext"]
+        spec["containers"].append({"name": "autoscaler", "securityContext": security_context})
     spec["volumes"] += [{"name": "shared-mem", "emptyDir": {}}, {"name": "ray-logs", "emptyDir": {}}]
     labels = {"ray.io/is-ray-node": "yes", "ray.io/node-type": "worker" if worker else "head"}
     return Pod(NAMESPACE, {**group["template"]["metadata"]["labels"], **labels}, spec)
 
 
 def gateways() -> list[Manifest]:
-    """Ours, and the one that KubeRay makes of a RayService that is upgraded in steps."""
-    service = one("kuberay/service.yaml")
-    made = {
+    """Return the gateway that KubeRay creates for incremental upgrades, followed by the one in gateway.yaml."""
+    service = document("kuberay/service.yaml")
+    kuberay_gateway = {
         "metadata": {"name": f"{service['metadata']['name']}-gateway", "namespace": NAMESPACE},
         "spec": {
             "gatewayClassName": service["spec"]["upgradeStrategy"]["clusterUpgradeOptions"]["gatewayClassName"],
             "listeners": [{"name": "http", "protocol": "HTTP", "port": 80}],
         },
     }
-    return [made, *(d for d in documents("kuberay/gateway.yaml") if d["kind"] == "Gateway")]
+    return [kuberay_gateway, *(d for d in documents("kuberay/gateway.yaml") if d["kind"] == "Gateway")]
 
 
-def customized(gateway: Manifest, kind: str, made: Manifest) -> Manifest:
-    """Istio's `deployment` or `service` of a gateway, after the patches for its class and for itself."""
+def customized(gateway: Manifest, kind: str, resource: Manifest) -> Manifest:
+    """Apply a gateway's class-level and own patches to the `deployment` or `service` that Istio creates for it."""
     maps = {d["metadata"]["name"]: d for d in documents("kuberay/gateway.yaml") if d["kind"] == "ConfigMap"}
     label = "gateway.istio.io/defaults-for-class"
-    chosen = [
+    patches = [
         m for m in maps.values()
         if m["metadata"].get("labels", {}).get(label) == gateway["spec"]["gatewayClassName"]
         and m["metadata"]["namespace"] == "istio-system"
     ]  # fmt: skip
-    if own := gateway["spec"].get("infrastructure"):
-        chosen.append(maps[own["parametersRef"]["name"]])
-    for each in chosen:
-        made = merged(made, yaml.safe_load(each["data"].get(kind, "{}")))
-    return made
+    if infrastructure := gateway["spec"].get("infrastructure"):
+        patches.append(maps[infrastructure["parametersRef"]["name"]])
+    for patch in patches:
+        resource = merged(resource, yaml.safe_load(patch["data"].get(kind, "{}")))
+    return resource
 
 
 def _gateway_pod(gateway: Manifest) -> Pod:
-    rights = {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}, "runAsNonRoot": True}
+    security_context = {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}, "runAsNonRoot": True}
     spec = {
         "securityContext": {"sysctls": [{"name": "net.ipv4.ip_unprivileged_port_start", "value": "0"}]},
-        "containers": [{"name": "istio-proxy", "securityContext": {**rights, "runAsUser": 1337}}],
+        "containers": [{"name": "istio-proxy", "securityContext": {**security_context, "runAsUser": 1337}}],
         "volumes": [{"name": "istio-envoy", "emptyDir": {}}, {"name": "istio-token", "projected": {}}],
     }
     deployment = customized(gateway, "deployment", {"spec": {"template": {"spec": spec}}})
     return Pod(NAMESPACE, {_GATEWAY: gateway["metadata"]["name"]}, deployment["spec"]["template"]["spec"])
 
 
-# What Kubernetes says
+# Kubernetes policies
 
 
-def refusals(pod: Pod) -> Iterator[str]:
-    """What the pod security standard `restricted` has against a pod."""
+def security_violations(pod: Pod) -> Iterator[str]:
+    """Yield the ways in which a pod violates the `restricted` Pod Security Standard."""
     spec = pod.spec
-    whole = spec.get("securityContext", {})
+    pod_context = spec.get("securityContext", {})
     for container in [*spec.get("initContainers", []), *spec["containers"]]:
-        own = container.get("securityContext", {})
-        if own.get("allowPrivilegeEscalation") is not False:
+        context = container.get("securityContext", {})
+        if context.get("allowPrivilegeEscalation") is not False:
             yield f"{container['name']}: allowPrivilegeEscalation"
-        if own.get("capabilities") != {"drop": ["ALL"]}:
+        if context.get("capabilities") != {"drop": ["ALL"]}:
             yield f"{container['name']}: capabilities"
-        if own.get("privileged") or any("hostPort" in port for port in container.get("ports", [])):
-            yield f"{container['name']}: the node's rights or ports"
-        if {**whole, **own}.get("runAsNonRoot") is not True or {**whole, **own}.get("runAsUser") == 0:
+        if context.get("privileged") or any("hostPort" in port for port in container.get("ports", [])):
+            yield f"{container['name']}: privileged or hostPort"
+        if {**pod_context, **context}.get("runAsNonRoot") is not True or {**pod_context, **context}.get(
+            "runAsUser"
+        ) == 0:
             yield f"{container['name']}: runAsNonRoot"
-        if {**whole, **own}.get("seccompProfile", {}).get("type") not in ("RuntimeDefault", "Localhost"):
+        if {**pod_context, **context}.get("seccompProfile", {}).get("type") not in ("RuntimeDefault", "Localhost"):
             yield f"{container['name']}: seccompProfile"
-    if {s["name"] for s in whole.get("sysctls", [])} - {"net.ipv4.ip_unprivileged_port_start"}:
+    if {s["name"] for s in pod_context.get("sysctls", [])} - {"net.ipv4.ip_unprivileged_port_start"}:
         yield "sysctls"
     allowed = {
         "configMap",
@@ -128,39 +130,43 @@ def refusals(pod: Pod) -> Iterator[str]:
     if {key for volume in spec.get("volumes", []) for key in volume} - allowed - {"name"}:
         yield "volumes"
     if spec.get("hostNetwork") or spec.get("hostPID") or spec.get("hostIPC"):
-        yield "the node's namespaces"
+        yield "host namespaces"
 
 
 def reaches(source: Pod, target: Pod, port: int) -> bool:
-    """Whether network.yaml lets a connection through."""
-    return _lets(source, "Egress", target, port) and _lets(target, "Ingress", source, port)
+    """Return whether network.yaml allows the connection."""
+    return _allows(source, "Egress", target, port) and _allows(target, "Ingress", source, port)
 
 
-def _lets(pod: Pod, direction: str, peer: Pod, port: int) -> bool:
+def _allows(pod: Pod, direction: str, peer: Pod, port: int) -> bool:
     policies = [d["spec"] for d in documents("kuberay/network.yaml")]
-    mine = [
+    applicable = [
         p for p in policies
-        if pod.namespace == NAMESPACE and direction in p["policyTypes"] and _chosen(p["podSelector"], pod.labels)
+        if pod.namespace == NAMESPACE and direction in p["policyTypes"] and _selects(p["podSelector"], pod.labels)
     ]  # fmt: skip
     side = "from" if direction == "Ingress" else "to"
-    rules = [rule for policy in mine for rule in policy.get(direction.lower(), [])]
-    return not mine or any(
-        ("ports" not in rule or port in {each["port"] for each in rule["ports"]})
-        and (side not in rule or any(_is(each, peer) for each in rule[side]))
+    rules = [rule for policy in applicable for rule in policy.get(direction.lower(), [])]
+    return not applicable or any(
+        ("ports" not in rule or port in {entry["port"] for entry in rule["ports"]})
+        and (side not in rule or any(_matches_peer(entry, peer) for entry in rule[side]))
         for rule in rules
     )
 
 
-def _is(named: Manifest, peer: Pod) -> bool:
-    if "ipBlock" in named:  # for addresses outside; network plugins differ on those of pods
+def _matches_peer(rule_peer: Manifest, peer: Pod) -> bool:
+    if "ipBlock" in rule_peer:  # matches external addresses only; network plugins differ on pod addresses
         return not peer.namespace
-    if "namespaceSelector" in named:
-        place = {"kubernetes.io/metadata.name": peer.namespace}
-        return _chosen(named["namespaceSelector"], place) and _chosen(named.get("podSelector", {}), peer.labels)
-    return peer.namespace == NAMESPACE and _chosen(named["podSelector"], peer.labels)
+    if "namespaceSelector" in rule_peer:
+        namespace_labels = {"kubernetes.io/metadata.name": peer.namespace}
+        return _selects(rule_peer["namespaceSelector"], namespace_labels) and _selects(
+            rule_peer.get("podSelector", {}), peer.labels
+        )
+    return peer.namespace == NAMESPACE and _selects(rule_peer["podSelector"], peer.labels)
 
 
-def _chosen(selector: Manifest, labels: dict[str, str]) -> bool:
-    exist = {each["key"] for each in selector.get("matchExpressions", []) if each["operator"] == "Exists"}
-    assert len(exist) == len(selector.get("matchExpressions", []))
-    return selector.get("matchLabels", {}).items() <= labels.items() and exist <= labels.keys()
+def _selects(selector: Manifest, labels: dict[str, str]) -> bool:
+    required_keys = {
+        expression["key"] for expression in selector.get("matchExpressions", []) if expression["operator"] == "Exists"
+    }
+    assert len(required_keys) == len(selector.get("matchExpressions", []))
+    return selector.get("matchLabels", {}).items() <= labels.items() and required_keys <= labels.keys()

@@ -1,4 +1,4 @@
-"""Schemas that others publish, for the manifests of cluster/: schemas/README.md. Unknown fields are refused."""
+"""Validate the manifests in cluster/ against published schemas, rejecting unknown fields. See schemas/README.md."""
 
 from __future__ import annotations
 
@@ -14,31 +14,31 @@ from jsonschema import Draft202012Validator
 from referencing import Registry, Resource
 from referencing.jsonschema import DRAFT202012
 
-KUBERNETES = "v1.34.0"  # the oldest that the manifests are for
+KUBERNETES = "v1.34.0"  # the oldest version that the manifests support
 _FOLDER = f"kubernetes-json-schema/{KUBERNETES}-local-strict"
-_WRITTEN = Path(__file__).parent / "schemas"
+_TRANSCRIBED = Path(__file__).parent / "schemas"
 
 
 def problems(manifest: dict[str, Any]) -> list[str]:
-    """What the published schema says against a Kubernetes object; each problem with its place."""
-    return _found(_validator(manifest["apiVersion"], manifest["kind"]), manifest)
+    """Return the schema violations of a Kubernetes object, each with its JSON path."""
+    return _validation_errors(_validator(manifest["apiVersion"], manifest["kind"]), manifest)
 
 
 def autoscaler_problems(config: dict[str, Any]) -> list[str]:
-    """What Ray's own schema says against a file for `ray up`."""
-    return _found(
+    """Return the violations of Ray's schema in a `ray up` configuration."""
+    return _validation_errors(
         Draft202012Validator(json.loads((resources.files("ray.autoscaler") / "ray-schema.json").read_text())), config
     )
 
 
-def _found(validator: Draft202012Validator, value: dict[str, Any]) -> list[str]:
+def _validation_errors(validator: Draft202012Validator, value: dict[str, Any]) -> list[str]:
     return [f"{error.json_path}: {error.message}" for error in validator.iter_errors(value)]
 
 
 @functools.cache
 def _validator(api_version: str, kind: str) -> Draft202012Validator:
-    if (api_version, kind) in _custom():
-        schema = _custom()[api_version, kind]
+    if (api_version, kind) in _operator_schemas():
+        schema = _operator_schemas()[api_version, kind]
     else:  # networking.k8s.io/v1 -> networking-v1, as the package names its files
         group, _, version = api_version.rpartition("/")
         name = "-".join(part for part in (kind.lower(), group.split(".")[0], version) if part)
@@ -54,26 +54,26 @@ def _kubernetes(name: str) -> dict[str, Any]:
 
 
 @functools.cache
-def _custom() -> dict[tuple[str, str], dict[str, Any]]:
-    """(apiVersion, kind) -> schema of the operators' kinds, from schemas/ or from the CRDs in `MAGICID_CRDS`."""
-    found = {}
+def _operator_schemas() -> dict[tuple[str, str], dict[str, Any]]:
+    """Map (apiVersion, kind) to the schema of each custom resource, from schemas/ or the CRDs in `MAGICID_CRDS`."""
+    schemas = {}
     if crds := os.environ.get("MAGICID_CRDS"):
         for file in sorted(Path(crds).glob("*.yaml")):
             crd = yaml.load(file.read_text(), yaml.CSafeLoader)["spec"]
             for version in crd["versions"]:
                 schema = _strict(version["schema"]["openAPIV3Schema"])
                 schema["properties"]["metadata"] = {"type": "object"}
-                found[f"{crd['group']}/{version['name']}", crd["names"]["kind"]] = schema
-        return found
+                schemas[f"{crd['group']}/{version['name']}", crd["names"]["kind"]] = schema
+        return schemas
     versions = {
         "gateway": "gateway.networking.k8s.io/v1", "kuberay": "ray.io/v1", "kueue": "kueue.x-k8s.io/v1beta2",
         "prometheus": "monitoring.coreos.com/v1",
     }  # fmt: skip
     for name, api_version in versions.items():
-        written = yaml.safe_load((_WRITTEN / f"{name}.yaml").read_text())
-        for kind, spec in written["kinds"].items():
-            found[api_version, kind] = {
-                "$defs": written["$defs"],
+        transcribed = yaml.safe_load((_TRANSCRIBED / f"{name}.yaml").read_text())
+        for kind, spec in transcribed["kinds"].items():
+            schemas[api_version, kind] = {
+                "$defs": transcribed["$defs"],
                 "type": "object",
                 "required": ["metadata", "spec"],
                 "additionalProperties": False,
@@ -86,11 +86,11 @@ def _custom() -> dict[tuple[str, str], dict[str, Any]]:
                     "spec": spec,
                 },
             }
-    return found
+    return schemas
 
 
 def _strict(schema: Any) -> Any:
-    """An OpenAPI schema of a CRD as JSON Schema: unknown fields are errors, as for a strict API server."""
+    """Convert a CRD's OpenAPI schema to a JSON Schema that rejects unknown fields, as a strict API server does."""
     if isinstance(schema, list):
         return [_strict(item) for item in schema]
     if not isinstance(schema, dict):

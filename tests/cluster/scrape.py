@@ -1,4 +1,4 @@
-"""How Prometheus reads a Ray node by cluster/monitoring/prometheus.yaml: the request it sends, the names it keeps."""
+"""A model of how Prometheus scrapes a Ray node, according to cluster/monitoring/prometheus.yaml."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ from tests.cluster.manifests import Manifest, documents
 
 def _endpoint() -> Manifest:
     (monitor,) = (d["spec"] for d in documents("monitoring/prometheus.yaml") if d["metadata"]["name"] == "magicid-ray")
-    (found,) = (end for end in monitor["podMetricsEndpoints"] if end["port"] == "metrics")
-    endpoint: Manifest = found
+    (matching,) = (end for end in monitor["podMetricsEndpoints"] if end["port"] == "metrics")
+    endpoint: Manifest = matching
     return endpoint
 
 
 def headers(token: str) -> dict[str, str]:
-    """What the request says, where the named secret holds `token`."""
+    """Return the headers of a scrape request, given the token in the Kubernetes secret."""
     return {"Authorization": f"{_endpoint()['authorization'].get('type', 'Bearer')} {token}"}
 
 
 def kept(name: str) -> str:
-    """A metric's name after the relabelling."""
+    """Return a metric's name after relabelling."""
     for rule in _endpoint()["metricRelabelings"]:
         assert rule["sourceLabels"] == ["__name__"] == [rule["targetLabel"]]
         if match := re.fullmatch(rule["regex"], name):

@@ -1,4 +1,4 @@
-"""The image: what the Dockerfile takes, and that its own steps make a whole magicid of what is copied."""
+"""Tests of the Dockerfile, including that the files it copies install a complete magicid."""
 
 from __future__ import annotations
 
@@ -24,24 +24,24 @@ INSTRUCTIONS = [
 FINAL = INSTRUCTIONS[max(i for i, line in enumerate(INSTRUCTIONS) if line.startswith("FROM")) :]
 
 
-def _words(instruction: str) -> list[str]:
-    """The final stage's lines of one instruction, without its name."""
+def _arguments(instruction: str) -> list[str]:
+    """Return the arguments of each use of an instruction in the final stage."""
     return [line.partition(" ")[2] for line in FINAL if line.startswith(f"{instruction} ")]
 
 
 def user() -> int:
-    """Whom the image's processes belong to."""
-    (number,) = _words("USER")
+    """Return the UID that the image runs as."""
+    (number,) = _arguments("USER")
     return int(number)
 
 
 def environment() -> dict[str, str]:
-    """The image's variables."""
-    return dict(word.split("=", 1) for line in _words("ENV") for word in shlex.split(line))
+    """Return the image's environment variables."""
+    return dict(word.split("=", 1) for line in _arguments("ENV") for word in shlex.split(line))
 
 
 def packages() -> set[str]:
-    """Debian packages that it has beside those of its base."""
+    """Return the Debian packages that the image adds to its base."""
     (names,) = re.findall(r"apt-get install --yes --no-install-recommends ([\w .+-]+?) &&", " ".join(FINAL))
     return set(names.split())
 
@@ -49,29 +49,29 @@ def packages() -> set[str]:
 # Dockerfile
 
 
-def test_the_image_runs_as_nobody_and_starts_where_models_are() -> None:
+def test_image_runs_as_non_root_in_the_folder_that_contains_the_models() -> None:
     assert {template["spec"]["securityContext"]["runAsUser"] for _, template in ray_pods()} == {user()}
     assert user() > 0
-    (start,) = _words("WORKDIR")
+    (start,) = _arguments("WORKDIR")
     mounts = {m["mountPath"] for name, t in ray_pods() if name != "submitter" for m in container(t)["volumeMounts"]}
     assert mounts == {f"{start}/models"}
 
 
-def test_the_image_has_what_others_call_in_it() -> None:
-    assert "wget" in packages()  # KubeRay's probes; for `ray up`: test_aws.py
+def test_image_has_the_required_tools_label_and_ports() -> None:
+    assert "wget" in packages()  # for KubeRay's probes; test_aws.py covers the tools for `ray up`
     assert "g++" in packages()  # Triton and inductor: backbone.compile, and the endpoint's `compiler`
-    (check,) = _words("HEALTHCHECK")
-    assert "52365/api/local_raylet_healthz" in check  # asked of a real node: test_nodes.py
-    (label,) = _words("LABEL")
+    (check,) = _arguments("HEALTHCHECK")
+    assert "52365/api/local_raylet_healthz" in check  # test_nodes.py queries this route on a real node
+    (label,) = _arguments("LABEL")
     assert f'image.version="{magicid.__version__}"' in label
-    exposed = {int(port) for port in _words("EXPOSE")[0].split()}
+    exposed = {int(port) for port in _arguments("EXPOSE")[0].split()}
     bound = {
         p["containerPort"] for _, t in ray_pods() for p in container(t).get("ports", []) if "-metrics" not in p["name"]
     }
     assert exposed == bound
 
 
-def test_no_layer_holds_a_secret_or_a_moving_target() -> None:
+def test_image_has_no_secrets_and_pins_every_source() -> None:
     sources = [line.split()[1] for line in INSTRUCTIONS if line.startswith("FROM")]
     sources += re.findall(r"--from=(\S+)", DOCKERFILE)
     stages = set(re.findall(r" AS (\w+)", DOCKERFILE))
@@ -82,14 +82,14 @@ def test_no_layer_holds_a_secret_or_a_moving_target() -> None:
     assert "--require-hashes" in DOCKERFILE
 
 
-def test_the_base_asks_for_no_newer_driver_than_the_locked_torch() -> None:
+def test_base_image_needs_no_newer_driver_than_the_locked_torch() -> None:
     (version,) = re.findall(r"^ARG CUDA=nvidia/cuda:(\d+\.\d+)", DOCKERFILE, re.M)
     base, runtime = Version(version), Version(locked("requirements.lock")["nvidia-cuda-runtime"])
     assert base.major == runtime.major
     assert base <= runtime
 
 
-def test_what_is_copied_exists_and_is_let_through() -> None:
+def test_copied_paths_exist_and_are_not_ignored() -> None:
     rules = (CLUSTER / "Dockerfile.dockerignore").read_text().split("\n")
     assert "*" in rules
     copied = [
@@ -101,11 +101,11 @@ def test_what_is_copied_exists_and_is_let_through() -> None:
         assert f"!{source}" in rules
 
 
-# What lands in it
+# Installation
 
 
-def test_what_is_copied_is_a_whole_magicid(tmp_path: Path) -> None:
-    """Installed by the Dockerfile's own step from nothing but what it copies: recipes, weights, pages, migrations."""
+def test_copied_files_install_a_complete_package(tmp_path: Path) -> None:
+    """Run the Dockerfile's install step on only the copied files, and check that no data file is missing."""
     source, target = tmp_path / "src", tmp_path / "code"
     source.mkdir()
     for line in INSTRUCTIONS:

@@ -1,4 +1,4 @@
-"""The manifests fit the code, and each other."""
+"""Tests that the Kubernetes manifests are consistent with the code and with each other."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ import yaml
 import magicid
 from magicid import recipe
 from magicid.models.locations import model_folders
+from magicid.planning.fitting import fit_job_and_endpoint
+from magicid.planning.sizes import published_sizes
 from ray_jobs import customize
 from serve import settings
 from serve.app import app
@@ -23,17 +25,17 @@ from tests.cluster.manifests import (
     Manifest,
     amount,
     container,
+    document,
     documents,
     groups,
-    one,
     queued_job,
     ray_clusters,
     ray_pods,
 )
 
-SERVICE = one("kuberay/service.yaml")
+SERVICE = document("kuberay/service.yaml")
 SERVE = yaml.safe_load(SERVICE["spec"]["serveConfigV2"])
-JOB = one("kuberay/job.yaml")
+JOB = document("kuberay/job.yaml")
 CLUSTERS = ray_clusters()
 WEIGHTS = "/opt/magicid/models"
 
@@ -42,24 +44,24 @@ def _ports(template: Manifest) -> dict[str, int]:
     return {port["name"]: port["containerPort"] for port in container(template).get("ports", [])}
 
 
-# One image, one Ray
+# Versions
 
 
-def test_every_pod_and_machine_runs_the_one_image_of_this_version() -> None:
-    images = {container(template)["image"] for _, template in ray_pods()} | {one("aws.yaml")["docker"]["image"]}
+def test_every_node_runs_the_image_of_this_version() -> None:
+    images = {container(template)["image"] for _, template in ray_pods()} | {document("aws.yaml")["docker"]["image"]}
     assert images == {f"registry.example.com/magicid:{magicid.__version__}"}
     assert f"docker build -f cluster/Dockerfile -t {images.pop()} ." in (CLUSTER / "Dockerfile").read_text()
 
 
-def test_all_clusters_name_the_ray_of_the_lock() -> None:
+def test_clusters_declare_the_locked_ray_version() -> None:
     locked = [line for line in (CLUSTER / "requirements.lock").read_text().splitlines() if line.startswith("ray==")]
     assert {f"ray=={cluster['rayVersion']} \\" for cluster in CLUSTERS.values()} == set(locked)
 
 
-# What runs in it
+# Workloads
 
 
-def test_the_run_is_one_that_the_job_accepts() -> None:
+def test_rayjob_entrypoint_is_a_valid_command() -> None:
     words = shlex.split(JOB["spec"]["entrypoint"])
     assert words[:3] == ["python", "-m", customize.__name__]
     command = typer.main.get_command(customize.app)
@@ -69,9 +71,9 @@ def test_the_run_is_one_that_the_job_accepts() -> None:
     assert JOB["metadata"]["name"] == JOB["spec"]["jobId"] == context.params["out"].rsplit("/", 1)[-1]
 
 
-def test_the_service_serves_what_serve_config_says() -> None:
+def test_rayservice_embeds_serve_config() -> None:
     assert yaml.safe_load((ROOT / "serve/config.yaml").read_text()) == SERVE
-    assert SERVICE["spec"]["serveConfigV2"] == (ROOT / "serve/config.yaml").read_text()  # its comments too
+    assert SERVICE["spec"]["serveConfigV2"] == (ROOT / "serve/config.yaml").read_text()  # including its comments
     (application,) = SERVE["applications"]
     module, _, name = application["import_path"].partition(":")
     assert getattr(importlib.import_module(module), name) is app
@@ -83,7 +85,7 @@ def test_weights_are_mounted_where_recipes_look_for_them() -> None:
     named = {folder for name in recipe.shipped() for folder in model_folders(recipe.load(name))}
     relative = {folder for folder in named if not folder.startswith("world:")}
     assert relative
-    # Relative to the folder that the image starts Ray in: tests/cluster/test_image.py
+    # These paths are relative to the image's WORKDIR, which tests/cluster/test_image.py checks.
     assert all(folder.startswith("models/") for folder in relative)
     for name, template in ray_pods():
         if name != "submitter":
@@ -93,22 +95,36 @@ def test_weights_are_mounted_where_recipes_look_for_them() -> None:
             assert volume["name"] == mount["name"]
     (claim,) = (d for d in documents("kuberay/namespace.yaml") if d["kind"] == "PersistentVolumeClaim")
     assert volume["persistentVolumeClaim"]["claimName"] == claim["metadata"]["name"]
-    assert f":{WEIGHTS}:ro" in " ".join(one("aws.yaml")["docker"]["run_options"])
+    assert f":{WEIGHTS}:ro" in " ".join(document("aws.yaml")["docker"]["run_options"])
 
 
 @pytest.mark.parametrize("name", ["hunyuan-480p", "hunyuan-paper", "wan-480p"])
 @pytest.mark.parametrize("kind", ["cluster", "job"])
 def test_every_process_of_a_run_fits_a_machine(kind: str, name: str) -> None:
-    chosen = recipe.load(name).resources
-    trainer = (chosen.worker_cpus + 0.1, chosen.worker_gpus)  # with its controller
-    scorers = [chosen.identity, chosen.motion, chosen.semantics, chosen.identity]  # on one card
-    together = (sum(pool.cpus for pool in scorers), sum(pool.gpus for pool in scorers))
+    resources = recipe.load(name).resources
+    trainer = (resources.worker_cpus + 0.1, resources.worker_gpus)  # with its controller
+    scorers = [resources.identity, resources.motion, resources.semantics, resources.identity]  # all on one GPU
+    all_scorers = (sum(pool.cpus for pool in scorers), sum(pool.gpus for pool in scorers))
     for group in CLUSTERS[kind]["workerGroupSpecs"]:
         if group["groupName"].startswith("gpu-"):
             size = container(group["template"])["resources"]["requests"]
-            for cpus, gpus in (trainer, together, (chosen.generator.cpus, chosen.generator.gpus)):
+            for cpus, gpus in (trainer, all_scorers, (resources.generator.cpus, resources.generator.gpus)):
                 assert cpus < amount(size["cpu"]) - 1, "short tasks need some too"
                 assert gpus <= amount(size["nvidia.com/gpu"])
+
+
+@pytest.mark.parametrize("name", ["hunyuan-480p", "wan-480p", "wan22-480p", "wan22-5b"])
+def test_gpu_nodes_have_the_memory_that_magicid_plan_estimates(name: str) -> None:
+    chosen = recipe.load(name)
+    job, endpoint = fit_job_and_endpoint(chosen, published_sizes(chosen), gpu_gib=79)  # usable on an 80 GB H100
+    assert (job.fits, endpoint.fits) == (True, True)
+    for kind, cluster in CLUSTERS.items():
+        # The worst case is one process of every kind on the same node.
+        host_gib = sum(need.host for need in (endpoint if kind == "serve" else job).needs.values())
+        for group in cluster["workerGroupSpecs"]:
+            if group["groupName"].startswith("gpu-"):
+                memory_gib = amount(container(group["template"])["resources"]["requests"]["memory"]) / 2**30
+                assert host_gib <= 0.7 * memory_gib, "Ray's object store takes up to 30%"
 
 
 def test_the_endpoint_fits_its_cluster() -> None:
@@ -118,9 +134,8 @@ def test_the_endpoint_fits_its_cluster() -> None:
     gpus = sum(replicas[name] * amount(size.get("nvidia.com/gpu", 0)) for name, size in sizes.items())
     assert gpus >= loaded.max_replicas * loaded.replica_gpus
     assert all(amount(s["cpu"]) >= loaded.replica_cpus for n, s in sizes.items() if n.startswith("gpu-"))
-    deployment_cpus = (
-        0.2 + 0.1
-    )  # API and dispatcher, serve/app.py: the door holds both, so no GPU machine waits for a video
+    # The API and the dispatcher (serve/app.py) must both fit on the CPU group, so that they keep no GPU node alive.
+    deployment_cpus = 0.2 + 0.1
     assert amount(sizes["door"]["cpu"]) >= deployment_cpus
     (door,) = (g for g in CLUSTERS["serve"]["workerGroupSpecs"] if g["groupName"] == "door")
     assert door["minReplicas"] >= 1
@@ -129,7 +144,7 @@ def test_the_endpoint_fits_its_cluster() -> None:
 # Ports
 
 
-def test_ports_are_those_of_the_code() -> None:
+def test_ports_match_the_code() -> None:
     for name, template in ray_pods():
         ports = _ports(template)
         if name == "submitter":
@@ -143,10 +158,10 @@ def test_ports_are_those_of_the_code() -> None:
         assert ports == expected, name
 
 
-# Ends
+# Shutdown and cleanup
 
 
-def test_no_end_is_shorter_than_a_video() -> None:
+def test_grace_periods_let_running_videos_finish() -> None:
     shutdown_s = settings.load(SERVE["applications"][0]["args"]).shutdown_s
     assert SERVICE["spec"]["rayClusterDeletionDelaySeconds"] > shutdown_s
     for group in CLUSTERS["serve"]["workerGroupSpecs"]:
@@ -156,13 +171,13 @@ def test_no_end_is_shorter_than_a_video() -> None:
 
 
 @pytest.mark.parametrize("kind", ["cluster", "job"])
-def test_gpu_machines_of_a_run_drain_within_the_notice_of_a_spot_machine(kind: str) -> None:
+def test_gpu_nodes_drain_within_the_spot_termination_notice(kind: str) -> None:
     for group in CLUSTERS[kind]["workerGroupSpecs"]:
         assert _drain_s(group["template"]) < group["template"]["spec"]["terminationGracePeriodSeconds"] <= 120
 
 
 def _drain_s(template: Manifest) -> int:
-    """Seconds that a pod's work gets before it is stopped: the deadline that Ray is told, and the wait."""
+    """Return a pod's drain deadline in seconds, after checking that the preStop hook sleeps equally long."""
     shell, flag, script = container(template)["lifecycle"]["preStop"]["exec"]["command"]
     assert (shell, flag) == ("bash", "-c")
     words = shlex.split(script)
@@ -172,10 +187,10 @@ def _drain_s(template: Manifest) -> int:
 
 
 def test_a_finished_run_is_removed_in_an_order_that_kuberay_accepts() -> None:
-    assert not JOB["spec"].get("shutdownAfterJobFinishes")  # not beside deletion rules
+    assert not JOB["spec"].get("shutdownAfterJobFinishes")  # KubeRay rejects this together with deletion rules
     after: dict[str, dict[str, int]] = {}
     for rule in JOB["spec"]["deletionStrategy"]["deletionRules"]:
-        assert rule["policy"] != "DeleteWorkers"  # not with an autoscaler
+        assert rule["policy"] != "DeleteWorkers"  # KubeRay rejects this together with an autoscaler
         (state,) = (value for key, value in rule["condition"].items() if key != "ttlSeconds")
         assert rule["policy"] not in after.setdefault(state, {})
         after[state][rule["policy"]] = rule["condition"]["ttlSeconds"]
@@ -191,11 +206,11 @@ def test_an_upgrade_moves_in_steps_that_kuberay_accepts() -> None:
     assert CLUSTERS["serve"]["enableInTreeAutoscaling"] is True  # incremental upgrades need it
 
 
-# Safety
+# Security
 
 
 @pytest.mark.parametrize("kind", CLUSTERS)
-def test_a_cluster_asks_for_a_token_and_keeps_its_head_for_itself(kind: str) -> None:
+def test_cluster_requires_a_token_and_keeps_work_off_the_head(kind: str) -> None:
     cluster = CLUSTERS[kind]
     assert cluster["authOptions"] == {"mode": "token", "secretName": "magicid-ray-token"}
     assert cluster["autoscalerOptions"]["version"] == "v2"
@@ -210,59 +225,62 @@ def test_a_cluster_asks_for_a_token_and_keeps_its_head_for_itself(kind: str) -> 
     assert all("restartPolicy" not in g["template"]["spec"] for g in groups(cluster))  # autoscaler v2 replaces pods
 
 
-def test_no_pod_has_rights_that_it_does_not_need() -> None:
+def test_pods_have_only_the_privileges_they_need() -> None:
     for name, template in ray_pods():
-        spec, only = template["spec"], container(template)
-        assert spec["automountServiceAccountToken"] is name.endswith("head"), name  # the autoscaler beside the head
+        spec, ray_container = template["spec"], container(template)
+        assert spec["automountServiceAccountToken"] is name.endswith("head"), name  # only the autoscaler needs it
         assert spec["serviceAccountName"] == "magicid", name
-        assert only["resources"]["requests"] == only["resources"]["limits"], name
+        assert ray_container["resources"]["requests"] == ray_container["resources"]["limits"], name
 
 
-def test_secrets_are_named_and_never_written() -> None:
+def test_secrets_are_referenced_but_never_embedded() -> None:
     assert all(d["kind"] != "Secret" for d in documents())
     for name, template in ray_pods():
-        only = container(template)
-        assert [s["secretRef"]["name"] for s in only.get("envFrom", [])] == (
+        ray_container = container(template)
+        assert [s["secretRef"]["name"] for s in ray_container.get("envFrom", [])] == (
             [] if name == "submitter" else ["magicid-storage"]
         )
-        database = {v["name"]: v["valueFrom"]["secretKeyRef"]["name"] for v in only.get("env", [])}
+        database = {v["name"]: v["valueFrom"]["secretKeyRef"]["name"] for v in ray_container.get("env", [])}
         assert database == ({"PGPASSWORD": "magicid-database"} if name.startswith("serve") else {}), name
-    assert (
-        ":" not in SERVE["applications"][0]["args"]["database"].split("//")[1].split("@")[0]
-    )  # no password in the URL
+    credentials = SERVE["applications"][0]["args"]["database"].split("//")[1].split("@")[0]
+    assert ":" not in credentials  # the URL contains no password
 
 
-def test_everything_lives_in_one_namespace() -> None:
-    without = {"Namespace", "ResourceFlavor", "ClusterQueue", "GatewayClass"}  # kinds of the whole cluster
-    elsewhere = "magicid-gateways"  # Istio reads what holds for a class of gateways in its own
-    ours = [d["metadata"] for d in documents() if d["kind"] not in without and d["metadata"]["name"] != elsewhere]
-    assert {metadata.get("namespace") for metadata in ours} == {"magicid"}
+def test_all_objects_share_one_namespace() -> None:
+    cluster_scoped = {"Namespace", "ResourceFlavor", "ClusterQueue", "GatewayClass"}  # kinds of the whole cluster
+    istio_defaults = "magicid-gateways"  # Istio reads gateway class defaults from its own namespace
+    namespaced = [
+        d["metadata"]
+        for d in documents()
+        if d["kind"] not in cluster_scoped and d["metadata"]["name"] != istio_defaults
+    ]
+    assert {metadata.get("namespace") for metadata in namespaced} == {"magicid"}
 
 
-# One cluster, three times
+# Consistency between the three clusters
 
 
-def test_run_and_endpoint_have_the_standing_clusters_machines_but_for_what_is_said() -> None:
-    standing = CLUSTERS["cluster"]
+def test_rayjob_and_rayservice_match_the_long_running_cluster_except_for_known_differences() -> None:
+    reference = CLUSTERS["cluster"]
 
     job = copy.deepcopy(CLUSTERS["job"])
     _relabel(job, "cluster")
     by_name = {g["groupName"]: g for g in job["workerGroupSpecs"]}
     by_name["gpu-on-demand"].update(replicas=0, minReplicas=0)
-    assert job == standing
+    assert job == reference
 
     serve = copy.deepcopy(CLUSTERS["serve"])
     _relabel(serve, "cluster")
     serve["workerGroupSpecs"] = [g for g in serve["workerGroupSpecs"] if g["groupName"] != "door"]
-    for group, same in zip(groups(serve), groups(standing), strict=True):
-        only = container(group["template"])
-        only.pop("env")
-        only["ports"] = [port for port in only["ports"] if port["name"] != "serve"]
+    for group, reference_group in zip(groups(serve), groups(reference), strict=True):
+        ray_container = container(group["template"])
+        ray_container.pop("env")
+        ray_container["ports"] = [port for port in ray_container["ports"] if port["name"] != "serve"]
         if "groupName" in group:
-            group["maxReplicas"] = same["maxReplicas"]
+            group["maxReplicas"] = reference_group["maxReplicas"]
             group["template"]["spec"]["terminationGracePeriodSeconds"] = 120
-            only["lifecycle"] = container(same["template"])["lifecycle"]
-    assert serve == standing
+            ray_container["lifecycle"] = container(reference_group["template"])["lifecycle"]
+    assert serve == reference
 
 
 def _relabel(cluster: Manifest, component: str) -> None:
@@ -270,7 +288,7 @@ def _relabel(cluster: Manifest, component: str) -> None:
         group["template"]["metadata"]["labels"]["app.kubernetes.io/component"] = component
 
 
-def test_every_head_has_a_budget_of_its_own() -> None:
+def test_every_head_has_its_own_disruption_budget() -> None:
     selectors = [d["spec"]["selector"]["matchLabels"] for d in documents("kuberay/disruption.yaml")]
     for cluster in CLUSTERS.values():
         label = cluster["headGroupSpec"]["template"]["metadata"]["labels"]["app.kubernetes.io/component"]
@@ -279,28 +297,28 @@ def test_every_head_has_a_budget_of_its_own() -> None:
 
 def test_no_two_head_services_have_one_name() -> None:
     names = [d["metadata"]["name"] for d in documents() if d["apiVersion"] == "ray.io/v1"]
-    assert len(set(names)) == len(names) == 3  # KubeRay makes NAME-head-svc of each
-    assert all(len(name) <= 40 for name in names)  # a RayJob's and RayService's cluster add a suffix
+    assert len(set(names)) == len(names) == 3  # KubeRay creates a service NAME-head-svc for each
+    assert all(len(name) <= 40 for name in names)  # KubeRay adds a suffix for a RayJob's or RayService's cluster
 
 
-# The queue
+# Kueue
 
 
-def test_a_queued_run_is_one_that_kueue_admits() -> None:
+def test_patched_rayjob_is_valid_for_kueue() -> None:
     job = queued_job()
     queues = {d["kind"]: d for d in documents("kueue/queue.yaml")}
     assert job["metadata"]["labels"]["kueue.x-k8s.io/queue-name"] == queues["LocalQueue"]["metadata"]["name"]
     assert queues["LocalQueue"]["spec"]["clusterQueue"] == queues["ClusterQueue"]["metadata"]["name"]
-    assert job["metadata"]["annotations"]["kueue.x-k8s.io/elastic-job"] == "true"  # or no autoscaler
+    assert job["metadata"]["annotations"]["kueue.x-k8s.io/elastic-job"] == "true"  # required for autoscaling
     assert job["spec"]["suspend"] is job["spec"]["shutdownAfterJobFinishes"] is True
     assert "deletionStrategy" not in job["spec"]
     changed = {"suspend", "shutdownAfterJobFinishes", "ttlSecondsAfterFinished", "deletionStrategy"}
     assert {k: v for k, v in job["spec"].items() if k not in changed} == {
-        k: v for k, v in one("kuberay/job.yaml")["spec"].items() if k not in changed
+        k: v for k, v in document("kuberay/job.yaml")["spec"].items() if k not in changed
     }
 
 
-def test_two_runs_at_their_largest_fit_the_quota() -> None:
+def test_two_runs_at_maximum_size_fit_the_quota() -> None:
     flavors = {
         d["metadata"]["name"]: d["spec"]["nodeLabels"]
         for d in documents("kueue/queue.yaml")
@@ -308,24 +326,26 @@ def test_two_runs_at_their_largest_fit_the_quota() -> None:
     }
     (queue,) = (d for d in documents("kueue/queue.yaml") if d["kind"] == "ClusterQueue")
     (group,) = queue["spec"]["resourceGroups"]
-    wanted: dict[str, dict[str, float]] = {name: {} for name in flavors}
+    requested: dict[str, dict[str, float]] = {name: {} for name in flavors}
 
-    def ask(selector: dict[str, str], requests: dict[str, Any], count: int) -> None:
+    def add_requests(selector: dict[str, str], requests: dict[str, Any], count: int) -> None:
         (flavor,) = (name for name, labels in flavors.items() if labels == selector)
         for resource, quantity in requests.items():
-            wanted[flavor][resource] = wanted[flavor].get(resource, 0) + 2 * count * amount(quantity)
+            requested[flavor][resource] = requested[flavor].get(resource, 0) + 2 * count * amount(quantity)
 
     cluster = CLUSTERS["job"]
-    for each in groups(cluster):
-        selector = each["template"]["spec"]["nodeSelector"]
-        ask(selector, container(each["template"])["resources"]["requests"], each.get("maxReplicas", 1))
+    for node_group in groups(cluster):
+        selector = node_group["template"]["spec"]["nodeSelector"]
+        add_requests(
+            selector, container(node_group["template"])["resources"]["requests"], node_group.get("maxReplicas", 1)
+        )
     submitter = JOB["spec"]["submitterPodTemplate"]
-    ask(submitter["spec"]["nodeSelector"], container(submitter)["resources"]["requests"], 1)
-    ask({"karpenter.sh/capacity-type": "on-demand"}, cluster["autoscalerOptions"]["resources"]["requests"], 1)
+    add_requests(submitter["spec"]["nodeSelector"], container(submitter)["resources"]["requests"], 1)
+    add_requests({"karpenter.sh/capacity-type": "on-demand"}, cluster["autoscalerOptions"]["resources"]["requests"], 1)
     quota = {
         flavor["name"]: {r["name"]: amount(r["nominalQuota"]) for r in flavor["resources"]}
         for flavor in group["flavors"]
     }
-    for flavor, resources in wanted.items():
+    for flavor, resources in requested.items():
         assert set(resources) <= set(group["coveredResources"])
         assert all(quota[flavor][resource] >= needed for resource, needed in resources.items()), (flavor, resources)

@@ -1,4 +1,4 @@
-"""What KubeRay and Istio make of the manifests is let into the namespace, and reaches what it needs there."""
+"""Tests that the pods created by KubeRay and Istio pass pod security and get the network access they need."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import copy
 
 import pytest
 
-from tests.cluster.manifests import documents, one
-from tests.cluster.operators import Pod, customized, gateways, pods, reaches, refusals
+from tests.cluster.manifests import document, documents
+from tests.cluster.operators import Pod, customized, gateways, pods, reaches, security_violations
 
 PODS = pods()
 OUTSIDE = {
@@ -21,27 +21,27 @@ OUTSIDE = {
 
 
 @pytest.mark.parametrize("name", PODS)
-def test_the_namespace_takes_every_pod(name: str) -> None:
+def test_every_pod_meets_the_restricted_standard(name: str) -> None:
     (namespace,) = (d for d in documents("kuberay/namespace.yaml") if d["kind"] == "Namespace")
     assert namespace["metadata"]["labels"]["pod-security.kubernetes.io/enforce"] == "restricted"
-    assert list(refusals(PODS[name])) == []
+    assert list(security_violations(PODS[name])) == []
 
 
-def test_a_gateway_without_a_seccomp_profile_is_refused() -> None:
+def test_gateway_without_a_seccomp_profile_is_rejected() -> None:
     pod = copy.deepcopy(PODS["magicid-door"])
     del pod.spec["securityContext"]["seccompProfile"]
-    assert list(refusals(pod)) == ["istio-proxy: seccompProfile"]
+    assert list(security_violations(pod)) == ["istio-proxy: seccompProfile"]
 
 
-NEEDED = [
-    # Ray's nodes, and KubeRay's operator: takes jobs there, and asks the head's proxy whether it may have requests
+ALLOWED = [
+    # Ray's nodes, and the KubeRay operator, which submits jobs and checks the head's proxy
     ("cluster gpu-spot", "cluster head", 6379),
     ("cluster head", "cluster gpu-spot", 10002),
     ("kuberay", "cluster head", 8265),
     ("kuberay", "serve head", 8265),
     ("kuberay", "serve head", 8000),
     ("submitter", "job head", 8265),
-    # A request's way, and what the gateways need for it
+    # The path of a request, and the services that the gateways depend on
     ("world", "magicid-door", 443),
     ("world", "magicid-door", 15021),
     ("magicid-door", "magicid-gateway", 80),
@@ -61,7 +61,7 @@ NEEDED = [
     ("serve door", "world", 5432),
     ("serve door", "world", 4318),
 ]
-REFUSED = [
+DENIED = [
     ("world", "magicid-door", 80),
     ("world", "magicid-gateway", 80),
     ("world", "serve head", 8000),
@@ -76,19 +76,19 @@ REFUSED = [
 ]
 
 
-@pytest.mark.parametrize(("source", "target", "port"), NEEDED)
-def test_what_is_needed_is_let_through(source: str, target: str, port: int) -> None:
-    everybody = PODS | OUTSIDE
-    assert reaches(everybody[source], everybody[target], port)
+@pytest.mark.parametrize(("source", "target", "port"), ALLOWED)
+def test_required_connections_are_allowed(source: str, target: str, port: int) -> None:
+    peers = PODS | OUTSIDE
+    assert reaches(peers[source], peers[target], port)
 
 
-@pytest.mark.parametrize(("source", "target", "port"), REFUSED)
-def test_what_is_not_needed_is_stopped(source: str, target: str, port: int) -> None:
-    everybody = PODS | OUTSIDE
-    assert not reaches(everybody[source], everybody[target], port)
+@pytest.mark.parametrize(("source", "target", "port"), DENIED)
+def test_other_connections_are_denied(source: str, target: str, port: int) -> None:
+    peers = PODS | OUTSIDE
+    assert not reaches(peers[source], peers[target], port)
 
 
-def test_no_pod_reaches_the_machines_own_credentials() -> None:
+def test_egress_excludes_the_instance_metadata_service() -> None:
     blocks = [
         peer["ipBlock"]
         for policy in documents("kuberay/network.yaml")
@@ -99,16 +99,19 @@ def test_no_pod_reaches_the_machines_own_credentials() -> None:
     assert blocks == [{"cidr": "0.0.0.0/0", "except": ["169.254.169.254/32"]}]
 
 
-def test_the_world_comes_in_over_tls_alone() -> None:
-    inner, door = gateways()
-    kinds = [customized(each, "service", {"spec": {"type": "LoadBalancer"}})["spec"]["type"] for each in (inner, door)]
+def test_external_traffic_enters_only_over_tls() -> None:
+    inner, public = gateways()
+    kinds = [
+        customized(gateway, "service", {"spec": {"type": "LoadBalancer"}})["spec"]["type"]
+        for gateway in (inner, public)
+    ]
     assert kinds == ["ClusterIP", "LoadBalancer"]
-    (listener,) = door["spec"]["listeners"]
+    (listener,) = public["spec"]["listeners"]
     assert (listener["protocol"], listener["port"]) == ("HTTPS", 443)
     (route,) = (d["spec"] for d in documents("kuberay/gateway.yaml") if d["kind"] == "HTTPRoute")
-    assert route["parentRefs"] == [{"name": door["metadata"]["name"]}]
+    assert route["parentRefs"] == [{"name": public["metadata"]["name"]}]
     service = f"{inner['metadata']['name']}-{inner['spec']['gatewayClassName']}"  # as Istio names it
     assert route["rules"] == [{"backendRefs": [{"name": service, "port": inner["spec"]["listeners"][0]["port"]}]}]
-    (made,) = (d for d in documents("kuberay/gateway.yaml") if d["kind"] == "GatewayClass")
-    assert {g["spec"]["gatewayClassName"] for g in (inner, door)} == {made["metadata"]["name"]}
-    assert one("kuberay/service.yaml")["metadata"]["namespace"] == door["metadata"]["namespace"]
+    (gateway_class,) = (d for d in documents("kuberay/gateway.yaml") if d["kind"] == "GatewayClass")
+    assert {g["spec"]["gatewayClassName"] for g in (inner, public)} == {gateway_class["metadata"]["name"]}
+    assert document("kuberay/service.yaml")["metadata"]["namespace"] == public["metadata"]["namespace"]

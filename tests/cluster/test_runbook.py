@@ -1,29 +1,31 @@
-"""The runbook speaks of files and names that exist. Its commands are tried in tests/test_docs.py."""
+"""Tests that the runbook refers to files and names that exist. tests/test_docs.py checks its commands."""
 
 from __future__ import annotations
 
 import re
 
 from tests.cluster.manifests import ROOT, documents, ray_clusters
+from tests.serve.documented import code_blocks
 
 RUNBOOK = (ROOT / "docs/runbook.md").read_text()
-CODE = [line.strip() for line in RUNBOOK.splitlines() if line.startswith("    ")]
+CODE = code_blocks(RUNBOOK)
 
 
-def test_every_file_that_is_named_is_there() -> None:
+def test_every_named_file_exists() -> None:
+    # The lookbehind skips longer paths such as runs/serve/clips.
     named = set(re.findall(r"(?<!/)(?:cluster|docs|serve)/[\w./-]*[\w/]", RUNBOOK))
     assert len(named) > 10
     assert [name for name in sorted(named) if not (ROOT / name).exists()] == []
 
 
-def test_names_are_those_of_the_manifests() -> None:
-    made = set(re.findall(r"create secret (?:generic|tls) (\S+)", RUNBOOK))
+def test_resource_names_match_the_manifests() -> None:
+    created = set(re.findall(r"create secret (?:generic|tls) (\S+)", RUNBOOK))
     text = "".join(file.read_text() for file in (ROOT / "cluster").glob("*/*.yaml"))
     used = set(re.findall(r"(?:secretRef|secretKeyRef): {name: ([\w-]+)", text)) | set(
         re.findall(r"secretName: (\S+)", text)
     )
     (certificate,) = re.findall(r"certificateRefs:\s+- {name: ([\w-]+)", text)
-    assert made == used | {certificate} | set(re.findall(r"credentials: {name: ([\w-]+)", text))
+    assert created == used | {certificate} | set(re.findall(r"credentials: {name: ([\w-]+)", text))
     assert set(re.findall(r"-n (\S+)", " ".join(CODE))) == {"magicid"}
     (batch,) = (d["metadata"]["name"] for d in documents("kuberay/cluster.yaml"))
     assert set(re.findall(r"svc/(\S+)", RUNBOOK)) == {f"{batch}-head-svc"}

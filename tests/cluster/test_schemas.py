@@ -1,4 +1,4 @@
-"""Every manifest fits the schema of its kind, and the schemas notice what is wrong."""
+"""Tests that every manifest matches the schema of its kind, and that the schemas detect mistakes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import yaml
 from ray.serve.schema import ServeDeploySchema
 
 from tests.cluster import published
-from tests.cluster.manifests import Manifest, documents, one, queued_job
+from tests.cluster.manifests import Manifest, document, documents, queued_job
 
 
 def _name(manifest: Manifest) -> str:
@@ -19,28 +19,28 @@ def _name(manifest: Manifest) -> str:
 
 
 @pytest.mark.parametrize("manifest", documents(), ids=_name)
-def test_a_manifest_fits_the_schema_of_its_kind(manifest: Manifest) -> None:
+def test_manifest_matches_the_schema_of_its_kind(manifest: Manifest) -> None:
     assert published.problems(manifest) == []
 
 
-def test_a_queued_job_fits_too() -> None:
+def test_queued_job_matches_the_schema() -> None:
     assert published.problems(queued_job()) == []
 
 
-def test_the_file_for_ray_up_fits_rays_own_schema() -> None:
-    assert published.autoscaler_problems(one("aws.yaml")) == []
+def test_aws_config_matches_the_ray_schema() -> None:
+    assert published.autoscaler_problems(document("aws.yaml")) == []
 
 
-def test_the_serve_config_fits_serves_own_schema() -> None:
-    ServeDeploySchema.model_validate(yaml.safe_load(one("kuberay/service.yaml")["spec"]["serveConfigV2"]))
+def test_serve_config_matches_the_ray_serve_schema() -> None:
+    ServeDeploySchema.model_validate(yaml.safe_load(document("kuberay/service.yaml")["spec"]["serveConfigV2"]))
 
 
 def _head(manifest: Manifest) -> dict[str, Any]:
-    found: dict[str, Any] = manifest["spec"]["headGroupSpec"]["template"]["spec"]["containers"][0]
-    return found
+    head_container: dict[str, Any] = manifest["spec"]["headGroupSpec"]["template"]["spec"]["containers"][0]
+    return head_container
 
 
-WRONG: list[tuple[str, Callable[[Manifest], object]]] = [
+MISTAKES: list[tuple[str, Callable[[Manifest], object]]] = [
     ("kuberay/cluster.yaml", lambda m: m["spec"].update(enableInTreeAutoscaler=True)),
     ("kuberay/cluster.yaml", lambda m: m["spec"]["authOptions"].update(mode="tokens")),
     ("kuberay/cluster.yaml", lambda m: m["spec"]["workerGroupSpecs"][0].update(maxReplicas="8")),
@@ -57,12 +57,12 @@ WRONG: list[tuple[str, Callable[[Manifest], object]]] = [
 ]
 
 
-@pytest.mark.parametrize(("file", "spoil"), WRONG)
-def test_a_wrong_field_or_value_is_refused(file: str, spoil: Callable[[Manifest], object]) -> None:
+@pytest.mark.parametrize(("file", "spoil"), MISTAKES)
+def test_invalid_field_or_value_is_rejected(file: str, corrupt: Callable[[Manifest], object]) -> None:
     manifest = copy.deepcopy(documents(file)[0])
-    spoil(manifest)
+    corrupt(manifest)
     assert published.problems(manifest) != []
 
 
-def test_a_wrong_field_for_ray_up_is_refused() -> None:
-    assert published.autoscaler_problems({**one("aws.yaml"), "min_worker": 1}) != []
+def test_unknown_field_in_the_aws_config_is_rejected() -> None:
+    assert published.autoscaler_problems({**document("aws.yaml"), "min_worker": 1}) != []

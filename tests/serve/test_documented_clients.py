@@ -1,24 +1,23 @@
-"""The programs of docs/serving.md and those that it links to, run as they stand there."""
+"""Tests that run the example clients of docs/serving.md exactly as documented."""
 
 from __future__ import annotations
 
 import os
-import re
 import shutil
 import subprocess
 import sys
-import textwrap
 from pathlib import Path
 
 import pytest
 
 from magicid import storage
+from tests.serve.documented import section_blocks
 from tests.serve.endpoint import Endpoint, Server
 
 ROOT = Path(__file__).parents[2]
-(CURL,) = re.findall(r"^With .* by curl .*:\n\n((?:    .*\n)+)", (ROOT / "docs/serving.md").read_text(), re.M)
+(CURL,) = section_blocks("serving.md", "Generate a video")
 PROGRAMS = {
-    "curl": textwrap.dedent(CURL),
+    "curl": CURL,
     "Python": (ROOT / "examples/video.py").read_text(),
     "JavaScript": (ROOT / "examples/video.mjs").read_text(),
 }
@@ -30,7 +29,7 @@ COMMANDS = {
 
 
 @pytest.mark.parametrize("language", COMMANDS)
-def test_a_program_of_the_manual_makes_and_downloads_a_clip(
+def test_documented_client_generates_and_downloads_a_clip(
     endpoint: Endpoint, server: Server, tmp_path: Path, language: str
 ) -> None:
     for needed in (COMMANDS[language][0], *(["curl", "jq"] if language == "curl" else [])):

@@ -1,9 +1,10 @@
-# Grafana without Kubernetes: mount this file in /etc/grafana/provisioning/dashboards, the JSON files in the folder below.
+# For Grafana without Kubernetes. Mount this file in /etc/grafana/provisioning/dashboards, and mount the dashboards'
+# JSON files at the path below.
 apiVersion: 1
 providers:
   - name: magicid
     type: file
-    allowUiUpdates: false  # a change made in the browser would be lost with the next release
+    allowUiUpdates: false  # the next release would overwrite changes made in the browser
     updateIntervalSeconds: 60
     options:
       path: /var/lib/grafana/dashboards/magicid

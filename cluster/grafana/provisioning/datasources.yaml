@@ -1,8 +1,8 @@
-# Grafana without Kubernetes: mount this file in /etc/grafana/provisioning/datasources.
+# For Grafana without Kubernetes. Mount this file in /etc/grafana/provisioning/datasources.
 apiVersion: 1
 datasources:
   - name: Prometheus
     type: prometheus
     access: proxy
-    url: $PROMETHEUS_URL  # e.g. http://prometheus:9090, which scrapes port 8080 of every Ray node
-    isDefault: true  # the dashboards' variable `datasource` begins with it
+    url: $PROMETHEUS_URL  # e.g. http://prometheus:9090; it must scrape port 8080 of every Ray node
+    isDefault: true  # makes this the initial value of the dashboards' `datasource` variable

@@ -1,5 +1,5 @@
-# What the Gateway API 1.5 documents of gateway.networking.k8s.io/v1: the fields that our manifests may use. Written by hand;
-# `MAGICID_CRDS` checks against the project's own CRDs.
+# The fields of gateway.networking.k8s.io/v1 that our manifests may use, transcribed from the Gateway API 1.5
+# documentation. Set `MAGICID_CRDS` to validate against the upstream CRDs instead.
 $defs:
   name: {type: string, minLength: 1, maxLength: 253}
   port: {type: integer, minimum: 1, maximum: 65535}

@@ -1,6 +1,6 @@
-# What KubeRay 1.7 documents of ray.io/v1 (docs/reference/api.md and apis/ray/v1 of ray-project/kuberay, v1.7.0): every field
-# that our manifests may use, and nothing else. Written by hand; `MAGICID_CRDS` checks against the operator's own CRDs.
-# Pod templates, services and network rules are Kubernetes' published schemas.
+# The fields of ray.io/v1 that our manifests may use, transcribed from KubeRay v1.7.0 (docs/reference/api.md and
+# apis/ray/v1 in ray-project/kuberay). Pod templates, services and network rules use Kubernetes' published schemas. Set
+# `MAGICID_CRDS` to validate against the upstream CRDs instead.
 $defs:
   count: {type: integer, minimum: 0, maximum: 2147483647}
   strings: {type: object, additionalProperties: {type: string}}

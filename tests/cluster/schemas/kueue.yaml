@@ -1,6 +1,6 @@
-# What Kueue 0.19 documents of kueue.x-k8s.io/v1beta2 (site/content/en/docs/reference and apis/kueue/v1beta2 of
-# kubernetes-sigs/kueue, v0.19.2): the fields that our manifests may use. Written by hand; `MAGICID_CRDS` checks against the
-# project's own CRDs.
+# The fields of kueue.x-k8s.io/v1beta2 that our manifests may use, transcribed from Kueue v0.19.2
+# (site/content/en/docs/reference and apis/kueue/v1beta2 in kubernetes-sigs/kueue). Set `MAGICID_CRDS` to validate
+# against the upstream CRDs instead.
 $defs:
   name: {type: string, minLength: 1, maxLength: 253}
   labels: {type: object, additionalProperties: {type: string}}

@@ -1,6 +1,6 @@
-# What the Prometheus operator 0.93 documents of monitoring.coreos.com/v1 (Documentation/api-reference of
-# prometheus-operator/prometheus-operator, v0.93.0): the fields that our manifests may use. Written by hand; `MAGICID_CRDS`
-# checks against the operator's own CRDs.
+# The fields of monitoring.coreos.com/v1 that our manifests may use, transcribed from the Prometheus operator v0.93.0
+# (Documentation/api-reference in prometheus-operator/prometheus-operator). Set `MAGICID_CRDS` to validate against the
+# upstream CRDs instead.
 $defs:
   duration: {type: string, pattern: "^([0-9]+(ms|s|m|h|d))+$"}
   labels: {type: object, additionalProperties: {type: string}}
