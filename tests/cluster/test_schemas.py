@@ -57,7 +57,7 @@ MISTAKES: list[tuple[str, Callable[[Manifest], object]]] = [
 ]
 
 
-@pytest.mark.parametrize(("file", "spoil"), MISTAKES)
+@pytest.mark.parametrize(("file", "corrupt"), MISTAKES)
 def test_invalid_field_or_value_is_rejected(file: str, corrupt: Callable[[Manifest], object]) -> None:
     manifest = copy.deepcopy(documents(file)[0])
     corrupt(manifest)

@@ -86,7 +86,7 @@ aws() {
 
 
 @pytest.mark.parametrize("is_lost", [False, True])
-@pytest.mark.parametrize("place", ["runs/demo", "bucket/run-1"])
+@pytest.mark.parametrize("run_path", ["runs/demo", "bucket/run-1"])
 def test_restoring_an_old_backup_keeps_later_withdrawals_and_deletions(tmp_path: Path, run_path: str, is_lost: bool):
     location, blocks = str(tmp_path / run_path), commands("Back up and restore")
     if run_path == "runs/demo":
