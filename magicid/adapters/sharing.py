@@ -91,6 +91,9 @@ def pull(source: str, run: str, *, name: str = "", owner: str = "") -> AdapterRe
         )
     except TypeError as error:
         raise AdapterError(f"{display_name}: {MANIFEST_NAME} lacks required keys", "push it again") from error
+    original_id = str(stored.get("identity_id") or name)  # a new name must not get around the person's withdrawal
+    if denial := permission.read(run, only=[original_id]).why(original_id):
+        raise AdapterError(denial.problem, denial.action)
     name = adapters.check_may_enter(run, name, owner, manifest.consent)
     return adapters.publish(run, name, weights, manifest)
 

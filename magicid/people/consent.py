@@ -113,9 +113,15 @@ def record_manifest(run: str, rows: Iterable[ManifestRow], limits: Identities) -
     with_data = functools.cache(lambda: {tombstone(name) for name in _people_with_data(run)})
 
     def pending_status(person: str, state: Snapshot) -> str | None:
-        return _next_status(
-            rows_by_hash[person], limits, state.current(person), lambda: person in first_grants or person in with_data()
-        )
+        row, current = rows_by_hash[person], state.current(person)
+        if (
+            current is None
+            and person not in first_grants
+            and _has_foreign_status(row, limits)
+            and person in with_data()
+        ):
+            return None  # an earlier version accepted this very row, so it is no change of the person's decision
+        return _next_status(row, limits, current, lambda: person in first_grants or person in with_data())
 
     def record(person: str) -> None:
         row, state = rows_by_hash[person], snapshot
@@ -207,6 +213,13 @@ def _anonymize(run: str, identity_id: str, *, withdraws: bool) -> int:
         if current and (current.source, current.status) == (DELETION, status):
             return current.sequence
         consent_log.append(run, person, ConsentEvent("", status=status, source=DELETION, **snapshot.position(person)))
+
+
+def _has_foreign_status(row: ManifestRow, limits: Identities) -> bool:
+    """Return whether only an unknown `consent_status`, which earlier versions ignored, keeps a row from granting."""
+    required, without_status = limits.require_consent, replace(row, consent_status=None)
+    is_unconfirmed = row.declared_status(required=required) == UNCONFIRMED
+    return is_unconfirmed and without_status.declared_status(required=required) == GRANTED
 
 
 def _next_status(

@@ -17,6 +17,7 @@ from magicid import adapters, recipe
 from magicid.adapters import sharing
 from magicid.cli import app
 from magicid.errors import AdapterError
+from magicid.people import consent
 from magicid.runs.directory import Run
 from magicid.storage import sha256_file
 from serve.catalog.class_words import ClassWords
@@ -125,3 +126,11 @@ def test_pushing_to_a_public_repository_requires_the_public_flag(run: Run, tmp_p
         )
         assert not (tmp_path / "hub" / "team" / "ada" / "README.md").exists()
         on_hub(server, tmp_path, "push", run.location, "ada", "hf://team/ada", "--public")
+
+
+def test_pulling_under_another_name_does_not_get_around_a_withdrawal(run: Run, tmp_path: Path) -> None:
+    copy = shutil.copytree(adapters.find(run.location, "ada").location, tmp_path / "copy")
+    consent.withdraw(run.location, "ada")
+    with pytest.raises(AdapterError, match="ada has not consented"):
+        sharing.pull(str(copy), run.location, name="ada2")
+    assert adapters.list_identities(run.location) == ["ada"]

@@ -345,3 +345,32 @@ def test_checking_one_person_reads_no_other_persons_events(run: str, monkeypatch
     assert permission.read(run, only=["p1"]).denial_reason("p1") == "no"
     assert [location for location in opened if tombstone("p1") not in location] == [f"{run}/consent"]
     assert storage.list_folder(f"{run}/consent") == ([], ["events", "first-grants"])
+
+
+def read_rows(tmp_path: Path, header: str, *cells: str) -> list[ManifestRow]:
+    lines = [f"id,photos,consent,{header}", *(f"p{number},1.png,{cell}" for number, cell in enumerate(cells))]
+    (tmp_path / "people.csv").write_text("\n".join(lines))
+    return read_manifest(str(tmp_path / "people.csv"))[0]
+
+
+@pytest.mark.parametrize("header", ["consent_status", "consentStatus", "content_status", "consent_status_2"])
+def test_a_manifest_with_its_own_status_column_still_gives_a_first_grant(tmp_path: Path, header: str) -> None:
+    rows = read_rows(tmp_path, header, "form-17,yes", "form-17,TRUE", "form-17,signed", "form-17,")
+    assert [row.declared_status(required=True) for row in rows] == ["granted"] * 4
+
+
+def test_an_unknown_status_does_not_withdraw_a_person_of_an_earlier_version(tmp_path: Path, run: str) -> None:
+    storage.write_bytes(f"{run}/identities/p0/identity.parquet", b"")
+    (row,) = read_rows(tmp_path, "consent_status", "form-17,active")
+    permission.note(run, [row], LIMITS)
+    assert is_served(run, "p0")
+    with pytest.raises(IdentityError, match="consent_status says 'active'"):
+        permission.check_consent(row, LIMITS)
+    note(run, "form-17", "granted", name="p0")
+    permission.note(run, [row], LIMITS)  # after a recorded grant, the same text is a change
+    assert not is_served(run, "p0")
+
+
+def test_a_formula_error_or_an_overlong_reference_does_not_hide_a_denial(tmp_path: Path) -> None:
+    rows = read_rows(tmp_path, "consent_status", "form-17,#REF!", "form-17,#N/A", f"{'x' * 2000},withdrawn")
+    assert [row.declared_status(required=True) for row in rows] == ["unconfirmed", "unconfirmed", "withdrawn"]

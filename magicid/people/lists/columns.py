@@ -12,6 +12,7 @@ from contextlib import suppress
 from typing import Any
 
 from magicid.errors import ManifestError
+from magicid.people.lists.consent import WITHDRAWN
 
 COLUMNS = (
     "id", "owner", "photos", "captions", "class_word", "consent_status", "consent", "priority", "deadline", "overrides",
@@ -25,7 +26,6 @@ HELP = f"the columns are {', '.join(COLUMNS)} and {OVERRIDE_PREFIX}<key>; id and
 _PHOTO = re.compile(r"photos?([_.]?\d+)?")  # one column for each photo
 _INDEX = re.compile(r"|unnamed:_\d+|__index_level_\d+__|level_\d+|index")  # index columns that pandas adds
 _TYPO_CUTOFF = 0.8  # A header that is at least this similar to a known column is reported as a misspelling.
-_STATUS_TYPO_CUTOFF = 0.92  # stricter, because existing manifests have columns such as consent_start, which are ignored
 _MAX_NAMES_SHOWN = 12  # columns or cells in a message
 STROKE = "\u0336"  # the combining character that follows each struck-out letter
 STRUCK_ROW = "is struck out in the sheet"  # a value of UNSEEN
@@ -81,6 +81,7 @@ class Columns:
         for given, value in cells:
             name = self._header_names[given] if given in self._header_names else self._resolve_header(given)
             if name is None:
+                self._check_for_hidden_withdrawal(given, value)
                 continue
             value = _visible_value(name, value, ignored)
             if name not in record:
@@ -134,12 +135,16 @@ class Columns:
 
     def _misspelt(self, plain: str) -> str | None:
         """Return the known column of which a name is probably a misspelling."""
-        for candidate in difflib.get_close_matches(plain, self.names, cutoff=_TYPO_CUTOFF):
-            if candidate != "consent_status" or difflib.get_close_matches(
-                plain, [candidate], cutoff=_STATUS_TYPO_CUTOFF
-            ):
-                return candidate
-        return None
+        # Manifests from before `consent_status` may have columns such as consent_start, which must stay ignored.
+        names = [name for name in self.names if name != "consent_status"]
+        return next(iter(difflib.get_close_matches(plain, names, cutoff=_TYPO_CUTOFF)), None)
+
+    def _check_for_hidden_withdrawal(self, given: str, value: Any) -> None:
+        """Raise ManifestError if an ignored column resembles `consent_status` and says that a person withdrew."""
+        is_withdrawal = "consent_status" in self.names and isinstance(value, str) and value.strip().lower() == WITHDRAWN
+        if is_withdrawal and difflib.get_close_matches(plain_name(given), ["consent_status"], cutoff=_TYPO_CUTOFF):
+            problem = f"{self.shown} has an unknown column {given!r} that says {WITHDRAWN}"
+            raise ManifestError(problem, f"did you mean 'consent_status'? {HELP}")
 
 
 def struck(text: str) -> str:
@@ -185,6 +190,8 @@ def _visible_value(name: str, value: Any, ignored: list[str]) -> Any:
             return value
         ignored.append(f"struck-out text in {name}")
         return visible or None
+    if name == "consent_status":  # a formula error must deny consent, and an empty status would not
+        return value
     if ("#" in value or "Err:" in value) and (formula_error := _FORMULA_ERROR.search(value)):
         ignored.append(f"{formula_error[1]} in {name}")
         value = _FORMULA_ERROR.sub("", value)

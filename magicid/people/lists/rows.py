@@ -15,8 +15,8 @@ from typing import Any
 
 from magicid.clips.prompts import PEOPLE, TOKEN
 from magicid.errors import ManifestError
-from magicid.people.lists.columns import COLUMNS, OVERRIDE_PREFIX, UNSEEN
-from magicid.people.lists.consent import GRANTED, declared_status, is_missing
+from magicid.people.lists.columns import COLUMNS, CONSENT_COLUMNS, OVERRIDE_PREFIX, UNSEEN
+from magicid.people.lists.consent import GRANTED, WITHDRAWN, declared_status, is_agreement, is_missing
 from magicid.people.lists.dates import MONTHS, readings
 from magicid.people.lists.photo_paths import listed, locate, short, split_photos
 
@@ -115,9 +115,17 @@ def read_refusal(record: dict[str, Any]) -> ManifestRow | None:
     Raises:
         ManifestError: The record has no valid id.
     """
-    text = _consent(record, "consent")
-    row = ManifestRow("", [], consent=text and _encodable(text), consent_status=_consent_status(record))
-    return replace(row, id=_identity_id(record)) if row.denies_consent else None
+    # An overlong cell makes the row unusable, but must not hide its withdrawal.
+    cells = {name: record.get(name) for name in CONSENT_COLUMNS}
+    cut = {
+        name: value[:LONGEST_TEXT]
+        for name, value in cells.items()
+        if isinstance(value, str) and len(value) > LONGEST_TEXT
+    }
+    text = _consent(cells | cut, "consent")
+    row = ManifestRow("", [], consent=text and _encodable(text), consent_status=_consent_status(cells | cut))
+    denies = row.declared_status(required=False) == WITHDRAWN if cut else row.denies_consent
+    return replace(row, id=_identity_id(record)) if denies else None
 
 
 def record(row: ManifestRow) -> dict[str, Any]:
@@ -156,7 +164,9 @@ def _encodable(text: str) -> str:
 
 def _consent_status(record: dict[str, Any]) -> str | None:
     text = _consent(record, "consent_status") or ""
-    return None if is_missing(text) else _encodable(text).lower()
+    if is_missing(text) and not text.startswith("#"):  # #N/A is a failed lookup, which must not pass as empty
+        return None
+    return GRANTED if is_agreement(text) else _encodable(text).lower()  # older manifests may have `yes` or `signed`
 
 
 def _consent(record: dict[str, Any], column: str) -> str | None:
