@@ -1,1 +1,1 @@
-"""What a clip is measured by: networks that were never optimised against, and the table of their values."""
+"""Evaluation of clips with networks that training never optimises against, and the resulting tables and figures."""

@@ -1,4 +1,4 @@
-"""Estimates as the text of a table's cells."""
+"""Text formatting for the cells of result tables."""
 
 from __future__ import annotations
 
@@ -11,17 +11,23 @@ from magicid.schema import MetricRow
 
 
 def measured(rows: Sequence[MetricRow], names: Sequence[str]) -> list[str]:
-    """The measures that one row at least has."""
+    """Return the metrics among `names` for which at least one row has a value."""
     return [name for name in names if any(getattr(row, name) is not None for row in rows)]
 
 
 def named(method: str, setting: str) -> str:
-    """A method and what differs in it."""
+    """Return a method's display name, followed by its setting if it has one."""
     return method_name(method) + (f", {setting}" if setting else "")
 
 
 def cell(interval: Interval | None, digits: int, clips: int | None = None, sign: Literal["", "+"] = "") -> str:
-    """A mean with its interval, and how many of `clips` lack it; a dash for none. `sign`: + before positive numbers."""
+    """Format an estimate as `mean [low, high]`, or as a dash if `interval` is None.
+
+    Args:
+        digits: Number of decimals.
+        clips: Total number of clips. If the estimate covers fewer, the cell shows how many have no value.
+        sign: Pass "+" to put a plus sign before positive numbers.
+    """
     if interval is None:
         return "–"
     text = f"{interval.mean:{sign}.{digits}f}"
@@ -32,5 +38,5 @@ def cell(interval: Interval | None, digits: int, clips: int | None = None, sign:
 
 
 def number(value: float | None, digits: int) -> str:
-    """A number; a dash for none."""
+    """Format a number with `digits` decimals, or as a dash if it is None."""
     return "–" if value is None else f"{value:.{digits}f}"

@@ -1,4 +1,4 @@
-"""The parts of the results that compare: with self-reconstruction, with HPO clip by clip, with the paper's tables."""
+"""Sections of the results document that compare methods with SFT, with HPO and with the paper's tables."""
 
 from __future__ import annotations
 
@@ -11,122 +11,153 @@ from numpy.typing import NDArray
 from magicid.evaluation import headline, paper, results
 from magicid.evaluation.cells import cell, measured, named, number
 from magicid.evaluation.intervals import difference, ratio
-from magicid.evaluation.names import MEASURES, MOTIONS, method_name
+from magicid.evaluation.names import MEASURES, MOTIONS, display_names, method_name
 from magicid.markdown import table
 from magicid.schema import MetricRow
 
-_COMPARED = ("method", "setting", "step", "curve")
+_COMPARISON_FIELDS = ("method", "setting", "step", "curve")
 DIFFERENCES = ("face_sim", "dynamic_magnitude", "head_motion", "warp_error", "action", "prompt_score")
 
-_HOW = (
-    "Self-reconstruction at each of its steps, from the base model on, is a line in the plane of face_sim and motion. "
-    "A method is compared with that line where the line has its face_sim, and where it has its motion; same people, "
-    "prompts and seeds (`magicid.evaluation.headline`). *: the line has it nowhere, and its nearest end counts. N: "
-    "clips, and of how many trainings, that the method and every point of the line have."
+_CURVE_NOTE = (
+    "Self-reconstruction is training on the photos alone. Its checkpoints, starting from the base model, form a curve "
+    "of motion against face similarity. Each method is compared with the point of the curve that has the same face "
+    "similarity, and with the point that has the same motion, on the same people, prompts and seeds (see "
+    "`magicid.evaluation.headline`). An asterisk means that the curve never reaches the method's value, so its nearest "
+    "checkpoint is used. The counts are the clips and training runs that the method shares with every checkpoint."
 )
 
 
 def against_reconstruction(rows: Sequence[MetricRow], threshold: float | None) -> str:
-    """Each method against self-reconstruction, and what is left of the base model's actions."""
-    beyond = results.grouped(headline.beyond(rows), _COMPARED)
-    if not beyond:
+    """Return a Markdown section that compares each method with the self-reconstruction curves.
+
+    The section also gives action accuracy relative to the base model and, if `threshold` is set, the fraction of clips
+    whose face similarity exceeds it. It is empty if there is nothing to compare.
+    """
+    by_person = results.grouped(headline.beyond(rows), _COMPARISON_FIELDS)
+    if not by_person:
         return ""
-    usual, curves = results.of_usual_length(rows), ("base", *headline.RECONSTRUCTION)
-    hpo = [row for row in usual if row.method in curves or (row.method, row.setting) == ("hpo", "")]
-    by_prompt = results.grouped(headline.beyond(hpo, "prompt"), _COMPARED)
+    usual_rows, curves = results.of_usual_length(rows), ("base", *headline.RECONSTRUCTION)
+    hpo = [row for row in usual_rows if row.method in curves or (row.method, row.setting) == ("hpo", "")]
+    by_prompt = results.grouped(headline.beyond(hpo, "prompt"), _COMPARISON_FIELDS)
     last = results.last_by_method(rows)
-    base = [row for row in usual if row.method == "base"]
-    heads = ["method", "steps", "against the curve of", "N", *(f"{name}, times, at its face_sim" for name in MOTIONS)]
-    heads += [*(f"face_sim, more, at its {name}" for name in MOTIONS), "action, of the base's"]
-    heads += [f"face_sim > {threshold:g}"] if threshold is not None else []
+    base = [row for row in usual_rows if row.method == "base"]
+    motions = [MEASURES[name].name for name in MOTIONS]
+    headers = ["method", "steps", "compared with", "clips / runs"]
+    headers += [f"{name} ratio at equal face similarity" for name in motions]
+    headers += [*(f"face similarity gain at equal {name}" for name in motions), "action accuracy relative to base"]
+    headers += [f"face similarity > {threshold:g}"] if threshold is not None else []
     lines = []
-    for compared, by_motion in beyond.items():
+    for compared, by_motion in by_person.items():
         method, setting, step, curve = compared
-        clips = f"{max(one.motion.clips for one in by_motion)} of {max(one.motion.seeds for one in by_motion)}"
-        own = last[method, setting, step]
-        cells = [cell(results.compare(own, base, "action", ratio), 2)]
-        cells += [cell(results.share_above(own, "face_sim", threshold), 2)] if threshold is not None else []
-        lines.append([named(method, setting), str(step), named(*curve), clips, *_beyond_cells(by_motion), *cells])
+        estimates = [result.motion for result in by_motion]
+        clips = f"{max(value.clips for value in estimates)} / {max(value.seeds for value in estimates)}"
+        method_rows = last[method, setting, step]
+        cells = [cell(results.compare(method_rows, base, "action", ratio), 2)]
+        cells += [cell(results.share_above(method_rows, "face_sim", threshold), 2)] if threshold is not None else []
+        lines.append([named(method, setting), str(step), named(*curve), clips, *_curve_cells(by_motion), *cells])
         if (method, setting) == ("hpo", ""):
-            again = _beyond_cells(by_prompt[compared])
+            prompt_cells = _curve_cells(by_prompt[compared])
             lines.append(
-                ["the same, prompts drawn as wholes instead of people", "", "", "", *again, *([""] * len(cells))]
+                ["as above, resampling prompts instead of people", "", "", "", *prompt_cells, *([""] * len(cells))]
             )
-    return f"## Against self-reconstruction\n\n{table(heads, lines, left=3)}\n{_HOW}\n"
+    return f"## Comparison with self-reconstruction\n\n{table(headers, lines, left=3)}\n{_CURVE_NOTE}\n"
 
 
-def _beyond_cells(by_motion: Sequence[headline.Beyond]) -> list[str]:
-    """The ratios of motion, then the differences of face_sim; with a star where the curve has the like nowhere."""
-    there = {one.measure: one for one in by_motion}
-    found = [there.get(name) for name in MOTIONS]
-    motions = [cell(one.motion, 2) + "*" * (not one.reached[0]) if one else "–" for one in found]
-    return motions + [cell(one.identity, 3) + "*" * (not one.reached[1]) if one else "–" for one in found]
+def _curve_cells(by_motion: Sequence[headline.Beyond]) -> list[str]:
+    """Format the motion ratios, then the face similarity gains. An asterisk marks values beyond the curve's range."""
+    by_measure = {result.measure: result for result in by_motion}
+    ordered = [by_measure.get(name) for name in MOTIONS]
+    motions = [cell(result.motion, 2) + "*" * (not result.reached[0]) if result else "–" for result in ordered]
+    return motions + [cell(result.identity, 3) + "*" * (not result.reached[1]) if result else "–" for result in ordered]
 
 
 def minus_hpo(rows: Sequence[MetricRow]) -> str:
-    """Every method at its last step minus HPO, clip by clip: what is left of it when a part is taken away."""
+    """Return a Markdown section with each method's paired difference from HPO, at the method's last step.
+
+    The differences show the effect of each ablation. The section is empty if there is nothing to compare.
+    """
     last = results.last_by_method(rows)
-    hpo = next((own for (method, setting, _), own in last.items() if (method, setting) == ("hpo", "")), [])
+    hpo = next(
+        (method_rows for (method, setting, _), method_rows in last.items() if (method, setting) == ("hpo", "")), []
+    )
     measures = measured(hpo, DIFFERENCES)
     lines = []
-    for (method, setting, step), own in last.items():
-        cells = _minus_cells(own, hpo, measures) if own is not hpo else []
+    for (method, setting, step), method_rows in last.items():
+        cells = _difference_cells(method_rows, hpo, measures) if method_rows is not hpo else []
         if cells:
             lines.append([named(method, setting), str(step or "–"), *cells])
     if not lines:
         return ""
-    text = table(["method", "steps", "N", *measures], lines)
+    text = table(["method", "steps", "N", *display_names(measures)], lines)
     return (
-        f"## Minus HPO, clip by clip\n\n{text}\n"
-        "The same person, prompt and seed, and where there are several trainings the same; N clips that both have.\n"
+        f"## Paired differences from HPO\n\n{text}\n"
+        "Each value is the method minus HPO, over clips with the same person, prompt and seed. With several training "
+        "runs, the training seed must also match. N is the number of clips that both methods have.\n"
     )
 
 
-def _minus_cells(one: Sequence[MetricRow], other: Sequence[MetricRow], measures: Sequence[str]) -> list[str]:
-    """N and the differences of one method from another; empty where they share no clip."""
-    found = [results.compare(other, one, name, _minus) for name in measures]
-    if not any(found):
+def _difference_cells(first: Sequence[MetricRow], second: Sequence[MetricRow], measures: Sequence[str]) -> list[str]:
+    """Format the clip count and the paired differences `first - second`. Return [] if the methods share no clip."""
+    differences = [results.compare(second, first, name, _second_minus_first) for name in measures]
+    if not any(differences):
         return []
-    cells = [cell(interval, MEASURES[name].digits) for name, interval in zip(measures, found)]
-    return [str(max(interval.clips for interval in found if interval)), *cells]
+    cells = [cell(interval, MEASURES[name].digits) for name, interval in zip(measures, differences)]
+    return [str(max(interval.clips for interval in differences if interval)), *cells]
 
 
-def _minus(means: NDArray[np.float64]) -> NDArray[np.float64]:
-    """The second method minus the first: the base model, where it is one, stands beside every training of the first."""
+def _second_minus_first(means: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Subtract the first mean from the second.
+
+    Callers pass the subtrahend first, because `results.compare` pairs a base model given second with every training run
+    of the first method.
+    """
     return -difference(means)
 
 
 def beside_paper(rows: Sequence[MetricRow], reference: Sequence[MetricRow]) -> str:
-    """The paper's three tables, each number of theirs with ours beside it; empty where no method is of them."""
+    """Return a Markdown section with the paper's three tables and the measured values beside the paper's.
+
+    The section is empty if none of the measured methods appears in those tables.
+    """
     last = results.last_by_method(rows)
-    own = {method: members for (method, setting, _), members in last.items() if not setting}
+    by_method = {method: members for (method, setting, _), members in last.items() if not setting}
     names = {m: method_name(m) + (f", {step} steps" if step else "") for m, setting, step in last if not setting}
-    if not any(row.method(own) for one in paper.TABLES for row in one.rows):
+    if not any(row.method(by_method) for paper_table in paper.TABLES for row in paper_table.rows):
         return ""
-    measures = measured([row for members in own.values() for row in members], results.MEASURES)
+    measures = measured([row for members in by_method.values() for row in members], results.MEASURES)
 
-    def shown(method: str, measure: str) -> str:
+    def format_cell(method: str, measure: str) -> str:
         if measure == paper.FVD:
-            return number(results.fvd(own[method], reference), 1)
-        return cell(results.estimate(own[method], measure), MEASURES[measure].digits, len(own[method]))
+            return number(results.fvd(by_method[method], reference), 1)
+        return cell(results.estimate(by_method[method], measure), MEASURES[measure].digits, len(by_method[method]))
 
-    known = [*measures, *([paper.FVD] if reference else [])]
-    tables = "\n".join(paper.markdown(one, names, known, shown) + _steps_of(one, own, measures) for one in paper.TABLES)
+    available = [*measures, *([paper.FVD] if reference else [])]
+    tables = "\n".join(
+        paper.markdown(paper_table, names, available, format_cell)
+        + _ablation_differences(paper_table, by_method, measures)
+        for paper_table in paper.TABLES
+    )
     return (
-        f"## Beside the paper\n\n{tables}\n"
-        "The paper: 40 people, 40 prompts, 61 frames of HunyuanVideo; here: as under the first table, methods without "
-        "a setting of their own. Of other worlds the order compares, not the numbers.\n"
+        f"## Comparison with the paper\n\n{tables}\n"
+        "The paper used 40 people, 40 prompts and 61-frame clips from HunyuanVideo. The measured columns have the "
+        "conditions given under the first table and include only methods without a custom setting. If the model or "
+        "data differ from the paper's, compare the ranking of the methods, not the values.\n"
     )
 
 
-def _steps_of(table_: paper.PaperTable, own: Mapping[str, Sequence[MetricRow]], measures: Sequence[str]) -> str:
-    """Each row of tables 2 and 3 minus the one above it; empty without two of them."""
-    if not table_.steps:
+def _ablation_differences(
+    paper_table: paper.PaperTable, by_method: Mapping[str, Sequence[MetricRow]], measures: Sequence[str]
+) -> str:
+    """Return a table of each row minus the previous row, for the paper's tables 2 and 3.
+
+    The result is empty if fewer than two of the table's methods were measured.
+    """
+    if not paper_table.steps:
         return ""
     measures = [name for name in DIFFERENCES if name in measures]
-    found = [method for row in table_.rows if (method := row.method(own))]
+    methods = [method for row in paper_table.rows if (method := row.method(by_method))]
     lines = []
-    for before, method in itertools.pairwise(found):
-        cells = _minus_cells(own[method], own[before], measures)
-        lines += [[f"{method_name(method)} minus {method_name(before)}", *cells]] if cells else []
-    return f"\n{table(['clip by clip', 'N', *measures], lines)}" if lines else ""
+    for previous, method in itertools.pairwise(methods):
+        cells = _difference_cells(by_method[method], by_method[previous], measures)
+        lines += [[f"{method_name(method)} minus {method_name(previous)}", *cells]] if cells else []
+    return f"\n{table(['paired difference', 'N', *display_names(measures)], lines)}" if lines else ""

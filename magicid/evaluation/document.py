@@ -1,4 +1,4 @@
-"""The results as one document: the table of all methods with intervals, comparisons, figures, the conditions."""
+"""Builds the results document: a table of all methods with confidence intervals, comparisons and figures."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from magicid.evaluation import comparisons, figures, results
 from magicid.evaluation.cells import cell, measured, named, number
 from magicid.evaluation.intervals import LEVEL
 from magicid.evaluation.metrics.video import LEAST_CLIPS
-from magicid.evaluation.names import MEASURES
+from magicid.evaluation.names import MEASURES, display_names
 from magicid.markdown import table
 from magicid.schema import MetricRow
 
@@ -19,21 +19,22 @@ from magicid.schema import MetricRow
 def write(
     rows: Sequence[MetricRow], folder: str, reference: Sequence[MetricRow] = (), threshold: float | None = None
 ) -> list[str]:
-    """Write results.md, results.json and the figures (SVG and PNG) into a folder on any fsspec URL; returns the names.
+    """Write results.md, results.json and the figures (SVG and PNG), and return the sorted file names.
 
     Args:
-        rows: of all methods; figures whose rows are not there are left out.
-        reference: rows whose features the Fréchet video distance is taken to; empty: the renderer's among `rows`, and
-            without these no such column.
-        threshold: of face_sim, above which a clip is verified as its person; None: the share is not told.
+        rows: Metric rows of all methods. A figure is omitted if there are no rows for it.
+        folder: Output directory, as a path or fsspec URL.
+        reference: Reference rows for the Fréchet video distance. If empty, the face world renderer's rows among `rows`
+            are used. If there are none, the column is omitted.
+        threshold: Face similarity above which a clip counts as verified. If None, the verified fraction is omitted.
     """
     if not reference:
-        truth = [row for row in results.of_usual_length(rows) if row.method == "renderer"]
-        reference = [row for row in truth if row.video_features]
-    drawn = figures.draw_all(rows)
-    files = {f"{name}.{kind}": data for name, pictures in drawn.items() for kind, data in pictures.items()}
+        renderer_rows = [row for row in results.of_usual_length(rows) if row.method == "renderer"]
+        reference = [row for row in renderer_rows if row.video_features]
+    images = figures.draw_all(rows)
+    files = {f"{name}.{kind}": data for name, pictures in images.items() for kind, data in pictures.items()}
     files["results.json"] = (json.dumps(to_json(rows, reference), indent=1) + "\n").encode()
-    files["results.md"] = to_markdown(rows, reference, list(drawn), threshold).encode()
+    files["results.md"] = to_markdown(rows, reference, list(images), threshold).encode()
     for name, data in files.items():
         storage.write_bytes(storage.join(folder, name), data)
     return sorted(files)
@@ -45,10 +46,10 @@ def to_markdown(
     drawn: Sequence[str] = (),
     threshold: float | None = None,
 ) -> str:
-    """The document, its figures named as files beside it."""
+    """Return the document as Markdown. `drawn` names the figures, which are linked as SVG files beside it."""
     parts = [
         "# Results\n",
-        _methods(rows, reference),
+        _methods_table(rows, reference),
         comparisons.against_reconstruction(rows, threshold),
         comparisons.minus_hpo(rows),
     ]
@@ -59,7 +60,7 @@ def to_markdown(
 
 
 def to_json(rows: Sequence[MetricRow], reference: Sequence[MetricRow] = ()) -> dict[str, Any]:
-    """Every estimate of every (method, setting, step), and the conditions."""
+    """Return the conditions and the estimates of all metrics for every (method, setting, step)."""
     groups = results.grouped(results.of_usual_length(rows), results.BY)
     return {
         "level": LEVEL,
@@ -70,7 +71,7 @@ def to_json(rows: Sequence[MetricRow], reference: Sequence[MetricRow] = ()) -> d
                 "clips": len(members),
                 "fvd": results.fvd(members, reference),
                 "measures": {
-                    name: vars(found) if (found := results.estimate(members, name)) else None
+                    name: vars(estimate) if (estimate := results.estimate(members, name)) else None
                     for name in results.MEASURES
                 },
             }
@@ -80,9 +81,9 @@ def to_json(rows: Sequence[MetricRow], reference: Sequence[MetricRow] = ()) -> d
 
 
 def conditions(rows: Sequence[MetricRow]) -> dict[str, Any]:
-    """What the numbers hold for."""
+    """Summarise the measurement conditions: counts of people, prompts, seeds and clips, clip sizes and models."""
 
-    def listed(name: str) -> list[Any]:
+    def distinct(name: str) -> list[Any]:
         return sorted({getattr(row, name) for row in rows if getattr(row, name) != ""})
 
     return {
@@ -92,37 +93,52 @@ def conditions(rows: Sequence[MetricRow]) -> dict[str, Any]:
         "training_seeds": len({row.train_seed for row in rows}),
         "clips": len(rows),
         "nulls": sum(row.error is not None for row in rows),
-        "sizes": sorted({f"{r.frames} frames of {r.width}x{r.height} at {r.fps} fps" for r in rows}),
-        "base_sha256": listed("base_sha256"),
-        "adapters": len(listed("adapter_sha256")),
+        "sizes": sorted({f"{row.frames} frames of {row.width}x{row.height} at {row.fps} fps" for row in rows}),
+        "base_sha256": distinct("base_sha256"),
+        "adapters": len(distinct("adapter_sha256")),
     }
 
 
-def _methods(rows: Sequence[MetricRow], reference: Sequence[MetricRow]) -> str:
+def _methods_table(rows: Sequence[MetricRow], reference: Sequence[MetricRow]) -> str:
     last = results.last_steps(rows)
     measures = measured(last, results.MEASURES)
-    heads = ["method", "steps", "N", *measures, *([f"fvd to {len(reference)} clips"] if reference else [])]
+    headers = [
+        "method",
+        "steps",
+        "N",
+        *display_names(measures),
+        *([f"FVD to {len(reference)} clips"] if reference else []),
+    ]
     lines = []
     groups = results.last_by_method(rows)
-    for (method, setting, step), own in groups.items():
-        cells = [cell(results.estimate(own, measure), MEASURES[measure].digits, len(own)) for measure in measures]
-        cells += [number(results.fvd(own, reference), 1)] if reference else []
-        lines.append([named(method, setting), str(step or "–"), str(len(own)), *cells])
-    found = conditions(last)
-    sizes = "; ".join(found["sizes"])
+    for (method, setting, step), method_rows in groups.items():
+        cells = [
+            cell(results.estimate(method_rows, measure), MEASURES[measure].digits, len(method_rows))
+            for measure in measures
+        ]
+        cells += [number(results.fvd(method_rows, reference), 1)] if reference else []
+        lines.append([named(method, setting), str(step or "–"), str(len(method_rows)), *cells])
+    counts = conditions(last)
+    sizes = "; ".join(counts["sizes"])
     return (
-        f"{table(heads, lines)}\n"
-        f"Mean [{LEVEL:.0%} interval, hierarchical bootstrap over people, training seeds and clips] of the last step "
-        f"of each method, up to that of HPO; every person counts alike. {found['people']} people, {found['prompts']} "
-        f"prompts, {found['training_seeds']} training seeds; {sizes}; {found['nulls']} clips with something that could "
-        f"not be measured{', in brackets how many lack it' if found['nulls'] else ''}. "
-        f"{_few(list(groups.values()), reference)}Definitions: `magicid.evaluation.metrics`.\n"
+        f"{table(headers, lines)}\n"
+        f"Each cell shows the mean and its {LEVEL:.0%} confidence interval, from a hierarchical bootstrap over people, "
+        "training seeds and clips. All people have equal weight. Each method is shown at its last checkpoint that does "
+        "not exceed the step count of Hybrid Preference Optimization (HPO), a variant of Diffusion-DPO. SFT is "
+        "supervised fine-tuning. The metrics are defined in `magicid.evaluation.metrics`.\n\n"
+        f"People: {counts['people']}. Prompts: {counts['prompts']}. Training seeds: {counts['training_seeds']}. "
+        f"Clip size: {sizes}. Clips with a failed measurement: {counts['nulls']}."
+        f"{' The number of clips without a value is given in parentheses.' if counts['nulls'] else ''}"
+        f"{_small_sample_warning(list(groups.values()), reference)}\n"
     )
 
 
-def _few(groups: Sequence[Sequence[MetricRow]], reference: Sequence[MetricRow]) -> str:
-    """The warning of a Fréchet distance between few clips."""
+def _small_sample_warning(groups: Sequence[Sequence[MetricRow]], reference: Sequence[MetricRow]) -> str:
+    """Return a warning if a Fréchet distance is computed from too few clips, or else an empty string."""
     counts = [sum(row.video_features is not None for row in rows) for rows in (*groups, reference)]
     if not reference or min(counts) >= LEAST_CLIPS:
         return ""
-    return f"Fréchet distances are of {min(counts)} to {max(counts)} clips: below {LEAST_CLIPS} they are too large. "
+    return (
+        f" The Fréchet video distances (FVD) use sets of {min(counts)} to {max(counts)} clips. With fewer than "
+        f"{LEAST_CLIPS} clips, the distance is biased upwards."
+    )

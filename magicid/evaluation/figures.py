@@ -1,9 +1,11 @@
-"""The figures, each from rows alone: mean and 95 % interval over people, training seeds and clips at every point.
+"""Draws the result figures from metric rows.
 
-- `face_sim_by_frames`: the paper's figure 2a
-- `motion_by_step`: the paper's figure 2b, by both measures of motion
-- `identity_against_motion_*`: each method as a curve over its training steps; up and to the right is better
-- `settings_*`: held-out measures against one setting, such as beta or the learning rate
+Each point shows a mean and its 95% confidence interval over people, training seeds and clips.
+
+- `face_sim_by_frames`: face similarity against clip length (the paper's figure 2a).
+- `motion_by_step`: both motion metrics against training steps (the paper's figure 2b).
+- `identity_against_motion_*`: one curve per method over its training steps. Up and to the right is better.
+- `settings_*`: held-out metrics against one setting, such as beta or the learning rate.
 """
 
 from __future__ import annotations
@@ -24,13 +26,13 @@ from magicid.schema import MetricRow
 SETTING_MEASURES = ("face_sim", "dynamic_magnitude", "head_motion", "action")
 SETTINGS = ("hpo.beta", "hpo.learning_rate", "sft.learning_rate")
 TITLES = {
-    "face_sim_by_frames": "Identity against the number of frames",
+    "face_sim_by_frames": "Face similarity against the number of frames",
     "motion_by_step": "Motion against training steps",
-    "identity_against_motion_dynamic_magnitude": "Identity against motion by optical flow",
-    "identity_against_motion_head_motion": "Identity against motion of the head",
-    "settings_hpo_beta": "Held-out measures against beta",
-    "settings_hpo_learning_rate": "Held-out measures against the learning rate of HPO",
-    "settings_sft_learning_rate": "Held-out measures against the learning rate of SFT",
+    "identity_against_motion_dynamic_magnitude": "Motion (optical flow) against face similarity",
+    "identity_against_motion_head_motion": "Head motion against face similarity",
+    "settings_hpo_beta": "Held-out metrics against beta",
+    "settings_hpo_learning_rate": "Held-out metrics against the learning rate of HPO",
+    "settings_sft_learning_rate": "Held-out metrics against the learning rate of SFT",
 }
 _COLOURS = (
     "#6b7280", "#d97706", "#059669", "#7c3aed", "#2563eb", "#db2777", "#0891b2", "#65a30d", "#dc2626",
@@ -47,38 +49,43 @@ Point = tuple[Any, Interval, Interval]
 
 
 def draw_all(rows: Sequence[MetricRow]) -> dict[str, Pictures]:
-    """Every figure whose rows are there: name -> {"svg": bytes, "png": bytes}; equal rows give equal bytes."""
+    """Draw every figure that the rows have data for, and return name -> {"svg": bytes, "png": bytes}.
+
+    The output is deterministic: equal rows give equal bytes.
+    """
     with matplotlib.rc_context(_STYLE):  # type: ignore[arg-type]
-        return {name: _pictures(figure) for name, figure in _figures(rows)}
+        return {name: _render(figure) for name, figure in _figures(rows)}
 
 
 def _figures(rows: Sequence[MetricRow]) -> Iterator[tuple[str, Figure]]:
-    every_length = [row for row in rows if row.frames and not row.setting]  # a clip that could not be read has none
+    every_length = [row for row in rows if row.frames and not row.setting]  # An unreadable clip has 0 frames.
     rows = results.of_usual_length(rows)
-    plain = [row for row in rows if not row.setting]
+    default_rows = [row for row in rows if not row.setting]
     for motion in MOTIONS:
-        if _several(plain, "step") and any(getattr(row, motion) is not None for row in plain):
-            yield f"identity_against_motion_{motion}", identity_against_motion(plain, motion)
-    if _several(every_length, "frames"):
+        if _varies(default_rows, "step") and any(getattr(row, motion) is not None for row in default_rows):
+            yield f"identity_against_motion_{motion}", identity_against_motion(default_rows, motion)
+    if _varies(every_length, "frames"):
         yield "face_sim_by_frames", face_sim_by_frames(every_length)
-    if _several(plain, "step"):
-        yield "motion_by_step", motion_by_step(plain)
+    if _varies(default_rows, "step"):
+        yield "motion_by_step", motion_by_step(default_rows)
     for key in SETTINGS:
         if lines := setting_lines(results.last_steps(rows), key):
             yield f"settings_{key.replace('.', '_')}", by_setting(lines, key)
 
 
 def identity_against_motion(rows: Sequence[MetricRow], motion: str) -> Figure:
-    """face_sim (x) against motion (y), every method a curve over its steps; see `curve`."""
+    """Plot motion (y) against face similarity (x), with one curve per method over its training steps."""
     figure = Figure(figsize=(7.6, 4.4))
     axes = figure.subplots()
-    for method, colour in _methods(rows):
+    for method, colour in _method_colours(rows):
         points = curve(rows, method, motion)
         if not points:
             continue
         steps, x, y = zip(*points)
         marker = "o" if steps[-1] else "s"
-        _bars(axes, [one.mean for one in x], y, method_name(method), colour, xerr=_reach(x), marker=marker)
+        _plot_with_error_bars(
+            axes, [face.mean for face in x], y, method_name(method), colour, xerr=_error_bar_lengths(x), marker=marker
+        )
         if len(points) > 1:
             end = (x[-1].mean, y[-1].mean)
             axes.annotate(f"{steps[-1]}", end, textcoords="offset points", xytext=(4, 4), fontsize=7)
@@ -89,79 +96,83 @@ def identity_against_motion(rows: Sequence[MetricRow], motion: str) -> Figure:
 
 
 def curve(rows: Sequence[MetricRow], method: str, motion: str) -> list[Point]:
-    """(step, face_sim, motion) of a method by rising step."""
+    """Return a method's (step, face_sim, motion) points, sorted by step."""
     points = []
-    for (step,), members in sorted(results.grouped(_from_base(rows, method), ["step"]).items()):
+    for (step,), members in sorted(results.grouped(_rows_with_start(rows, method), ["step"]).items()):
         x, y = results.estimate(members, "face_sim"), results.estimate(members, motion)
         if x and y:
             points.append((step, x, y))
     return points
 
 
-def _from_base(rows: Sequence[MetricRow], method: str) -> list[MetricRow]:
-    """The rows of a method. Self-reconstruction begins at the base model, which is its step 0; preferences begin at an
-    adapter, and are drawn from where they are measured."""
+def _rows_with_start(rows: Sequence[MetricRow], method: str) -> list[MetricRow]:
+    """Return a method's rows, with the base model as step 0 if the method is a self-reconstruction.
+
+    Preference training starts from an adapter, so its curve starts at its first measured step.
+    """
     kept = {method, "base"} if method in RECONSTRUCTION else {method}
     return [row for row in rows if row.method in kept]
 
 
 def face_sim_by_frames(rows: Sequence[MetricRow]) -> Figure:
-    """face_sim of each method against the length of its clips, of prompts and trainings with every length."""
+    """Plot face similarity against clip length, using only prompts and training runs measured at every length."""
     kept = []
-    for own in results.grouped(rows, ["method"]).values():
-        lengths = results.grouped(own, ["frames"])
+    for method_rows in results.grouped(rows, ["method"]).values():
+        lengths = results.grouped(method_rows, ["frames"])
         if len(lengths) == 1:
             continue
         step = min(max(row.step for row in part) for part in lengths.values())
-        asked = [{_asked(row) for row in part if row.step == step} for part in lengths.values()]
-        shared = set.intersection(*asked)
-        kept += [row for row in own if row.step == step and _asked(row) in shared]
+        keys_by_length = [{_clip_key(row) for row in part if row.step == step} for part in lengths.values()]
+        shared = set.intersection(*keys_by_length)
+        kept += [row for row in method_rows if row.step == step and _clip_key(row) in shared]
     figure = Figure(figsize=(6.4, 3.4))
     axes = figure.subplots()
-    for method, colour in _methods(rows):
-        _line(axes, [row for row in kept if row.method == method], "frames", "face_sim", method, colour)
+    for method, colour in _method_colours(rows):
+        _plot_means(axes, [row for row in kept if row.method == method], "frames", "face_sim", method, colour)
     axes.set(xlabel="frames", ylabel=MEASURES["face_sim"].with_unit, xticks=sorted({row.frames for row in kept}))
     figure.legend(loc="outside right upper")
     return figure
 
 
-def _asked(row: MetricRow) -> tuple[str, int, int]:
+def _clip_key(row: MetricRow) -> tuple[str, int, int]:
     return row.prompt, row.seed, row.train_seed
 
 
 def motion_by_step(rows: Sequence[MetricRow]) -> Figure:
-    """Both measures of motion of each method against training steps."""
+    """Plot both motion metrics against training steps, with one line per method."""
     figure = Figure(figsize=(10.4, 3.4))
     panels = figure.subplots(1, len(MOTIONS))
     for axes, motion in zip(panels, MOTIONS):
-        for method, colour in _methods(rows):
-            if any(row.step for row in rows if row.method == method):  # the base model and the renderer have no steps
-                _line(axes, _from_base(rows, method), "step", motion, method, colour)
+        for method, colour in _method_colours(rows):
+            if any(row.step for row in rows if row.method == method):  # Skip the base model and the renderer.
+                _plot_means(axes, _rows_with_start(rows, method), "step", motion, method, colour)
         axes.set(xlabel="training steps", ylabel=MEASURES[motion].with_unit)
         axes.set_ylim(bottom=0)
-    named = [axes.get_legend_handles_labels() for axes in panels]
-    handles = {label: handle for both in named for handle, label in zip(*both)}  # a panel may lack a method
+    legends = [axes.get_legend_handles_labels() for axes in panels]
+    handles = {label: handle for legend in legends for handle, label in zip(*legend)}  # Merge the panels' entries.
     figure.legend(handles.values(), handles.keys(), loc="outside right upper")
     return figure
 
 
 Line = tuple[str, tuple[str, ...]]
-"""A method, and the parts of its setting that all points of a line have."""
+"""A method and the parts of its setting that stay constant along one plotted line."""
 Lines = dict[Line, list[tuple[float, list[MetricRow]]]]
 
 
 def by_setting(lines: Lines, key: str) -> Figure:
-    """Held-out measures of `setting_lines` against the setting, on a logarithmic axis."""
+    """Plot the held-out metrics of `setting_lines` against the setting `key`, on a logarithmic axis."""
     figure = Figure(figsize=(12.0, 3.2 + 0.14 * len(lines)))
     panels = figure.subplots(1, len(SETTING_MEASURES))
-    shared = set.intersection(*(set(rest) for _, rest in lines))
-    ticks = sorted({value for own in lines.values() for value, _ in own})
+    shared = set.intersection(*(set(fixed) for _, fixed in lines))
+    ticks = sorted({value for sweep in lines.values() for value, _ in sweep})
     for axes, measure in zip(panels, SETTING_MEASURES):
-        for number, ((method, rest), own) in enumerate(lines.items(), 1):
-            different = ", ".join(part for part in rest if part not in shared)
+        for number, ((method, fixed), sweep) in enumerate(lines.items(), 1):
+            different = ", ".join(part for part in fixed if part not in shared)
             name = method_name(method) + (f": {different}" if different else "")
-            points = [(value, found) for value, part in own if (found := results.estimate(part, measure))]
-            _bars(axes, [x for x, _ in points], [y for _, y in points], name, _COLOURS[number % len(_COLOURS)])
+            points = [(value, estimate) for value, part in sweep if (estimate := results.estimate(part, measure))]
+            _plot_with_error_bars(
+                axes, [x for x, _ in points], [y for _, y in points], name, _COLOURS[number % len(_COLOURS)]
+            )
         axes.set(xlabel=key, ylabel=MEASURES[measure].with_unit, xscale="log")
         axes.set_xticks(ticks, [f"{value:g}" for value in ticks])
         axes.minorticks_off()
@@ -170,22 +181,24 @@ def by_setting(lines: Lines, key: str) -> Figure:
 
 
 def setting_lines(rows: Sequence[MetricRow], key: str) -> Lines:
-    """Rows that differ in nothing but a setting: method and the rest of it -> (value, rows) by rising value.
+    """Group rows that differ only in the setting `key`.
 
-    What has one value of it alone is left out.
+    Returns:
+        A mapping from (method, other settings) to (value, rows) pairs, sorted by value. Groups with only one value are
+            omitted.
     """
-    found: dict[Line, dict[float, list[MetricRow]]] = {}
+    sweeps: dict[Line, dict[float, list[MetricRow]]] = {}
     for row in rows:
         value = setting_value(row.setting, key)
         if value is not None:
             parts = [part.strip() for part in row.setting.split(",")]
-            rest = tuple(part for part in parts if setting_value(part, key) is None)
-            found.setdefault((row.method, rest), {}).setdefault(value, []).append(row)
-    return {line: sorted(values.items()) for line, values in found.items() if len(values) > 1}
+            fixed = tuple(part for part in parts if setting_value(part, key) is None)
+            sweeps.setdefault((row.method, fixed), {}).setdefault(value, []).append(row)
+    return {line: sorted(values.items()) for line, values in sweeps.items() if len(values) > 1}
 
 
 def setting_value(setting: str, key: str) -> float | None:
-    """The number that a setting `key=value, ...` gives a key, section and all; None where it does not."""
+    """Return the number that a `key=value, ...` string gives to the dotted `key`, or None if it gives no number."""
     for part in setting.split(","):
         name, equals, text = part.strip().partition("=")
         if equals and name == key:
@@ -196,39 +209,45 @@ def setting_value(setting: str, key: str) -> float | None:
     return None
 
 
-def _line(axes: Any, rows: Sequence[MetricRow], field: str, measure: str, method: str, colour: str) -> None:
-    """The means of a measure against a field of the rows."""
+def _plot_means(axes: Any, rows: Sequence[MetricRow], field: str, measure: str, method: str, colour: str) -> None:
+    """Plot the mean of a metric against a field of the rows."""
     groups = sorted(results.grouped(rows, [field]).items())
-    points = [(value, found) for (value,), own in groups if (found := results.estimate(own, measure))]
-    _bars(axes, [x for x, _ in points], [y for _, y in points], method_name(method), colour)
+    points = [
+        (value, estimate) for (value,), group_rows in groups if (estimate := results.estimate(group_rows, measure))
+    ]
+    _plot_with_error_bars(axes, [x for x, _ in points], [y for _, y in points], method_name(method), colour)
 
 
-def _bars(axes: Any, x: Sequence[float], y: Sequence[Interval], name: str, colour: str, **more: Any) -> None:
-    style = {"marker": "o", "markersize": 3.5, "linewidth": 1.4, "elinewidth": 0.9, "capsize": 2, **more}
+def _plot_with_error_bars(
+    axes: Any, x: Sequence[float], y: Sequence[Interval], name: str, colour: str, **overrides: Any
+) -> None:
+    style = {"marker": "o", "markersize": 3.5, "linewidth": 1.4, "elinewidth": 0.9, "capsize": 2, **overrides}
     if x:
-        axes.errorbar(x, [one.mean for one in y], yerr=_reach(y), label=name, color=colour, **style)
+        axes.errorbar(
+            x, [interval.mean for interval in y], yerr=_error_bar_lengths(y), label=name, color=colour, **style
+        )
 
 
-def _reach(intervals: Sequence[Interval]) -> list[list[float]]:
-    """Lengths of the bars below and above the means; 0 where there is no interval."""
+def _error_bar_lengths(intervals: Sequence[Interval]) -> list[list[float]]:
+    """Return the lengths of the error bars below and above the means. A mean without an interval gets 0."""
     low = [max(0.0, i.mean - i.low) if i.low is not None else 0.0 for i in intervals]
     high = [max(0.0, i.high - i.mean) if i.high is not None else 0.0 for i in intervals]
     return [low, high]
 
 
-def _methods(rows: Sequence[MetricRow]) -> list[tuple[str, str]]:
-    """(method, colour) in the order of the tables; a method has the same colour in every figure of the same rows."""
-    found = sorted({row.method for row in rows}, key=order)
-    return [(method, _COLOURS[number % len(_COLOURS)]) for number, method in enumerate(found)]
+def _method_colours(rows: Sequence[MetricRow]) -> list[tuple[str, str]]:
+    """Return (method, colour) pairs in table order. Figures of the same rows give a method the same colour."""
+    methods = sorted({row.method for row in rows}, key=order)
+    return [(method, _COLOURS[number % len(_COLOURS)]) for number, method in enumerate(methods)]
 
 
-def _several(rows: Sequence[MetricRow], field: str) -> bool:
-    """Whether one method has rows of more than one value."""
+def _varies(rows: Sequence[MetricRow], field: str) -> bool:
+    """Return whether `field` takes more than one value within any single method."""
     methods = [method for method, _ in results.grouped(rows, ["method", field])]
     return len(methods) > len(set(methods))
 
 
-def _pictures(figure: Figure) -> Pictures:
+def _render(figure: Figure) -> Pictures:
     pictures = {}
     for kind, metadata in (("svg", {"Date": None}), ("png", {"Software": None})):
         data = io.BytesIO()

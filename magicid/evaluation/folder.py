@@ -1,10 +1,15 @@
-"""Clips from elsewhere: a folder of videos of known people and prompts, measured like the project's own.
+"""Evaluates a folder of externally generated clips with the same metrics as a run's own clips.
 
-clips/clips.jsonl      {"file": "ada/1.mp4", "identity": "ada", "prompt": "a person nods", "seed": 1}, one a line
-clips/ada/a person nods on the beach.mp4        without that file: person and prompt by the path
-clips/ada/a person nods on the beach #7.mp4     and a seed
-clips/ada+bruno/a woman and a man talk.mp4      several people in one clip
-clips/anything.mp4     where nobody is to be recognised: the reference folder of the Fréchet video distance
+An index file `clips.jsonl` describes one clip per line:
+
+    {"file": "ada/1.mp4", "identity": "ada", "prompt": "a person nods", "seed": 1}
+
+Without an index, each path gives the identity and the prompt:
+
+    ada/a person nods on the beach.mp4       one person
+    ada/a person nods on the beach #7.mp4    with a seed
+    ada+bruno/a woman and a man talk.mp4     several people in one clip
+    anything.mp4                             no identity, as in a reference set for the Fréchet video distance
 """
 
 from __future__ import annotations
@@ -36,7 +41,7 @@ _SEED = re.compile(r"\s*#(\d+)$")
 
 @dataclass(frozen=True)
 class ForeignClip:
-    """One clip of the folder; `location` is where it lies."""
+    """An externally generated clip. `location` is its path or URL."""
 
     location: str
     identity_id: str
@@ -45,15 +50,18 @@ class ForeignClip:
 
     @property
     def clip_id(self) -> str:
-        """A hash of where it lies and what it stands for."""
+        """A hash of the clip's location, identity, prompt and seed."""
         return storage.sha256_json([self.location, self.identity_id, self.prompt, self.seed])[:32]
 
 
 @dataclass(frozen=True)
-class Person:
-    """What clips are compared with: unit embeddings (N, D) by the metric recogniser, and the photos.
+class PersonReferences:
+    """The reference data that a person's clips are compared with.
 
-    `further` are the embeddings of the others where a clip shows several.
+    Attributes:
+        references: Unit-norm face embeddings (N, D) from the evaluation's face recogniser.
+        photos: The reference photos, RGB (H, W, 3).
+        further: The face embeddings of each additional person, for clips that show several people.
     """
 
     references: NDArray[np.float32] | None
@@ -61,25 +69,32 @@ class Person:
     further: tuple[NDArray[np.float32], ...] = ()
 
 
+Person = PersonReferences  # The released name.
+
+
 def list_clips(folder: str, *, of_people: bool = True) -> list[ForeignClip]:
-    """The clips of a folder, by its index or by its paths; without people any video in it is a clip.
+    """List a folder's clips from its index file, or from its paths if it has no index.
+
+    With `of_people=False`, paths need not name an identity, and every video in the folder is a clip.
 
     Raises:
-        StorageError: none, or a line or path that is no clip.
+        StorageError: The folder has no clips, or an index line or path is malformed.
     """
     index = storage.join(folder, INDEX)
     if storage.exists(index):
         lines = storage.read_bytes(index).decode().splitlines()
-        found = [_from_line(folder, number, line) for number, line in enumerate(lines, 1) if line.strip()]
+        clips = [_from_line(folder, number, line) for number, line in enumerate(lines, 1) if line.strip()]
     else:
         names = [name for name in storage.list_relative(folder) if name.lower().endswith(_VIDEOS)]
-        found = [
+        clips = [
             _from_path(folder, name) if of_people else ForeignClip(storage.join(folder, name), "", "", 0)
             for name in sorted(names)
         ]
-    if not found:
-        raise StorageError(f"{folder} holds no clips", f"put {INDEX} there, or videos as <identity>/<prompt>.mp4")
-    return found
+    if not clips:
+        raise StorageError(
+            f"{folder} holds no clips", f"add a {INDEX} index, or add videos named <identity>/<prompt>.mp4"
+        )
+    return clips
 
 
 def _from_line(folder: str, number: int, line: str) -> ForeignClip:
@@ -97,22 +112,27 @@ def _from_line(folder: str, number: int, line: str) -> ForeignClip:
 def _from_path(folder: str, name: str) -> ForeignClip:
     path = PurePosixPath(name)
     if len(path.parts) != 2:
-        raise StorageError(f"{name} is not <identity>/<prompt>.mp4", f"name the files so, or put {INDEX} there")
+        raise StorageError(f"{name} is not <identity>/<prompt>.mp4", f"rename the file, or add a {INDEX} index")
     seed = _SEED.search(path.stem)
     prompt = _SEED.sub("", path.stem)
     return ForeignClip(storage.join(folder, name), path.parts[0], prompt, int(seed[1]) if seed else 0)
 
 
-def measure_one(clip: ForeignClip, people: dict[str, Person] | None, metrics: Metrics, method: str) -> MetricRow:
-    """The row of one clip; one that cannot be read has nulls and a reason. Without `people` nobody is compared."""
-    asked = {
+def measure_one(
+    clip: ForeignClip, people: dict[str, PersonReferences] | None, metrics: Metrics, method: str
+) -> MetricRow:
+    """Measure one clip and return its row. With `people=None`, faces are not compared with references.
+
+    An unreadable clip or an unknown identity gives a row with null metrics and the reason in `error`.
+    """
+    clip_fields = {
         "clip_id": clip.clip_id, "identity_id": clip.identity_id, "method": method, "prompt": clip.prompt,
         "seed": clip.seed, "video_uri": clip.location,
     }  # fmt: skip
-    person = _shown(clip.identity_id, people) if people is not None else Person(None, [])
+    person = _references_for(clip.identity_id, people) if people is not None else PersonReferences(None, [])
     try:
         if person is None:
-            raise StorageError(f"nobody is called {clip.identity_id!r} in the manifest", "correct the clip's identity")
+            raise StorageError(f"the manifest has no identity {clip.identity_id!r}", "correct the clip's identity")
         frames, fps = read_clip(clip.location)
         (values,) = metrics.measure_many(
             [Sample(frames, fps, clip.prompt, person.references, person.photos, person.further)]
@@ -122,29 +142,34 @@ def measure_one(clip: ForeignClip, people: dict[str, Person] | None, metrics: Me
     except MagicIDError as error:
         sizes = dict.fromkeys(("fps", "frames", "height", "width"), 0)
         values = {**dict.fromkeys(COLUMNS), **sizes, "error": str(error)}
-    return schema.from_row(MetricRow, {**values, **asked})
+    return schema.from_row(MetricRow, {**values, **clip_fields})
 
 
-def _shown(identity_id: str, people: dict[str, Person]) -> Person | None:
-    """Whom a clip is compared with; None where one of them is not known."""
+def _references_for(identity_id: str, people: dict[str, PersonReferences]) -> PersonReferences | None:
+    """Return the references for an id such as `ada` or `ada+bruno`, or None if any of the people is unknown."""
     if person := people.get(ids.known_as(identity_id, people)):
         return person
     names = [ids.known_as(name, people) for name in identity_id.split("+")]
-    found = [people[name] for name in names if name in people]
-    if len(found) <= identity_id.count("+"):
+    members = [people[name] for name in names if name in people]
+    if len(members) <= identity_id.count("+"):
         return None
-    further = tuple(person.references for person in found[1:] if person.references is not None)
-    return Person(found[0].references, [photo for person in found for photo in person.photos], further)
+    further = tuple(person.references for person in members[1:] if person.references is not None)
+    return PersonReferences(members[0].references, [photo for person in members for photo in person.photos], further)
 
 
-def read_people(rows: Sequence[ManifestRow], metrics: Metrics, decode: Callable[[str], Any]) -> dict[str, Person]:
-    """The people of a manifest, their photos embedded by the metric recogniser.
+def read_people(
+    rows: Sequence[ManifestRow], metrics: Metrics, decode: Callable[[str], Any]
+) -> dict[str, PersonReferences]:
+    """Load each manifest row's photos and embed their faces with the evaluation's face recogniser.
+
+    People without a usable photo are omitted.
 
     Args:
-        decode: location of a photo to RGB (H, W, 3); may raise MagicIDError, then the photo is left out.
+        decode: Function that reads a photo's location as RGB (H, W, 3). If it raises MagicIDError, the photo is
+            skipped.
 
     Raises:
-        StorageError: nobody has a usable photo.
+        StorageError: No person has a usable photo.
     """
     people = {}
     for row in rows:
@@ -156,7 +181,7 @@ def read_people(rows: Sequence[ManifestRow], metrics: Metrics, decode: Callable[
                 continue
         references = references_of(photos, metrics.faces) if metrics.faces else None
         if photos and (metrics.faces is None or references is not None):
-            people[row.id] = Person(references, photos)
+            people[row.id] = PersonReferences(references, photos)
     if not people:
-        raise StorageError("nobody in the manifest has a photo with a face", "check the manifest's photos")
+        raise StorageError("no identity in the manifest has a photo with a face", "check the manifest's photos")
     return people

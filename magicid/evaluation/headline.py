@@ -1,11 +1,13 @@
-"""The question of the paper as numbers: does a method have more of the one where it has as much of the other?
+"""Measures whether a method improves on the trade-off between face similarity and motion, the paper's main claim.
 
-Self-reconstruction trades motion for identity as it goes on, from the base model at step 0; its checkpoints are a curve
-in the plane of face_sim and motion, a straight line between two of them. A method is compared with the point of that
-curve at its own face_sim (ratio of motions), and with the point at its own motion (difference of face_sim). Where the
-curve crosses a value more than once the best crossing counts; where it never reaches it, the nearest end. Intervals are
-those of `intervals.py` over clips that the method and every checkpoint have of the same person, prompt and seed: one
-resample moves the method and the curve together.
+Self-reconstruction (training on the photos alone) loses motion as it gains face similarity. Its checkpoints, with the
+base model as step 0, form a piecewise-linear curve of motion against face_sim. A method is compared with two points of
+that curve: the point with the same face_sim (giving a ratio of motions) and the point with the same motion (giving a
+difference in face_sim). If the curve crosses a value more than once, its best crossing is used. If it never reaches the
+value, its nearest checkpoint is used.
+
+Confidence intervals come from `intervals.py`. They use only the (person, prompt, seed) combinations that the method and
+every checkpoint share, so each resample moves the method and the curve together.
 """
 
 from __future__ import annotations
@@ -24,17 +26,18 @@ from magicid.schema import MetricRow
 RECONSTRUCTION = ("sft", "dreambooth", "magicme", "sft_moving", "sft_captions", "sft_moving_captions")
 """Methods that train on the photos alone."""
 Curve = tuple[str, str]
-"""(method, setting) of a self-reconstruction."""
+"""The (method, setting) that identifies a self-reconstruction curve."""
 
 
 @dataclass(frozen=True)
 class Beyond:
-    """A method's last step against one curve, by one measure of motion.
+    """The comparison of a method's last checkpoint with one self-reconstruction curve, for one motion metric.
 
     Attributes:
-        motion: its motion over the curve's at its face_sim.
-        identity: its face_sim minus the curve's at its motion.
-        reached: whether the curve has such a face_sim, and such a motion, anywhere; else its nearest end counts.
+        motion: The method's motion divided by the curve's motion at the same face_sim.
+        identity: The method's face_sim minus the curve's face_sim at the same motion.
+        reached: Whether the curve's range includes the method's face_sim, and whether it includes the method's motion.
+            If not, the nearest checkpoint was used.
     """
 
     method: str
@@ -48,68 +51,74 @@ class Beyond:
 
 
 def beyond(rows: Sequence[MetricRow], whole: str = "identity_id") -> list[Beyond]:
-    """Every method that is no self-reconstruction against every curve of self-reconstruction, by both motions.
+    """Compare every other method with every self-reconstruction curve, for both motion metrics.
 
     Args:
-        whole: what a resample draws as wholes. People, or with `prompt` the prompts, so that the interval tells what
-            hangs on their choice, and hardly what clips of a person have in common; the intervals then count prompts as
-            their `people`.
+        whole: The row field that the bootstrap resamples at its top level. The default resamples people. With `prompt`,
+            the intervals reflect the choice of prompts instead, largely ignore the correlation between a person's
+            clips, and report the number of prompts as `people`.
     """
     rows = results.of_usual_length(rows)
-    curves = {key: own for key, own in results.grouped(rows, ["method", "setting"]).items() if key[0] in RECONSTRUCTION}
-    base, found = [row for row in rows if row.method == "base"], []
+    curves = {
+        key: method_rows
+        for key, method_rows in results.grouped(rows, ["method", "setting"]).items()
+        if key[0] in RECONSTRUCTION
+    }
+    base, comparisons = [row for row in rows if row.method == "base"], []
     last = [row for row in results.last_steps(rows) if row.method not in (*RECONSTRUCTION, "base", "renderer")]
-    for (method, setting, step), own in results.grouped(last, results.BY).items():
-        for key, of_curve in curves.items():
-            checkpoints = [base, *(part for _, part in sorted(results.grouped(of_curve, ["step"]).items()))]
+    for (method, setting, step), method_rows in results.grouped(last, results.BY).items():
+        for key, curve_rows in curves.items():
+            checkpoints = [base, *(part for _, part in sorted(results.grouped(curve_rows, ["step"]).items()))]
             for measure in MOTIONS:
-                both = _against(own, [part for part in checkpoints if part], measure, whole)
-                if both is not None:
-                    found.append(Beyond(method, setting, step, (key[0], key[1]), measure, *both))
-    return found
+                comparison = _compare_with_curve(method_rows, [part for part in checkpoints if part], measure, whole)
+                if comparison is not None:
+                    comparisons.append(Beyond(method, setting, step, (key[0], key[1]), measure, *comparison))
+    return comparisons
 
 
-def _against(
-    own: Sequence[MetricRow], checkpoints: Sequence[Sequence[MetricRow]], measure: str, whole: str
+def _compare_with_curve(
+    method_rows: Sequence[MetricRow], checkpoints: Sequence[Sequence[MetricRow]], measure: str, whole: str
 ) -> tuple[Interval, Interval, tuple[bool, bool]] | None:
-    """(ratio of motion, difference of face_sim, whether each is reached); None without clips that all of them have."""
-    matched = results.matched([own, *checkpoints], ["face_sim", measure], whole)
+    """Return the motion ratio, the face_sim difference and `Beyond.reached`, or None if no clip is shared by all."""
+    matched = results.matched([method_rows, *checkpoints], ["face_sim", measure], whole)
     if not matched:
         return None
-    wholes, seeds, values = zip(*matched)
+    clusters, seeds, values = zip(*matched)
 
     def motion(means: NDArray[np.float64]) -> NDArray[np.float64]:
-        return np.asarray(means[..., 1] / _read(means[..., 2::2], means[..., 3::2], means[..., 0]))
+        return np.asarray(means[..., 1] / _interpolate(means[..., 2::2], means[..., 3::2], means[..., 0]))
 
     def identity(means: NDArray[np.float64]) -> NDArray[np.float64]:
-        return np.asarray(means[..., 0] - _read(means[..., 3::2], means[..., 2::2], means[..., 1]))
+        return np.asarray(means[..., 0] - _interpolate(means[..., 3::2], means[..., 2::2], means[..., 1]))
 
     array = np.array(values)
-    face, moves, *curve = intervals.means(array, wholes, seeds)
-    reached = _within(face, curve[::2]), _within(moves, curve[1::2])
-    one, other = (hierarchical(array, wholes, seeds, statistic=f) for f in (motion, identity))
-    return (one, other, reached) if one and other else None
+    mean_face, mean_motion, *curve = intervals.means(array, clusters, seeds)
+    reached = _within(mean_face, curve[::2]), _within(mean_motion, curve[1::2])
+    motion_ratio, face_gain = (
+        hierarchical(array, clusters, seeds, statistic=statistic) for statistic in (motion, identity)
+    )
+    return (motion_ratio, face_gain, reached) if motion_ratio and face_gain else None
 
 
 def _within(value: float, among: Sequence[float]) -> bool:
     return bool(min(among) <= value <= max(among))
 
 
-def _read(x: NDArray[np.float64], y: NDArray[np.float64], at: NDArray[np.float64]) -> NDArray[np.float64]:
-    """The largest y of a polyline at an x; that of the vertex whose x is nearest where the line never reaches it.
+def _interpolate(x: NDArray[np.float64], y: NDArray[np.float64], at: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Return the largest y of a polyline at x = `at`, or the y of the nearest vertex if `at` is out of range.
 
     Args:
-        x, y: (..., S) vertices in their order.
-        at: (...).
+        x, y: Vertex coordinates in order, shape (..., S).
+        at: Query positions, shape (...).
     """
     nearest = np.abs(x - at[..., None]).argmin(-1)[..., None]
-    found = np.take_along_axis(y, nearest, -1)[..., 0]
-    reached = np.full(at.shape, -np.inf)
-    for s in range(x.shape[-1] - 1):
-        left, right = x[..., s] - at, x[..., s + 1] - at
+    nearest_y = np.take_along_axis(y, nearest, -1)[..., 0]
+    best_y = np.full(at.shape, -np.inf)
+    for segment in range(x.shape[-1] - 1):
+        left, right = x[..., segment] - at, x[..., segment + 1] - at
         crosses = left * right <= 0
         width = np.where(left == right, 1.0, left - right)
-        share = np.where(left == right, 0.0, left / width)
-        value = y[..., s] + share * (y[..., s + 1] - y[..., s])
-        reached = np.where(crosses, np.maximum(reached, value), reached)
-    return np.where(np.isfinite(reached), reached, found)
+        fraction = np.where(left == right, 0.0, left / width)
+        value = y[..., segment] + fraction * (y[..., segment + 1] - y[..., segment])
+        best_y = np.where(crosses, np.maximum(best_y, value), best_y)
+    return np.where(np.isfinite(best_y), best_y, nearest_y)

@@ -1,8 +1,9 @@
-"""Bootstrap intervals. Clips of one person, and of one training, resemble each other, so these are drawn as wholes.
+"""Confidence intervals from a hierarchical bootstrap.
 
-A resample draws people, then for each drawn person training seeds, then for each of these clips, all with replacement
-(the hierarchical bootstrap; Davison and Hinkley, Bootstrap Methods and their Application, 1997, section 3.8). The mean
-is of means: every person counts alike, and within a person every training seed.
+Clips of the same person, and of the same training run, are correlated. Each resample therefore draws people, then
+training seeds within each person, then clips within each seed, all with replacement (Davison and Hinkley, Bootstrap
+Methods and their Application, 1997, section 3.8). The estimate is a mean of means: people have equal weight, and so do
+the training seeds of one person.
 """
 
 from __future__ import annotations
@@ -18,19 +19,19 @@ LEVEL = 0.95
 RESAMPLES = 2000
 
 Statistic = Callable[[NDArray[np.float64]], NDArray[np.float64]]
-"""Means (..., K) of K columns to values (...)."""
+"""A function that maps the means of K columns, shape (..., K), to one value, shape (...)."""
 
 
 @dataclass(frozen=True)
 class Interval:
-    """A mean with the ends of its interval, null where nothing varies, and what it is of."""
+    """A mean, its confidence interval and its sample sizes. `low` and `high` are None for a single clip."""
 
     mean: float
     low: float | None
     high: float | None
     clips: int
     people: int
-    seeds: int  # training seeds
+    seeds: int  # The number of training seeds.
 
 
 def hierarchical(
@@ -43,13 +44,13 @@ def hierarchical(
     resamples: int = RESAMPLES,
     level: float = LEVEL,
 ) -> Interval | None:
-    """The mean of values over people, training seeds and clips, with its percentile interval; None without values.
+    """Return the mean over people, training seeds and clips with its percentile interval, or None without values.
 
     Args:
-        values: (N,), or (N, K) with a statistic: columns of the same clips under K methods.
-        people: (N,) whose clip each is.
-        seeds: (N,) of the training it came out of; None: one training each.
-        statistic: of the K means, such as `difference` or `ratio`.
+        values: One value per clip, shape (N,). With `statistic`, the same clips under K methods, shape (N, K).
+        people: The person of each clip, shape (N,).
+        seeds: The training seed of each clip, shape (N,). None means one training run per person.
+        statistic: Function of the K column means, such as `difference` or `ratio`.
     """
     array = np.asarray(values, dtype=np.float64)
     array = array[:, None] if array.ndim == 1 else array
@@ -57,57 +58,62 @@ def hierarchical(
         return None
     seeds = seeds if seeds is not None else [0] * len(array)
     clips = _by_training(array, people, seeds)
-    of = statistic or (lambda means: means[..., 0])
-    mean, low, high = float(of(_mean_of_means(clips))), None, None
+    summarise = statistic or (lambda means: means[..., 0])
+    mean, low, high = float(summarise(_mean_of_means(clips))), None, None
     if len(array) > 1:
-        drawn = of(_resampled(clips, np.random.default_rng(seed), resamples, array.shape[1]))
-        ends = np.nanquantile(drawn, [(1 - level) / 2, (1 + level) / 2])
-        low, high = float(ends[0]), float(ends[1])
+        resampled = summarise(_resampled(clips, np.random.default_rng(seed), resamples, array.shape[1]))
+        bounds = np.nanquantile(resampled, [(1 - level) / 2, (1 + level) / 2])
+        low, high = float(bounds[0]), float(bounds[1])
     return Interval(mean, low, high, len(array), len(clips), len(set(seeds)))
 
 
 def means(values: NDArray[np.float64], people: Sequence[Any], seeds: Sequence[Any]) -> NDArray[np.float64]:
-    """The means (K,) of columns (N, K) as `hierarchical` takes them."""
+    """Return the column means (K,) of `values` (N, K), weighted as in `hierarchical`."""
     return _mean_of_means(_by_training(values, people, seeds))
 
 
 def difference(means: NDArray[np.float64]) -> NDArray[np.float64]:
-    """The first column minus the second."""
+    """Return the first column minus the second."""
     return np.asarray(means[..., 0] - means[..., 1])
 
 
 def ratio(means: NDArray[np.float64]) -> NDArray[np.float64]:
-    """The first column over the second; NaN where that is 0."""
-    below = np.where(means[..., 1] == 0, np.nan, means[..., 1])
-    return np.asarray(means[..., 0] / below)
+    """Return the first column divided by the second, or NaN where the second is 0."""
+    denominator = np.where(means[..., 1] == 0, np.nan, means[..., 1])
+    return np.asarray(means[..., 0] / denominator)
 
 
 def _by_training(
     values: NDArray[np.float64], people: Sequence[Any], seeds: Sequence[Any]
 ) -> list[list[NDArray[np.float64]]]:
-    """The values (C, K) of each training of each person, in sorted order, so that the seeded draw does not depend on
-    that of the rows."""
+    """Group the values by person and then by training seed, into arrays (C, K).
+
+    The groups are sorted, so the seeded resampling does not depend on the order in which they appear in the rows.
+    """
     rows: dict[Any, dict[Any, list[int]]] = {}
     for row, (person, training) in enumerate(zip(people, seeds, strict=True)):
         rows.setdefault(person, {}).setdefault(training, []).append(row)
-    return [[values[own] for _, own in sorted(trainings.items())] for _, trainings in sorted(rows.items())]
+    return [[values[indices] for _, indices in sorted(trainings.items())] for _, trainings in sorted(rows.items())]
 
 
 def _mean_of_means(group: Any) -> NDArray[np.float64]:
-    """Over clips, then over a person's trainings, then over people."""
+    """Average over clips, then over each person's training runs, then over people."""
     parts = group if isinstance(group, np.ndarray) else [_mean_of_means(part) for part in group]
     return np.asarray(np.mean(parts, axis=0))
 
 
 def _resampled(group: Any, rng: np.random.Generator, resamples: int, columns: int) -> NDArray[np.float64]:
-    """Means (R, K) of R resamples of people, of a person's trainings, or of a training's clips, an array (C, K)."""
+    """Resample a group recursively and return the means (R, K) of R resamples.
+
+    `group` is a list of people, a list of one person's training runs, or an array (C, K) of one run's clips.
+    """
     if isinstance(group, np.ndarray):
         return np.asarray(group[rng.integers(0, len(group), (resamples, len(group)))].mean(1))
     total = np.zeros((resamples, columns))
-    for _ in group:  # as many draws as there are members
+    for _ in group:  # Draw as many members as the group has.
         chosen = rng.integers(0, len(group), resamples)
         for number, part in enumerate(group):
-            here = np.flatnonzero(chosen == number)
-            if len(here):
-                total[here] += _resampled(part, rng, len(here), columns)
+            selected = np.flatnonzero(chosen == number)
+            if len(selected):
+                total[selected] += _resampled(part, rng, len(selected), columns)
     return np.asarray(total / len(group))

@@ -1,8 +1,9 @@
-"""What the paper reports, to be set beside what is measured here: 40 people, 40 prompts, 61 frames of HunyuanVideo.
+"""The results that the MagicID paper reports, for comparison with measured results.
 
-MagicID: Hybrid Preference Optimization for ID-Consistent and Dynamic-Preserved Video Customization (2025), Tables 1-3.
-Its dynamic degree cannot be VBench's fraction; it looks like the mean top-5 % flow behind it. None of these numbers was
-reproduced here; of the face world's, only the order can be compared with theirs.
+Source: "MagicID: Hybrid Preference Optimization for ID-Consistent and Dynamic-Preserved Video Customization" (2025),
+Tables 1-3. The paper used 40 people, 40 prompts and 61-frame clips from HunyuanVideo. Its "dynamic degree" cannot be
+VBench's fraction of dynamic clips; it appears to be the underlying mean of the top 5% of flow magnitudes. This project
+has reproduced none of these numbers. Face-world results are comparable with them only in the ranking of methods.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from magicid.evaluation.names import MEASURES
 from magicid.markdown import table as markdown_table
 
 if TYPE_CHECKING:
@@ -21,14 +23,20 @@ FVD = "fvd"
 
 @dataclass(frozen=True)
 class PaperRow:
-    """A method of the paper: its numbers, and what it is called here, the first that is there."""
+    """One method in a table of the paper.
+
+    Attributes:
+        name: The method's name in the paper.
+        here: The corresponding method names in this project, in order of preference.
+        values: The paper's values, one per column.
+    """
 
     name: str
     here: tuple[str, ...]
     values: tuple[float, ...]
 
     def method(self, methods: Collection[str]) -> str | None:
-        """Which of `methods` it is; None where it is none of them."""
+        """Return the preferred corresponding method that is among `methods`, or None if there is none."""
         return next((name for name in self.here if name in methods), None)
 
 
@@ -37,8 +45,8 @@ class PaperTable:
     """One table of the paper.
 
     Attributes:
-        columns: (its name for a number, our measures of the same, the first that is there).
-        steps: whether each row adds something to the one above it.
+        columns: For each column, the paper's name and this project's corresponding metrics in order of preference.
+        steps: Whether the table is an ablation in which each row adds a component to the previous row.
     """
 
     title: str
@@ -48,8 +56,9 @@ class PaperTable:
 
 
 FACE, MOTION = ("face sim", ("face_sim",)), ("dynamic degree", ("dynamic_magnitude",))
-TEXT = ("CLIP-T", ("clip_t", "siglip_t", "prompt_score"))  # without either, how surely action and place are recognised
-_FILLED_BY = {  # measure -> the keys of a recipe's section `evaluation` of which one must name a network
+# Without CLIP or SigLIP, the classifier's prompt score stands in for CLIP-T.
+TEXT = ("CLIP-T", ("clip_t", "siglip_t", "prompt_score"))
+_FILLED_BY = {  # A metric is measured if at least one of these keys in the recipe's `evaluation` section is set.
     "face_sim": ("identity",),
     "dynamic_magnitude": ("motion",),
     "temporal_consistency": ("clip", "classifier"),
@@ -78,8 +87,8 @@ METHODS = PaperTable(
         PaperRow("MagicID", ("hpo",), (0.600, 14.42, 0.9933, 26.28, 78.83, 1228.33)),
     ),
 )
-START = ("sft_moving_captions", "sft_captions", "sft_moving", "sft")  # self-reconstruction alone, at its last step
-WHOLE = ("p_id_dy", "no_copies", "hpo")  # both kinds of pair and all rewards, by preferences alone where there are such
+START = ("sft_moving_captions", "sft_captions", "sft_moving", "sft")  # Self-reconstruction only, at its last step.
+WHOLE = ("p_id_dy", "no_copies", "hpo")  # Both pair types and all rewards. Preference-only variants come first.
 PAIRS = PaperTable(
     "Table 2, pairs",
     (FACE, MOTION, TEXT),
@@ -106,29 +115,33 @@ TABLES = (METHODS, PAIRS, REWARDS)
 def markdown(
     table: PaperTable, methods: Mapping[str, str], measures: Collection[str], cell: Callable[[str, str], str]
 ) -> str:
-    """The table as Markdown, ending with a new line, what was measured here beside each number of the paper.
+    """Format a table of the paper as Markdown, with measured values beside the paper's. The text ends with a newline.
 
     Args:
-        methods: that there are here, and what they are called.
-        measures: that there are here.
-        cell: a measure of a method as text.
+        methods: The measured methods, mapped to their display names.
+        measures: The metrics that were measured.
+        cell: Function that formats a cell, given a method and a metric.
     """
-    ours = [next((name for name in names if name in measures), None) for _, names in table.columns]
-    heads = ["the paper: " + table.title, "here"]
-    for (name, _), measure in zip(table.columns, ours):
-        heads += [name, *([f"{measure}, here"] if measure else [])]
+    measured = [next((name for name in names if name in measures), None) for _, names in table.columns]
+    headers = ["paper: " + table.title, "measured method"]
+    for (name, _), measure in zip(table.columns, measured):
+        headers += [f"{name} (paper)", *([f"{_display_name(measure)} (measured)"] if measure else [])]
     lines = []
     for row in table.rows:
         method = row.method(methods)
         cells = [row.name, methods[method] if method else "–"]
-        for value, measure in zip(row.values, ours):
+        for value, measure in zip(row.values, measured):
             cells += [f"{value:g}", *([cell(method, measure) if method else "–"] if measure else [])]
         lines.append(cells)
-    return markdown_table(heads, lines, left=2)
+    return markdown_table(headers, lines, left=2)
+
+
+def _display_name(measure: str) -> str:
+    return "FVD" if measure == FVD else MEASURES[measure].name
 
 
 def empty_columns(evaluation: Evaluation) -> dict[str, str]:
-    """The columns of the paper's first table that a recipe will leave empty, and the key that fills each."""
+    """Return the columns of the paper's Table 1 that a recipe leaves empty, each with the recipe key that fills it."""
     return {
         name: f"evaluation.{_FILLED_BY[measures[0]][0]}"
         for name, measures in METHODS.columns

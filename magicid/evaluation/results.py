@@ -1,6 +1,6 @@
-"""Results: one row for each measured clip, in Parquet or JSON lines, and what a method comes to.
+"""Reads, writes and aggregates metric rows: one row per measured clip, stored as Parquet or JSON Lines.
 
-The rows of any number of runs, methods and places can be read together, as long as they have the columns of
+Rows from any number of runs, methods and locations can be combined if they have the columns of
 `magicid.schema.MetricRow`.
 """
 
@@ -24,27 +24,27 @@ from magicid.evaluation.names import order
 from magicid.schema import MetricRow
 
 MEASURES = tuple(names.MEASURES)
-"""The columns that have a mean; the Fréchet distance is one of sets."""
-_OF_A_RUN = ("evaluation", "curve")
+"""The columns that can be averaged. The Fréchet distance is not among them, because it compares sets of clips."""
+_RUN_SUBDIRECTORIES = ("evaluation", "curve")
 BY = ("method", "setting", "step")
 T = TypeVar("T")
 
 
 @dataclass(frozen=True)
 class Estimate:
-    """One measure of one group of rows: mean and 95 % interval over people, training seeds and clips.
+    """The mean and 95% confidence interval of one metric in one group of rows.
 
-    `interval` is null when no clip has the measure.
+    `interval` is None if no clip has a value for the metric.
     """
 
     group: tuple[Any, ...]
     measure: str
     interval: Interval | None
-    nulls: int  # clips without it
+    nulls: int  # The number of clips without a value.
 
 
 def write(location: str, rows: Sequence[MetricRow]) -> None:
-    """Write rows as Parquet, or as JSON lines where the location ends in `.jsonl`."""
+    """Write rows as Parquet, or as JSON Lines if the location ends in `.jsonl`."""
     if location.endswith(".jsonl"):
         text = "".join(json.dumps(schema.to_row(row)) + "\n" for row in rows)
         storage.write_bytes(location, text.encode())
@@ -53,26 +53,26 @@ def write(location: str, rows: Sequence[MetricRow]) -> None:
 
 
 def read(locations: Iterable[str]) -> list[MetricRow]:
-    """The rows of files (`.parquet`, `.jsonl`), of folders of them, and of run directories.
+    """Read metric rows from files (`.parquet`, `.jsonl`), folders of such files, and run directories.
 
-    `LOCATION=NAME` tells the methods of one run from those of another that are called the same: their setting begins
-    with the name, but for the base model's and the renderer's, which are everybody's.
+    Write a location as `LOCATION=NAME` to distinguish its methods from equally named methods of another run. NAME is
+    then prepended to each row's setting, except for the base model and the renderer, which all runs share.
 
-    A clip that comes again under the same method, setting, step, training seed and identity counts once, the last one.
-    Rows that `without_superseded` drops do not count.
+    If a clip occurs more than once with the same identity, method, setting, step and training seed, the last row is
+    kept. Validation rows and rows that `without_superseded` drops are excluded.
 
     Raises:
-        StorageError: nothing there, or a file without the columns.
+        StorageError: A location has no result files, or a file lacks the required columns.
     """
     rows: dict[tuple[Any, ...], MetricRow] = {}
     for given in locations:
-        location, name = _named(given)
-        files = _listed(location)
+        location, name = _split_name(given)
+        files = _result_files(location)
         if not files:
-            action = "give a run directory, or .parquet or .jsonl files of rows"
+            action = "give a run directory, or .parquet or .jsonl files of metric rows"
             raise StorageError(f"{location} holds no results", action)
         for file in files:
-            for row in _rows(file):
+            for row in _read_file(file):
                 if name and row.method not in ("base", "renderer"):
                     row = dataclasses.replace(row, setting=f"{name}, {row.setting}" if row.setting else name)
                 key = (row.identity_id, row.method, row.setting, row.step, row.train_seed, row.clip_id)
@@ -92,21 +92,21 @@ def without_superseded(rows: Sequence[MetricRow]) -> list[MetricRow]:
     return [row for key, row in zip(keys, rows) if (row.model_revision or 0) == newest[key]]
 
 
-def _named(given: str) -> tuple[str, str]:
-    """(location, name) of `LOCATION=NAME`; the name is empty where none is given: a path may have a = of its own."""
+def _split_name(given: str) -> tuple[str, str]:
+    """Split `LOCATION=NAME` into (location, name). The name is empty if absent or if `=` is part of the path."""
     location, equals, name = given.rpartition("=")
-    return (given, "") if not equals or "/" in name or _listed(given) else (location, name)
+    return (given, "") if not equals or "/" in name or _result_files(given) else (location, name)
 
 
-def _listed(location: str) -> list[str]:
-    """The files of rows of a location; empty where there are none."""
+def _result_files(location: str) -> list[str]:
+    """Return the result files at a location, which may be a file, a run directory or another folder."""
     if location.endswith((".parquet", ".jsonl")):
         return [location]
-    found = [file for name in _OF_A_RUN for file in storage.list_files(storage.join(location, name))]
-    return [file for file in found or storage.list_files(location) if file.endswith((".parquet", ".jsonl"))]
+    run_files = [file for name in _RUN_SUBDIRECTORIES for file in storage.list_files(storage.join(location, name))]
+    return [file for file in run_files or storage.list_files(location) if file.endswith((".parquet", ".jsonl"))]
 
 
-def _rows(file: str) -> list[MetricRow]:
+def _read_file(file: str) -> list[MetricRow]:
     try:
         if file.endswith(".jsonl"):
             table = [json.loads(line) for line in storage.read_bytes(file).decode().splitlines() if line.strip()]
@@ -120,18 +120,18 @@ def _rows(file: str) -> list[MetricRow]:
 def estimates(
     rows: Sequence[MetricRow], measures: Sequence[str] = MEASURES, by: Sequence[str] = BY, *, seed: int = 0
 ) -> list[Estimate]:
-    """Every measure of every group of rows that agree in the fields `by`, groups in the order of their first rows."""
-    found = []
+    """Estimate every metric for each group of rows with equal fields `by`, in order of first appearance."""
+    all_estimates = []
     for group, members in grouped(rows, by).items():
         for measure in measures:
             interval = estimate(members, measure, seed=seed)
             count = interval.clips if interval else 0
-            found.append(Estimate(group, measure, interval, len(members) - count))
-    return found
+            all_estimates.append(Estimate(group, measure, interval, len(members) - count))
+    return all_estimates
 
 
 def grouped(rows: Iterable[T], by: Sequence[str]) -> dict[tuple[Any, ...], list[T]]:
-    """The rows that agree in the fields `by`, groups in the order of their first rows."""
+    """Group rows by the values of the fields `by`, in order of first appearance."""
     groups: dict[tuple[Any, ...], list[T]] = {}
     for row in rows:
         groups.setdefault(tuple(getattr(row, name) for name in by), []).append(row)
@@ -139,56 +139,71 @@ def grouped(rows: Iterable[T], by: Sequence[str]) -> dict[tuple[Any, ...], list[
 
 
 def of_usual_length(rows: Sequence[MetricRow]) -> list[MetricRow]:
-    """The rows of clips in as many frames as most have; others are there for figure 2a alone. What could not be read
-    has no frames, and stays."""
+    """Return the rows whose clips have the most common frame count.
+
+    Clips of other lengths exist only for the paper's figure 2a. Rows of unreadable clips, which have 0 frames, are
+    kept.
+    """
     counts = Counter(row.frames for row in rows if row.frames)
     usual = {0, *(frames for frames, _ in counts.most_common(1))}
     return [row for row in rows if row.frames in usual]
 
 
 def last_steps(rows: Sequence[MetricRow]) -> list[MetricRow]:
-    """The rows of the highest training step of each method and setting, in the usual length: at equal cost, so no
-    method's beyond that of HPO, where there is one."""
+    """Return the rows of each method's and setting's last checkpoint, for clips of the most common length.
+
+    To compare at equal training cost, checkpoints beyond HPO's last step are ignored unless a method has no others.
+    """
     usual = of_usual_length(rows)
-    most = max((row.step for row in usual if row.method == "hpo"), default=None)
+    hpo_step = max((row.step for row in usual if row.method == "hpo"), default=None)
     kept = []
     for members in grouped(usual, ["method", "setting"]).values():
         steps = {row.step for row in members}
-        step = max([step for step in steps if most is None or step <= most] or steps)
+        step = max([step for step in steps if hpo_step is None or step <= hpo_step] or steps)
         kept += [row for row in members if row.step == step]
     return kept
 
 
 def last_by_method(rows: Sequence[MetricRow]) -> dict[tuple[Any, ...], list[MetricRow]]:
-    """(method, setting, step) -> its rows among `last_steps`, in the order of the tables."""
+    """Group the rows of `last_steps` by (method, setting, step), in table order."""
     return grouped(sorted(last_steps(rows), key=lambda row: (order(row.method), row.setting)), BY)
 
 
 def matched(
     methods: Sequence[Sequence[MetricRow]], measures: Sequence[str], whole: str = "identity_id"
 ) -> list[tuple[str, int, list[float]]]:
-    """(person, training seed, values) of the clips that every method has, all measures of the first method first.
+    """Match clips across methods by person, prompt, seed, frame count and training seed.
 
-    Trainings of one seed are compared, which share what is drawn. A method with one training stands beside all of the
-    first where it has no steps (the base model, clips from elsewhere), and beside the one where that has one: a run may
-    name one seed for SFT and another for HPO. `whole`: the field that comes first.
+    Runs with the same training seed share their random draws, so they are paired. A method with a single training seed
+    is also matched regardless of that seed in two cases: it is untrained (the base model or external clips), or the
+    first method also has a single seed (a run may use different seeds for SFT and HPO).
+
+    Args:
+        whole: The row field to return as the first element of each tuple.
+
+    Returns:
+        One (value of `whole`, training seed, values) tuple per clip for which all methods have all metrics. The values
+            are ordered by method and then by metric.
     """
-    several = len({row.train_seed for row in methods[0]}) > 1
-    found, others = [], [({_key(row): row for row in rows}, _beside_all(rows, several)) for rows in methods[1:]]
+    several_seeds = len({row.train_seed for row in methods[0]}) > 1
+    matches, others = (
+        [],
+        [({_key(row): row for row in rows}, _universal_seed(rows, several_seeds)) for rows in methods[1:]],
+    )
     for row in sorted(methods[0], key=lambda row: row.clip_id):
-        same = [row]
-        for rows, trainings in others:
+        matching = [row]
+        for rows, universal_seed in others:
             key = _key(row)
-            same += [rows[key]] if key in rows else [rows[k] for k in [(*key[:-1], *trainings)] if k in rows]
-        values = [getattr(clip, measure) for clip in same for measure in measures]
-        if len(same) == len(methods) and all(map(_known, values)):
-            found.append((str(getattr(row, whole)), row.train_seed, values))
-    return found
+            matching += [rows[key]] if key in rows else [rows[k] for k in [(*key[:-1], *universal_seed)] if k in rows]
+        values = [getattr(clip, measure) for clip in matching for measure in measures]
+        if len(matching) == len(methods) and all(map(_is_finite, values)):
+            matches.append((str(getattr(row, whole)), row.train_seed, values))
+    return matches
 
 
 def estimate(rows: Sequence[MetricRow], measure: str, *, seed: int = 0) -> Interval | None:
-    """The mean of a measure over rows that have it, with its interval."""
-    measured = sorted((row for row in rows if _known(getattr(row, measure))), key=lambda row: row.clip_id)
+    """Return the mean and confidence interval of a metric over the rows that have a value for it."""
+    measured = sorted((row for row in rows if _is_finite(getattr(row, measure))), key=lambda row: row.clip_id)
     return hierarchical(
         [getattr(row, measure) for row in measured],
         [row.identity_id for row in measured],
@@ -198,21 +213,23 @@ def estimate(rows: Sequence[MetricRow], measure: str, *, seed: int = 0) -> Inter
 
 
 def fvd(rows: Sequence[MetricRow], reference: Sequence[MetricRow]) -> float | None:
-    """The Fréchet video distance of rows that have features; None where there are fewer than two on a side."""
-    one, other = ([row.video_features for row in side if row.video_features] for side in (rows, reference))
-    if min(len(one), len(other)) < 2:
+    """Return the Fréchet video distance between two sets, or None if either has fewer than two rows with features."""
+    features, reference_features = (
+        [row.video_features for row in side if row.video_features] for side in (rows, reference)
+    )
+    if min(len(features), len(reference_features)) < 2:
         return None
-    from magicid.evaluation.metrics.video import frechet_distance  # loads torch, which reading rows does not need
+    from magicid.evaluation.metrics.video import frechet_distance  # Imported late because it loads torch.
 
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", UserWarning)  # N is in the table
-        return frechet_distance(np.array(one), np.array(other))
+        warnings.simplefilter("ignore", UserWarning)  # The results document gives the sample size.
+        return frechet_distance(np.array(features), np.array(reference_features))
 
 
 def share_above(rows: Sequence[MetricRow], measure: str, threshold: float, *, seed: int = 0) -> Interval | None:
-    """The share of clips whose measure is above a threshold; a clip without the measure is not above it."""
+    """Estimate the fraction of clips whose metric exceeds `threshold`. A clip without a value counts as below it."""
     ordered = sorted(rows, key=lambda row: row.clip_id)
-    above = [float(_known(value := getattr(row, measure)) and value > threshold) for row in ordered]
+    above = [float(_is_finite(value := getattr(row, measure)) and value > threshold) for row in ordered]
     return hierarchical(above, [row.identity_id for row in ordered], [row.train_seed for row in ordered], seed=seed)
 
 
@@ -224,14 +241,15 @@ def compare(
     *,
     seed: int = 0,
 ) -> Interval | None:
-    """First against second over the clips of the same person, prompt, seed and training seed; None when none fits.
+    """Compare two methods on clips with the same person, prompt, seed and training seed.
 
-    What has no steps (the base model) is compared with every training of the first; see `matched`.
+    Returns None if no clips match. An untrained `second` method, such as the base model, is compared with every
+    training run of `first`; see `matched`.
     """
-    found = matched([first, second], [measure])
-    if not found:
+    matches = matched([first, second], [measure])
+    if not matches:
         return None
-    people, trainings, values = zip(*found)
+    people, trainings, values = zip(*matches)
     return hierarchical(np.array(values), people, trainings, statistic=statistic, seed=seed)
 
 
@@ -239,11 +257,11 @@ def _key(row: MetricRow) -> tuple[Any, ...]:
     return (row.identity_id, row.prompt, row.seed, row.frames, row.train_seed)
 
 
-def _beside_all(rows: Sequence[MetricRow], several: bool) -> set[int]:
-    """The one training seed of rows that stand beside every training of another method; else empty."""
+def _universal_seed(rows: Sequence[MetricRow], other_has_several_seeds: bool) -> set[int]:
+    """Return the rows' only training seed if they may match any seed of another method, or else an empty set."""
     seeds = {row.train_seed for row in rows}
-    return seeds if len(seeds) == 1 and not (several and any(row.step for row in rows)) else set()
+    return seeds if len(seeds) == 1 and not (other_has_several_seeds and any(row.step for row in rows)) else set()
 
 
-def _known(value: float | None) -> bool:
+def _is_finite(value: float | None) -> bool:
     return value is not None and bool(np.isfinite(value))

@@ -1,4 +1,4 @@
-"""A folder of clips measured in parts, on one machine or a cluster; what was stopped goes on with the clips left."""
+"""Evaluates a folder of clips in resumable batches, on one machine or on a cluster."""
 
 from __future__ import annotations
 
@@ -9,27 +9,33 @@ from typing import TYPE_CHECKING
 import typer
 
 if TYPE_CHECKING:
-    from magicid.evaluation.folder import ForeignClip, Person
+    from magicid.evaluation.folder import ForeignClip, PersonReferences
     from magicid.evaluation.metrics import Metrics
     from magicid.recipe import Recipe
     from magicid.schema import MetricRow
 
-PART = 16  # clips a part: what is lost at most when the command is stopped
+PART = 16  # Clips per batch. An interruption loses only the unsaved batches.
 CLIPS = typer.Option(
-    ..., "--clips", help="folder with clips.jsonl, or of <identity>/<prompt>.mp4; of any videos without --identities"
+    ...,
+    "--clips",
+    help="Folder with a clips.jsonl index or with files named <identity>/<prompt>.mp4. "
+    "Without --identities, any video files are accepted.",
 )
-IDENTITIES = typer.Option("", "--identities", help="manifest of the people in the clips; without it nobody is compared")
-NAME = typer.Option(..., "--name", help="what the method is called in tables, such as ID-Animator")
-OUT = typer.Option(..., "--out", help="folder for the rows; the same one resumes")
-RECIPE = typer.Option("face-world", "--recipe", help="whose section `evaluation` names the networks")
+IDENTITIES = typer.Option(
+    "", "--identities", help="Identity manifest of the people in the clips. Required for face similarity."
+)
+NAME = typer.Option(..., "--name", help="Name of the method in result tables, such as ID-Animator.")
+OUT = typer.Option(..., "--out", help="Output folder for the metric rows. Reuse a folder to resume.")
+RECIPE = typer.Option("face-world", "--recipe", help="Recipe whose `evaluation` section selects the metric networks.")
 
 
 def prepare(
     settings: Recipe, metrics: Metrics, clips: str, identities: str, out: str
-) -> tuple[list[ForeignClip], dict[str, Person] | None]:
-    """The clips of a folder that `out` has no row of yet, and the people of a manifest; None without a manifest.
+) -> tuple[list[ForeignClip], dict[str, PersonReferences] | None]:
+    """Return the clips that have no row in `out` yet, and the references of the manifest's people.
 
-    Who has not consented, or has no usable row, is set aside with all clips, and said.
+    The references are None if no manifest is given. An identity without consent or with an invalid manifest row is
+    skipped together with all its clips, and the reason is printed to stderr.
     """
     from magicid import ids, storage
     from magicid.errors import IdentityError
@@ -38,38 +44,38 @@ def prepare(
     from magicid.people.manifests import read_manifest
     from magicid.people.photos import decode_photo
 
-    found = folder.list_clips(clips, of_people=bool(identities))
-    known = {row.clip_id for row in results.read([out])} if storage.list_files(out, ".parquet") else set()
-    waiting = [clip for clip in found if clip.clip_id not in known]
+    all_clips = folder.list_clips(clips, of_people=bool(identities))
+    measured_ids = {row.clip_id for row in results.read([out])} if storage.list_files(out, ".parquet") else set()
+    pending = [clip for clip in all_clips if clip.clip_id not in measured_ids]
     if not identities:
-        return waiting, None
+        return pending, None
     rows, unusable = read_manifest(identities)
-    for each in unusable:
-        typer.echo(f"set aside identity {each.name}: {each.problem} — {each.action}", err=True)
-    agreed, refused = [], {ids.key(each.name) for each in unusable} - {ids.key(row.id) for row in rows}
+    for rejection in unusable:
+        typer.echo(f"skipped identity {rejection.name}: {rejection.problem} — {rejection.action}", err=True)
+    consenting, skipped = [], {ids.key(rejection.name) for rejection in unusable} - {ids.key(row.id) for row in rows}
     for row in rows:
         try:
             permission.check_consent(row, settings.identities)
-            agreed.append(row)
+            consenting.append(row)
         except IdentityError as error:
-            refused.add(ids.key(row.id))
-            typer.echo(f"set aside identity {row.id}: {error}", err=True)
-    # a clip of several people names them all, as `ada+bo`
-    waiting = [clip for clip in waiting if refused.isdisjoint(ids.key(clip.identity_id).split("+"))]
+            skipped.add(ids.key(row.id))
+            typer.echo(f"skipped identity {row.id}: {error}", err=True)
+    # A clip of several people lists all their ids, as in `ada+bo`.
+    pending = [clip for clip in pending if skipped.isdisjoint(ids.key(clip.identity_id).split("+"))]
     people = folder.read_people(
-        agreed, metrics, lambda location: decode_photo(storage.read_bytes(location), location, settings.identities)
+        consenting, metrics, lambda location: decode_photo(storage.read_bytes(location), location, settings.identities)
     )
-    return waiting, people
+    return pending, people
 
 
 def parts(clips: list[ForeignClip]) -> Iterator[list[ForeignClip]]:
-    """The clips in parts that are written as wholes."""
+    """Split the clips into batches, each of which is saved as one file."""
     for start in range(0, len(clips), PART):
         yield clips[start : start + PART]
 
 
 def save(out: str, rows: list[MetricRow]) -> None:
-    """Add a part of rows to a folder."""
+    """Write one batch of rows to a new Parquet file in the folder `out`."""
     from magicid import storage
     from magicid.evaluation import results
 

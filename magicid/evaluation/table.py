@@ -1,4 +1,4 @@
-"""What a run prints and publishes of its evaluation: for each identity and method, means with their intervals."""
+"""A run's evaluation summary per identity and method, for the terminal and for adapter manifests."""
 
 from __future__ import annotations
 
@@ -14,49 +14,50 @@ from magicid.evaluation.intervals import LEVEL
 from magicid.evaluation.names import MEASURES, method_name, order
 from magicid.schema import MetricRow
 
-SHOWN = ("face_sim", "dynamic_magnitude", "prompt_score")  # in a terminal: the three that the rewards stand for
+SHOWN = ("face_sim", "dynamic_magnitude", "prompt_score")  # The terminal shows one metric per reward.
 
 
 def by_method(rows: Sequence[MetricRow]) -> dict[tuple[Any, ...], list[MetricRow]]:
-    """(identity, method) -> its rows; identities by name, methods in the order of the tables."""
+    """Group rows by (identity, method), sorted by identity and then by the methods' table order."""
     return results.grouped(
         sorted(rows, key=lambda row: (row.identity_id, order(row.method))), ["identity_id", "method"]
     )
 
 
 def summary(rows: Sequence[MetricRow], identity_id: str, method: str) -> dict[str, float]:
-    """One identity and method for a manifest: `<metric>` its mean, `<metric>_low`, `<metric>_high`, `<metric>_n`.
+    """Summarise one identity and method for an adapter manifest.
 
-    What is null is left out; empty without rows.
+    Each metric gets the keys `<metric>` (the mean), `<metric>_low`, `<metric>_high` and `<metric>_n`. Null values are
+    omitted. The result is empty if no row matches.
     """
-    own = [row for row in rows if row.identity_id == identity_id and row.method == method]
+    matching = [row for row in rows if row.identity_id == identity_id and row.method == method]
     values: dict[str, float | None] = {}
-    for metric in MEASURES if own else ():
-        if found := results.estimate(own, metric):
-            values |= {metric: found.mean, f"{metric}_low": found.low, f"{metric}_high": found.high}
-        values[f"{metric}_n"] = float(found.clips if found else 0)
+    for metric in MEASURES if matching else ():
+        if estimate := results.estimate(matching, metric):
+            values |= {metric: estimate.mean, f"{metric}_low": estimate.low, f"{metric}_high": estimate.high}
+        values[f"{metric}_n"] = float(estimate.clips if estimate else 0)
     return {name: value for name, value in values.items() if value is not None}
 
 
 def render(rows: Sequence[MetricRow]) -> rich.table.Table:
-    """The table for a terminal of 80 columns."""
-    drawn = rich.table.Table(
+    """Build the evaluation table for an 80-column terminal."""
+    table = rich.table.Table(
         box=None,
         padding=(0, 1, 0, 0),
         pad_edge=False,
         caption=f"mean [{LEVEL:.0%} bootstrap interval over N clips]",
         caption_justify="left",
     )
-    drawn.add_column("identity")
-    drawn.add_column("method")
-    for head in ("N", *(MEASURES[metric].name for metric in SHOWN)):
-        drawn.add_column(head, justify="right")
+    table.add_column("identity")
+    table.add_column("method")
+    for header in ("N", *(MEASURES[metric].name for metric in SHOWN)):
+        table.add_column(header, justify="right")
     previous = None
-    for (identity_id, method), own in by_method(rows).items():
+    for (identity_id, method), method_rows in by_method(rows).items():
         if previous not in (None, identity_id):
-            drawn.add_row()
-        means = [cell(results.estimate(own, metric), 2, len(own)) for metric in SHOWN]
-        shown = identity_id if identity_id != previous else ""
-        drawn.add_row(*map(Text, (shown, method_name(method), str(len(own)), *means)))
+            table.add_row()
+        means = [cell(results.estimate(method_rows, metric), 2, len(method_rows)) for metric in SHOWN]
+        label = identity_id if identity_id != previous else ""
+        table.add_row(*map(Text, (label, method_name(method), str(len(method_rows)), *means)))
         previous = identity_id
-    return drawn
+    return table

@@ -1,4 +1,4 @@
-"""Clips from elsewhere through the command line: real files, the shipped networks, resumed and merged."""
+"""Tests for `magicid evaluate` on external clips, with real video files and the face world's networks."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ PEOPLE = ("ann", "bob")
 
 
 @pytest.fixture(scope="module")
-def place(tmp_path_factory):
-    """Two people with photos, and a clip of each by paths."""
+def workspace(tmp_path_factory):
+    """Create photos and one clip for each of two people. The clips' paths give their identity and prompt."""
     root = tmp_path_factory.mktemp("foreign")
     people = sample_people(2, seed=970_001)
     clips = render_clips(people, [0, 3], [0, 1], [970_300, 970_301])
@@ -37,14 +37,14 @@ def place(tmp_path_factory):
     return root
 
 
-def evaluate(place, *more: str):
-    arguments = ["evaluate", "--clips", str(place / "clips"), "--identities", str(place / "people"), *more]
+def evaluate(workspace, *options: str):
+    arguments = ["evaluate", "--clips", str(workspace / "clips"), "--identities", str(workspace / "people"), *options]
     return CliRunner().invoke(app, arguments)
 
 
-def test_a_folder_is_measured_once_and_merged(place) -> None:
-    out = str(place / "rows")
-    first = evaluate(place, "--name", "ID-Animator", "--out", out)
+def test_a_folder_is_measured_once_and_merged(workspace) -> None:
+    out = str(workspace / "rows")
+    first = evaluate(workspace, "--name", "ID-Animator", "--out", out)
     assert first.exit_code == 0, first.output
     assert "2 clips to measure, 2 people" in first.output
     rows = {row.identity_id: row for row in results.read([out])}
@@ -53,33 +53,35 @@ def test_a_folder_is_measured_once_and_merged(place) -> None:
     assert min(row.face_sim for row in rows.values()) > 0.5
     assert [row.action for row in rows.values()] == [1, 1]
     assert rows["bob"].error is None
-    again = evaluate(place, "--name", "ID-Animator", "--out", out)
-    assert "0 clips to measure" in again.output
-    told = CliRunner().invoke(app, ["results", out, "--out", str(place / "merged")])
-    assert told.exit_code == 0, told.output
-    assert "2 clips of 1 methods" in told.output
+    resumed = evaluate(workspace, "--name", "ID-Animator", "--out", out)
+    assert "0 clips to measure" in resumed.output
+    result = CliRunner().invoke(app, ["results", out, "--out", str(workspace / "merged")])
+    assert result.exit_code == 0, result.output
+    assert "2 clips of 1 methods" in result.output
 
 
-def test_a_clip_of_two_people_is_as_good_as_the_one_who_is_least_themselves(place) -> None:
-    alone = [read_clip(str(next((place / "clips" / name).glob("*.mp4"))))[0] for name in PEOPLE]
+def test_a_clip_of_two_people_gets_the_lower_face_similarity(workspace) -> None:
+    alone = [read_clip(str(next((workspace / "clips" / name).glob("*.mp4"))))[0] for name in PEOPLE]
     for number, pair in enumerate(((0, 1), (0, 0))):
-        (place / "both" / "ann+bob").mkdir(parents=True, exist_ok=True)
-        beside = np.concatenate([alone[k] for k in pair], 2)
-        (place / "both" / "ann+bob" / f"a person nods in the garden #{number}.mp4").write_bytes(encode_mp4(beside, 8))
-    out = str(place / "both-rows")
-    told = evaluate(place, "--clips", str(place / "both"), "--name", "x", "--out", out)
-    assert told.exit_code == 0, told.output
+        (workspace / "both" / "ann+bob").mkdir(parents=True, exist_ok=True)
+        side_by_side = np.concatenate([alone[k] for k in pair], 2)
+        (workspace / "both" / "ann+bob" / f"a person nods in the garden #{number}.mp4").write_bytes(
+            encode_mp4(side_by_side, 8)
+        )
+    out = str(workspace / "both-rows")
+    result = evaluate(workspace, "--clips", str(workspace / "both"), "--name", "x", "--out", out)
+    assert result.exit_code == 0, result.output
     both, copies = sorted(results.read([out]), key=lambda row: row.seed)
     assert both.identity_id == "ann+bob"
     assert both.face_sim > 0.5 > copies.face_sim + 0.2
     assert both.face_detect_rate == copies.face_detect_rate == 1
-    assert "| ID-Animator |" in (place / "merged" / "results.md").read_text()
+    assert "| ID-Animator |" in (workspace / "merged" / "results.md").read_text()
 
 
-def test_an_index_names_people_and_a_stranger_is_a_null(place) -> None:
-    clips = place / "indexed"
+def test_an_index_assigns_identities_and_unknown_identities_get_null_metrics(workspace) -> None:
+    clips = workspace / "indexed"
     clips.mkdir()
-    file = next((place / "clips" / "ann").iterdir())
+    file = next((workspace / "clips" / "ann").iterdir())
     (clips / "a.mp4").write_bytes(file.read_bytes())
     (clips / "b.mp4").write_bytes(b"no video")
     lines = [
@@ -88,17 +90,29 @@ def test_an_index_names_people_and_a_stranger_is_a_null(place) -> None:
         {"file": "b.mp4", "identity": "ann", "prompt": "x"},
     ]
     (clips / "clips.jsonl").write_text("\n".join(json.dumps(line) for line in lines))
-    out = str(place / "indexed_rows")
-    arguments = ["evaluate", "--clips", str(clips), "--identities", str(place / "people"), "--name", "x", "--out", out]
+    out = str(workspace / "indexed_rows")
+    arguments = [
+        "evaluate",
+        "--clips",
+        str(clips),
+        "--identities",
+        str(workspace / "people"),
+        "--name",
+        "x",
+        "--out",
+        out,
+    ]
     assert CliRunner().invoke(app, arguments).exit_code == 0
-    of_bob, stranger, broken = sorted(results.read([out]), key=lambda row: (row.identity_id == "ann", row.identity_id))
-    assert of_bob.face_sim < 0.4  # it is ann
-    assert "nobody is called 'zoe'" in str(stranger.error)
+    bobs_row, stranger, broken = sorted(
+        results.read([out]), key=lambda row: (row.identity_id == "ann", row.identity_id)
+    )
+    assert bobs_row.face_sim < 0.4  # The clip shows ann.
+    assert "the manifest has no identity 'zoe'" in str(stranger.error)
     assert "b.mp4" in str(broken.error)
     assert (broken.face_sim, broken.frames) == (None, 0)
 
 
-def test_folders_that_are_none_are_told(tmp_path) -> None:
+def test_empty_or_malformed_folders_are_rejected(tmp_path) -> None:
     with pytest.raises(StorageError, match="holds no clips"):
         folder.list_clips(str(tmp_path))
     (tmp_path / "loose.mp4").write_bytes(b"")
@@ -118,9 +132,9 @@ def test_people_without_a_face_are_left_out(tmp_path) -> None:
         faces = Faces()
 
     rows = [folder_row("dark", "0"), folder_row("light", "1")]
-    found = folder.read_people(rows, Metrics(), lambda text: np.full((4, 4, 3), int(text), np.uint8))  # type: ignore[arg-type]
-    assert list(found) == ["light"]
-    with pytest.raises(StorageError, match="nobody in the manifest"):
+    people_by_id = folder.read_people(rows, Metrics(), lambda text: np.full((4, 4, 3), int(text), np.uint8))  # type: ignore[arg-type]
+    assert list(people_by_id) == ["light"]
+    with pytest.raises(StorageError, match="no identity in the manifest"):
         folder.read_people(rows[:1], Metrics(), lambda text: np.zeros((4, 4, 3), np.uint8))  # type: ignore[arg-type]
 
 
@@ -130,7 +144,7 @@ def folder_row(name: str, photo: str):
     return ManifestRow(name, [photo])
 
 
-def test_a_reference_folder_needs_no_people_and_gives_the_frechet_distance(place, tmp_path) -> None:
+def test_a_reference_folder_needs_no_people_and_gives_the_frechet_distance(workspace, tmp_path) -> None:
     people = sample_people(6, seed=970_002)
     clips = render_clips(people, [0, 1, 2, 3, 4, 5], [2, 3, 4, 5, 6, 7], range(6)).frames
     (tmp_path / "real").mkdir()
@@ -138,21 +152,21 @@ def test_a_reference_folder_needs_no_people_and_gives_the_frechet_distance(place
         (tmp_path / "real" / f"{number}.mp4").write_bytes(encode_mp4(frames, 8))
     reference = str(tmp_path / "reference")
     arguments = ["evaluate", "--clips", str(tmp_path / "real"), "--name", "reference", "--out", reference]
-    told = CliRunner().invoke(app, arguments)
-    assert told.exit_code == 0, told.output
-    assert "6 clips to measure, no people" in told.output
+    result = CliRunner().invoke(app, arguments)
+    assert result.exit_code == 0, result.output
+    assert "6 clips to measure, no people" in result.output
     rows = results.read([reference])
     assert [(row.face_sim, row.error) for row in rows] == [(None, None)] * 6
     out = str(tmp_path / "rows")
-    assert evaluate(place, "--name", "ID-Animator", "--out", out).exit_code == 0
+    assert evaluate(workspace, "--name", "ID-Animator", "--out", out).exit_code == 0
     merged = tmp_path / "merged"
-    told = CliRunner().invoke(app, ["results", out, "--reference", reference, "--out", str(merged)])
-    assert told.exit_code == 0, told.output
+    result = CliRunner().invoke(app, ["results", out, "--reference", reference, "--out", str(merged)])
+    assert result.exit_code == 0, result.output
     (method,) = json.loads((merged / "results.json").read_text())["methods"]
     with pytest.warns(UserWarning, match="biased"):
-        wanted = frechet_distance(
+        expected = frechet_distance(
             *(np.array([r.video_features for r in results.read([side])]) for side in (out, reference))
         )
-    assert method["fvd"] == pytest.approx(wanted)
-    assert wanted > 0
-    assert "| fvd to 6 clips |" in (merged / "results.md").read_text()
+    assert method["fvd"] == pytest.approx(expected)
+    assert expected > 0
+    assert "| FVD to 6 clips |" in (merged / "results.md").read_text()

@@ -1,4 +1,4 @@
-"""The metrics on clips whose motion, faces and labels are known."""
+"""Tests for the metrics, on clips with known motion, faces and labels."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from tests.rewards.folders import identity_folder, motion_folder
 
 
 class KnownFaces:
-    """A recogniser that reads the embedding from the first pixel: its red is the angle in degrees, 255 is no face."""
+    """A fake recogniser. The first pixel's red value is the embedding's angle in degrees, and 255 means no face."""
 
     def embed(self, frames):
         degrees = frames[:, 0, 0, 0].astype(np.float32)
@@ -43,7 +43,7 @@ class KnownFaces:
 
 
 class KnownClassifier:
-    """P(action 2) = 0.5, P(place 3) = 0.4 for every clip."""
+    """A fake classifier that predicts P(action 2) = 0.5 and P(place 3) = 0.4 for every clip."""
 
     def predict(self, frames_BFHWC):
         assert frames_BFHWC.ndim == 5
@@ -53,7 +53,7 @@ class KnownClassifier:
 
 
 class KnownEmbedder:
-    """The unit vector at the angle of the first pixel's red, in degrees; the prompt is at 0 degrees."""
+    """A fake embedder. The first pixel's red value is the image's angle in degrees, and prompts are at 0 degrees."""
 
     def images(self, images):
         degrees = np.radians([float(image[0, 0, 0]) for image in images])
@@ -64,7 +64,7 @@ class KnownEmbedder:
 
 
 def moving_texture(frames: int, step: float, size: int = 128) -> np.ndarray:
-    """A smooth texture that moves `step` px per frame to the right."""
+    """Return a clip of a smooth texture that moves right by `step` pixels per frame."""
     y, x = np.mgrid[0:size, 0:size].astype(np.float64)
     clip = []
     for t in range(frames):
@@ -83,14 +83,14 @@ def angles(*degrees: int) -> np.ndarray:
 REFERENCES = np.array([[1, 0], [0, 1]], np.float32)
 
 
-def faces(**more) -> FaceMetrics:
-    return FaceMetrics(KnownFaces(), **more)  # type: ignore[arg-type]
+def faces(**options) -> FaceMetrics:
+    return FaceMetrics(KnownFaces(), **options)  # type: ignore[arg-type]
 
 
 # ---- motion and flicker ---------------------------------------------------------------------------------------------
 
 
-def test_flow_is_known_motion_in_px_of_the_given_frames() -> None:
+def test_dis_recovers_known_motion_in_pixels_of_the_input() -> None:
     flow = dis_flow(moving_texture(3, 2.0))
     assert flow.shape == (2, 128, 128, 2)
     inner = flow[:, 16:-16, 16:-16]
@@ -101,7 +101,7 @@ def test_flow_is_known_motion_in_px_of_the_given_frames() -> None:
     assert np.median(small[:, 8:-8, 8:-8, 0]) == pytest.approx(1, abs=0.1)
 
 
-def test_top_mean_is_of_the_largest_five_percent() -> None:
+def test_top_mean_averages_the_largest_five_percent() -> None:
     assert top_mean(np.arange(100.0).reshape(10, 10)) == np.mean([95, 96, 97, 98, 99])
     assert top_mean(np.array([3.0, 1.0])) == 3
 
@@ -133,7 +133,7 @@ def test_a_clip_is_dynamic_by_vbench_rule() -> None:
     tops[0] = 16.87
     assert not is_dynamic(tops, 21, 720)
     assert is_dynamic(np.array([6.1, 0, 0]), 4, 256)
-    assert not is_dynamic(np.zeros(1), 2, 256)  # where the rule asks for no pair at all
+    assert not is_dynamic(np.zeros(1), 2, 256)  # VBench would require no moving pair here.
 
 
 def test_known_flow_gives_known_motion_columns() -> None:
@@ -149,14 +149,14 @@ def test_known_flow_gives_known_motion_columns() -> None:
     assert fast["warp_error"] > 5  # the flow explains nothing here
 
 
-def test_raft_comes_from_a_folder(tmp_path) -> None:
+def test_raft_loads_from_a_folder(tmp_path) -> None:
     flow = raft_flow(motion_folder(tmp_path / "raft"), updates=1)
     assert flow(moving_texture(3, 1.0)).shape == (2, 128, 128, 2)
     with pytest.raises(RewardError, match="cannot load the motion model"):
         raft_flow(tmp_path)
 
 
-def test_flicker_by_hand() -> None:
+def test_flicker_metrics_match_known_values() -> None:
     frames = np.zeros((3, 8, 8, 3), np.uint8)
     frames[1] = 51
     assert temporal_flickering(frames) == pytest.approx(1 - 51 / 255)
@@ -164,7 +164,7 @@ def test_flicker_by_hand() -> None:
     assert warp_error(frames, np.zeros((2, 8, 8, 2))) == pytest.approx(51)
 
 
-def test_what_motion_explains_is_no_warp_error() -> None:
+def test_change_that_the_flow_explains_adds_no_warp_error() -> None:
     ramp = np.arange(16, dtype=np.uint8)[None, :, None] * np.ones((16, 1, 3), np.uint8) * 10
     frames = np.stack([ramp, np.roll(ramp, 1, axis=1)])
     right = np.tile(np.float32([1, 0]), (1, 16, 16, 1))
@@ -177,19 +177,19 @@ def test_what_motion_explains_is_no_warp_error() -> None:
 
 def test_head_motion_is_the_path_per_second() -> None:
     poses = np.zeros((9, 6))
-    poses[:, 0] = 0.1 * np.arange(9)  # to the right, 0.1 half heads a frame
+    poses[:, 0] = 0.1 * np.arange(9)  # The head moves right by 0.1 half head heights per frame.
     assert head_motion(poses, 8) == pytest.approx(0.8)
     poses[:, 2] = 0.2 * np.arange(9)  # and the head turns
     assert head_motion(poses, 8) == pytest.approx(8 * math.hypot(0.1, 0.2 * LENGTHS[2]))
 
 
-def test_jitter_is_no_head_motion() -> None:
+def test_jitter_does_not_count_as_head_motion() -> None:
     poses = np.zeros((13, 6))
     poses[::2, 1] = 0.3
     assert head_motion(poses, 8) == pytest.approx(0)
 
 
-def test_heads_that_are_not_seen_are_bridged_or_make_a_null() -> None:
+def test_missing_poses_are_interpolated_unless_most_are_missing() -> None:
     poses = np.zeros((9, 6))
     poses[:, 0] = 0.1 * np.arange(9)
     poses[3:5] = np.nan
@@ -199,7 +199,7 @@ def test_heads_that_are_not_seen_are_bridged_or_make_a_null() -> None:
     assert "error" in head_motion_columns(np.zeros((4, 6)), 8)
 
 
-def test_poses_are_looked_for_in_thinned_frames() -> None:
+def test_poses_are_estimated_on_subsampled_frames() -> None:
     class Estimator:
         def poses(self, frames):
             rows = np.zeros((*frames.shape[:2], 6), np.float32)
@@ -230,20 +230,20 @@ def test_landmarks_give_a_pose() -> None:
 # ---- faces ----------------------------------------------------------------------------------------------------------
 
 
-def test_face_metrics_by_hand() -> None:
+def test_face_metrics_match_known_values() -> None:
     (row,) = faces().measure([Sample(angles(0, 90, 255, 255), 8, "", REFERENCES)])
     assert row["face_sim"] == pytest.approx(0.5, abs=1e-6)
     assert row["face_sim_missing0"] == pytest.approx(0.25, abs=1e-6)
     assert row["face_detect_rate"] == 0.5
 
 
-def test_one_face_throughout_is_told_from_several() -> None:
+def test_face_consistency_drops_when_the_face_changes() -> None:
     clips = [angles(0, 0, 90, 255), angles(60, 60), angles(60, 255)]
     rows = faces().measure([Sample(clip, 8, "", REFERENCES) for clip in clips])
     assert [row["face_consistency"] for row in rows] == [pytest.approx(1 / 3, abs=1e-6), pytest.approx(1), None]
 
 
-def test_sixteen_evenly_spaced_frames_are_looked_at() -> None:
+def test_sixteen_evenly_spaced_frames_are_sampled() -> None:
     frames = angles(*([255] * 31))
     frames[::2, 0, 0, 0] = 60  # every second frame: exactly the sixteen
     (row,) = faces().measure([Sample(frames, 8, "", REFERENCES[:1])])
@@ -257,7 +257,7 @@ def test_a_clip_without_a_face_is_null_with_a_reason() -> None:
     assert row["dynamic_magnitude"] is not None
 
 
-def test_several_threads_give_the_same_in_order() -> None:
+def test_threads_preserve_the_results_and_their_order() -> None:
     samples = [Sample(angles(a, a), 8, "", REFERENCES[:1]) for a in (0, 30, 60, 90)]
     rows = faces(threads=3).measure(samples)
     assert [row["face_sim"] for row in rows] == pytest.approx(np.cos(np.radians([0, 30, 60, 90])), abs=1e-6)
@@ -281,7 +281,7 @@ def test_prompt_score_is_the_probability_of_the_prompts_action_and_place() -> No
     assert "names no single action and place" in unknown["error"]
 
 
-def test_embeddings_by_hand() -> None:
+def test_embedding_metrics_match_known_values() -> None:
     photos = [angles(0)[0], angles(60)[0]]
     sample = Sample(angles(0, 60, 60), 8, "words", photos=photos)
     (row,) = EmbeddingMetrics(KnownEmbedder()).measure([sample])
@@ -292,12 +292,12 @@ def test_embeddings_by_hand() -> None:
     assert set(bare) == {"temporal_consistency"}
 
 
-def test_photos_that_begin_alike_are_not_taken_for_each_other() -> None:
+def test_the_photo_cache_distinguishes_photos_with_equal_first_bytes() -> None:
     class Corner(KnownEmbedder):
         def images(self, images):
             return super().images([image[-1:, -1:] for image in images])
 
-    walls = np.full((2, 600, 600, 3), 255, np.uint8)  # with a person below
+    walls = np.full((2, 600, 600, 3), 255, np.uint8)  # The photos differ only in their last pixel.
     walls[0, -1, -1], walls[1, -1, -1] = 0, 60
     rows = EmbeddingMetrics(Corner()).measure([Sample(angles(0), 8, photos=[photo]) for photo in walls])
     assert [row["clip_i"] for row in rows] == pytest.approx([100, 50])
@@ -313,7 +313,7 @@ def test_the_classifiers_features_make_a_frame_embedding() -> None:
     assert embedder.text("x") is None
 
 
-def test_clip_comes_from_a_folder(tmp_path) -> None:
+def test_clip_loads_from_a_folder(tmp_path) -> None:
     from transformers import CLIPConfig, CLIPImageProcessor, CLIPModel, CLIPProcessor
 
     from magicid.world.text_encoders import clip_tokenizer
@@ -337,7 +337,7 @@ def test_clip_comes_from_a_folder(tmp_path) -> None:
     (row,) = EmbeddingMetrics(embedder).measure([Sample(frames, 8, "a person nods", photos=[frames[0]])])
     assert row["clip_t"] == pytest.approx(100 * float((vectors @ prompt).mean()), abs=1e-3)
     assert row["clip_i"] == pytest.approx(100 * (1 + float(vectors[0] @ vectors[1])) / 2, abs=1e-3)
-    torch.save(embedder.model.state_dict(), tmp_path / "pytorch_model.bin")  # as it is published
+    torch.save(embedder.model.state_dict(), tmp_path / "pytorch_model.bin")  # The published format.
     (tmp_path / "model.safetensors").unlink()
     assert ClipEmbedder.from_pretrained(tmp_path).images(list(frames)) == pytest.approx(vectors, abs=1e-6)
     with pytest.raises(RewardError, match="cannot load CLIP"):
@@ -351,19 +351,19 @@ def test_frechet_distance_of_known_sets() -> None:
     assert frechet_distance(a, a) == pytest.approx(0, abs=1e-9)
     assert frechet_distance(a, a + np.float64([3, 0, 4])) == pytest.approx(25)
     assert frechet_distance(a, 2 * a - a.mean(0)) == pytest.approx(np.trace(np.cov(a.T)))  # (s - 2 s)^2 along each axis
-    one, other = np.array([[0.0], [2.0]]), np.array([[0.0], [6.0]])  # variances 2 and 18, means 1 and 3
-    assert frechet_distance(one, other) == pytest.approx(4 + 2 + 18 - 2 * math.sqrt(36))
+    narrow, wide = np.array([[0.0], [2.0]]), np.array([[0.0], [6.0]])  # variances 2 and 18, means 1 and 3
+    assert frechet_distance(narrow, wide) == pytest.approx(4 + 2 + 18 - 2 * math.sqrt(36))
     with pytest.raises(ValueError, match="cannot be compared"):
         frechet_distance(a, a[:, :2])
 
 
-def test_few_clips_make_the_distance_say_so() -> None:
+def test_frechet_distance_warns_about_small_sets() -> None:
     with pytest.warns(UserWarning, match="from 9 and 400 clips is biased"):
         frechet_distance(np.random.default_rng(0).normal(size=(9, 2)), np.random.default_rng(1).normal(size=(400, 2)))
 
 
 class TinyI3D(torch.nn.Module):
-    """Called as the usual I3D file is; its features are the mean of each channel."""
+    """A module with the call signature of the I3D TorchScript file. Its features are the channel means."""
 
     def forward(self, x: torch.Tensor, rescale: bool = False, resize: bool = False, return_features: bool = False):
         assert rescale
@@ -373,13 +373,15 @@ class TinyI3D(torch.nn.Module):
 
 
 @pytest.mark.filterwarnings("ignore:`torch.jit:FutureWarning")
-def test_i3d_comes_from_a_folder(tmp_path) -> None:
+def test_i3d_loads_from_a_folder(tmp_path) -> None:
     torch.jit.save(torch.jit.script(TinyI3D()), str(tmp_path / "i3d_torchscript.pt"))
     frames = np.zeros((10, 8, 8, 3), np.uint8)
     frames[..., 1] = 51
-    few, whole = VideoMetrics(I3DEmbedder.from_pretrained(tmp_path)).measure([Sample(frames[:9], 8), Sample(frames, 8)])
-    assert whole["video_features"] == pytest.approx([0, 0.2, 0])
-    assert few == {"error": "video_features: fewer than 10 frames"}
+    too_short, long_enough = VideoMetrics(I3DEmbedder.from_pretrained(tmp_path)).measure(
+        [Sample(frames[:9], 8), Sample(frames, 8)]
+    )
+    assert long_enough["video_features"] == pytest.approx([0, 0.2, 0])
+    assert too_short == {"error": "video_features: fewer than 10 frames"}
     with pytest.raises(RewardError, match=r"0 \.pt files"):
         I3DEmbedder.from_pretrained(tmp_path / "absent")
 
@@ -387,7 +389,7 @@ def test_i3d_comes_from_a_folder(tmp_path) -> None:
 # ---- all together ---------------------------------------------------------------------------------------------------
 
 
-def test_the_row_is_what_the_schema_wants() -> None:
+def test_the_measured_columns_fit_the_row_schema() -> None:
     values = Metrics([]).measure(moving_texture(4, 1.0)[:, :64], 8, "")
     assert (values["fps"], values["frames"], values["height"], values["width"]) == (8, 4, 64, 128)
     assert {values[name] for name in (*COLUMNS, "error")} == {None}
@@ -401,7 +403,7 @@ def test_the_row_is_what_the_schema_wants() -> None:
         Metrics([]).measure(np.zeros((2, 8, 8)), 8, "")
 
 
-def test_one_clip_that_fails_takes_nothing_from_the_others() -> None:
+def test_a_failing_clip_does_not_affect_the_others() -> None:
     class Brittle:
         columns = ("clip_t",)
 
@@ -426,7 +428,7 @@ def test_a_gpu_out_of_memory_is_an_error_and_not_a_property_of_the_clip(tmp_path
         metrics.measure(moving_texture(3, 1.0), 8, "")
 
 
-def test_from_recipe_loads_what_the_recipe_names(tmp_path) -> None:
+def test_from_recipe_loads_the_configured_networks(tmp_path) -> None:
     folder = identity_folder(tmp_path / "metric")
     (tmp_path / "classifier").mkdir()
     ActionPlaceClassifier(width=4).save_pretrained(tmp_path / "classifier")
@@ -452,7 +454,7 @@ def test_from_recipe_loads_what_the_recipe_names(tmp_path) -> None:
 
 
 @pytest.mark.parametrize("key", ["identity", "motion"])
-def test_the_rewards_own_network_is_refused(tmp_path, key) -> None:
+def test_a_metric_that_uses_the_rewards_network_is_rejected(tmp_path, key) -> None:
     folder = str(identity_folder(tmp_path / "identity"))
     with pytest.raises(RewardError, match="reward's own network"):
         Metrics.from_recipe(recipe.load("face-world", {f"evaluation.{key}": folder, f"rewards.{key}": folder}))
@@ -461,13 +463,13 @@ def test_the_rewards_own_network_is_refused(tmp_path, key) -> None:
 def test_folders_that_cannot_be_loaded_are_named(tmp_path) -> None:
     with pytest.raises(BackboneError, match="no model folder"):
         Metrics.from_recipe(recipe.load("face-world", {"evaluation.identity": str(tmp_path / "absent")}))
-    for key, what in (("classifier", "classifier"), ("pose", "pose regressor")):
+    for key, description in (("classifier", "classifier"), ("pose", "pose regressor")):
         settings = {"evaluation.identity": "", "evaluation.pose": "", f"evaluation.{key}": str(tmp_path)}
-        with pytest.raises(RewardError, match=f"cannot load the {what}"):
+        with pytest.raises(RewardError, match=f"cannot load the {description}"):
             Metrics.from_recipe(recipe.load("face-world", settings))
 
 
-def test_siglip_comes_from_a_folder_and_has_columns_of_its_own(tmp_path) -> None:
+def test_siglip_loads_from_a_folder_and_has_its_own_columns(tmp_path) -> None:
     from transformers import SiglipConfig, SiglipImageProcessor, SiglipModel, SiglipProcessor
 
     from magicid.world.text_encoders import clip_tokenizer
@@ -485,8 +487,8 @@ def test_siglip_comes_from_a_folder_and_has_columns_of_its_own(tmp_path) -> None
     frames = moving_texture(2, 3.0, size=64)
     (row,) = EmbeddingMetrics(embedder).measure([Sample(frames, 8, "a person nods", photos=[frames[0]])])
     assert set(row) == {"temporal_consistency", "siglip_t", "siglip_i"}
-    # Its authors always show it texts of full length, the padding included.
+    # SigLIP expects text that is padded to the full length.
     tokens = tokenizer(["a person nods"], padding="max_length", max_length=12, return_tensors="pt").input_ids
     with torch.no_grad():
-        whole = torch.nn.functional.normalize(embedder.model.get_text_features(tokens).pooler_output[0], dim=0)
-    assert embedder.text("a person nods") == pytest.approx(whole.numpy(), abs=1e-6)
+        expected = torch.nn.functional.normalize(embedder.model.get_text_features(tokens).pooler_output[0], dim=0)
+    assert embedder.text("a person nods") == pytest.approx(expected.numpy(), abs=1e-6)

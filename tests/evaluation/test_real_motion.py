@@ -1,4 +1,4 @@
-"""Motion metrics on warps of a real photograph (scikit-image's astronaut, public domain) whose flow is known."""
+"""Tests for the motion metrics on warps with known flow of a real photo (scikit-image's astronaut, public domain)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ SIDE = 256
 
 
 def warped(matrices: list[np.ndarray]) -> np.ndarray:
-    """The photograph under affine maps (2, 3) of its own 512 px, the middle 256 px of each."""
+    """Apply each affine matrix (2, 3) to the 512 px photo, and return the central 256 px as the frames of a clip."""
     photo = data.astronaut()
     frames = [
         cv2.warpAffine(photo, m, (512, 512), flags=cv2.INTER_CUBIC, borderMode=cv2.BORDER_REFLECT) for m in matrices
@@ -49,8 +49,8 @@ def test_the_flow_of_a_zoom_grows_from_the_middle() -> None:
 def test_dynamic_magnitude_is_the_known_speed() -> None:
     speeds = (1.5, 4.0, 0.0)
     clips = [Sample(shifted(5, speed)[:, 32:-32, 32:-32], 8) for speed in speeds]  # away from the reflected border
-    for speed, found in zip(speeds, MotionMetrics().measure(clips)):
-        assert found["dynamic_magnitude"] * 192 / 256 == pytest.approx(speed, rel=0.15, abs=0.01)
+    for speed, columns in zip(speeds, MotionMetrics().measure(clips)):
+        assert columns["dynamic_magnitude"] * 192 / 256 == pytest.approx(speed, rel=0.15, abs=0.01)
 
 
 def test_seven_pixels_a_step_are_dynamic_and_four_are_not() -> None:
@@ -58,14 +58,14 @@ def test_seven_pixels_a_step_are_dynamic_and_four_are_not() -> None:
         [Sample(shifted(9, 7.5), 8), Sample(shifted(9, 4), 8), Sample(shifted(25, 2.5), 24)]
     )
     assert (fast["dynamic_degree"], slow["dynamic_degree"]) == (1, 0)
-    assert at_24["dynamic_degree"] == 1  # 2.5 px a frame at 24 per second are 7.5 a step of 1/8 s
+    assert at_24["dynamic_degree"] == 1  # 2.5 px per frame at 24 fps is 7.5 px per frame at 8 fps.
 
 
-def test_motion_is_explained_and_flicker_is_not() -> None:
+def test_warp_error_separates_flicker_from_motion() -> None:
     moving, still = shifted(5, 3.0), shifted(1, 0).repeat(5, 0)
     flicker = np.clip(still + np.float32([0, 12, 0, 12, 0])[:, None, None, None], 0, 255).astype(np.uint8)
-    of_motion, of_flicker = MotionMetrics().measure([Sample(moving, 8), Sample(flicker, 8)])
-    assert of_motion["warp_error"] < 6
-    assert of_flicker["warp_error"] > 8
+    moving_row, flicker_row = MotionMetrics().measure([Sample(moving, 8), Sample(flicker, 8)])
+    assert moving_row["warp_error"] < 6
+    assert flicker_row["warp_error"] > 8
     assert temporal_flickering(moving) < temporal_flickering(flicker)  # a plain difference cannot tell them apart
-    assert of_flicker["dynamic_magnitude"] < of_motion["dynamic_magnitude"] / 2
+    assert flicker_row["dynamic_magnitude"] < moving_row["dynamic_magnitude"] / 2

@@ -1,4 +1,4 @@
-"""What a run prints and publishes of its evaluation: order, N, nulls."""
+"""Tests for a run's evaluation summary: ordering, clip counts and null values."""
 
 from __future__ import annotations
 
@@ -11,29 +11,29 @@ from magicid.evaluation.table import by_method, render, summary
 from magicid.schema import MetricRow
 
 
-def row(number: int, identity="ann", method="hpo", face=0.5, moves=2.0, prompt=0.25) -> MetricRow:
+def row(number: int, identity="ann", method="hpo", face=0.5, motion=2.0, prompt=0.25) -> MetricRow:
     return MetricRow(
         clip_id=f"{identity}{method}{number:03d}", identity_id=identity, method=method, prompt="p", seed=number,
-        face_sim=face, face_detect_rate=1.0, dynamic_magnitude=moves, prompt_score=prompt, fps=8, frames=13, height=48,
+        face_sim=face, face_detect_rate=1.0, dynamic_magnitude=motion, prompt_score=prompt, fps=8, frames=13, height=48,
         width=48, video_uri=None,
     )  # fmt: skip
 
 
-def test_identities_by_name_and_methods_in_the_order_of_training() -> None:
+def test_identities_are_sorted_by_name_and_methods_by_training_order() -> None:
     rows = [row(0, "bob"), row(0, "ann"), row(1, "ann"), row(0, "ann", "base"), row(0, "ann", "sft")]
-    groups = {group: len(own) for group, own in by_method(rows).items()}
+    groups = {group: len(members) for group, members in by_method(rows).items()}
     assert list(groups.items()) == [(("ann", "base"), 1), (("ann", "sft"), 1), (("ann", "hpo"), 2), (("bob", "hpo"), 1)]
 
 
-def test_summary_is_one_identity_and_method() -> None:
+def test_summary_covers_one_identity_and_method() -> None:
     rows = [row(0, face=0.2), row(1, face=0.4), row(0, method="sft", face=0.9), row(0, "bob", face=0.9)]
-    found = summary(rows, "ann", "hpo")
-    assert [found[f"face_sim{end}"] for end in ("", "_low", "_high", "_n")] == [pytest.approx(0.3), 0.2, 0.4, 2]
-    own = {"face_sim", "face_detect_rate", "dynamic_magnitude", "prompt_score"}  # what these rows have
-    assert {name for name in found if not name.endswith(("_low", "_high", "_n"))} == own
-    assert found["head_motion_n"] == 0
-    without = summary([row(0, face=None)], "ann", "hpo")
-    assert (without["face_sim_n"], "face_sim" in without, "prompt_score_low" in without) == (0, False, False)
+    values = summary(rows, "ann", "hpo")
+    assert [values[f"face_sim{end}"] for end in ("", "_low", "_high", "_n")] == [pytest.approx(0.3), 0.2, 0.4, 2]
+    measured = {"face_sim", "face_detect_rate", "dynamic_magnitude", "prompt_score"}  # The metrics that have values.
+    assert {name for name in values if not name.endswith(("_low", "_high", "_n"))} == measured
+    assert values["head_motion_n"] == 0
+    no_face = summary([row(0, face=None)], "ann", "hpo")
+    assert (no_face["face_sim_n"], "face_sim" in no_face, "prompt_score_low" in no_face) == (0, False, False)
     assert summary(rows, "ann", "base") == {}
 
 

@@ -1,4 +1,4 @@
-"""VBench's own package, where it is installed, against what is written from its definition."""
+"""Tests that compare this project's dynamic degree with the VBench package, if it is installed."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from magicid.world.renderer import render_clips, sample_people
 
 def test_without_the_package_the_error_says_how_to_get_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "vbench.dynamic_degree", None)
-    with pytest.raises(RewardError, match="needs the vbench package") as told:
+    with pytest.raises(RewardError, match="needs the vbench package") as error:
         VBenchMetrics.from_pretrained(tmp_path / "raft-things.pth")
-    assert told.value.action == INSTALL
+    assert error.value.action == INSTALL
 
 
 @pytest.mark.filterwarnings("ignore:::vbench", "ignore:torch.meshgrid")
 @pytest.mark.parametrize(("strength", "verdict"), [(1.0, 1.0), (0.2, 0.0)])
-def test_its_verdict_is_ours_on_its_own_flow(tmp_path: Path, strength: float, verdict: float) -> None:
-    """The weights are random: the flow is nonsense, large or small, and both must judge the same nonsense alike."""
+def test_vbench_and_is_dynamic_agree_on_vbenchs_flow(tmp_path: Path, strength: float, verdict: float) -> None:
+    """With random weights the flow is meaningless, but both implementations must classify the same flow alike."""
     raft = pytest.importorskip(
         "vbench.third_party.RAFT.core.raft", reason=f"VBench is not installed: {INSTALL}", exc_type=ImportError
     )
@@ -46,16 +46,16 @@ def test_its_verdict_is_ours_on_its_own_flow(tmp_path: Path, strength: float, ve
     samples = [Sample(clip, fps) for clip in clips for fps in (8.0, 16.0)]
     expected = []
     for sample in samples:
-        few = thinned(sample.frames, sample.fps)
-        images = torch.from_numpy(few).permute(0, 3, 1, 2).float()
+        subsampled = thinned(sample.frames, sample.fps)
+        images = torch.from_numpy(subsampled).permute(0, 3, 1, 2).float()
         with torch.no_grad():
             flow = [network(a[None], b[None], iters=20, test_mode=True)[1][0] for a, b in itertools.pairwise(images)]
         pairs = torch.stack(flow).permute(0, 2, 3, 1).numpy()
-        expected.append(float(is_dynamic(top_magnitudes(pairs), len(few), min(few.shape[1:3]))))
+        expected.append(float(is_dynamic(top_magnitudes(pairs), len(subsampled), min(subsampled.shape[1:3]))))
     assert [row["dynamic_degree_vbench"] for row in metric.measure(samples)] == expected == [verdict] * len(samples)
 
 
-def test_a_checkpoint_that_is_not_there(tmp_path: Path) -> None:
+def test_a_missing_checkpoint_is_reported(tmp_path: Path) -> None:
     pytest.importorskip("vbench.dynamic_degree", reason=f"VBench is not installed: {INSTALL}", exc_type=ImportError)
     with pytest.raises(RewardError, match=r"cannot load .*nothing\.pth"):
         VBenchMetrics.from_pretrained(tmp_path / "nothing.pth")

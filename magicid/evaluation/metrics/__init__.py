@@ -1,25 +1,25 @@
-"""The metrics of a clip, one file each; no network here is a reward: what is optimised is not what is reported.
+"""Per-clip evaluation metrics. They use other networks than the rewards, so training does not optimise against them.
 
-| column                 | file       | definition                                                                  |
+| Column                 | Module     | Definition                                                                  |
 |------------------------|------------|-----------------------------------------------------------------------------|
-| `face_sim`             | faces.py   | cosine of the largest face with the references; frames without it left out  |
-| `face_sim_missing0`    | faces.py   | the same, a frame without a face counts 0                                   |
-| `face_detect_rate`     | faces.py   | share of these frames in which a face was found                             |
-| `face_consistency`     | faces.py   | mean cosine between the faces of two frames: whether it stays one person    |
-| `dynamic_degree`       | motion.py  | VBench: 1 when enough pairs of frames have large flow, else 0               |
-| `..._vbench`           | vbench.py  | the same by VBench's own package, where it is installed                     |
-| `dynamic_magnitude`    | motion.py  | the value behind it: mean top-5 % flow at a shorter side of 256 px          |
-| `head_motion`          | pose.py    | path length of the smoothed head pose, half head heights per second         |
-| `temporal_flickering`  | flicker.py | VBench: 1 - mean absolute difference of consecutive frames                  |
-| `warp_error`           | flicker.py | what of that difference is left after the flow is taken out, grey levels    |
-| `temporal_consistency` | clip.py    | mean cosine of the embeddings of adjacent frames                            |
-| `clip_t`, `clip_i`     | clip.py    | 100 x cosine of frames with the prompt, with the reference photos           |
-| `siglip_t`, `siglip_i` |            | the same by SigLIP, where `evaluation.clip` names such a folder             |
-| `action`, `place`,     | actions.py | whether each is recognised; P(action) P(place) of the prompt                |
-| `prompt_score`         |            |                                                                             |
-| `video_features`       | video.py   | what the Fréchet video distance is made of                                  |
+| `face_sim`             | faces.py   | Cosine similarity of the largest face to the photos, in frames with a face  |
+| `face_sim_missing0`    | faces.py   | As `face_sim`, but a frame without a face counts as 0                       |
+| `face_detect_rate`     | faces.py   | Fraction of the sampled frames in which a face was detected                 |
+| `face_consistency`     | faces.py   | Mean cosine similarity between the faces in two frames of the clip          |
+| `dynamic_degree`       | motion.py  | As in VBench: 1 if enough frame pairs have large optical flow, else 0       |
+| `..._vbench`           | vbench.py  | `dynamic_degree` computed by the VBench package, if it is installed         |
+| `dynamic_magnitude`    | motion.py  | Mean of the top 5% of flow magnitudes, scaled to a shorter side of 256 px   |
+| `head_motion`          | pose.py    | Path length of the smoothed head pose, in half head heights per second      |
+| `temporal_flickering`  | flicker.py | As in VBench: 1 - mean absolute difference between consecutive frames       |
+| `warp_error`           | flicker.py | Frame difference that remains after motion compensation, in grey levels     |
+| `temporal_consistency` | clip.py    | Mean cosine similarity between the embeddings of adjacent frames            |
+| `clip_t`, `clip_i`     | clip.py    | 100 x cosine similarity of the frames to the prompt, and to the photos      |
+| `siglip_t`, `siglip_i` | clip.py    | As `clip_t` and `clip_i`, if `evaluation.clip` is a SigLIP model            |
+| `action`, `place`      | actions.py | 1 if the classifier recognises the prompt's action or place, else 0         |
+| `prompt_score`         | actions.py | P(action) x P(place) for the prompt's action and place                      |
+| `video_features`       | video.py   | Feature vector for the Fréchet video distance                               |
 
-`Metrics` measures all of them over one decoding of the frames; none needs Ray.
+`Metrics` computes all of them from frames that are decoded once. None of them needs Ray.
 """
 
 from magicid.evaluation.metrics.sample import Sample

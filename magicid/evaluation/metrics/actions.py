@@ -1,4 +1,4 @@
-"""Does it show what was asked for? The face world's classifier, which no reward used."""
+"""Prompt-following metrics from the face world's action and place classifier, which no reward uses."""
 
 from __future__ import annotations
 
@@ -14,7 +14,11 @@ if TYPE_CHECKING:
 
 
 class ActionMetrics:
-    """action and place, 1 when the classifier's first choice is the prompt's, and prompt_score, P(action) P(place)."""
+    """Computes `action`, `place` and `prompt_score`.
+
+    `action` and `place` are 1 if the classifier's top prediction matches the prompt. `prompt_score` is P(action) x
+    P(place) for the prompt's action and place.
+    """
 
     columns = ("action", "place", "prompt_score")
 
@@ -23,13 +27,13 @@ class ActionMetrics:
 
     def measure(self, samples: Sequence[Sample]) -> list[Columns]:
         predicted = batched(lambda frames: zip(*self.classifier.predict(frames)), samples)
-        return [action_columns(sample.prompt, *both) for sample, both in zip(samples, predicted)]
+        return [action_columns(sample.prompt, *scores) for sample, scores in zip(samples, predicted)]
 
 
 def action_columns(prompt: str, actions: np.ndarray, places: np.ndarray) -> Columns:
-    """The three columns from probabilities of the actions (8,) and of the places (8,).
+    """Compute the three columns from the predicted probabilities of the actions (8,) and the places (8,).
 
-    A prompt that names no single action and place has none, and an `error`; without a prompt nothing was asked.
+    An empty prompt gives no columns. A prompt that does not name exactly one action and one place gives only `error`.
     """
     from magicid.world.language import parse
 

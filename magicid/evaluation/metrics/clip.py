@@ -1,9 +1,10 @@
-"""Embeddings of frames: CLIP or SigLIP from a folder, or in the face world the classifier's features.
+"""Metrics based on frame embeddings from CLIP, SigLIP or the face world's classifier.
 
-temporal_consistency: mean cosine of adjacent frames (the paper reports it without a definition).
-clip_t, clip_i: 100 x mean cosine of 16 frames with the prompt, and with the reference photos (Radford et al., CLIP,
-2021, arXiv:2103.00020). Without CLIP there is no clip_t; `prompt_score` stands for it.
-siglip_t, siglip_i: the same by SigLIP (Zhai et al., 2023, arXiv:2303.15343), whose cosines are much smaller.
+- `temporal_consistency` is the mean cosine similarity of adjacent frames. The paper reports it without a definition.
+- `clip_t` and `clip_i` are 100 x the mean cosine similarity of 16 frames to the prompt and to the reference photos
+  (Radford et al., CLIP, 2021, arXiv:2103.00020). Without CLIP, `prompt_score` stands in for `clip_t`.
+- `siglip_t` and `siglip_i` are the same with SigLIP (Zhai et al., 2023, arXiv:2303.15343), whose similarities are
+  much smaller.
 """
 
 from __future__ import annotations
@@ -34,17 +35,17 @@ _BATCH = 128
 
 
 class FrameEmbedder(Protocol):
-    """A network that makes a vector of a picture."""
+    """A network that embeds images and, optionally, text."""
 
     def images(self, images: Sequence[NDArray[np.uint8]]) -> NDArray[np.float32]:
-        """Unit embeddings (N, D) of RGB pictures (H, W, 3)."""
+        """Return unit-norm embeddings (N, D) of RGB images (H, W, 3)."""
 
     def text(self, prompt: str) -> NDArray[np.float32] | None:
-        """Unit embedding (D,) of a prompt; None where the network reads no text."""
+        """Return the unit-norm embedding (D,) of a prompt, or None if the network has no text encoder."""
 
 
 class EmbeddingMetrics:
-    """temporal_consistency and, named after the network, clip_t and clip_i by one embedder."""
+    """Computes `temporal_consistency` and the embedder's text and image similarities, such as `clip_t` and `clip_i`."""
 
     def __init__(self, embedder: FrameEmbedder) -> None:
         self.embedder = embedder
@@ -63,16 +64,16 @@ class EmbeddingMetrics:
         row: Columns = {}
         if len(frames) > 1:
             row["temporal_consistency"] = float((frames[:-1] * frames[1:]).sum(1).mean())
-        few = frames[evenly_spaced(len(frames), CLIP_FRAMES)]
+        sampled = frames[evenly_spaced(len(frames), CLIP_FRAMES)]
         prompt = self.embedder.text(sample.prompt) if sample.prompt else None
         if prompt is not None:
-            row[self.with_text] = 100 * float((few @ prompt).mean())
+            row[self.with_text] = 100 * float((sampled @ prompt).mean())
         if len(sample.photos):
-            row[self.with_photos] = 100 * float((few @ self._references(sample.photos).T).mean())
+            row[self.with_photos] = 100 * float((sampled @ self._references(sample.photos).T).mean())
         return row
 
     def _references(self, photos: Sequence[NDArray[np.uint8]]) -> NDArray[np.float32]:
-        """Embeddings of the photos; those of the last few people are kept."""
+        """Return the embeddings of a person's photos, cached for recent people."""
         key = b"".join(hashlib.sha256(photo.tobytes()).digest() for photo in photos)
         if key not in self._photos:
             if len(self._photos) > 64:
@@ -82,10 +83,10 @@ class EmbeddingMetrics:
 
 
 class ClipEmbedder:
-    """transformers' CLIPModel or SiglipModel with its processor. Make it with `from_pretrained`.
+    """Embeds images and text with a transformers CLIPModel or SiglipModel. Create it with `from_pretrained`.
 
     Attributes:
-        network: `clip` or `siglip`.
+        network: The model type, `clip` or `siglip`.
     """
 
     def __init__(self, model: Any, processor: Any) -> None:
@@ -94,9 +95,10 @@ class ClipEmbedder:
 
     @classmethod
     def from_pretrained(cls, folder: str | Path, device: str = "cpu") -> ClipEmbedder:
-        """Load a CLIP or SigLIP folder, as safetensors or the published pytorch_model.bin; nothing is downloaded.
+        """Load CLIP or SigLIP from a local folder with safetensors weights or a pytorch_model.bin file.
 
-        Raises RewardError when it cannot be loaded.
+        Raises:
+            RewardError: The folder cannot be loaded.
         """
         try:
             from transformers import MODEL_MAPPING, AutoConfig, AutoProcessor
@@ -104,7 +106,7 @@ class ClipEmbedder:
             file = clip_file(entry.name for entry in Path(folder).iterdir())
             config = AutoConfig.from_pretrained(folder, local_files_only=True)
             if config.model_type not in CLIP_NETWORKS:
-                raise ValueError(f"it is of the kind {config.model_type}")
+                raise ValueError(f"its model type is {config.model_type}")
             network: Any = MODEL_MAPPING[type(config)]
             if file == "pytorch_model.bin":
                 model = network.from_pretrained(None, config=config, state_dict=read_tensors(Path(folder) / file))
@@ -113,7 +115,7 @@ class ClipEmbedder:
             processor = AutoProcessor.from_pretrained(folder, local_files_only=True)
             processor.tokenizer = as_written(processor.tokenizer, Path(folder))
         except Exception as error:
-            action = "put a transformers folder of CLIP or SigLIP there, such as clip-vit-base-patch32"
+            action = "use a CLIP or SigLIP model in the transformers layout, such as clip-vit-base-patch32"
             raise RewardError(f"cannot load CLIP from {folder}: {error}", action) from error
         return cls(model.to(device), processor)
 
@@ -128,9 +130,9 @@ class ClipEmbedder:
 
     @torch.no_grad()
     def text(self, prompt: str) -> NDArray[np.float32] | None:
-        if self.network == "siglip":  # it has only seen small letters and full length, without a mask
-            whole = {"padding": "max_length", "max_length": self.model.config.text_config.max_position_embeddings}
-            tokens = self.processor.tokenizer([prompt.lower()], truncation=True, return_tensors="pt", **whole)
+        if self.network == "siglip":  # SigLIP was trained on lower-case, fully padded text without a mask.
+            padding = {"padding": "max_length", "max_length": self.model.config.text_config.max_position_embeddings}
+            tokens = self.processor.tokenizer([prompt.lower()], truncation=True, return_tensors="pt", **padding)
             tokens = {"input_ids": tokens["input_ids"]}
         else:
             tokens = self.processor.tokenizer([prompt], truncation=True, return_tensors="pt")
@@ -140,9 +142,10 @@ class ClipEmbedder:
 
 
 class ClassifierEmbedder:
-    """Frames by the features of the face world's classifier, each frame held still for a moment."""
+    """Embeds a frame by passing it through the face world's video classifier as a short static clip."""
 
-    _SIDE, _HELD = 48, 5  # what the classifier was trained on; as many frames as its time filters see
+    _SIDE = 48  # The classifier's training resolution, in pixels.
+    _REPEATS = 5  # The classifier's temporal receptive field, in frames.
 
     def __init__(self, classifier: ActionPlaceClassifier) -> None:
         self.classifier = classifier
@@ -157,7 +160,7 @@ class ClassifierEmbedder:
         for start in range(0, len(images), _BATCH):
             side = (self._SIDE, self._SIDE)
             small = [cv2.resize(i, side, interpolation=cv2.INTER_AREA) for i in images[start : start + _BATCH]]
-            clips = to_input(np.stack(small).astype(np.uint8)[:, None]).to(device).expand(-1, -1, self._HELD, -1, -1)
+            clips = to_input(np.stack(small).astype(np.uint8)[:, None]).to(device).expand(-1, -1, self._REPEATS, -1, -1)
             parts.append(self.classifier.trunk(clips).mean((2, 3, 4)).float())
         return F.normalize(torch.cat(parts), dim=-1).cpu().numpy()
 

@@ -1,4 +1,4 @@
-"""Is it the person, and one person throughout? Cosines of a clip's faces, by a recogniser that is no reward."""
+"""Face similarity and consistency metrics, computed with a different face recogniser than the identity reward."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from magicid.evaluation.metrics.sample import Columns, Sample, each
+from magicid.evaluation.metrics.sample import Columns, Sample, map_samples
 from magicid.rewards.frames import evenly_spaced
 from magicid.rewards.identity import identity_reward
 from magicid.rewards.several import Likenesses, likenesses
@@ -20,11 +20,11 @@ FACE_FRAMES = 16
 
 
 class FaceMetrics:
-    """face_sim, face_sim_missing0, face_detect_rate and face_consistency.
+    """Computes `face_sim`, `face_sim_missing0`, `face_detect_rate` and `face_consistency`.
 
     Args:
-        recogniser: an insightface folder, loaded (`IdentityReward.from_pretrained`)
-        threads: clips looked at at the same time.
+        recogniser: A face recogniser loaded with `IdentityReward.from_pretrained`.
+        threads: Number of clips to process concurrently.
     """
 
     columns = ("face_sim", "face_sim_missing0", "face_detect_rate", "face_consistency")
@@ -34,23 +34,24 @@ class FaceMetrics:
         self.threads = threads
 
     def measure(self, samples: Sequence[Sample]) -> list[Columns]:
-        return each(self._one, samples, self.threads)
+        return map_samples(self._measure_clip, samples, self.threads)
 
-    def _one(self, sample: Sample) -> Columns:
+    def _measure_clip(self, sample: Sample) -> Columns:
         try:
-            shown = sample.frames[evenly_spaced(len(sample.frames), FACE_FRAMES)]
+            frames = sample.frames[evenly_spaced(len(sample.frames), FACE_FRAMES)]
             if sample.references is not None and sample.further:
-                faces = [self.recogniser.detect(frame) for frame in shown]
+                faces = [self.recogniser.detect(frame) for frame in frames]
                 return people_columns(likenesses(faces, [sample.references, *sample.further]))
-            return face_columns(self.recogniser.embed(shown), sample.references)
+            return face_columns(self.recogniser.embed(frames), sample.references)
         except Exception as error:
             return {"error": f"face_sim: {error}"}
 
 
 def people_columns(found: Likenesses | None) -> Columns:
-    """The columns of a clip of several people: face_sim is that of the one who is least themselves, 0 who is not there.
+    """Compute the face columns for a clip of several people.
 
-    face_detect_rate is the share of frames with as many faces as people.
+    `face_sim` is the lowest similarity among the people, and a person who does not appear counts as 0.
+    `face_detect_rate` is the fraction of frames with as many faces as people.
     """
     if found is None:
         return {"face_detect_rate": 0.0, "face_sim_missing0": 0.0, "error": "face_sim: no face was found in any frame"}
@@ -62,29 +63,35 @@ def people_columns(found: Likenesses | None) -> Columns:
 
 
 def face_columns(embeddings: NDArray[Any], references: NDArray[Any] | None) -> Columns:
-    """The columns from embeddings.
+    """Compute the face columns from per-frame face embeddings.
 
     Args:
-        embeddings: unit rows (F, D) of the largest face in each frame; NaN rows where none was found.
-        references: unit rows (N, D), or None where there is nobody to compare with.
+        embeddings: Unit-norm embeddings (F, D) of the largest face in each frame. A frame without a face has a NaN row.
+        references: Unit-norm embeddings (N, D) of the person's photos, or None to skip the two similarity columns.
 
     Returns:
-        face_sim (-1..1): mean cosine over references and frames with a face, null without any.
-        face_sim_missing0 (-1..1): the same over all frames, one without a face counts 0.
-        face_detect_rate (0..1).
-        face_consistency (-1..1): mean cosine between the faces of two frames, null with fewer than two.
+        face_sim (-1..1): Mean cosine similarity over references and frames with a face. Absent if there is no face.
+        face_sim_missing0 (-1..1): The same mean over all frames, where a frame without a face counts as 0.
+        face_detect_rate (0..1): Fraction of frames with a face.
+        face_consistency (-1..1): Mean cosine similarity between two frames' faces. None with fewer than two faces.
 
     Raises:
-        RewardError: references of another recogniser, or not finite.
+        RewardError: The references come from another recogniser or are not finite.
     """
     faces = np.asarray(embeddings, dtype=np.float64)
-    seen = ~np.isnan(faces).any(axis=1)
-    found, between = float(seen.mean()), (faces[seen] @ faces[seen].T)[np.triu_indices(seen.sum(), 1)]
-    own: Columns = {"face_detect_rate": found, "face_consistency": float(between.mean()) if len(between) else None}
+    has_face = ~np.isnan(faces).any(axis=1)
+    detect_rate, pairwise = (
+        float(has_face.mean()),
+        (faces[has_face] @ faces[has_face].T)[np.triu_indices(has_face.sum(), 1)],
+    )
+    columns: Columns = {
+        "face_detect_rate": detect_rate,
+        "face_consistency": float(pairwise.mean()) if len(pairwise) else None,
+    }
     if references is None:
-        return own
+        return columns
     similarity = identity_reward(embeddings, references)
     if similarity is None:
         problem = "face_sim: no face was found in any frame"
-        return {**own, "face_sim_missing0": 0.0, "error": problem}
-    return {**own, "face_sim": similarity, "face_sim_missing0": similarity * found}
+        return {**columns, "face_sim_missing0": 0.0, "error": problem}
+    return {**columns, "face_sim": similarity, "face_sim_missing0": similarity * detect_rate}

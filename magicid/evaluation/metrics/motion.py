@@ -1,11 +1,12 @@
-"""How much moves? VBench's dynamic degree from its definition, and the value behind it.
+"""Motion metrics: VBench's dynamic degree, implemented from its definition, and the flow magnitude behind it.
 
-Huang et al., VBench, CVPR 2024: frames are thinned to about 8 per second by the file's own rate, RAFT (things weights,
-20 updates) finds the flow of each consecutive pair, a pair moves when the mean of its largest 5 % of flow magnitudes is
-above 6 px at a shorter side of 256 px, and a clip is dynamic when a quarter of its frames' number of pairs move.
+The definition (Huang et al., VBench, CVPR 2024) subsamples a clip to about 8 frames per second and computes optical
+flow between consecutive frames with RAFT ("things" weights, 20 updates). A frame pair is moving if the mean of its top
+5% of flow magnitudes exceeds 6 px, scaled to a shorter side of 256 px. A clip is dynamic if the number of moving pairs
+is at least a quarter of the number of frames.
 
-The flow is any network's that is no reward. In the face world RAFT is what is optimised against, so OpenCV's DIS stands
-in: another algorithm, without a network.
+Any flow estimator other than the motion reward's can be used. The face world's reward is RAFT, so its evaluation uses
+OpenCV's DIS, a classical algorithm without a network.
 """
 
 from __future__ import annotations
@@ -20,27 +21,27 @@ import numpy as np
 from numpy.typing import NDArray
 
 from magicid.evaluation.metrics.flicker import warp_error
-from magicid.evaluation.metrics.sample import Columns, Sample, each
+from magicid.evaluation.metrics.sample import Columns, Sample, map_samples
 from magicid.rewards.frames import checked_frames
 
 MOTION_FPS = 8
 TOP_SHARE = 0.05
-REFERENCE_SIDE = 256  # px: magnitudes are given for frames of this shorter side
-THRESHOLD = 6.0  # px at that size
+REFERENCE_SIDE = 256  # Flow magnitudes are scaled to frames with this shorter side, in pixels.
+THRESHOLD = 6.0  # In pixels at the reference size.
 PAIRS_OF_FRAMES = 4 / 16
 RAFT_UPDATES = 20
-_FLOW_SIDE = 128  # px: DIS finds nothing in its coarser levels on smaller frames
+_FLOW_SIDE = 128  # In pixels. On smaller frames, the coarse pyramid levels of DIS detect no motion.
 
 Flow = Callable[[NDArray[np.uint8]], NDArray[np.float32]]
-"""Frames uint8 RGB (F, H, W, 3) to flow float32 (F-1, H, W, 2), x and y in px of these frames."""
+"""A function from uint8 RGB frames (F, H, W, 3) to float32 flow (F-1, H, W, 2), as x and y in pixels."""
 
 
 class MotionMetrics:
-    """dynamic_degree, dynamic_magnitude and warp_error.
+    """Computes `dynamic_degree`, `dynamic_magnitude` and `warp_error`.
 
     Args:
-        flow: `dis_flow`, or `raft_flow` of a folder.
-        threads: clips looked at at the same time.
+        flow: The flow estimator: `dis_flow` (the default) or a function returned by `raft_flow`.
+        threads: Number of clips to process concurrently.
     """
 
     columns = ("dynamic_degree", "dynamic_magnitude", "warp_error")
@@ -50,9 +51,9 @@ class MotionMetrics:
         self.threads = threads
 
     def measure(self, samples: Sequence[Sample]) -> list[Columns]:
-        return each(self._one, samples, self.threads)
+        return map_samples(self._measure_clip, samples, self.threads)
 
-    def _one(self, sample: Sample) -> Columns:
+    def _measure_clip(self, sample: Sample) -> Columns:
         try:
             frames = checked_frames(thinned(sample.frames, sample.fps), least=2)
             flow = self.flow(frames)
@@ -71,38 +72,42 @@ class MotionMetrics:
 
 
 def thinned(frames: NDArray[np.uint8], fps: float) -> NDArray[np.uint8]:
-    """Every round(fps / 8)-th frame."""
+    """Subsample a clip to about 8 frames per second by keeping every round(fps / 8)-th frame."""
     return frames[:: max(1, round(fps / MOTION_FPS))]
 
 
 def top_magnitudes(flow: NDArray[np.floating[Any]]) -> NDArray[np.float64]:
-    """(F-1,): for each pair the mean of the largest 5 % (at least one) of its flow magnitudes, px."""
+    """Return the mean of the top 5% of flow magnitudes for each frame pair, shape (F-1,), in pixels."""
     return np.array([top_mean(np.linalg.norm(pair, axis=-1)) for pair in flow], dtype=np.float64)
 
 
 def top_mean(magnitudes: NDArray[np.floating[Any]]) -> float:
-    """Mean of the largest 5 % (at least one) of the values."""
+    """Return the mean of the largest 5% of the values, using at least one value."""
     count = max(1, int(magnitudes.size * TOP_SHARE))
     return float(np.partition(magnitudes.ravel().astype(np.float64), -count)[-count:].mean())
 
 
 def is_dynamic(tops: NDArray[np.floating[Any]], frames: int, side: int) -> bool:
-    """VBench's verdict on one clip.
+    """Return whether a clip is dynamic by VBench's rule.
+
+    For example, a 61-frame clip at 24 fps and 720 px needs 5 of its 20 frame pairs above 16.875 px. At least one moving
+    pair is always required, even for clips under three frames, where VBench requires none.
 
     Args:
-        tops: (F-1,) top magnitudes of its pairs, px.
-        frames: number of thinned frames F.
-        side: shorter side, px.
-
-    61 frames of 24 fps at 720 px: 5 of 20 pairs above 16.875 px. Where VBench would ask for no pair at all (fewer than
-    three frames), one is asked for.
+        tops: The top flow magnitude of each frame pair, shape (F-1,), in pixels.
+        frames: The number of frames F after subsampling.
+        side: The frames' shorter side, in pixels.
     """
-    wanted = max(1, round(PAIRS_OF_FRAMES * frames))
-    return int((tops > THRESHOLD * side / REFERENCE_SIDE).sum()) >= wanted
+    required_pairs = max(1, round(PAIRS_OF_FRAMES * frames))
+    return int((tops > THRESHOLD * side / REFERENCE_SIDE).sum()) >= required_pairs
 
 
 def raft_flow(folder: str | Path, device: str = "cpu", updates: int = RAFT_UPDATES) -> Flow:
-    """The flow of a RAFT folder (`config.json`, `model.safetensors`). Raises RewardError when it cannot be loaded."""
+    """Load RAFT from a folder with `config.json` and `model.safetensors`, and return it as a flow function.
+
+    Raises:
+        RewardError: The folder cannot be loaded.
+    """
     from magicid.rewards.dynamics import MotionReward
 
     model = MotionReward.from_pretrained(folder, device=device)
@@ -111,9 +116,9 @@ def raft_flow(folder: str | Path, device: str = "cpu", updates: int = RAFT_UPDAT
 
 
 def dis_flow(frames: NDArray[np.uint8]) -> NDArray[np.float32]:
-    """OpenCV's DIS flow (medium preset) float32 (F-1, H, W, 2), x and y in px of the given frames.
+    """Return OpenCV's DIS optical flow (medium preset), float32 (F-1, H, W, 2), as x and y in pixels.
 
-    Frames with a shorter side below 128 px are resized up for it, and the flow is scaled back.
+    Frames with a shorter side below 128 px are upscaled first, and the flow is scaled back to the original size.
     """
     height, width = frames.shape[1:3]
     scale = max(1.0, _FLOW_SIDE / min(height, width))

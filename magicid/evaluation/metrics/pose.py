@@ -1,7 +1,7 @@
-"""How much does the head move? The path length of its smoothed pose, which neither flicker nor jitter lengthens.
+"""The head motion metric: the path length of the smoothed head pose, which flicker and jitter do not increase.
 
-The face world's regressor (`magicid.world.pose`) learned poses from the renderer, which knows them; elsewhere the face
-detector's five landmarks give one.
+In the face world, poses come from a regressor trained on the renderer's ground truth (`magicid.world.pose`). For other
+video, they are derived from the face detector's five landmarks.
 """
 
 from __future__ import annotations
@@ -24,17 +24,17 @@ LEAST_FRAMES = 5
 
 
 class PoseEstimator(Protocol):
-    """A network that sees where the head is."""
+    """A model that estimates the head pose in each frame."""
 
     def poses(self, frames: NDArray[np.uint8]) -> NDArray[np.float32]:
-        """Poses (B, F, 6) of clips (B, F, H, W, 3): x, y, yaw, pitch, roll, log size; NaN where there is no head.
+        """Return the head poses (B, F, 6) for clips (B, F, H, W, 3), with NaN for frames without a head.
 
-        x and y in half head heights of the clip, yaw and pitch in -1..1, roll in radians.
+        A pose consists of x and y (in half head heights), yaw and pitch (-1..1), roll (radians) and log size.
         """
 
 
 class PoseMetrics:
-    """head_motion."""
+    """Computes `head_motion`."""
 
     columns = ("head_motion",)
 
@@ -48,19 +48,26 @@ class PoseMetrics:
 
 
 def head_motion_columns(poses: NDArray[Any], rate: float) -> Columns:
-    """head_motion of poses (F, 6), or why there is none; up to half of the frames may have no head."""
-    seen = ~np.isnan(poses).any(1)
-    if len(poses) < LEAST_FRAMES or seen.sum() * 2 < len(poses):
-        return {"error": f"head_motion: a head is seen in {int(seen.sum())} of {len(poses)} frames"}
+    """Compute `head_motion` from poses (F, 6) sampled at `rate` frames per second.
+
+    Missing poses are interpolated. The result has only `error` if the clip is too short or more than half of its frames
+    have no head.
+    """
+    has_head = ~np.isnan(poses).any(1)
+    if len(poses) < LEAST_FRAMES or has_head.sum() * 2 < len(poses):
+        return {"error": f"head_motion: a head is seen in {int(has_head.sum())} of {len(poses)} frames"}
     times = np.arange(len(poses))
-    whole = np.stack([np.interp(times, times[seen], column[seen]) for column in np.asarray(poses, np.float64).T], 1)
-    return {"head_motion": head_motion(whole, rate)}
+    interpolated = np.stack(
+        [np.interp(times, times[has_head], column[has_head]) for column in np.asarray(poses, np.float64).T], 1
+    )
+    return {"head_motion": head_motion(interpolated, rate)}
 
 
 class LandmarkPose:
-    """Poses from the five landmarks of the largest face, for worlds without a trained regressor.
+    """Estimates head poses from the five landmarks of the largest face, for video without a trained regressor.
 
-    The distance of eyes and mouth is two thirds of half a head; the nose tells the turn by where it lies between them.
+    The eye-to-mouth distance is taken as two thirds of half a head height. The position of the nose between the eyes
+    and the mouth gives yaw and pitch.
     """
 
     def __init__(self, faces: IdentityReward) -> None:
@@ -70,9 +77,9 @@ class LandmarkPose:
         return np.stack([self._clip(clip) for clip in frames])
 
     def _clip(self, frames: NDArray[np.uint8]) -> NDArray[np.float32]:
-        found = [self.faces.detect(frame)[:1] for frame in frames]
+        detections = [self.faces.detect(frame)[:1] for frame in frames]
         rows = np.full((len(frames), 6), np.nan, np.float32)
-        for row, faces in zip(rows, found):
+        for row, faces in zip(rows, detections):
             if faces:
                 row[:] = landmark_pose(faces[0].landmarks)
         rows[:, :2] /= np.exp(np.nanmean(rows[:, 5])) if not np.isnan(rows[:, 5]).all() else 1
@@ -80,19 +87,20 @@ class LandmarkPose:
 
 
 def landmark_pose(landmarks: NDArray[Any]) -> NDArray[np.float64]:
-    """One pose (6,) from landmarks (5, 2) in px: left eye, right eye, nose, left and right corner of the mouth.
+    """Estimate one pose (6,) from landmarks (5, 2) in pixels: left eye, right eye, nose, left and right mouth corner.
 
-    x, y in px (of the middle between eyes and mouth), and the log of half a head in px.
+    x and y are the midpoint between the eyes and the mouth, in pixels. The size is the log of half a head height in
+    pixels.
     """
     points = np.asarray(landmarks, dtype=np.float64)
     eyes, nose, mouth = points[:2].mean(0), points[2], points[3:].mean(0)
-    across = points[1] - points[0]
-    roll = float(np.arctan2(across[1], across[0]))
-    turn = np.array([[np.cos(roll), np.sin(roll)], [-np.sin(roll), np.cos(roll)]])
-    down = turn @ (mouth - eyes)
+    eye_line = points[1] - points[0]
+    roll = float(np.arctan2(eye_line[1], eye_line[0]))
+    rotation = np.array([[np.cos(roll), np.sin(roll)], [-np.sin(roll), np.cos(roll)]])
+    down = rotation @ (mouth - eyes)
     middle = (eyes + mouth) / 2
-    unit = 1.5 * max(float(np.hypot(*(mouth - eyes))), float(np.hypot(*across)), 1e-6)
-    offset = turn @ (nose - middle) / unit
+    unit = 1.5 * max(float(np.hypot(*(mouth - eyes))), float(np.hypot(*eye_line)), 1e-6)
+    offset = rotation @ (nose - middle) / unit
     yaw = offset[0] / 0.37
     pitch = (offset[1] + 0.02 * np.sign(down[1])) / 0.23
     return np.array([*middle, np.clip(yaw, -2, 2), np.clip(pitch, -2, 2), roll, np.log(unit)])

@@ -1,4 +1,4 @@
-"""What is measured, and what a metric is: some columns for each of several clips."""
+"""The input type and interface that all metrics share, and helpers for processing several clips."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class Sample:
-    """One clip and what it is compared with.
+    """One clip to measure, with the prompt and references that it is compared with.
 
     Args:
-        frames: uint8 RGB (F, H, W, 3).
-        fps: of the file.
-        prompt: what the clip was asked to show.
-        references: unit embeddings (N, D) of the person by the metric recogniser; None: no face_sim.
-        photos: the person's reference photos, uint8 RGB (H, W, 3) each; empty: no clip_i.
-        further: as `references`, of the others whom the clip was to show too.
+        frames: uint8 RGB frames (F, H, W, 3).
+        fps: The frame rate of the video file.
+        prompt: The prompt that the clip was generated from.
+        references: Unit-norm face embeddings (N, D) from the evaluation's recogniser. If None, `face_sim` is skipped.
+        photos: The person's reference photos, each uint8 RGB (H, W, 3). If empty, `clip_i` is skipped.
+        further: The face embeddings of each additional person in the clip, in the same form as `references`.
     """
 
     frames: NDArray[np.uint8]
@@ -36,30 +36,36 @@ class Sample:
 
 
 class Metric(Protocol):
-    """One network or rule: some columns of a clip."""
+    """A network or formula that computes one or more result columns for each clip."""
 
     @property
     def columns(self) -> tuple[str, ...]:
-        """Names of the values; those of a clip that fails are null."""
+        """The names of the columns that this metric fills. They are null for a clip that fails."""
 
     def measure(self, samples: Sequence[Sample]) -> list[Columns]:
-        """The columns of each clip; `error` among them says why one is null. May raise for all of them together."""
+        """Return the columns of each clip, with an `error` entry that explains any null value.
+
+        An implementation may also raise an exception for the whole batch.
+        """
 
 
-def each(function: Callable[[Sample], T], samples: Sequence[Sample], threads: int) -> list[T]:
-    """The function of each clip in order, on several threads where its work lets go of the interpreter's lock."""
+def map_samples(function: Callable[[Sample], T], samples: Sequence[Sample], threads: int) -> list[T]:
+    """Apply a function to each sample and return the results in order. Threads help if it releases the GIL."""
     if threads <= 1 or len(samples) <= 1:
         return [function(sample) for sample in samples]
     with ThreadPoolExecutor(threads) as pool:
         return list(pool.map(function, samples))
 
 
+each = map_samples  # The released name.
+
+
 def batched(network: Callable[[NDArray[np.uint8]], Iterable[T]], samples: Sequence[Sample]) -> list[T]:
-    """What a network says of each clip; those of equal frames, height and width go in together, (B, F, H, W, 3)."""
+    """Run a network on batches (B, F, H, W, 3) of equally shaped clips, and return its outputs in sample order."""
     groups: dict[tuple[int, ...], list[int]] = {}
     for position, sample in enumerate(samples):
         groups.setdefault(sample.frames.shape, []).append(position)
-    found: dict[int, T] = {}
+    outputs: dict[int, T] = {}
     for positions in groups.values():
-        found.update(zip(positions, network(np.stack([samples[position].frames for position in positions]))))
-    return [found[position] for position in range(len(samples))]
+        outputs.update(zip(positions, network(np.stack([samples[position].frames for position in positions]))))
+    return [outputs[position] for position in range(len(samples))]

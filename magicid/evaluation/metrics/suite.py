@@ -1,4 +1,4 @@
-"""All metrics of a recipe together: each clip's frames are decoded once and every metric looks at them."""
+"""Runs all of a recipe's evaluation metrics on the same decoded frames."""
 
 from __future__ import annotations
 
@@ -29,16 +29,16 @@ if TYPE_CHECKING:
 
 DIS, LANDMARKS = "dis", "landmarks"
 COLUMNS = (*MEASURES, "video_features")
-"""What `Metrics.measure` fills, in the order of the tables; null where no network was named for it."""
+"""The columns that `Metrics.measure` returns, in table order. A column is null if its network is not configured."""
 
 
 class Metrics:
-    """Several metrics as one. Make it with `from_recipe`.
+    """A collection of metrics that are computed together. Create it with `from_recipe`.
 
     Args:
-        parts: the metrics, any order.
-        faces: the metric recogniser, which references are embedded with; None without one.
-        recipe: if given, a GPU that runs out of memory raises an error that names one of its settings.
+        parts: The individual metrics, in any order.
+        faces: The evaluation's face recogniser, used to embed reference photos, or None if there is none.
+        recipe: If given, a GPU out-of-memory error names the recipe setting to lower.
     """
 
     def __init__(
@@ -50,45 +50,45 @@ class Metrics:
 
     @classmethod
     def from_recipe(cls, recipe: Recipe, device: str = "cpu", threads: int = 1) -> Metrics:
-        """Load what the recipe's section `evaluation` names; an empty name leaves those metrics null.
+        """Load the networks in the recipe's `evaluation` section. An empty key leaves its metrics null.
 
         Args:
-            device: torch device of the networks.
-            threads: clips that faces and flow are looked for in at the same time.
+            device: The torch device for the networks.
+            threads: Number of clips to process concurrently in face detection and optical flow.
 
         Raises:
-            BackboneError: a folder that is not there.
-            RewardError: a metric network is the reward's own, or a folder cannot be loaded.
+            BackboneError: A model folder does not exist.
+            RewardError: A metric uses the same network as a reward, or a folder cannot be loaded.
         """
         from magicid.models.locations import resolve
 
-        wanted = recipe.evaluation
+        settings = recipe.evaluation
         for key, location, reward in (
-            ("identity", wanted.identity, recipe.rewards.identity),
-            ("motion", wanted.motion, recipe.rewards.motion),
+            ("identity", settings.identity, recipe.rewards.identity),
+            ("motion", settings.motion, recipe.rewards.motion),
         ):
             if location == reward:
                 raise RewardError(
                     f"evaluation.{key} is the reward's own network ({location})",
-                    "name another folder: what is optimised is not what is reported",
+                    "use a different model, because training optimises against the reward's network",
                 )
         parts: list[Metric] = [FlickerMetrics()]
-        faces = _faces(recipe, device) if wanted.identity else None
+        faces = _load_recogniser(recipe, device) if settings.identity else None
         if faces is not None:
             parts.append(FaceMetrics(faces, threads))
-        if wanted.motion == DIS:
+        if settings.motion == DIS:
             parts.append(MotionMetrics(threads=threads))
-        elif wanted.motion:
-            parts.append(MotionMetrics(raft_flow(resolve(wanted.motion), device), 1))
-        if wanted.vbench:
-            parts.append(VBenchMetrics.from_pretrained(wanted.vbench, device))
-        if wanted.pose == LANDMARKS and faces is not None:
+        elif settings.motion:
+            parts.append(MotionMetrics(raft_flow(resolve(settings.motion), device), 1))
+        if settings.vbench:
+            parts.append(VBenchMetrics.from_pretrained(settings.vbench, device))
+        if settings.pose == LANDMARKS and faces is not None:
             parts.append(PoseMetrics(LandmarkPose(faces)))
-        elif wanted.pose and wanted.pose != LANDMARKS:
+        elif settings.pose and settings.pose != LANDMARKS:
             from magicid.world.pose import HeadPose
 
-            parts.append(PoseMetrics(_loaded("pose regressor", HeadPose, wanted.pose, device)))
-        return cls([*parts, *_embedders(wanted, device)], faces, recipe)
+            parts.append(PoseMetrics(_load_world_network("pose regressor", HeadPose, settings.pose, device)))
+        return cls([*parts, *_load_embedding_metrics(settings, device)], faces, recipe)
 
     @property
     def looks_at_photos(self) -> bool:
@@ -103,19 +103,19 @@ class Metrics:
         references: NDArray[Any] | None = None,
         photos: Sequence[NDArray[np.uint8]] = (),
     ) -> Columns:
-        """The measured columns of one clip; see `measure_many` and `Sample`."""
+        """Measure one clip and return its columns. See `measure_many` and `Sample`."""
         return self.measure_many([Sample(frames, fps, prompt, references, photos)])[0]
 
     def measure_many(self, samples: Sequence[Sample]) -> list[Columns]:
-        """The measured columns of each clip; networks see the clips in batches.
+        """Measure several clips, passing them to the networks in batches.
 
         Returns:
-            For each clip COLUMNS, fps, frames, height, width, and `error`: None, or why something is null that should
-            not be. A network that fails on one clip takes nothing from the others.
+            For each clip, a dict with `COLUMNS`, `fps`, `frames`, `height`, `width` and `error`. `error` is None or
+                explains why a configured metric is null. A failure on one clip does not affect the other clips.
 
         Raises:
-            RewardError: frames of another form.
-            GpuMemoryError: the GPU cannot hold even one clip, which is no fault of the clip.
+            RewardError: A clip's frames are not uint8 RGB (F, H, W, 3).
+            GpuMemoryError: The GPU does not have enough memory for a single clip.
         """
         rows = []
         for sample in samples:
@@ -124,26 +124,26 @@ class Metrics:
             rows.append({**dict.fromkeys(COLUMNS), **sizes})
         reasons: list[list[str]] = [[] for _ in samples]
         for part in self.parts:
-            for row, why, values in zip(rows, reasons, self._measured(part, samples)):
+            for row, errors, values in zip(rows, reasons, self._measure_isolating_failures(part, samples)):
                 if problem := values.pop("error", None):
-                    why.append(problem)
+                    errors.append(problem)
                 row.update(values)
-        return [{**row, "error": "; ".join(why) or None} for row, why in zip(rows, reasons)]
+        return [{**row, "error": "; ".join(errors) or None} for row, errors in zip(rows, reasons)]
 
-    def _measured(self, part: Metric, samples: Sequence[Sample]) -> list[Columns]:
+    def _measure_isolating_failures(self, part: Metric, samples: Sequence[Sample]) -> list[Columns]:
         """Return a metric's columns. If a batch fails, measure each clip alone, so that one cannot spoil the others."""
         try:
             with out_of_memory.explained("evaluation", self._recipe) if self._recipe else nullcontext():
                 return [dict(values) for values in part.measure(samples)]
         except Exception as error:
             if len(samples) > 1:
-                return [self._measured(part, [sample])[0] for sample in samples]
+                return [self._measure_isolating_failures(part, [sample])[0] for sample in samples]
             if isinstance(error, GpuMemoryError):
                 raise
             return [{"error": f"{part.columns[0]}: {error}"}]
 
 
-def _faces(recipe: Recipe, device: str) -> IdentityReward:
+def _load_recogniser(recipe: Recipe, device: str) -> IdentityReward:
     from magicid.models.locations import resolve
     from magicid.rewards.identity import IdentityReward
 
@@ -155,34 +155,39 @@ def _faces(recipe: Recipe, device: str) -> IdentityReward:
     )
 
 
-def _embedders(wanted: Evaluation, device: str) -> list[Metric]:
-    """Actions, embeddings of frames and of clips: by the named networks, else by the classifier where there is one."""
+def _load_embedding_metrics(settings: Evaluation, device: str) -> list[Metric]:
+    """Load the action, frame-embedding and video-embedding metrics.
+
+    The face world's classifier, if configured, stands in for a missing CLIP or I3D model.
+    """
     from magicid.models.locations import resolve
 
     parts: list[Metric] = []
     classifier = None
-    if wanted.classifier:
+    if settings.classifier:
         from magicid.world.classifier import ActionPlaceClassifier
 
-        classifier = _loaded("classifier", ActionPlaceClassifier, wanted.classifier, device)
+        classifier = _load_world_network("classifier", ActionPlaceClassifier, settings.classifier, device)
         parts.append(ActionMetrics(classifier))
-    if wanted.clip:
-        parts.append(EmbeddingMetrics(ClipEmbedder.from_pretrained(resolve(wanted.clip), device)))
+    if settings.clip:
+        parts.append(EmbeddingMetrics(ClipEmbedder.from_pretrained(resolve(settings.clip), device)))
     elif classifier is not None:
         parts.append(EmbeddingMetrics(ClassifierEmbedder(classifier)))
-    if wanted.video:
-        parts.append(VideoMetrics(I3DEmbedder.from_pretrained(resolve(wanted.video), device)))
+    if settings.video:
+        parts.append(VideoMetrics(I3DEmbedder.from_pretrained(resolve(settings.video), device)))
     elif classifier is not None:
         parts.append(VideoMetrics(ClassifierVideoEmbedder(classifier)))
     return parts
 
 
-def _loaded(what: str, network: Any, location: str, device: str) -> Any:
-    """A network of the face world by its `from_pretrained`."""
+def _load_world_network(description: str, network: Any, location: str, device: str) -> Any:
+    """Load a face-world network with its `from_pretrained` method, raising RewardError on failure."""
     from magicid.models.locations import resolve
 
     folder = resolve(location)
     try:
         return network.from_pretrained(folder, device)
     except Exception as error:
-        raise RewardError(f"cannot load the {what} {folder}: {error}", "build it again") from error
+        raise RewardError(
+            f"cannot load the {description} {folder}: {error}", "correct the path, or rebuild it with `make world`"
+        ) from error

@@ -1,12 +1,11 @@
-"""VBench's own verdict beside ours, where its package is installed; `motion.py` has ours, from the definition.
+"""Dynamic degree computed by the VBench package, as a cross-check of the implementation in `motion.py`.
 
-The package asks for libraries that are older than the project's own, and its dynamic degree needs none of them:
+The package pins older libraries than this project uses. Its dynamic degree needs none of them, so install it with:
 
     pip install --no-deps vbench==0.1.5 decord easydict
 
-Its optical flow is the RAFT of its authors with the weights `raft-things.pth`, which it reads with `torch.load`; since
-torch 2.6 that loads tensors and nothing else. Source: github.com/Vchitect/VBench, vbench/dynamic_degree.py (Apache
-2.0).
+VBench uses the original RAFT implementation and reads `raft-things.pth` with `torch.load`, which loads only tensors
+since torch 2.6. Source: github.com/Vchitect/VBench, vbench/dynamic_degree.py (Apache 2.0).
 """
 
 from __future__ import annotations
@@ -28,10 +27,10 @@ INSTALL = extras.VBENCH
 
 
 class VBenchMetrics:
-    """dynamic_degree_vbench. Make it with `from_pretrained`.
+    """Computes `dynamic_degree_vbench`. Create it with `from_pretrained`.
 
     Args:
-        model: VBench's `DynamicDegree`.
+        model: An instance of VBench's `DynamicDegree`.
     """
 
     columns = ("dynamic_degree_vbench",)
@@ -44,7 +43,7 @@ class VBenchMetrics:
         """Load VBench's network.
 
         Args:
-            weights: its RAFT checkpoint, `raft-things.pth`.
+            weights: Path of the RAFT checkpoint `raft-things.pth`.
 
         Raises:
             RewardError: the package is not installed, or the file cannot be loaded.
@@ -54,20 +53,20 @@ class VBenchMetrics:
             from vbench.dynamic_degree import DynamicDegree
         except ImportError as error:
             raise RewardError(f"evaluation.vbench needs the vbench package: {error}", INSTALL) from error
-        named = EasyDict(model=str(weights), small=False, mixed_precision=False, alternate_corr=False)
+        arguments = EasyDict(model=str(weights), small=False, mixed_precision=False, alternate_corr=False)
         try:
-            return cls(DynamicDegree(named, device))
+            return cls(DynamicDegree(arguments, device))
         except Exception as error:
             raise RewardError(
-                f"VBench cannot load {weights}: {error}", "name its RAFT checkpoint, raft-things.pth"
+                f"VBench cannot load {weights}: {error}", "set evaluation.vbench to the RAFT checkpoint raft-things.pth"
             ) from error
 
     def measure(self, samples: Sequence[Sample]) -> list[Columns]:
-        return [self._one(sample) for sample in samples]
+        return [self._measure_clip(sample) for sample in samples]
 
-    def _one(self, sample: Sample) -> Columns:
+    def _measure_clip(self, sample: Sample) -> Columns:
         frames = checked_frames(thinned(sample.frames, sample.fps), least=2)
-        with tempfile.TemporaryDirectory(prefix="magicid-vbench-") as folder:  # it reads files; PNG loses nothing
+        with tempfile.TemporaryDirectory(prefix="magicid-vbench-") as folder:  # VBench reads files. PNG is lossless.
             for number, frame in enumerate(frames):
                 cv2.imwrite(f"{folder}/{number:05d}.png", cv2.cvtColor(frame, cv2.COLOR_RGB2BGR))
             return {"dynamic_degree_vbench": float(self._model.infer(folder))}

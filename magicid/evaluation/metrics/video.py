@@ -1,8 +1,8 @@
-"""Fréchet video distance: how far a set of clips lies from a set of reference clips.
+"""Fréchet video distance (FVD) between a set of clips and a set of reference clips.
 
-Unterthiner et al., FVD, 2019: I3D trained on Kinetics-400, its 400 numbers a clip, at least 10 frames. The network is
-the TorchScript file in common use. In the face world the classifier's features stand in. The distance is one of sets:
-each clip's features are kept in its row, so that any sets can be compared later.
+As in Unterthiner et al., FVD, 2019, the features are the 400 outputs of I3D trained on Kinetics-400, and a clip needs
+at least 10 frames. I3D is loaded from the commonly used TorchScript file. The face world uses its classifier's features
+instead. Each clip's features are stored in its row, so any two sets can be compared later.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ _BATCH = 16
 
 
 class VideoEmbedder(Protocol):
-    """A network that makes a vector of a clip."""
+    """A network that computes one feature vector per clip."""
 
     def clips(self, frames: NDArray[np.uint8]) -> NDArray[np.float32]:
-        """Features (B, D) of clips (B, F, H, W, 3)."""
+        """Return the features (B, D) of clips (B, F, H, W, 3)."""
 
 
 class VideoMetrics:
-    """video_features."""
+    """Computes `video_features`, the input of the Fréchet video distance."""
 
     columns = ("video_features",)
 
@@ -52,16 +52,20 @@ class VideoMetrics:
 
 
 class I3DEmbedder:
-    """I3D as TorchScript: `i3d_torchscript.pt`, or the one `.pt` file in the folder."""
+    """Embeds clips with a TorchScript I3D model, usually the file `i3d_torchscript.pt`."""
 
     def __init__(self, model: Any, device: str = "cpu") -> None:
         self.model, self.device = model, device
 
     @classmethod
     def from_pretrained(cls, folder: str | Path, device: str = "cpu") -> I3DEmbedder:
-        """Load the file. It is a program: use one whose origin you trust. Raises RewardError."""
+        """Load the only `.pt` file in a folder. TorchScript files contain code, so use one from a trusted source.
+
+        Raises:
+            RewardError: The folder does not have exactly one `.pt` file, or the file cannot be loaded.
+        """
         files = sorted(Path(folder).glob("*.pt"))
-        action = "put i3d_torchscript.pt, the detector of the usual FVD code, into that folder"
+        action = "put only i3d_torchscript.pt, the feature extractor of the common FVD code, into that folder"
         if len(files) != 1:
             raise RewardError(f"{folder} holds {len(files)} .pt files, not one", action)
         try:
@@ -80,7 +84,7 @@ class I3DEmbedder:
 
 
 class ClassifierVideoEmbedder:
-    """The last features of the face world's classifier, averaged over space and time."""
+    """Embeds clips with the final features of the face world's classifier, averaged over space and time."""
 
     def __init__(self, classifier: ActionPlaceClassifier) -> None:
         self.classifier = classifier
@@ -99,12 +103,12 @@ class ClassifierVideoEmbedder:
 
 
 def frechet_distance(features: NDArray[Any], reference: NDArray[Any]) -> float:
-    """|m1 - m2|^2 + tr(C1 + C2 - 2 (C1 C2)^(1/2)) of two sets of features (N, D) and (M, D).
+    """Return |m1 - m2|^2 + tr(C1 + C2 - 2 (C1 C2)^(1/2)) for two feature sets (N, D) and (M, D).
 
-    Below 256 clips in a set it is biased upwards, and a warning says so.
+    The estimate is biased upwards if a set has fewer than 256 clips, and the function warns in that case.
 
     Raises:
-        ValueError: other shapes, or fewer than two clips in a set.
+        ValueError: The shapes are incompatible, or a set has fewer than two clips.
     """
     first, second = np.asarray(features, dtype=np.float64), np.asarray(reference, dtype=np.float64)
     if first.ndim != 2 or second.ndim != 2 or first.shape[1] != second.shape[1]:
@@ -116,11 +120,11 @@ def frechet_distance(features: NDArray[Any], reference: NDArray[Any]) -> float:
             f"a Fréchet distance from {len(first)} and {len(second)} clips is biased; use {LEAST_CLIPS} or more",
             stacklevel=2,
         )
-    one, other = np.cov(first, rowvar=False), np.cov(second, rowvar=False)
-    one, other = np.atleast_2d(one), np.atleast_2d(other)
+    first_cov, second_cov = np.cov(first, rowvar=False), np.cov(second, rowvar=False)
+    first_cov, second_cov = np.atleast_2d(first_cov), np.atleast_2d(second_cov)
     # tr (C1 C2)^(1/2) is the sum of the square roots of the eigenvalues of C1^(1/2) C2 C1^(1/2), which is symmetric.
-    values, vectors = np.linalg.eigh(one)
+    values, vectors = np.linalg.eigh(first_cov)
     root = (vectors * np.sqrt(np.clip(values, 0, None))) @ vectors.T
-    cross = np.sqrt(np.clip(np.linalg.eigvalsh(root @ other @ root), 0, None)).sum()
+    cross = np.sqrt(np.clip(np.linalg.eigvalsh(root @ second_cov @ root), 0, None)).sum()
     offset = float(((first.mean(0) - second.mean(0)) ** 2).sum())
-    return offset + float(np.trace(one) + np.trace(other) - 2 * cross)
+    return offset + float(np.trace(first_cov) + np.trace(second_cov) - 2 * cross)
