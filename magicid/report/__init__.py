@@ -1,4 +1,4 @@
-"""The report of a run: one self-contained HTML file."""
+"""Builds a run's report as one self-contained HTML file."""
 
 from magicid.report.build import build_report
 

@@ -1,4 +1,4 @@
-"""Builds the HTML file of a run: reads it, prepares each section, and fills the template."""
+"""Reads a run, prepares each section of its report and renders the HTML template."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ from magicid.evaluation.cells import number
 from magicid.evaluation.names import MEASURES, method_name, order
 from magicid.report import comparison, curves, pareto, plane
 from magicid.report.media import Media, Video
-from magicid.report.reading import STAGES, Contents, Person, read
+from magicid.report.reading import STAGES, Contents, IdentityData, read
 from magicid.report.scale import Scale, ends
 from magicid.rewards.frames import evenly_spaced
 from magicid.runs.directory import Run, clip_uri
 from magicid.schema import BASE_CLIP, STATIC_CLIP, STILL_CLIP, TRAINED_CLIP, MetricRow, Pair, Rejected
 
-ROWS_SHOWN = 6  # of held-out prompts, and of pairs, for each identity; fewer where there are many identities
-ROWS_OF_ALL = 96
+ROWS_SHOWN = 6  # The maximum number of held-out prompts, and of pairs, shown per identity.
+ROWS_OF_ALL = 96  # The same limit, summed over all identities. Each identity gets at least one row.
 REASONS_SHOWN = 14
-CANDIDATES_SHOWN = 8  # clips of adapters on the way
-SIDES = {  # kind of clip -> its colour, as a method's in style.css.jinja, and its name
+CANDIDATES_SHOWN = 8  # The maximum number of validation clips shown per identity.
+SIDES = {  # Maps a clip kind to its colour class in style.css.jinja and its display name.
     TRAINED_CLIP: ("sft", "SFT adapter"),
     BASE_CLIP: ("base", "base model"),
     STATIC_CLIP: ("still", "still photo"),
@@ -45,7 +45,7 @@ TEMPLATES.globals |= {
 
 @dataclass(frozen=True)
 class Shot:
-    """One clip of the comparison; `caption` are its own measurements."""
+    """One clip in the comparison of methods. `caption` lists the clip's metrics."""
 
     method: str
     video: Video | str
@@ -54,7 +54,7 @@ class Shot:
 
 @dataclass(frozen=True)
 class Reason:
-    """Why things were set aside, and how many; 0 where the sentence itself counts."""
+    """A reason why items were skipped, with their count. The count is 0 if `problem` already includes it."""
 
     count: int
     kind: str
@@ -64,7 +64,10 @@ class Reason:
 
 @dataclass(frozen=True)
 class Side:
-    """The winner or the loser of a pair; one that is held still is a picture. Rewards are raw: R_id, R_dy, R_sem."""
+    """The winner or loser of a preference pair.
+
+    A static clip is shown as `picture` instead of `video`. `rewards` holds the unscaled R_id, R_dy and R_sem.
+    """
 
     kind: str
     rewards: list[float | None]
@@ -74,22 +77,22 @@ class Side:
 
 @dataclass(frozen=True)
 class PersonView:
-    """What the template shows of one identity."""
+    """The data that the template needs for one identity's section."""
 
-    person: Person
+    person: IdentityData
     anchor: str
     photos: list[tuple[str, str | None]]
     troubles: list[Rejected]
     methods: list[str]
-    takes: list[tuple[str, int, list[Shot]]]  # prompt, seed, one shot per method
-    prompts: int  # held-out prompts there are
+    takes: list[tuple[str, int, list[Shot]]]  # Each entry has a prompt, a seed and one clip per method.
+    prompts: int  # The total number of held-out prompts.
     hero: Video | None
     validation: list[tuple[int, Video | str]]
     plot: pareto.Plot | None
     outcome: pareto.Outcome | None
-    preferences: dict[str, tuple[Pair, Side, Side]]  # those shown as clips, by id: the pair, its loser, its winner
+    preferences: dict[str, tuple[Pair, Side, Side]]  # Pair id -> (pair, loser, winner), for the pairs shown.
     lessons: dict[str, int]
-    no_pairs: list[str]  # why, where there are none
+    no_pairs: list[str]  # The reasons why no pair was formed, if none was.
     charts: list[curves.Chart]
     speeds: dict[str, str]
     steps: dict[str, int]
@@ -100,32 +103,32 @@ class PersonView:
 
 
 def build_report(run: Run, limit: int = 50) -> str:
-    """The report as one HTML file without references to anything outside it.
+    """Return the run's report as self-contained HTML that loads no external resources.
 
-    Of more identities than `limit` it shows the first. Works on unfinished runs: a part that is missing or unreadable
-    is named as such in the page.
+    The report covers the first `limit` identities. It also works for unfinished runs: the page states which parts are
+    missing or unreadable.
     """
     contents = read(run, limit)
     media = Media(run)
-    shown = max(1, min(ROWS_SHOWN, ROWS_OF_ALL // max(1, len(contents.people))))
+    rows_shown = max(1, min(ROWS_SHOWN, ROWS_OF_ALL // max(1, len(contents.people))))
     differences = comparison.differences(contents.evaluation)
     lines = comparison.lines(contents.evaluation, differences)
     metrics = comparison.shown(lines)
     axes = {name: ends(line.means[name] for line in lines if name in line.means) for name in metrics}
-    first = lines[0].identity_id if lines else ""  # everybody together, or the one there is
+    chart_identity = lines[0].identity_id if lines else ""  # The pooled identities, if the table has them.
     people = []
-    for place, person in enumerate(contents.people):
-        media.share(len(contents.people) - place)
-        people.append(_view(person, place, contents, media, shown))
-    headline, sentences = comparison.verdict(differences)
+    for index, person in enumerate(contents.people):
+        media.share(len(contents.people) - index)
+        people.append(_person_view(person, index, contents, media, rows_shown))
+    headline, sentences = comparison.verdict(differences, contents.evaluation)
     return TEMPLATES.get_template("report.html.jinja").render(
         contents=contents,
         people=people,
         lines=lines,
         headline=headline,
         sentences=sentences,
-        planes=plane.planes([line for line in lines if line.identity_id == first]),
-        planes_of=first,
+        planes=plane.planes([line for line in lines if line.identity_id == chart_identity]),
+        planes_of=chart_identity,
         metrics={name: Scale.over(values or [0.0], 0, 120, margin=0.04) for name, values in axes.items()},
         stage_names={"sft": "SFT", "hpo": "HPO"},
         pairs=sum(len(person.pairs or []) for person in contents.people),
@@ -137,22 +140,24 @@ def build_report(run: Run, limit: int = 50) -> str:
     )
 
 
-def _view(person: Person, place: int, contents: Contents, media: Media, shown: int) -> PersonView:
+def _person_view(person: IdentityData, index: int, contents: Contents, media: Media, rows_shown: int) -> PersonView:
     identity = person.identity
     methods = sorted({row.method for row in person.evaluation}, key=order)
-    takes = _takes(person.evaluation, methods, media, shown)
+    takes = _comparison_rows(person.evaluation, methods, media, rows_shown)
     reasons = _reasons(person.dropped)
     pairs = person.pairs or []
     validation = [person.validation[k] for k in evenly_spaced(len(person.validation), CANDIDATES_SHOWN)]
     return PersonView(
         person=person,
-        anchor=f"person-{place}",
+        anchor=f"person-{index}",
         photos=[(uri.rsplit("/", 1)[-1], media.photo(uri)) for uri in identity.photos],
-        troubles=[r for r in contents.rejected if r.kind in ("identity", "adapter") and r.name == identity.identity_id],
+        troubles=[
+            row for row in contents.rejected if row.kind in ("identity", "adapter") and row.name == identity.identity_id
+        ],
         methods=methods,
         takes=takes,
         prompts=len({(row.prompt, row.seed) for row in person.evaluation}),
-        hero=_hero(takes),
+        hero=_cover_clip(takes),
         validation=[(step, media.video(uri)) for step, uri in validation],
         plot=pareto.plot(person.clips, pairs),
         outcome=pareto.outcome(person.evaluation),
@@ -162,27 +167,27 @@ def _view(person: Person, place: int, contents: Contents, media: Media, shown: i
                 _side(pair.loser_id, pair.loser_kind, pair.loser_rewards, media),
                 _side(pair.winner_id, pair.winner_kind, pair.winner_rewards, media),
             )
-            for pair in pareto.shown(pairs, shown)
+            for pair in pareto.shown(pairs, rows_shown)
         },
         lessons=pareto.lessons(person.clips, pairs),
         no_pairs=[row.problem for row in person.dropped if row.kind == "pair"] if not pairs else [],
         charts=curves.charts(person.logs) + curves.of_candidates(person.candidates),
         speeds={stage: curves.speed(rows) for stage, rows in person.logs.items()},
         steps={stage: int(person.logs[stage][-1]["step"]) for stage in STAGES if stage in person.logs},
-        manifest=_manifest(person.manifests[-1]) if person.manifests else [],
+        manifest=_manifest_rows(person.manifests[-1]) if person.manifests else [],
         reasons=reasons[:REASONS_SHOWN],
         reasons_hidden=sum(max(1, reason.count) for reason in reasons[REASONS_SHOWN:]),
         pair_counts={kind: sum(pair.kind == kind for pair in pairs) for kind in ("P_id", "P_dy", "P_still")},
     )
 
 
-def _takes(
-    rows: Sequence[MetricRow], methods: Sequence[str], media: Media, shown: int
+def _comparison_rows(
+    rows: Sequence[MetricRow], methods: Sequence[str], media: Media, limit: int
 ) -> list[tuple[str, int, list[Shot]]]:
-    """The first held-out (prompt, seed) by seed, so that none is picked by its looks; one clip of each method."""
+    """Return (prompt, seed, one clip per method) for the lowest seeds, so that no clip is cherry-picked."""
     by_key = {(row.seed, row.prompt, row.method): row for row in rows}
     takes = []
-    for seed, prompt in sorted({(row.seed, row.prompt) for row in rows})[:shown]:
+    for seed, prompt in sorted({(row.seed, row.prompt) for row in rows})[:limit]:
         shots = [_shot(method, by_key.get((seed, prompt, method)), media) for method in methods]
         takes.append((prompt, seed, shots))
     return takes
@@ -194,7 +199,7 @@ def _shot(method: str, row: MetricRow | None, media: Media) -> Shot:
     if row.video_uri is None:
         return Shot(method, row.error or "no clip")
     values = [
-        ("face_sim", row.face_sim, 2), ("flow", row.dynamic_magnitude, 1), ("head", row.head_motion, 1),
+        ("face", row.face_sim, 2), ("motion", row.dynamic_magnitude, 1), ("head", row.head_motion, 1),
         ("prompt", row.prompt_score, 2),
     ]  # fmt: skip
     caption = " · ".join(f"{name} {value:.{digits}f}" for name, value, digits in values if value is not None)
@@ -204,13 +209,13 @@ def _shot(method: str, row: MetricRow | None, media: Media) -> Shot:
 def _side(clip_id: str, kind: str, rewards: list[float | None], media: Media) -> Side:
     if kind not in (STATIC_CLIP, STILL_CLIP):
         return Side(kind, rewards, media.video(clip_uri(clip_id, ".mp4")))
-    # A V_still is the first frame of the clip it is named after; in runs of earlier versions it is a clip of its own.
+    # A V_still is the first frame of the clip with the same base id. Older runs store it as a separate clip.
     uri = clip_uri(clip_id.removesuffix("-still"), ".mp4")
     return Side(kind, rewards, "the clip cannot be read", media.still(uri))
 
 
-def _hero(takes: Sequence[tuple[str, int, list[Shot]]]) -> Video | None:
-    """The clip beside the name at the top: the first take of the last method that has one."""
+def _cover_clip(takes: Sequence[tuple[str, int, list[Shot]]]) -> Video | None:
+    """Return the clip for the identity's card: the most trained method's clip in the first row that has one."""
     for _, _, shots in takes:
         for shot in reversed(shots):
             if shot.method != "base" and isinstance(shot.video, Video):
@@ -219,33 +224,33 @@ def _hero(takes: Sequence[tuple[str, int, list[Shot]]]) -> Video | None:
 
 
 def _reasons(rows: Sequence[Rejected]) -> list[Reason]:
-    """Rows by reason: those that name one thing keep its name, those alike are counted; the largest counts first."""
+    """Group rejections by reason, most frequent first. A group with a single item shows that item's name."""
     counts = Counter((row.kind, row.problem, row.action) for row in rows)
     names = {(row.kind, row.problem, row.action): row.name for row in rows}
     reasons = []
     for (kind, problem, action), count in counts.most_common():
-        if kind == "pair":  # such a row is about many candidates of one identity
+        if kind == "pair":  # One such row covers many candidate pairs of an identity.
             reasons.append(Reason(0, "pairs", problem, action))
         else:
-            what = f"{kind} {_short(names[kind, problem, action])}" if count == 1 else f"{kind}s"
-            reasons.append(Reason(count, what, problem, action))
+            label = f"{kind} {_abbreviate(names[kind, problem, action])}" if count == 1 else f"{kind}s"
+            reasons.append(Reason(count, label, problem, action))
     return reasons
 
 
-def _short(name: str) -> str:
-    """Content addresses are cut to their first 12 digits."""
+def _abbreviate(name: str) -> str:
+    """Shorten a hexadecimal hash to its first 12 digits. Other text is returned unchanged."""
     return f"{name[:12]}…" if len(name) >= 32 and set(name) <= set("0123456789abcdef") else name
 
 
-def _manifest(manifest: dict[str, Any]) -> list[tuple[str, str, str]]:
-    """(key, value, value in full) of the manifest; nested values as `key.inner`."""
+def _manifest_rows(manifest: dict[str, Any]) -> list[tuple[str, str, str]]:
+    """Flatten an adapter manifest to (key, abbreviated value, full value) rows. Nested keys become `key.inner`."""
     flat: dict[str, Any] = {}
     for key, value in manifest.items():
         flat |= {f"{key}.{inner}": item for inner, item in value.items()} if isinstance(value, dict) else {key: value}
-    return [(key, _short(_shown(value)), _shown(value)) for key, value in flat.items()]
+    return [(key, _abbreviate(_format_value(value)), _format_value(value)) for key, value in flat.items()]
 
 
-def _shown(value: Any) -> str:
+def _format_value(value: Any) -> str:
     if value is None or value == "":
         return "none"
     if isinstance(value, float):

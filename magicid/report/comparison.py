@@ -1,12 +1,13 @@
-"""What the table allows to be said: a difference counts where its 95 % interval does not hold 0.
+"""Compares the base model, SFT and HPO for the report's table and headline.
 
-Every method is asked for the same prompts with the same seeds, so methods are compared clip by clip: what a prompt or a
-seed does to both of them is no difference.
+A difference is significant if its 95% confidence interval excludes 0. All methods use the same prompts and seeds, so
+clips are compared in pairs, which cancels the effect of the prompt and the seed.
 """
 
 from __future__ import annotations
 
 import dataclasses
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -22,18 +23,19 @@ REPORTED = (
     "face_sim", "face_detect_rate", "dynamic_magnitude", "head_motion", "temporal_flickering", "temporal_consistency",
     "clip_t", "clip_i", "siglip_t", "siglip_i", "action", "prompt_score",
 )  # fmt: skip
-EVERYBODY = "all together"  # has a space, so it is no identity's id
+EVERYBODY = "all together"  # Labels the pooled rows. The space keeps it distinct from every identity id.
 JUDGED = ("face_sim", "dynamic_magnitude", "head_motion", "prompt_score")
-JITTER = "warp_error"  # no goal of its own: it tells whether motion may be jitter
-AGAINST = {"hpo": "sft", "sft": "base"}  # what each method is compared with
+JITTER = "warp_error"  # Not a training goal. It indicates whether added motion may be jitter.
+AGAINST = {"hpo": "sft", "sft": "base"}  # Maps each method to its baseline.
+_ALWAYS_IN_HEADLINE = ("face_sim", "dynamic_magnitude")  # Other metrics appear only if they changed significantly.
 
 Differences = dict[tuple[str, str, str], Interval]
-"""(identity, method, metric) -> the method minus the one it is compared with."""
+"""Maps (identity, method, metric) to the paired difference between the method and its baseline."""
 
 
 @dataclass(frozen=True)
 class Line:
-    """One row of the table: what was measured of a method, and how it differs from the one it is compared with."""
+    """One table row: a method's mean metrics for one identity, and its differences from its baseline."""
 
     identity_id: str
     method: str
@@ -43,105 +45,141 @@ class Line:
 
 
 def differences(rows: Sequence[MetricRow]) -> Differences:
-    """Each method of AGAINST minus its other one, over the clips of the same person, prompt and seed.
+    """Return each method's paired differences from its baseline in `AGAINST`.
 
-    For every identity, and for EVERYBODY over those that have every method, people drawn as wholes.
+    The result has entries for every identity, and entries under `EVERYBODY` that pool the identities with all three
+    methods. The pooled intervals resample people.
     """
-    found: Differences = {}
-    for (name,), own in {(EVERYBODY,): whole(rows), **results.grouped(rows, ["identity_id"])}.items():
-        for method, other in AGAINST.items():
-            first, second = ([row for row in own if row.method == wanted] for wanted in (method, other))
+    by_key: Differences = {}
+    for (name,), identity_rows in {(EVERYBODY,): whole(rows), **results.grouped(rows, ["identity_id"])}.items():
+        for method, baseline in AGAINST.items():
+            first, second = (
+                [row for row in identity_rows if row.method == selected] for selected in (method, baseline)
+            )
             for metric in (*REPORTED, JITTER):
                 if interval := results.compare(first, second, metric):
-                    found[name, method, metric] = interval
-    return found
+                    by_key[name, method, metric] = interval
+    return by_key
 
 
 def sign(interval: Interval | None) -> int:
-    """1 when the interval of a difference lies above 0, -1 when below, 0 when it holds 0 or there is none."""
+    """Return 1 if a difference's interval lies above 0, -1 if it lies below 0, and 0 otherwise or without one."""
     if interval is None or interval.low is None or interval.high is None:
         return 0
     return int(interval.low > 0) - int(interval.high < 0)
 
 
 def lines(rows: Sequence[MetricRow], found: Differences) -> list[Line]:
-    """The rows of the table, EVERYBODY first; `found` are the `differences` of the same rows."""
+    """Return the table's rows, with the pooled rows first. `found` is the result of `differences(rows)`."""
     table = []
-    for (name, method), own in (by_method(pooled(rows)) | by_method(rows)).items():
-        means = {metric: mean for metric in REPORTED if (mean := results.estimate(own, metric))}
+    for (name, method), method_rows in (by_method(pooled(rows)) | by_method(rows)).items():
+        means = {metric: mean for metric in REPORTED if (mean := results.estimate(method_rows, metric))}
         changes = {metric: found[name, method, metric] for metric in means if (name, method, metric) in found}
-        table.append(Line(name, method, len(own), means, changes))
+        table.append(Line(name, method, len(method_rows), means, changes))
     return table
 
 
 def shown(table: Sequence[Line]) -> list[str]:
-    """The metrics of the page's tables: those of REPORTED that any clip has, face_sim always."""
-    there = {metric for line in table for metric in line.means} | {"face_sim"}
-    return [metric for metric in REPORTED if metric in there]
+    """Return the table's metric columns: `face_sim` and every metric in `REPORTED` that has a value."""
+    available = {metric for line in table for metric in line.means} | {"face_sim"}
+    return [metric for metric in REPORTED if metric in available]
 
 
 def whole(rows: Sequence[MetricRow]) -> list[MetricRow]:
-    """The rows of all identities that have every method; [] for fewer than two."""
+    """Return the rows of the identities that have all three methods, or [] if fewer than two identities do."""
     methods: dict[str, set[str]] = {}
     for row in rows:
         methods.setdefault(row.identity_id, set()).add(row.method)
-    people = {person for person, found in methods.items() if found >= set(METHODS)}
+    people = {person for person, evaluated in methods.items() if evaluated >= set(METHODS)}
     return [row for row in rows if row.identity_id in people] if len(people) > 1 else []
 
 
 def pooled(rows: Sequence[MetricRow]) -> list[MetricRow]:
-    """`whole`, as those of one identity, EVERYBODY."""
+    """Return the rows of `whole`, with every identity id replaced by `EVERYBODY`."""
     return [dataclasses.replace(row, identity_id=EVERYBODY) for row in whole(rows)]
 
 
-def verdict(found: Differences) -> tuple[str, list[str]]:
-    """One plain sentence on HPO against SFT, and one for each metric, from `differences`."""
+def verdict(found: Differences, rows: Sequence[MetricRow] = ()) -> tuple[str, list[str]]:
+    """Describe the change from SFT to HPO in plain words.
+
+    Args:
+        found: The result of `differences(rows)`.
+        rows: The metric rows. They supply the SFT means; without them, the headline gives only absolute differences.
+
+    Returns:
+        The headline, and one sentence per metric that counts the identities for which it rose or fell.
+    """
     people = sorted({name for name, method, _ in found if method == "hpo" and name != EVERYBODY})
     if not people:
-        return "HPO and SFT were not both evaluated, so nothing can be said about them.", []
-    together = any(name == EVERYBODY for name, _, _ in found)
-    judged = [EVERYBODY] if together else people
-    metrics = [metric for metric in JUDGED if all((p, "hpo", metric) in found for p in people)]
-    signs = {metric: [sign(found.get((p, "hpo", metric))) for p in judged] for metric in metrics}
-    above, below = ([metric for metric in metrics if way in signs[metric]] for way in (1, -1))
-    headline = _headline(above, below)
-    rough = [sign(found.get((p, "hpo", JITTER))) > 0 for p in judged]
-    if any(all(both) for metric in MOTIONS if metric in above for both in zip(rough, (s > 0 for s in signs[metric]))):
-        headline += " Its warp error, which jitter raises, is above SFT's too: a part of the motion may be jitter."
+        return "HPO cannot be compared with SFT, because no identity has evaluation results for both.", []
+    if any(key[:2] == (EVERYBODY, "hpo") for key in found):
+        headline = _headline(found, EVERYBODY, whole(rows))
+    else:
+        headline = " ".join(_headline(found, name, [row for row in rows if row.identity_id == name]) for name in people)
     sentences = [
-        _sentence(metric, [sign(found[p, "hpo", metric]) for p in people], found.get((EVERYBODY, "hpo", metric)))
-        for metric in metrics
-    ]
-    return (f"Over all identities, {headline}" if together else headline), sentences
-
-
-def _headline(above: list[str], below: list[str]) -> str:
-    def names(metrics: list[str]) -> str:
-        *before, last = (MEASURES[metric].name for metric in metrics)
-        return f"{', '.join(before)} and {last}" if before else last
-
-    if not above and not below:
-        return "HPO does not beat SFT: no metric's difference has a 95 % interval above 0."
-    if not above:
-        return (
-            f"HPO does not beat SFT: it is below SFT in {names(below)} and above it in none of {len(JUDGED)} metrics."
+        _count_identities(
+            metric, [found[name, "hpo", metric] for name in people], found.get((EVERYBODY, "hpo", metric))
         )
-    if below:
-        return f"HPO is above SFT in {names(above)}, but below it in {names(below)}."
-    return f"HPO beats SFT: it is above SFT in {names(above)} and below it in none of {len(JUDGED)} metrics."
+        for metric in JUDGED
+        if all((name, "hpo", metric) in found for name in people)
+    ]
+    return headline, sentences
 
 
-def _sentence(metric: str, signs: list[int], together: Interval | None) -> str:
-    total, above, below = len(signs), signs.count(1), signs.count(-1)
-    parts = [f"above SFT for {above}"] if above else []
-    parts += [f"below SFT for {below}"] if below else []
-    open_ = total - above - below
-    parts += [f"not told apart from SFT for {open_}"] if open_ else []
-    change = f"{difference(metric, together)} in the mean; " if together else ""
-    who = "identity" if total == 1 else "identities"
-    return f"{MEASURES[metric].name}: {change}HPO is {', '.join(parts)} of {total} {who}."
+def _headline(found: Differences, name: str, rows: Sequence[MetricRow]) -> str:
+    """Describe how the main metrics changed for one identity or for `EVERYBODY`, given that identity's rows."""
+    changes = {metric: change for metric in JUDGED if (change := found.get((name, "hpo", metric)))}
+    clauses = [
+        _describe_change(metric, change, _paired_sft_mean(rows, metric))
+        for metric, change in changes.items()
+        if metric in _ALWAYS_IN_HEADLINE or sign(change)
+    ]
+    subject = "across all identities" if name == EVERYBODY else f"for {name}"
+    headline = f"From SFT to HPO {subject}, {'; '.join(clauses) or 'face similarity and motion were not measured'}."
+    if sign(found.get((name, "hpo", JITTER))) > 0 and any(sign(changes.get(metric)) > 0 for metric in MOTIONS):
+        headline += " Warp error also rose, so part of the added motion may be jitter."
+    return headline
+
+
+def _paired_sft_mean(rows: Sequence[MetricRow], metric: str) -> float | None:
+    """Return SFT's mean over the clips that are paired with an HPO clip, or None if there are none."""
+    hpo, sft = ([row for row in rows if row.method == method] for method in ("hpo", "sft"))
+    estimate = results.compare(hpo, sft, metric, lambda means: means[..., 1])
+    return estimate.mean if estimate else None
+
+
+def _describe_change(metric: str, change: Interval, before: float | None) -> str:
+    """Return a clause such as "face similarity rose from 0.43 to 0.58" or "motion fell by 6%".
+
+    Motion is given in percent, because its unit means little to a reader.
+    """
+    if before is None:
+        size = f"by {abs(change.mean):.{MEASURES[metric].digits}f}"
+        aside = f"{change.mean:+.{MEASURES[metric].digits}f}"
+    elif metric in MOTIONS and before > 0:
+        fraction = change.mean / before
+        size = f"by {abs(fraction):.0%}" if abs(fraction) >= 0.01 else "by less than 1%"
+        aside = f"{fraction:+z.0%}"
+    else:
+        digits = 2 if abs(change.mean) >= 0.01 or not sign(change) else 3
+        aside = f"{before:z.{digits}f} to {before + change.mean:z.{digits}f}"
+        size = f"from {aside}"
+    outcome = {1: f"rose {size}", -1: f"fell {size}", 0: f"showed no clear change ({aside})"}
+    return f"{MEASURES[metric].name} {outcome[sign(change)]}"
+
+
+def _count_identities(metric: str, changes: Sequence[Interval], pooled_change: Interval | None) -> str:
+    """Return a sentence that says for how many identities a metric rose, fell or showed no clear change."""
+    signs = Counter(map(sign, changes))
+    clauses = [
+        f"{outcome} for {signs[direction]} {'identity' if signs[direction] == 1 else 'identities'}"
+        for direction, outcome in ((1, "rose"), (-1, "fell"), (0, "showed no clear change"))
+        if signs[direction]
+    ]
+    mean = f" The mean change is {difference(metric, pooled_change)}." if pooled_change else ""
+    return f"{MEASURES[metric].name.capitalize()} {' and '.join(clauses)}.{mean}"
 
 
 def difference(metric: str, interval: Interval) -> str:
-    """A difference with its sign and interval."""
+    """Format a difference with its sign and confidence interval."""
     return cell(interval, MEASURES[metric].digits, sign="+")

@@ -1,4 +1,4 @@
-"""Training curves: one small chart for each group of logged columns; `charts.jinja` draws them."""
+"""Prepares the training curves, with one small chart per group of logged columns. `charts.jinja` draws them."""
 
 from __future__ import annotations
 
@@ -11,14 +11,17 @@ from magicid.report.scale import BOTTOM, LEFT, RIGHT, TOP, Scale
 from magicid.schema import Candidate
 
 LN2 = math.log(2)
-SMOOTHING = 12  # log rows: about how many the thick line averages over
+SMOOTHING = 12  # The approximate number of log rows that the smoothed line averages over.
 _ERRORS = ("policy_winner", "policy_loser", "reference_winner", "reference_loser")
-_LEFT_OUT = ("step", "steps_per_second")  # the speed is given as a number
+_NOT_PLOTTED = ("step", "steps_per_second")  # The page gives the speed as a number instead of a chart.
 
 
 @dataclass(frozen=True)
 class Group:
-    """Columns in one chart. `level` draws a horizontal line with its name, `mark` a vertical one."""
+    """The log columns that share one chart.
+
+    `level` adds a horizontal reference line and `mark` a vertical one, each given as (value, label).
+    """
 
     title: str
     columns: tuple[str, ...]
@@ -30,7 +33,7 @@ class Group:
 
 @dataclass(frozen=True)
 class Line:
-    """A column: its CSS class, its name and last value for the legend, its values as logged and their running mean."""
+    """One plotted column: its CSS class, its legend name and last value, and its raw and smoothed points."""
 
     css: str
     name: str
@@ -41,7 +44,7 @@ class Line:
 
 @dataclass(frozen=True)
 class Chart:
-    """A group with its lines, in pixels."""
+    """A group of columns with its axes and lines, in pixel coordinates."""
 
     group: Group
     x: Scale
@@ -51,56 +54,65 @@ class Chart:
 
 _HPO = (
     Group(
-        "HPO loss", ("loss",), "ln 2 is a policy equal to its reference; below it, winners are preferred", (LN2, "ln 2")
+        "HPO loss",
+        ("loss",),
+        "At ln 2 the policy equals the reference. Below it, the policy prefers winners.",
+        (LN2, "ln 2"),
     ),
-    Group("Preference margin (inside)", ("inside",), "above 0 the pair is ranked as wanted", (0.0, "0")),
+    Group("Preference margin (inside)", ("inside",), "Above 0, the policy ranks the winner higher.", (0.0, "0")),
     Group(
-        "Accuracy and gradient factor", ("accuracy", "gradient_factor"), "1 is all pairs ranked as wanted", None, (0, 1)
+        "Accuracy and gradient factor",
+        ("accuracy", "gradient_factor"),
+        "An accuracy of 1 means that all pairs are ranked correctly.",
+        None,
+        (0, 1),
     ),
-    Group("Velocity errors", _ERRORS, "solid: policy, dashed: frozen reference"),
+    Group("Velocity errors", _ERRORS, "Solid lines are the policy. Dashed lines are the frozen reference."),
 )
-_SFT = (Group("SFT loss", ("loss",), "velocity error on the inflated photos"),)
+_SFT = (Group("SFT loss", ("loss",), "The velocity prediction error on clips made from the photos."),)
 
 
 def charts(logs: Mapping[str, LogRows]) -> list[Chart]:
-    """Charts of the stages' logs, known groups first; columns no group knows get a chart each."""
-    drawn, others = [], []
+    """Return the charts for each stage's training log: the predefined groups, then one chart per other column."""
+    predefined, others = [], []
     for stage, rows in logs.items():
         groups = _HPO if stage == "hpo" else _SFT
         known = {column for group in groups for column in group.columns}
-        rest = [column for column in rows[0] if column not in known and column not in _LEFT_OUT]
-        drawn += [_chart(group, rows) for group in groups]
-        others += [_chart(Group(f"{stage.upper()} {c.replace('_', ' ')}", (c,)), rows) for c in rest]
-    return [chart for chart in drawn + others if chart is not None]
+        other_columns = [column for column in rows[0] if column not in known and column not in _NOT_PLOTTED]
+        predefined += [_chart(group, rows) for group in groups]
+        others += [
+            _chart(Group(f"{stage.upper()} {column.replace('_', ' ')}", (column,)), rows) for column in other_columns
+        ]
+    return [chart for chart in predefined + others if chart is not None]
 
 
 def of_candidates(candidates: Sequence[Candidate]) -> list[Chart]:
-    """Likeness and motion of the adapters of which one is published, that one marked."""
+    """Return likeness and motion charts for the candidate adapters, with the published one marked."""
     best = next((candidate for candidate in candidates if candidate.chosen), None)
     if best is None:
         return []
-    rows = [{"step": float(c.step), "likeness": c.likeness, "motion": c.motion} for c in candidates]
-    found = []
-    for column, title, unit, most in (
-        ("likeness", "Likeness", "R_id", 1.0),
-        ("motion", "Motion", "R_dy, px per frame", 0.0),
+    rows = [{"step": float(row.step), "likeness": row.likeness, "motion": row.motion} for row in candidates]
+    candidate_charts = []
+    for column, title, reward, upper_bound in (
+        ("likeness", "Likeness", "The identity reward R_id", 1.0),
+        ("motion", "Motion", "The motion reward R_dy (px per frame)", 0.0),
     ):
-        note = f"{unit}, by clips of the adapter after so many HPO steps; 0 is the SFT adapter"
-        chart = _chart(Group(title, (column,), note, bounds=(0.0, most), mark=(best.step, "published")), rows)
+        note = f"{reward} of the validation clips at each HPO step. Step 0 is the SFT adapter."
+        chart = _chart(Group(title, (column,), note, bounds=(0.0, upper_bound), mark=(best.step, "published")), rows)
         if chart is not None:
             line = replace(chart.lines[0], name=f"step {best.step}", last=f"{getattr(best, column):.3g}")
-            found.append(replace(chart, lines=[line]))
-    return found
+            candidate_charts.append(replace(chart, lines=[line]))
+    return candidate_charts
 
 
 def speed(rows: LogRows) -> str:
-    """Median steps per second, in words; empty where it was not logged."""
+    """Format the median training speed in steps per second, or return "" if it was not logged."""
     values = sorted(value for row in rows if (value := row.get("steps_per_second")) and math.isfinite(value))
     return f"{values[len(values) // 2]:.2g} steps per second" if values else ""
 
 
 def smooth(values: Sequence[float], window: int = SMOOTHING) -> list[float]:
-    """Exponential moving average without a bias to the start; NaN carries the last value on."""
+    """Return the bias-corrected exponential moving average. A NaN value repeats the previous average."""
     decay = 1 - 1 / max(1.0, min(window, len(values) / 5))
     total = weight = 0.0
     averaged = []

@@ -1,4 +1,4 @@
-"""Pictures and clips as data URIs, made small where they are large, under one budget for the whole file."""
+"""Embeds images and clips in the report as data URIs, downscaling large ones to stay within a size budget."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from magicid.clips.mp4 import Frames, decode_mp4
 from magicid.errors import MagicIDError, StorageError
 from magicid.runs.directory import Run
 
-BUDGET = 16 * 2**20  # bytes of mp4 before base64, which makes a third more of them
-KEEP_BYTES = 96 * 2**10  # clips up to this size go in as they are
-PREVIEW_SIDE = 320  # px, longer side of clips that are encoded again
+BUDGET = 16 * 2**20  # Total MP4 bytes per report. Base64 encoding adds another third.
+KEEP_BYTES = 96 * 2**10  # Clips up to this size are embedded without re-encoding.
+PREVIEW_SIDE = 320  # The longer side of re-encoded clips, in pixels.
 PHOTO_SIDE = 240
 POSTER_SIDE = 192
 
 
 @dataclass(frozen=True)
 class Video:
-    """A clip in the page: `key` finds its data, `poster` is its first frame."""
+    """An embedded clip. `key` indexes `Media.clips`, and `poster` is the first frame as a data URI."""
 
     key: str
     poster: str
@@ -36,27 +36,27 @@ class Video:
 
 @dataclass
 class Media:
-    """Collects the clips of one report; each file goes in once, however often it is shown."""
+    """Collects the clips of one report. Each file is embedded once, however often it is shown."""
 
     run: Run
-    clips: dict[str, str] = field(default_factory=dict)  # key -> data URI
+    clips: dict[str, str] = field(default_factory=dict)  # Maps a video's key to its data URI.
     spent: int = 0
-    allowed: int = BUDGET  # bytes that may be spent until the next `share`
+    allowed: int = BUDGET  # The limit on `spent`, in bytes, until the next call of `share`.
     left_out: int = 0
-    _known: dict[str, Video | str] = field(default_factory=dict)
+    _cache: dict[str, Video | str] = field(default_factory=dict)
 
     def share(self, people: int) -> None:
-        """Begin with one of so many identities that are still to come; each may spend an equal part of what is left."""
+        """Give the next identity an equal share of the remaining budget. `people` counts the remaining identities."""
         self.allowed = self.spent + (BUDGET - self.spent) // people
 
     def video(self, uri: str) -> Video | str:
-        """The clip at a URI of the run, or why it cannot be shown."""
-        if uri not in self._known:
-            self._known[uri] = self._load(uri)
-        return self._known[uri]
+        """Embed the clip at a run-relative URI, or return the reason why it cannot be shown."""
+        if uri not in self._cache:
+            self._cache[uri] = self._load(uri)
+        return self._cache[uri]
 
     def still(self, uri: str) -> str | None:
-        """The first frame of a clip as a data URI; None when it cannot be read."""
+        """Return a clip's first frame as a data URI, or None if the clip cannot be read."""
         try:
             frames, _ = decode_mp4(storage.read_bytes(self.run.path(uri)))
         except MagicIDError:
@@ -64,7 +64,7 @@ class Media:
         return picture(Image.fromarray(frames[0]), POSTER_SIDE)
 
     def photo(self, uri: str) -> str | None:
-        """A reference photo as a data URI; None when it cannot be read."""
+        """Return a reference photo as a data URI, or None if it cannot be read."""
         try:
             with Image.open(io.BytesIO(storage.read_bytes(self.run.path(uri)))) as image:
                 return picture(image.convert("RGB"), PHOTO_SIDE)
@@ -84,7 +84,7 @@ class Media:
             data = preview(frames, fps)
         if self.spent + len(data) > self.allowed:
             self.left_out += 1
-            return f"left out to keep this file small; see {uri}"
+            return f"omitted to keep the report small; see {uri}"
         self.spent += len(data)
         key = f"c{len(self.clips)}"
         self.clips[key] = data_uri("video/mp4", data)
@@ -93,12 +93,12 @@ class Media:
 
 
 def data_uri(kind: str, data: bytes) -> str:
-    """Bytes as a base64 data URI."""
+    """Encode bytes with the MIME type `kind` as a base64 data URI."""
     return f"data:{kind};base64,{base64.b64encode(data).decode()}"
 
 
 def picture(image: Image.Image, side: int) -> str:
-    """An image as a data URI, its longer side at most `side` px: PNG where it is small, else JPEG."""
+    """Encode an image as a data URI with a longer side of at most `side` pixels: PNG if it is small, or else JPEG."""
     if max(image.size) > side:
         image = image.copy()
         image.thumbnail((side, side), Image.Resampling.LANCZOS)
@@ -111,7 +111,7 @@ def picture(image: Image.Image, side: int) -> str:
 
 
 def preview(frames_FHWC: Frames, fps: int) -> bytes:
-    """A small mp4 of a large clip, for looking at: longer side at most PREVIEW_SIDE px, even sides."""
+    """Re-encode a clip as a small MP4 with even dimensions and a longer side of at most `PREVIEW_SIDE` pixels."""
     height, width = frames_FHWC.shape[1:3]
     scale = min(1.0, PREVIEW_SIDE / max(height, width))
     new_height, new_width = (max(2, round(side * scale / 2) * 2) for side in (height, width))

@@ -1,4 +1,4 @@
-"""What preferences were made of one person's clips, and where HPO took them: two planes of likeness and motion."""
+"""Prepares two scatter plots of motion against likeness for a person: the preference pairs, and the effect of HPO."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ import numpy as np
 from magicid.report.scale import Scale
 from magicid.schema import REWARD_NAMES, MetricRow, Pair, RewardRow
 
-LEFT, RIGHT, TOP, BOTTOM = 40.0, 432.0, 20.0, 300.0  # px: the axes of both planes
-HEAD, GAP = 6.0, 5.0  # px: an arrow's head, and what is free between an arrow and the middle of a mark
+LEFT, RIGHT, TOP, BOTTOM = 40.0, 432.0, 20.0, 300.0  # The plot area of both charts, in pixels.
+HEAD, GAP = 6.0, 5.0  # The arrowhead's length, and the gap between an arrow and a point's centre, in pixels.
 
 
 @dataclass(frozen=True)
 class Mark:
-    """A clip where it is drawn; `front` is upper or lower, and empty for a clip on neither or on both."""
+    """A clip's position in the plot. `front` is "upper", "lower", or "" if the clip is on neither or both fronts."""
 
     clip: RewardRow
     x: float
@@ -28,7 +28,7 @@ class Mark:
 
 @dataclass(frozen=True)
 class Arrow:
-    """From a pair's loser to its winner; `path` is SVG's, `middle` where its number stands."""
+    """An arrow from a pair's loser to its winner. `path` is SVG path data, and `middle` is the label's position."""
 
     pair: Pair
     path: str
@@ -37,7 +37,12 @@ class Arrow:
 
 @dataclass(frozen=True)
 class Plot:
-    """The clips by R_id and R_dy; arrows by pair id. `counts`: clips by kind and by front, and `missing` a reward."""
+    """A scatter plot of clips by R_id and R_dy.
+
+    Attributes:
+        arrows: The arrow of each pair, by pair id.
+        counts: The number of clips per kind and per front. The key `missing` counts clips that lack a reward.
+    """
 
     x: Scale
     y: Scale
@@ -48,10 +53,13 @@ class Plot:
 
 @dataclass(frozen=True)
 class Outcome:
-    """Held-out clips by face_sim and dynamic_magnitude: an arrow from SFT's to HPO's of each prompt and seed.
+    """A scatter plot of held-out clips by face similarity and motion, with arrows from SFT to HPO.
 
-    `mean` leads from the mean of the first to that of the others. `likelier` and `livelier` count the clips that
-    resemble the person more after HPO, and those that move more.
+    Attributes:
+        moves: The arrow's SVG path, the SFT row and the HPO row for each prompt and seed.
+        mean: The position of the SFT mean, the position of the HPO mean, and the arrow between them.
+        likelier: The number of clips whose face similarity is higher after HPO.
+        livelier: The number of clips that move more after HPO.
     """
 
     x: Scale
@@ -63,14 +71,14 @@ class Outcome:
 
 
 def plot(clips: Sequence[RewardRow], pairs: Sequence[Pair]) -> Plot | None:
-    """The clips as the selection saw them, with its fronts, and its pairs; None when none has both R_id and R_dy."""
+    """Plot the rated clips with their Pareto fronts and pairs. Return None if no clip has both R_id and R_dy."""
     rewards = [(clip, clip.identity, clip.motion) for clip in clips]
-    found = [(c, a, b) for c, a, b in rewards if a is not None and b is not None and math.isfinite(a + b)]
-    if not found:
+    rated = [(c, a, b) for c, a, b in rewards if a is not None and b is not None and math.isfinite(a + b)]
+    if not rated:
         return None
-    x = Scale.over([likeness for _, likeness, _ in found], LEFT, RIGHT)
-    y = Scale.over([motion for _, _, motion in found], BOTTOM, TOP)
-    marks = {c.clip_id: Mark(c, x(likeness), y(motion), _front(c)) for c, likeness, motion in found}
+    x = Scale.over([likeness for _, likeness, _ in rated], LEFT, RIGHT)
+    y = Scale.over([motion for _, _, motion in rated], BOTTOM, TOP)
+    marks = {c.clip_id: Mark(c, x(likeness), y(motion), _front(c)) for c, likeness, motion in rated}
     arrows = {}
     for pair in pairs:
         if pair.winner_id in marks and pair.loser_id in marks:
@@ -83,26 +91,29 @@ def plot(clips: Sequence[RewardRow], pairs: Sequence[Pair]) -> Plot | None:
 
 
 def outcome(rows: Sequence[MetricRow]) -> Outcome | None:
-    """Where HPO took the held-out clips; None when no prompt and seed has SFT's clip and HPO's, both measured."""
+    """Plot how HPO changed the held-out clips. Return None if no prompt and seed was measured for both methods."""
     measured = [row for row in rows if row.face_sim is not None and row.dynamic_magnitude is not None]
     sft, hpo = ({(row.prompt, row.seed): row for row in measured if row.method == name} for name in ("sft", "hpo"))
-    both = [(sft[key], hpo[key]) for key in hpo if key in sft]
-    if not both:
+    paired = [(sft[key], hpo[key]) for key in hpo if key in sft]
+    if not paired:
         return None
-    # (clips, SFT and HPO, likeness and motion)
-    values = np.array([[[row.face_sim, row.dynamic_magnitude] for row in pair] for pair in both], dtype=np.float64)
+    # The shape is (clips, 2 methods, 2 metrics).
+    values = np.array([[[row.face_sim, row.dynamic_magnitude] for row in pair] for pair in paired], dtype=np.float64)
     x = Scale.over(values[..., 0].ravel().tolist(), LEFT, RIGHT)
     y = Scale.over([0.0, *values[..., 1].ravel().tolist()], BOTTOM, TOP)
-    *ways, (first, last) = (
+    *segments, (first, last) = (
         [(x(likeness), y(motion)) for likeness, motion in pair] for pair in [*values.tolist(), values.mean(0).tolist()]
     )
     likelier, livelier = (values[:, 1] > values[:, 0]).sum(axis=0).tolist()
-    moves = [(arrow(*way), before, after) for way, (before, after) in zip(ways, both)]
+    moves = [(arrow(*segment), before, after) for segment, (before, after) in zip(segments, paired)]
     return Outcome(x, y, moves, (first, last, arrow(first, last)), likelier, livelier)
 
 
 def shown(pairs: Sequence[Pair], count: int) -> list[Pair]:
-    """So many pairs to show as clips, by rank: each clip once if that does, and in turn one of each kind of loser."""
+    """Choose up to `count` pairs to show as clips.
+
+    Pairs are taken by rank, alternating between kinds of pair and loser. Pairs that repeat a clip come last.
+    """
     clips: set[str] = set()
     turns: Counter[tuple[bool, str, str]] = Counter()
     order: list[tuple[bool, int, int, Pair]] = []
@@ -115,33 +126,38 @@ def shown(pairs: Sequence[Pair], count: int) -> list[Pair]:
 
 
 def lessons(clips: Sequence[RewardRow], pairs: Sequence[Pair]) -> dict[str, int]:
-    """Pair id -> the reward in which the winner is furthest ahead, as its place in REWARD_NAMES; a missing one is none.
+    """Map each pair id to the index in `REWARD_NAMES` of the reward in which the winner leads by the most.
 
-    Rewards have different units, so they are compared in standard deviations over the clips.
+    Rewards have different units, so the leads are measured in standard deviations over the clips. Missing rewards are
+    ignored, and a pair with no comparable reward is omitted.
     """
     columns = [[getattr(clip, name) for clip in clips] for name in REWARD_NAMES]
     spread = [float(np.std([value for value in column if value is not None] or [0.0])) or 1.0 for column in columns]
-    found = {}
+    largest_lead = {}
     for pair in pairs:
-        both = zip(pair.winner_rewards, pair.loser_rewards, spread)
-        ahead = {
-            k: (won - lost) / unit for k, (won, lost, unit) in enumerate(both) if won is not None and lost is not None
+        rewards = zip(pair.winner_rewards, pair.loser_rewards, spread)
+        leads = {
+            k: (won - lost) / unit
+            for k, (won, lost, unit) in enumerate(rewards)
+            if won is not None and lost is not None
         }
-        if ahead:
-            found[pair.pair_id] = max(ahead, key=ahead.__getitem__)
-    return found
+        if leads:
+            largest_lead[pair.pair_id] = max(leads, key=leads.__getitem__)
+    return largest_lead
 
 
 def arrow(start: tuple[float, float], end: tuple[float, float]) -> str:
-    """An SVG path between two marks, with a head; empty where the marks touch."""
-    way = complex(*end) - complex(*start)
-    free = abs(way) - 2 * GAP
-    if free <= 0:
+    """Return SVG path data for an arrow between two points, or "" if their markers touch."""
+    vector = complex(*end) - complex(*start)
+    length = abs(vector) - 2 * GAP
+    if length <= 0:
         return ""
-    along = way / abs(way)
-    tail, tip = complex(*start) + GAP * along, complex(*end) - GAP * along
-    left, right = (tip - min(HEAD, free) * along * complex(1, side) for side in (0.5, -0.5))
-    return "M{} L{} M{} L{} L{}".format(*(f"{at.real:.1f} {at.imag:.1f}" for at in (tail, tip, left, tip, right)))
+    direction = vector / abs(vector)
+    tail, tip = complex(*start) + GAP * direction, complex(*end) - GAP * direction
+    left, right = (tip - min(HEAD, length) * direction * complex(1, side) for side in (0.5, -0.5))
+    return "M{} L{} M{} L{} L{}".format(
+        *(f"{point.real:.1f} {point.imag:.1f}" for point in (tail, tip, left, tip, right))
+    )
 
 
 def _front(clip: RewardRow) -> str:

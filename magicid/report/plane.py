@@ -1,4 +1,4 @@
-"""Identity against motion: the mean of each method with its intervals, in the order in which a model is trained."""
+"""Prepares the charts of motion against face similarity, with the mean and interval of each training stage."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from magicid.report.scale import BOTTOM, LEFT, RIGHT, TOP, Scale, ends
 
 @dataclass(frozen=True)
 class Plane:
-    """One measure of motion; `points` are (method, face_sim, motion)."""
+    """The chart for one motion metric. `points` holds (method, face similarity, motion)."""
 
     motion: str
     points: list[tuple[str, Interval, Interval]]
@@ -22,8 +22,8 @@ class Plane:
 
 
 def planes(lines: Sequence[Line]) -> list[Plane]:
-    """For each measure of motion one, from the table's lines of one identity. Fewer than two methods: none."""
-    drawn = []
+    """Return one chart per motion metric from one identity's table rows. A chart needs at least two methods."""
+    charts = []
     for motion in MOTIONS:
         points = [
             (line.method, line.means["face_sim"], line.means[motion])
@@ -32,6 +32,6 @@ def planes(lines: Sequence[Line]) -> list[Plane]:
         ]
         if len(points) > 1:
             x = Scale.over(ends(face for _, face, _ in points), LEFT, RIGHT)
-            y = Scale.over([0.0, *ends(moves for _, _, moves in points)], BOTTOM, TOP + 8)
-            drawn.append(Plane(motion, points, x, y))
-    return drawn
+            y = Scale.over([0.0, *ends(movement for _, _, movement in points)], BOTTOM, TOP + 8)
+            charts.append(Plane(motion, points, x, y))
+    return charts

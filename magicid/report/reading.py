@@ -1,4 +1,4 @@
-"""What the report shows, read from a run directory. Whatever is missing or unreadable is left out and said."""
+"""Reads the report's data from a run directory. Missing parts are omitted, and unreadable parts are listed."""
 
 from __future__ import annotations
 
@@ -21,11 +21,14 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True)
-class Person:
-    """One identity and all that was made for it.
+class IdentityData:
+    """One identity and everything that the run produced for it.
 
-    `clips` are as the selection saw them, with its fronts. `pairs` is null where it did not happen. `validation` holds
-    (step, URI) by rising step, `candidates` the adapters of which one was published.
+    Attributes:
+        clips: The rated clips, with the Pareto fronts from pair selection.
+        pairs: The preference pairs, or None if pair selection has not run.
+        validation: The validation clips as (step, URI), sorted by step.
+        candidates: The HPO checkpoints from which the published adapter was chosen.
     """
 
     identity: Identity
@@ -34,50 +37,59 @@ class Person:
     dropped: list[Rejected]
     logs: dict[str, LogRows]
     validation: list[tuple[int, str]]
-    undecoded: int  # validation samples of an earlier version that are latents only
+    undecoded: int  # The number of validation samples that an older version stored only as latents.
     evaluation: list[MetricRow]
-    manifests: list[dict[str, Any]]  # oldest first
+    manifests: list[dict[str, Any]]  # Oldest first.
     candidates: list[Candidate] = field(default_factory=list)
+
+
+Person = IdentityData  # The released name.
 
 
 @dataclass(frozen=True)
 class Contents:
-    """A whole run. Times are UTC; `begun` and `ended` are null where the storage keeps none."""
+    """The report data of a whole run. `begun` and `ended` are in UTC, or None if the storage provides no time."""
 
     run: Run
     recipe_name: str
     recipe_toml: str
-    by_prompt: bool  # whether clips were compared with those of their prompt alone
-    version: str  # of magicid, when the run was begun
+    by_prompt: bool  # Whether the Pareto fronts were computed per prompt.
+    version: str  # The magicid version that started the run.
     begun: datetime | None
     ended: datetime | None
-    people: list[Person]
+    people: list[IdentityData]
     evaluation: list[MetricRow]
     clips: int
     rejected: list[Rejected]
     unreadable: list[str] = field(default_factory=list)
-    left_out: int = 0  # identities beyond the limit
+    left_out: int = 0  # The number of identities that the report omits.
 
     @property
     def bases(self) -> list[str]:
-        """Hashes of the base models the adapters were made for."""
-        found = (str(m["base_sha256"]) for person in self.people for m in person.manifests if m.get("base_sha256"))
-        return sorted(set(found))
+        """The hashes of the base models that the adapters were trained on."""
+        hashes = (
+            str(manifest["base_sha256"])
+            for person in self.people
+            for manifest in person.manifests
+            if manifest.get("base_sha256")
+        )
+        return sorted(set(hashes))
 
 
 def read(run: Run, limit: int) -> Contents:
-    """Read a run directory, finished or not; of more than `limit` identities, the first.
+    """Read the first `limit` identities of a finished or unfinished run, excluding those who withdrew consent.
 
-    Who has withdrawn is not shown. Raises StorageError: that cannot be known.
+    Raises:
+        StorageError: The consent state cannot be read.
     """
     unreadable: list[str] = []
 
-    def attempt(make: Callable[[], T], otherwise: T) -> T:
+    def attempt(load: Callable[[], T], default: T) -> T:
         try:
-            return make()
+            return load()
         except MagicIDError as error:
             unreadable.append(str(error))
-            return otherwise
+            return default
 
     def table(name: str, cls: type[T]) -> list[T]:
         return attempt(lambda: run.read(name, cls), []) if run.has(name) else []
@@ -88,36 +100,37 @@ def read(run: Run, limit: int) -> Contents:
     settings = attempt(run.recipe, None) if toml else None
     rejected = table("rejected.parquet", Rejected)
 
-    def person(name: str) -> Person | None:
+    def person(name: str) -> IdentityData | None:
         identity = attempt(lambda: run.identity(name), None)
         if identity is None:
             return None
         candidates = table(candidates_uri(name), Candidate)
-        steps, undecoded = _validation(run, name)
-        logs = {stage: _log(attempt, run, training_uri(name, stage, "log.parquet")) for stage in STAGES}
+        steps, undecoded = _legacy_validation_clips(run, name)
+        logs = {stage: _read_log(attempt, run, training_uri(name, stage, "log.parquet")) for stage in STAGES}
         files = storage.list_files(run.path("adapters", name), "manifest.json")
         manifests = [attempt(partial(storage.read_json, file), None) for file in files]
-        return Person(
+        return IdentityData(
             identity=identity,
             clips=table(f"rewards/{name}.parquet", RewardRow),
             pairs=table(f"pairs/{name}.parquet", Pair) if run.has(f"pairs/{name}.parquet") else None,
             dropped=table(f"pairs/{name}.rejected.parquet", Rejected),
             logs={stage: rows for stage, rows in logs.items() if rows},
-            validation=[(c.step, c.video_uri) for c in candidates if c.video_uri] or steps,
+            validation=[(candidate.step, candidate.video_uri) for candidate in candidates if candidate.video_uri]
+            or steps,
             undecoded=undecoded,
             evaluation=_held_out(attempt(lambda: run.read_parts(f"evaluation/{name}", MetricRow), [])),
             manifests=sorted(
-                (m for m in manifests if isinstance(m, dict) and m),
-                key=lambda m: adapters.version_order(m, str(m.get("version"))),
+                (manifest for manifest in manifests if isinstance(manifest, dict) and manifest),
+                key=lambda manifest: adapters.version_order(manifest, str(manifest.get("version"))),
             ),
             candidates=candidates,
         )
 
-    none: list[str] = []
+    no_ids: list[str] = []
     refusals = permission.read(run.location)
-    names = [name for name in attempt(run.identity_ids, none) if refusals.said(name) is None]
-    people = [found for name in names[:limit] if (found := person(name)) is not None]
-    evaluation = [row for found in people for row in found.evaluation]
+    names = [name for name in attempt(run.identity_ids, no_ids) if refusals.said(name) is None]
+    people = [data for name in names[:limit] if (data := person(name)) is not None]
+    evaluation = [row for data in people for row in data.evaluation]
     return Contents(
         run=run,
         recipe_name=str(marker.get("recipe", "unknown recipe")),
@@ -128,7 +141,7 @@ def read(run: Run, limit: int) -> Contents:
         ended=_modified(run, "rejected.parquet"),
         people=people,
         evaluation=evaluation,
-        clips=len({clip.clip_id for found in people for clip in found.clips if clip.kind != STILL_CLIP})
+        clips=len({clip.clip_id for data in people for clip in data.clips if clip.kind != STILL_CLIP})
         + len({row.clip_id for row in evaluation if row.error is None}),
         rejected=rejected,
         unreadable=unreadable,
@@ -137,23 +150,23 @@ def read(run: Run, limit: int) -> Contents:
 
 
 def _held_out(rows: list[MetricRow]) -> list[MetricRow]:
-    """Each method, prompt and seed once, a try that went well before one that failed, in the order of seeds.
+    """Return one row per method, prompt and seed, sorted by seed. A successful attempt wins over a failed one.
 
-    A trainer's samples are shown beside the curves.
+    Validation samples are excluded, because the report shows them beside the training curves.
     """
     current = without_superseded([row for row in rows if row.method != "validation"])
     clips = grouped(current, ["identity_id", "method", "prompt", "seed"])
-    kept = [next((row for row in tries if row.error is None), tries[-1]) for tries in clips.values()]
+    kept = [next((row for row in attempts if row.error is None), attempts[-1]) for attempts in clips.values()]
     return sorted(kept, key=lambda row: (row.identity_id, row.seed, row.prompt))
 
 
-def _log(attempt: Callable[..., Any], run: Run, name: str) -> LogRows:
+def _read_log(attempt: Callable[..., Any], run: Run, name: str) -> LogRows:
     rows = attempt(lambda: storage.read_table(run.path(name)), []) if run.has(name) else []
     return sorted((row for row in rows if row.get("step") is not None), key=lambda row: float(row["step"]))
 
 
-def _validation(run: Run, identity_id: str) -> tuple[list[tuple[int, str]], int]:
-    """Validation clips of earlier versions by step (`step-000060.mp4`), and how many are kept as latents only."""
+def _legacy_validation_clips(run: Run, identity_id: str) -> tuple[list[tuple[int, str]], int]:
+    """Return an older run's validation clips as (step, URI), and the number stored only as latents."""
     folder = training_uri(identity_id, "hpo", "validation")
     names = {file.rsplit("/", 1)[-1] for file in storage.list_files(run.path(folder))}
     clips = {name.removesuffix(".mp4") for name in names if name.endswith(".mp4")}
@@ -165,7 +178,7 @@ def _validation(run: Run, identity_id: str) -> tuple[list[tuple[int, str]], int]
 def _modified(run: Run, name: str) -> datetime | None:
     fs, path = storage.open_fs(run.path(name))
     try:
-        when = fs.modified(path)
+        modified = fs.modified(path)
     except (OSError, NotImplementedError):
         return None
-    return when.astimezone(UTC) if isinstance(when, datetime) else None
+    return modified.astimezone(UTC) if isinstance(modified, datetime) else None

@@ -1,4 +1,4 @@
-"""From values to places in a drawing; `charts.jinja` draws."""
+"""Maps data values to pixel coordinates for the charts that `charts.jinja` draws."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from magicid.evaluation.intervals import Interval
 
-LEFT, RIGHT, TOP, BOTTOM = 42.0, 330.0, 12.0, 172.0  # px: the axes of a small chart
+LEFT, RIGHT, TOP, BOTTOM = 42.0, 330.0, 12.0, 172.0  # The plot area of a small chart, in pixels.
 
 
 @dataclass(frozen=True)
@@ -22,7 +22,7 @@ class Scale:
 
     @staticmethod
     def over(values: Sequence[float], start: float, end: float, *, margin: float = 0.06) -> Scale:
-        """A scale over finite values with a margin on both sides; around a single value, one with some width."""
+        """Return a scale that covers finite values with a margin. If all values are equal, it still has a width."""
         low, high = min(values), max(values)
         pad = (high - low) * margin if high > low else abs(high) * 0.1 or 1.0
         return Scale(low - pad, high + pad, start, end)
@@ -31,15 +31,17 @@ class Scale:
         return round(self.start + (value - self.low) / (self.high - self.low) * (self.end - self.start), 1)
 
     def ticks(self, count: int = 5) -> list[tuple[float, str]]:
-        """(px, label) of round numbers, about `count` of them."""
-        least = (self.high - self.low) / count
-        power = 10.0 ** math.floor(math.log10(least))
-        step = next(power * factor for factor in (1, 2, 2.5, 5, 10) if power * factor >= least * (1 - 1e-9))
+        """Return about `count` ticks at round values, as (pixel position, label)."""
+        min_step = (self.high - self.low) / count
+        power = 10.0 ** math.floor(math.log10(min_step))
+        step = next(power * factor for factor in (1, 2, 2.5, 5, 10) if power * factor >= min_step * (1 - 1e-9))
         first, last = math.ceil(self.low / step - 1e-9), math.floor(self.high / step + 1e-9)
         values = [round(k * step, 12) for k in range(first, last + 1)]
         return [(self(value), f"{value:.4g}".replace("e-0", "e-").replace("-", "−")) for value in values]
 
 
 def ends(intervals: Iterable[Interval]) -> list[float]:
-    """The means of intervals and where these end."""
-    return [value for one in intervals for value in (one.mean, one.low, one.high) if value is not None]
+    """Return the means and bounds of the intervals as one flat list."""
+    return [
+        value for interval in intervals for value in (interval.mean, interval.low, interval.high) if value is not None
+    ]

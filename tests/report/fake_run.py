@@ -1,6 +1,8 @@
-"""Fills a run directory with plausible rows and small clips, as a finished job leaves it.
+"""Fills a run directory with plausible rows and small clips, like the output of a finished job.
 
-python -m tests.report.fake_run FOLDER      also writes FOLDER/report.html, to look at
+This command also writes FOLDER/report.html for inspection:
+
+    python -m tests.report.fake_run FOLDER
 """
 
 from __future__ import annotations
@@ -55,7 +57,7 @@ PAIRS = {"selection.static_pairs": 20, "selection.dynamic_pairs": 40, "selection
 
 
 def fill(location: str, names: tuple[str, ...] = ("ada", "bruno"), *, takes: int = 7, pairs: bool = True) -> Run:
-    """A finished run of the given people; returns it without report.html."""
+    """Write a finished run with the given people, without report.html, and return it."""
     run, rng = Run(location), np.random.default_rng(3)
     run.open(recipe.load("face-world"), "b" * 64)
     people = [_identity(run, name, rng) for name in names]
@@ -63,12 +65,12 @@ def fill(location: str, names: tuple[str, ...] = ("ada", "bruno"), *, takes: int
         run.write(identity_uri(person.identity_id), [person], Identity)
     shared = [_scored(run, BASE_CLIP, None, k, rng, people[0]) for k in range(12)]
     for person in people:
-        own = [_scored(run, TRAINED_CLIP, person, k, rng, person) for k in range(24)]
-        own += [_scored(run, STATIC_CLIP, person, k, rng, person) for k in range(len(person.photos))]
-        run.append(f"scored/{person.identity_id}", own, ScoredClip)
+        identity_clips = [_scored(run, TRAINED_CLIP, person, k, rng, person) for k in range(24)]
+        identity_clips += [_scored(run, STATIC_CLIP, person, k, rng, person) for k in range(len(person.photos))]
+        run.append(f"scored/{person.identity_id}", identity_clips, ScoredClip)
         if pairs:
             settings = recipe.load("face-world", PAIRS)
-            scored = with_identity_reward(with_stills(own + shared), person.references)
+            scored = with_identity_reward(with_stills(identity_clips + shared), person.references)
             selected = select_pairs(person.identity_id, scored, settings.selection)
             run.write(
                 f"rewards/{person.identity_id}.parquet", reward_rows(scored, selected, settings.rewards), RewardRow
@@ -83,7 +85,7 @@ def fill(location: str, names: tuple[str, ...] = ("ada", "bruno"), *, takes: int
         for step in (60, 120):
             uri = training_uri(person.identity_id, "hpo", f"validation/step-{step:06d}.mp4")
             storage.write_bytes(run.path(uri), _mp4(person.identity_id, step / 20))
-        if person.identity_id == "ada":  # the others are as an earlier version left them
+        if person.identity_id == "ada":  # The others imitate an older version, which stored no candidates.
             run.write(candidates_uri("ada"), _candidates(run), Candidate)
         _manifest(run, person)
     run.append("scored/_shared", shared, ScoredClip)
@@ -108,7 +110,7 @@ def _mp4(name: str, amount: float) -> bytes:
 
 
 def _moving(name: str, amount: float) -> NDArray[np.uint8]:
-    """The photo, swaying by `amount` px."""
+    """Return a clip in which the person's photo sways sideways by `amount` pixels."""
     image = np.asarray(Image.fromarray(_photo(name)).resize((SIDE, SIDE), Image.Resampling.LANCZOS))
     shifts = [round(amount * math.sin(2 * math.pi * k / FRAMES)) for k in range(FRAMES)]
     return np.stack([np.roll(image, shift, axis=1) for shift in shifts])
@@ -135,14 +137,14 @@ def _unit(vector: NDArray[np.float64]) -> NDArray[np.float64]:
 def _scored(
     run: Run, kind: str, person: Identity | None, k: int, rng: np.random.Generator, model: Identity
 ) -> ScoredClip:
-    who = person.identity_id if person else "base"
-    clip_id = storage.sha256_json([kind, who, k])[:32]
+    owner = person.identity_id if person else "base"
+    clip_id = storage.sha256_json([kind, owner, k])[:32]
     reference = np.array(model.references[0])
     likeness = {BASE_CLIP: 0.0, TRAINED_CLIP: 1.4, STATIC_CLIP: 3.0}[kind] * float(rng.uniform(0.6, 1.2))
     faces = [_unit(likeness * reference + rng.normal(size=16) / 4).tolist() for _ in range(3)]
     motion = {BASE_CLIP: 2.4, TRAINED_CLIP: 1.6, STATIC_CLIP: 0.05}[kind] * float(rng.lognormal(0, 0.4))
     missing = kind == TRAINED_CLIP and k == 3
-    storage.write_bytes(run.path(clip_uri(clip_id, ".mp4")), _mp4(who if person else "dana", round(motion)))
+    storage.write_bytes(run.path(clip_uri(clip_id, ".mp4")), _mp4(owner if person else "dana", round(motion)))
     return ScoredClip(
         clip_id=clip_id, kind=kind, identity_id=person.identity_id if person else None,
         method={BASE_CLIP: "base", TRAINED_CLIP: "sft", STATIC_CLIP: "photo"}[kind],
@@ -173,13 +175,13 @@ def _measured(run: Run, person: Identity, method: str, k: int, rng: np.random.Ge
 
 
 def _candidates(run: Run) -> list[Candidate]:
-    """Three adapters, of which the second is published."""
-    found = []
+    """Return three candidate adapters, of which the second is published."""
+    candidates = []
     for step, likeness, motion in ((0, 0.52, 1.5), (60, 0.55, 1.9), (120, 0.41, 2.2)):
         uri = clip_uri(storage.sha256_json(["candidate", step])[:32], ".mp4")
         storage.write_bytes(run.path(uri), _mp4("ada", 1 + step / 20))
-        found.append(Candidate(step, likeness, motion, step == 60, uri))
-    return found
+        candidates.append(Candidate(step, likeness, motion, step == 60, uri))
+    return candidates
 
 
 def _log(run: Run, name: str, stage: str, rows: list[dict[str, float]]) -> None:
@@ -220,5 +222,5 @@ def _manifest(run: Run, person: Identity) -> None:
 if __name__ == "__main__":
     from magicid.report import build_report
 
-    made = fill(sys.argv[1], ("ada", "bruno", "chidi", "dana"))
-    storage.write_bytes(made.path("report.html"), build_report(made).encode())
+    fake = fill(sys.argv[1], ("ada", "bruno", "chidi", "dana"))
+    storage.write_bytes(fake.path("report.html"), build_report(fake).encode())

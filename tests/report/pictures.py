@@ -1,6 +1,8 @@
-"""Takes the README's pictures from the report of a run, with a browser:
+"""Takes the README's screenshots from a run's report with a headless browser.
 
-python -m tests.report.pictures runs/demo      writes docs/report.png and docs/pairs.png
+This command reads runs/demo/report.html and writes docs/report.png and docs/pairs.png:
+
+    python -m tests.report.pictures runs/demo
 """
 
 from __future__ import annotations
@@ -18,8 +20,8 @@ from playwright.sync_api import Browser, Locator, sync_playwright
 from tests.serve.test_page import ARGUMENTS, BROWSERS
 
 DOCS = Path(__file__).parents[2] / "docs"
-TAKES, PAIRS = 2, 3  # rows of clips before and after, and pairs, in the pictures
-ONLY = f"""
+TAKES, PAIRS = 2, 3  # The number of before-and-after rows, and of preference pairs, in the screenshots.
+HIDE_EXTRAS = f"""
 .controls, .person .note, .preferences > p, .take:nth-child(n + {TAKES + 2}),
 :is(.preference-list article, .numbers text):nth-child(n + {PAIRS + 1}) {{ display: none !important; }}
 .panel {{ box-shadow: none !important; }}
@@ -28,27 +30,27 @@ ONLY = f"""
 
 @contextmanager
 def browser() -> Iterator[Browser | None]:
-    """The first browser on PATH; None where there is none."""
-    found = next(filter(None, map(shutil.which, BROWSERS)), None)
-    if found is None:
+    """Launch the first supported browser on PATH, or yield None if there is none."""
+    executable = next(filter(None, map(shutil.which, BROWSERS)), None)
+    if executable is None:
         yield None
         return
     with sync_playwright() as playwright:
-        launched = playwright.chromium.launch(executable_path=found, args=ARGUMENTS)
+        launched = playwright.chromium.launch(executable_path=executable, args=ARGUMENTS)
         yield launched
         launched.close()
 
 
 def take(report: Path, out: Path) -> None:
-    """`pairs.png`, what HPO learnt from for the first person, and `report.png`, the photos and the clips it came to."""
-    with browser() as found:
-        assert found, f"none of {', '.join(BROWSERS)} is on PATH"
-        page = found.new_page(
+    """Write the first person's preference pairs to `pairs.png`, and their photos and clips to `report.png`."""
+    with browser() as chromium:
+        assert chromium, f"none of {', '.join(BROWSERS)} is on PATH"
+        page = chromium.new_page(
             viewport={"width": 1000, "height": 1600}, device_scale_factor=1.5, reduced_motion="reduce"
         )
         page.set_default_timeout(120_000)
         page.goto(report.resolve().as_uri())
-        page.add_style_tag(content=ONLY)
+        page.add_style_tag(content=HIDE_EXTRAS)
         person = page.locator(".person").first
         _save(person.locator(".preferences"), out / "pairs.png")
         page.add_style_tag(content=".preferences, .preferences ~ * { display: none !important; }")
@@ -56,7 +58,7 @@ def take(report: Path, out: Path) -> None:
 
 
 def _save(part: Locator, file: Path) -> None:
-    """A part of the page, with its clips at their middle frame."""
+    """Save a screenshot of a part of the page, with its clips paused at their middle frame."""
     part.scroll_into_view_if_needed()
     part.page.wait_for_function(
         "part => [...part.querySelectorAll('.group video')].every(v => v.readyState > 1 || !v.checkVisibility())",

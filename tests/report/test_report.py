@@ -1,4 +1,4 @@
-"""The report: its numbers are the run's, strangers' text is escaped, nothing outside is needed, and gaps are named."""
+"""Tests that the report shows the run's numbers, escapes user text, is self-contained and names missing parts."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 
 from magicid import storage
+from magicid.adapters.candidates import not_learnt
 from magicid.clips.mp4 import decode_mp4, encode_mp4
 from magicid.evaluation.intervals import Interval
 from magicid.evaluation.names import MEASURES
@@ -20,7 +21,7 @@ from magicid.report import build, build_report, comparison, curves, media, paret
 from magicid.report.comparison import REPORTED, Line, shown
 from magicid.report.scale import Scale
 from magicid.runs.directory import Run, identity_uri
-from magicid.schema import Identity, MetricRow, Pair, Rejected, RewardRow
+from magicid.schema import Candidate, Identity, MetricRow, Pair, Rejected, RewardRow
 from tests.report.fake_run import fill
 from tests.report.pictures import browser
 
@@ -43,15 +44,15 @@ def test_the_numbers_of_the_table_are_in_the_page(run: Run, page: str) -> None:
     names = shown(lines)
     assert [metric for metric in REPORTED if metric in names] == names
     assert {"head_motion", "temporal_flickering", "action"} < set(names)
-    assert "clip_t" not in names  # no clip has it
-    assert page.count("<th>head motion</th>") == page.count("<th>face_sim</th>") > 0
+    assert "clip_t" not in names  # No clip has this metric.
+    assert page.count("<th>head motion</th>") == page.count("<th>face similarity</th>") > 0
     assert [(line.identity_id, line.method) for line in lines[2:4]] == [("all together", "hpo"), ("ada", "base")]
     for line in lines:
-        for metric, found in line.means.items():
+        for metric, mean in line.means.items():
             digits = MEASURES[metric].digits
-            assert f"<b>{found.mean:.{digits}f}</b>" in page
-            assert f"{found.low:.{digits}f} to {found.high:.{digits}f}" in page
-    assert "N 6, 1 null" in page  # the base clips without a face
+            assert f"<b>{mean.mean:.{digits}f}</b>" in page
+            assert f"{mean.low:.{digits}f} to {mean.high:.{digits}f}" in page
+    assert "N 6, 1 missing" in page  # One base clip has no face.
 
 
 def test_reasons_and_counts_are_in_the_page(run: Run, page: str) -> None:
@@ -77,7 +78,7 @@ def test_every_pair_and_both_fronts_are_drawn(run: Run, page: str) -> None:
             elif clip.upper_front != clip.lower_front:
                 assert drawn is not None
                 assert drawn[1] == ("upper" if clip.upper_front else "lower")
-        assert section.count("Not drawn, for want of a reward: 2.") == 1
+        assert section.count("Clips omitted because a reward is missing: 2.") == 1
 
 
 def _pair(
@@ -87,7 +88,7 @@ def _pair(
     return Pair(winner + loser, "ada", "P_dy", rank, "p", "", winner, "V_t", "", won, loser, loser_kind, "", lost)
 
 
-def test_the_pairs_shown_are_of_each_kind_and_have_many_clips() -> None:
+def test_the_pairs_shown_cover_every_kind_and_avoid_repeated_clips() -> None:
     pairs = [
         _pair("a", "x", 0),
         _pair("a", "y", 1),
@@ -104,7 +105,7 @@ def test_a_pair_is_named_after_the_reward_in_which_it_differs_most() -> None:
         RewardRow("c", "V_t", "p", a, b, c, None, None, None, False, False) for a, b, c in ((0.1, 0, 1), (0.5, 2, 8))
     ]
     likeness, motion = _pair("a", "x", 0), _pair("a", "still", 1, "V_still", [0.4, 0.0, 7.0])
-    photo = _pair("a", "y", 2, "V_s", [0.2, 3.0, None])  # photos held still have no R_sem
+    photo = _pair("a", "y", 2, "V_s", [0.2, 3.0, None])  # Static photo clips have no R_sem.
     unknown = _pair("a", "old", 3, "V_still", [None, None, None])
     assert pareto.lessons(rows, [likeness, motion, photo, unknown]) == {"ax": 0, "astill": 1, "ay": 0}
 
@@ -125,21 +126,21 @@ def test_arrows_lead_from_sft_to_hpo_of_one_prompt_and_seed() -> None:
     assert pareto.outcome(rows[:3]) is None
 
 
-def test_a_browser_plays_the_pairs_and_shows_what_belongs_together(page: str, tmp_path: Path) -> None:
+def test_a_browser_plays_the_pairs_and_highlights_the_hovered_pair(page: str, tmp_path: Path) -> None:
     (tmp_path / "report.html").write_text(page)
-    with browser() as found:
-        if found is None:
+    with browser() as chromium:
+        if chromium is None:
             pytest.skip("no browser here")
-        opened = found.new_page(viewport={"width": 390, "height": 800})
+        tab = chromium.new_page(viewport={"width": 390, "height": 800})
         problems: list[str] = []
-        opened.on("pageerror", lambda error: problems.append(str(error)))
-        opened.on("console", lambda line: problems.append(line.text) if line.type == "error" else None)
-        opened.goto((tmp_path / "report.html").as_uri())
-        assert opened.evaluate("document.documentElement.scrollWidth") == 390
-        pairs = opened.locator(".preferences").first
+        tab.on("pageerror", lambda error: problems.append(str(error)))
+        tab.on("console", lambda line: problems.append(line.text) if line.type == "error" else None)
+        tab.goto((tmp_path / "report.html").as_uri())
+        assert tab.evaluate("document.documentElement.scrollWidth") == 390
+        pairs = tab.locator(".preferences").first
         pair = pairs.locator("article").nth(1)
         pair.scroll_into_view_if_needed()
-        opened.wait_for_function("v => v.currentTime > 0", arg=pair.locator("video").first.element_handle())
+        tab.wait_for_function("v => v.currentTime > 0", arg=pair.locator("video").first.element_handle())
         pair.hover()
         assert pairs.locator("path.lit").count() == 1
         assert {dot.get_attribute("data-clip-id") for dot in pairs.locator(".dot.lit").all()} == {
@@ -152,8 +153,8 @@ def test_the_curve_names_the_adapter_that_is_published(page: str) -> None:
     ada, bruno = page.split('id="person-0"')[1].split('id="person-1"')
     assert ada.count(">published</text>") == 2  # likeness and motion
     assert "step 60 <b>0.55</b>" in ada
-    assert "published</text>" not in bruno, "an earlier version published the last"
-    assert "published, but the person is not learnt: its clips resemble the photos by 0.21" in bruno
+    assert "published</text>" not in bruno, "older runs have no candidates to plot"
+    assert not_learnt(Candidate(120, 0.21, 2.0), 0.3).problem in html.unescape(bruno)
 
 
 def test_nothing_outside_the_file_is_referenced(page: str) -> None:
@@ -166,13 +167,13 @@ def test_nothing_outside_the_file_is_referenced(page: str) -> None:
 
 def test_the_clips_in_the_page_are_the_runs(run: Run, page: str) -> None:
     clips = json.loads(page.split('id="clips">')[1].split("</script>")[0])
-    # 6 shared base clips; of each person 6 SFT and 6 HPO; 3 of ada's adapters, 2 that a trainer left of bruno
+    # There are 6 shared base clips, 6 SFT and 6 HPO clips per person, and validation clips: 3 of ada and 2 of bruno.
     compared = {
         clip_id
         for name in ("ada", "bruno")
         for pair in pareto.shown(run.read(f"pairs/{name}.parquet", Pair), 6)
         for clip_id, kind in ((pair.winner_id, pair.winner_kind), (pair.loser_id, pair.loser_kind))
-        if kind in ("V_s", "V_t")  # those held still are pictures
+        if kind in ("V_s", "V_t")  # Static clips are embedded as images.
     }
     assert len(clips) == 6 + 2 * 12 + 3 + 2 + len(compared)
     used = set(re.findall(r'data-clip="(\w+)"', page))
@@ -213,9 +214,9 @@ def test_an_identity_id_is_escaped_everywhere(tmp_path: Path) -> None:
 
 def test_an_empty_run_says_what_is_missing(tmp_path: Path) -> None:
     page = build_report(Run(str(tmp_path)))
-    assert "No evaluation was made" in page
-    assert "No identity of this run could be used" in page
-    assert "Nothing was set aside" in page
+    assert "This run has no evaluation results" in page
+    assert "This run has no usable identity" in page
+    assert "Nothing was skipped" in page
 
 
 def test_missing_parts_are_named(tmp_path: Path) -> None:
@@ -227,7 +228,7 @@ def test_missing_parts_are_named(tmp_path: Path) -> None:
     page = html.unescape(build_report(run))
     for sentence in (
         "No evaluation clips were measured",
-        "No evaluation clips were made for this identity",
+        "No evaluation clips were generated for this identity",
         "Pairs were not selected",
         "There is no SFT log",
         "There is no HPO log",
@@ -243,7 +244,7 @@ def test_unreadable_files_are_named_and_the_rest_is_shown(tmp_path: Path) -> Non
     row = next(row for row in run.read_parts("evaluation", MetricRow) if row.method == "sft")
     storage.write_bytes(run.path(row.video_uri or ""), b"not a video")
     page = build_report(run)
-    assert "pairs/ada.parquet is not a whole Parquet file" in page
+    assert "pairs/ada.parquet" in page.split("<h2>Unreadable files</h2>")[1].split("</section>")[0]
     assert "cannot decode the clip" in page
     assert "SFT loss" in page
 
@@ -255,7 +256,9 @@ def test_a_repeated_evaluation_row_counts_once(tmp_path: Path) -> None:
     assert re.findall("<b>[0-9.]+</b>", build_report(run)) == re.findall("<b>[0-9.]+</b>", before)
 
 
-def test_large_clips_are_made_small_and_the_budget_holds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_clips_are_downscaled_and_the_size_budget_is_enforced(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     rng = np.random.default_rng(0)
     data = encode_mp4(rng.integers(0, 256, (5, 360, 640, 3), dtype=np.uint8), 24)
     for number in range(3):
@@ -268,8 +271,8 @@ def test_large_clips_are_made_small_and_the_budget_holds(tmp_path: Path, monkeyp
     assert (small.shape, fps) == ((5, 180, 320, 3), 24)
     assert collected.video("0.mp4") is first
     monkeypatch.setattr(media, "BUDGET", 3 * collected.spent)
-    collected.share(3)  # to each of three people two thirds of a clip
-    assert "left out to keep this file small" in str(collected.video("1.mp4"))
+    collected.share(3)  # Each of three people gets two thirds of a clip's size.
+    assert "omitted to keep the report small" in str(collected.video("1.mp4"))
     assert collected.left_out == 1
     collected.share(2)
     assert isinstance(collected.video("2.mp4"), media.Video)
@@ -289,63 +292,92 @@ def test_unknown_log_columns_get_a_chart(page: str) -> None:
     assert "2.5 steps per second" in page
 
 
-def _rows(name: str, method: str, values: list[float], **more: float) -> list[MetricRow]:
+def _rows(name: str, method: str, values: list[float], **fields: float) -> list[MetricRow]:
     return [
         dataclasses.replace(
-            MetricRow(f"{name}/{method}/{k}", name, method, "p", k, value, 1.0, 2.0, 0.5, 8, 13, 48, 48, None), **more
+            MetricRow(f"{name}/{method}/{k}", name, method, "p", k, value, 1.0, 2.0, 0.5, 8, 13, 48, 48, None), **fields
         )
         for k, value in enumerate(values)
     ]
 
 
+def _verdict(rows: list[MetricRow]) -> tuple[str, list[str]]:
+    return comparison.verdict(comparison.differences(rows), rows)
+
+
 @pytest.mark.parametrize(
-    ("change", "expected"),
+    ("face_change", "motion", "expected"),
     [
-        (0.02, "HPO beats SFT: it is above SFT in face_sim and below it in none of 4 metrics."),
-        (0.0, "HPO does not beat SFT: no metric's difference has a 95 % interval above 0."),
-        (-0.02, "HPO does not beat SFT: it is below SFT in face_sim and above it in none of 4 metrics."),
+        (0.15, 1.88, "face similarity rose from 0.43 to 0.58; motion fell by 6%"),
+        (-0.02, 3.0, "face similarity fell from 0.43 to 0.41; motion rose by 50%"),
+        (0.002, 2.002, "face similarity rose from 0.430 to 0.432; motion rose by less than 1%"),
+        (0.0, 2.0, "face similarity showed no clear change (0.43 to 0.43); motion showed no clear change (+0%)"),
     ],
 )
-def test_the_verdict_is_of_clips_of_one_prompt_and_seed(change: float, expected: str) -> None:
-    sft = [0.1, 0.9, 0.3, 0.5]  # far more apart than the change, which is the same in each
-    rows = _rows("ada", "sft", sft) + _rows("ada", "hpo", [value + change for value in sft])
-    found = comparison.differences(rows)
-    said, sentences = comparison.verdict(found)
-    assert said == expected
-    assert found["ada", "hpo", "face_sim"].mean == pytest.approx(change)
-    assert sentences[0].startswith("face_sim: HPO is ")
-    assert comparison.verdict(comparison.differences(_rows("ada", "sft", sft)))[0].startswith("HPO and SFT were not")
+def test_the_headline_gives_sizes_in_plain_words(face_change: float, motion: float, expected: str) -> None:
+    sft = [0.12, 0.8, 0.3, 0.5]  # The clips differ far more than the methods, so only a paired comparison is clear.
+    rows = _rows("ada", "sft", sft)
+    rows += _rows("ada", "hpo", [value + face_change for value in sft], dynamic_magnitude=motion)
+    assert _verdict(rows)[0] == f"From SFT to HPO for ada, {expected}."
 
 
-def test_all_together_are_people_and_a_person_counts_as_a_whole() -> None:
-    rows = []
+def test_the_headline_does_not_claim_a_change_within_the_noise() -> None:
+    headline, sentences = _verdict(_rows("ada", "sft", [0.2, 0.4, 0.3]) + _rows("ada", "hpo", [0.5, 0.2, 0.35]))
+    assert "face similarity showed no clear change (0.30 to 0.35)" in headline
+    assert sentences[0] == "Face similarity showed no clear change for 1 identity."
+
+
+def test_the_headline_uses_only_clips_that_both_methods_have() -> None:
+    rows = _rows("ada", "sft", [0.2, 0.4, 0.9]) + _rows("ada", "hpo", [0.3, 0.5], prompt_score=0.4)
+    headline, _ = _verdict(rows)
+    assert "face similarity rose from 0.30 to 0.40" in headline
+    assert headline.endswith("; prompt score fell from 0.50 to 0.40.")
+    assert _verdict(_rows("ada", "sft", [0.2]))[0].startswith("HPO cannot be compared with SFT")
+
+
+def test_the_headline_gives_no_percentage_without_a_baseline() -> None:
+    rows = _rows("ada", "sft", [0.2, 0.4], dynamic_magnitude=0.0) + _rows("ada", "hpo", [0.3, 0.5])
+    assert "motion rose from 0.00 to 2.00" in _verdict(rows)[0]
+    assert "face similarity rose by 0.100; motion rose by 2.00" in comparison.verdict(comparison.differences(rows))[0]
+
+
+def test_the_page_leads_with_the_headline_and_no_column_names(page: str) -> None:
+    (lead,) = re.findall('<p class="lead">(.*)</p>', page)
+    assert re.match(
+        r"From SFT to HPO across all identities, face similarity .*0\.\d\d to 0\.\d\d.*; motion rose by \d+%", lead
+    )
+    assert "_" not in lead
+
+
+def test_pooled_results_resample_people() -> None:
+    rows = _rows("cy", "sft", [0.9])
     for name, change in (("ada", 0.1), ("bo", 0.3)):
         rows += _rows(name, "base", [0.0, 0.0]) + _rows(name, "sft", [0.2, 0.4])
         rows += _rows(name, "hpo", [0.2 + change, 0.4 + change])
-    found = comparison.differences([*rows, *_rows("cy", "sft", [0.9])])
-    together = found[comparison.EVERYBODY, "hpo", "face_sim"]
+    together = comparison.differences(rows)[comparison.EVERYBODY, "hpo", "face_sim"]
     assert (together.people, together.clips) == (2, 4)
     assert together.mean == pytest.approx(0.2)
-    assert (together.low, together.high) == pytest.approx((0.1, 0.3))  # either person alone may be drawn
-    said, sentences = comparison.verdict(found)
-    assert said == "Over all identities, HPO beats SFT: it is above SFT in face_sim and below it in none of 4 metrics."
-    assert sentences[0] == ("face_sim: +0.200 [+0.100, +0.300] in the mean; HPO is above SFT for 2 of 2 identities.")
+    assert (together.low, together.high) == pytest.approx((0.1, 0.3))  # A resample may draw one person twice.
+    headline, sentences = _verdict(rows)
+    assert headline.startswith("From SFT to HPO across all identities, face similarity rose from 0.30 to 0.50; ")
+    assert sentences[0] == "Face similarity rose for 2 identities. The mean change is +0.200 [+0.100, +0.300]."
+    unpooled, _ = _verdict([row for row in rows if row.method != "base"])
+    assert "for ada, face similarity rose from 0.30 to 0.40" in unpooled
+    assert "for bo, face similarity rose from 0.30 to 0.60" in unpooled
 
 
-def test_more_motion_with_more_warp_error_is_told_as_perhaps_jitter() -> None:
-    def said(warp: float) -> str:
-        rows = _rows("ada", "sft", [0.2, 0.4], warp_error=2.0) + _rows("ada", "hpo", [0.2, 0.4], warp_error=warp)
-        moving = [dataclasses.replace(r, dynamic_magnitude=3.0) if r.method == "hpo" else r for r in rows]
-        return comparison.verdict(comparison.differences(moving))[0]
+def test_more_motion_with_more_warp_error_is_flagged_as_possible_jitter() -> None:
+    def headline(warp_error: float) -> str:
+        rows = _rows("ada", "sft", [0.2, 0.4], warp_error=2.0)
+        return _verdict(rows + _rows("ada", "hpo", [0.2, 0.4], warp_error=warp_error, dynamic_magnitude=3.0))[0]
 
-    above = "HPO beats SFT: it is above SFT in dynamic_magnitude and below it in none of 4 metrics."
-    assert said(1.9) == above
-    assert said(2.5).startswith(f"{above} Its warp error")
+    assert headline(1.9).endswith("motion rose by 50%.")
+    assert headline(2.5) == f"{headline(1.9)} Warp error also rose, so part of the added motion may be jitter."
 
 
-def test_an_interval_that_holds_zero_says_nothing() -> None:
+def test_an_interval_that_includes_zero_is_not_significant() -> None:
     ends = ((0.1, 0.2), (-0.2, -0.1), (-0.1, 0.2), (0.0, 0.2), (None, None))
-    assert [comparison.sign(Interval(0.1, *each, 2, 1, 1)) for each in ends] == [1, -1, 0, 0, 0]
+    assert [comparison.sign(Interval(0.1, *bounds, 2, 1, 1)) for bounds in ends] == [1, -1, 0, 0, 0]
     assert comparison.sign(None) == 0
 
 
@@ -353,12 +385,12 @@ def test_pooling_takes_only_identities_with_every_method() -> None:
     def row(name: str, method: str) -> MetricRow:
         return MetricRow(name + method, name, method, "p", 1, 0.5, 1.0, 2.0, 0.5, 8, 13, 48, 48, None)
 
-    whole = [row(name, method) for name in ("a", "b") for method in ("base", "sft", "hpo")]
-    assert {r.clip_id for r in comparison.pooled([*whole, row("c", "base")])} == {r.clip_id for r in whole}
-    assert comparison.pooled(whole[:3]) == []
+    complete = [row(name, method) for name in ("a", "b") for method in ("base", "sft", "hpo")]
+    assert {r.clip_id for r in comparison.pooled([*complete, row("c", "base")])} == {r.clip_id for r in complete}
+    assert comparison.pooled(complete[:3]) == []
 
 
-def test_smoothing_starts_without_a_bias_and_passes_over_nan() -> None:
+def test_smoothing_has_no_initial_bias_and_skips_nan() -> None:
     assert curves.smooth([2.0] * 40) == pytest.approx([2.0] * 40)
     assert curves.smooth([1.0, float("nan"), 1.0]) == pytest.approx([1.0, 1.0, 1.0])
 
@@ -369,7 +401,7 @@ def test_ticks_are_round_and_inside() -> None:
     assert [label for _, label in Scale.over([3.0], 0, 1).ticks()] == ["2.8", "3", "3.2"]
 
 
-def test_a_trainers_samples_are_not_compared_with_held_out_clips(tmp_path: Path) -> None:
+def test_validation_samples_are_not_compared_with_held_out_clips(tmp_path: Path) -> None:
     run = fill(str(tmp_path), ("ada",), takes=2)
     before = build_report(run)
     row = MetricRow("c", "ada", "validation", "a person nods", 60, 0.123, 1.0, 4.56, 0.789, 8, 13, 48, 48, None)
@@ -377,7 +409,7 @@ def test_a_trainers_samples_are_not_compared_with_held_out_clips(tmp_path: Path)
     assert build_report(run) == before
 
 
-def test_identity_against_motion_has_each_method_where_its_means_are() -> None:
+def test_the_summary_chart_plots_each_method_at_its_means() -> None:
     def line(method: str, likeness: float, motion: float) -> Line:
         face = Interval(likeness, likeness - 0.1, likeness + 0.1, 9, 1, 1)
         return Line(
@@ -385,12 +417,12 @@ def test_identity_against_motion_has_each_method_where_its_means_are() -> None:
         )
 
     lines = [line("base", 0.0, 10.0), line("sft", 0.2, 5.0), line("hpo", 0.2, 7.5)]
-    (drawn,) = plane.planes(lines)  # nobody measured the head
+    (drawn,) = plane.planes(lines)  # Head motion was not measured.
     drawing = build.TEMPLATES.get_template("charts.jinja").module.plane(drawn)
     places = [(float(x), float(y)) for x, y in re.findall(r'<circle cx="([\d.]+)" cy="([\d.]+)"', drawing)]
     (base_x, base_y), (sft_x, sft_y), (hpo_x, hpo_y) = places
     assert base_x < sft_x == hpo_x
     assert hpo_y - base_y == pytest.approx(sft_y - hpo_y, abs=0.11), "7.5 is half way between 10 and 5, higher is more"
-    assert "HPO: face_sim 0.200, dynamic_magnitude 7.50, 9 clips" in drawing
-    assert drawing.count('class="reach"') == 3, "an interval only where there is one"
+    assert "HPO: face similarity 0.200, motion 7.50, 9 clips" in drawing
+    assert drawing.count('class="reach"') == 3, "bars are drawn only for existing intervals"
     assert plane.planes(lines[:1]) == []
