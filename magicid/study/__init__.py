@@ -1,1 +1,1 @@
-"""People judge: a static page that hides which clip is whose, and what its answers come to."""
+"""Builds a blinded human preference study as a static web page, and scores its answers."""

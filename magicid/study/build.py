@@ -1,11 +1,11 @@
-"""Builds a study: a folder for any web server, and the key that stays at home.
+"""Builds a blinded preference study: a static site to publish, and an answer key to keep private.
 
-    OUT/page/    index.html, style.css, study.js, data.js, media/     to be put on a web server
-    OUT/key.json which file is of which method                        not to be put there
+    OUT/page/       The site to publish: index.html, style.css, study.js, data.js and media/.
+    OUT/key.json    The method behind each clip. Do not publish this file.
 
-Each set shows a person's photos and, for one prompt and seed, a clip of every method. Files are called by random names,
-and the page shuffles sets and clips anew for everybody, so that nothing tells the methods apart but what they show. The
-folder holds photos of people: whoever has someone deleted from a run removes its studies too.
+Each set shows a person's photos and one clip per method, all with the same prompt and seed. Media files have random
+names, and the page shuffles sets and clips for each participant, so only a clip's content can reveal its method. The
+site contains photos of people. When you delete a person from a run, also delete the studies built from that run.
 """
 
 from __future__ import annotations
@@ -28,65 +28,67 @@ from magicid.people import permission
 from magicid.runs.directory import Run
 
 QUESTIONS = {
-    "identity": "In which clip is it most clearly the person in the photos?",
-    "dynamics": "In which clip does the person move most naturally and lively?",
-    "text": "Which clip shows best what the text says?",
-    "overall": "Which clip do you prefer, all in all?",
+    "identity": "Which clip looks most like the person in the photos?",
+    "dynamics": "Which clip has the most natural and lively motion of the person?",
+    "text": "Which clip best matches the text?",
+    "overall": "Which clip do you prefer overall?",
 }
-"""The paper's figure 8: identity, dynamics, text alignment, overall preference."""
+"""The four criteria of the paper's figure 8: identity, dynamics, text alignment and overall preference."""
 PHOTOS, PHOTO_SIDE = 4, 320
 PAGE, KEY = "page", "key.json"
 
 
 @dataclass(frozen=True)
 class Comparison:
-    """One set: the clips of all methods for one person, prompt and seed; locations of files."""
+    """One set of the study: the file locations of all methods' clips for one person, prompt and seed."""
 
     identity_id: str
     prompt: str
     photos: list[str]
-    clips: dict[str, str]  # method -> location
+    clips: dict[str, str]  # Maps each method to its clip's location.
 
 
 def build(
     run: str, methods: Sequence[str], out: str, *, sets: int = 20, seed: int = 0, others: Sequence[str] = ()
 ) -> int:
-    """Write the study; returns how many sets it has.
+    """Write the study and return its number of sets.
 
     Args:
-        run: run directory whose people are shown.
-        methods: as in its rows (base, sft, hpo), or in those of `others`.
-        out: folder, on any fsspec URL.
-        sets: at most so many, spread over the people.
-        seed: of the choice of sets.
-        others: folders of rows of clips from elsewhere (`magicid evaluate`) of the same people, prompts and seeds.
+        run: The run directory that supplies the people and clips.
+        methods: Method names from the run's metric rows (base, sft, hpo) or from the rows in `others`.
+        out: Output directory, as a path or fsspec URL.
+        sets: The maximum number of sets, spread evenly over the people.
+        seed: Random seed for choosing the sets.
+        others: Output folders of `magicid evaluate` for external clips with the same people, prompts and seeds.
 
     Raises:
-        StorageError: fewer than two methods, a study that is there already, or no clips that all methods have.
+        StorageError: Fewer than two methods are given, `out` already contains a study, or the methods share no clips.
     """
     if len(set(methods)) < 2:
-        raise StorageError("a study compares at least two methods", "name them: --methods base,sft,hpo")
+        raise StorageError("a study compares at least two methods", "list them, for example --methods base,sft,hpo")
     if storage.exists(storage.join(out, KEY)):
-        raise StorageError(f"{out} holds a study already", "its answers need its key; give another --out")
+        raise StorageError(
+            f"{out} already contains a study", "choose another --out, because scoring that study needs its key"
+        )
     chosen = choose(comparisons(run, methods, others), sets, seed)
     identifier = secrets.token_hex(8)
     data: dict[str, Any] = {"study": identifier, "questions": QUESTIONS, "sets": []}
     key: dict[str, Any] = {"study": identifier, "methods": list(dict.fromkeys(methods)), "clips": {}, "sets": {}}
     photos: dict[str, str] = {}
-    for number, found in enumerate(chosen):
+    for number, comparison in enumerate(chosen):
         name = f"set-{number + 1:03d}"
-        shown: dict[str, Any] = {"set": name, "prompt": found.prompt, "photos": [], "clips": []}
-        for location in found.photos:
+        page_set: dict[str, Any] = {"set": name, "prompt": comparison.prompt, "photos": [], "clips": []}
+        for location in comparison.photos:
             if location not in photos:
-                photos[location] = _put(out, _photo(storage.read_bytes(location)), ".jpg")
-            shown["photos"].append(photos[location])
-        for method, location in found.clips.items():
-            file = _put(out, storage.read_bytes(location), ".mp4")
-            shown["clips"].append(file)
+                photos[location] = _write_media(out, _thumbnail(storage.read_bytes(location)), ".jpg")
+            page_set["photos"].append(photos[location])
+        for method, location in comparison.clips.items():
+            file = _write_media(out, storage.read_bytes(location), ".mp4")
+            page_set["clips"].append(file)
             key["clips"][file] = method
-        shown["clips"].sort()  # random names: their order says nothing
-        data["sets"].append(shown)
-        key["sets"][name] = {"identity": found.identity_id, "prompt": found.prompt}
+        page_set["clips"].sort()  # Sorting the random names hides the order of the methods.
+        data["sets"].append(page_set)
+        key["sets"][name] = {"identity": comparison.identity_id, "prompt": comparison.prompt}
     files = resources.files("magicid.study") / "page"
     for name in ("index.html", "style.css", "study.js"):
         storage.write_bytes(storage.join(out, PAGE, name), (files / name).read_bytes())
@@ -96,55 +98,59 @@ def build(
 
 
 def comparisons(run: str, methods: Sequence[str], others: Sequence[str] = ()) -> list[Comparison]:
-    """Every person, prompt and seed of which all methods have a clip, at the last training step of each, but for people
-    who have withdrawn.
+    """Return every (person, prompt, seed) for which all methods have a clip at their last training step.
 
-    Raises StorageError when there is none.
+    People who withdrew consent are excluded.
+
+    Raises:
+        StorageError: The methods share no clips.
     """
-    place, refusals = Run(run), permission.read(run)
+    directory, refusals = Run(run), permission.read(run)
     clips: dict[tuple[str, str, int], dict[str, str]] = {}
     for location in (run, *others):
         rows = [row for row in results.last_steps(results.read([location])) if row.method in methods]
         for row in rows:
             if row.video_uri is not None and refusals.said(row.identity_id) is None:
-                at = place.path(row.video_uri) if location == run else row.video_uri
-                clips.setdefault((row.identity_id, row.prompt, row.seed), {})[row.method] = at
-    whole = {key: found for key, found in clips.items() if set(found) == set(methods)}
-    if not whole:
-        have = sorted({method for found in clips.values() for method in found})
+                clip_location = directory.path(row.video_uri) if location == run else row.video_uri
+                clips.setdefault((row.identity_id, row.prompt, row.seed), {})[row.method] = clip_location
+    complete = {key: by_method for key, by_method in clips.items() if set(by_method) == set(methods)}
+    if not complete:
+        available = sorted({method for by_method in clips.values() for method in by_method})
         raise StorageError(
-            f"no prompt and seed has a clip of each of {', '.join(methods)}",
-            f"there are clips of {', '.join(have) or 'nothing'}; evaluate all methods on the same prompts and seeds",
+            f"no prompt and seed has a clip from every method: {', '.join(methods)}",
+            f"evaluate all methods on the same prompts and seeds (found clips of: {', '.join(available) or 'none'})",
         )
-    photos = {person: [place.path(uri) for uri in place.identity(person).photos[:PHOTOS]] for person, _, _ in whole}
-    return [Comparison(key[0], key[1], photos[key[0]], whole[key]) for key in sorted(whole)]
+    photos = {
+        person: [directory.path(uri) for uri in directory.identity(person).photos[:PHOTOS]] for person, _, _ in complete
+    }
+    return [Comparison(key[0], key[1], photos[key[0]], complete[key]) for key in sorted(complete)]
 
 
 def choose(found: Sequence[Comparison], count: int, seed: int) -> list[Comparison]:
-    """At most `count` of them, drawn at random, every person as often as every other as long as they last."""
-    draw = random.Random(seed)
-    of_person: dict[str, list[Comparison]] = {}
+    """Randomly choose up to `count` comparisons, balanced across people as far as their comparisons allow."""
+    rng = random.Random(seed)
+    by_person: dict[str, list[Comparison]] = {}
     for comparison in found:
-        of_person.setdefault(comparison.identity_id, []).append(comparison)
-    for own in of_person.values():
-        draw.shuffle(own)
+        by_person.setdefault(comparison.identity_id, []).append(comparison)
+    for remaining in by_person.values():
+        rng.shuffle(remaining)
     chosen: list[Comparison] = []
-    while len(chosen) < count and any(of_person.values()):
-        people = [person for person, own in sorted(of_person.items()) if own]
-        draw.shuffle(people)
-        chosen += [of_person[person].pop() for person in people[: count - len(chosen)]]
+    while len(chosen) < count and any(by_person.values()):
+        people = [person for person, remaining in sorted(by_person.items()) if remaining]
+        rng.shuffle(people)
+        chosen += [by_person[person].pop() for person in people[: count - len(chosen)]]
     return chosen
 
 
-def _put(out: str, data: bytes, suffix: str) -> str:
-    """Write a file under a random name; returns its location relative to the page."""
+def _write_media(out: str, data: bytes, suffix: str) -> str:
+    """Write a media file under a random name and return its path relative to the page."""
     name = f"media/{secrets.token_hex(8)}{suffix}"
     storage.write_bytes(storage.join(out, PAGE, name), data)
     return name
 
 
-def _photo(data: bytes) -> bytes:
-    """A photo made small, without what its file says of it."""
+def _thumbnail(data: bytes) -> bytes:
+    """Return a photo as a small JPEG without its metadata."""
     with Image.open(io.BytesIO(data)) as image:
         small = image.convert("RGB")
         small.thumbnail((PHOTO_SIDE, PHOTO_SIDE))

@@ -1,9 +1,9 @@
-"""What the answers of a study come to: how often each method was chosen, and Bradley-Terry strengths, with intervals.
+"""Scores a study's answers as preference rates and Bradley-Terry strengths, with confidence intervals.
 
-Choosing one clip of a set counts as preferring it to each of the others. The strength p of a method is such that it is
-preferred to another with probability p / (p + p'); Bradley and Terry, 1952, fitted by the MM algorithm (Hunter, 2004),
-with half a win for each side of every pair of methods, so that a method that never lost keeps a finite strength.
-Strengths sum to 1. Intervals: people are drawn, then their answers.
+Choosing a clip counts as preferring it to each other clip in its set. A method with strength p is preferred to one with
+strength p' with probability p / (p + p') (Bradley and Terry, 1952). The strengths sum to 1 and are fitted with the MM
+algorithm (Hunter, 2004). Each method gets a prior of half a win against every other, which keeps the estimate finite
+for a method that never lost. The bootstrap resamples participants, then each participant's answers.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ LEVEL, RESAMPLES, PRIOR = 0.95, 1000, 0.5
 
 @dataclass(frozen=True)
 class Answer:
-    """One choice: the method chosen, and all that were shown."""
+    """One participant's answer to one question: the chosen method and all methods that were shown."""
 
     participant: str
     question: str
@@ -35,11 +35,11 @@ class Answer:
 
 @dataclass(frozen=True)
 class Preference:
-    """One method under one question; (low, high) are 95 % intervals."""
+    """The score of one method on one question. The intervals are 95% confidence intervals, as (low, high)."""
 
     question: str
     method: str
-    rate: float  # share of the answers in which it was chosen
+    rate: float  # The fraction of answers that chose this method.
     rate_interval: tuple[float, float]
     strength: float
     strength_interval: tuple[float, float]
@@ -48,52 +48,52 @@ class Preference:
 
 
 def read(key: str, files: Sequence[str]) -> list[Answer]:
-    """The answers of several people; a person's last file counts where there are two.
+    """Read answer files and resolve their clips to methods. If a participant answered twice, the last file wins.
 
     Raises:
-        StorageError: a file of another study, or one that is damaged.
+        StorageError: A file is malformed or belongs to another study.
     """
-    known = storage.read_json(key)
+    answer_key = storage.read_json(key)
     answers: dict[tuple[str, str, str], Answer] = {}
     for file in files:
         try:
             content = json.loads(storage.read_bytes(file))
-            if content["study"] != known["study"]:
-                raise StorageError(f"{file} answers another study", "give the key of that study: --key")
+            if content["study"] != answer_key["study"]:
+                raise StorageError(f"{file} belongs to another study", "pass that study's key with --key")
             for row in content["answers"]:
-                shown = tuple(known["clips"][clip] for clip in row["shown"])
-                answer = Answer(str(content["participant"]), row["question"], known["clips"][row["choice"]], shown)
+                shown = tuple(answer_key["clips"][clip] for clip in row["shown"])
+                answer = Answer(str(content["participant"]), row["question"], answer_key["clips"][row["choice"]], shown)
                 answers[answer.participant, row["set"], answer.question] = answer
         except (ValueError, KeyError, TypeError) as error:
-            problem = f"{file} is no answers file: {described(error)}"
-            raise StorageError(problem, "ask for the file that the page saved, unchanged") from error
+            problem = f"{file} is not a valid answers file: {described(error)}"
+            raise StorageError(problem, "ask the participant for the unmodified file that the page saved") from error
     return list(answers.values())
 
 
 def score(answers: Sequence[Answer], *, seed: int = 0, resamples: int = RESAMPLES) -> list[Preference]:
-    """Every method under every question, the most preferred first."""
-    found = []
+    """Score every method on every question. Within a question, the strongest method comes first."""
+    preferences = []
     for question in dict.fromkeys(answer.question for answer in answers):
-        own = [answer for answer in answers if answer.question == question]
-        methods = sorted({method for answer in own for method in answer.shown})
-        tables = np.stack([_tables(answer, methods) for answer in own])  # (N, M + 1, M)
-        people = [answer.participant for answer in own]
-        rates, strengths = _figures(tables.sum(0))
-        drawn = [_figures(tables[rows].sum(0)) for rows in _draws(people, seed, resamples)]
-        low, high = (np.quantile(np.array(drawn), q, axis=0) for q in ((1 - LEVEL) / 2, (1 + LEVEL) / 2))
+        responses = [answer for answer in answers if answer.question == question]
+        methods = sorted({method for answer in responses for method in answer.shown})
+        tables = np.stack([_count_table(answer, methods) for answer in responses])  # (N, M + 1, M)
+        people = [answer.participant for answer in responses]
+        rates, strengths = _rates_and_strengths(tables.sum(0))
+        resampled = [_rates_and_strengths(tables[rows].sum(0)) for rows in _bootstrap_indices(people, seed, resamples)]
+        low, high = (np.quantile(np.array(resampled), q, axis=0) for q in ((1 - LEVEL) / 2, (1 + LEVEL) / 2))
         rows = [
             Preference(
                 question, method, float(rates[i]), (float(low[0, i]), float(high[0, i])), float(strengths[i]),
-                (float(low[1, i]), float(high[1, i])), len(own), len(set(people)),
+                (float(low[1, i]), float(high[1, i])), len(responses), len(set(people)),
             )
             for i, method in enumerate(methods)
         ]  # fmt: skip
-        found += sorted(rows, key=lambda row: -row.strength)
-    return found
+        preferences += sorted(rows, key=lambda row: -row.strength)
+    return preferences
 
 
 def bradley_terry(wins: NDArray[Any], iterations: int = 1000, tolerance: float = 1e-9) -> NDArray[np.float64]:
-    """Strengths (M,) that sum to 1 from wins (M, M): wins[i, j] is how often i was preferred to j."""
+    """Fit strengths (M,) that sum to 1. `wins` is (M, M), and wins[i, j] counts how often i was preferred to j."""
     counts = np.asarray(wins, dtype=np.float64) + PRIOR * (1 - np.eye(len(wins)))
     games, won = counts + counts.T, counts.sum(1)
     strength = np.full(len(counts), 1 / len(counts))
@@ -109,17 +109,19 @@ def bradley_terry(wins: NDArray[Any], iterations: int = 1000, tolerance: float =
 
 
 def markdown(preferences: Sequence[Preference]) -> str:
-    """A table, ending with a new line."""
+    """Format the scores as a Markdown table that ends with a newline."""
     lines = []
     for row in preferences:
         chosen = f"{row.rate:.2f} [{row.rate_interval[0]:.2f}, {row.rate_interval[1]:.2f}]"
         strength = f"{row.strength:.2f} [{row.strength_interval[0]:.2f}, {row.strength_interval[1]:.2f}]"
         lines.append([row.question, row.method, chosen, strength, str(row.answers), str(row.people)])
-    return table(["question", "method", "chosen", "Bradley-Terry strength", "answers", "people"], lines, left=2)
+    return table(
+        ["question", "method", "preference rate", "Bradley-Terry strength", "answers", "participants"], lines, left=2
+    )
 
 
-def _tables(answer: Answer, methods: Sequence[str]) -> NDArray[np.float64]:
-    """Of one answer: wins (M, M), and below them how often each method was chosen (M,)."""
+def _count_table(answer: Answer, methods: Sequence[str]) -> NDArray[np.float64]:
+    """Encode one answer as an array (M + 1, M): the pairwise wins, then a one-hot row for the chosen method."""
     table = np.zeros((len(methods) + 1, len(methods)))
     chosen = methods.index(answer.chosen)
     table[-1, chosen] = 1
@@ -129,14 +131,14 @@ def _tables(answer: Answer, methods: Sequence[str]) -> NDArray[np.float64]:
     return table
 
 
-def _figures(table: NDArray[np.float64]) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
-    """(rates, strengths), both (M,), of summed tables."""
+def _rates_and_strengths(table: NDArray[np.float64]) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
+    """Return the preference rates (M,) and the strengths (M,) for a sum of count tables."""
     chosen = table[-1]
     return chosen / max(chosen.sum(), 1), bradley_terry(table[:-1])
 
 
-def _draws(people: Sequence[str], seed: int, resamples: int) -> list[NDArray[np.int64]]:
-    """Rows of each resample: people with replacement, then of each as many of their answers."""
+def _bootstrap_indices(people: Sequence[str], seed: int, resamples: int) -> list[NDArray[np.int64]]:
+    """Return each resample's answer indices, drawing participants and then their answers with replacement."""
     rng = np.random.default_rng(seed)
     rows = [np.flatnonzero(np.array(people) == person) for person in sorted(set(people))]
     return [

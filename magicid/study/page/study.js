@@ -1,22 +1,22 @@
-// Shows the sets of data.js one by one, in an order of its own for everybody, and saves the answers as one file.
-// Nothing leaves the browser; answers so far are kept in localStorage, so that a closed page can be opened again.
+// Shows the sets from data.js in a random order for each participant, and saves the answers as one file.
+// No answer leaves the browser. Progress is previous in localStorage, so a participant can close the page and resume.
 "use strict";
 
 const questions = Object.entries(STUDY.questions);
 const find = (id) => document.getElementById(id);
-const slot = "study-" + STUDY.study;
-let state = load() || begin();
+const storageKey = "study-" + STUDY.study;
+let state = load() || newState();
 
 function load() {
   try {
-    const found = JSON.parse(localStorage.getItem(slot));
-    return found && found.order.length === STUDY.sets.length ? found : null;
+    const stored = JSON.parse(localStorage.getItem(storageKey));
+    return stored && stored.order.length === STUDY.sets.length ? stored : null;
   } catch {
     return null;
   }
 }
 
-function begin() {
+function newState() {
   const bytes = crypto.getRandomValues(new Uint8Array(8));
   const participant = [...bytes].map((b) => b.toString(16).padStart(2, "0")).join("");
   const order = shuffled(STUDY.sets.map((_, number) => number));
@@ -24,19 +24,19 @@ function begin() {
 }
 
 function shuffled(items) {
-  const found = [...items];
-  for (let i = found.length - 1; i > 0; i--) {
+  const result = [...items];
+  for (let i = result.length - 1; i > 0; i--) {
     const j = crypto.getRandomValues(new Uint32Array(1))[0] % (i + 1);
-    [found[i], found[j]] = [found[j], found[i]];
+    [result[i], result[j]] = [result[j], result[i]];
   }
-  return found;
+  return result;
 }
 
-function keep() {
+function storeState() {
   try {
-    localStorage.setItem(slot, JSON.stringify(state));
+    localStorage.setItem(storageKey, JSON.stringify(state));
   } catch {
-    // A browser that keeps nothing: the answers live as long as the page.
+    // If storage is unavailable, the answers last until the page is closed.
   }
 }
 
@@ -58,7 +58,7 @@ function show() {
 function draw(number) {
   const set = STUDY.sets[number];
   const clips = state.clips[number];
-  const kept = state.answers[set.set] || {};
+  const previous = state.answers[set.set] || {};
   find("prompt").textContent = set.prompt;
   find("photos").replaceChildren(...set.photos.map((photo, i) => image(photo, `Photo ${i + 1} of the person`)));
   const grid = find("clips");
@@ -69,7 +69,7 @@ function draw(number) {
     label.className = "question";
     label.id = "q-" + name;
     label.textContent = text;
-    grid.append(label, ...clips.map((clip, i) => choice(name, clip, letter(i), kept[name] === clip)));
+    grid.append(label, ...clips.map((clip, i) => choice(name, clip, letter(i), previous[name] === clip)));
   }
   find("back").disabled = state.at === 0;
   find("next").textContent = state.at + 1 === STUDY.sets.length ? "Finish" : "Next";
@@ -142,7 +142,7 @@ function save() {
 
 find("begin").addEventListener("click", () => {
   state.at = 0;
-  keep();
+  storeState();
   show();
 });
 
@@ -150,27 +150,27 @@ find("form").addEventListener("change", (event) => {
   const set = STUDY.sets[state.order[state.at]];
   state.answers[set.set] = { ...state.answers[set.set], [event.target.name]: event.target.value };
   find("q-" + event.target.name).classList.remove("missing");
-  keep();
+  storeState();
 });
 
 find("form").addEventListener("submit", (event) => {
   event.preventDefault();
-  const given = state.answers[STUDY.sets[state.order[state.at]].set] || {};
-  const missing = questions.filter(([name]) => !given[name]);
+  const answered = state.answers[STUDY.sets[state.order[state.at]].set] || {};
+  const missing = questions.filter(([name]) => !answered[name]);
   for (const [name] of missing) find("q-" + name).classList.add("missing");
   if (missing.length) {
     find("problem").textContent = "Please answer all four questions.";
     return;
   }
   state.at += 1;
-  keep();
+  storeState();
   show();
   if (state.at === STUDY.sets.length) save();
 });
 
 find("back").addEventListener("click", () => {
   state.at -= 1;
-  keep();
+  storeState();
   show();
 });
 find("replay").addEventListener("click", replay);
