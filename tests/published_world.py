@@ -1,4 +1,4 @@
-"""The face world's trained video model in the layout of the published HunyuanVideo: class names, files, tokenizer."""
+"""Exports the face world's video model with the class names, files and tokenizers of the published HunyuanVideo."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ BEGIN, END, PAD, UNKNOWN = "<|begin_of_text|>", "<|end_of_text|>", "<pad>", "<un
 
 
 def published_world(folder: Path) -> Path:
-    """Write the trained weights of `world:video` to a new `folder`, in the published layout, and return it.
+    """Write the weights of `world:video` to a new `folder` in the published layout, and return the folder.
 
-    Weights come in shards with an index. The tokenizers are those of the published folder: a byte-level one under the
-    class name LlamaTokenizerFast, and CLIP's as vocab.json and merges.txt. Every text has the token ids it was trained
-    with, so clips are those of `world:video`.
+    The weights are sharded and have an index. As in the published model, one tokenizer is byte-level under the class
+    name LlamaTokenizerFast, and CLIP's is stored as vocab.json and merges.txt. Token ids are unchanged, so the model
+    generates the same clips as `world:video`.
     """
     shutil.copytree(resolve("world:video"), folder)
     index = json.loads((folder / "model_index.json").read_text())
@@ -35,7 +35,7 @@ def published_world(folder: Path) -> Path:
 
 
 def _byte_level(folder: Path) -> None:
-    """Llama 3's kind of tokenizer instead of SentencePiece's, each token under its old id."""
+    """Replace the SentencePiece-style tokenizer with a byte-level one like Llama 3's, keeping all token ids."""
     letters = bytes_to_unicode()
     renamed = {f"<0x{byte:02X}>": letter for byte, letter in letters.items() if not 32 <= byte < 127}
     renamed |= {"<s>": BEGIN, "</s>": END}
@@ -47,7 +47,7 @@ def _byte_level(folder: Path) -> None:
     vocabulary = {new(token): number for token, number in trained["vocab"].items()}
     merges = [(new(left), new(right)) for left, right in trained["merges"]]
     tokenizer = Tokenizer(models.BPE(vocabulary, merges, ignore_merges=True))
-    # Llama 3 puts no space before the first word; here each word was learned with one.
+    # Llama 3 adds no space before the first word, but this model was trained with one.
     tokenizer.pre_tokenizer, tokenizer.decoder = pre_tokenizers.ByteLevel(add_prefix_space=True), decoders.ByteLevel()
     tokenizer.post_processor = processors.TemplateProcessing(
         single=f"{BEGIN} $A", pair=f"{BEGIN} $A {BEGIN} $B", special_tokens=[(BEGIN, vocabulary[BEGIN])]
@@ -69,7 +69,7 @@ def _byte_level(folder: Path) -> None:
 
 
 def _vocabulary_and_merges(folder: Path) -> None:
-    """The two older files of a CLIP tokenizer instead of tokenizer.json."""
+    """Replace a CLIP tokenizer's tokenizer.json with the older vocab.json and merges.txt."""
     trained = json.loads((folder / "tokenizer.json").read_text())["model"]
     (folder / "vocab.json").write_text(json.dumps(trained["vocab"]))
     (folder / "merges.txt").write_text("\n".join(["#version: 0.2", *(" ".join(pair) for pair in trained["merges"])]))
@@ -77,7 +77,7 @@ def _vocabulary_and_merges(folder: Path) -> None:
 
 
 def into_shards(file: Path) -> None:
-    """Two files and an index instead of one file of weights."""
+    """Replace a safetensors file with two shards and an index."""
     tensors = load_file(file)
     with safe_open(file, "pt") as stream:
         metadata = stream.metadata()

@@ -1,4 +1,4 @@
-"""Where faces are in a picture, and nothing about whose: the detector of an insightface folder alone."""
+"""Face detection without recognition, using only the detector from an insightface model folder."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from magicid.errors import RewardError
 
 FloatArray = NDArray[np.float32]
 
-_SMALL = 128  # px, of a picture whose face is too close for the detector's usual size
+_CLOSE_UP_SIDE = 128  # The longer side, in pixels, to which an image is shrunk when searching for a close-up face.
 _ACTION = "point the recipe at a folder with an SCRFD detector as ONNX"
 
 
 class FaceDetector:
-    """Finds faces.
+    """Detects faces and their five landmarks.
 
     Args:
-        detector: insightface's SCRFD, prepared.
+        detector: An insightface SCRFD model on which `prepare` has been called.
     """
 
     def __init__(self, detector: Any) -> None:
@@ -34,48 +34,52 @@ class FaceDetector:
     def from_pretrained(
         cls, folder: str | Path, *, detection_size: int = 640, detection_threshold: float = 0.5
     ) -> FaceDetector:
-        """Load the detector of a folder that may hold other face models too; those stay on the disk.
+        """Load only the detector from a folder of ONNX face models.
 
         Args:
-            folder: any file names; it may lie one folder deeper.
-            detection_size: side of the detector's square input, px; a detector with a fixed input keeps its own.
-            detection_threshold: faces with a lower score are not seen.
+            folder: The model folder. Files may have any name and may be in a subfolder.
+            detection_size: The side of the detector's square input, in pixels. A detector with a fixed input ignores
+                it.
+            detection_threshold: The minimum detection score of a face.
 
         Raises:
-            RewardError: there is no detector.
+            RewardError: The folder has no detector, or an ONNX file cannot be loaded.
         """
         import onnxruntime
         from insightface.model_zoo import get_model
 
         options = onnxruntime.SessionOptions()
         options.intra_op_num_threads, options.log_severity_level = 1, 3
-        # The smallest first: recognisers are larger than detectors, and so are not even opened.
+        # Try the smallest file first. Recognisers are larger than detectors, so they are never opened.
         for file in sorted(Path(folder).expanduser().rglob("*.onnx"), key=lambda file: file.stat().st_size):
             try:
                 with quiet():
-                    found = get_model(str(file), providers=["CPUExecutionProvider"], sess_options=options)
-                    if getattr(found, "taskname", "") != "detection":
+                    model = get_model(str(file), providers=["CPUExecutionProvider"], sess_options=options)
+                    if getattr(model, "taskname", "") != "detection":
                         continue
                     size = (detection_size, detection_size)
-                    found.prepare(-1, input_size=size, det_thresh=detection_threshold)
+                    model.prepare(-1, input_size=size, det_thresh=detection_threshold)
             except Exception as error:
-                raise RewardError(f"{file} is no face model: {error}", _ACTION) from error
-            return cls(found)
+                raise RewardError(f"{file} is not a face model: {error}", _ACTION) from error
+            return cls(model)
         raise RewardError(f"{folder} holds no face detector", _ACTION)
 
     def boxes(self, image_HWC: NDArray[np.uint8]) -> tuple[FloatArray, FloatArray]:
-        """Boxes with scores (N, 5), x1 y1 x2 y2 in px, and landmarks (N, 5, 2) of an RGB picture; the largest first.
+        """Detect the faces in an RGB image, largest first.
 
-        Where there is none the picture is looked at again from further away: the detector misses faces that fill it.
+        The detector misses faces that fill the image, so if it finds none, it runs again on a downscaled copy.
+
+        Returns:
+            Boxes (N, 5) as x1, y1, x2, y2 in pixels and the score, and landmarks (N, 5, 2).
 
         Raises:
-            RewardError: the detector fails.
+            RewardError: The detector fails.
         """
-        boxes, landmarks = self._usual_boxes(image_HWC)
-        return (boxes, landmarks) if len(boxes) else self._close_boxes(image_HWC)
+        boxes, landmarks = self._detect(image_HWC)
+        return (boxes, landmarks) if len(boxes) else self._detect_close_up(image_HWC)
 
-    def _usual_boxes(self, image: NDArray[np.uint8]) -> tuple[FloatArray, FloatArray]:
-        """As `boxes`, of the picture as the detector usually takes it."""
+    def _detect(self, image: NDArray[np.uint8]) -> tuple[FloatArray, FloatArray]:
+        """Run the detector at its configured input size, and return the result in the format of `boxes`."""
         try:
             boxes, landmarks = self._detector.detect(np.ascontiguousarray(image[..., ::-1]))
         except Exception as error:
@@ -84,25 +88,25 @@ class FaceDetector:
         order = np.argsort(-area, kind="stable")
         return boxes[order].astype(np.float32), landmarks[order].astype(np.float32)
 
-    def _close_boxes(self, image: NDArray[np.uint8]) -> tuple[FloatArray, FloatArray]:
-        """As `boxes`, of the picture made as small as insightface makes it for close portraits."""
+    def _detect_close_up(self, image: NDArray[np.uint8]) -> tuple[FloatArray, FloatArray]:
+        """Run the detector on a downscaled, padded copy, at the size that insightface uses for close-ups."""
         import cv2
 
         width, height = getattr(self._detector, "static_input_size", None) or self._detector.input_size
-        scale = _SMALL / max(image.shape[:2])
-        if min(width, height) <= _SMALL or scale >= 1:
+        scale = _CLOSE_UP_SIDE / max(image.shape[:2])
+        if min(width, height) <= _CLOSE_UP_SIDE or scale >= 1:
             return np.empty((0, 5), np.float32), np.empty((0, 5, 2), np.float32)
         small = cv2.resize(image, None, fx=scale, fy=scale, interpolation=cv2.INTER_AREA)
-        around = np.zeros((height, width, 3), np.uint8)
-        around[: small.shape[0], : small.shape[1]] = small
-        boxes, landmarks = self._usual_boxes(around)
+        padded = np.zeros((height, width, 3), np.uint8)
+        padded[: small.shape[0], : small.shape[1]] = small
+        boxes, landmarks = self._detect(padded)
         boxes[:, :4] /= scale
         return boxes, landmarks / np.float32(scale)
 
 
 @contextlib.contextmanager
 def quiet() -> Iterator[None]:
-    """insightface's loader may print to standard output, and what it imports warns."""
+    """Suppress the output of insightface's model loader and the warnings from its imports."""
     with contextlib.redirect_stdout(io.StringIO()), warnings.catch_warnings():
         warnings.simplefilter("ignore")
         yield

@@ -1,4 +1,4 @@
-"""The note beside a model that magicid has fetched: where it is from, and the SHA-256 of each file."""
+"""The metadata file in a downloaded model's folder, which records the model's origin and each file's SHA-256."""
 
 from __future__ import annotations
 
@@ -14,15 +14,22 @@ RECORD = "magicid-source.json"
 
 
 def file_hashes(folder: Path, names: Iterable[str]) -> dict[str, str]:
-    """SHA-256 of a folder's files by name. Where there is a record, no file is read twice until it has changed."""
+    """Return the SHA-256 of the named files in a folder.
+
+    If the folder has a metadata file, hashes are cached there and recomputed when a file's size or mtime changes.
+    """
     record: dict[str, Any] = storage.read_json(folder / RECORD) if (folder / RECORD).is_file() else {}
     status = {name: (folder / name).stat() for name in names}
-    states = {name: f"{found.st_size} {found.st_mtime_ns}" for name, found in status.items()}
-    known, seen = record.get("sha256", {}), record.get("states", {})  # a copy's files have other times: they are read
-    lacking = [name for name, state in states.items() if name not in known or seen.get(name) != state]
-    hashes = {name: known[name] for name in states if name not in lacking}
-    hashes |= {name: storage.sha256_file(folder / name) for name in lacking}
-    if record and lacking:
-        with suppress(StorageError):  # others may own the folder
-            storage.write_json(folder / RECORD, {**record, "sha256": {**known, **hashes}, "states": {**seen, **states}})
+    states = {name: f"{stat.st_size} {stat.st_mtime_ns}" for name, stat in status.items()}
+    cached_hashes, cached_states = record.get("sha256", {}), record.get("states", {})
+    # The files of a copied folder have new modification times, so they are hashed again.
+    stale = [name for name, state in states.items() if name not in cached_hashes or cached_states.get(name) != state]
+    hashes = {name: cached_hashes[name] for name in states if name not in stale}
+    hashes |= {name: storage.sha256_file(folder / name) for name in stale}
+    if record and stale:
+        with suppress(StorageError):  # The folder may be read-only.
+            storage.write_json(
+                folder / RECORD,
+                {**record, "sha256": {**cached_hashes, **hashes}, "states": {**cached_states, **states}},
+            )
     return hashes

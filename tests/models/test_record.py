@@ -1,4 +1,4 @@
-"""Hashes that are kept beside a model."""
+"""Tests for the file hashes that are cached in a model's folder."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ def test_a_file_is_read_again_only_when_it_has_changed(tmp_path: Path, monkeypat
 
     first, _ = hashed()
     assert hashed() == (first, ["transformer", "vae"])
-    assert not (tmp_path / RECORD).exists(), "a folder that magicid has not filled stays as it is"
+    assert not (tmp_path / RECORD).exists(), "folders that magicid did not download stay unchanged"
     names = ("transformer/model.safetensors", "vae/model.safetensors")
     storage.write_json(tmp_path / RECORD, {"origin": "studio/video", "sha256": dict.fromkeys(names, "of other files")})
     assert hashed() == (first, ["transformer", "vae"])
     assert hashed() == (first, [])
-    storage.write_bytes(tmp_path / names[1], names[1].upper().encode())  # of the same size
+    storage.write_bytes(tmp_path / names[1], names[1].upper().encode())  # The size is unchanged.
     second, files = hashed()
     assert (second != first, files) == (True, ["vae"])
     assert hashed() == (second, [])
     assert storage.read_json(tmp_path / RECORD)["origin"] == "studio/video"
-    whole = folder_sha256(tmp_path)
+    full_hash = folder_sha256(tmp_path)
     storage.write_json(tmp_path / RECORD, {"origin": "elsewhere"})
-    assert folder_sha256(tmp_path) == whole, "the record is no part of the model"
+    assert folder_sha256(tmp_path) == full_hash, "the metadata file does not affect the hash"

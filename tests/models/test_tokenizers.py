@@ -1,4 +1,4 @@
-"""Text reaches the models as it was written: tokenizer.json decides, whatever class a folder names."""
+"""Tests that tokenizer.json determines the tokenization, regardless of the class that a model folder names."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def published(tmp_path_factory: pytest.TempPathFactory) -> Path:
     ("cls", "name"),
     [(LlamaTokenizerFast, "video/tokenizer"), (CLIPTokenizer, "video/tokenizer_2"), (AutoTokenizer, "prompt")],
 )
-def test_the_face_worlds_tokenizers_read_as_before(cls: type, name: str) -> None:
+def test_the_face_worlds_tokenizers_are_unchanged(cls: type, name: str) -> None:
     folder = resolve("world:video").parent / name
     before = cls.from_pretrained(folder)
     after = as_written(before, folder)
@@ -58,11 +58,13 @@ def test_a_byte_level_tokenizer_under_llamas_class_keeps_its_spaces(published: P
 
 
 def test_the_published_layout_gives_every_text_the_ids_it_was_trained_with(published: Path) -> None:
-    plain, there = (load_backbone(_recipe(path), parts=("text",)).pipeline for path in ("world:video", str(published)))
+    plain, exported = (
+        load_backbone(_recipe(path), parts=("text",)).pipeline for path in ("world:video", str(published))
+    )
     for name in ("tokenizer", "tokenizer_2"):
         settings = {"max_length": 20, "padding": "max_length", "truncation": True}
         for text in PROMPTS + ODD:
-            assert dict(getattr(there, name)(text, **settings)) == dict(getattr(plain, name)(text, **settings)), text
+            assert dict(getattr(exported, name)(text, **settings)) == dict(getattr(plain, name)(text, **settings)), text
 
 
 def test_the_published_layout_makes_the_same_clip(published: Path) -> None:
@@ -76,7 +78,7 @@ def test_the_published_layout_makes_the_same_clip(published: Path) -> None:
     assert np.abs(other.astype(int) - clips[0]).mean() > 2
 
 
-def test_a_tokenizer_that_loses_spaces_is_refused(published: Path, tmp_path: Path) -> None:
+def test_a_tokenizer_that_loses_spaces_is_rejected(published: Path, tmp_path: Path) -> None:
     folder = tmp_path / "HunyuanVideo"
     shutil.copytree(published, folder)
     file = folder / "tokenizer" / "tokenizer.json"
@@ -87,15 +89,13 @@ def test_a_tokenizer_that_loses_spaces_is_refused(published: Path, tmp_path: Pat
         load_backbone(_recipe(str(folder)), parts=("text",))
 
 
-def test_a_run_whose_clips_follow_garbled_prompts_stays_readable_and_is_not_continued(
-    published: Path, tmp_path: Path
-) -> None:
+def test_an_older_run_with_garbled_prompts_is_readable_but_cannot_resume(published: Path, tmp_path: Path) -> None:
     for path, name in (("world:video", "world"), (str(published), "published")):
         settings, run = _recipe(path), Run(str(tmp_path / name))
         run.open(settings, "base")
         run.open(settings, "base")
         marker = storage.read_json(run.path("run.json"))
-        del marker["text"]  # as versions before it left it
+        del marker["text"]  # Older versions did not write this key.
         storage.write_json(run.path("run.json"), marker)
         if path == "world:video":
             run.open(settings, "base")

@@ -1,1 +1,1 @@
-"""The published models that recipes name: where each comes from, its download, and a node's own copies."""
+"""Downloads the published models that recipes use, and manages each node's model cache."""

@@ -1,4 +1,4 @@
-"""A node's own copies of models that a recipe names by a hub id or a URL: each is fetched once for all processes."""
+"""The per-node cache of models from the Hugging Face Hub or an object store. All processes share one download."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from magicid import storage
 from magicid.errors import BackboneError
 from magicid.models.download.filling import fill
 from magicid.models.download.sources import hub_id
-from magicid.models.inspection.files import UPLOADING, Files, broken
+from magicid.models.inspection.files import UPLOADING, Files, broken, single_file_error
 
 FOLDER = "MAGICID_MODEL_CACHE"
-"""Environment variable: where a node keeps its copies."""
+"""The environment variable that sets the cache directory."""
 
 
 def folder_of(location: str) -> Path:
-    """Where the copy of a location lies, or would."""
+    """Return the cache folder for a model location, whether or not it exists yet."""
     root = os.environ.get(FOLDER) or os.path.join(os.environ.get("XDG_CACHE_HOME") or "~/.cache", "magicid", "models")
     location = location.rstrip("/")
     name = re.sub(r"[^\w.-]+", "-", location.rpartition("/")[2])
@@ -26,52 +26,56 @@ def folder_of(location: str) -> Path:
 
 
 def local_copy(location: str) -> Path:
-    """The folder with this node's copy, fetched now where there is none yet.
+    """Return the folder of this node's cached copy, downloading the model first if necessary.
 
     Raises:
-        BackboneError: there is no such model, it is incomplete, or the cache cannot be written.
-        StorageError: the object store does not answer.
+        BackboneError: The model does not exist or is incomplete, or the cache is not writable.
+        StorageError: The object store is unavailable.
     """
     folder = folder_of(location)
-    if folder.is_dir():  # it got its name when it was whole
+    if folder.is_dir():  # The folder gets its final name only once it is complete.
         return folder
 
     def make(working: Path) -> None:
-        if named := hub_id(location):
+        if repository := hub_id(location):
             from magicid.models.download.fetch import from_hub
 
-            from_hub(named, working)
+            from_hub(repository, working)
         else:
-            _from_store(location, working)
+            _download_from_store(location, working)
 
     fill(folder, storage.public_name(location), folder.is_dir, make)
     return folder
 
 
 def check_there(location: str) -> None:
-    """See that a model can be fetched, without doing it. Raises BackboneError or StorageError."""
+    """Check that a model is cached or can be downloaded. Raises BackboneError or StorageError."""
     if folder_of(location).is_dir():
         return
-    if named := hub_id(location):
+    if repository := hub_id(location):
         from magicid.models.download import hub
 
-        hub.look(named)
+        hub.look(repository)
     else:
-        _listed(location)
+        _list_uploaded(location)
 
 
-def _listed(location: str) -> Files:
-    """The files on the object store, where they are a whole model."""
+def _list_uploaded(location: str) -> Files:
+    """List a model folder in an object store. Raises BackboneError if it is empty or its upload is unfinished."""
     files = Files.at(location)
     if not files.sizes:
-        raise BackboneError(f"there is nothing at {files.told()}", "upload it: `magicid models fetch --to` does")
+        if storage.exists(location) and Path(location).suffix in (".safetensors", ".gguf"):
+            raise single_file_error(location)
+        raise BackboneError(
+            f"there is nothing at {files.display_name()}", "upload the model with `magicid models fetch --to`"
+        )
     if UPLOADING in files.sizes:
-        raise broken(f"{files.told()} was not uploaded to its end")
+        raise broken(f"the upload of {files.display_name()} did not finish")
     return files
 
 
-def _from_store(location: str, working: Path) -> None:
-    files = _listed(location)
+def _download_from_store(location: str, working: Path) -> None:
+    files = _list_uploaded(location)
     for name, size in files.sizes.items():
         file = working / name
         if not file.is_file() or file.stat().st_size != size:
@@ -81,5 +85,5 @@ def _from_store(location: str, working: Path) -> None:
         if name.endswith(".safetensors.index.json"):
             folder = name.rpartition("/")[0]
             shards = {os.path.join(folder, shard) for shard in set(copied.json(name)["weight_map"].values())}
-            if missing := sorted(shards - files.sizes.keys()):  # a copy of it would stay incomplete for ever
-                raise broken(f"{files.told(missing[0])} is missing")
+            if missing := sorted(shards - files.sizes.keys()):  # A cached copy would never be completed.
+                raise broken(f"{files.display_name(missing[0])} is missing")

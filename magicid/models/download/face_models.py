@@ -1,7 +1,8 @@
-"""The free face models of OpenCV's zoo as insightface reads them.
+"""Converts the permissively licensed face models from the OpenCV Zoo so that insightface can load them.
 
-YuNet gets the input and outputs of SCRFD; SFace, the names by which insightface sees that it scales its own input.
-Sources: github.com/opencv/opencv_zoo for the models; insightface's `model_zoo/scrfd.py` and `arcface_onnx.py`.
+YuNet is wrapped with SCRFD's input and outputs. In SFace, two nodes are renamed so that insightface recognises that the
+model normalises its own input. Sources: github.com/opencv/opencv_zoo for the models, and insightface's
+`model_zoo/scrfd.py` and `arcface_onnx.py` for the expected formats.
 """
 
 from __future__ import annotations
@@ -18,20 +19,21 @@ from magicid.models.download.packs import partial_of
 
 _SIDE, _STRIDES = 640, (8, 16, 32)
 _YUNET = {f"{kind}_{stride}" for kind in ("cls", "obj", "bbox", "kps") for stride in _STRIDES}
-_SCRFD = (("score", "root", 1), ("box", "sides", 4), ("points", "kps", 10))  # output, what it is made of, its width
+_SCRFD = (("score", "root", 1), ("box", "sides", 4), ("points", "kps", 10))  # (output, source tensor, width)
 
 
 def adapt(file: Path) -> None:
-    """Rewrite a model in its place where insightface would not read it as it is.
+    """Convert an ONNX face model in place if insightface cannot load it as published.
 
-    Raises BackboneError for a file that is neither YuNet nor a recogniser of the ArcFace family.
+    Raises:
+        BackboneError: The file is neither YuNet nor an ArcFace-style recogniser.
     """
     try:
         model = onnx.load(str(file))
     except DecodeError as error:
-        raise BackboneError(f"{file.name} is no ONNX model", "run the same command again") from error
+        raise BackboneError(f"{file.name} is not an ONNX model", "run the same command again") from error
     graph = model.graph
-    weights = {tensor.name for tensor in graph.initializer}  # in old files these are inputs too
+    weights = {tensor.name for tensor in graph.initializer}  # Old ONNX files also list these as inputs.
     shapes = [
         [side.dim_value for side in value.type.tensor_type.shape.dim]
         for value in graph.input
@@ -43,12 +45,12 @@ def adapt(file: Path) -> None:
         model = _as_scrfd(model)
     elif len(outputs) == len(shapes) == 1 and shapes[0][1:] == [3, 112, 112]:
         if len(scaling) < 2:
-            return  # insightface scales its input
+            return  # The model does not normalise its input, so insightface does.
         for operator, node in scaling.items():
             node.name = operator
     else:
         raise BackboneError(
-            f"{file.name} has other inputs and outputs than the model that magicid knows by this name",
+            f"{file.name} does not have the inputs and outputs that magicid expects for this model",
             "install a newer magicid, or name another folder of face models",
         )
     partial = partial_of(file)
@@ -57,7 +59,7 @@ def adapt(file: Path) -> None:
 
 
 def _as_scrfd(model: onnx.ModelProto) -> onnx.ModelProto:
-    """YuNet with SCRFD's input (RGB, (x - 127.5) / 128) and outputs (two anchors a place, the second a copy)."""
+    """Wrap YuNet with SCRFD's input (RGB, (x - 127.5) / 128) and outputs (two identical anchors per position)."""
     graph = model.graph
     constants = {
         "scale": np.float32(128), "shift": np.float32(127.5), "half": np.float32(0.5),
@@ -93,5 +95,5 @@ def _as_scrfd(model: onnx.ModelProto) -> onnx.ModelProto:
             outputs.append(helper.make_tensor_value_info(name, TensorProto.FLOAT, [2 * (_SIDE // stride) ** 2, width]))
     weights = [*graph.initializer, *(numpy_helper.from_array(np.asarray(v), n) for n, v in constants.items())]
     image = helper.make_tensor_value_info("image", TensorProto.FLOAT, [1, 3, _SIDE, _SIDE])
-    whole = helper.make_graph(nodes, "yunet", [image], outputs, weights)
-    return helper.make_model(whole, opset_imports=model.opset_import, ir_version=8)
+    wrapped = helper.make_graph(nodes, "yunet", [image], outputs, weights)
+    return helper.make_model(wrapped, opset_imports=model.opset_import, ir_version=8)

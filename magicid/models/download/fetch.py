@@ -1,4 +1,4 @@
-"""A published model as a folder that the loaders read: download, conversion, a record of what it is."""
+"""Downloads a published model, converts it for its loader and records its origin."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from magicid.models.record import RECORD, file_hashes
 
 @dataclass(frozen=True)
 class Need:
-    """What a fetch still takes, in bytes.
+    """The remaining cost of a download, in bytes.
 
     Attributes:
-        download: of files that are not there yet.
-        disk: less than that by what interrupted fetches have left, which is replaced.
+        download: The size of the files that are still missing.
+        disk: The additional disk space required. It is smaller than `download` if partial files will be replaced.
     """
 
     download: int
@@ -29,46 +29,47 @@ class Need:
 
 
 def need(source: Source, folder: Path) -> Need:
-    """What lacks in a folder, by the sizes that the publisher tells.
+    """Return how many bytes remain to be downloaded into a folder, according to the publisher's file sizes.
 
-    Raises BackboneError, also for a model of another kind than `source.key` wants.
+    Raises:
+        BackboneError: The publisher cannot be queried, or the model has the wrong type for `source.key`.
     """
     working = place(folder)
     if source.file:
         file = working / source.file
-        there = sum(part.stat().st_size for part in (file, packs.partial_of(file)) if part.exists())
-        lacking = max(0, packs.size(source.url) - there)
-        return Need(lacking, lacking)
+        downloaded = sum(part.stat().st_size for part in (file, packs.partial_of(file)) if part.exists())
+        missing = max(0, packs.size(source.url) - downloaded)
+        return Need(missing, missing)
     if source.repository:
         snapshots = [hub.look(source.repository)]
         hub.check_kind(source.key, snapshots[0], source.kind)
     else:
         snapshots = [hub.look_at_file(file) for file in source.faces]
-    lacking = sum(hub.lacking(snapshot, working) for snapshot in snapshots)
-    return Need(lacking, lacking - sum(file.stat().st_size for file in hub.cut_files(working)))
+    missing = sum(hub.lacking(snapshot, working) for snapshot in snapshots)
+    return Need(missing, missing - sum(file.stat().st_size for file in hub.cut_files(working)))
 
 
 def fetch(source: Source, folder: Path) -> None:
-    """Have a published model in a folder. What is there and whole is kept, and an interrupted fetch goes on.
+    """Download a published model into a folder. Complete files are kept, so an interrupted download resumes.
 
     Raises:
-        BackboneError: the publisher does not give it, it is not what its loader reads, or it cannot be written.
+        BackboneError: The download fails, the model does not fit its loader, or the folder is not writable.
     """
 
     def make(working: Path) -> None:
         if source.repository:
             from_hub(source.repository, working, source.licence)
         elif source.faces:
-            _face_models(source, working)
+            _download_face_models(source, working)
         else:
-            _from_address(source, working)
+            _download_from_url(source, working)
         check_model(source.key, working, source.kind)
 
     fill(folder, source.origin, lambda: is_whole(source.key, folder, source.kind), make)
 
 
 def from_hub(repository: str, working: Path, licence: str = "") -> None:
-    """Download a repository; weights that are there already are kept where their hashes are right."""
+    """Download a Hub repository into `working`. Existing weight files with the correct hash are kept."""
     snapshot = hub.look(repository)
     hub.download(snapshot, working)
     for name in snapshot.sizes:
@@ -77,24 +78,24 @@ def from_hub(repository: str, working: Path, licence: str = "") -> None:
 
             to_safetensors(working / name, (working / name).with_name("model.safetensors"))
             (working / name).unlink()
-    shutil.rmtree(working / ".cache", ignore_errors=True)  # the library's notes on the download
-    _record(working, snapshot.repository, snapshot.commit, licence)
+    shutil.rmtree(working / ".cache", ignore_errors=True)  # This is huggingface_hub's download metadata.
+    _write_record(working, snapshot.repository, snapshot.commit, licence)
 
 
-def _face_models(source: Source, working: Path) -> None:
+def _download_face_models(source: Source, working: Path) -> None:
     from magicid.models.download.face_models import adapt
 
     snapshots = [hub.look_at_file(file) for file in source.faces]
     for snapshot in snapshots:
         hub.download(snapshot, working)
-    shutil.rmtree(working / ".cache", ignore_errors=True)  # first: it would vouch for files that are rewritten now
+    shutil.rmtree(working / ".cache", ignore_errors=True)  # This metadata would be stale after the conversion.
     for snapshot in snapshots:
         for name in snapshot.sizes:
             adapt(working / name)
-    _record(working, source.origin, " and ".join(snapshot.commit for snapshot in snapshots), source.licence)
+    _write_record(working, source.origin, " and ".join(snapshot.commit for snapshot in snapshots), source.licence)
 
 
-def _from_address(source: Source, working: Path) -> None:
+def _download_from_url(source: Source, working: Path) -> None:
     file = working / source.file
     packs.download(source.url, file)
     if file.suffix == ".zip":
@@ -104,20 +105,20 @@ def _from_address(source: Source, working: Path) -> None:
 
         convert(file, working)
     file.unlink()
-    _record(working, source.url, "", source.licence)
+    _write_record(working, source.url, "", source.licence)
 
 
-def _record(folder: Path, origin: str, revision: str, licence: str) -> None:
+def _write_record(folder: Path, origin: str, revision: str, licence: str) -> None:
     storage.write_json(folder / RECORD, {"origin": origin, "revision": revision, "licence": licence})
     file_hashes(folder, Files.at(folder).sizes.keys() - {RECORD})
 
 
 def upload(folder: Path, location: str) -> None:
-    """Copy a folder to an object store; files that are there in the same size are kept. Raises StorageError."""
-    there = storage.file_sizes(location)
-    mark = storage.join(location, UPLOADING)
-    storage.write_bytes(mark, b"")
+    """Upload a folder to an object store, skipping files that exist there with the same size. Raises StorageError."""
+    remote_sizes = storage.file_sizes(location)
+    marker = storage.join(location, UPLOADING)
+    storage.write_bytes(marker, b"")
     for name, length in Files.at(folder).sizes.items():
-        if there.get(name) != length or name == RECORD:
+        if remote_sizes.get(name) != length or name == RECORD:
             storage.upload(folder / name, storage.join(location, name))
-    storage.remove(mark)
+    storage.remove(marker)

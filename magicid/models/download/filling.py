@@ -1,4 +1,4 @@
-"""Folders that several processes want, and one fills."""
+"""Populates a model folder under a file lock, so that only one of several processes downloads it."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ _log = logging.getLogger(__name__)
 
 
 def fill(folder: Path, what: str, is_whole: Callable[[], bool], make: Callable[[Path], None]) -> None:
-    """Let `make` fill a working folder, which then becomes `folder`; one process does, others wait for it.
+    """Populate a temporary folder with `make` and rename it to `folder`. Other processes wait for the lock.
 
     Args:
-        what: is fetched, for those who wait.
-        is_whole: whether `folder` is good already.
-        make: is given the working folder, with what an interrupted call has left in it; or `folder` itself, where it
-            is there and lacks something.
+        what: The model's name, for the log message of waiting processes.
+        is_whole: Function that returns whether `folder` is already complete.
+        make: Function that populates the folder it is given. It receives the temporary folder, which may contain files
+            from an interrupted call, or `folder` itself if that exists but is incomplete.
 
     Raises:
-        BackboneError: the folder cannot be written.
+        BackboneError: The folder is not writable.
     """
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)
-        with _alone(folder, what):
+        with _acquire_lock(folder, what):
             if is_whole():
                 return
             working = place(folder)
@@ -40,20 +40,20 @@ def fill(folder: Path, what: str, is_whole: Callable[[], bool], make: Callable[[
     except OSError as error:
         raise BackboneError(
             f"cannot write {folder}: {error}",
-            "free some space, correct its permissions, or choose another folder (of copies: MAGICID_MODEL_CACHE)",
+            "free some space, correct its permissions, or choose another folder (MAGICID_MODEL_CACHE for the cache)",
         ) from error
 
 
 def place(folder: Path) -> Path:
-    """Where an unfinished folder's files lie: in a hidden one beside it, unless it is there and lacks something."""
+    """Return the folder to download into: `folder` if it exists, or else a hidden temporary folder beside it."""
     return folder if folder.exists() else folder.with_name(f".{folder.name}.partial")
 
 
-def _alone(folder: Path, what: str) -> AbstractContextManager[Any]:
-    """The folder's lock, held from now on."""
+def _acquire_lock(folder: Path, model_name: str) -> AbstractContextManager[Any]:
+    """Acquire the folder's lock, logging a warning if another process holds it."""
     lock = FileLock(folder.with_name(f".{folder.name}.lock"))
     try:
         return lock.acquire(timeout=0)
     except Timeout:
-        _log.warning("another process fetches %s; waiting for it", what)
+        _log.warning("another process is downloading %s; waiting for it", model_name)
         return lock.acquire()

@@ -1,4 +1,4 @@
-"""Repositories of the Hugging Face hub. HF_ENDPOINT, HF_TOKEN and HF_HUB_OFFLINE mean what they mean everywhere."""
+"""Downloads from and uploads to the Hugging Face Hub, respecting HF_ENDPOINT, HF_TOKEN and HF_HUB_OFFLINE."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from huggingface_hub.hf_api import RepoFile
 from magicid.errors import BackboneError, StorageError
 from magicid.models.inspection.loaders import check_configuration, configuration_of
 
-_READ = (".json", ".safetensors", ".txt", ".model", ".jinja")
-_VARIANT = re.compile(r"\.(fp16|bf16|fp32|non_ema)[.-]")  # the same weights again, under a name that no loader reads
+_LOADED_SUFFIXES = (".json", ".safetensors", ".txt", ".model", ".jinja")
+_VARIANT = re.compile(r"\.(fp16|bf16|fp32|non_ema)[.-]")  # Duplicate weight variants that no loader reads.
 OLD_WEIGHTS = "pytorch_model.bin"
 
 
@@ -30,10 +30,10 @@ class HubUnavailable(BackboneError, StorageError):
 
 @dataclass(frozen=True)
 class Snapshot:
-    """Files of a repository, at one commit.
+    """A list of files in a Hub repository at one commit.
 
     Attributes:
-        sizes: bytes of each file.
+        sizes: Each file's size in bytes, by path.
     """
 
     repository: str
@@ -42,106 +42,110 @@ class Snapshot:
 
 
 def look(location: str) -> Snapshot:
-    """Ask the hub what loaders would read of OWNER/NAME, or OWNER/NAME@REVISION, now. Raises BackboneError."""
+    """List the files that loaders need from OWNER/NAME or OWNER/NAME@REVISION. Raises BackboneError."""
     repository, _, revision = location.partition("@")
-    with _told(repository):
+    with _wrap_hub_errors(repository):
         api = HfApi()
         commit = str(api.model_info(repository, revision=revision or "main").sha)
-    with _told(repository, "no list of the files of", "download them in another way, and name the folder"):
+    with _wrap_hub_errors(repository, "no file listing for", "download the files manually and use that folder"):
         tree = api.list_repo_tree(repository, revision=commit, recursive=True)
         files = {entry.path: entry for entry in tree if isinstance(entry, RepoFile)}
     wanted = {name: files[name] for name in read_by_loaders(files)}
     if not wanted:
-        raise BackboneError(f"{repository} holds no weights as safetensors", "name another repository")
+        raise BackboneError(f"{repository} holds no safetensors weights", "name another repository")
     return Snapshot(repository, commit, {name: int(entry.size) for name, entry in wanted.items()})
 
 
 def look_at_file(location: str) -> Snapshot:
-    """Ask the hub about the single file OWNER/NAME/FILE. Raises BackboneError."""
+    """Look up the commit and size of the single file OWNER/NAME/FILE. Raises BackboneError."""
     repository, _, name = location.rpartition("/")
-    with _told(repository):
-        found = huggingface_hub.get_hf_file_metadata(huggingface_hub.hf_hub_url(repository, name))
-    return Snapshot(repository, str(found.commit_hash), {name: found.size or 0})
+    with _wrap_hub_errors(repository):
+        metadata = huggingface_hub.get_hf_file_metadata(huggingface_hub.hf_hub_url(repository, name))
+    return Snapshot(repository, str(metadata.commit_hash), {name: metadata.size or 0})
 
 
 def check_kind(key: str, snapshot: Snapshot, kind: str) -> None:
-    """See by its configuration, fetched alone, that a repository is what the loader behind a recipe key wants.
+    """Check that a repository has the model type that a recipe key needs, downloading only its configuration.
 
     Args:
-        kind: of the video model.
+        kind: The recipe's `backbone.kind`.
 
-    Raises BackboneError.
+    Raises:
+        BackboneError: The model has another type, or the download fails.
     """
-    name, found = configuration_of(key), {}
+    name, config = configuration_of(key), {}
     if name in snapshot.sizes:
-        with _told(snapshot.repository):
+        with _wrap_hub_errors(snapshot.repository):
             file = huggingface_hub.hf_hub_download(snapshot.repository, name, revision=snapshot.commit)
-            found = json.loads(Path(file).read_text())
-    check_configuration(key, found, f"hf://{snapshot.repository}", kind)
+            config = json.loads(Path(file).read_text())
+    check_configuration(key, config, f"hf://{snapshot.repository}", kind)
 
 
 def read_by_loaders(names: Iterable[str]) -> list[str]:
-    """Configurations, tokenizers and safetensors; of a folder without these, the older weights that are converted."""
-    named = list(names)
-    safe = {PurePosixPath(name).parent for name in named if name.endswith(".safetensors")}
+    """Select configuration, tokenizer and safetensors files, and pytorch_model.bin in folders without safetensors."""
+    paths = list(names)
+    safetensors_folders = {PurePosixPath(name).parent for name in paths if name.endswith(".safetensors")}
     return [
         name
-        for name in named
-        if (name.endswith(_READ) and not _VARIANT.search(name))
-        or (PurePosixPath(name).name == OLD_WEIGHTS and PurePosixPath(name).parent not in safe)
+        for name in paths
+        if (name.endswith(_LOADED_SUFFIXES) and not _VARIANT.search(name))
+        or (PurePosixPath(name).name == OLD_WEIGHTS and PurePosixPath(name).parent not in safetensors_folders)
     ]
 
 
 def lacking(snapshot: Snapshot, folder: Path) -> int:
-    """Bytes that `download` would fetch."""
-    return sum(size for name, size in snapshot.sizes.items() if not _is_there(folder / name, size))
+    """Return the number of bytes that `download` would transfer."""
+    return sum(size for name, size in snapshot.sizes.items() if not _is_complete(folder / name, size))
 
 
 def cut_files(folder: Path) -> list[Path]:
-    """What interrupted downloads have left in a folder. The hub's library begins these files anew."""
+    """Return the partial files of interrupted downloads. huggingface_hub restarts these files from the beginning."""
     return list(folder.glob(".cache/huggingface/**/*.incomplete"))
 
 
 def download(snapshot: Snapshot, folder: Path) -> None:
-    """Have the files in a folder; those that are there already, and the hub's, are kept. Raises BackboneError."""
-    for left in cut_files(folder):
-        left.unlink()
-    for name, size in snapshot.sizes.items():  # one by one: an interruption leaves one cut file
-        with _told(snapshot.repository):
+    """Download a snapshot into a folder, keeping files that already match the Hub's. Raises BackboneError."""
+    for partial in cut_files(folder):
+        partial.unlink()
+    for name, size in snapshot.sizes.items():  # Sequential, so an interruption leaves one partial file.
+        with _wrap_hub_errors(snapshot.repository):
             huggingface_hub.hf_hub_download(snapshot.repository, name, revision=snapshot.commit, local_dir=folder)
-        if not _is_there(folder / name, size):  # where the hub does not answer, the library takes what is there
-            raise HubUnavailable(f"{name} of {snapshot.repository} did not arrive whole", "run the same command again")
+        if not _is_complete(folder / name, size):  # If the Hub is unreachable, the library accepts any local file.
+            raise HubUnavailable(
+                f"{name} of {snapshot.repository} was not downloaded completely", "run the same command again"
+            )
 
 
 def upload(repository: str, files: Mapping[str, bytes], *, public: bool = False) -> None:
-    """Write files into a repository by one commit; one that is new is private.
+    """Upload files to a repository in one commit. A new repository is private unless `public` is set.
 
-    Raises BackboneError: the hub refuses, or everybody would see them and `public` does not say so.
+    Raises:
+        BackboneError: The Hub rejects the upload, or the repository is public and `public` is not set.
     """
-    action = "give a token that may write there in HF_TOKEN"
-    with _told(repository, "no place for", action):
+    action = "set HF_TOKEN to a token with write access to the repository"
+    with _wrap_hub_errors(repository, "no writable repository", action):
         api = HfApi()
         api.create_repo(repository, private=not public, exist_ok=True)
-        open_to_all = not public and not api.model_info(repository).private
-    if open_to_all:
-        raise BackboneError(f"{repository} is open to everybody", "make it private on its page, or add --public")
-    with _told(repository, "no place for", action):
+        unexpectedly_public = not public and not api.model_info(repository).private
+    if unexpectedly_public:
+        raise BackboneError(f"{repository} is a public repository", "make it private in its settings, or add --public")
+    with _wrap_hub_errors(repository, "no writable repository", action):
         operations = [huggingface_hub.CommitOperationAdd(name, data) for name, data in files.items()]
         api.create_commit(repository, operations, commit_message="Add an adapter by magicid")
 
 
 def read(repository: str, name: str) -> bytes:
-    """A file of a repository, as it is now. Raises BackboneError."""
-    with _told(repository), tempfile.TemporaryDirectory() as folder:  # no copy stays in the hub's own cache
+    """Return the current content of a file in a repository. Raises BackboneError."""
+    with _wrap_hub_errors(repository), tempfile.TemporaryDirectory() as folder:  # Leave no copy in the Hub cache.
         return Path(huggingface_hub.hf_hub_download(repository, name, local_dir=folder)).read_bytes()
 
 
-def _is_there(file: Path, size: int) -> bool:
+def _is_complete(file: Path, size: int) -> bool:
     return file.is_file() and file.stat().st_size == size
 
 
-def _status(error: BaseException | None) -> int | None:
-    """What the hub answered, if it did: the library wraps a refused file in an error that tells of the connection."""
+def _http_status(error: BaseException | None) -> int | None:
+    """Return the HTTP status from an exception's chain. The library wraps denied requests in connection errors."""
     while error is not None:
         if status := getattr(getattr(error, "response", None), "status_code", None):
             return int(status)
@@ -150,24 +154,24 @@ def _status(error: BaseException | None) -> int | None:
 
 
 @contextmanager
-def _told(
+def _wrap_hub_errors(
     repository: str,
-    lacks: str = "no model",
-    action: str = "correct the name, or accept the terms on its page and give that account's token in HF_TOKEN",
+    missing: str = "no model",
+    action: str = "correct the name, or accept the terms on the model's page and set HF_TOKEN to that account's token",
 ) -> Iterator[None]:
-    """What goes wrong on the way becomes a BackboneError; `lacks` and `action` are told of what the hub refuses."""
+    """Convert exceptions to BackboneError. `missing` and `action` form the message for HTTP 401, 403 and 404."""
     try:
         yield
-    except Exception as error:  # of several HTTP libraries
+    except Exception as error:  # The exception types come from several HTTP libraries.
         if getattr(error, "errno", None) == errno.ENOSPC:
             raise BackboneError(f"{repository} does not fit on the disk: {error}", "free some space") from error
         if isinstance(error, OfflineModeIsEnabled) or constants.HF_HUB_OFFLINE:
             raise BackboneError(f"{repository} cannot be fetched: HF_HUB_OFFLINE is set", "unset it") from error
-        if _status(error) in (401, 403, 404):
-            problem = f"{constants.ENDPOINT} has {lacks} {repository}, or gives you no access to it"
+        if _http_status(error) in (401, 403, 404):
+            problem = f"{constants.ENDPOINT} has {missing} {repository}, or you do not have access to it"
             raise BackboneError(problem, action) from error
         reason = str(error).strip().splitlines() or [type(error).__name__]
         raise HubUnavailable(
-            f"{repository} did not come from {constants.ENDPOINT}: {reason[0]}",
-            "run the same command again: whole files are kept",
+            f"cannot reach {repository} at {constants.ENDPOINT}: {reason[0]}",
+            "run the same command again; completed files are kept",
         ) from error

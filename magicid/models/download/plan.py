@@ -1,4 +1,4 @@
-"""What a recipe needs fetched, and where to."""
+"""Determines which models a recipe needs to download and where they will be stored."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from magicid.recipe import Recipe
 
 @dataclass(frozen=True)
 class Wanted:
-    """One model of a recipe.
+    """One model that a recipe needs.
 
     Attributes:
-        location: as the recipe has it.
-        keys: of the recipe, that name it.
-        target: a path or URL where it is to lie.
-        source: None where nothing published has this name.
-        kind: of the recipe's video model.
+        location: The model's location as written in the recipe.
+        keys: The recipe keys that refer to this location.
+        target: The destination path or URL.
+        source: The model's download source, or None if no known model has this name.
+        kind: The recipe's `backbone.kind`.
     """
 
     location: str
@@ -39,81 +39,81 @@ class Wanted:
 
     @property
     def shown(self) -> str:
-        """The target as people read it."""
+        """The target location, for use in messages."""
         return storage.public_name(self.target)
 
     def is_there(self) -> bool:
-        """Whether the loaders will read what lies at the target. Raises StorageError when the storage is away."""
-        return self._reads(self.target if "://" in self.target else Path(self.target).expanduser())
+        """Return whether the target holds a complete model. Raises StorageError if the storage is unavailable."""
+        return self._is_loadable(self.target if "://" in self.target else Path(self.target).expanduser())
 
     def own(self) -> Path | None:
-        """The folder that the recipe reads today, where it is whole and only has to go to an object store."""
+        """Return the recipe's local folder if it is complete and only needs uploading to an object store, else None."""
         folder = Path(self.location).expanduser()
-        return folder if "://" in self.target and self._reads(folder) else None
+        return folder if "://" in self.target and self._is_loadable(folder) else None
 
     @property
     def folder(self) -> Path:
-        """Where it is fetched to: the target, or a node's copy on the way to an object store."""
+        """The local download folder: the target itself, or a cache folder if the target is an object store."""
         if "://" not in self.target:
             return Path(self.target).expanduser().absolute()
         return cache.folder_of(self.source.origin if self.source else self.target)
 
     def need(self) -> Need:
-        """What is still to be fetched. Raises BackboneError."""
+        """Return the remaining download size and disk space. Raises BackboneError."""
         return need(self.source, self.folder) if self.source and not self.own() else Need(0, 0)
 
     def size(self) -> int:
-        """Bytes to download. Raises BackboneError."""
+        """Return the number of bytes to download. Raises BackboneError."""
         return self.need().download
 
     def fetch(self) -> None:
-        """Have it there. Raises BackboneError or StorageError."""
-        if own := self.own():
-            upload(own, self.target)
+        """Download or upload the model to its target. Raises BackboneError or StorageError."""
+        if local_folder := self.own():
+            upload(local_folder, self.target)
             return
         if self.source is None:
-            raise BackboneError(f"nothing published is called {self.shown}", "put it there yourself")
-        kept = "://" not in self.target or self.folder.is_dir()
+            raise BackboneError(f"no download source is known for {self.shown}", "copy the model to that location")
+        keep_local_copy = "://" not in self.target or self.folder.is_dir()
         fetch(self.source, self.folder)
         if "://" in self.target:
             upload(self.folder, self.target)
-        if not kept:
+        if not keep_local_copy:
             shutil.rmtree(self.folder)
 
-    def _reads(self, folder: Path | str) -> bool:
-        """Whether the loader of each key would."""
+    def _is_loadable(self, folder: Path | str) -> bool:
+        """Return whether the folder is valid for every recipe key that refers to this model."""
         return all(is_whole(key, folder, self.kind) for key in self.keys)
 
 
 def wanted(recipe: Recipe, to: str = "") -> list[Wanted]:
-    """The models that a recipe reads, but for those that ship with the package.
+    """Return the models that a recipe needs, except those that ship with the package.
 
     Args:
-        to: a folder or URL that all of them go to; empty: where the recipe looks for them.
+        to: A folder or URL to store all models in. If empty, each model goes to its location in the recipe.
     """
     keys: dict[str, list[str]] = {}
     for key, location in model_locations(recipe).items():
         if not location.startswith("world:"):
             keys.setdefault(location, []).append(key)
-    found = []
-    for location, named in keys.items():
+    models = []
+    for location, recipe_keys in keys.items():
         repository, source = sources.hub_id(location), sources.find(location)
         if repository and (source is None or source.repository != repository):
             name = repository.partition("@")[0].rpartition("/")[2]
-            source = Source(name, named[0], "see its page on the hub", repository, kind=recipe.backbone.kind)
+            source = Source(name, recipe_keys[0], "see its page on the hub", repository, kind=recipe.backbone.kind)
         target = str(cache.folder_of(location)) if repository else location
         if to:
             target = storage.join(to, source.name if source else location.rstrip("/").rpartition("/")[2])
-        found.append(Wanted(location, tuple(named), target, source, recipe.backbone.kind))
-    return found
+        models.append(Wanted(location, tuple(recipe_keys), target, source, recipe.backbone.kind))
+    return models
 
 
 def check_room(models: Sequence[Wanted], needed: int) -> None:
-    """Raise BackboneError when the disk that the first model goes to has fewer bytes free than are needed."""
-    there = next(parent for parent in models[0].folder.parents if parent.is_dir())
-    free = shutil.disk_usage(there).free
+    """Raise BackboneError if the first model's destination disk has fewer than `needed` bytes free."""
+    existing_parent = next(parent for parent in models[0].folder.parents if parent.is_dir())
+    free = shutil.disk_usage(existing_parent).free
     if free < needed:
         raise BackboneError(
-            f"{there} has {decimal(free)} free, and what lacks of the models needs {decimal(needed)}",
-            "free some space, or give --to",
+            f"{existing_parent} has {decimal(free)} free, but the remaining model files require {decimal(needed)}",
+            "free some space, or choose another location with --to",
         )

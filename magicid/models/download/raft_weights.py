@@ -1,6 +1,7 @@
-"""RAFT's weights as torchvision names them, from each form in which they are published.
+"""Loads RAFT weights from any published format and converts them to torchvision's parameter names.
 
-github.com/princeton-vl/RAFT has another name for every layer; torchvision's classes compute the same from them.
+The original implementation (github.com/princeton-vl/RAFT) names every layer differently, but torchvision's classes
+compute the same function from the renamed weights.
 """
 
 from __future__ import annotations
@@ -33,28 +34,28 @@ _AUTHORS_NAMES = tuple(
         (r"^update_block\.mask\.2\.", "mask_predictor.conv."),
     )
 )
-_TWICE = re.compile(r"\.norm[34]\.")  # the authors' files hold these again, as `downsample.1`
+_DUPLICATES = re.compile(r"\.norm[34]\.")  # The authors' checkpoints also store these as `downsample.1`.
 
 
 def read(file: Path) -> dict[str, Tensor]:
-    """The tensors of a safetensors or .pth file, torchvision's or the authors', in float32.
+    """Read a torchvision or original RAFT checkpoint (.safetensors or .pth) as float32 with torchvision's names.
 
-    Raises what the libraries raise for a file that is damaged or of another kind.
+    Errors from safetensors and torch propagate if the file is damaged or has another format.
     """
-    found = load_file(str(file)) if file.suffix == ".safetensors" else read_tensors(file)
-    found = {name.removeprefix("module."): value for name, value in found.items()}
-    if any(name.startswith("fnet.") for name in found):
-        found = {_renamed(name): value for name, value in found.items() if not _TWICE.search(name)}
-    return {name: value.float() if value.is_floating_point() else value for name, value in found.items()}
+    tensors = load_file(str(file)) if file.suffix == ".safetensors" else read_tensors(file)
+    tensors = {name.removeprefix("module."): value for name, value in tensors.items()}
+    if any(name.startswith("fnet.") for name in tensors):
+        tensors = {_renamed(name): value for name, value in tensors.items() if not _DUPLICATES.search(name)}
+    return {name: value.float() if value.is_floating_point() else value for name, value in tensors.items()}
 
 
 def architecture(tensors: dict[str, Tensor]) -> str:
-    """Torchvision's name of the network: only the large one has a mask."""
+    """Return torchvision's name for the architecture. Only the large variant has a mask predictor."""
     return "raft_large" if "mask_predictor.conv.weight" in tensors else "raft_small"
 
 
 def convert(file: Path, folder: Path) -> None:
-    """Write a .pth file as `model.safetensors` and `config.json`."""
+    """Convert a .pth checkpoint to `model.safetensors` and `config.json` in a folder."""
     tensors = read(file)
     save({name: value.contiguous() for name, value in tensors.items()}, folder / "model.safetensors")
     (folder / "config.json").write_text(json.dumps({"architecture": architecture(tensors)}) + "\n")

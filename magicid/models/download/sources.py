@@ -1,6 +1,6 @@
-"""Where each published model comes from, and under which licence. Video models have theirs in `magicid.video_models`.
+"""The download source and licence of each published model. Video models define theirs in `magicid.video_models`.
 
-A recipe's location means the model that its last part names: `models/antelopev2`, `/data/antelopev2`.
+The last component of a recipe's path selects the source: `models/antelopev2` and `/data/antelopev2` are the same model.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ from functools import lru_cache
 from magicid import video_models
 
 MIRROR = "MAGICID_PACKS_URL"
-"""Environment variable: an address of your own below which the files lie that are on no hub."""
+"""The environment variable with the base URL of a mirror for model files that are not on the Hugging Face Hub."""
 
 FREE = ("Apache-2.0", "MIT", "BSD-3-Clause")
-"""Licences, by their SPDX names, under which a company may use a model as it is."""
+"""The SPDX identifiers of licences that allow commercial use."""
 
 _PACKS = "https://github.com/deepinsight/insightface/releases/download/model-zoo"
 _RESEARCH = "insightface: non-commercial research only"
@@ -24,16 +24,16 @@ _DETECTOR = "opencv/face_detection_yunet/face_detection_yunet_2023mar.onnx"
 
 @dataclass(frozen=True)
 class Source:
-    """One published model.
+    """The download source of one published model. Exactly one of `repository`, `faces` and `file` is set.
 
     Attributes:
-        name: of its folder.
-        key: a recipe key whose loader reads it.
-        licence: what a user accepts; the names of free ones as in `FREE`, joined by " AND ".
-        repository: its id on the Hugging Face hub.
-        faces: or the hub's single files, OWNER/NAME/FILE, that together are a folder for insightface.
-        address, file: or where a single file lies. It is unpacked or converted after the download.
-        kind: of a video model.
+        name: The name of the model's folder.
+        key: A recipe key whose loader reads this model.
+        licence: The licence that the user must accept. Free licences are written as in `FREE` and joined by " AND ".
+        repository: The repository id on the Hugging Face Hub.
+        faces: Single Hub files, as OWNER/NAME/FILE, that together form an insightface folder.
+        address, file: The base URL and name of a single file, which is unpacked or converted after the download.
+        kind: For a video model, its `backbone.kind`.
     """
 
     name: str
@@ -47,12 +47,12 @@ class Source:
 
     @property
     def url(self) -> str:
-        """Of the single file."""
+        """The download URL of `file`, on the mirror if one is configured."""
         return f"{(os.environ.get(MIRROR) or self.address).rstrip('/')}/{self.file}"
 
     @property
     def origin(self) -> str:
-        """The repository or repositories, or the file's address."""
+        """The repository ids or the URL that the model comes from."""
         return self.repository or " and ".join(file.rpartition("/")[0] for file in self.faces) or self.url
 
 
@@ -82,33 +82,35 @@ OTHERS = (
 
 
 def is_free(licence: str) -> bool:
-    """Whether a company may use what is under this licence as it is."""
+    """Return whether a licence expression allows commercial use."""
     return {part.lower() for part in licence.split(" AND ")} <= {name.lower() for name in FREE}
 
 
 @lru_cache(maxsize=1)
 def known() -> tuple[Source, ...]:
-    """Every published model, the video models first."""
+    """Return the sources of all published models, with the video models first."""
     video = [
-        Source(one.repository.rpartition("/")[2], "backbone.path", model.licence, one.repository, kind=model.kind)
+        Source(
+            release.repository.rpartition("/")[2], "backbone.path", model.licence, release.repository, kind=model.kind
+        )
         for model in video_models.known().values()
-        for one in model.published
+        for release in model.published
     ]
     return (*video, *OTHERS)
 
 
 def find(location: str) -> Source | None:
-    """The published model that a location names; None where it names none."""
-    if named := hub_id(location):
-        return next((source for source in known() if source.repository == named.partition("@")[0]), None)
+    """Return the source of the model that a location refers to, or None if it is unknown."""
+    if repository := hub_id(location):
+        return next((source for source in known() if source.repository == repository.partition("@")[0]), None)
     name = location.rstrip("/").rpartition("/")[2]
     return next((source for source in known() if source.name == name), None)
 
 
 def hub_id(location: str) -> str | None:
-    """The hub's repository that a location means: `hf://OWNER/NAME`, or the bare id of a published model.
+    """Return the Hub repository for `hf://OWNER/NAME` or for the bare id of a known model, and otherwise None.
 
-    Any other `OWNER/NAME` is a relative path: a folder that is missing must not become a download.
+    Any other `OWNER/NAME` is treated as a relative path, so that a missing folder never triggers a download.
     """
     if location.startswith("hf://"):
         return location.removeprefix("hf://").strip("/")

@@ -1,1 +1,1 @@
-"""Whether a loader will read a model folder, by its files' names, sizes and headers."""
+"""Validates model folders from file names, sizes and headers, without loading the weights."""

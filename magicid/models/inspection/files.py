@@ -1,4 +1,4 @@
-"""The files of a model folder, on a disk or an object store, and what their first bytes say."""
+"""Lists the files of a local or remote model folder and reads their headers."""
 
 from __future__ import annotations
 
@@ -12,26 +12,40 @@ from typing import Any, BinaryIO, cast
 from magicid import storage
 from magicid.errors import BackboneError
 
-FETCH = "run `magicid models fetch --recipe RECIPE`, or give a folder that is whole"
-"""What to do about a folder that lacks something. Who knows the recipe puts its name there."""
-UPLOADING = "magicid-uploading"  # a file that lies in a folder on an object store while others are on their way
+FETCH = "run `magicid models fetch --recipe RECIPE`, or use a complete model folder"
+"""The suggested action for an incomplete folder. Callers that know the recipe replace RECIPE with its name."""
+USE_DIFFUSERS_LAYOUT = (
+    "set backbone.path to a folder in the diffusers layout (with model_index.json), "
+    "or remove that setting and run `magicid models fetch --recipe RECIPE` to download one"
+)
+"""The suggested action for a video model in an unsupported layout."""
+UPLOADING = "magicid-uploading"  # This marker file exists while a folder is being uploaded to an object store.
 
-_POINTER = b"version https://git-lfs.github.com/spec/"
-_PICKLED = 1 << 20  # bytes in which an old pickle has named its first tensors
+_LFS_POINTER = b"version https://git-lfs.github.com/spec/"
+_PICKLE_PREFIX_BYTES = 1 << 20  # A legacy checkpoint names its first tensors within this many bytes.
 
 
 def broken(problem: str) -> BackboneError:
-    """The error of a folder that lacks something."""
+    """Return the error for an incomplete or damaged model folder."""
     return BackboneError(problem, FETCH)
+
+
+def single_file_error(location: str) -> BackboneError:
+    """Return the error for a model location that is a file, such as a ComfyUI or GGUF checkpoint."""
+    return BackboneError(
+        f"{storage.public_name(location)} is a single file, but a model location must be a folder",
+        "use the model's folder; a video model needs the diffusers layout (with model_index.json), "
+        "because single-file and GGUF checkpoints are not supported",
+    )
 
 
 @dataclass(frozen=True)
 class Files:
-    """The files below a folder.
+    """A recursive listing of a model folder.
 
     Attributes:
-        location: a path, or a URL of an object store.
-        sizes: bytes of each file by its path in the folder. Hidden ones are left out.
+        location: The folder's path or object-store URL.
+        sizes: Each file's size in bytes, by relative path. Hidden files are excluded.
     """
 
     location: str
@@ -39,84 +53,94 @@ class Files:
 
     @classmethod
     def at(cls, location: str | Path) -> Files:
-        """Look at a folder. Raises StorageError when it cannot be listed."""
-        where = str(location).rstrip("/")
-        return cls(where, {name: size for name, size in storage.file_sizes(where).items() if "/." not in f"/{name}"})
+        """List a folder. Raises StorageError if it cannot be listed."""
+        folder = str(location).rstrip("/")
+        return cls(folder, {name: size for name, size in storage.file_sizes(folder).items() if "/." not in f"/{name}"})
 
     @property
     def remote(self) -> bool:
-        """Whether every look into a file is a request."""
+        """Whether the folder is in an object store, where every read is a network request."""
         return "://" in self.location
 
     def part(self, name: str) -> Files:
-        """A folder in it. Raises BackboneError when it is not there."""
+        """Return the listing of a subfolder. Raises BackboneError if it does not exist."""
         inside = {file[len(name) + 1 :]: size for file, size in self.sizes.items() if file.startswith(f"{name}/")}
         if not inside:
-            raise broken(f"there is no folder {self.told(name)}")
+            raise broken(f"there is no folder {self.display_name(name)}")
         return Files(f"{self.location}/{name}", inside)
 
-    def told(self, name: str = "") -> str:
-        """The location of a file, or of the folder, as people read it."""
+    def display_name(self, name: str = "") -> str:
+        """Return the location of the folder, or of a file in it, for use in messages."""
         return storage.public_name(f"{self.location}/{name}".rstrip("/"))
 
+    told = display_name  # The released name.
+
     def open(self, name: str) -> BinaryIO:
-        """Open a file for reading. Raises BackboneError when it is missing, or a git-lfs pointer in its place."""
+        """Open a file for reading. Raises BackboneError if it is missing or is a git-lfs pointer."""
         if name not in self.sizes:
-            raise broken(f"{self.told(name)} is missing")
+            raise broken(f"{self.display_name(name)} is missing")
         if self.remote:
             fs, path = storage.open_fs(f"{self.location}/{name}")
             stream = cast(BinaryIO, fs.open(path, "rb"))
         else:
-            stream = Path(self.location, name).open("rb")  # noqa: SIM115 -- it is the caller's
-        if stream.read(len(_POINTER)) == _POINTER:
+            stream = Path(self.location, name).open("rb")  # noqa: SIM115 -- The caller closes it.
+        if stream.read(len(_LFS_POINTER)) == _LFS_POINTER:
             stream.close()
             raise BackboneError(
-                f"{self.told(name)} is a git-lfs pointer, a few lines of text in place of the file",
-                f"run `git lfs pull` there; or {FETCH}",
+                f"{self.display_name(name)} is a git-lfs pointer instead of the actual file",
+                f"run `git lfs pull` in that folder; alternatively, {FETCH}",
             )
         stream.seek(0)
         return stream
 
     def json(self, name: str) -> dict[str, Any]:
-        """A JSON object. Raises BackboneError."""
+        """Read a file as a JSON object. Raises BackboneError if it is missing or invalid."""
         with self.open(name) as stream:
             try:
-                found = json.load(stream)
+                content = json.load(stream)
             except ValueError as error:
-                raise broken(f"{self.told(name)} is not JSON: {error}") from error
-        if not isinstance(found, dict):
-            raise broken(f"{self.told(name)} is not a JSON object")
-        return found
+                raise broken(f"{self.display_name(name)} is not JSON: {error}") from error
+        if not isinstance(content, dict):
+            raise broken(f"{self.display_name(name)} is not a JSON object")
+        return content
 
     def tensors(self, name: str) -> list[str]:
-        """The names in a safetensors file. Raises BackboneError when it is cut off, or another kind of file."""
+        """Return the tensor names in a safetensors file. Raises BackboneError if it is truncated or invalid."""
         size = self.sizes.get(name, 0)
         with self.open(name) as stream:
             length = int.from_bytes(stream.read(8), "little")
             try:
                 header = json.loads(stream.read(length)) if length <= size else None
-                named = {key: value for key, value in header.items() if key != "__metadata__"}  # type: ignore[union-attr]
-                whole = 8 + length + max((entry["data_offsets"][1] for entry in named.values()), default=0)
+                entries = {key: value for key, value in header.items() if key != "__metadata__"}  # type: ignore[union-attr]
+                expected_size = 8 + length + max((entry["data_offsets"][1] for entry in entries.values()), default=0)
             except (ValueError, AttributeError, KeyError, TypeError) as error:
-                raise broken(f"{self.told(name)} is no safetensors file, or cut off in its header") from error
-        if size != whole:
-            raise broken(f"{self.told(name)} is damaged: it has {size} bytes, and by its header {whole}")
-        return list(named)
+                raise broken(
+                    f"{self.display_name(name)} is not a safetensors file, or its header is truncated"
+                ) from error
+        if size != expected_size:
+            raise broken(
+                f"{self.display_name(name)} is damaged: it has {size} bytes, but its header implies {expected_size}"
+            )
+        return list(entries)
 
     def pickled(self, name: str) -> tuple[bool, bytes]:
-        """Of a file of torch: whether it is TorchScript, and a part that has the names of its tensors.
+        """Inspect a PyTorch file without unpickling it.
 
-        Nothing is unpickled. Raises BackboneError when the file is cut off, or another kind of file.
+        Returns:
+            Whether the file is TorchScript, and the raw bytes that contain its tensor names.
+
+        Raises:
+            BackboneError: The file is truncated or is not a PyTorch file.
         """
         with self.open(name) as stream:
             start = stream.read(2)
             stream.seek(0)
-            if start == b"\x80\x02":  # of torch before 1.6
-                return False, stream.read(_PICKLED)
+            if start == b"\x80\x02":  # The format before torch 1.6.
+                return False, stream.read(_PICKLE_PREFIX_BYTES)
             try:
                 with zipfile.ZipFile(stream) as archive:
                     names = archive.namelist()
                     data = next(entry for entry in names if entry.endswith("data.pkl"))
                     return any("/code/" in entry for entry in names), archive.read(data)
             except (zipfile.BadZipFile, StopIteration) as error:
-                raise broken(f"{self.told(name)} is no file of torch, or cut off") from error
+                raise broken(f"{self.display_name(name)} is not a PyTorch file, or it is truncated") from error

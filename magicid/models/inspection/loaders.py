@@ -1,4 +1,4 @@
-"""What the loader behind each recipe key wants of a folder."""
+"""Checks that a model folder has the files that the loader for its recipe key needs."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 from magicid import storage, video_models
 from magicid.errors import BackboneError
 from magicid.models.inspection.choice import CLIP_NETWORKS, clip_file, onnx_folder, raft_file
-from magicid.models.inspection.files import UPLOADING, Files, broken
+from magicid.models.inspection.files import UPLOADING, USE_DIFFUSERS_LAYOUT, Files, broken
 
 _TOKENIZERS = (
     ("tokenizer.json",),
@@ -18,63 +18,69 @@ _TOKENIZERS = (
     ("spiece.model",),
     ("tokenizer.model",),
 )
-_WITH_LANDMARKS = (9, 15)  # outputs of an SCRFD detector that also gives the five points of a face
+_WITH_LANDMARKS = (9, 15)  # The output counts of SCRFD detectors that also predict five landmarks.
+_WEIGHT_SUFFIXES = (".safetensors", ".gguf", ".pth", ".pt", ".ckpt", ".bin")
 
 
 def check_model(key: str, location: str | Path, kind: str = "") -> None:
-    """See that the loader behind a recipe key will read a folder.
+    """Check that the loader for a recipe key can read a model folder.
 
     Args:
-        key: such as `rewards.motion`, or `backbone.path`.
-        location: the folder, on this machine or an object store.
-        kind: of the video model.
+        key: The recipe key, such as `rewards.motion` or `backbone.path`.
+        location: The folder's local path or object-store URL.
+        kind: The recipe's `backbone.kind`. It is used only for `backbone.path`.
 
     Raises:
-        BackboneError: something is missing, damaged, or of another kind.
-        StorageError: an object store does not answer.
+        BackboneError: A file is missing or damaged, or the folder has the wrong model type or layout.
+        StorageError: The object store is unavailable.
     """
     try:
         files = Files.at(location)
         if UPLOADING in files.sizes:
-            raise broken(f"{files.told()} was not uploaded to its end")
+            raise broken(f"the upload of {files.display_name()} did not finish")
         if key == "backbone.path":
-            _pipeline(files, kind)
+            _check_pipeline(files, kind)
             return
         part = key.rpartition(".")[2]
-        if part in _KINDS and "config.json" in files.sizes:
-            check_configuration(key, files.json("config.json"), files.told())
-        _READERS[part](files)
+        if part in _CONFIG_CHECKS and "config.json" in files.sizes:
+            check_configuration(key, files.json("config.json"), files.display_name())
+        _FILE_CHECKS[part](files)
     except OSError as error:
         raise BackboneError(
-            f"cannot read {storage.public_name(location)}: {error}", "correct the permissions, or give another folder"
+            f"cannot read {storage.public_name(location)}: {error}", "correct the permissions, or use another folder"
         ) from error
 
 
 def configuration_of(key: str) -> str:
-    """The file that tells what kind of model a folder for this recipe key holds."""
+    """Return the name of the configuration file that identifies the model type for a recipe key."""
     return "model_index.json" if key == "backbone.path" else "config.json"
 
 
 def check_configuration(key: str, found: Mapping[str, Any], told: str, kind: str = "") -> None:
-    """See by its configuration alone that a model is of the kind that a recipe key wants.
+    """Check from its configuration alone that a model has the type that a recipe key needs.
 
     Args:
-        found: what is in `configuration_of(key)`; empty where the model has none.
-        told: the model's location as people read it.
-        kind: of the video model.
+        found: The content of the file `configuration_of(key)`, or {} if the model has no such file.
+        told: The model's location, for error messages.
+        kind: The recipe's `backbone.kind`.
 
-    Raises BackboneError.
+    Raises:
+        BackboneError: The model has another type or layout.
     """
     if key == "backbone.path":
+        if not found:
+            raise _layout_error(told)
         video_models.check_index(found, kind, told)
         return
-    fits, other = _KINDS.get(key.rpartition(".")[2], (lambda _: False, "other files than those that are read here"))
-    if not fits(found):
-        raise BackboneError(f"{told} holds {other}", f"name another model, as in --{key}=FOLDER")
+    matches, description = _CONFIG_CHECKS.get(
+        key.rpartition(".")[2], (lambda _: False, "a model in a format that this recipe key does not support")
+    )
+    if not matches(found):
+        raise BackboneError(f"{told} holds {description}", f"name another model, as in --{key}=FOLDER")
 
 
 def is_whole(key: str, location: str | Path, kind: str = "") -> bool:
-    """Whether `check_model` finds nothing wrong. Raises StorageError when an object store does not answer."""
+    """Return whether `check_model` accepts a folder. Raises StorageError if the object store is unavailable."""
     try:
         check_model(key, location, kind)
     except BackboneError:
@@ -83,18 +89,18 @@ def is_whole(key: str, location: str | Path, kind: str = "") -> bool:
 
 
 def check_raft_file(file: Path) -> None:
-    """See that a file is a checkpoint of RAFT. Raises BackboneError."""
+    """Check that a file is a RAFT checkpoint. Raises BackboneError if it is not."""
     if not file.is_file():
-        raise BackboneError(f"there is no file {file}", "put raft-things.pth of RAFT's authors there")
-    _is_raft(Files(str(file.parent), {file.name: file.stat().st_size}), file.name)
+        raise BackboneError(f"there is no file {file}", "put the RAFT authors' checkpoint raft-things.pth at that path")
+    _check_raft_weights(Files(str(file.parent), {file.name: file.stat().st_size}), file.name)
 
 
 def weights(files: Files, stem: str) -> None:
-    """See that a model's configuration and all of its weights are there, under the names that the libraries read."""
+    """Check that a folder has config.json and complete safetensors weights named `stem`, sharded or not."""
     files.json("config.json")
-    one, index = f"{stem}.safetensors", f"{stem}.safetensors.index.json"
-    if one in files.sizes:
-        files.tensors(one)
+    single_file, index = f"{stem}.safetensors", f"{stem}.safetensors.index.json"
+    if single_file in files.sizes:
+        files.tensors(single_file)
         return
     shards = [name for name in files.sizes if name.endswith(".safetensors")]
     if index in files.sizes:
@@ -102,69 +108,82 @@ def weights(files: Files, stem: str) -> None:
         missing = [name for name in shards if name not in files.sizes]
         if missing:
             raise broken(
-                f"{files.told(missing[0])} is missing: {len(missing)} of {len(shards)} shards of this model are"
+                f"{files.display_name(missing[0])} is missing (the model lacks {len(missing)} of {len(shards)} shards)"
             )
     for name in shards:
         files.tensors(name)
     if index not in files.sizes or not shards:
-        raise broken(f"{files.told('config.json')} has no weights beside it: neither {one} nor {index}")
+        raise broken(f"{files.display_name('config.json')} has no weights beside it: neither {single_file} nor {index}")
 
 
-def _pipeline(files: Files, kind: str) -> None:
+def _layout_error(location: str) -> BackboneError:
+    return BackboneError(
+        f"{location} holds no model_index.json, so it is not in the diffusers layout", USE_DIFFUSERS_LAYOUT
+    )
+
+
+def _check_pipeline(files: Files, kind: str) -> None:
     if not files.sizes:
-        raise broken(f"{files.told()} is empty")
-    video_models.check_index(files.json("model_index.json"), kind, files.told())
+        raise broken(f"{files.display_name()} is empty")
+    # An interrupted download can also lack the index, but its weights are in the diffusers subfolders.
+    weight_files = [name for name in files.sizes if name.endswith(_WEIGHT_SUFFIXES)]
+    diffusers_parts = (*video_models.get(kind).experts, "vae", *video_models.get(kind).text_parts)
+    if "model_index.json" not in files.sizes and any(
+        name.rpartition("/")[0] not in diffusers_parts for name in weight_files
+    ):
+        raise _layout_error(files.display_name())
+    video_models.check_index(files.json("model_index.json"), kind, files.display_name())
     model = video_models.get(kind)
     for part in (*model.experts, "vae"):
         weights(files.part(part), "diffusion_pytorch_model")
     for part in model.text_parts:
         if part.startswith("tokenizer"):
-            _tokenizer(files.part(part))
+            _check_tokenizer(files.part(part))
         else:
             weights(files.part(part), "model")
     files.json("scheduler/scheduler_config.json")
 
 
-def _tokenizer(files: Files) -> None:
-    found = next((names for names in _TOKENIZERS if all(name in files.sizes for name in names)), None)
-    if found is None:
-        raise broken(f"{files.told()} holds no tokenizer")
-    for name in found:
+def _check_tokenizer(files: Files) -> None:
+    tokenizer_files = next((names for names in _TOKENIZERS if all(name in files.sizes for name in names)), None)
+    if tokenizer_files is None:
+        raise broken(f"{files.display_name()} holds no tokenizer")
+    for name in tokenizer_files:
         with files.open(name) as stream:
             start = stream.read(1)
         if not start or (name.endswith(".json") and start not in b"{ \n\r\t"):
-            raise broken(f"{files.told(name)} is damaged")
+            raise broken(f"{files.display_name(name)} is damaged")
 
 
-def _processor(files: Files) -> None:
-    _tokenizer(files)
+def _check_processor(files: Files) -> None:
+    _check_tokenizer(files)
     if not {"preprocessor_config.json", "processor_config.json"} & files.sizes.keys():
-        raise broken(f"{files.told('preprocessor_config.json')} is missing")
+        raise broken(f"{files.display_name('preprocessor_config.json')} is missing")
 
 
-def _faces(files: Files) -> None:
+def _check_face_models(files: Files) -> None:
     inner = onnx_folder(files.sizes)
     part = files.part(inner) if inner else files
-    named = [name for name in part.sizes if name.endswith(".onnx") and "/" not in name]
-    kinds = [_face_model(part, name) for name in named]
-    if not part.remote or not named:
-        for kind, what in (("detector", "SCRFD face detector"), ("recogniser", "ArcFace face recogniser")):
+    onnx_files = [name for name in part.sizes if name.endswith(".onnx") and "/" not in name]
+    kinds = [_classify_face_model(part, name) for name in onnx_files]
+    if not part.remote or not onnx_files:
+        for kind, description in (("detector", "SCRFD face detector"), ("recogniser", "ArcFace face recogniser")):
             if kind not in kinds:
-                raise broken(f"{part.told()} holds no {what} as ONNX")
+                raise broken(f"{part.display_name()} holds no {description} in ONNX format")
 
 
-def _face_model(files: Files, name: str) -> str:
-    """What insightface takes an ONNX file for, by its shapes."""
+def _classify_face_model(files: Files, name: str) -> str:
+    """Return the role that insightface assigns to an ONNX file, based on its input and output shapes."""
     import onnx
     from google.protobuf.message import DecodeError
 
     with files.open(name) as stream:
         if files.remote:
-            return ""  # all of it would have to be fetched
+            return ""  # Classifying a remote file would download all of it.
         try:
             graph = onnx.load_model(stream, load_external_data=False).graph
         except DecodeError as error:
-            raise broken(f"{files.told(name)} is no ONNX model, or cut off") from error
+            raise broken(f"{files.display_name(name)} is not an ONNX model, or it is truncated") from error
     shape = [side.dim_value for side in graph.input[0].type.tensor_type.shape.dim] if graph.input else []
     side = shape[2] if len(shape) == 4 and shape[2] == shape[3] else 0
     if len(graph.output) >= 5:
@@ -172,89 +191,96 @@ def _face_model(files: Files, name: str) -> str:
     return "recogniser" if side >= 112 and side % 16 == 0 and side != 192 else "other"
 
 
-def _motion(files: Files) -> None:
+def _check_raft_folder(files: Files) -> None:
     name = raft_file(files.sizes)
     if name is None:
-        raise broken(f"{files.told()} holds neither model.safetensors nor one .pth file of RAFT")
-    _is_raft(files, name)
+        raise broken(f"{files.display_name()} holds neither model.safetensors nor exactly one RAFT .pth file")
+    _check_raft_weights(files, name)
 
 
-def _is_raft(files: Files, name: str) -> None:
+def _check_raft_weights(files: Files, name: str) -> None:
     safe = name.endswith(".safetensors")
     names = " ".join(files.tensors(name)).encode() if safe else files.pickled(name)[1]
     if b"update_block." not in names:
-        raise broken(f"{files.told(name)} holds other weights than RAFT's")
+        raise broken(f"{files.display_name(name)} holds weights that are not RAFT's")
 
 
-def _rating(files: Files) -> None:
+def _check_vision_language_model(files: Files) -> None:
     weights(files, "model")
-    _processor(files)
+    _check_processor(files)
     templates = [name for name in ("chat_template.jinja", "chat_template.json") if name in files.sizes]
     if not templates and "chat_template" not in files.json("tokenizer_config.json"):
-        raise broken(f"{files.told('chat_template.json')} is missing")
+        raise broken(f"{files.display_name('chat_template.json')} is missing")
     with files.open((templates or ["tokenizer_config.json"])[0]) as stream:
         template = stream.read()
     if b"image" not in template and b"video" not in template:
-        raise broken(f"{files.told()} has a chat template that shows it no pictures")
+        raise broken(f"{files.display_name()} has a chat template without image or video inputs")
 
 
-def _clip(files: Files) -> None:
+def _check_clip(files: Files) -> None:
     files.json("config.json")
     if (name := clip_file(files.sizes)) == "pytorch_model.bin":
         files.pickled(name)
     else:
         weights(files, "model")
-    _processor(files)
+    _check_processor(files)
 
 
-def _video_features(files: Files) -> None:
-    named = [name for name in files.sizes if name.endswith(".pt") and "/" not in name]
-    if len(named) != 1 or not files.pickled(named[0])[0]:
+def _check_i3d(files: Files) -> None:
+    scripts = [name for name in files.sizes if name.endswith(".pt") and "/" not in name]
+    if len(scripts) != 1 or not files.pickled(scripts[0])[0]:
         raise BackboneError(
-            f"{files.told()} does not hold one TorchScript file of I3D", "put i3d_torchscript.pt into that folder"
+            f"{files.display_name()} does not hold exactly one I3D TorchScript file",
+            "put i3d_torchscript.pt into that folder",
         )
 
 
-def _language(files: Files) -> None:
+def _check_language_model(files: Files) -> None:
     weights(files, "model")
-    _tokenizer(files)
+    _check_tokenizer(files)
 
 
-def _network(files: Files) -> None:
+def _check_world_network(files: Files) -> None:
     files.tensors("model.safetensors")
 
 
-def _writes(found: Mapping[str, Any], models: str) -> bool:
-    """Whether one of transformers' classes that the configuration names, if any, is among such models."""
-    return any(re.search(models, name) for name in found.get("architectures") or ["ForCausalLM"])
+def _has_architecture(config: Mapping[str, Any], pattern: str) -> bool:
+    """Return whether an architecture in the configuration matches a regex. The default is a causal LM."""
+    return any(re.search(pattern, name) for name in config.get("architectures") or ["ForCausalLM"])
 
 
-_KINDS: dict[str, tuple[Callable[[Mapping[str, Any]], bool], str]] = {
-    "motion": (lambda found: "model_type" not in found, "other weights than RAFT's"),
+_CONFIG_CHECKS: dict[str, tuple[Callable[[Mapping[str, Any]], bool], str]] = {
+    "motion": (lambda config: "model_type" not in config, "weights that are not RAFT's"),
     "semantics": (
-        lambda found: "vision_config" in found and _writes(found, "ConditionalGeneration|CausalLM|Text2Text"),
-        "a model that does not write about pictures",
-    ),
-    "pose": (lambda found: found.get("architecture") == "head_pose", "another network than one for the pose of heads"),
-    "clip": (lambda found: found.get("model_type") in CLIP_NETWORKS, "another model than CLIP or SigLIP"),
-    "classifier": (lambda found: found.get("architecture") == "action_place_3d", "another network than a classifier"),
-    "model": (
-        lambda found: (
-            not found.get("is_encoder_decoder") and _writes(found, "CausalLM|LMHeadModel|ConditionalGeneration|^Gemma")
+        lambda config: (
+            "vision_config" in config and _has_architecture(config, "ConditionalGeneration|CausalLM|Text2Text")
         ),
-        "a model that does not go on with a text",
+        "a model that is not a generative vision-language model",
+    ),
+    "pose": (lambda config: config.get("architecture") == "head_pose", "a network that is not a head pose regressor"),
+    "clip": (lambda config: config.get("model_type") in CLIP_NETWORKS, "a model that is neither CLIP nor SigLIP"),
+    "classifier": (
+        lambda config: config.get("architecture") == "action_place_3d",
+        "a network that is not an action and place classifier",
+    ),
+    "model": (
+        lambda config: (
+            not config.get("is_encoder_decoder")
+            and _has_architecture(config, "CausalLM|LMHeadModel|ConditionalGeneration|^Gemma")
+        ),
+        "a model that is not a causal language model",
     ),
 }
-"""By the last part of a recipe key: whether a config.json is of its kind, and what the folder holds otherwise."""
+"""Maps the last part of a recipe key to a test of config.json and a description of a model that fails the test."""
 
-_READERS: dict[str, Callable[[Files], None]] = {
-    "identity": _faces,
-    "motion": _motion,
-    "semantics": _rating,
-    "pose": _network,
-    "clip": _clip,
-    "video": _video_features,
-    "classifier": _network,
-    "model": _language,
+_FILE_CHECKS: dict[str, Callable[[Files], None]] = {
+    "identity": _check_face_models,
+    "motion": _check_raft_folder,
+    "semantics": _check_vision_language_model,
+    "pose": _check_world_network,
+    "clip": _check_clip,
+    "video": _check_i3d,
+    "classifier": _check_world_network,
+    "model": _check_language_model,
 }
-"""By the last part of a recipe key."""
+"""Maps the last part of a recipe key to the function that checks the folder's files."""

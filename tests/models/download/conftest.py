@@ -1,4 +1,4 @@
-"""A hub on loopback that this process asks in place of the real one."""
+"""A fixture that redirects this process's Hugging Face Hub requests to a local server."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.hub_server import HubServer, hub_server
 
 @pytest.fixture
 def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[HubServer]:
-    """Without a repository yet. The working folder is `tmp_path`."""
+    """Start an empty local Hub and change the working directory to `tmp_path`."""
     with hub_server(tmp_path / "hub") as server:
         for name, value in {
             "ENDPOINT": server.url,

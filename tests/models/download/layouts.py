@@ -1,4 +1,4 @@
-"""The published models with narrow layers, in the layouts in which their publishers give them."""
+"""Builds tiny versions of the published models in their publishers' file layouts."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ WAN = {
 
 
 def publish(root: Path) -> str:
-    """Fill the root of a `hub_server` with what the recipes for GPUs read; returns the name of RAFT's file."""
+    """Fill a `hub_server` root with the models that the GPU recipes need, and return the RAFT file's name."""
     hunyuan = tiny_hunyuan_folder(root / "hunyuanvideo-community" / "HunyuanVideo")
     into_shards(hunyuan / "transformer" / "diffusion_pytorch_model.safetensors")
     (hunyuan / "README.md").write_text("not read by any loader")
@@ -45,10 +45,10 @@ def publish(root: Path) -> str:
 
 
 def publish_faces(root: Path, recogniser: Path) -> None:
-    """YuNet and SFace in OpenCV's repositories, and a recogniser in AuraFace's place."""
-    place = root / "fal" / "AuraFace-v1" / "glintr100.onnx"
-    place.parent.mkdir(parents=True)
-    shutil.copy(recogniser, place)
+    """Publish YuNet and SFace in OpenCV's repositories, and the given recogniser as AuraFace."""
+    target = root / "fal" / "AuraFace-v1" / "glintr100.onnx"
+    target.parent.mkdir(parents=True)
+    shutil.copy(recogniser, target)
     for file in real_faces.publish(root / "opencv"):
         repository = file.parent / file.stem.rpartition("_")[0]
         repository.mkdir()
@@ -56,15 +56,15 @@ def publish_faces(root: Path, recogniser: Path) -> None:
 
 
 def rating_model(folder: Path) -> Path:
-    """Qwen2.5-VL with the template and the processor's settings in files of their own."""
+    """Write a tiny Qwen2.5-VL whose chat template and processor settings are in separate JSON files."""
     semantics_folder(folder)
     template = folder / "chat_template.jinja"
     (folder / "chat_template.json").write_text(json.dumps({"chat_template": template.read_text()}))
     template.unlink()
-    together = folder / "processor_config.json"
-    settings = json.loads(together.read_text())
+    combined = folder / "processor_config.json"
+    settings = json.loads(combined.read_text())
     (folder / "preprocessor_config.json").write_text(
         json.dumps(settings["image_processor"] | {"processor_class": settings["processor_class"]})
     )
-    together.unlink()
+    combined.unlink()
     return folder

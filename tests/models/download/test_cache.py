@@ -1,4 +1,4 @@
-"""A node's copies of remote models: one for all processes, whole or not at all."""
+"""Tests that a node caches each remote model once, shares it between processes and never exposes a partial copy."""
 
 from __future__ import annotations
 
@@ -48,53 +48,53 @@ def test_a_folder_on_a_store_is_copied_once(tmp_path: Path, cache: Path) -> None
         resolve(f"{STORE}/other")
 
 
-def test_an_incomplete_folder_is_no_copy_until_it_is_completed(cache: Path) -> None:
-    place = f"{STORE}/sharded"
+def test_an_incomplete_folder_is_not_cached_until_it_is_complete(cache: Path) -> None:
+    location = f"{STORE}/sharded"
     index = {"weight_map": {"a": "model-1.safetensors", "b": "model-2.safetensors"}}
-    storage.write_json(f"{place}/model.safetensors.index.json", index)
-    storage.write_bytes(f"{place}/model-1.safetensors", b"1")
+    storage.write_json(f"{location}/model.safetensors.index.json", index)
+    storage.write_bytes(f"{location}/model-1.safetensors", b"1")
     with pytest.raises(BackboneError, match=r"model-2\.safetensors is missing"):
-        resolve(place)
-    storage.write_bytes(f"{place}/model-2.safetensors", b"2")
-    storage.write_bytes(f"{place}/{UPLOADING}", b"")
-    with pytest.raises(BackboneError, match="not uploaded to its end"):
-        resolve(place)
-    storage.remove(f"{place}/{UPLOADING}")
-    assert (resolve(place) / "model-2.safetensors").read_bytes() == b"2"
+        resolve(location)
+    storage.write_bytes(f"{location}/model-2.safetensors", b"2")
+    storage.write_bytes(f"{location}/{UPLOADING}", b"")
+    with pytest.raises(BackboneError, match=r"upload of .* did not finish"):
+        resolve(location)
+    storage.remove(f"{location}/{UPLOADING}")
+    assert (resolve(location) / "model-2.safetensors").read_bytes() == b"2"
 
 
 def test_a_missing_path_downloads_nothing(tmp_path: Path, cache: Path) -> None:
     with pytest.raises(BackboneError, match="magicid models fetch --recipe"):
         resolve("models/HunyuanVideo")
-    with pytest.raises(BackboneError, match="would be hf://somebody/Something"):
+    with pytest.raises(BackboneError, match="repository as hf://somebody/Something"):
         resolve("somebody/Something")
     (tmp_path / "Qwen" / "Qwen2.5-VL-7B-Instruct").mkdir(parents=True)
     assert resolve("Qwen/Qwen2.5-VL-7B-Instruct") == Path("Qwen/Qwen2.5-VL-7B-Instruct"), "a path that exists wins"
     assert not cache.exists()
 
 
-def test_others_wait_for_the_one_who_fetches(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    folder, begun, made = tmp_path / "model", threading.Event(), []
+def test_other_processes_wait_for_the_download(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    folder, started, populated = tmp_path / "model", threading.Event(), []
 
     def make(working: Path) -> None:
-        begun.set()
+        started.set()
         while "waiting for it" not in caplog.text:
             threading.Event().wait(0.01)
         (working / "weights").write_text("whole")
-        made.append(working)
+        populated.append(working)
 
     threads = [threading.Thread(target=fill, args=(folder, "a model", folder.is_dir, make)) for _ in range(2)]
     threads[0].start()
-    assert begun.wait(10)
+    assert started.wait(10)
     threads[1].start()
     for thread in threads:
         thread.join(10)
-    assert len(made) == 1
-    assert "another process fetches a model" in caplog.text
+    assert len(populated) == 1
+    assert "another process is downloading a model" in caplog.text
     assert (folder / "weights").read_text() == "whole"
 
 
-def test_an_interrupted_fetch_goes_on_and_is_not_there_before(tmp_path: Path) -> None:
+def test_an_interrupted_fetch_resumes_and_the_folder_appears_only_when_complete(tmp_path: Path) -> None:
     folder = tmp_path / "model"
 
     def breaks(working: Path) -> None:
@@ -130,13 +130,13 @@ def test_processes_of_a_node_share_one_download_from_the_hub(tmp_path: Path, cac
     assert len(server.downloads()) == len(set(server.downloads())) == 2
 
 
-def test_models_go_to_a_store_from_where_they_are(tmp_path: Path, cache: Path) -> None:
+def test_local_models_are_uploaded_to_an_object_store(tmp_path: Path, cache: Path) -> None:
     motion_folder(tmp_path / "models" / "mine")
     arguments = ["models", "fetch", "--to", f"{STORE}/all", "--rewards.motion=models/mine"]
-    for told in ("mine is there now", "mine is there and whole"):
+    for expected in ("mine is there now", "mine is there and whole"):
         result = CliRunner().invoke(app, arguments)
         assert result.exit_code == 0, result.output
-        assert told in result.output
+        assert expected in result.output
         assert f"--rewards.motion={STORE}/all/mine" in result.output
     check_model("rewards.motion", f"{STORE}/all/mine")
     assert not cache.exists()

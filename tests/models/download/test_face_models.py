@@ -1,4 +1,4 @@
-"""The free face models: fetched, they tell people apart; files that are not what they were are refused."""
+"""Tests for downloading and converting the permissively licensed face models."""
 
 from __future__ import annotations
 
@@ -25,15 +25,15 @@ YUNET = "face_detection_yunet_2023mar.onnx"
 
 
 def source(name: str) -> sources.Source:
-    found = sources.find(f"models/{name}")
-    assert found is not None
-    return found
+    known_source = sources.find(f"models/{name}")
+    assert known_source is not None
+    return known_source
 
 
-def test_fetched_models_tell_people_apart(hub: HubServer, tmp_path: Path) -> None:
+def test_fetched_models_distinguish_people(hub: HubServer, tmp_path: Path) -> None:
     recogniser(tmp_path / "recogniser.onnx")
     publish_faces(hub.root, tmp_path / "recogniser.onnx")
-    hub.refuses["api/"] = 404  # single files come without a list
+    hub.error_statuses["api/"] = 404  # Downloading single files needs no file listing.
     fetch(source("sface"), tmp_path / "sface")
     faces = IdentityReward.from_pretrained(tmp_path / "sface")
     boxes, _ = FaceDetector.from_pretrained(tmp_path / "sface").boxes(real_faces.photo("a1"))
@@ -48,25 +48,25 @@ def test_fetched_models_tell_people_apart(hub: HubServer, tmp_path: Path) -> Non
     assert record["revision"] == f"{COMMIT} and {COMMIT}"
 
 
-def test_a_recogniser_that_insightface_reads_stays_as_published(hub: HubServer, tmp_path: Path) -> None:
+def test_a_recogniser_that_insightface_can_load_is_not_converted(hub: HubServer, tmp_path: Path) -> None:
     recogniser(tmp_path / "recogniser.onnx")
     publish_faces(hub.root, tmp_path / "recogniser.onnx")
     fetch(source("auraface"), tmp_path / "auraface")
     assert (tmp_path / "auraface" / "glintr100.onnx").read_bytes() == (tmp_path / "recogniser.onnx").read_bytes()
     (tmp_path / "auraface" / YUNET).unlink()
-    hub.asked.clear()
+    hub.requests.clear()
     fetch(source("auraface"), tmp_path / "auraface")
     assert [path.rpartition("/")[2] for path in hub.downloads()] == [YUNET]
     assert IdentityReward.from_pretrained(tmp_path / "auraface").dimension == 12
 
 
-def test_other_files_than_the_known_ones_are_refused(tmp_path: Path) -> None:
+def test_unexpected_model_files_are_rejected(tmp_path: Path) -> None:
     file = next(file for file in real_faces.publish(tmp_path) if file.name == YUNET)
     model = onnx.load(str(file))
     model.graph.input[0].type.tensor_type.shape.dim[2].dim_value = 320
     onnx.save(model, str(file))
-    with pytest.raises(BackboneError, match=f"{YUNET} has other inputs and outputs"):
+    with pytest.raises(BackboneError, match=f"{YUNET} does not have the inputs and outputs"):
         adapt(file)
     file.write_text("no model")
-    with pytest.raises(BackboneError, match=f"{YUNET} is no ONNX model"):
+    with pytest.raises(BackboneError, match=f"{YUNET} is not an ONNX model"):
         adapt(file)

@@ -1,4 +1,4 @@
-"""From nothing to a recipe that is ready: the models are fetched from a server of the hub's kind."""
+"""An end-to-end test that downloads a recipe's models from a local Hub and checks that the recipe is ready."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.hub_server import COMMIT, HubServer, hub_server
 from tests.models.download.layouts import publish
 from tests.tiny_models import tiny_recipe
 
-# The command line as it is, but for the name of RAFT's file, which begins its hash.
+# Run the real CLI, replacing only the RAFT file's name, which contains a prefix of the file's hash.
 RUN = """
 import dataclasses, sys
 from magicid.models.download import sources
@@ -52,28 +52,28 @@ def test_fetched_models_are_ready(tmp_path: Path) -> None:
     work.mkdir()
     raft = publish(root)
     with hub_server(root) as server:
-        refused = magicid(server, raft, work, "models", "fetch", "--recipe", "hunyuan-480p")
-        assert refused.returncode == 2, refused
-        assert "add --yes" in refused.stderr
+        unconfirmed = magicid(server, raft, work, "models", "fetch", "--recipe", "hunyuan-480p")
+        assert unconfirmed.returncode == 2, unconfirmed
+        assert "add --yes" in unconfirmed.stderr
         for part in ("South Korea", "models/HunyuanVideo", "hunyuanvideo-community/HunyuanVideo"):
-            assert part in refused.stdout
-        assert all(path.endswith(".json") for path in server.downloads()), "weights, before anybody accepted"
+            assert part in unconfirmed.stdout
+        assert all(path.endswith(".json") for path in server.downloads()), "weights need accepted licences"
 
         fetched = magicid(server, raft, work, "models", "fetch", "--recipe", "hunyuan-480p", "--yes")
         assert fetched.returncode == 0, fetched
         assert not any("README" in path for path in server.downloads())
         lost = "transformer/diffusion_pytorch_model-00001-of-00002.safetensors"
         (work / "models" / "HunyuanVideo" / lost).unlink()
-        server.asked.clear()
-        mended = magicid(server, raft, work, "models", "fetch", "--recipe", "hunyuan-480p", "--yes")
-        assert mended.returncode == 0, mended
+        server.requests.clear()
+        repaired = magicid(server, raft, work, "models", "fetch", "--recipe", "hunyuan-480p", "--yes")
+        assert repaired.returncode == 0, repaired
         large = [path for path in server.downloads() if path.endswith(".safetensors")]
         assert [path.partition(COMMIT)[2] for path in large] == [f"/{lost}"]
-        server.asked.clear()
-        named = "--rewards.identity=models/antelopev2"
-        again = magicid(server, raft, work, "models", "fetch", "--recipe", "wan-480p", "--yes", named)
-        assert again.returncode == 0, again
-        assert "models/raft is there and whole" in again.stdout
+        server.requests.clear()
+        override = "--rewards.identity=models/antelopev2"
+        second_recipe = magicid(server, raft, work, "models", "fetch", "--recipe", "wan-480p", "--yes", override)
+        assert second_recipe.returncode == 0, second_recipe
+        assert "models/raft is there and whole" in second_recipe.stdout
         assert {"/".join(path.split("/")[:2]) for path in server.downloads()} == {
             "Wan-AI/Wan2.1-T2V-14B-Diffusers", "packs/antelopev2.zip",
         }  # fmt: skip
@@ -86,12 +86,12 @@ def test_fetched_models_are_ready(tmp_path: Path) -> None:
     record = json.loads((models / "HunyuanVideo" / RECORD).read_text())
     assert record["revision"] == COMMIT
     assert "vae/diffusion_pytorch_model.safetensors" in record["sha256"]
-    with hub_server(tmp_path / "nothing") as silent:  # what is there needs no publisher
+    with hub_server(tmp_path / "nothing") as empty_hub:  # Checking local models sends no requests.
         for name in ("hunyuan-480p", "wan-480p"):
-            checked = magicid(silent, raft, work, "check", "--recipe", name, "--cpus", "64", "--gpu-gib", "80")
+            checked = magicid(empty_hub, raft, work, "check", "--recipe", name, "--cpus", "64", "--gpu-gib", "80")
             assert checked.returncode == 0, checked
             assert f"recipe {name} is ready to run" in checked.stdout
-        assert silent.asked == []
+        assert empty_hub.requests == []
 
     for name, folder in (("hunyuan-480p", "HunyuanVideo"), ("wan-480p", "Wan2.1-T2V-14B-Diffusers")):
         backbone = load_backbone(tiny_recipe(name, models / folder))

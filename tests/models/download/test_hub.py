@@ -1,4 +1,4 @@
-"""What `models fetch` and `check` say of the hub: refusals, models of another kind, and downloads that were cut."""
+"""Tests for `models fetch` and `check` with denied Hub requests, wrong model types and interrupted downloads."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ CONFIGURATIONS = {
 
 @pytest.fixture
 def server(hub: HubServer) -> HubServer:
-    """RAFT as studio/flow, and studio's models of other kinds."""
+    """Publish RAFT as studio/flow, together with models of other types."""
     motion_folder(hub.root / "studio" / "flow")
     for name, configuration in CONFIGURATIONS.items():
         folder = hub.root / "studio" / name
@@ -54,29 +54,29 @@ def magicid(*arguments: str) -> tuple[int, str]:
 
 
 @pytest.mark.parametrize("status", [401, 403, 404])
-def test_a_refusal_is_told_with_what_helps(server: HubServer, status: int) -> None:
-    server.refuses["api/models/no/such"] = status
+def test_a_denied_request_is_reported_with_an_action(server: HubServer, status: int) -> None:
+    server.error_statuses["api/models/no/such"] = status
     for command in (["models", "fetch", "--yes"], ["check"]):
-        code, told = magicid(*command, "--rewards.motion=hf://no/such")
+        code, output = magicid(*command, "--rewards.motion=hf://no/such")
         assert code == 1
-        assert "has no model no/such, or gives you no access to it" in told
-        assert "correct the name, or accept the terms" in told
-        assert "HF_TOKEN" in told
-        assert "again" not in told
+        assert "has no model no/such, or you do not have access to it" in output
+        assert "correct the name, or accept the terms" in output
+        assert "HF_TOKEN" in output
+        assert "again" not in output
 
 
-def test_a_token_without_the_right_to_a_file_is_no_lost_connection(server: HubServer) -> None:
-    server.refuses["studio/flow/resolve"] = 403  # a gated repository: everybody sees its list
-    with pytest.raises(BackboneError, match="has no model studio/flow, or gives you no access to it") as caught:
+def test_a_gated_file_is_not_reported_as_a_connection_error(server: HubServer) -> None:
+    server.error_statuses["studio/flow/resolve"] = 403  # A gated repository has a public file listing.
+    with pytest.raises(BackboneError, match="has no model studio/flow, or you do not have access to it") as caught:
         fetch(FLOW, Path("models/flow"))
     assert "HF_TOKEN" in caught.value.action
 
 
-def test_a_hub_that_lists_no_files_is_named(server: HubServer) -> None:
-    server.refuses["api/models/studio/flow/tree"] = 404
-    with pytest.raises(BackboneError, match="has no list of the files of studio/flow") as caught:
+def test_a_missing_file_listing_is_reported(server: HubServer) -> None:
+    server.error_statuses["api/models/studio/flow/tree"] = 404
+    with pytest.raises(BackboneError, match="has no file listing for studio/flow") as caught:
         fetch(FLOW, Path("models/flow"))
-    assert "name the folder" in caught.value.action
+    assert "use that folder" in caught.value.action
 
 
 @pytest.mark.parametrize(
@@ -91,51 +91,51 @@ def test_a_hub_that_lists_no_files_is_named(server: HubServer) -> None:
         ("evaluation.pose", "", ["eyes", "flow"]),
     ],
 )
-def test_a_model_of_another_kind_is_known_by_its_configuration(
+def test_a_wrong_model_type_is_detected_from_its_configuration(
     server: HubServer, key: str, good: str, others: list[str]
 ) -> None:
-    more = ["--prompts.source=transformers"] if key == "prompts.model" else []
+    options = ["--prompts.source=transformers"] if key == "prompts.model" else []
     for name in others:
-        code, told = magicid("check", f"--{key}=hf://studio/{name}", *more)
+        code, output = magicid("check", f"--{key}=hf://studio/{name}", *options)
         assert code == 1
-        assert f"hf://studio/{name} holds" in told
-        assert ("use a folder of one of these" if key == "backbone.path" else f"--{key}=FOLDER") in told
-        code, told = magicid("models", "fetch", "--yes", f"--{key}=hf://studio/{name}", *more)
+        assert f"hf://studio/{name} holds" in output
+        assert ("diffusers layout" if key == "backbone.path" else f"--{key}=FOLDER") in output
+        code, output = magicid("models", "fetch", "--yes", f"--{key}=hf://studio/{name}", *options)
         assert code == 1
-        assert f"hf://studio/{name} holds" in told
+        assert f"hf://studio/{name} holds" in output
     if good:
-        code, told = magicid("check", f"--{key}=hf://studio/{good}", *more)
-        assert f"found hf://studio/{good}" in told, told
-    asked = server.downloads()
-    assert {path.rpartition("/")[2] for path in asked} <= {"config.json"}
-    assert len(asked) == len(set(asked)), "the hub's cache has it"
+        code, output = magicid("check", f"--{key}=hf://studio/{good}", *options)
+        assert f"found hf://studio/{good}" in output, output
+    downloaded = server.downloads()
+    assert {path.rpartition("/")[2] for path in downloaded} <= {"config.json"}
+    assert len(downloaded) == len(set(downloaded)), "each configuration is downloaded once"
 
 
-def test_what_is_there_needs_no_room(server: HubServer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_downloaded_files_need_no_more_disk_space(server: HubServer, monkeypatch: pytest.MonkeyPatch) -> None:
     published = server.root / "studio" / "flow"
-    whole = sum(file.stat().st_size for file in published.iterdir())
+    total_size = sum(file.stat().st_size for file in published.iterdir())
     target = Path("cache").absolute() / "flow"
-    assert need(FLOW, target).download == need(FLOW, target).disk == whole
-    left = place(target)
-    left.mkdir(parents=True)
-    cut = left / ".cache" / "huggingface" / "download" / "one.incomplete"
-    cut.parent.mkdir(parents=True)
-    cut.write_bytes(bytes(1000))
-    found = need(FLOW, target)
-    assert (found.download, found.disk) == (whole, whole - 1000)
-    shutil.copy(published / "model.safetensors", left)
-    found = need(FLOW, target)
-    assert found.download == (published / "config.json").stat().st_size
+    assert need(FLOW, target).download == need(FLOW, target).disk == total_size
+    working = place(target)
+    working.mkdir(parents=True)
+    partial = working / ".cache" / "huggingface" / "download" / "one.incomplete"
+    partial.parent.mkdir(parents=True)
+    partial.write_bytes(bytes(1000))
+    remaining = need(FLOW, target)
+    assert (remaining.download, remaining.disk) == (total_size, total_size - 1000)
+    shutil.copy(published / "model.safetensors", working)
+    remaining = need(FLOW, target)
+    assert remaining.download == (published / "config.json").stat().st_size
 
     usage = shutil.disk_usage("/")._replace(free=500)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
     models = plan.wanted(load("face-world", {"rewards.motion": "hf://studio/flow"}))
     plan.check_room(models, 400)
-    with pytest.raises(BackboneError, match="500 bytes free, and what lacks of the models needs 501 bytes"):
+    with pytest.raises(BackboneError, match="500 bytes free, but the remaining model files require 501 bytes"):
         plan.check_room(models, 501)
 
 
-def test_a_full_disk_is_told(server: HubServer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_full_disk_is_reported(server: HubServer, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(*_: object, **__: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -145,11 +145,11 @@ def test_a_full_disk_is_told(server: HubServer, monkeypatch: pytest.MonkeyPatch)
     assert caught.value.action == "free some space"
 
 
-def test_a_killed_fetch_leaves_one_cut_file_and_keeps_whole_ones(server: HubServer, tmp_path: Path) -> None:
+def test_a_killed_fetch_leaves_one_partial_file_and_keeps_complete_files(server: HubServer, tmp_path: Path) -> None:
     published, target = server.root / "studio" / "flow", tmp_path / "models" / "flow"
     for name in ("later", "latest"):
         shutil.copy(published / "model.safetensors", published / f"{name}.safetensors")
-    server.cut, server.silence = 100_000, threading.Event()
+    server.truncate_at, server.stall_until = 100_000, threading.Event()
     code = (
         "import sys; from pathlib import Path; from magicid.models.download.fetch import *;"
         "fetch(Source('flow', 'rewards.motion', 'MIT', 'studio/flow'), Path(sys.argv[1]))"
@@ -159,17 +159,17 @@ def test_a_killed_fetch_leaves_one_cut_file_and_keeps_whole_ones(server: HubServ
     killed = subprocess.Popen([sys.executable, "-c", code, str(target)], env=environment)
     try:
         for _ in range(600):
-            if server.cut == 0:
+            if server.truncate_at == 0:
                 break
             time.sleep(0.1)
-        time.sleep(0.5)  # others would begin now
+        time.sleep(0.5)  # Give any parallel downloads time to start.
     finally:
         killed.kill()
         killed.wait()
-        server.silence.set()
+        server.stall_until.set()
     assert len([*place(target).rglob("*.incomplete")]) == 1
     assert (place(target) / "config.json").is_file()
-    server.asked.clear()
+    server.requests.clear()
     fetch(FLOW, target)
     assert not [*target.rglob("*.incomplete")]
     assert (target / "model.safetensors").read_bytes() == (published / "model.safetensors").read_bytes()
