@@ -11,7 +11,7 @@ from magicid import storage
 from magicid.errors import BackboneError
 from magicid.models.download.filling import fill
 from magicid.models.download.sources import hub_id
-from magicid.models.inspection.files import UPLOADING, Files, broken, single_file_error
+from magicid.models.inspection.files import UPLOADING, Files, broken
 
 FOLDER = "MAGICID_MODEL_CACHE"
 """The environment variable that sets the cache directory."""
@@ -64,8 +64,6 @@ def _list_uploaded(location: str) -> Files:
     """List a model folder in an object store. Raises BackboneError if it is empty or its upload is unfinished."""
     files = Files.at(location)
     if not files.sizes:
-        if storage.exists(location) and Path(location).suffix in (".safetensors", ".gguf"):
-            raise single_file_error(location)
         raise BackboneError(
             f"there is nothing at {files.display_name()}", "upload the model with `magicid models fetch --to`"
         )

@@ -53,9 +53,12 @@ class Files:
 
     @classmethod
     def at(cls, location: str | Path) -> Files:
-        """List a folder. Raises StorageError if it cannot be listed."""
+        """List a folder. Raises StorageError if it cannot be listed, and BackboneError if it is a single file."""
         folder = str(location).rstrip("/")
-        return cls(folder, {name: size for name, size in storage.file_sizes(folder).items() if "/." not in f"/{name}"})
+        sizes = storage.file_sizes(folder)
+        if sizes.get(""):  # An object store lists a file as its own only entry, with an empty relative path.
+            raise single_file_error(folder)
+        return cls(folder, {name: size for name, size in sizes.items() if "/." not in f"/{name}"})
 
     @property
     def remote(self) -> bool:
