@@ -128,7 +128,7 @@ def read(run: Run, limit: int) -> Contents:
 
     no_ids: list[str] = []
     refusals = permission.read(run.location)
-    names = [name for name in attempt(run.identity_ids, no_ids) if refusals.said(name) is None]
+    names = [name for name in attempt(run.identity_ids, no_ids) if refusals.denial_reason(name) is None]
     people = [data for name in names[:limit] if (data := person(name)) is not None]
     evaluation = [row for data in people for row in data.evaluation]
     return Contents(

@@ -110,7 +110,7 @@ def comparisons(run: str, methods: Sequence[str], others: Sequence[str] = ()) ->
     for location in (run, *others):
         rows = [row for row in results.last_steps(results.read([location])) if row.method in methods]
         for row in rows:
-            if row.video_uri is not None and refusals.said(row.identity_id) is None:
+            if row.video_uri is not None and refusals.denial_reason(row.identity_id) is None:
                 clip_location = directory.path(row.video_uri) if location == run else row.video_uri
                 clips.setdefault((row.identity_id, row.prompt, row.seed), {})[row.method] = clip_location
     complete = {key: by_method for key, by_method in clips.items() if set(by_method) == set(methods)}

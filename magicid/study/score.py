@@ -76,7 +76,7 @@ def score(answers: Sequence[Answer], *, seed: int = 0, resamples: int = RESAMPLE
     for question in dict.fromkeys(answer.question for answer in answers):
         responses = [answer for answer in answers if answer.question == question]
         methods = sorted({method for answer in responses for method in answer.shown})
-        tables = np.stack([_count_table(answer, methods) for answer in responses])  # (N, M + 1, M)
+        tables = np.stack([_count_table(answer, methods) for answer in responses])  # Shape (answers, M + 1, M).
         people = [answer.participant for answer in responses]
         rates, strengths = _rates_and_strengths(tables.sum(0))
         resampled = [_rates_and_strengths(tables[rows].sum(0)) for rows in _bootstrap_indices(people, seed, resamples)]

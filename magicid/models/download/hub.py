@@ -50,10 +50,10 @@ def look(location: str) -> Snapshot:
     with _wrap_hub_errors(repository, "no file listing for", "download the files manually and use that folder"):
         tree = api.list_repo_tree(repository, revision=commit, recursive=True)
         files = {entry.path: entry for entry in tree if isinstance(entry, RepoFile)}
-    wanted = {name: files[name] for name in read_by_loaders(files)}
-    if not wanted:
+    needed = {name: files[name] for name in read_by_loaders(files)}
+    if not needed:
         raise BackboneError(f"{repository} holds no safetensors weights", "name another repository")
-    return Snapshot(repository, commit, {name: int(entry.size) for name, entry in wanted.items()})
+    return Snapshot(repository, commit, {name: int(entry.size) for name, entry in needed.items()})
 
 
 def look_at_file(location: str) -> Snapshot:
