@@ -11,7 +11,7 @@ from contextlib import ExitStack, contextmanager
 from datetime import datetime, timedelta
 from unittest.mock import patch
 
-from magicid import storage
+from magicid.storage import files
 
 
 class Killed(BaseException):
@@ -41,7 +41,7 @@ class Faults:
     @contextmanager
     def installed(self) -> Iterator[None]:
         """Patch the storage and the clocks. Thread pools run inline, so that a kill always hits the same write."""
-        faults, storage_call, seconds, nanoseconds = self, storage._call, time.time, time.time_ns
+        faults, storage_call, seconds, nanoseconds = self, files.call_with_retries, time.time, time.time_ns
 
         def call(verb, *arguments):
             if verb in ("write", "remove") and self._writes_left is not None:
@@ -56,7 +56,7 @@ class Faults:
                 return datetime.now(tz) + timedelta(seconds=faults.clock_offset_s)
 
         replacements = [
-            (storage, "_call", call),
+            (files, "call_with_retries", call),
             (time, "time", lambda: seconds() + self.clock_offset_s),
             (time, "time_ns", lambda: nanoseconds() + self.clock_offset_s * 10**9),
             (ThreadPoolExecutor, "submit", _run_inline),

@@ -333,3 +333,14 @@ def test_no_denied_person_is_trained_or_served_and_other_people_are_unchanged() 
         seed(0)(Lifecycle),
         settings=settings(max_examples=40, stateful_step_count=25, suppress_health_check=list(HealthCheck)),
     )
+
+
+def test_the_injected_faults_reach_the_product(tmp_path: Path) -> None:
+    run, faults = str(tmp_path), Faults()
+    with faults.installed():
+        faults.clock_offset_s = -86_400 * 400
+        skewed = consent.withdraw(run, "ada")
+        with faults.killed_after(0), pytest.raises(Killed):
+            consent.withdraw(run, "bruno")
+    assert consent.history(run) == [skewed]
+    assert skewed.recorded_at[:4] < consent.withdraw(run, "ada").recorded_at[:4]
