@@ -73,6 +73,8 @@ def configure() -> None:
     context.raise_original_map_exception = True  # otherwise the driver cannot read a worker's error
     # An actor has at most one task in flight, so the default threshold, which is above 1, would never be reached.
     context.autoscaling_config.actor_pool_util_upscaling_threshold = 1.0
+    # Ray Data charges generators that still wait for a GPU to the pass's CPU budget, so scorers could not grow.
+    context.op_resource_reservation_enabled = False
 
 
 def add_stage(

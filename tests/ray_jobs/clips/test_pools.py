@@ -114,6 +114,19 @@ def test_a_trainer_that_asked_first_gets_a_free_gpu_before_generators(grow_to, t
     assert [load["stage"] for load in probes.loads(run)] == ["trainer", "Generate"]
 
 
+def test_the_cpu_pool_grows_while_clips_wait_for_it(grow_to, tmp_path):
+    grow_to(1)
+    run, hold = Run(str(tmp_path)), tmp_path / "Identity-waits"
+    hold.touch()
+    with ThreadPoolExecutor() as threads:
+        running = threads.submit(make, recipe.load("hunyuan-480p", {"resources.identity.cpus": 1}), run, clips=20)
+        try:
+            wait_until(lambda: sum(load["stage"] == "Identity" for load in probes.loads(run)) == 2)
+        finally:
+            hold.unlink()
+        assert [set(clip.seconds) for clip in running.result()] == [EVERY_STAGE] * 20
+
+
 def test_scorers_grow_with_the_generators_when_a_gpu_arrives_during_the_pass(grow_to, tmp_path):
     grow_to(1)
     run, hold = Run(str(tmp_path)), tmp_path / "Generate-waits"
