@@ -1,4 +1,4 @@
-"""The manual's links lead somewhere, and its commands are ones that exist."""
+"""The manual's links resolve, its commands exist, and its reference matches the code."""
 
 from __future__ import annotations
 
@@ -12,79 +12,131 @@ import typer
 from ray.scripts.scripts import cli as ray
 
 import magicid.cli
+import ray_jobs.customize
+import ray_jobs.submit
 import serve.admin
+from docs import generate
 from magicid import recipe
-from magicid.planning import plan
+from magicid.runs.layout import RUN_FILES
 
 ROOT = Path(__file__).parent.parent
-PAGES = {
-    file.relative_to(ROOT).as_posix(): file.read_text()
-    for file in (
-        ROOT / "README.md",
-        ROOT / "CHANGELOG.md",
-        ROOT / "magicid/world/README.md",
-        *ROOT.glob("docs/**/*.md"),
-    )
-}
-PROGRAMS = {
+FILES = (ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "magicid/world/README.md", *ROOT.glob("docs/**/*.md"))
+PAGES = {file.relative_to(ROOT).as_posix(): file.read_text() for file in sorted(FILES)}
+FENCED_BLOCK = re.compile(r"^ *```(\w*)\n(.*?)^ *```$", re.M | re.S)
+PROGRAMS = {  # Longer names come first: `magicid` passes the arguments of these commands on without parsing them.
+    "magicid run": typer.main.get_command(ray_jobs.customize.app),
+    "magicid submit": typer.main.get_command(ray_jobs.submit.app),
+    "magicid admin": typer.main.get_command(serve.admin.app),
     "magicid": typer.main.get_command(magicid.cli.app),
+    "python -m ray_jobs.customize": typer.main.get_command(ray_jobs.customize.app),
     "python -m serve.admin": typer.main.get_command(serve.admin.app),
     "ray": ray,
 }
 
 
 def anchors(page: str) -> set[str]:
-    """What GitHub makes of the headings."""
-    headings = re.findall(r"^#+ (.+)$", page, re.M)
+    """Return the anchors that GitHub gives the headings."""
+    headings = re.findall(r"^#+ (.+)$", FENCED_BLOCK.sub("", page), re.M)
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
+def links(name: str) -> list[tuple[Path, str]]:
+    """Return the file and the anchor of each relative link on a page."""
+    text = re.sub(r"`[^`\n]+`", "", FENCED_BLOCK.sub("", PAGES[name]))
+    targets = re.findall(r"\]\(([^)\s]+)\)", text) + re.findall(r'src="([^"]+)"', text)
+    parts = (target.partition("#") for target in targets if "://" not in target)
+    return [(((ROOT / name).parent / path).resolve() if path else ROOT / name, anchor) for path, _, anchor in parts]
+
+
 @pytest.mark.parametrize("name", PAGES)
-def test_every_link_leads_somewhere(name: str) -> None:
-    text = re.sub(r"^    .*|`[^`\n]+`", "", PAGES[name], flags=re.M)  # without code
-    links = re.findall(r"\]\(([^)\s]+)\)", text) + re.findall(r'src="([^"]+)"', text)
-    wrong = []
-    for link in links:
-        if "://" in link:
-            continue
-        path, _, anchor = link.partition("#")
-        file = (ROOT / name).parent / path if path else ROOT / name
-        if not file.exists() or (anchor and anchor not in anchors(file.read_text())):
-            wrong.append(link)
-    assert wrong == []
+def test_every_link_resolves(name: str) -> None:
+    broken = [
+        f"{file.name}#{anchor}"
+        for file, anchor in links(name)
+        if not file.exists() or (anchor and anchor not in anchors(file.read_text()))
+    ]
+    assert broken == []
 
 
-def commands() -> list[str]:
-    """Every command of one of the programs, in code blocks and between backticks, without what the shell does."""
+def test_the_readme_links_to_every_page() -> None:
+    linked = {file for file, _ in links("README.md")}
+    linked |= {file for file, _ in links("docs/results.md") if file.parent.name == "results"}
+    assert [name for name in PAGES if ROOT / name not in linked and name != "README.md"] == []
+
+
+@pytest.mark.parametrize("name", PAGES)
+def test_code_blocks_are_fenced(name: str) -> None:
+    """An indented block would hide its commands from the tests."""
+    assert re.findall(r"\n\n    (?:magicid|ray|make|python|kubectl|curl) .*", FENCED_BLOCK.sub("", PAGES[name])) == []
+
+
+def documented(program: str) -> list[str]:
+    """Return a program's commands in shell blocks and code spans, without redirections, pipes and comments."""
     found = []
     for page in PAGES.values():
-        lines = [line.strip() for line in page.splitlines() if line.startswith("    ")]
-        for program in PROGRAMS:
-            found += [line[at.start() :] for line in lines if (at := re.search(rf"(?:^|-- ){program} [a-z]", line))]
-            found += re.findall(rf"`({program} [a-z][^`]*)`", page)
-    return sorted({re.split(r"\s[>&|]", command.removeprefix("-- "))[0].rstrip(" .") for command in found})
+        for language, block in FENCED_BLOCK.findall(page):
+            lines = block.replace("\\\n", " ").splitlines() if language == "bash" else ()
+            found += [
+                match[1] for line in lines for match in re.finditer(rf"(?:^ *|-- |&& )(?=({program} [a-z-].*))", line)
+            ]
+        found += re.findall(rf"`({program} [a-z-][^`]*)`", FENCED_BLOCK.sub("", page))
+    return sorted({" ".join(re.split(r"\s[>&|#]", command)[0].rstrip(" .").split()) for command in found})
 
 
-@pytest.mark.parametrize("line", commands())
+COMMANDS = sorted({command for program in PROGRAMS for command in documented(program)})
+
+
+def test_the_commands_are_found() -> None:
+    assert len(COMMANDS) > 60
+    assert any(command.startswith("python -m ray_jobs.customize --recipe") for command in COMMANDS)
+
+
+@pytest.mark.parametrize("line", COMMANDS)
 def test_every_command_exists(line: str) -> None:
-    program = next(name for name in PROGRAMS if line.startswith(f"{name} "))
+    program = next(name for name in PROGRAMS if f"{line} ".startswith(f"{name} "))
     command: Any = PROGRAMS[program]
-    name, words = program, shlex.split(line.removeprefix(program).replace("[", "").replace("]", ""), comments=True)
-    while hasattr(command, "commands"):
-        if not words:
-            return
+    name, words = program, shlex.split(line.removeprefix(program).replace("[", "").replace("]", ""))
+    while hasattr(command, "commands") and words and not words[0].startswith("-"):
         if words[0] not in command.commands:
-            words = ["list", *words]  # what `magicid models` and the like do
+            words = ["list", *words]  # the default subcommand of `magicid models` and `magicid identities`
         name, *words = words
         assert name in command.commands, line
         command = command.commands[name]
-    if words:
-        command.make_context(name, words)  # raises for an option that does not exist
+    if hasattr(command, "commands") and "list" in command.commands:
+        command = command.commands["list"]
+    if command.ignore_unknown_options and not command.params:  # `magicid serve` has a parser of its own
+        return
+    known = {
+        "--help",
+        *(option for parameter in command.params for option in parameter.opts + parameter.secondary_opts),
+    }
+    for word in words[: words.index("--")] if "--" in words else words:
+        option = word.partition("=")[0]
+        if option.startswith("--") and option not in known:
+            assert option.removeprefix("--") in recipe.known_keys(), f"{option} in {line}"
 
 
-def test_the_readme_has_the_hours_that_magicid_plan_counts() -> None:
-    rows = re.findall(r"^\| `([\w-]+)`.* (\d+) h \| (\d+) \$ \|$", PAGES["README.md"], re.M)
-    assert len(rows) == 4
-    for name, hours, dollars in rows:
-        assert int(hours) == round(plan.plan(recipe.load(name)).hours_on(1, 20)), name
-        assert int(dollars) == 3 * int(hours), name
+@pytest.mark.parametrize("line", documented("make"))
+def test_every_make_target_exists(line: str) -> None:
+    assert line.split()[1] in re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.M)
+
+
+def test_the_generated_pages_are_up_to_date() -> None:
+    stale = [name for name, text in generate.generated_files().items() if PAGES.get(name) != text]
+    assert stale == [], "run `make docs`"
+
+
+@pytest.mark.parametrize("name", ["cli", "recipe", "server-settings", "http-api", "metrics"])
+def test_every_row_of_the_reference_has_a_description(name: str) -> None:
+    assert re.findall(r"^\| (.*?) \|.* \|  \|$", PAGES[f"docs/reference/{name}.md"], re.M) == []
+
+
+def test_every_environment_variable_of_magicid_is_documented() -> None:
+    sources = [file for package in ("magicid", "ray_jobs", "serve") for file in (ROOT / package).rglob("*.py")]
+    read = {name for file in sources for name in re.findall(r'"(MAGICID_[A-Z_]+)"', file.read_text())}
+    assert read == set(re.findall(r"`(MAGICID_[A-Z_]+)`", PAGES["docs/reference/environment.md"]))
+
+
+def test_every_folder_of_a_run_is_documented() -> None:
+    page = PAGES["docs/reference/run-directory.md"]
+    assert [kind.top for kind in RUN_FILES if not kind.top.startswith(".") and f"`{kind.top}" not in page] == []

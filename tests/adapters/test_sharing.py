@@ -121,7 +121,7 @@ def test_pull_rejects_damaged_and_invalid_adapters(run: Run, tmp_path: Path) -> 
 def test_pushing_to_a_public_repository_requires_the_public_flag(run: Run, tmp_path: Path) -> None:
     with hub_server(tmp_path / "hub") as server:
         server.private["team/ada"] = False
-        assert "is open to everybody" in on_hub(
+        assert "is a public repository" in on_hub(
             server, tmp_path, "push", run.location, "ada", "hf://team/ada", fails=True
         )
         assert not (tmp_path / "hub" / "team" / "ada" / "README.md").exists()

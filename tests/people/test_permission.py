@@ -96,8 +96,8 @@ def test_clips_of_people_who_have_not_consented_are_not_measured(
     waiting, _ = resumable.prepare(settings, None, f"{tmp_path}/clips", f"{tmp_path}/people.csv", f"{tmp_path}/rows")
     assert (measured_ids, [clip.identity_id for clip in waiting]) == (["bo"], ["BO"])
     stderr = capsys.readouterr().err
-    assert "set aside identity ada: ada has not consented" in stderr
-    assert "set aside identity cy: people.csv row 3: it has no photos" in stderr
+    assert "skipped identity ada: ada has not consented" in stderr
+    assert "skipped identity cy: people.csv row 3: it has no photos" in stderr
 
 
 def test_changing_the_case_of_an_id_does_not_create_a_person() -> None:

@@ -1,0 +1,383 @@
+"""Generates the reference pages and the tables of GPU sizes and hours from the code. `make docs` runs it."""
+
+from __future__ import annotations
+
+import inspect
+import json
+import math
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from importlib import import_module
+from pathlib import Path
+from typing import Any, Literal, get_args, get_origin
+from unittest import mock
+
+import typer
+from pydantic import BaseModel
+from pydantic.fields import FieldInfo
+
+from magicid import markdown
+from magicid import recipe as recipes
+from magicid.planning import fitting, plan
+from magicid.planning.sizes import published_sizes
+
+ROOT = Path(__file__).parent.parent
+NOTICE = "<!-- Generated from the code by `make docs`. Do not edit. -->"
+GPU_SIZES = {22: "24 GB", 44: "48 GB", 79: "80 GB"}  # usable GiB -> the size that GPUs are sold as
+PAGES_WITH_TABLES = ("README.md", "docs/gpus.md", "docs/benchmarks.md")
+_GENERATED_TABLE = re.compile(r"(<!-- generated: ([\w-]+) -->\n).*?(<!-- end -->)", re.S)
+
+
+def table(heads: Sequence[str], rows: Iterable[Sequence[object]], left: int | None = None) -> str:
+    cells = ([" ".join(str(cell).split()).replace("|", "\\|") for cell in row] for row in rows)
+    return markdown.table(heads, cells, len(heads) if left is None else left)
+
+
+def prose(text: str | None) -> str:
+    """Return a description as Markdown, with angle brackets outside code spans escaped."""
+    parts = inspect.cleandoc(text or "").replace("\b\n", "").split("`")
+    return "`".join(part if number % 2 else part.replace("<", "\\<") for number, part in enumerate(parts))
+
+
+def page(title: str, *blocks: str) -> str:
+    return "\n\n".join(block.strip() for block in (f"# {title}", NOTICE, *blocks) if block) + "\n"
+
+
+# ---- command line ------------------------------------------------------------------------------------------------
+
+
+def cli_page() -> str:
+    from magicid.cli.exit_codes import EXIT_CODES
+
+    from magicid.cli import app, programs
+    from serve import local
+
+    blocks = []
+    for name, command in sorted(typer.main.get_command(app).commands.items()):  # type: ignore[attr-defined]
+        if name == "serve":
+            blocks += _argparse_command("magicid serve", local.parser())
+        elif name in programs.PROGRAMS:  # these pass their arguments on to a program with its own parser
+            blocks += _command(f"magicid {name}", typer.main.get_command(import_module(programs.PROGRAMS[name][0]).app))
+        else:
+            blocks += _command(f"magicid {name}", command)
+    introduction = (
+        "Every command prints its options with `--help`. Commands that take `--recipe` also accept any "
+        "[recipe key](recipe.md) as `--section.key=value`."
+    )
+    return page("Command line", introduction, "## Exit codes", table(["Code", "Meaning"], EXIT_CODES.items()), *blocks)
+
+
+def _command(name: str, command: Any) -> Iterator[str]:
+    yield f"{'#' * len(name.split())} {name}"
+    yield prose(command.help)
+    rows = []
+    for parameter in command.params:
+        is_argument = parameter.param_type_name == "argument"
+        names = parameter.name.upper() if is_argument else ", ".join([*parameter.opts, *parameter.secondary_opts])
+        has_default = parameter.default not in (None, "", [], ()) and parameter.default is not False
+        default = "required" if parameter.required else f"`{parameter.default}`" if has_default else ""
+        if not getattr(parameter, "hidden", False) and "completion" not in names:
+            rows.append([f"`{names}`", default, prose(parameter.help)])
+    if rows:
+        yield table(["Argument", "Default", "Meaning"], rows)
+    for child_name, child in sorted(getattr(command, "commands", {}).items()):
+        yield from _command(f"{name} {child_name}", child)
+
+
+def _argparse_command(name: str, parser: Any) -> list[str]:
+    rows = [
+        [
+            f"`{', '.join(action.option_strings) or action.dest.upper()}`",
+            f"`{action.default}`" if action.default else "",
+            prose(action.help),
+        ]
+        for action in parser._actions
+        if action.dest != "help"
+    ]
+    settings = "The [server settings](server-settings.md) follow as `key=value`."
+    return [f"## {name}", prose(parser.description), settings, table(["Argument", "Default", "Meaning"], rows)]
+
+
+# ---- recipe keys and server settings -----------------------------------------------------------------------------
+
+
+def recipe_page() -> str:
+    blocks, video_model_defaults = [], {"backbone.max_sequence_length", "backbone.licence", "trainer.shift"}
+    video_model_defaults |= {f"sampling.{key}" for key in published_sizes(recipes.load("wan-480p")).model.sampling}
+    video_model_defaults.add("sampling.true_cfg_scale")
+    for section, field in recipes.Recipe.model_fields.items():
+        if _is_model(field.annotation):
+            rows = [
+                [
+                    f"`{key}`",
+                    _values(own),
+                    "the model's" if key in video_model_defaults else _default(own),
+                    prose(own.description),
+                ]
+                for key, own in _fields(field.annotation, f"{section}.")
+            ]
+            blocks += [
+                f"## {section}",
+                prose(field.annotation.__doc__),
+                table(["Key", "Values", "Default", "Meaning"], rows),
+            ]
+    introduction = (
+        "The defaults apply where a recipe does not set a key. The shipped recipes set many of them: "
+        "`magicid recipes wan22-5b` prints one recipe's values. At the top level, `name` names the recipe in messages "
+        "and results, and `extends` names a shipped recipe to start from. See also [Recipes and models](../recipes.md)."
+    )
+    return page("Recipe keys", introduction, *blocks)
+
+
+def server_settings_page() -> str:
+    from serve.settings import ServeSettings
+
+    rows = [
+        [f"`{key}`", _values(field), _default(field), prose(field.description)] for key, field in _fields(ServeSettings)
+    ]
+    introduction = (
+        "Pass these settings to `magicid serve` as `key=value`, or put them under `args` in `serve/config.yaml`. "
+        "A location is a local path or an fsspec URL. An unknown key is rejected."
+    )
+    return page("Server settings", introduction, table(["Setting", "Values", "Default", "Meaning"], rows))
+
+
+def _is_model(annotation: Any) -> bool:
+    return isinstance(annotation, type) and issubclass(annotation, BaseModel)
+
+
+def _fields(model: Any, prefix: str = "") -> Iterator[tuple[str, FieldInfo]]:
+    for name, field in model.model_fields.items():
+        yield from (
+            _fields(field.annotation, f"{prefix}{name}.") if _is_model(field.annotation) else [(prefix + name, field)]
+        )
+
+
+def _default(field: FieldInfo) -> str:
+    if field.is_required():
+        return "required"
+    return "not given" if field.default is None else f"`{json.dumps(field.default, ensure_ascii=False)}`"
+
+
+def _values(field: FieldInfo) -> str:
+    extra = field.json_schema_extra
+    if isinstance(extra, dict) and "enum" in extra:
+        return _choices(extra["enum"])
+    signs = {"ge": "≥", "gt": "above", "le": "≤", "lt": "below"}
+    bounds = [
+        f"{sign} {getattr(rule, key)}" for rule in field.metadata for key, sign in signs.items() if hasattr(rule, key)
+    ]
+    return ", ".join([_type_name(field.annotation), *bounds])
+
+
+def _type_name(annotation: Any) -> str:
+    origin, arguments = get_origin(annotation), get_args(annotation)
+    if origin is Literal:
+        return _choices(arguments)
+    if origin is list:
+        return f"list of {_type_name(arguments[0])}"
+    if type(None) in arguments:
+        return _type_name(arguments[0])
+    names = {int: "integer", float: "number", str: "string", bool: "boolean", tuple: "two numbers", dict: "table"}
+    return names[origin or annotation]
+
+
+def _choices(values: Any) -> str:
+    return ", ".join(f"`{value}`" if value != "" else '`""`' for value in values)
+
+
+# ---- HTTP --------------------------------------------------------------------------------------------------------
+
+
+def http_page() -> str:
+    from serve.api import create_api
+    from serve.api.errors import ERROR_CODES
+    from serve.schema import VIDEO_ERRORS
+    from serve.settings import ServeSettings
+
+    with mock.patch("serve.api.Context"):  # the OpenAPI document needs no database or model
+        document = create_api(ServeSettings(), mock.Mock()).openapi()
+    blocks = ["## Routes"]
+    for path, operations in document["paths"].items():
+        for method, operation in operations.items():
+            blocks += [f"### {method.upper()} {path}", prose(operation.get("description")), _bodies(operation)]
+            rows = [
+                [f"`{item['name']}`", item["in"], _schema_type(item["schema"]), prose(item.get("description"))]
+                for item in operation.get("parameters", ())
+            ]
+            blocks.append(table(["Parameter", "In", "Type", "Meaning"], rows) if rows else "")
+    errors = [[status, f"`{code}`", prose(meaning)] for code, (status, meaning) in ERROR_CODES.items()]
+    blocks += ["## Error codes", "A failed request returns one of these codes in `error.code`."]
+    blocks += [table(["Status", "Code", "Meaning"], sorted(errors))]
+    blocks += [
+        "A video that fails after it was accepted has the status `failed` and one of these codes in `error.code`."
+    ]
+    blocks += [table(["Code", "Meaning"], [[f"`{code}`", prose(text)] for code, text in VIDEO_ERRORS.items()])]
+    blocks.append("## Objects")
+    for name, schema in sorted(document["components"]["schemas"].items()):
+        rows = [
+            [f"`{key}`", _schema_type(field), prose(field.get("description"))]
+            for key, field in schema.get("properties", {}).items()
+        ]
+        blocks += [
+            f"### {name}",
+            prose(schema.get("description")),
+            table(["Field", "Type", "Meaning"], rows) if rows else "",
+        ]
+    introduction = (
+        "Send the API key as `Authorization: Bearer KEY`. The endpoint serves the same description at `/openapi.json`. "
+        "[Serving](../serving.md) has examples."
+    )
+    return page("HTTP API", introduction, *blocks)
+
+
+def _bodies(operation: dict[str, Any]) -> str:
+    """Name the objects in an operation's JSON request and successful response."""
+    successes = [response for status, response in operation["responses"].items() if status.startswith("2")]
+    sentences = []
+    for label, message in (("Request body", operation.get("requestBody", {})), ("Response", next(iter(successes), {}))):
+        if schema := message.get("content", {}).get("application/json", {}).get("schema"):
+            sentences.append(f"{label}: {_schema_type(schema)}.")
+    return " ".join(sentences)
+
+
+def _schema_type(schema: dict[str, Any]) -> str:
+    if "$ref" in schema:
+        name = schema["$ref"].rpartition("/")[2]
+        return f"[{name}](#{name.lower()})"
+    if "anyOf" in schema or "oneOf" in schema:
+        return " or ".join(dict.fromkeys(map(_schema_type, schema.get("anyOf") or schema["oneOf"])))
+    if "enum" in schema or "const" in schema:
+        return _choices(schema.get("enum") or [schema["const"]])
+    if schema.get("type") == "array":
+        return f"list of {_schema_type(schema['items'])}"
+    if "minimum" in schema and "maximum" in schema:
+        return f"{schema['type']} from {schema['minimum']:.15g} to {schema['maximum']:.15g}"
+    return str(schema.get("type", "any"))
+
+
+# ---- metrics -----------------------------------------------------------------------------------------------------
+
+
+def metrics_page() -> str:
+    from prometheus_client.parser import text_string_to_metric_families
+
+    from serve.metrics import queue_metrics
+
+    exposed = queue_metrics(mock.MagicMock(), 0, ()).decode()
+    queue = [
+        [f"`{family.name}`", family.type, _choices(family.samples[0].labels), family.documentation]
+        for family in text_string_to_metric_families(exposed)
+    ]
+    heads = ["Metric", "Type", "Labels", "Meaning"]
+    return page(
+        "Metrics",
+        "All metrics are in Prometheus' format. The [runbook](../runbook.md) sets up dashboards and alerts for them.",
+        "## The endpoint's /metrics route",
+        "This route needs no API key, so its metrics name no tenant or person.",
+        table(heads, queue),
+        "## The endpoint, through Ray's exporter",
+        "Ray adds the prefix `ray_`, and the suffix `_total` to counters.",
+        table(heads, _ray_metrics("ray.serve.metrics", "serve.metrics", "serve.replica.metrics")),
+        "## A run, through Ray's exporter",
+        table(heads, _ray_metrics("ray.util.metrics", "ray_jobs.monitoring.metrics")),
+    )
+
+
+def _ray_metrics(library: str, *modules: str) -> list[list[str]]:
+    """Create the `...Metrics` classes of these modules, and return a row for each metric that they declare."""
+    rows = []
+
+    def recorder(kind: str) -> Any:
+        def record(name: str, description: str = "", tag_keys: Sequence[str] = (), **_: Any) -> None:
+            rows.append(
+                [f"`ray_{name}{'_total' if kind == 'Counter' else ''}`", kind.lower(), _choices(tag_keys), description]
+            )
+
+        return record
+
+    loaded = [import_module(name) for name in modules]
+    with mock.patch.multiple(library, **{kind: recorder(kind) for kind in ("Counter", "Gauge", "Histogram")}):
+        for module in loaded:
+            for name, value in vars(module).items():
+                if name.endswith("Metrics") and getattr(value, "__module__", "") == module.__name__:
+                    value()
+    return rows
+
+
+# ---- GPU sizes and hours -----------------------------------------------------------------------------------------
+
+
+def _gpu_recipes() -> list[recipes.Recipe]:
+    """Return the shipped GPU recipes, cheapest first, with a model path under which no local folder is read."""
+    shipped = [recipes.load(name) for name in recipes.shipped()]
+    published = [
+        recipe.with_overrides(
+            {"backbone.path": f"hf://{published_sizes(recipe).model.published_as(recipe.backbone.path).repository}"}
+        )
+        for recipe in shipped
+        if recipe.resources.worker_gpus
+    ]
+    return sorted(published, key=lambda recipe: plan.plan(recipe).total(1))
+
+
+def _smallest_fit(recipe: recipes.Recipe) -> tuple[fitting.Fit, fitting.Fit]:
+    fits = (
+        fitting.fit_job_and_endpoint(recipe, published_sizes(recipe), gib, explicit=["backbone.storage_dtype"])
+        for gib in GPU_SIZES
+    )
+    return next((job, endpoint) for job, endpoint in fits if job.fits and endpoint.fits)
+
+
+def gpu_summary() -> str:
+    rows = []
+    for recipe in _gpu_recipes():
+        job, endpoint = _smallest_fit(recipe)
+        peak, host = max(job.peak_gib, endpoint.peak_gib), math.ceil(max(job.host_gib, endpoint.host_gib))
+        hours = plan.plan(recipe).hours_on(1, 20)
+        rows.append(
+            [f"`{recipe.name}`", GPU_SIZES[int(job.gpu_gib)], f"{peak:.1f} GiB", f"{host} GiB", f"{hours:,.0f}"]
+        )
+    return table(["Recipe", "One GPU with", "Peak GPU memory", "Host memory", "H100-hours for 20 people"], rows, left=2)
+
+
+def gpu_details() -> str:
+    rows = []
+    for recipe in _gpu_recipes():
+        job, endpoint = _smallest_fit(recipe)
+        peaks = [f"{need.total:.1f}" for need in (*job.needs.values(), *endpoint.needs.values())]
+        settings = [_choices(key.rpartition(".")[2] for key in fit.chosen) or "none" for fit in (job, endpoint)]
+        rows.append([f"`{recipe.name}`", f"{job.gpu_gib:g} GiB", *settings, *peaks])
+    heads = ["Recipe", "Usable", "Enabled for the job", "Enabled for the endpoint"]
+    return table([*heads, "Trainer", "Generator", "Motion scorer", "Prompt scorer", "Replica"], rows, left=4)
+
+
+def hours() -> str:
+    kinds = (plan.PERSON, plan.EVALUATION, plan.CLASS_WORD)
+    rows = [
+        [f"`{recipe.name}`", *(f"{plan.plan(recipe).hours(kind):.1f}" for kind in kinds)] for recipe in _gpu_recipes()
+    ]
+    heads = ["Recipe", "One person", "That person's evaluation", "Base-model clips, once per class word"]
+    return table(heads, rows, left=1)
+
+
+def generated_files() -> dict[str, str]:
+    """Return the up-to-date text of every file that is wholly or partly generated, by its path."""
+    tables = {"gpu-summary": gpu_summary(), "gpu-details": gpu_details(), "hours": hours()}
+    files = {
+        name: _GENERATED_TABLE.sub(lambda match: f"{match[1]}{tables[match[2]]}\n{match[3]}", (ROOT / name).read_text())
+        for name in PAGES_WITH_TABLES
+    }
+    pages = {
+        "cli": cli_page(),
+        "recipe": recipe_page(),
+        "server-settings": server_settings_page(),
+        "http-api": http_page(),
+        "metrics": metrics_page(),
+    }
+    return files | {f"docs/reference/{name}.md": text for name, text in pages.items()}
+
+
+if __name__ == "__main__":
+    for path, text in generated_files().items():
+        (ROOT / path).write_text(text)
