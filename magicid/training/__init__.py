@@ -1,9 +1,10 @@
-"""Training: the initial LoRA (SFT), Hybrid Preference Optimization (HPO), and what both stand on.
+"""Training of a LoRA: supervised fine-tuning (SFT), then Hybrid Preference Optimization (HPO).
 
-`loss` is the mathematics, `pairs` the data and its seeded order, `lora` the two adapters on one base, `engine` the
-update (plain torch or DeepSpeed), `checkpoint` the state on storage, `sft` and `hpo` the two loops.
+HPO is a variant of Diffusion-DPO. `sft` and `hpo` contain the two training loops, `loss` the preference loss, `pairs`
+the data and its seeded order, `lora` the policy and reference adapters, `engine` the optimizer step (plain PyTorch or
+DeepSpeed), and `checkpoint` the stored training state.
 """
 
 from magicid import rewards
 
-FACE_PIXELS = rewards.FACE_PIXELS  # where programs may know it
+FACE_PIXELS = rewards.FACE_PIXELS  # Released under this module's name.

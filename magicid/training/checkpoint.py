@@ -1,8 +1,8 @@
-"""Training state on storage: one safetensors file per (identity, stage), for any number of workers.
+"""Training checkpoints: one safetensors file per identity, stage and step, independent of the number of workers.
 
-It holds the LoRA and AdamW's moments in float32 (tens of megabytes, never the base), the step, what pins the run
-(reference, settings, pairs) and the kept reference errors. The last two are kept; one that is truncated or corrupt is
-removed and the one before is used.
+A checkpoint holds the LoRA and AdamW's moments in float32 (tens of megabytes, without the base model), the step, hashes
+of the reference, settings and pairs, and the cached reference errors. The last two checkpoints are kept. If the newest
+is truncated or corrupt, it is removed and the previous one is used.
 """
 
 from __future__ import annotations
@@ -22,8 +22,9 @@ from magicid.training.engine import AdamState
 from magicid.training.lora import LoraState, state_sha256
 
 _KEEP = 2
-_META = "magicid"  # one metadata key only: safetensors writes several in random order
-_PLAIN = ("step", "reference_sha256", "settings_sha256", "seed", "history")  # of a checkpoint, kept there as they are
+_META = "magicid"  # A single metadata key, because safetensors writes several keys in random order.
+# The `Checkpoint` fields that are stored unchanged in the metadata.
+_METADATA_FIELDS = ("step", "reference_sha256", "settings_sha256", "seed", "history")
 _log = logging.getLogger(__name__)
 
 ReferenceErrors = dict[str, tuple[float, float]]  # "<pair id>/<draw>" -> (winner, loser)
@@ -31,12 +32,12 @@ ReferenceErrors = dict[str, tuple[float, float]]  # "<pair id>/<draw>" -> (winne
 
 @dataclass(frozen=True)
 class Checkpoint:
-    """The state after `step` steps.
+    """The training state after `step` steps.
 
     Attributes:
-        reference_sha256: of the frozen reference's LoRA; "" in SFT.
-        settings_sha256: of the recipe sections and pairs that shape the training; a resumed run must have the same.
-        reference_errors: kept errors of the reference, float32 values.
+        reference_sha256: hash of the frozen reference LoRA, or "" in SFT.
+        settings_sha256: hash of the settings and data that determine the training. It must match on resume.
+        reference_errors: cached errors of the reference model, as float32 values.
         history: the log rows so far.
     """
 
@@ -52,74 +53,74 @@ class Checkpoint:
 
 @dataclass(frozen=True)
 class CheckpointStore:
-    """The checkpoints of one identity and stage, under `folder` (any fsspec URL)."""
+    """Reads and writes the checkpoints of one identity and stage in `folder`, which may be any fsspec URL."""
 
     folder: str
     stage: str
 
     def save(self, checkpoint: Checkpoint) -> str:
-        """Write a checkpoint atomically, read it back, drop all but the last two; returns its location.
+        """Write a checkpoint atomically, verify it, delete all but the last two, and return its location.
 
         Raises:
-            StorageError: unwritable, full, or other bytes came back.
+            StorageError: the storage is unwritable or full, or the file reads back with different content.
         """
         location = join(self.folder, f"{self.stage}-{checkpoint.step:08d}.safetensors")
         digest = write_bytes(location, _to_bytes(checkpoint))
         if sha256_bytes(read_bytes(location)) != digest:
             raise StorageError(
-                f"{public_name(location)} reads back other than written", "check the storage, then run again"
+                f"{public_name(location)} differs from the data that was written", "check the storage, then run again"
             )
         for old in self._files()[:-_KEEP]:
             remove(old)
         return location
 
     def load(self) -> Checkpoint | None:
-        """The newest whole checkpoint; None when there is none.
+        """Return the newest intact checkpoint, or None if there is none.
 
-        One that is not whole is removed: left there, its higher step would push out the new ones. One that the storage
-        does not give may be whole: it stays, and the one before is used.
+        A corrupt checkpoint is removed, because its higher step number would cause newer checkpoints to be deleted. A
+        checkpoint that cannot be read may still be intact, so it is kept and the previous one is used.
 
         Raises:
-            StorageError: none could be used, and the storage did not give all of them; or one could not be removed.
+            StorageError: no checkpoint is usable and at least one could not be read, or a corrupt checkpoint could not
+                be removed.
         """
-        unread: StorageError | None = None
+        read_error: StorageError | None = None
         for location in reversed(self._files()):
             try:
                 data = read_bytes(location)
             except StorageError as error:
-                unread = error
-                _log.warning("%s; the checkpoint before it is used", error.problem)
+                read_error = error
+                _log.warning("%s; using the previous checkpoint", error.problem)
                 continue
             try:
                 return _from_bytes(data)
             except (ValueError, KeyError, TypeError, safetensors.SafetensorError) as error:
                 name = public_name(location)
-                _log.warning("checkpoint %s is not whole (%s); it is removed and the one before is used", name, error)
+                _log.warning("checkpoint %s is corrupt (%s); removing it and using the previous one", name, error)
                 remove(location)
-        if unread is not None:
-            raise unread  # starting anew would throw away hours of training for a moment's fault of the storage
+        if read_error is not None:
+            raise read_error  # Restarting would discard hours of training because of a temporary storage fault.
         return None
 
     def resume(self, reference_sha256: str, settings_sha256: str) -> Checkpoint | None:
-        """The newest whole checkpoint, if training went on from the same reference under the same settings.
+        """Return the newest intact checkpoint, after checking that its reference and settings match.
 
         Raises:
-            ReferenceMovedError: it was pinned to another reference.
-            TrainingError: it was made under other settings or from other pairs.
+            ReferenceMovedError: the checkpoint was trained against a different reference.
+            TrainingError: the checkpoint was trained with different settings or pairs.
         """
         checkpoint = self.load()
         if checkpoint is None:
             return None
         if checkpoint.reference_sha256 != reference_sha256:
             raise ReferenceMovedError(
-                f"{public_name(self.folder)}: training began from reference {checkpoint.reference_sha256[:12]}, "
+                f"{public_name(self.folder)}: training started from reference {checkpoint.reference_sha256[:12]}, "
                 f"but the SFT adapter is now {reference_sha256[:12]}",
                 "restore that SFT adapter, or remove this folder to train again from the start",
             )
         if checkpoint.settings_sha256 != settings_sha256:
             raise TrainingError(
-                f"{public_name(self.folder)}: the {self.stage} checkpoint was made under other settings or from other "
-                "pairs",
+                f"{public_name(self.folder)}: the {self.stage} checkpoint was made with other settings or other pairs",
                 "use the recipe of that run, or remove this folder to train again from the start",
             )
         return checkpoint
@@ -134,7 +135,7 @@ def _to_bytes(checkpoint: Checkpoint) -> bytes:
     tensors = {f"{part}/{name}": t.contiguous() for part, state in parts.items() for name, t in state.items()}
     keys = sorted(checkpoint.reference_errors)
     tensors["reference_errors"] = torch.tensor([checkpoint.reference_errors[key] for key in keys]).view(-1, 2)
-    meta = {name: getattr(checkpoint, name) for name in _PLAIN}
+    meta = {name: getattr(checkpoint, name) for name in _METADATA_FIELDS}
     meta |= {"adam_step": adam.step, "reference_error_keys": keys, "content_sha256": state_sha256(tensors)}
     return safetensors.torch.save(tensors, metadata={_META: json.dumps(meta, sort_keys=True)})
 
@@ -150,15 +151,15 @@ def _from_bytes(data: bytes) -> Checkpoint:
 
     errors = tensors["reference_errors"].tolist()
     return Checkpoint(
-        **{name: meta[name] for name in _PLAIN},
+        **{name: meta[name] for name in _METADATA_FIELDS},
         lora=part("lora"),
         adam=AdamState(meta["adam_step"], part("exp_avg"), part("exp_avg_sq")),
-        reference_errors={key: (both[0], both[1]) for key, both in zip(meta["reference_error_keys"], errors)},
+        reference_errors={key: (pair[0], pair[1]) for key, pair in zip(meta["reference_error_keys"], errors)},
     )
 
 
 def safetensors_metadata(data: bytes) -> dict[str, Any]:
-    """The metadata of a safetensors file: 8 bytes of length, then a JSON header. Raises ValueError."""
+    """Return the metadata from the JSON header of a safetensors file. Raises ValueError if the header is invalid."""
     length = int.from_bytes(data[:8], "little")
     header = json.loads(data[8 : 8 + length])
     return dict(header.get("__metadata__", {}))

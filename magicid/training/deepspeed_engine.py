@@ -1,9 +1,10 @@
-"""The DeepSpeed engine: ZeRO 0 to 3 around the same local gradients.
+"""A training engine that uses DeepSpeed ZeRO, stages 0 to 3, for the optimizer step.
 
-DeepSpeed gets one loss per step, sum(parameter * gradient) over the LoRA, whose gradient is the accumulated one; from
-there reduction, partitioning, clipping and the update are its own. Under ZeRO 0, 1 and 2, where the frozen base is
-whole on every worker anyway, it is given the LoRA alone, in float32, and never casts or walks the base. Under ZeRO-3 it
-is given the transformer, whose parameters it partitions.
+Gradients are accumulated locally, as in `Engine`. DeepSpeed then receives one surrogate loss per step, sum(parameter *
+gradient) over the LoRA, whose gradient equals the accumulated one. DeepSpeed performs the reduction, partitioning,
+clipping and update. Under ZeRO 0, 1 and 2, every worker holds the full frozen base model, so DeepSpeed receives only
+the float32 LoRA and never casts or traverses the base model. Under ZeRO-3 it receives the transformer and partitions
+its parameters.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
 
 
 class DeepSpeedEngine(Engine):
-    """See `magicid.training.engine.Engine`."""
+    """An `Engine` whose optimizer step runs through DeepSpeed ZeRO. Its methods behave like those of `Engine`."""
 
     def __init__(
         self,
@@ -43,14 +44,14 @@ class DeepSpeedEngine(Engine):
         precision: Literal["float32", "bfloat16"],
         device: torch.device,
     ) -> None:
-        if not dist.is_initialized():  # one worker outside a launcher: DeepSpeed wants a process group all the same
+        if not dist.is_initialized():  # DeepSpeed needs a process group even for a single worker without a launcher.
             backend = "nccl" if device.type == "cuda" else "gloo"
             dist.init_process_group(backend, store=dist.HashStore(), rank=0, world_size=1)
         self.zero_stage = zero_stage
         super().__init__(transformer, precision=precision, device=device)
 
     def _build(self) -> None:
-        # DeepSpeed takes it for the number of the card, which it is not where workers share one or have several.
+        # DeepSpeed uses LOCAL_RANK as the GPU index, which is wrong when workers share a GPU or have several.
         if self.device.index is not None:
             os.environ["LOCAL_RANK"] = str(self.device.index)
         os.environ.setdefault("LOCAL_RANK", "0")
@@ -59,7 +60,8 @@ class DeepSpeedEngine(Engine):
             self.transformer.to(self.device)
             model = nn.ParameterList(self._policy.values())
         else:
-            # Tensor by tensor: `initialize` would first put the whole base on the card, which it need not fit.
+            # Partition one tensor at a time. `initialize` would first move the full base model to the GPU, where it may
+            # not fit.
             deepspeed.zero.Init(module=self.transformer, config_dict_or_path=self._config())
             for buffer in self.transformer.buffers():
                 buffer.data = buffer.data.to(self.device)
@@ -80,7 +82,7 @@ class DeepSpeedEngine(Engine):
             "steps_per_print": None,
             "zero_optimization": {
                 "stage": self.zero_stage,
-                # LoRA tensors stay whole: they are read in every forward pass, and partitioning them saves nothing.
+                # LoRA tensors stay unpartitioned: every forward pass reads them, and partitioning them saves nothing.
                 "stage3_param_persistence_threshold": max(100_000, largest),
                 "contiguous_gradients": False,
                 "overlap_comm": False,
@@ -93,7 +95,7 @@ class DeepSpeedEngine(Engine):
             loss = torch.stack([(p * g.to(p)).sum() for p, g in zip(parameters, gradients)]).sum()
             self._deepspeed.backward(loss)
         norm: Any = None
-        if self.zero_stage == 0:  # reduced gradients lie in the parameters, and clipping returns no norm
+        if self.zero_stage == 0:  # The parameters hold the reduced gradients, and DeepSpeed's clipping returns no norm.
             self._deepspeed._config.gradient_clipping = self._max_grad_norm
             norm = torch.linalg.vector_norm(torch.stack([p.grad.norm() for p in parameters if p.grad is not None]))
         else:
@@ -104,10 +106,10 @@ class DeepSpeedEngine(Engine):
         return float(norm)
 
     def _gathered(self, parameters: list[nn.Parameter], writer: int | None = None) -> Any:
-        """Whole parameters inside the block under ZeRO-3; with a writer, what it wrote goes to all."""
+        """Return a context that gathers the parameters under ZeRO-3 and broadcasts the changes of rank `writer`."""
         if self.zero_stage == 3:
-            # A module whose inputs need no gradient is never told that its backward pass is over, and neither is any
-            # after a step that was not taken: release what they still hold.
+            # The post-backward hook does not run for a module whose inputs need no gradient, nor for any module after
+            # an aborted step. Release the parameters that such modules still hold.
             self._deepspeed.optimizer.empty_partition_cache()
         return GatheredParameters(parameters, modifier_rank=writer, enabled=self.zero_stage == 3)
 
@@ -122,7 +124,7 @@ class DeepSpeedEngine(Engine):
     def _write_policy(self, state: LoraState) -> None:
         with self._gathered(list(self._policy.values()), writer=0):
             super()._write_policy(state)
-        if self.zero_stage > 0:  # the optimizer steps a float32 copy of its own
+        if self.zero_stage > 0:  # The optimizer updates its own float32 copy of the parameters.
             for name, parameter in self._policy.items():
                 safe_set_full_fp32_param(parameter, state[name].to(self.device))
 
@@ -146,5 +148,5 @@ class DeepSpeedEngine(Engine):
             state["step"].fill_(adam.step)
 
     def _flat_states(self) -> list[dict[str, Tensor]]:
-        """AdamW's state of this worker's flat partitions."""
+        """Return AdamW's state for this worker's flattened partitions."""
         return [state for state in self._optimizer.state.values() if "step" in state]

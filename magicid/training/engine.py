@@ -1,11 +1,11 @@
-"""The update of the LoRA: here in plain torch, in `deepspeed_engine` by DeepSpeed.
+"""The plain PyTorch training engine, which updates the LoRA. `deepspeed_engine` has the DeepSpeed variant.
 
-An engine is made once per worker group and serves many identities, SFT and HPO alike: `reset` swaps the LoRA and the
-optimizer's state, the base model stays where it is.
+An engine is created once per worker and reused for many identities, in both SFT and HPO. `reset` replaces the LoRA and
+the optimizer state, while the base model stays in memory.
 
-Gradients are taken of the LoRA only, per worker, into a float32 buffer of the LoRA's size (tens of megabytes); workers
-meet once per step. So the number of backward passes in a step is free, each pair's gradient can be weighted after it
-is known, and nothing reaches the optimizer before every worker has seen finite losses.
+Each worker accumulates the LoRA's gradients in a float32 buffer (tens of megabytes), and the workers synchronize once
+per step. A step can therefore have any number of backward passes, each pair's gradient can be weighted after it is
+computed, and the optimizer runs only after every worker has confirmed that its losses are finite.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ EPSILON = 1e-8
 
 @dataclass(frozen=True)
 class AdamState:
-    """AdamW's state: steps taken and both moments, by LoRA tensor name, float32 on the CPU."""
+    """AdamW's step count and both moments, keyed by LoRA tensor name, in float32 on the CPU."""
 
     step: int
     exp_avg: LoraState
@@ -37,23 +37,23 @@ class AdamState:
 
     @classmethod
     def zero(cls, lora_state: LoraState) -> AdamState:
-        """The state before the first step."""
+        """Return the optimizer state before the first step."""
         zeros = {name: torch.zeros_like(tensor) for name, tensor in lora_state.items()}
         return cls(0, zeros, {name: tensor.clone() for name, tensor in zeros.items()})
 
 
 class Engine:
-    """Plain torch: AdamW over the policy LoRA, gradients averaged over the workers of the default process group.
+    """Trains the policy LoRA with AdamW in plain PyTorch, averaging gradients over the default process group.
 
-    Every method is called by all workers alike. `gradients`, `accumulate` and `backward` communicate nothing (but the
-    parameter gathering of ZeRO-3), `step` does.
+    All workers must call the same methods in the same order. `step` communicates between workers. `gradients`,
+    `accumulate` and `backward` do not, apart from the parameter gathering of ZeRO-3.
 
     Attributes:
-        on_update: called on every worker when a step has changed the LoRA; what follows until the next is no step.
+        on_update: called on every worker after each optimizer step, for example to stop a per-step timer.
     """
 
     def __init__(self, transformer: nn.Module, *, precision: Literal["float32", "bfloat16"], device: torch.device):
-        """Take a transformer with both adapters attached (`lora.attach`), as `create_engine` does."""
+        """Wrap a transformer that has both adapters attached (`lora.attach`). See `create_engine`."""
         self.transformer = transformer
         self.device = device
         self.distributed = dist.is_available() and dist.is_initialized()
@@ -71,18 +71,18 @@ class Engine:
         self._build()
 
     def _build(self) -> None:
-        """Place the model and prepare the optimizer."""
+        """Move the model to the device and prepare the optimizer."""
         self.transformer.to(self.device)
         self._warm_up()
 
     # --- forward -----------------------------------------------------------------------------------------------
 
     def use(self, adapter: lora.AdapterName) -> None:
-        """Make one adapter active; gradients stay on for the policy and off for the reference."""
+        """Activate one adapter. Gradients stay enabled for the policy and disabled for the reference."""
         lora.activate(self.transformer, adapter)
 
     def autocast(self) -> AbstractContextManager[Any]:
-        """The recipe's arithmetic: bfloat16 autocast over float32 LoRA, or float32."""
+        """Return a context that enables bfloat16 autocast if the recipe asks for it. The LoRA stays in float32."""
         return torch.autocast(self.device.type, dtype=torch.bfloat16, enabled=self._precision == "bfloat16")
 
     # --- gradients ---------------------------------------------------------------------------------------------
@@ -92,17 +92,17 @@ class Engine:
 
         A tensor that the scalar does not depend on gets zeros. If that is true of all of them, `step` raises an error.
         """
-        found: Sequence[Tensor | None] = [None] * len(self._policy)
+        gradients: Sequence[Tensor | None] = [None] * len(self._policy)
         if value.requires_grad:
-            found = torch.autograd.grad(value, list(self._policy.values()), allow_unused=True)
+            gradients = torch.autograd.grad(value, list(self._policy.values()), allow_unused=True)
         shapes = self.shapes.values()
         return [
             torch.zeros(shape, device=self.device) if gradient is None else gradient.float()
-            for gradient, shape in zip(found, shapes)
+            for gradient, shape in zip(gradients, shapes)
         ]
 
     def accumulate(self, gradients: Sequence[Tensor], weight: float = 1.0) -> None:
-        """Add weighted gradients to this worker's sum; `step` takes the mean of the sums over the workers."""
+        """Add weighted gradients to this worker's sum. `step` averages the sums over the workers."""
         self._has_gradient = self._has_gradient or any(bool(gradient.any()) for gradient in gradients)
         if self._sum is None:
             self._sum = [gradient * weight for gradient in gradients]
@@ -115,11 +115,11 @@ class Engine:
         self.accumulate(self.gradients(loss), weight)
 
     def discard(self) -> None:
-        """Forget the gradients of the step."""
+        """Discard the gradients accumulated in this step."""
         self._sum, self._has_gradient = None, False
 
     def finite(self) -> bool:
-        """Whether all gradients of this worker are finite."""
+        """Return whether all of this worker's accumulated gradients are finite."""
         return all(bool(torch.isfinite(total).all()) for total in self._sum or [])
 
     # --- update ------------------------------------------------------------------------------------------------
@@ -128,15 +128,15 @@ class Engine:
         """Average the gradients over the workers, clip them and update the LoRA. Return their norm before clipping.
 
         Args:
-            rate: factor on the learning rate.
-            saturated: the loss is so flat that its gradient may underflow to zero, which is then no error.
+            rate: multiplier for the learning rate.
+            saturated: whether the loss is so flat that its gradient may underflow. A zero gradient is then no error.
 
         Raises:
             TrainingError: the gradient is zero for every LoRA tensor on every worker. All workers raise it together,
                 and nothing is updated. Single tensors may have none: A has none while B is still zero.
         """
         if self._sum is None:
-            raise TrainingError("a step without gradients", "call backward first")
+            raise TrainingError("step was called without gradients", "call backward first")
         gradients, workers_with_gradient = self._sum, self.sum_over_workers(torch.tensor([float(self._has_gradient)]))
         self.discard()
         if not workers_with_gradient and not saturated:
@@ -173,15 +173,15 @@ class Engine:
         max_grad_norm: float = 1.0,
         seed: int = 0,
     ) -> None:
-        """Start on another identity or stage, with nothing left of the one before.
+        """Replace the LoRA and all optimizer state, to start another identity or stage.
 
         Args:
-            lora_state: the policy; None is a fresh LoRA drawn from `seed`.
-            adam_state: None starts AdamW anew.
+            lora_state: the policy's weights. None initializes a new LoRA from `seed`.
+            adam_state: the optimizer state. None resets AdamW.
             max_grad_norm: gradients are clipped to this global norm.
 
         Raises:
-            TrainingError: the tensors are not those of this LoRA.
+            TrainingError: the tensors' names or shapes do not match this LoRA.
         """
         self.discard()
         state = lora_state if lora_state is not None else lora.initial_state(self.shapes, seed)
@@ -193,11 +193,11 @@ class Engine:
         self.use(POLICY)
 
     def lora_state(self) -> LoraState:
-        """The policy, the same on any number of workers."""
+        """Return a full copy of the policy's weights, in float32 on the CPU, regardless of the number of workers."""
         return {name: parameter.detach().cpu().float().clone() for name, parameter in self._policy.items()}
 
     def adam_state(self) -> AdamState:
-        """AdamW's state, the same on any number of workers."""
+        """Return a full copy of AdamW's state, regardless of the number of workers."""
         states = {name: self._optimizer.state[parameter] for name, parameter in self._policy.items()}
         step = int(next(iter(states.values()))["step"])
         moments = [
@@ -230,14 +230,14 @@ class Engine:
             group["lr"], group["weight_decay"] = learning_rate, weight_decay
 
     def _warm_up(self) -> None:
-        """One step of zero gradient and zero learning rate: it changes nothing, and AdamW's state exists after it."""
+        """Make AdamW allocate its state by taking a step with zero gradient and zero learning rate."""
         self._set_hyperparameters(0.0, 0.0)
         self._update([torch.zeros(shape, device=self.device) for shape in self.shapes.values()])
 
     def _check(self, state: LoraState) -> None:
-        found = {name: tuple(tensor.shape) for name, tensor in state.items()}
-        if found != self.shapes:
-            names = sorted(set(found.items()) ^ set(self.shapes.items()))
+        shapes = {name: tuple(tensor.shape) for name, tensor in state.items()}
+        if shapes != self.shapes:
+            names = sorted(set(shapes.items()) ^ set(self.shapes.items()))
             raise TrainingError(
                 f"LoRA tensors do not fit this model: {names[0][0]} and {len(names) - 1} more differ",
                 "use the rank, blocks and base model it was trained with",
@@ -246,14 +246,14 @@ class Engine:
     # --- workers -----------------------------------------------------------------------------------------------
 
     def sum_over_workers(self, values: Tensor) -> Tensor:
-        """Element-wise sum over all workers, on the CPU."""
+        """Return the element-wise sum over all workers, on the CPU."""
         if self.world_size > 1:
             values = values.to(self.device)
             dist.all_reduce(values)
         return values.cpu()
 
     def gather(self, value: Any) -> list[Any]:
-        """A small Python value of every worker, in rank order, known to all."""
+        """All-gather a small Python object, and return the workers' values in rank order."""
         if self.world_size == 1:
             return [value]
         values: list[Any] = [None] * self.world_size
@@ -261,7 +261,7 @@ class Engine:
         return values
 
     def from_first(self, value: Any) -> Any:
-        """The first worker's Python value, on all."""
+        """Broadcast a Python object from rank 0."""
         if self.world_size == 1:
             return value
         values = [value]

@@ -1,4 +1,4 @@
-"""The engine of a worker group: plain torch (`engine`) or DeepSpeed (`deepspeed_engine`)."""
+"""Creates a worker's training engine: plain PyTorch (`engine`) or DeepSpeed (`deepspeed_engine`)."""
 
 from __future__ import annotations
 
@@ -24,29 +24,31 @@ def create_engine(
     kind: Literal["deepspeed", "torch"] = "deepspeed",
     device: torch.device | str | None = None,
 ) -> Engine:
-    """Attach both adapters and make the engine of a worker group; once per process, before the first identity.
+    """Attach the policy and reference adapters and create the engine. Call this once per process.
 
-    With several workers the default process group must exist (Ray Train makes it; `gloo` on CPUs, `nccl` on GPUs).
+    With several workers, the default process group must already exist. Ray Train creates it with `gloo` or `nccl`.
 
     Args:
-        transformer: of the backbone, as loaded.
-        target_modules: `backbone.lora_target_modules()`.
-        device: default: this process's current CUDA device, or the CPU.
+        transformer: the backbone's transformer, without adapters.
+        target_modules: the result of `backbone.lora_target_modules()`.
+        device: defaults to this process's current CUDA device, or to the CPU if there is none.
     """
     if device is None:
         device = f"cuda:{torch.cuda.current_device()}" if torch.cuda.is_available() else "cpu"
     lora.attach(transformer, target_modules, lora_settings.rank, lora_settings.alpha)
-    transformer.train(False)  # no dropout: winner, loser and reference must see the same network
+    transformer.train(False)  # Disable dropout, so that winner, loser and reference see the same network.
     if trainer.gradient_checkpointing:
-        # Not reentrant: reentrant checkpointing of frozen inputs gives the LoRA no gradient. The check of shapes is off
+        # Reentrant checkpointing would give the LoRA no gradient, because the inputs are frozen. The shape check is off
         # because under ZeRO-3 a saved parameter is empty until it is gathered again.
         transformer.enable_gradient_checkpointing(  # type: ignore[operator]
             partial(checkpoint, use_reentrant=False, determinism_check="none")
         )
-    place = torch.device(device)
+    target_device = torch.device(device)
     if kind == "torch":
-        return Engine(transformer, precision=trainer.precision, device=place)
-    os.environ.setdefault("DS_ACCELERATOR", place.type)  # left alone, it takes any card that this process can see
-    from magicid.training.deepspeed_engine import DeepSpeedEngine  # importing DeepSpeed takes seconds
+        return Engine(transformer, precision=trainer.precision, device=target_device)
+    os.environ.setdefault("DS_ACCELERATOR", target_device.type)  # Otherwise DeepSpeed would use any visible GPU.
+    from magicid.training.deepspeed_engine import DeepSpeedEngine  # This import takes seconds.
 
-    return DeepSpeedEngine(transformer, zero_stage=trainer.zero_stage, precision=trainer.precision, device=place)
+    return DeepSpeedEngine(
+        transformer, zero_stage=trainer.zero_stage, precision=trainer.precision, device=target_device
+    )

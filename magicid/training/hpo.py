@@ -1,12 +1,14 @@
-"""Hybrid Preference Optimization: move the policy toward winners and away from losers, relative to the frozen SFT
-model (paper: AdamW, 5000 steps).
+"""The training loop of Hybrid Preference Optimization (HPO), a variant of Diffusion-DPO.
 
-Winner and loser share prompt and noise level, and the noise too where they have one shape. Each pair has `noise_draws`
-fixed draws; the reference's errors on them are computed at the first visit and kept, so that later visits cost the
-policy's passes only.
+HPO moves the policy toward the winners and away from the losers of preference pairs, relative to the frozen SFT model.
+The paper uses AdamW for 5000 steps.
 
-Beside its pairs, a step may follow the person's face in as many of the adapter's own clips (`training.likeness`): pairs
-hold the motion, the recogniser's gradient gives the likeness.
+Winner and loser share the prompt and the noise level, and also the noise if they have the same shape. Each pair has
+`noise_draws` fixed draws. The reference's errors for a draw are cached on first use, so later visits need only the
+policy's passes.
+
+A step can also apply the face-identity loss (`training.likeness`) to one SFT clip per pair. The pairs preserve motion,
+while the face recogniser's gradient improves likeness.
 """
 
 from __future__ import annotations
@@ -41,41 +43,42 @@ LOGGED = (
     "reference_winner",
     "reference_loser",
 )
-FOLLOWED = ("likeness", "held")  # logged too where a face is followed: its cosine, the distance to the reference
+# Also logged with the face-identity loss: the face cosine and the distance to the reference's velocity.
+FOLLOWED = ("likeness", "held")
 _SATURATED = 1e-12  # Below this mean gradient factor all pairs are learned, and their gradient may underflow to zero.
 
 
 class Pairs(Protocol):
-    """Where pairs come from; `magicid.training.pairs.PairStore` reads them from a run directory."""
+    """A source of preference pairs. `magicid.training.pairs.PairStore` reads them from a run directory."""
 
     @property
     def kinds(self) -> dict[str, str]:
-        """Pair id -> kind."""
+        """The kind of each pair, keyed by pair id."""
 
     @property
     def sha256(self) -> str:
-        """Hash of which pairs there are."""
+        """A hash that identifies the set of pairs."""
 
     def __getitem__(self, pair_id: str) -> PairTensors:
-        """One pair."""
+        """Return the pair with this id."""
 
 
 @dataclass(frozen=True)
 class PairBatch:
-    """B pairs of one micro-batch on the engine's device: all winners have one shape, and all losers."""
+    """A micro-batch of B pairs on the engine's device. All winners share one shape, and so do all losers."""
 
     keys: list[str]  # "<pair id>/<draw>"
     winner: Tensor  # (B, C, F, H, W)
-    loser: Tensor  # its H and W may be others
-    noise: Tensor  # the winner's, and the loser's where it has none of its own
+    loser: Tensor  # H and W may differ from the winner's.
+    noise: Tensor  # The winner's noise. The loser uses it too unless `loser_noise` is set.
     sigma: Tensor  # (B,)
     text: TextEmbeddings
-    weights: Tensor  # (B,): 0 for the repeats that fill up a worker's share
-    loser_noise: Tensor | None = None  # where the loser's shape is another
+    weights: Tensor  # (B,), 0 for the repeats that pad a worker's share of the batch
+    loser_noise: Tensor | None = None  # Set if the loser's shape differs from the winner's.
 
     @property
     def apart(self) -> bool:
-        """Whether winners and losers cannot go through the model together."""
+        """Whether winners and losers differ in shape and need separate forward passes."""
         return self.loser_noise is not None
 
 
@@ -94,25 +97,26 @@ def train_hpo(
     on_step: Callable[[int], None] = lambda step: None,
     validate: Callable[[int], None] = lambda step: None,
 ) -> TrainingResult:
-    """Train the policy from the SFT LoRA, which also is the frozen reference.
+    """Train the policy with HPO, starting from the SFT LoRA, which also serves as the frozen reference.
 
-    All workers call it alike; the result does not depend on how many there are (to rounding).
+    All workers must call this function with the same arguments. Up to rounding, the result does not depend on the
+    number of workers.
 
     Args:
-        reference: the SFT LoRA; its hash is pinned in the first checkpoint.
-        guidance_scale: embedded guidance, the one the pairs were sampled with.
-        followed: whose face is followed where `settings.likeness` is set.
-        on_log: called on the first worker with a row every `trainer.log_every` steps.
+        reference: the SFT LoRA. Checkpoints record its hash.
+        guidance_scale: the embedded guidance with which the pairs were sampled.
+        followed: the inputs of the face-identity loss, if `settings.likeness` is set.
+        on_log: called on rank 0 with a log row every `trainer.log_every` steps.
         on_step: called on every worker after each step, with the number of steps done.
-        validate: called on every worker every `settings.validate_every` steps, the policy active, before the step's
-            checkpoint: after a kill it may be called again for a step, never left out.
+        validate: called on every worker every `settings.validate_every` steps, with the policy active and before that
+            step's checkpoint. After a crash, a call may be repeated but is never skipped.
 
     Raises:
-        NonFiniteLossError: on all workers together; the last checkpoint is kept.
-        ReferenceMovedError: a checkpoint was pinned to another reference.
-        TrainingError: no pairs, a checkpoint of other settings or pairs, or a step in which no gradient reaches the
-            adapter.
-        Exception: what loading a pair, `validate` or `on_log` raised on one worker, on all workers together.
+        NonFiniteLossError: a loss or gradient is not finite. All workers raise it, and the last checkpoint is kept.
+        ReferenceMovedError: a checkpoint was trained against a different reference.
+        TrainingError: there are no pairs, a checkpoint has different settings or pairs, or no gradient reaches the
+            adapter in a step.
+        Exception: any error from loading a pair, `validate` or `on_log` on one worker is raised on all workers.
     """
     order = PairOrder(pairs.kinds, settings.batch_size, settings.static_share, settings.seed)
     progress = Progress(
@@ -140,30 +144,30 @@ def train_hpo(
     logged = LOGGED + FOLLOWED if followed else LOGGED
     short_of_memory = trainer.gradient_checkpointing
     for step in range(start, settings.steps):
-        began = time.perf_counter()
+        started = time.perf_counter()
         sums = torch.zeros(len(logged), dtype=torch.float64)
         for part in progress.together(partial(progress.shares, order.batch(step), shapes)):
             batch = progress.together(partial(load_batch, engine, pairs, part, settings, trainer))
-            kept = reference_errors(
+            cached_errors = reference_errors(
                 engine, backbone, batch, guidance_scale, progress.reference_errors, short_of_memory=short_of_memory
             )
             loss = pair_gradients(
-                engine, backbone, batch, kept, settings, guidance_scale, short_of_memory=short_of_memory
+                engine, backbone, batch, cached_errors, settings, guidance_scale, short_of_memory=short_of_memory
             )
-            sums[: len(LOGGED)] += _weighted(loss, batch.weights)
+            sums[: len(LOGGED)] += _weighted_log_sums(loss, batch.weights)
             if not settings.noise_draws:
-                progress.reference_errors.clear()  # a fresh draw is never met again
+                progress.reference_errors.clear()  # Fresh draws are never repeated, so the cache is useless.
         if followed and levels:
-            for own in _shares_followed(progress, followed, settings, step):
+            for micro_batch in _face_micro_batches(progress, followed, settings, step):
                 sums[len(LOGGED) :] += likeness_gradients(
-                    engine, backbone, followed, own, settings, levels, trainer.shift, guidance_scale
+                    engine, backbone, followed, micro_batch, settings, levels, trainer.shift, guidance_scale
                 )
         means = progress.agree(sums / settings.batch_size, step)
         row = dict(zip(logged, means.tolist()))
         norm = engine.step(rate_factor(settings, step), saturated=row["gradient_factor"] < _SATURATED)
-        row |= {"gradient_norm": norm, "steps_per_second": 1 / (time.perf_counter() - began)}
-        # Before the checkpoint: one that is there says that its validation is done. Every draw of the training has a
-        # generator of its own, so that what the validation draws changes nothing.
+        row |= {"gradient_norm": norm, "steps_per_second": 1 / (time.perf_counter() - started)}
+        # Validate before checkpointing, so that a checkpoint implies a finished validation. Every training draw has its
+        # own generator, so random numbers used in validation do not affect the training.
         if settings.validate_every and (step + 1) % settings.validate_every == 0:
             with torch.no_grad():
                 progress.together(partial(validate, step + 1))
@@ -173,12 +177,15 @@ def train_hpo(
 
 
 def rate_factor(settings: recipe.Hpo, step: int) -> float:
-    """What the learning rate of a step (from 0) is multiplied by: it falls to 0 over the last `settings.decay`."""
-    falling = settings.decay * settings.steps
-    return min(1.0, (settings.steps - step) / falling) if falling else 1.0
+    """Return the learning-rate multiplier of a step (counted from 0).
+
+    It falls linearly toward 0 over the last `settings.decay` fraction of the steps.
+    """
+    decay_steps = settings.decay * settings.steps
+    return min(1.0, (settings.steps - step) / decay_steps) if decay_steps else 1.0
 
 
-def _shares_followed(
+def _face_micro_batches(
     progress: Progress, followed: Followed, settings: recipe.Hpo, step: int
 ) -> list[list[tuple[Visit, float]]]:
     """Return this worker's micro-batches of the clips for the face-identity loss."""
@@ -189,7 +196,7 @@ def _shares_followed(
 def load_batch(
     engine: Engine, pairs: Pairs, part: list[tuple[Visit, float]], settings: recipe.Hpo, trainer: recipe.Trainer
 ) -> PairBatch:
-    """The pairs of some visits with their draws, on the engine's device."""
+    """Load the pairs for a micro-batch of visits, draw their noise, and move them to the engine's device."""
     loaded, device = [pairs[visit.pair_id] for visit, _ in part], engine.device
     keys = [(visit.pair_id, draw_number(visit.number, settings.noise_draws)) for visit, _ in part]
     levels = (trainer.shift, trainer.noise_range)
@@ -219,7 +226,7 @@ def reference_errors(
 ) -> tuple[Tensor, Tensor]:
     """Return the reference's errors on the winners (B,) and losers (B,). Missing ones are computed and added to `kept`.
 
-    If one worker has to compute, all do, in equally many passes: under ZeRO-3 every pass needs all workers.
+    If any worker has a cache miss, all workers run the same number of forward passes, as ZeRO-3 requires.
 
     Args:
         short_of_memory: the value that `pair_gradients` gets. The reference must see the clips in the same batches as
@@ -227,8 +234,8 @@ def reference_errors(
     """
     # Errors from one batch layout, such as those in an older checkpoint, are not valid for the other layout.
     keys = [f"{key}/alone" for key in batch.keys] if short_of_memory else batch.keys
-    wanted = [float(any(key not in kept for key in keys)), float(short_of_memory or batch.apart)]
-    missing, apart = (engine.sum_over_workers(torch.tensor(wanted)) > 0).tolist()
+    flags = [float(any(key not in kept for key in keys)), float(short_of_memory or batch.apart)]
+    missing, apart = (engine.sum_over_workers(torch.tensor(flags)) > 0).tolist()
     if missing:
         engine.use(REFERENCE)
         try:
@@ -252,11 +259,11 @@ def pair_gradients(
     *,
     short_of_memory: bool,
 ) -> HpoLoss:
-    """Add the gradient of a micro-batch to the engine's sum: HPO loss plus anchor * beta * (winner error).
+    """Accumulate the gradient of HPO loss + anchor * beta * winner error for a micro-batch, and return the HPO loss.
 
-    Short of memory, one pair at a time, winner and loser are differentiated one after the other, so that the
-    activations of one clip live at a time: with g the gradient of an error, that of the pair's loss is
-    0.5 beta sigma(-inside) (g_winner - g_loser), and its weight is known by then.
+    With `short_of_memory`, the batch holds one pair, and winner and loser are differentiated in turn, so that only one
+    clip's activations are alive at a time. If g is the gradient of an error, the gradient of the pair's loss is 0.5
+    beta sigma(-inside) (g_winner - g_loser), so the weight can be applied after both backward passes.
     """
     scale = engine.world_size / settings.batch_size
     anchor = settings.anchor * settings.beta
@@ -278,7 +285,7 @@ def pair_gradients(
 
 
 def _error(engine: Engine, backbone: VideoBackbone, batch: PairBatch, guidance_scale: float, *, winner: bool) -> Tensor:
-    """Velocity error (B,) of one side under the active adapter."""
+    """Return the velocity errors (B,) of the winners or of the losers under the active adapter."""
     clean, noise = batch.winner, batch.noise
     if not winner:
         clean, noise = batch.loser, batch.noise if batch.loser_noise is None else batch.loser_noise
@@ -288,8 +295,10 @@ def _error(engine: Engine, backbone: VideoBackbone, batch: PairBatch, guidance_s
 def _both_errors(
     engine: Engine, backbone: VideoBackbone, batch: PairBatch, guidance_scale: float, *, apart: bool
 ) -> tuple[Tensor, Tensor]:
-    """Velocity errors (B,) of winners and losers under the active adapter: in one forward pass of 2 B clips, or
-    `apart` in two."""
+    """Return the velocity errors (B,) of the winners and of the losers under the active adapter.
+
+    This takes one forward pass over 2 B clips, or two passes if `apart` is set.
+    """
     if apart:
         winner, loser = (_error(engine, backbone, batch, guidance_scale, winner=side) for side in (True, False))
         return winner, loser
@@ -300,8 +309,8 @@ def _both_errors(
     return winner, loser
 
 
-def _weighted(loss: HpoLoss, weights: Tensor) -> Tensor:
-    """Weighted sums over the micro-batch of what is logged, in the order of LOGGED, float64 on the CPU."""
+def _weighted_log_sums(loss: HpoLoss, weights: Tensor) -> Tensor:
+    """Return the weighted sums of the `LOGGED` quantities over a micro-batch, in float64 on the CPU."""
     columns = [loss.per_pair if name == "loss" else getattr(loss, name) for name in LOGGED]
     return (torch.stack([column.detach().double() for column in columns]) * weights.double()).sum(1).cpu()
 
@@ -309,8 +318,9 @@ def _weighted(loss: HpoLoss, weights: Tensor) -> Tensor:
 def _settings_sha256(
     settings: recipe.Hpo, trainer: recipe.Trainer, guidance_scale: float, pairs: Pairs, followed: Followed | None
 ) -> str:
-    new = {"likeness": settings.likeness, "hold": settings.likeness, "decay": settings.decay}
-    unused = [key for key, used in new.items() if not used]  # a training from before them goes on
+    newer_settings = {"likeness": settings.likeness, "hold": settings.likeness, "decay": settings.decay}
+    # Omit unused newer settings, so that older checkpoints still resume.
+    unused = [key for key, used in newer_settings.items() if not used]
     return sha256_json(
         {
             "hpo": settings.model_dump(mode="json", exclude={"steps", "validate_every", "validation_clips", *unused}),

@@ -1,16 +1,16 @@
-"""The face recogniser's gradient: an adapter learns the person from its own clips.
+"""The face-identity loss, which trains an adapter with the gradient of a face recogniser.
 
-A stored clip of the SFT adapter gets noise, as in every training, and one forward predicts the clean clip. A moment of
-it is decoded around the face, and the cosine of the face with the person's photos gets a gradient. So a step costs a
-forward, a backward and a look at a few frames, not a sampled clip. The loss of a clip is
+A stored clip from the SFT adapter is noised, and one forward pass predicts the clean clip. A few frames are decoded
+around the face, and the face's embedding is compared with the person's photos. A step therefore costs one forward and
+backward pass and a small decode, rather than sampling a clip. The loss of a clip is
 
-    likeness (1 - cosine) + hold |velocity - the SFT adapter's|^2,
+    likeness * (1 - cosine) + hold * |velocity - velocity of the SFT adapter|^2,
 
-whose second part keeps what the prompt asks for. Only the proportions of the weights matter, those of the pairs
-included: AdamW takes the size out of gradients.
+where the second term preserves what the prompt asks for. Only the ratios between these weights and the pairs' weight
+matter, because AdamW normalizes the gradient's scale.
 
-The moment is among the first nine frames, which is cheapest. Wan 2.2 A14B follows the face with its expert for low
-noise; where the noise is high, no face can be told.
+The decoded frames are among the first nine, which are the cheapest. Wan 2.2 A14B applies the loss to its low-noise
+expert only, because no face is recognisable at high noise.
 
 Source: Xu et al., ImageReward (reward feedback learning), arXiv:2304.05977; Li et al., PersonalVideo, arXiv:2411.17048.
 """
@@ -42,15 +42,16 @@ from magicid.training.lora import POLICY, REFERENCE
 from magicid.training.loss import velocity_error
 from magicid.training.pairs import Visit, draws, read_latents, read_text
 
-MOST_NOISE = 0.9  # above it the predicted clip is a blur in which no face can be told
+MOST_NOISE = 0.9  # Above this noise level, the predicted clip is too blurred to recognise a face.
 _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
 class OwnClip:
-    """A clip of the adapter: latents float32 (C, F', H, W), text with batch dimension 1, and where its faces are.
+    """A clip sampled with the person's SFT adapter, loaded for the face-identity loss.
 
-    `landmarks` (F, 5, 2) are those of its first frames in px, NaN where none was found.
+    `latents` is float32 (C, F', H, W), and `text` has batch dimension 1. `landmarks` (F, 5, 2) holds the face landmarks
+    of the first frames in pixels, with NaN where no face was found.
     """
 
     clip_id: str
@@ -61,7 +62,7 @@ class OwnClip:
 
 @dataclass
 class OwnClips(Mapping[str, OwnClip]):
-    """The clips of one person that the recogniser looks at, loaded from a run directory when first used."""
+    """One person's clips for the face-identity loss, keyed by clip id and loaded lazily from a run directory."""
 
     clips: Sequence[FaceClip]
     run: str
@@ -74,7 +75,7 @@ class OwnClips(Mapping[str, OwnClip]):
         return len(self.clips)
 
     def __getitem__(self, clip_id: str) -> OwnClip:
-        """One clip. Raises StorageError."""
+        """Return the clip with this id. Raises StorageError if it cannot be read."""
         if clip_id not in self._loaded:
             clip = next(clip for clip in self.clips if clip.clip_id == clip_id)
             self._loaded[clip_id] = OwnClip(
@@ -87,13 +88,13 @@ class OwnClips(Mapping[str, OwnClip]):
 
 
 def landmarks_of(clip: FaceClip) -> NDArray[np.float32]:
-    """(F, 5, 2) in px, NaN without a face."""
+    """Return a clip's face landmarks (F, 5, 2) in pixels, with NaN for frames without a face."""
     return np.array([face or [math.nan] * 10 for face in clip.landmarks], np.float32).reshape(-1, 5, 2)
 
 
 @dataclass(frozen=True)
 class Followed:
-    """Whose face a training follows, and in which clips."""
+    """The inputs of the face-identity loss: the face scorer, the person's clips and the person's face embedding."""
 
     likeness: Likeness
     clips: Mapping[str, OwnClip]
@@ -121,7 +122,7 @@ def with_decodable_faces(followed: Followed) -> Followed | None:
 
 
 def levels_with_faces(trainer: recipe.Trainer) -> tuple[float, float] | None:
-    """The levels at which a face can be told; None for an expert that sees hardly any of them."""
+    """Return the range of training noise levels at which a face is recognisable, or None if it spans at most 0.1."""
     low, high = trainer.noise_range[0], min(trainer.noise_range[1], MOST_NOISE)
     return (low, high) if high - low > 0.1 else None
 
@@ -136,11 +137,11 @@ def likeness_gradients(
     shift: float,
     guidance_scale: float,
 ) -> Tensor:
-    """Add the gradient of some of a step's clips to the engine's sum.
+    """Accumulate the gradient of the face-identity loss for one micro-batch in the engine.
 
     Args:
-        part: visits with their weights, clips of one shape.
-        levels, shift: of the noise.
+        part: the visits and their weights. All clips must have the same shape.
+        levels, shift: the range and the shift of the noise levels.
 
     Returns:
         Weighted sums of the cosine and of the squared distance to the reference's velocity, (2,) float64 on the CPU.
@@ -168,13 +169,13 @@ def likeness_gradients(
         engine.use(REFERENCE)
         try:
             with torch.no_grad():
-                held = backbone.predict_velocity(noisy, sigma, text, guidance_scale)
+                reference_velocity = backbone.predict_velocity(noisy, sigma, text, guidance_scale)
         finally:
             engine.use(POLICY)
         velocity = backbone.predict_velocity(noisy, sigma, text, guidance_scale)
     predicted = noisy - sigma.view(-1, 1, 1, 1, 1) * velocity
     cosine = followed.likeness(predicted, looks, followed.person.to(device).expand(len(part), -1))
-    distance = velocity_error(velocity, held)
+    distance = velocity_error(velocity, reference_velocity)
     weights = torch.tensor([weight for _, weight in part], device=device)
     loss = settings.likeness * (1 - cosine) + settings.hold * distance
     engine.backward((loss * weights).sum(), engine.world_size / settings.batch_size)

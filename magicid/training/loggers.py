@@ -1,15 +1,16 @@
-"""Training curves for TensorBoard, MLflow and Weights & Biases: `training.loggers = ["tensorboard"]`. Off by default.
+"""Optional export of training curves to TensorBoard, MLflow and Weights & Biases.
 
-`log.parquet` and report.html hold the curves anyway; these are for who has such a tool. No account is needed: files go
-to `training/<id>/<stage>/logs/<logger>/` of the run, so that deleting a person deletes them; or to `training.folder`.
+Enable it with, for example, `training.loggers = ["tensorboard"]`. `log.parquet` and report.html always contain the
+curves. No account is needed. Files are written to `training.folder` if it is set, and otherwise to
+`training/<id>/<stage>/logs/<logger>/` in the run directory, where deleting a person also deletes them.
 
-    tensorboard   pip install tensorboardX. Event files: tensorboard --logdir RUN/training
-    mlflow        pip install mlflow-skinny. A file store: mlflow ui --backend-store-uri FOLDER;
-                  or the server that MLFLOW_TRACKING_URI names
-    wandb         pip install wandb. An offline run: wandb sync FOLDER/wandb/offline-run-*;
-                  or, with WANDB_MODE=online and a key in the environment, its server
+    tensorboard   pip install tensorboardX. View with: tensorboard --logdir RUN/training
+    mlflow        pip install mlflow-skinny. View with: mlflow ui --backend-store-uri FOLDER
+                  If MLFLOW_TRACKING_URI is set, the curves go to that server instead.
+    wandb         pip install wandb. Upload with: wandb sync FOLDER/wandb/offline-run-*
+                  With WANDB_MODE=online and an API key in the environment, they are uploaded directly.
 
-A logger that fails is warned of once and left out: curves must not cost a training.
+A logger that fails is disabled with one warning, and training continues.
 """
 
 from __future__ import annotations
@@ -26,8 +27,9 @@ from pathlib import Path
 from magicid import extras, storage
 from magicid.errors import MagicIDError
 
-PACKAGES = {"tensorboard": "tensorboardX", "mlflow": "mlflow", "wandb": "wandb"}  # what must be importable
-KEPT_EVERY_S = 60.0  # how often files are copied to the run while it trains
+# The package that each logger imports.
+PACKAGES = {"tensorboard": "tensorboardX", "mlflow": "mlflow", "wandb": "wandb"}
+KEPT_EVERY_S = 60.0  # Seconds between copies of the log files to their destination during training.
 
 _log = logging.getLogger(__name__)
 
@@ -35,42 +37,42 @@ Row = dict[str, float]
 
 
 Logger = tuple[Callable[[int, Row], None], Callable[[], None]]
-"""One tool: notes a step's values, ends its run. It writes below a local folder, which `Curves` keeps."""
+"""A logger's two functions: log one step's values, and close. It writes to a local folder that `Curves` uploads."""
 
 
 def check(names: Sequence[str]) -> None:
-    """See that the packages are there.
+    """Check that the package of each named logger is installed.
 
     Raises:
-        MagicIDError: one is not installed.
+        MagicIDError: a package is not installed.
     """
     for name in names:
         if importlib.util.find_spec(PACKAGES[name]) is None:
             raise MagicIDError(
                 f"training.loggers names {name!r}, and the package {PACKAGES[name]} is not installed",
-                f"{extras.install(name)} on every node, or leave it out",
+                f"{extras.install(name)} on every node, or remove it from training.loggers",
             )
 
 
 class Curves:
-    """The loggers of one training: told of each log row, on one worker only.
+    """Sends the log rows of one training to the configured loggers. Use it on one worker only.
 
     Args:
-        names: of the loggers; none: nothing is done.
-        place: location for their files, on any fsspec URL; a folder for each logger.
-        title: what the training is, such as `ada/hpo`.
-        run: what it is part of, for tools that group.
+        names: the loggers to use. If it is empty, nothing is logged.
+        place: the destination for their files, as any fsspec URL. Each logger gets a subfolder.
+        title: the name of the training, such as `ada/hpo`.
+        run: the run's location, by which the tools group trainings.
     """
 
     def __init__(self, names: Sequence[str], place: str, title: str, run: str) -> None:
-        self._place, self._title, self._run = place, title, storage.public_name(run)
+        self._destination, self._title, self._run = place, title, storage.public_name(run)
         self._loggers: dict[str, Logger] = {}
         self._names = list(names)
         self._folder: tempfile.TemporaryDirectory[str] | None = None
-        self._kept = time.monotonic()
+        self._uploaded_at = time.monotonic()
 
     def log(self, row: Row) -> None:
-        """Note a row; `step` counts from 1."""
+        """Send a row to every logger. Its `step` counts from 1."""
         if not self._names:
             return
         step = int(row["step"])
@@ -81,8 +83,8 @@ class Curves:
         values = {key: value for key, value in row.items() if key != "step"}
         for name, (log, _) in list(self._loggers.items()):
             self._try(name, partial(log, step, values))
-        if time.monotonic() - self._kept > KEPT_EVERY_S:
-            self._keep()
+        if time.monotonic() - self._uploaded_at > KEPT_EVERY_S:
+            self._upload()
 
     def _open(self, name: str, step: int) -> None:
         assert self._folder is not None
@@ -90,31 +92,33 @@ class Curves:
         folder.mkdir()
         self._loggers[name] = _MAKE[name](folder, self._title, self._run, step)
 
-    def _try(self, name: str, do: Callable[[], None]) -> None:
+    def _try(self, name: str, action: Callable[[], None]) -> None:
         try:
-            do()
+            action()
         except Exception as error:
             self._loggers.pop(name, None)
-            _log.warning("%s: the logger %s failed and is left out: %s", self._title, name, error)
+            _log.warning("%s: the logger %s failed and was disabled: %s", self._title, name, error)
 
-    def _keep(self) -> None:
-        """Copy the files to their place."""
-        self._kept = time.monotonic()
+    def _upload(self) -> None:
+        """Copy the loggers' local files to their destination."""
+        self._uploaded_at = time.monotonic()
         root = Path(self._folder.name) if self._folder else Path()
         files = [file for file in sorted(root.rglob("*")) if file.is_file() and not file.is_symlink()]
         try:
             for file in files:
-                storage.write_bytes(storage.join(self._place, file.relative_to(root).as_posix()), file.read_bytes())
+                storage.write_bytes(
+                    storage.join(self._destination, file.relative_to(root).as_posix()), file.read_bytes()
+                )
         except (MagicIDError, OSError) as error:
-            _log.warning("%s: its curves could not be kept: %s", self._title, error)
+            _log.warning("%s: the training curves could not be saved: %s", self._title, error)
 
     def close(self) -> None:
-        """End every logger and keep its files."""
+        """Close every logger and upload its files."""
         if self._folder is None:
             return
         for name, (_, close) in list(self._loggers.items()):
             self._try(name, close)
-        self._keep()
+        self._upload()
         self._folder.cleanup()
         self._folder, self._loggers = None, {}
 
@@ -122,7 +126,7 @@ class Curves:
 def _tensorboard(folder: Path, title: str, run: str, step: int) -> Logger:
     from tensorboardX import SummaryWriter
 
-    # What an interrupted start wrote from this step on is not shown twice; files are read by the order of names.
+    # `purge_step` hides what an interrupted attempt logged from this step on. TensorBoard reads files in name order.
     writer = SummaryWriter(str(folder), purge_step=step, filename_suffix=f".{time.time_ns()}")
 
     def log(step: int, values: Row) -> None:
@@ -143,7 +147,7 @@ def _mlflow(folder: Path, title: str, run: str, step: int) -> Logger:
     experiment_id = experiment.experiment_id if experiment else client.create_experiment("magicid")
     run_id = client.create_run(experiment_id, run_name=title, tags={"magicid.run": run}).info.run_id
     client.log_param(run_id, "training", title)
-    for artifacts in folder.glob("*/*/artifacts"):  # a store without its empty folders is not one
+    for artifacts in folder.glob("*/*/artifacts"):  # MLflow needs these folders, and empty folders are not uploaded.
         (artifacts / "README").write_text("No artifacts: adapters are in the run directory.\n")
 
     def log(step: int, values: Row) -> None:
@@ -156,7 +160,7 @@ def _mlflow(folder: Path, title: str, run: str, step: int) -> Logger:
 def _wandb(folder: Path, title: str, run: str, step: int) -> Logger:
     import wandb
 
-    opened = wandb.init(
+    wandb_run = wandb.init(
         dir=str(folder),
         project=os.environ.get("WANDB_PROJECT", "magicid"),
         name=title,
@@ -164,7 +168,7 @@ def _wandb(folder: Path, title: str, run: str, step: int) -> Logger:
         mode=os.environ.get("WANDB_MODE", "offline"),  # type: ignore[arg-type]
         settings=wandb.Settings(silent=True, console="off", x_disable_stats=True, disable_git=True),
     )
-    return lambda step, values: opened.log(values, step=step), opened.finish
+    return lambda step, values: wandb_run.log(values, step=step), wandb_run.finish
 
 
 _MAKE: dict[str, Callable[[Path, str, str, int], Logger]] = {

@@ -1,4 +1,4 @@
-"""What both training loops share: start or resume, agree over workers, log, checkpoint."""
+"""Code shared by the SFT and HPO loops: resuming, synchronizing workers, logging and checkpointing."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class TrainingResult:
-    """The trained LoRA (PEFT names, float32, CPU), steps done, and the log rows of all of them."""
+    """The trained LoRA (PEFT names, float32, on the CPU), the number of steps, and all log rows."""
 
     lora_state: LoraState
     steps: int
@@ -34,14 +34,14 @@ class TrainingResult:
 
 
 def noise_levels(trainer: recipe.Trainer) -> dict[str, object]:
-    """What decides the noise levels of a training, for the hash of its settings: a range only where there is one."""
-    whole = trainer.noise_range == (0.0, 1.0)
-    return {"shift": trainer.shift} | ({} if whole else {"noise_range": trainer.noise_range})
+    """Return the noise settings for a checkpoint's settings hash. The default noise range is omitted."""
+    is_default = trainer.noise_range == (0.0, 1.0)
+    return {"shift": trainer.shift} | ({} if is_default else {"noise_range": trainer.noise_range})
 
 
 @dataclass
 class Progress:
-    """The bookkeeping of one training, on every worker alike."""
+    """Tracks one training's checkpoints and log history, and keeps the workers in sync. Every worker has one."""
 
     engine: Engine
     checkpoints: CheckpointStore | None
@@ -53,23 +53,25 @@ class Progress:
     history: list[LogRow] = field(default_factory=list)
 
     def begin(self, start: LoraState | None, *, learning_rate: float, weight_decay: float, max_grad_norm: float) -> int:
-        """Set the engine to the newest checkpoint, or to `start` (None: a fresh LoRA); returns the steps done.
+        """Load the newest checkpoint into the engine, and return the number of completed steps.
+
+        Without a checkpoint, training starts from `start`, or from a new LoRA if that is None.
 
         Raises:
-            ReferenceMovedError, TrainingError: see `CheckpointStore.resume`; on all workers together.
+            ReferenceMovedError, TrainingError: see `CheckpointStore.resume`. All workers raise the error.
         """
-        found: Checkpoint | None = self.engine.from_first(self.together(self._resume))
+        checkpoint: Checkpoint | None = self.engine.from_first(self.together(self._resume))
         self.engine.reset(
-            found.lora if found else start,
-            found.adam if found else None,
+            checkpoint.lora if checkpoint else start,
+            checkpoint.adam if checkpoint else None,
             learning_rate=learning_rate,
             weight_decay=weight_decay,
             max_grad_norm=max_grad_norm,
             seed=self.seed,
         )
-        if found:
-            self.reference_errors, self.history = dict(found.reference_errors), list(found.history)
-        return found.step if found else 0
+        if checkpoint:
+            self.reference_errors, self.history = dict(checkpoint.reference_errors), list(checkpoint.history)
+        return checkpoint.step if checkpoint else 0
 
     def _resume(self) -> Checkpoint | None:
         if self.engine.rank != 0 or self.checkpoints is None:
@@ -77,56 +79,58 @@ class Progress:
         return self.checkpoints.resume(self.reference_sha256, self.settings_sha256)
 
     def together(self, call: Callable[[], T]) -> T:
-        """Call on every worker; an error of one is raised on all, so that none waits for a worker that has left.
+        """Run `call` on every worker. If it fails on any worker, raise the error on all, so that none hangs.
 
-        `call` must not need the other workers before it fails. With one worker it is a plain call.
+        `call` must not wait for other workers before it fails. With one worker, this is a plain call.
 
         Raises:
-            Exception: of the first worker that has one; a TrainingError with its text where it cannot be sent.
+            Exception: the error of the lowest failing rank, or a TrainingError with its text if it cannot be pickled.
         """
         if self.engine.world_size == 1:
             return call()
-        value, problem = None, None
+        value, local_error = None, None
         try:
             value = call()
         except Exception as error:
-            problem = error
+            local_error = error
         try:
-            for found in self.engine.gather(problem and _sendable(problem)):
-                if found is not None:
-                    raise found from problem
+            for worker_error in self.engine.gather(local_error and _picklable(local_error)):
+                if worker_error is not None:
+                    raise worker_error from local_error
         finally:
-            found = problem = None  # Otherwise the error and this frame form a cycle that keeps the call's tensors.
+            worker_error = local_error = (
+                None  # Otherwise the error and this frame form a cycle that keeps the call's tensors.
+            )
         return value  # type: ignore[return-value]  # no worker has a problem, so there is a value
 
     def shares(self, visits: Sequence[Visit], shape: Callable[[Visit], object]) -> list[list[tuple[Visit, float]]]:
-        """This worker's micro-batches of a step with weights (`rank_slice`), each of one shape; of one visit where
-        memory is short, which is when activations are checkpointed.
+        """Return this worker's micro-batches for a step, as visits with weights (see `rank_slice`).
 
-        Shapes are told apart before workers take their shares, so that all have equally many micro-batches.
+        All clips in a micro-batch have the same shape. With gradient checkpointing, a micro-batch holds one visit, to
+        save memory. Visits are grouped by shape before they are divided, so all workers get equally many micro-batches.
         """
         if self.trainer.gradient_checkpointing:
             return [[visit] for visit in rank_slice(visits, self.engine.rank, self.engine.world_size)]
         return [rank_slice(group, self.engine.rank, self.engine.world_size) for group in by_shape(visits, shape)]
 
     def agree(self, means: Tensor, step: int) -> Tensor:
-        """Sum every worker's part of the step's means; all workers raise together when anything is not finite.
+        """Sum the workers' contributions to a step's logged means, and check that all values and gradients are finite.
 
         Raises:
-            NonFiniteLossError: a loss or gradient is NaN or infinite; the step is not taken.
+            NonFiniteLossError: a loss or gradient is NaN or infinite. All workers raise it and discard the step.
         """
-        whole = torch.cat([means, torch.tensor([0.0 if self.engine.finite() else math.nan], dtype=means.dtype)])
-        whole = self.engine.sum_over_workers(whole)
-        if not bool(torch.isfinite(whole).all()):
+        totals = torch.cat([means, torch.tensor([0.0 if self.engine.finite() else math.nan], dtype=means.dtype)])
+        totals = self.engine.sum_over_workers(totals)
+        if not bool(torch.isfinite(totals).all()):
             self.engine.discard()
             raise NonFiniteLossError(
                 f"the loss or its gradient is not finite at step {step}",
                 "lower the learning rate or beta of this stage; the last checkpoint before it is kept",
             )
-        return whole[:-1]
+        return totals[:-1]
 
     def after_step(self, done: int, total: int, row: LogRow, on_log: Callable[[LogRow], None]) -> None:
-        """Log and checkpoint when due; the last step always is."""
+        """Log and save a checkpoint when their intervals are due, and always after the last step."""
         last = done == total
         if done % self.trainer.log_every == 0 or last:
             self.history.append({"step": float(done), **row})
@@ -136,8 +140,9 @@ class Progress:
             self._save(self.checkpoints, done)
 
     def _save(self, checkpoints: CheckpointStore, step: int) -> None:
-        for found in self.engine.gather(self.reference_errors):  # each worker kept those of its own pairs
-            self.reference_errors = {**found, **self.reference_errors}
+        # Each worker has cached only the errors of its own pairs.
+        for worker_errors in self.engine.gather(self.reference_errors):
+            self.reference_errors = {**worker_errors, **self.reference_errors}
         checkpoint = Checkpoint(
             step=step,
             lora=self.engine.lora_state(),
@@ -151,12 +156,12 @@ class Progress:
         self.together(lambda: checkpoints.save(checkpoint) if self.engine.rank == 0 else None)
 
     def result(self, steps: int) -> TrainingResult:
-        """The end state."""
+        """Return the trained LoRA with its step count and log history."""
         return TrainingResult(self.engine.lora_state(), steps, self.history)
 
 
-def _sendable(error: Exception) -> Exception:
-    """The error, or one with its text where pickling would lose it."""
+def _picklable(error: Exception) -> Exception:
+    """Return the error if it survives pickling, and otherwise a TrainingError with its text."""
     try:
         pickle.loads(pickle.dumps(error))
     except Exception:
@@ -173,12 +178,12 @@ def velocity_errors(
     text: TextEmbeddings,
     guidance_scale: float,
 ) -> Tensor:
-    """Error (B,) of the velocity predicted for clean latents under this noise, both (B, C, F, H, W)."""
+    """Return the velocity errors (B,) for the latents `clean` noised with `noise`, both (B, C, F, H, W)."""
     with engine.autocast():
         velocity = backbone.predict_velocity(add_noise(clean, noise, sigma), sigma, text, guidance_scale)
     return velocity_error(velocity, velocity_target(clean, noise))
 
 
 def to_device(text: TextEmbeddings, device: torch.device) -> TextEmbeddings:
-    """Text embeddings on a device."""
+    """Move text embeddings to a device."""
     return {name: tensor.to(device) for name, tensor in text.items()}

@@ -1,7 +1,7 @@
-"""Two LoRA adapters on one base transformer: "policy" learns, "reference" is the frozen copy of the SFT result.
+"""Two LoRA adapters on one base transformer: the trained "policy" and the "reference", a frozen copy of the SFT LoRA.
 
-Keeping the reference as an adapter costs tens of megabytes instead of a second model. Tensors are named as PEFT names
-them without the adapter, `transformer_blocks.0.attn.to_q.lora_A.weight`.
+Keeping the reference as an adapter costs tens of megabytes instead of a second model. Tensors use PEFT's names without
+the adapter name, such as `transformer_blocks.0.attn.to_q.lora_A.weight`.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ LoraState = dict[str, Tensor]  # name -> float32 CPU tensor
 
 
 def attach(transformer: nn.Module, target_modules: list[str] | str, rank: int, alpha: float) -> None:
-    """Freeze the base and add both adapters, float32, the policy active. A second call changes nothing.
+    """Freeze the base model, add both adapters in float32 and activate the policy. A second call has no effect.
 
     Raises:
         TrainingError: no module matches `target_modules`.
@@ -38,7 +38,7 @@ def attach(transformer: nn.Module, target_modules: list[str] | str, rank: int, a
         for name in (POLICY, REFERENCE):
             config = LoraConfig(r=rank, lora_alpha=alpha, target_modules=target_modules, init_lora_weights=True)  # type: ignore[arg-type]
             try:
-                with warnings.catch_warnings():  # PEFT warns of a second adapter, which is the point here
+                with warnings.catch_warnings():  # PEFT warns about the second adapter, which is intended here.
                     warnings.filterwarnings("ignore", message="Already found a `peft_config` attribute")
                     inject_adapter_in_model(config, transformer, name)
             except ValueError as error:
@@ -51,19 +51,19 @@ def attach(transformer: nn.Module, target_modules: list[str] | str, rank: int, a
 
 
 def parameters(transformer: nn.Module, adapter: str) -> dict[str, nn.Parameter]:
-    """The parameters of one adapter, by name, in a fixed order."""
-    found = {}
+    """Return one adapter's parameters, sorted by name."""
+    by_name = {}
     for name, parameter in transformer.named_parameters():
         parts = name.split(".")
         if adapter in parts and any(part.startswith("lora_") for part in parts):
-            found[".".join(part for part in parts if part != adapter)] = parameter
-    return dict(sorted(found.items()))
+            by_name[".".join(part for part in parts if part != adapter)] = parameter
+    return dict(sorted(by_name.items()))
 
 
 def activate(transformer: nn.Module, adapter: AdapterName) -> None:
-    """Make one adapter the only active one. Gradients stay as they must be: the policy's on, all others off.
+    """Make one adapter the only active one, with gradients enabled for the policy only.
 
-    PEFT's own switch turns gradients on for whatever it activates, also for the reference, and off for the policy.
+    PEFT's own switch would enable gradients for whichever adapter is active, even the reference.
     """
     for module in transformer.modules():
         if isinstance(module, BaseTunerLayer):
@@ -74,7 +74,7 @@ def activate(transformer: nn.Module, adapter: AdapterName) -> None:
 
 
 def initial_state(shapes: dict[str, tuple[int, ...]], seed: int) -> LoraState:
-    """A fresh LoRA: A uniform as PEFT draws it (Kaiming, a = sqrt 5), B zero, so that the model starts unchanged."""
+    """Return a new LoRA that leaves the model unchanged: A is Kaiming-uniform as in PEFT (a = sqrt 5), B is zero."""
     state = {}
     for name, shape in shapes.items():
         if ".lora_A." in name:
@@ -86,7 +86,7 @@ def initial_state(shapes: dict[str, tuple[int, ...]], seed: int) -> LoraState:
 
 
 def state_sha256(state: LoraState) -> str:
-    """Content hash of LoRA tensors: names, shapes and float32 values."""
+    """Return a hash of the LoRA tensors' names, shapes and float32 values."""
     return sha256_json(
         {
             name: [list(tensor.shape), sha256_bytes(tensor.detach().cpu().float().contiguous().numpy().tobytes())]

@@ -1,18 +1,18 @@
-"""The preference loss of Hybrid Preference Optimization.
+"""The preference loss of Hybrid Preference Optimization (HPO), a variant of Diffusion-DPO.
 
-MagicID prints its objective (equations 9 and 27) as E[beta log sigma(+z)] with
+The MagicID paper prints its objective (equations 9 and 27) as E[beta log sigma(+z)] with
 
     z = (e_w - e_w_ref) - (e_l - e_l_ref),      e = squared error of the predicted velocity.
 
-That cannot be meant literally: minimised, it has no lower bound, and its slope is largest on pairs that are already in
-the right order. Its own derivation (equations 5 to 8, as in Diffusion-DPO) gives
+That cannot be meant literally: it has no lower bound, and its slope is largest for pairs that are already ranked
+correctly. The paper's own derivation (equations 5 to 8, as in Diffusion-DPO) gives
 
     loss = -log sigma(inside),      inside = -0.5 beta z,
 
-which is implemented here: beta stands inside the sigmoid, and a pair in the wrong order gets the larger weight
-sigma(-inside). The paper's norm is a sum over millions of latent values, which saturates the sigmoid at once; as in
-every public implementation e is the *mean* over C, F, H, W in float32, with a large beta. The loss is ln 2 where policy
-and reference agree.
+which this module implements. Here beta is inside the sigmoid, and a wrongly ranked pair gets the larger weight
+sigma(-inside). The paper's norm is a sum over millions of latent values, which would saturate the sigmoid immediately.
+As in public implementations of Diffusion-DPO, e is instead the *mean* over C, F, H and W in float32, with a large beta.
+The loss is ln 2 when policy and reference agree.
 """
 
 from __future__ import annotations
@@ -26,12 +26,14 @@ from torch import Tensor
 
 @dataclass(frozen=True)
 class HpoLoss:
-    """The loss and what to watch. All but `loss` are per pair, (B,), float32; only `loss`, `per_pair` and the
-    policy's errors carry a gradient.
+    """The HPO loss of B pairs, with diagnostics for logging.
+
+    All fields except `loss` are float32 tensors of shape (B,). Only `loss`, `per_pair` and the policy's errors carry a
+    gradient.
 
     Attributes:
         loss: scalar, mean over pairs of -log sigma(inside); exactly ln 2 where policy and reference agree.
-        per_pair: the same before the mean, (B,).
+        per_pair: the loss of each pair.
         inside: -0.5 beta z; positive where the policy prefers the winner more than the reference does.
         accuracy: 1 where inside > 0, else 0.
         gradient_factor: sigma(-inside), the weight of the pair in the gradient, 0..1.
@@ -50,7 +52,7 @@ class HpoLoss:
 
 
 def velocity_error(prediction_BCFHW: Tensor, target_BCFHW: Tensor) -> Tensor:
-    """Squared error of a velocity, mean over C, F, H, W in float32: (B, C, F, H, W) twice -> (B,)."""
+    """Return the mean squared error (B,) between two velocities of shape (B, C, F, H, W), computed in float32."""
     return (prediction_BCFHW.float() - target_BCFHW.float()).square().flatten(1).mean(1)
 
 
@@ -64,14 +66,14 @@ def hpo_loss(
     *,
     beta: float,
 ) -> HpoLoss:
-    """The HPO loss of B pairs from predicted and target velocities, all (B, C, F, H, W).
+    """Compute the HPO loss of B pairs from predicted and target velocities, all of shape (B, C, F, H, W).
 
-    The reference is taken as constant. Source: MagicID equations 5 to 8; see the head of this module for why equations
-    9 and 27 are not taken as printed.
+    The reference is treated as a constant. This follows MagicID's equations 5 to 8. The module docstring explains why
+    equations 9 and 27 are not used as printed.
 
     Args:
-        beta: strength of the tie to the reference, for errors that are means; the gradient of one pair is
-            0.5 beta sigma(-inside) (d e_w - d e_l).
+        beta: how strongly the policy is tied to the reference, scaled for mean errors. The gradient of one pair is 0.5
+            beta sigma(-inside) (d e_w - d e_l).
     """
     return hpo_loss_from_errors(
         velocity_error(policy_winner, target_winner),
@@ -85,7 +87,7 @@ def hpo_loss(
 def hpo_loss_from_errors(
     policy_winner: Tensor, policy_loser: Tensor, reference_winner: Tensor, reference_loser: Tensor, *, beta: float
 ) -> HpoLoss:
-    """The HPO loss of B pairs from the four errors of `velocity_error`, each (B,); kept reference errors enter here."""
+    """Compute the HPO loss of B pairs from four `velocity_error` results, each (B,), which may be cached values."""
     reference_winner, reference_loser = reference_winner.detach(), reference_loser.detach()
     inside = -0.5 * beta * ((policy_winner - reference_winner) - (policy_loser - reference_loser))
     per_pair = F.softplus(-inside)  # -log sigma(x) = softplus(-x), without overflow

@@ -1,7 +1,8 @@
 """Preference pairs as tensors, and the seeded order in which training visits them.
 
-A pair is a type with two named sides; no code relies on even and odd positions of a batch. Which pairs a step trains
-on, and with which noise, are pure functions of (seed, step): the same after a restart and for any number of workers.
+The pairs and the noise of a step are pure functions of the seed and the step number, so they are the same after a
+restart and for any number of workers. A pair has named `winner` and `loser` fields, so no code relies on positions in a
+batch.
 """
 
 from __future__ import annotations
@@ -23,9 +24,9 @@ from magicid.storage import join, read_arrays, sha256_json
 
 @dataclass(frozen=True)
 class PairTensors:
-    """One pair, loaded. `winner` and `loser` are float32 latents (C, F, H, W); `text` has batch dimension 1.
+    """A loaded pair. `winner` and `loser` are float32 latents (C, F, H, W), and `text` has batch dimension 1.
 
-    H and W of a photo clip are those of its photo, so the sides of a P_id pair may differ in them.
+    A photo clip keeps its photo's aspect ratio, so the two sides of a P_id pair may differ in H and W.
     """
 
     pair_id: str
@@ -37,7 +38,7 @@ class PairTensors:
 
 @dataclass(frozen=True)
 class Draw:
-    """One (noise level, noise) draw: sigma () in 0..1, noise (C, F, H, W), float32."""
+    """A random noise level `sigma` (a scalar in 0..1) and a noise tensor (C, F, H, W), both float32."""
 
     sigma: Tensor
     noise: Tensor
@@ -45,42 +46,42 @@ class Draw:
 
 @dataclass(frozen=True)
 class Visit:
-    """One visit of a pair in training; `number` counts the visits of this pair from 0."""
+    """One use of a pair or clip in training. `number` counts its earlier uses."""
 
     pair_id: str
     number: int
 
 
 def read_latents(run: str, uri: str) -> Tensor:
-    """The latents (C, F, H, W) of a clip, float32. Raises StorageError."""
+    """Read a clip's latents as float32 (C, F, H, W). Raises StorageError if the file cannot be read."""
     return torch.from_numpy(read_arrays(join(run, uri))["latents"]).float()
 
 
 def read_text(run: str, uri: str) -> TextEmbeddings:
-    """Text embeddings of one prompt, each with batch dimension 1. Raises StorageError."""
+    """Read one prompt's text embeddings, with batch dimension 1. Raises StorageError if the file cannot be read."""
     return {name: torch.from_numpy(array) for name, array in read_arrays(join(run, uri)).items()}
 
 
 class PairStore:
-    """The pairs of one identity, loaded from a run directory when first used; the last `keep` stay in memory."""
+    """Loads one identity's pairs lazily from a run directory, and caches the `keep` most recently used."""
 
     def __init__(self, pairs: Sequence[Pair], run: str, keep: int = 64) -> None:
         self._by_id = {pair.pair_id: pair for pair in pairs}
-        self._kept = lru_cache(maxsize=keep)(partial(_load, run, self._by_id))
+        self._cached_load = lru_cache(maxsize=keep)(partial(_load, run, self._by_id))
 
     @property
     def kinds(self) -> dict[str, str]:
-        """Pair id -> kind, in the order of selection."""
+        """The kind of each pair, keyed by pair id, in the order of selection."""
         return {pair_id: pair.kind for pair_id, pair in self._by_id.items()}
 
     @property
     def sha256(self) -> str:
-        """Hash of which pairs there are; a resumed run must find the same."""
+        """A hash of the pairs' ids and kinds, which must match when training resumes."""
         return sha256_json(self.kinds)
 
     def __getitem__(self, pair_id: str) -> PairTensors:
-        """One pair. Raises StorageError (unreadable) or TrainingError (the sides do not fit each other)."""
-        return self._kept(pair_id)
+        """Return a pair. Raises StorageError if it is unreadable, or TrainingError if its sides are incompatible."""
+        return self._cached_load(pair_id)
 
 
 def _load(run: str, pairs: Mapping[str, Pair], pair_id: str) -> PairTensors:
@@ -103,11 +104,12 @@ def _load(run: str, pairs: Mapping[str, Pair], pair_id: str) -> PairTensors:
 
 @dataclass(frozen=True)
 class PairOrder:
-    """Which pairs each step trains on.
+    """Decides which pairs each step trains on.
 
-    P_id and P_dy are each visited in seeded permutations, one after the other, so that no pair has a second visit
-    before all of its kind had the first. P_id gets its natural share of all visits but at most `static_share`, counted
-    over all steps so far (a batch of one pair alternates); where there is one kind only, it gets every visit.
+    Static pairs (P_id) and dynamic pairs (P_dy) are shuffled separately in seeded epochs, so no pair is repeated before
+    all pairs of its kind were used. P_id gets a share of the visits proportional to its number of pairs, capped at
+    `static_share`. The share is counted over all steps so far, so it also holds for batch size 1. If there is only one
+    kind of pair, it gets every visit.
     """
 
     kinds: dict[str, str]
@@ -117,28 +119,29 @@ class PairOrder:
 
     def __post_init__(self) -> None:
         if not self.kinds:
-            raise TrainingError("there are no pairs to train on", "look at the selection's reasons for dropped clips")
+            raise TrainingError("there are no pairs to train on", "check why pair selection dropped the clips")
 
     def batch(self, step: int) -> list[Visit]:
-        """The global batch of a step (from 0), the same for any number of workers."""
+        """Return the global batch of a step (counted from 0), which does not depend on the number of workers."""
         static = [pair_id for pair_id, kind in self.kinds.items() if kind == STATIC_PAIR]
         dynamic = [pair_id for pair_id, kind in self.kinds.items() if kind != STATIC_PAIR]
         share = Fraction(len(static), len(self.kinds))
         if static and dynamic:
             share = min(share, Fraction(str(self.static_share)))
         first, last = step * self.batch_size, (step + 1) * self.batch_size
-        static_first, static_last = int(share * first), int(share * last)  # floor: never above the share
+        # Round down, so that the share is never exceeded.
+        static_first, static_last = int(share * first), int(share * last)
         visits = _visits(static, self.seed, "static", range(static_first, static_last))
         return visits + _visits(dynamic, self.seed, "dynamic", range(first - static_first, last - static_last))
 
 
 def visits_of_step(clip_ids: Sequence[str], batch_size: int, seed: int, step: int) -> list[Visit]:
-    """The global batch of a step over single clips: seeded permutations of all of them, one after the other."""
+    """Return the global batch of a step that trains on single clips, which are reshuffled in seeded epochs."""
     return _visits(clip_ids, seed, "clips", range(step * batch_size, (step + 1) * batch_size))
 
 
 def _visits(ids: Sequence[str], seed: int, stream: str, indices: range) -> list[Visit]:
-    """These places in an endless row of seeded permutations of the ids."""
+    """Return the visits at `indices` in an endless sequence of seeded permutations of `ids`."""
     visits = []
     for index in indices:
         epoch, position = divmod(index, len(ids))
@@ -148,10 +151,10 @@ def _visits(ids: Sequence[str], seed: int, stream: str, indices: range) -> list[
 
 
 def rank_slice(visits: Sequence[Visit], rank: int, world_size: int) -> list[tuple[Visit, float]]:
-    """The share of one worker with weights: disjoint over workers, equally long on all.
+    """Return one worker's share of a batch as (visit, weight) pairs. All workers get equally many.
 
-    Where the batch does not divide, the last ones are repeats of weight 0: under ZeRO-3 every worker must run as many
-    forward passes as the others.
+    If the batch does not divide evenly, it is padded with repeats of weight 0, because under ZeRO-3 every worker must
+    run the same number of forward passes.
     """
     per_rank = -(-len(visits) // world_size)
     positions = range(rank, per_rank * world_size, world_size)
@@ -159,7 +162,7 @@ def rank_slice(visits: Sequence[Visit], rank: int, world_size: int) -> list[tupl
 
 
 def by_shape(visits: Sequence[Visit], shape: Callable[[Visit], object]) -> list[list[Visit]]:
-    """The visits in groups of one shape, which can be stacked; groups and their members keep the order."""
+    """Group visits by shape, so that each group can be stacked. The order of the visits is preserved."""
     groups: dict[object, list[Visit]] = {}
     for visit in visits:
         groups.setdefault(shape(visit), []).append(visit)
@@ -169,13 +172,13 @@ def by_shape(visits: Sequence[Visit], shape: Callable[[Visit], object]) -> list[
 def draw(
     seed: int, key: str, number: int, shape: Sequence[int], shift: float, noise_range: tuple[float, float] = (0.0, 1.0)
 ) -> Draw:
-    """Noise level and noise number `number` of a pair or clip `key`: a pure function of its arguments.
+    """Return draw `number` of the noise level and noise for the pair or clip `key`. This is a pure function.
 
-    The noise level does not depend on the shape, so that the sides of a pair always share it.
+    The noise level does not depend on the shape, so both sides of a pair always share it.
 
     Args:
-        shape: of the latents, (C, F, H, W).
-        shift, noise_range: as `shifted_sigma` takes them.
+        shape: the shape (C, F, H, W) of the latents.
+        shift, noise_range: see `shifted_sigma`.
     """
     random = generator(seed, "draw", key, number)
     uniform = torch.rand((), generator=random, dtype=torch.float64)
@@ -189,11 +192,11 @@ def draws(
     shift: float,
     noise_range: tuple[float, float] = (0.0, 1.0),
 ) -> Draw:
-    """`draw` of several keys and numbers, stacked: sigma (B,), noise (B, C, F, H, W)."""
+    """Stack the results of `draw` for several (key, number) pairs into sigma (B,) and noise (B, C, F, H, W)."""
     drawn = [draw(seed, key, number, shape, shift, noise_range) for key, number in keys]
-    return Draw(torch.stack([each.sigma for each in drawn]), torch.stack([each.noise for each in drawn]))
+    return Draw(torch.stack([item.sigma for item in drawn]), torch.stack([item.noise for item in drawn]))
 
 
 def draw_number(visit_number: int, noise_draws: int) -> int:
-    """Which draw a visit uses: the fixed ones in turn, or a fresh one at each visit when `noise_draws` is 0."""
+    """Return the draw that a visit uses: cycle through `noise_draws` fixed draws, or take a new one if that is 0."""
     return visit_number % noise_draws if noise_draws else visit_number

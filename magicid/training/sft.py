@@ -1,4 +1,7 @@
-"""SFT, the initial fine-tune: self-reconstruction of the reference photos inflated to clips (paper: 1000 steps)."""
+"""Supervised fine-tuning (SFT), which trains a LoRA to reconstruct the reference photos as static clips.
+
+The paper trains for 1000 steps.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ from magicid.training.loop import LogRow, Progress, TrainingResult, noise_levels
 from magicid.training.pairs import Visit, draws, visits_of_step
 
 K = TypeVar("K")
-FRAMES_PER_LATENT = 4  # of every backbone here; `Sampling` takes no other lengths
+FRAMES_PER_LATENT = 4  # True for every supported model. `Sampling` accepts only clip lengths that match it.
 
 
 def train_sft(
@@ -34,19 +37,20 @@ def train_sft(
     on_log: Callable[[LogRow], None] = lambda row: None,
     on_step: Callable[[int], None] = lambda step: None,
 ) -> TrainingResult:
-    """Train a fresh LoRA to reconstruct static clips under their captions: mean squared error of the velocity.
+    """Train a new LoRA to reconstruct static clips from their captions, by the mean squared velocity error.
 
-    All workers call it alike; the result does not depend on how many there are.
+    All workers must call this function with the same arguments. Up to rounding, the result does not depend on the
+    number of workers.
 
     Args:
-        clips: clip id -> latents (C, F, H, W), one per photo, H and W its own.
-        texts: clip id -> embeddings of its caption, batch dimension 1.
-        on_log: called on the first worker with a row every `trainer.log_every` steps.
+        clips: the latents (C, F, H, W) of each photo, keyed by clip id. H and W may differ between photos.
+        texts: the caption embeddings, keyed by clip id, with batch dimension 1.
+        on_log: called on rank 0 with a log row every `trainer.log_every` steps.
         on_step: called on every worker after each step, with the number of steps done.
 
     Raises:
-        NonFiniteLossError: on all workers together; the last checkpoint is kept.
-        TrainingError: no clips, a checkpoint of other settings, or a step in which no gradient reaches the adapter.
+        NonFiniteLossError: a loss or gradient is not finite. All workers raise it, and the last checkpoint is kept.
+        TrainingError: there are no clips, a checkpoint has different settings, or no gradient reaches the adapter.
     """
     if not clips:
         raise TrainingError("there are no photo clips to train on", "check the identity's photos")
@@ -58,12 +62,12 @@ def train_sft(
     )
     device = engine.device
     for step in range(start, settings.steps):
-        began = time.perf_counter()
+        started = time.perf_counter()
         batch = batch_of_step(list(clips), settings, step)
-        seen = shown_in_step(clips, settings, step)
+        step_latents = shown_in_step(clips, settings, step)
         sums = torch.zeros(1, dtype=torch.float64)
         for part in progress.shares(batch, lambda visit: clips[visit.pair_id].shape):
-            clean = torch.stack([seen[visit.pair_id].float() for visit, _ in part]).to(device)
+            clean = torch.stack([step_latents[visit.pair_id].float() for visit, _ in part]).to(device)
             keys = [(visit.pair_id, visit.number) for visit, _ in part]
             drawn = draws(settings.seed, keys, clean.shape[1:], trainer.shift, trainer.noise_range)
             noise, sigma = drawn.noise.to(device), drawn.sigma.to(device)
@@ -74,28 +78,31 @@ def train_sft(
             sums[0] += float((loss.detach() * weights).sum())
         (mean,) = progress.agree(sums / settings.batch_size, step).tolist()
         norm = engine.step()
-        row = {"loss": mean, "gradient_norm": norm, "steps_per_second": 1 / (time.perf_counter() - began)}
+        row = {"loss": mean, "gradient_norm": norm, "steps_per_second": 1 / (time.perf_counter() - started)}
         progress.after_step(step + 1, settings.steps, row, on_log)
         on_step(step + 1)
     return progress.result(settings.steps)
 
 
 def shown_in_step(clips: Mapping[K, Tensor], settings: recipe.Sft, step: int) -> Mapping[K, Tensor]:
-    """The latents that a step trains on: in `sft.pictures` of all steps, evenly spread, only the first frame's."""
+    """Return the latents that a step trains on.
+
+    An evenly spread fraction `sft.pictures` of the steps uses only the first latent frame of each clip.
+    """
     pictures = int((step + 1) * settings.pictures) > int(step * settings.pictures)
     return {name: latents[..., :1, :, :] for name, latents in clips.items()} if pictures else clips
 
 
 def first_frames(latents: Tensor, frames: int) -> Tensor:
-    """The latents (C, F', H, W) of a photo clip's first frames; 0: all of them.
+    """Return the latents (C, F', H, W) of a photo clip's first `frames` frames, or all latents if `frames` is 0.
 
-    The VAEs are causal and a photo clip stands still, so they are those of a shorter photo clip; 1 is a single frame.
+    The VAEs are causal and a photo clip is static, so the result equals the latents of a shorter photo clip.
     """
     return latents[:, : (frames - 1) // FRAMES_PER_LATENT + 1] if frames else latents
 
 
 def batch_of_step(clip_ids: list[str], settings: recipe.Sft, step: int) -> list[Visit]:
-    """The global batch of a step."""
+    """Return the global batch of an SFT step."""
     return visits_of_step(clip_ids, settings.batch_size, settings.seed, step)
 
 

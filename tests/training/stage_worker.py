@@ -1,6 +1,7 @@
-"""One worker that trains the same steps with every ZeRO stage; `python stage_worker.py RANK WORLD_SIZE FOLDER STAGES`.
+"""A worker process that runs the same training steps with every ZeRO stage.
 
-The first worker leaves `<stage>.safetensors` in the folder: the LoRA after the first step and after all steps.
+Run it as `python stage_worker.py RANK WORLD_SIZE FOLDER STAGES`. Rank 0 writes `<stage>.safetensors` to the folder,
+with the LoRA after the first step and after the last step.
 """
 
 from __future__ import annotations
@@ -37,28 +38,27 @@ STEPS = 3
 
 
 def reference_for(engine: Engine) -> lora.LoraState:
-    """An SFT LoRA whose B is not zero."""
+    """Return an SFT LoRA whose B matrices are not zero."""
     state = lora.initial_state(engine.shapes, 5)
     random = torch.Generator().manual_seed(1)
     return {n: t if ".lora_A." in n else 0.1 * torch.randn(t.shape, generator=random) for n, t in state.items()}
 
 
 def settings() -> recipe.Hpo:
-    """Two visits of a kept draw within the steps; three pairs, and three clips of a followed face, do not divide
-    over two workers."""
+    """Return HPO settings that reuse a cached draw, with a batch size that does not divide evenly over two workers."""
     return hpo_settings(
         steps=STEPS, batch_size=3, noise_draws=1, anchor=0.1, weight_decay=0.01, likeness=2.0, hold=0.5, decay=0.5
     )
 
 
 def train(kind: str, stage: int, checkpointing: bool) -> dict[str, Tensor]:
-    """Train twice on one engine, with a broken identity between; the LoRA after one step and after all."""
+    """Train several times on one engine, with a failing identity in between, and return the LoRAs and AdamW moments."""
     backbone = TinyBackbone()
     trainer = trainer_settings(zero_stage=stage, gradient_checkpointing=checkpointing)
     engine = create_engine(backbone.transformer, backbone.lora_target_modules(), LORA, trainer, kind=kind, device="cpu")
     reference = reference_for(engine)
-    one = settings().model_copy(update={"steps": 1})
-    first = train_hpo(engine, backbone, MemoryPairs(2, 3), reference, one, trainer, 6.0, followed=followed())
+    one_step = settings().model_copy(update={"steps": 1})
+    first = train_hpo(engine, backbone, MemoryPairs(2, 3), reference, one_step, trainer, 6.0, followed=followed())
     photos = photos_of_other_shapes(engine, backbone, reference, trainer)
     try:
         broken = MemoryPairs(2, 3, broken={"dy0", "dy1", "dy2"})
@@ -70,34 +70,34 @@ def train(kind: str, stage: int, checkpointing: bool) -> dict[str, Tensor]:
     result = train_hpo(engine, backbone, MemoryPairs(2, 3), reference, settings(), trainer, 6.0, followed=followed())
     adam = engine.adam_state()
     assert adam.step == STEPS
-    found = photos | {f"first/{n}": t for n, t in first.lora_state.items()}
-    found |= {f"last/{n}": t for n, t in result.lora_state.items()}
-    found |= {f"exp_avg/{n}": t for n, t in adam.exp_avg.items()}
-    found |= {f"exp_avg_sq/{n}": t for n, t in adam.exp_avg_sq.items()}
-    # The state goes out and in again without a change, and training goes on from it.
+    tensors = photos | {f"first/{n}": t for n, t in first.lora_state.items()}
+    tensors |= {f"last/{n}": t for n, t in result.lora_state.items()}
+    tensors |= {f"exp_avg/{n}": t for n, t in adam.exp_avg.items()}
+    tensors |= {f"exp_avg_sq/{n}": t for n, t in adam.exp_avg_sq.items()}
+    # Exporting and reloading the state must not change it.
     engine.reset(result.lora_state, adam, learning_rate=1e-3, weight_decay=0.0)
-    again = engine.adam_state()
-    assert again.step == STEPS
-    assert all(torch.equal(again.exp_avg_sq[n], t) for n, t in adam.exp_avg_sq.items())
+    reloaded = engine.adam_state()
+    assert reloaded.step == STEPS
+    assert all(torch.equal(reloaded.exp_avg_sq[n], t) for n, t in adam.exp_avg_sq.items())
     assert all(torch.equal(engine.lora_state()[n], t) for n, t in result.lora_state.items())
-    return found
+    return tensors
 
 
 def photos_of_other_shapes(
     engine: Engine, backbone: TinyBackbone, reference: lora.LoraState, trainer: recipe.Trainer
 ) -> dict[str, Tensor]:
-    """One step of SFT on photos of three shapes, and one of HPO on pairs whose winners they are."""
+    """Run one SFT step on photos of three shapes, and one HPO step on pairs whose winners have those shapes."""
     clips = {f"photo{n}": torch.randn(s, generator=torch.Generator().manual_seed(n)) for n, s in enumerate(PHOTOS)}
     texts = {name: tiny_text("a") for name in clips}
     sft = recipe.Sft(steps=1, learning_rate=1e-2, batch_size=3)
-    found = {f"sft/{n}": t for n, t in train_sft(engine, backbone, clips, texts, sft, trainer).lora_state.items()}
-    pairs, one = MemoryPairs(3, 2, photos=PHOTOS), settings().model_copy(update={"steps": 1, "batch_size": 5})
-    result = train_hpo(engine, backbone, pairs, reference, one, trainer, 6.0)
-    return found | {f"hpo/{n}": t for n, t in result.lora_state.items()}
+    tensors = {f"sft/{n}": t for n, t in train_sft(engine, backbone, clips, texts, sft, trainer).lora_state.items()}
+    pairs, one_step = MemoryPairs(3, 2, photos=PHOTOS), settings().model_copy(update={"steps": 1, "batch_size": 5})
+    result = train_hpo(engine, backbone, pairs, reference, one_step, trainer, 6.0)
+    return tensors | {f"hpo/{n}": t for n, t in result.lora_state.items()}
 
 
-class AwayOnTheSecond(MemoryPairs):
-    """Pairs whose storage fails the second worker only, at its first pair."""
+class PairsFailingOnRankOne(MemoryPairs):
+    """Pairs whose storage fails on rank 1 only."""
 
     def __getitem__(self, pair_id: str) -> PairTensors:
         if dist.get_rank() == 1:
@@ -106,20 +106,20 @@ class AwayOnTheSecond(MemoryPairs):
 
 
 def stop_together() -> None:
-    """What one worker alone meets, loading a pair or keeping a validation clip, stops both at once."""
+    """Check that an error on one worker, while loading a pair or during validation, stops both workers."""
     backbone, trainer = TinyBackbone(), trainer_settings()
     engine = create_engine(
         backbone.transformer, backbone.lora_target_modules(), LORA, trainer, kind="torch", device="cpu"
     )
 
-    def full(_: int) -> None:
+    def fail_to_write(_: int) -> None:
         if engine.rank == 0:
             raise StorageError("cannot write the clip", "look")
 
     validating = settings().model_copy(update={"validate_every": 1})
-    for pairs, message in ((AwayOnTheSecond(), "cannot read"), (MemoryPairs(), "cannot write the clip")):
+    for pairs, message in ((PairsFailingOnRankOne(), "cannot read"), (MemoryPairs(), "cannot write the clip")):
         try:
-            train_hpo(engine, backbone, pairs, reference_for(engine), validating, trainer, 6.0, validate=full)
+            train_hpo(engine, backbone, pairs, reference_for(engine), validating, trainer, 6.0, validate=fail_to_write)
         except StorageError as error:
             if message not in error.problem:
                 raise
@@ -128,19 +128,19 @@ def stop_together() -> None:
     backbone.transformer.proj_out.register_forward_hook(lambda module, args, output: output.detach())
     with pytest.raises(TrainingError, match="no gradient reached the adapter"):
         train_hpo(engine, backbone, MemoryPairs(), reference_for(engine), settings(), trainer, 6.0)
-    assert [float(x) for x in engine.sum_over_workers(torch.ones(2))] == [2.0, 2.0]  # the workers are still in step
+    assert [float(x) for x in engine.sum_over_workers(torch.ones(2))] == [2.0, 2.0]  # The workers are still in sync.
 
 
 def main() -> None:
     rank, world_size, folder, stages = int(sys.argv[1]), int(sys.argv[2]), Path(sys.argv[3]), sys.argv[4]
     dist.init_process_group("gloo", init_method=f"file://{folder}/store", rank=rank, world_size=world_size)
     for stage in map(int, stages):
-        found = train("deepspeed", stage, checkpointing=False)
+        tensors = train("deepspeed", stage, checkpointing=False)
         if rank == 0:
-            safetensors.torch.save_file(found, folder / f"{stage}.safetensors")
-    found = train("torch", 0, checkpointing=True)
+            safetensors.torch.save_file(tensors, folder / f"{stage}.safetensors")
+    tensors = train("torch", 0, checkpointing=True)
     if rank == 0:
-        safetensors.torch.save_file(found, folder / "torch.safetensors")
+        safetensors.torch.save_file(tensors, folder / "torch.safetensors")
     stop_together()
     dist.destroy_process_group()
 

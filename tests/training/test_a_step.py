@@ -1,4 +1,4 @@
-"""A step of SFT and one of HPO that follows a face, in bfloat16, and the process group of a training slot."""
+"""One bfloat16 step of SFT and of HPO with the face-identity loss, and restarting a slot's process group."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.tiny_models import DEVICE, tiny_folder, tiny_recipe
 
 pytestmark = pytest.mark.gpu
 
-GROUP = """
+PROCESS_GROUP_SCRIPT = """
 import sys, torch, torch.distributed as dist
 device, backend = sys.argv[1:]
 for start in range(2):
@@ -37,8 +37,8 @@ for start in range(2):
 """
 
 
-class Face:
-    """The face world's recogniser, which takes the whole picture for the face: insightface need not be there."""
+class WholeImageRecogniser:
+    """The face world's recogniser applied to the whole image, so that the test does not need insightface."""
 
     def __init__(self) -> None:
         self.network = OnnxNetwork(resolve("world:identity") / "recognizer.onnx", "input", "embedding").to(DEVICE)
@@ -54,45 +54,47 @@ class Face:
 
 
 class Pairs(dict[str, PairTensors]):
-    """Pairs in memory."""
+    """A source of pairs that is held in memory."""
 
     kinds, sha256 = {"pair": "P_dy"}, ""
 
 
 @pytest.mark.parametrize("name", ["hunyuan-480p", "wan-480p", "wan22-480p", "wan22-5b"])
-def test_every_step_moves_the_adapter_and_the_next_person_takes_no_more_memory(tmp_path: Path, name: str) -> None:
+def test_each_step_updates_the_adapter_and_the_next_identity_needs_no_more_memory(tmp_path: Path, name: str) -> None:
     one_step = {"sft__steps": 1, "hpo__steps": 1, "hpo__likeness": 1.0, "trainer__log_every": 1}
     recipe = tiny_recipe(name, tiny_folder(name, tmp_path), backbone__dtype="bfloat16", **one_step)
     assert recipe.trainer.precision == "bfloat16"
     text = load_backbone(recipe, parts=("text",)).encode_prompts(["a man jumps"])
     backbone = load_backbone(recipe, parts=("transformer",), device=DEVICE, expert=0)
-    likeness = Likeness(load_backbone(recipe, parts=("vae",), device=DEVICE), Face())
+    likeness = Likeness(load_backbone(recipe, parts=("vae",), device=DEVICE), WholeImageRecogniser())
     modules = backbone.lora_target_modules()
     engine = create_engine(backbone.transformer, modules, recipe.lora, recipe.trainer, kind="torch", device=DEVICE)
-    held = []
+    allocated = []
     for _ in range(2):
         clip, other = torch.randn(2, *backbone.latent_shape())
         sft = train_sft(engine, backbone, {"photo": clip}, {"photo": text}, recipe.sft, recipe.trainer)
-        own = OwnClip("own", clip, text, np.ones((5, 5, 2), np.float32))
+        face_clip = OwnClip("own", clip, text, np.ones((5, 5, 2), np.float32))
         person = F.normalize(torch.randn(128), dim=0)
         pairs = Pairs(pair=PairTensors("pair", "P_dy", clip, other, text))
         hpo, without = (
             train_hpo(engine, backbone, pairs, sft.lora_state, recipe.hpo, recipe.trainer, 1.0, followed=followed)
-            for followed in (Followed(likeness, {"own": own}, person), None)
+            for followed in (Followed(likeness, {"own": face_clip}, person), None)
         )
         assert all(np.isfinite(list(result.history[0].values())).all() for result in (sft, hpo))
         for key, tensor in hpo.lora_state.items():
             if ".lora_B." in key:
                 assert sft.lora_state[key].any(), key
                 assert not torch.equal(tensor, sft.lora_state[key]), key
-                assert not torch.equal(tensor, without.lora_state[key]), key  # the face's gradient has arrived
+                assert not torch.equal(tensor, without.lora_state[key]), key  # The face-identity loss had an effect.
         gc.collect()
-        held.append(torch.cuda.memory_allocated())  # 0 without a card
-    assert held[0] == held[1]
+        allocated.append(torch.cuda.memory_allocated())  # This is 0 without a GPU.
+    assert allocated[0] == allocated[1]
 
 
-def test_a_process_group_starts_and_ends_and_starts_again() -> None:
-    """In a process of its own, as a slot's worker is."""
+def test_a_process_group_can_be_destroyed_and_created_again() -> None:
+    """Run in a separate process, like a training worker."""
     backend = "nccl" if DEVICE.type == "cuda" else "gloo"
-    done = subprocess.run([sys.executable, "-c", GROUP, DEVICE.type, backend], capture_output=True, text=True)
+    done = subprocess.run(
+        [sys.executable, "-c", PROCESS_GROUP_SCRIPT, DEVICE.type, backend], capture_output=True, text=True
+    )
     assert done.stdout == "[0.0, 1.0, 2.0]\n" * 2, done.stderr

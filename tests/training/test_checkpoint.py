@@ -1,4 +1,4 @@
-"""Checkpoints: everything comes back; a damaged one is passed over; two are kept."""
+"""Saving and loading checkpoints, skipping corrupt ones, and keeping only the last two."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def checkpoint(step: int) -> Checkpoint:
     )
 
 
-def test_everything_comes_back(tmp_path: Path) -> None:
+def test_a_checkpoint_round_trips(tmp_path: Path) -> None:
     store, written = CheckpointStore(str(tmp_path), "hpo"), checkpoint(4)
     store.save(written)
     read = store.resume("r", "s")
@@ -41,7 +41,7 @@ def test_everything_comes_back(tmp_path: Path) -> None:
     assert read.history == written.history
 
 
-def test_the_last_two_are_kept_and_stages_are_apart(tmp_path: Path) -> None:
+def test_the_last_two_checkpoints_of_each_stage_are_kept(tmp_path: Path) -> None:
     store = CheckpointStore(str(tmp_path), "hpo")
     assert store.load() is None
     CheckpointStore(str(tmp_path), "sft").save(checkpoint(99))
@@ -55,7 +55,9 @@ def test_the_last_two_are_kept_and_stages_are_apart(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("damage", ["truncated", "flipped", "empty", "text"])
-def test_a_damaged_one_is_passed_over(tmp_path: Path, damage: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_corrupt_checkpoint_is_skipped_and_removed(
+    tmp_path: Path, damage: str, caplog: pytest.LogCaptureFixture
+) -> None:
     store = CheckpointStore(str(tmp_path), "hpo")
     store.save(checkpoint(2))
     newest = Path(store.save(checkpoint(4)))
@@ -67,11 +69,11 @@ def test_a_damaged_one_is_passed_over(tmp_path: Path, damage: str, caplog: pytes
     read = store.load()
     assert read is not None
     assert read.step == 2
-    assert "not whole" in caplog.text
+    assert "is corrupt" in caplog.text
     assert not newest.exists()
 
 
-def test_damaged_ones_do_not_push_out_the_new_ones(tmp_path: Path) -> None:
+def test_corrupt_checkpoints_do_not_evict_new_ones(tmp_path: Path) -> None:
     store = CheckpointStore(str(tmp_path), "hpo")
     for step in (8, 10):
         Path(store.save(checkpoint(step))).write_bytes(b"")
@@ -81,7 +83,7 @@ def test_damaged_ones_do_not_push_out_the_new_ones(tmp_path: Path) -> None:
     assert sorted(f.name for f in tmp_path.iterdir()) == ["hpo-00000002.safetensors", "hpo-00000004.safetensors"]
 
 
-def test_one_that_cannot_be_read_now_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_temporarily_unreadable_checkpoint_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = CheckpointStore(str(tmp_path), "hpo")
     locations = [store.save(checkpoint(step)) for step in (2, 4)]
     down = {locations[1]}
@@ -96,7 +98,7 @@ def test_one_that_cannot_be_read_now_is_kept(tmp_path: Path, monkeypatch: pytest
     assert older is not None
     assert older.step == 2
     down.update(locations)
-    with pytest.raises(StorageError, match="time-out"):  # not None: training would begin anew
+    with pytest.raises(StorageError, match="time-out"):  # Returning None would restart the training.
         store.load()
     down.clear()
     newest = store.load()
@@ -104,7 +106,7 @@ def test_one_that_cannot_be_read_now_is_kept(tmp_path: Path, monkeypatch: pytest
     assert newest.step == 4
 
 
-def test_the_reference_is_pinned(tmp_path: Path) -> None:
+def test_resuming_with_a_different_reference_is_rejected(tmp_path: Path) -> None:
     store = CheckpointStore(str(tmp_path), "hpo")
     store.save(checkpoint(2))
     with pytest.raises(ReferenceMovedError):
@@ -117,7 +119,7 @@ def test_unwritable_storage_is_an_error(tmp_path: Path) -> None:
         CheckpointStore(str(tmp_path / "file"), "hpo").save(checkpoint(1))
 
 
-def test_works_on_a_url() -> None:
+def test_checkpoints_work_on_an_fsspec_url() -> None:
     store = CheckpointStore("memory://checkpoints/anna", "hpo")
     for step in (1, 2, 3):
         store.save(checkpoint(step))

@@ -1,4 +1,4 @@
-"""Training curves as other tools read them: from files, without an account or a server."""
+"""Exported training curves can be read by TensorBoard, MLflow and W&B, without an account or a server."""
 
 from __future__ import annotations
 
@@ -27,18 +27,18 @@ def record(names: list[str], place: str) -> None:
     curves.close()
 
 
-def test_tensorboard_reads_the_curves_and_a_resumed_one_counts_each_step_once(tmp_path: Path) -> None:
+def test_tensorboard_shows_each_step_once_after_a_resume(tmp_path: Path) -> None:
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
     record(["tensorboard"], str(tmp_path))
-    again = Curves(["tensorboard"], str(tmp_path), "ada/hpo", "run")  # it had come to step 7 only
-    again.log({"step": 8.0, "loss": 0.3})
-    again.log({"step": 10.0, "loss": 0.2})
-    again.close()
-    found = EventAccumulator(str(tmp_path / "tensorboard"))
-    found.Reload()
-    assert sorted(found.Tags()["scalars"]) == ["accuracy", "loss"]
-    points = [(event.step, event.value) for event in found.Scalars("loss")]
+    resumed = Curves(["tensorboard"], str(tmp_path), "ada/hpo", "run")  # Resume from step 7.
+    resumed.log({"step": 8.0, "loss": 0.3})
+    resumed.log({"step": 10.0, "loss": 0.2})
+    resumed.close()
+    events = EventAccumulator(str(tmp_path / "tensorboard"))
+    events.Reload()
+    assert sorted(events.Tags()["scalars"]) == ["accuracy", "loss"]
+    points = [(event.step, event.value) for event in events.Scalars("loss")]
     assert points == [(5, 0.5), (8, pytest.approx(0.3)), (10, pytest.approx(0.2))]
 
 
@@ -64,7 +64,8 @@ def test_wandb_keeps_an_offline_run(tmp_path: Path) -> None:
         print("skipped: the extra `wandb` is not installed")
         pytest.skip("the extra `wandb` is not installed")
     script = (
-        f"from tests.training.test_loggers import record; record(['wandb'], {str(tmp_path)!r})"  # it starts a service
+        # wandb starts a service.
+        f"from tests.training.test_loggers import record; record(['wandb'], {str(tmp_path)!r})"
     )
     environment = {k: v for k, v in os.environ.items() if not k.startswith("WANDB")}
     subprocess.run([sys.executable, "-c", script], check=True, timeout=200, env=environment)
@@ -73,7 +74,7 @@ def test_wandb_keeps_an_offline_run(tmp_path: Path) -> None:
     assert b"accuracy" in file.read_bytes()
 
 
-def test_files_go_where_the_run_is(tmp_path: Path) -> None:
+def test_files_are_uploaded_to_the_run_storage(tmp_path: Path) -> None:
     record(["tensorboard"], "memory://curves/training/ada/hpo/logs")
     (file,) = storage.list_files("memory://curves")
     assert file.startswith("memory:///curves/training/ada/hpo/logs/tensorboard/events.out.tfevents.")
@@ -91,33 +92,33 @@ def test_nothing_is_imported_or_written_by_default(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_missing_package_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_error_names_a_missing_package(monkeypatch: pytest.MonkeyPatch) -> None:
     loggers.check(["tensorboard"])
     monkeypatch.setitem(loggers.PACKAGES, "wandb", "wandb_is_not_here")
     with pytest.raises(MagicIDError, match=r"names 'wandb'.*pip install wandb"):
         loggers.check(["tensorboard", "wandb"])
 
 
-def test_other_loggers_are_refused_and_none_changes_what_a_run_makes() -> None:
+def test_unknown_loggers_are_rejected_and_loggers_do_not_change_the_recipe_hash() -> None:
     with pytest.raises(RecipeError, match=r"training.loggers"):
         recipe.load("face-world", {"training.loggers": ["papyrus"]})
-    plain, told = recipe.load("face-world"), recipe.load("face-world", {"training.loggers": ["mlflow"]})
-    assert told.content_sha256 == plain.content_sha256
+    plain, with_logger = recipe.load("face-world"), recipe.load("face-world", {"training.loggers": ["mlflow"]})
+    assert with_logger.content_sha256 == plain.content_sha256
 
 
-def test_a_logger_that_fails_costs_no_training(
+def test_a_failing_logger_does_not_stop_training(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def log(*_: object) -> None:
         raise OSError("no route to the server")
 
     def close() -> None:
-        raise AssertionError("it was left out")
+        raise AssertionError("a disabled logger must not be closed")
 
     monkeypatch.setitem(loggers._MAKE, "wandb", lambda *_: (log, close))
     with caplog.at_level(logging.WARNING):
         record(["wandb", "tensorboard"], str(tmp_path))
     assert [r.message for r in caplog.records] == [
-        "ada/hpo: the logger wandb failed and is left out: no route to the server"
+        "ada/hpo: the logger wandb failed and was disabled: no route to the server"
     ]
     assert len(list((tmp_path / "tensorboard").iterdir())) == 1

@@ -1,4 +1,4 @@
-"""SFT and HPO as loops: resume, the pinned reference, kept reference errors, stopping on what is not finite."""
+"""The SFT and HPO loops: resuming, the frozen reference, cached reference errors and non-finite losses."""
 
 from __future__ import annotations
 
@@ -41,10 +41,10 @@ SFT = recipe.Sft.model_validate({"steps": 6, "learning_rate": 1e-2, "batch_size"
 
 
 class Killed(Exception):
-    """Stands for the end of the process."""
+    """Simulates the process being killed."""
 
 
-def make(**changes: object) -> tuple[Engine, TinyBackbone, recipe.Trainer]:
+def make_engine(**changes: object) -> tuple[Engine, TinyBackbone, recipe.Trainer]:
     backbone, trainer = TinyBackbone(), trainer_settings(**changes)
     engine = create_engine(
         backbone.transformer, backbone.lora_target_modules(), LORA, trainer, kind="torch", device="cpu"
@@ -70,40 +70,40 @@ def reference_of(engine: Engine) -> lora.LoraState:
 
 
 def test_hpo_resumes_bit_for_bit(tmp_path: Path) -> None:
-    engine, backbone, trainer = make()
+    engine, backbone, trainer = make_engine()
     settings, reference = hpo_settings(steps=7), reference_of(engine)
-    whole = train_hpo(engine, backbone, MemoryPairs(), reference, settings, trainer, 6.0)
+    uninterrupted = train_hpo(engine, backbone, MemoryPairs(), reference, settings, trainer, 6.0)
     store = CheckpointStore(str(tmp_path), "hpo")
     with pytest.raises(Killed):
         train_hpo(engine, backbone, MemoryPairs(), reference, settings, trainer, 6.0, store, on_step=kill_at(5))
-    engine, backbone, trainer = make()  # another process
+    engine, backbone, trainer = make_engine()  # Simulate a new process.
     steps: list[int] = []
     resumed = train_hpo(engine, backbone, MemoryPairs(), reference, settings, trainer, 6.0, store, on_step=steps.append)
     assert steps == [5, 6, 7]  # checkpoints every 2 steps: step 4 was the last
-    assert equal(resumed.lora_state, whole.lora_state)
-    assert [row["loss"] for row in resumed.history] == [row["loss"] for row in whole.history]
+    assert equal(resumed.lora_state, uninterrupted.lora_state)
+    assert [row["loss"] for row in resumed.history] == [row["loss"] for row in uninterrupted.history]
 
 
 def test_sft_resumes_bit_for_bit_and_learns(tmp_path: Path) -> None:
-    engine, backbone, trainer = make()
-    whole = train_sft(engine, backbone, CLIPS, TEXTS, SFT, trainer)
+    engine, backbone, trainer = make_engine()
+    uninterrupted = train_sft(engine, backbone, CLIPS, TEXTS, SFT, trainer)
     store = CheckpointStore(str(tmp_path), "sft")
     with pytest.raises(Killed):
         train_sft(engine, backbone, CLIPS, TEXTS, SFT, trainer, store, on_step=kill_at(3))
-    engine, backbone, trainer = make()
+    engine, backbone, trainer = make_engine()
     resumed = train_sft(engine, backbone, CLIPS, TEXTS, SFT, trainer, store)
-    assert equal(resumed.lora_state, whole.lora_state)
+    assert equal(resumed.lora_state, uninterrupted.lora_state)
     longer = SFT.model_copy(update={"steps": 60})
     losses = [row["loss"] for row in train_sft(engine, backbone, CLIPS, TEXTS, longer, trainer).history]
     assert sum(losses[-15:]) < 0.97 * sum(losses[:15])
 
 
 def test_sft_learns_each_clip_under_its_own_caption() -> None:
-    engine, backbone, trainer = make()
+    engine, backbone, trainer = make_engine()
     settings = SFT.model_copy(update={"steps": 1, "batch_size": 3})
     texts = {name: tiny_text(name) for name in CLIPS}
     (row,) = train_sft(engine, backbone, CLIPS, texts, settings, trainer).history
-    engine, backbone, trainer = make()
+    engine, backbone, trainer = make_engine()
     errors = {}
     for name, clean in CLIPS.items():
         drawn = draw(settings.seed, name, 0, clean.shape, trainer.shift)
@@ -112,24 +112,24 @@ def test_sft_learns_each_clip_under_its_own_caption() -> None:
             velocity = backbone.predict_velocity(add_noise(clean[None], noise, sigma), sigma, texts[name], 1.0)
         errors[name] = float(((velocity - (noise - clean)) ** 2).mean())
     assert row["loss"] == pytest.approx(sum(errors.values()) / 3, rel=1e-5)
-    for name in CLIPS:  # all three differ, so a caption at another clip would show
+    for name in CLIPS:  # Changing any one caption changes the loss.
         (other,) = train_sft(engine, backbone, CLIPS, {**texts, name: tiny_text("other")}, settings, trainer).history
         assert other["loss"] != pytest.approx(row["loss"], rel=1e-5)
 
 
-def test_a_share_of_the_steps_sees_single_frames() -> None:
+def test_a_fraction_of_the_steps_trains_on_single_frames() -> None:
     settings = SFT.model_copy(update={"pictures": 0.75})
     frames = [shown_in_step(CLIPS, settings, step)["photo0"].shape[-3] for step in range(8)]
-    whole = SHAPE[-3]
-    assert frames == [whole, 1, 1, 1, whole, 1, 1, 1]
+    all_frames = SHAPE[-3]
+    assert frames == [all_frames, 1, 1, 1, all_frames, 1, 1, 1]
     assert shown_in_step(CLIPS, SFT, 1) is CLIPS
-    engine, backbone, trainer = make()
+    engine, backbone, trainer = make_engine()
     settings = settings.model_copy(update={"steps": 2})
     assert len(train_sft(engine, backbone, CLIPS, TEXTS, settings, trainer).history) == 2
 
 
-def test_hpo_goes_the_right_way_and_logs_everything() -> None:
-    engine, backbone, trainer = make()
+def test_hpo_learns_to_prefer_winners_and_logs_all_metrics() -> None:
+    engine, backbone, trainer = make_engine()
     rows: list[dict[str, float]] = []
     settings = hpo_settings(steps=40, beta=200.0, noise_draws=1, learning_rate=3e-3)
     reference = reference_of(engine)
@@ -146,13 +146,13 @@ def test_hpo_goes_the_right_way_and_logs_everything() -> None:
     assert margin > 0
 
 
-def test_hpo_follows_a_face_and_resumes(tmp_path: Path) -> None:
-    engine, backbone, trainer = make()
+def test_face_identity_loss_raises_likeness_and_resumes_exactly(tmp_path: Path) -> None:
+    engine, backbone, trainer = make_engine()
     settings, reference = hpo_settings(steps=24, likeness=30.0, hold=0.1), reference_of(engine)
-    whole = train_hpo(engine, backbone, MemoryPairs(), reference, settings, trainer, 6.0, followed=followed())
-    seen = [row["likeness"] for row in whole.history]
-    assert sum(seen[-6:]) > sum(seen[:6]) + 0.3
-    assert whole.history[0]["held"] == 0 < whole.history[-1]["held"]
+    uninterrupted = train_hpo(engine, backbone, MemoryPairs(), reference, settings, trainer, 6.0, followed=followed())
+    cosines = [row["likeness"] for row in uninterrupted.history]
+    assert sum(cosines[-6:]) > sum(cosines[:6]) + 0.3
+    assert uninterrupted.history[0]["held"] == 0 < uninterrupted.history[-1]["held"]
     store = CheckpointStore(str(tmp_path), "hpo")
     with pytest.raises(Killed):
         train_hpo(
@@ -160,18 +160,18 @@ def test_hpo_follows_a_face_and_resumes(tmp_path: Path) -> None:
             on_step=kill_at(5),
         )  # fmt: skip
     resumed = train_hpo(engine, backbone, MemoryPairs(), reference, settings, trainer, 6.0, store, followed=followed())
-    assert equal(resumed.lora_state, whole.lora_state)
+    assert equal(resumed.lora_state, uninterrupted.lora_state)
 
 
-def test_the_rate_falls_over_the_last_steps() -> None:
+def test_the_learning_rate_decays_over_the_last_steps() -> None:
     settings = hpo_settings(steps=8, decay=0.5)
     assert [rate_factor(settings, step) for step in range(8)] == [1, 1, 1, 1, 1, 0.75, 0.5, 0.25]
     assert rate_factor(hpo_settings(steps=8), 7) == 1
 
 
-def test_a_training_from_before_a_setting_goes_on(tmp_path: Path) -> None:
-    """What a checkpoint was pinned to when HPO had neither `likeness`, `hold` nor `decay`."""
-    engine, backbone, trainer = make()
+def test_settings_hash_matches_checkpoints_from_before_newer_settings(tmp_path: Path) -> None:
+    """The expected hash is the one stored when HPO had no `likeness`, `hold` or `decay` setting."""
+    engine, backbone, trainer = make_engine()
     settings, pairs = hpo_settings(steps=2), MemoryPairs()
     new = {"likeness", "hold", "decay", "validation_clips"}
     before = settings.model_dump(mode="json", exclude={"steps", "validate_every", *new})
@@ -181,8 +181,8 @@ def test_a_training_from_before_a_setting_goes_on(tmp_path: Path) -> None:
     assert store.load().settings_sha256 == pinned
 
 
-def test_the_reference_is_computed_once_per_draw_and_never_moves() -> None:
-    engine, backbone, trainer = make()
+def test_the_reference_is_computed_once_per_draw_and_stays_frozen() -> None:
+    engine, backbone, trainer = make_engine()
     reference = reference_of(engine)
     settings = hpo_settings(steps=6, batch_size=5, noise_draws=1)  # five pairs: all of them in every step
     train_hpo(engine, backbone, MemoryPairs(), reference, settings, trainer, 6.0)
@@ -196,8 +196,8 @@ def test_the_reference_is_computed_once_per_draw_and_never_moves() -> None:
     assert backbone.calls == 12
 
 
-def test_the_adapters_are_apart_and_switching_keeps_the_gradients_right() -> None:
-    engine, backbone, _ = make()
+def test_switching_adapters_keeps_only_the_policy_trainable() -> None:
+    engine, backbone, _ = make_engine()
     engine.reset(reference_of(engine), learning_rate=1e-3, weight_decay=0.0)
     engine.set_reference(lora.initial_state(engine.shapes, 0))  # B = 0: the base itself
     latents, text = torch.randn(1, *SHAPE), tiny_text("a")
@@ -214,8 +214,8 @@ def test_the_adapters_are_apart_and_switching_keeps_the_gradients_right() -> Non
     assert all(".policy." in name for name in trainable)
 
 
-def test_another_reference_stops_a_resumed_run(tmp_path: Path) -> None:
-    engine, backbone, trainer = make()
+def test_resuming_with_a_different_reference_is_rejected(tmp_path: Path) -> None:
+    engine, backbone, trainer = make_engine()
     reference, store = reference_of(engine), CheckpointStore(str(tmp_path), "hpo")
     train_hpo(engine, backbone, MemoryPairs(), reference, hpo_settings(steps=2), trainer, 6.0, store)
     moved = {name: tensor + 1e-6 for name, tensor in reference.items()}
@@ -223,20 +223,20 @@ def test_another_reference_stops_a_resumed_run(tmp_path: Path) -> None:
         train_hpo(engine, backbone, MemoryPairs(), moved, hpo_settings(steps=4), trainer, 6.0, store)
 
 
-def test_other_settings_or_pairs_stop_a_resumed_run(tmp_path: Path) -> None:
-    engine, backbone, trainer = make()
+def test_resuming_with_different_settings_or_pairs_is_rejected(tmp_path: Path) -> None:
+    engine, backbone, trainer = make_engine()
     reference, store = reference_of(engine), CheckpointStore(str(tmp_path), "hpo")
     train_hpo(engine, backbone, MemoryPairs(), reference, hpo_settings(steps=2), trainer, 6.0, store)
     for settings, pairs in ((hpo_settings(beta=51.0), MemoryPairs()), (hpo_settings(), MemoryPairs(1, 1))):
         with pytest.raises(TrainingError, match="other settings"):
             train_hpo(engine, backbone, pairs, reference, settings, trainer, 6.0, store)
-    # More steps of the same are no other settings.
+    # Increasing the number of steps is allowed.
     assert train_hpo(engine, backbone, MemoryPairs(), reference, hpo_settings(steps=3), trainer, 6.0, store).steps == 3
 
 
 @pytest.mark.parametrize("checkpointing", [False, True])
 def test_a_loss_that_is_not_finite_takes_no_step_and_keeps_the_checkpoint(tmp_path: Path, checkpointing: bool) -> None:
-    engine, backbone, trainer = make(gradient_checkpointing=checkpointing, checkpoint_every=1)
+    engine, backbone, trainer = make_engine(gradient_checkpointing=checkpointing, checkpoint_every=1)
     store, reference = CheckpointStore(str(tmp_path), "hpo"), reference_of(engine)
     settings = hpo_settings(batch_size=1, static_share=0.4)
     broken = MemoryPairs(1, 3, broken={"id0"})  # the first P_id pair comes at the third or fourth step
@@ -248,8 +248,8 @@ def test_a_loss_that_is_not_finite_takes_no_step_and_keeps_the_checkpoint(tmp_pa
     assert equal(engine.lora_state(), kept.lora)
 
 
-def test_validation_comes_when_due_with_the_policy_active() -> None:
-    engine, backbone, trainer = make()
+def test_validation_runs_at_its_interval_without_gradients() -> None:
+    engine, backbone, trainer = make_engine()
     seen: list[int] = []
 
     def validate(step: int) -> None:
@@ -261,11 +261,11 @@ def test_validation_comes_when_due_with_the_policy_active() -> None:
     assert seen == [2, 4]
 
 
-def test_a_kill_loses_no_validation_and_validation_draws_change_nothing(tmp_path: Path) -> None:
-    engine, backbone, trainer = make()  # checkpoints every 2 steps
+def test_validation_survives_a_kill_and_does_not_affect_training(tmp_path: Path) -> None:
+    engine, backbone, trainer = make_engine()  # checkpoints every 2 steps
     settings, reference = hpo_settings(steps=5, validate_every=2), reference_of(engine)
     plain = settings.model_copy(update={"validate_every": 0})
-    whole = train_hpo(engine, backbone, MemoryPairs(), reference, plain, trainer, 6.0)
+    uninterrupted = train_hpo(engine, backbone, MemoryPairs(), reference, plain, trainer, 6.0)
     store, done = CheckpointStore(str(tmp_path), "hpo"), []
 
     def validate(step: int) -> None:
@@ -279,22 +279,22 @@ def test_a_kill_loses_no_validation_and_validation_draws_change_nothing(tmp_path
     killed: list[int] = []
     with pytest.raises(Killed):
         train_hpo(engine, backbone, MemoryPairs(), reference, settings, trainer, 6.0, store, validate=validate)
-    engine, backbone, trainer = make()
-    more = settings.model_copy(update={"validation_clips": 9})  # it changes nothing of the training
-    resumed = train_hpo(engine, backbone, MemoryPairs(), reference, more, trainer, 6.0, store, validate=validate)
+    engine, backbone, trainer = make_engine()
+    more_clips = settings.model_copy(update={"validation_clips": 9})  # This setting does not affect training.
+    resumed = train_hpo(engine, backbone, MemoryPairs(), reference, more_clips, trainer, 6.0, store, validate=validate)
     assert done == [2, 4]
-    assert equal(resumed.lora_state, whole.lora_state)
+    assert equal(resumed.lora_state, uninterrupted.lora_state)
 
 
-class Unsendable(Exception):
-    """Pickles, but cannot be made again from its one argument."""
+class UnpicklableError(Exception):
+    """An error that can be pickled but not unpickled."""
 
     def __init__(self, first: str, second: str) -> None:
         super().__init__(first + second)
 
 
 class ThreadEngine:
-    """The meeting of two workers, in threads."""
+    """A fake engine that synchronizes two workers running in threads."""
 
     world_size = 2
     barrier = threading.Barrier(2, timeout=10)
@@ -311,7 +311,7 @@ class ThreadEngine:
         return values
 
 
-@pytest.mark.parametrize("error", [StorageError("cannot read x", "look"), Unsendable("cannot ", "read x")])
+@pytest.mark.parametrize("error", [StorageError("cannot read x", "look"), UnpicklableError("cannot ", "read x")])
 def test_an_error_of_one_worker_is_raised_on_all(error: Exception) -> None:
     def work(rank: int) -> object:
         progress = Progress(ThreadEngine(rank), None, trainer_settings(), 0, settings_sha256="")  # type: ignore[arg-type]
@@ -331,10 +331,10 @@ def test_an_error_of_one_worker_is_raised_on_all(error: Exception) -> None:
     assert kinds == [StorageError if isinstance(error, StorageError) else TrainingError] * 2
 
 
-def test_bfloat16_follows_float32_with_float32_adapters() -> None:
+def test_bfloat16_losses_match_float32_and_adapters_stay_float32() -> None:
     results = []
     for precision in ("float32", "bfloat16"):
-        engine, backbone, trainer = make(precision=precision)
+        engine, backbone, trainer = make_engine(precision=precision)
         if precision == "bfloat16":
             for module in backbone.transformer.modules():
                 for parameter in module.parameters(recurse=False):
@@ -348,7 +348,7 @@ def test_bfloat16_follows_float32_with_float32_adapters() -> None:
 
 @pytest.mark.parametrize("skipped", [{"own1"}, {"own0", "own1", "own2"}])
 def test_hpo_skips_clips_whose_face_is_too_large_to_decode(skipped: set[str], caplog) -> None:
-    engine, backbone, trainer = make()
+    engine, backbone, trainer = make_engine()
     faces, settings, reference = followed(), hpo_settings(steps=1, likeness=1.0), reference_of(engine)
     usable = {name: clip for name, clip in faces.clips.items() if name not in skipped}
     without = replace(faces, clips=usable) if usable else None
@@ -361,7 +361,7 @@ def test_hpo_skips_clips_whose_face_is_too_large_to_decode(skipped: set[str], ca
 
 def test_reference_errors_of_another_batch_layout_are_not_reused() -> None:
     """Checkpoints of earlier versions hold errors of both clips in one batch, although the policy saw each alone."""
-    engine, backbone, trainer = make()
+    engine, backbone, trainer = make_engine()
     batch = load_batch(engine, MemoryPairs(), [(Visit("dy0", 0), 1.0)], hpo_settings(), trainer)
     kept = {"dy0/0": (-1.0, -1.0)}
     assert reference_errors(engine, backbone, batch, 6.0, kept)[0] == -1
@@ -371,7 +371,7 @@ def test_reference_errors_of_another_batch_layout_are_not_reused() -> None:
 
 
 def test_wrong_lora_tensors_and_modules_are_errors() -> None:
-    engine, _, _ = make()
+    engine, _, _ = make_engine()
     state = lora.initial_state(engine.shapes, 0)
     state.pop(sorted(state)[0])
     with pytest.raises(TrainingError, match="do not fit"):

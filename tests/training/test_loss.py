@@ -1,4 +1,4 @@
-"""The loss against an independent statement of the mathematics, by value and by gradient."""
+"""The HPO loss and its gradient, compared with an independent implementation."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from magicid.training.loss import hpo_loss, hpo_loss_from_errors, velocity_error
 SHAPE = (5, 3, 2, 4, 4)
 
 
-def straightforward(pw: Tensor, pl: Tensor, rw: Tensor, rl: Tensor, tw: Tensor, tl: Tensor, beta: float) -> Tensor:
-    """The derived objective, pair by pair and value by value, in float64."""
+def naive_loss(pw: Tensor, pl: Tensor, rw: Tensor, rl: Tensor, tw: Tensor, tl: Tensor, beta: float) -> Tensor:
+    """Compute the derived objective naively, one pair at a time, in float64."""
     total = torch.zeros((), dtype=torch.float64)
     for b in range(len(pw)):
         errors = []
@@ -26,7 +26,7 @@ def straightforward(pw: Tensor, pl: Tensor, rw: Tensor, rl: Tensor, tw: Tensor, 
     return total / len(pw)
 
 
-def six(seed: int, spread: float = 1.0) -> list[Tensor]:
+def random_velocities(seed: int, spread: float = 1.0) -> list[Tensor]:
     torch.manual_seed(seed)
     tensors = [spread * torch.randn(SHAPE) for _ in range(6)]
     for tensor in tensors[:2]:
@@ -36,18 +36,18 @@ def six(seed: int, spread: float = 1.0) -> list[Tensor]:
 
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.parametrize("beta", [0.5, 5.0, 40.0])
-def test_equals_the_straightforward_loss_in_value_and_gradient(seed: int, beta: float) -> None:
-    tensors = six(seed)
+def test_matches_the_naive_loss_in_value_and_gradient(seed: int, beta: float) -> None:
+    tensors = random_velocities(seed)
     loss = hpo_loss(*tensors, beta=beta).loss
-    expected = straightforward(*tensors, beta=beta)
+    expected = naive_loss(*tensors, beta=beta)
     assert float(loss.detach()) == pytest.approx(float(expected.detach()), abs=1e-6, rel=1e-6)
-    for mine, theirs in zip(
+    for actual_gradient, expected_gradient in zip(
         torch.autograd.grad(loss, tensors[:2], retain_graph=True), torch.autograd.grad(expected, tensors[:2])
     ):
-        assert torch.allclose(mine, theirs.float(), atol=1e-6, rtol=1e-5)
+        assert torch.allclose(actual_gradient, expected_gradient.float(), atol=1e-6, rtol=1e-5)
 
 
-def test_by_hand() -> None:
+def test_matches_a_worked_example() -> None:
     """Errors 1 and 4 against reference errors 2 and 3: z = -1 - 1 = -2, inside = 0.5 * 3 * 2 = 3."""
     one = torch.ones(1, 1, 1, 1, 1)
     result = hpo_loss(one, 2 * one, math.sqrt(2) * one, math.sqrt(3) * one, 0 * one, 0 * one, beta=3.0)
@@ -60,7 +60,7 @@ def test_by_hand() -> None:
 
 
 def test_is_exactly_ln_2_where_policy_is_the_reference() -> None:
-    pw, pl, _, _, tw, tl = six(0)
+    pw, pl, _, _, tw, tl = random_velocities(0)
     result = hpo_loss(pw, pl, pw.detach(), pl.detach(), tw, tl, beta=2000.0)
     assert float(result.loss.detach()) == float(torch.tensor(2.0).log())
     assert result.inside.tolist() == [0.0] * 5
@@ -78,7 +78,7 @@ def test_gradient_is_the_derived_factor() -> None:
     assert torch.allclose(loser, -factor, atol=1e-6)
 
 
-def test_wrong_pairs_weigh_more() -> None:
+def test_wrongly_ranked_pairs_get_more_weight() -> None:
     zero = torch.zeros(2)
     result = hpo_loss_from_errors(torch.tensor([1.0, 3.0]), torch.tensor([3.0, 1.0]), zero, zero, beta=5.0)
     assert result.accuracy.tolist() == [1.0, 0.0]
@@ -87,7 +87,7 @@ def test_wrong_pairs_weigh_more() -> None:
 
 
 def test_a_step_moves_toward_the_winner_relative_to_the_loser() -> None:
-    tensors = six(3)
+    tensors = random_velocities(3)
     before = hpo_loss(*tensors, beta=5.0)
     gradients = torch.autograd.grad(before.loss, tensors[:2])
     moved = [(t - 0.5 * g).detach() for t, g in zip(tensors[:2], gradients)]
@@ -105,7 +105,7 @@ def test_large_margins_neither_overflow_nor_vanish() -> None:
 
 
 def test_the_reference_gets_no_gradient() -> None:
-    tensors = six(1)
+    tensors = random_velocities(1)
     tensors[2].requires_grad_(True)
     assert torch.autograd.grad(hpo_loss(*tensors, beta=5.0).loss, tensors[2], allow_unused=True) == (None,)
 

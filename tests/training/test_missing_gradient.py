@@ -1,4 +1,4 @@
-"""A step in which no gradient reaches the adapter is an error, but gradients that are rightly zero are not."""
+"""A step in which no gradient reaches the adapter is an error, unless a zero gradient is expected."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ FAULTS = {
 KINDS = ["torch", pytest.param("deepspeed", marks=pytest.mark.slow)]
 
 
-def make(kind="torch", **changes):
+def make_engine(kind="torch", **changes):
     backbone, trainer = TinyBackbone(), trainer_settings(checkpoint_every=1, **changes)
     engine = create_engine(backbone.transformer, backbone.lora_target_modules(), LORA, trainer, kind=kind, device="cpu")
     return engine, backbone, trainer
@@ -36,7 +36,7 @@ def sft(engine, backbone, trainer, checkpoints=None):
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("kind", KINDS)
 def test_training_without_a_gradient_stops_before_any_update(tmp_path, kind, fault):
-    engine, backbone, trainer = make(kind, gradient_checkpointing=fault == "zero")
+    engine, backbone, trainer = make_engine(kind, gradient_checkpointing=fault == "zero")
     reference = sft(engine, backbone, trainer).lora_state  # A has no gradient in this step, because B is zero.
     hook = backbone.transformer.proj_out.register_forward_hook(lambda module, args, output: FAULTS[fault](output))
     with pytest.raises(TrainingError, match="no gradient reached the adapter"):
@@ -51,7 +51,7 @@ def test_training_without_a_gradient_stops_before_any_update(tmp_path, kind, fau
 
 @pytest.mark.parametrize("checkpointing", [False, True])
 def test_a_saturated_preference_loss_is_no_error(checkpointing):
-    engine, backbone, trainer = make(gradient_checkpointing=checkpointing)
+    engine, backbone, trainer = make_engine(gradient_checkpointing=checkpointing)
     settings = hpo_settings(steps=3, batch_size=1, noise_draws=1, beta=1e8, anchor=0.0, learning_rate=1e-3)
     result = train_hpo(engine, backbone, MemoryPairs(0, 1), lora.initial_state(engine.shapes, 0), settings, trainer, 6)
     assert result.history[0]["gradient_norm"] > 0

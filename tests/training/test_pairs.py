@@ -1,4 +1,4 @@
-"""The order of pairs and draws: pure functions of (seed, step)."""
+"""The order of pairs and the noise draws are pure functions of the seed and the step."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ def test_batches_are_a_function_of_seed_and_step() -> None:
     assert forward != [PairOrder(kinds(5, 7), 3, 0.5, seed=5).batch(step) for step in range(20)]
 
 
-def test_each_pair_is_visited_once_per_round() -> None:
-    seen = visits(PairOrder(kinds(4, 8), 3, 1.0, seed=0), 12)  # 36 visits: three rounds of 12 pairs
+def test_each_pair_is_visited_once_per_epoch() -> None:
+    seen = visits(PairOrder(kinds(4, 8), 3, 1.0, seed=0), 12)  # 36 visits are three epochs of 12 pairs.
     assert Counter(visit.pair_id for visit in seen) == dict.fromkeys(kinds(4, 8), 3)
     assert len(set(seen)) == 36  # and the visits of each are numbered 0, 1, 2
 
@@ -51,7 +51,7 @@ def test_static_share_is_never_exceeded_and_nearly_met(batch_size: int, share: f
         assert limit - 1 < static <= limit + 1e-9
 
 
-def test_one_kind_alone_is_used_whatever_the_share() -> None:
+def test_a_single_kind_of_pair_is_used_regardless_of_the_share() -> None:
     assert all(v.pair_id.startswith("id") for v in visits(PairOrder(kinds(3, 0), 2, 0.2, seed=0), 5))
     assert all(v.pair_id.startswith("dy") for v in visits(PairOrder(kinds(0, 3), 2, 1.0, seed=0), 5))
 
@@ -84,7 +84,7 @@ def test_draws_follow_the_shifted_logit_normal() -> None:
     sigmas = torch.stack([draw(0, f"p{i}", 0, (1, 1, 1, 1), 3.0).sigma for i in range(2000)])
     assert float(sigmas.min()) > 0
     assert float(sigmas.max()) < 1
-    assert float(sigmas.median()) == pytest.approx(3 * 0.5 / (1 + 2 * 0.5), abs=0.03)  # the shifted middle
+    assert float(sigmas.median()) == pytest.approx(3 * 0.5 / (1 + 2 * 0.5), abs=0.03)  # This is 0.5 after the shift.
 
 
 def test_draws_cycle_or_are_fresh() -> None:
@@ -111,7 +111,7 @@ def make_pair(number: int) -> Pair:
     )
 
 
-def test_pairs_are_read_from_a_run_and_few_are_kept(tmp_path: Path) -> None:
+def test_pairs_are_read_from_a_run_and_cached(tmp_path: Path) -> None:
     run = str(tmp_path)
     write_arrays(f"{run}/text/a.safetensors", {"prompt_embeds": np.ones((1, 3, 4), np.float32)})
     write_arrays(f"{run}/latents/l.safetensors", {"latents": np.full((2, 1, 4, 4), 2, np.float16)})
@@ -128,7 +128,7 @@ def test_pairs_are_read_from_a_run_and_few_are_kept(tmp_path: Path) -> None:
     assert store["p2"] is store["p2"]
 
 
-def test_sides_of_other_shapes_and_missing_files_are_errors(tmp_path: Path) -> None:
+def test_incompatible_shapes_and_missing_files_are_errors(tmp_path: Path) -> None:
     run = str(tmp_path)
     write_arrays(f"{run}/text/a.safetensors", {"prompt_embeds": np.ones((1, 3, 4), np.float32)})
     write_arrays(f"{run}/latents/l.safetensors", {"latents": np.zeros((2, 1, 4, 4), np.float32)})

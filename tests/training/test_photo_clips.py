@@ -1,4 +1,4 @@
-"""Short photo clips, on tiny folders of the production classes."""
+"""Shortened photo clips, tested with tiny models of the production classes."""
 
 from __future__ import annotations
 

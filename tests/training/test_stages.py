@@ -1,4 +1,4 @@
-"""DeepSpeed ZeRO 0 to 3, one worker and two, against plain torch: the same LoRA after one step and after three."""
+"""DeepSpeed ZeRO 0 to 3, with one and with two workers, must train the same LoRA as plain PyTorch."""
 
 from __future__ import annotations
 
@@ -17,20 +17,20 @@ pytestmark = pytest.mark.slow
 
 HERE = Path(__file__).parent
 STAGES = "0123"
-# Of weights that a step moves by 1e-2. AdamW divides a gradient by its own size, so where it is next to nothing
-# rounding, which differs from one kind of CPU to the next, moves a single weight further than all the others.
-ON_AVERAGE, AT_MOST = 1e-6, 1e-4
+# Tolerances for weights that a step changes by 1e-2. AdamW normalizes each gradient, so when one is nearly zero,
+# CPU-dependent rounding can move that single weight much further than the others.
+MEAN_TOLERANCE, MAX_TOLERANCE = 1e-6, 1e-4
 
 
 @pytest.fixture(scope="module")
 def plain() -> dict[str, Tensor]:
-    """Plain torch, one process, the whole batch at once."""
+    """Train with plain PyTorch in one process, on the whole batch at once."""
     return stage_worker.train("torch", 0, checkpointing=False)
 
 
 @pytest.fixture(scope="module")
 def two_workers(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The folder in which two workers over gloo, started once, left what each stage trained."""
+    """Run two workers over gloo, and return the folder with their results for each ZeRO stage."""
     folder = tmp_path_factory.mktemp("stages")
     environment = {**os.environ, "OMP_NUM_THREADS": "1", "OMP_WAIT_POLICY": "PASSIVE"}
     logs = [folder / f"worker{rank}.log" for rank in range(2)]
@@ -49,31 +49,31 @@ def two_workers(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-def same(trained: dict[str, Tensor], plain: dict[str, Tensor]) -> None:
+def assert_close(trained: dict[str, Tensor], plain: dict[str, Tensor]) -> None:
     assert trained.keys() == plain.keys()
     for key, tensor in trained.items():
         difference = (tensor - plain[key]).abs()
-        assert float(difference.mean()) < ON_AVERAGE, key
-        assert float(difference.max()) < AT_MOST, key
+        assert float(difference.mean()) < MEAN_TOLERANCE, key
+        assert float(difference.max()) < MAX_TOLERANCE, key
 
 
 @pytest.mark.parametrize("name", [*STAGES, "torch"])
 def test_two_workers_equal_plain_torch(plain: dict[str, Tensor], two_workers: Path, name: str) -> None:
-    """ "torch" is the plain engine with activation checkpointing, one pair and one side at a time."""
-    same(safetensors.torch.load_file(two_workers / f"{name}.safetensors"), plain)
+    """The case "torch" is the plain engine with gradient checkpointing, which processes one clip at a time."""
+    assert_close(safetensors.torch.load_file(two_workers / f"{name}.safetensors"), plain)
 
 
 @pytest.mark.parametrize("stage", range(4))
 def test_one_worker_equals_plain_torch(plain: dict[str, Tensor], stage: int) -> None:
-    same(stage_worker.train("deepspeed", stage, checkpointing=stage == 3), plain)
+    assert_close(stage_worker.train("deepspeed", stage, checkpointing=stage == 3), plain)
 
 
 def test_one_side_at_a_time_equals_both_at_once(plain: dict[str, Tensor]) -> None:
-    same(stage_worker.train("torch", 0, checkpointing=True), plain)
+    assert_close(stage_worker.train("torch", 0, checkpointing=True), plain)
 
 
-def test_every_lora_b_moves(plain: dict[str, Tensor]) -> None:
-    """With a frozen base under it; the loss of the first step alone moves all of them."""
+def test_every_lora_b_matrix_is_updated(plain: dict[str, Tensor]) -> None:
+    """The first step alone must update every B matrix, although the base model is frozen."""
     from tiny_backbone import LORA, TinyBackbone, trainer_settings
 
     from magicid.training.engines import create_engine

@@ -1,4 +1,4 @@
-"""A tiny random-weight HunyuanVideo transformer behind the backbone protocol, and pairs for it. No VAE, no encoders."""
+"""A tiny HunyuanVideo transformer with random weights, and training data for it. It has no VAE or text encoders."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from magicid.training.likeness import Followed, OwnClip
 from magicid.training.pairs import PairTensors, generator
 
 SHAPE = (4, 2, 4, 4)  # C, F, H, W
-PHOTOS = ((4, 2, 6, 2), SHAPE, (4, 2, 2, 8))  # of photos that are taller and wider than that
+PHOTOS = ((4, 2, 6, 2), SHAPE, (4, 2, 2, 8))  # Latent shapes of a tall, a square and a wide photo.
 TEXT_TOKENS = 5
 
 
@@ -38,7 +38,7 @@ def tiny_transformer(**changes: int) -> HunyuanVideoTransformer3DModel:
 
 
 class TinyBackbone:
-    """What training needs of a `VideoBackbone`."""
+    """A minimal `VideoBackbone` that counts its forward passes."""
 
     base_sha256 = "0" * 64
 
