@@ -1,4 +1,4 @@
-"""Video models behind one class (pipeline.py): `load_backbone` gives the recipe's, with only the parts asked for."""
+"""Loads a recipe's video model as a `PipelineBackbone`, with only the parts that the caller needs."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ def load_backbone(
     expert: int | None = None,
     only_clips: bool = False,
 ) -> PipelineBackbone:
-    """Load the parts of the recipe's video model from its diffusers pipeline folder; nothing is downloaded.
+    """Load parts of the recipe's video model from its diffusers pipeline folder, without downloading anything.
 
     Args:
-        parts: of `transformer`, `vae` and `text` (both text encoders and their tokenizers). Training needs the
-            transformer only, since latents and text embeddings are kept on storage.
-        dtype: of the weights; None is the recipe's `backbone.dtype`.
-        expert: of a model with several transformers load only this one (from 0), as training does; None: all.
-        only_clips: it will never be trained: the recipe's `backbone.compile` and `backbone.cache` apply.
+        parts: any of `transformer`, `vae` and `text` (all text encoders and tokenizers). Training needs only the
+            transformer, because latents and text embeddings are read from storage.
+        dtype: the dtype of the weights. None uses the recipe's `backbone.dtype`.
+        expert: for a model with several transformers, the index of the only one to load. None loads all of them.
+        only_clips: whether the model is used for inference only, which enables `backbone.compile` and `backbone.cache`.
 
     Raises:
         BackboneError: the folder is missing, holds another pipeline class or unreadable weights, or its compression

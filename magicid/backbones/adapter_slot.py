@@ -1,4 +1,4 @@
-"""One LoRA at a time on a diffusers transformer, for sampling: load, swap by copying, switch off."""
+"""Loads, swaps and disables a single PEFT LoRA on a diffusers transformer, for sampling."""
 
 from __future__ import annotations
 
@@ -16,29 +16,30 @@ _PREFIX = "transformer."
 
 
 def load(transformer: Any, lora_state: dict[str, Tensor] | None, name: str, alpha: float) -> None:
-    """Make `lora_state` the only active adapter of a diffusers transformer; None switches all adapters off.
+    """Make `lora_state` the only active adapter of a diffusers transformer. None disables all adapters.
 
     Args:
-        lora_state: published names, `transformer.<module>.lora_A.weight` (r, in) and `lora_B.weight` (out, r).
-        name: the PEFT adapter to fill; made when it is not there, replaced when its modules or rank differ.
+        lora_state: tensors named as in a published adapter: `transformer.<module>.lora_A.weight` (r, in) and
+            `lora_B.weight` (out, r).
+        name: the PEFT adapter to fill. It is created if it is missing, and replaced if its modules or rank differ.
         alpha: the LoRA's scale is alpha / r.
 
     Raises:
-        AdapterError: a module is not in this transformer, a tensor has another shape, or a half of a LoRA is missing.
+        AdapterError: a module does not exist in this transformer, a tensor has the wrong shape, or A or B is missing.
     """
     if lora_state is None:
         if getattr(transformer, "peft_config", None):
             transformer.disable_adapters()
         return
     rank = check(transformer, lora_state)
-    held = _parameters(transformer, name)
-    same_alpha = held and transformer.peft_config[name].lora_alpha == alpha
-    if same_alpha and {key: p.shape for key, p in held.items()} == {key: t.shape for key, t in lora_state.items()}:
+    loaded = _parameters(transformer, name)
+    same_alpha = loaded and transformer.peft_config[name].lora_alpha == alpha
+    if same_alpha and {key: p.shape for key, p in loaded.items()} == {key: t.shape for key, t in lora_state.items()}:
         with torch.no_grad():
-            for key, parameter in held.items():
+            for key, parameter in loaded.items():
                 parameter.copy_(lora_state[key])
     else:
-        if held:
+        if loaded:
             transformer.delete_adapters(name)
         modules = sorted({module_name(key) for key in lora_state})
         config = {"r": rank, "lora_alpha": alpha, "target_modules": modules}
@@ -46,7 +47,8 @@ def load(transformer: Any, lora_state: dict[str, Tensor] | None, name: str, alph
             dict(lora_state), adapter_name=name, metadata={f"{_PREFIX}{key}": value for key, value in config.items()}
         )
         for key, parameter in _parameters(transformer, name).items():
-            if parameter.element_size() == 1:  # as its layer's weight is stored, in which nothing can be computed
+            # The tensor inherited its layer's float8 dtype, which is for storage only.
+            if parameter.element_size() == 1:
                 parameter.data = lora_state[key].to(parameter.device, transformer.dtype)
     transformer.set_adapter(name)
     transformer.enable_adapters()
@@ -55,9 +57,9 @@ def load(transformer: Any, lora_state: dict[str, Tensor] | None, name: str, alph
 
 
 def merge(transformer: Any, name: str) -> dict[Any, Tensor]:
-    """Add the adapter to the weights, so that sampling takes no longer than without one; returns what they were.
+    """Merge the adapter into the base weights to speed up sampling, and return the original weights for `unmerge`.
 
-    For float32: in fewer bits the sum would lose much of the adapter.
+    Use this with float32 weights only. At lower precision, rounding would lose much of the adapter.
     """
     before = {}
     layers: list[Any] = [module for module in transformer.modules() if isinstance(module, BaseTunerLayer)]
@@ -69,7 +71,7 @@ def merge(transformer: Any, name: str) -> dict[Any, Tensor]:
 
 
 def unmerge(before: dict[Any, Tensor]) -> None:
-    """Put back the weights that `merge` returned, to the bit, and forget them."""
+    """Restore the weights that `merge` returned, bit for bit, and empty `before`."""
     with torch.no_grad():
         for layer, weight in before.items():
             layer.get_base_layer().weight.copy_(weight)
@@ -78,33 +80,33 @@ def unmerge(before: dict[Any, Tensor]) -> None:
 
 
 def module_name(key: str, transformer: Any = None) -> str:
-    """The module of a transformer that a published tensor adapts; of several experts, their own name comes first."""
+    """Return the name of the module that a published tensor adapts. For `Experts`, it starts with the expert's name."""
     name = key.rsplit(".lora_", 1)[0]
     return name if isinstance(transformer, Experts) else name.removeprefix(_PREFIX)
 
 
 def _parameters(transformer: Any, name: str) -> dict[str, Tensor]:
-    """The tensors of one adapter, by published name."""
-    found = {}
+    """Return one adapter's tensors, keyed by their names in a published adapter."""
+    tensors = {}
     for path, module in transformer.named_modules():
         if isinstance(module, BaseTunerLayer):
             for half in ("lora_A", "lora_B"):
                 layers = getattr(module, half)
                 if name in layers:
-                    found[f"{_PREFIX}{path}.{half}.weight"] = layers[name].weight
-    return found
+                    tensors[f"{_PREFIX}{path}.{half}.weight"] = layers[name].weight
+    return tensors
 
 
 def check(transformer: Any, lora_state: dict[str, Tensor]) -> int:
-    """The rank of a LoRA, in published names, that fits a transformer. Raises AdapterError when it does not."""
-    action = "use an adapter of this base model, as `magicid.adapters.load` reads it"
+    """Check that a published LoRA fits a transformer, and return its rank. Raises AdapterError if it does not fit."""
+    action = "use an adapter for this base model, loaded with `magicid.adapters.load`"
     modules = dict(transformer.named_modules())
     ranks = set()
     for key, tensor in lora_state.items():
         module = modules.get(module_name(key, transformer))
         half = key.rsplit(".lora_", 1)[-1]
-        whole = isinstance(transformer, Experts) or key.startswith(_PREFIX)
-        if not whole or half not in ("A.weight", "B.weight") or not hasattr(module, "weight"):
+        has_valid_prefix = isinstance(transformer, Experts) or key.startswith(_PREFIX)
+        if not has_valid_prefix or half not in ("A.weight", "B.weight") or not hasattr(module, "weight"):
             raise AdapterError(f"{key} is not a LoRA tensor of this transformer", action)
         if tensor.ndim != 2 or 0 in tensor.shape:
             raise AdapterError(f"{key} {tuple(tensor.shape)} is not a matrix with rows and columns", action)
@@ -115,5 +117,5 @@ def check(transformer: Any, lora_state: dict[str, Tensor]) -> int:
         ranks.add(rank)
     halves = Counter(module_name(key) for key in lora_state)
     if not lora_state or len(ranks) != 1 or set(halves.values()) != {2}:
-        raise AdapterError(f"the adapter's LoRA is incomplete, or of several ranks {sorted(ranks)}", action)
+        raise AdapterError(f"the adapter's LoRA is incomplete or has mixed ranks {sorted(ranks)}", action)
     return int(ranks.pop())

@@ -18,7 +18,7 @@ _log = logging.getLogger(__name__)
 
 @contextmanager
 def releasing_cache(vae: Any) -> Iterator[None]:
-    """Empty Wan's cache of frames afterwards. The VAE does that only after a call that succeeds.
+    """Clear the frame cache of Wan's VAE on exit. The VAE clears it only after a successful call.
 
     After an error, the cache would keep its feature maps, and with them any autograd graph, until the next call.
     """
@@ -61,12 +61,12 @@ def finite_result(vae: Any, compute: Callable[[Any], Tensor], given: Tensor, par
 
 
 def _is_finite(tensor: Tensor) -> bool:
-    """Test the sum, because an element-wise test would allocate further tensors of a whole video's size."""
+    """Check finiteness through the sum, because an element-wise test would allocate video-sized tensors."""
     return bool(tensor.sum(dtype=torch.float32).isfinite())
 
 
 def keep_small_gradients(latents: Tensor, video: Tensor) -> None:
-    """Scale the gradient to a maximum of 1 between `video` and `latents`: float16 would round a pixel's to zero."""
+    """Prevent float16 underflow: scale the gradient of `video` to a maximum of 1, and undo that at `latents`."""
     peaks: list[Tensor] = []
 
     def normalize(gradient: Tensor) -> Tensor:

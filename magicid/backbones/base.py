@@ -1,11 +1,11 @@
-"""Noise and velocity, which all video models here have in common.
+"""The flow-matching formulas and the interfaces that all supported video models share.
 
-They are flow-matching models: with clean latents x0, noise n and sigma s in 0..1,
+With clean latents x0, noise n and a noise level (sigma) s in 0..1:
 
     x_s = (1 - s) x0 + s n,        target velocity v = n - x0.
 
-Axes: B batch, C latent channels, F latent frames, H and W latent height and width. Latents are always in the
-transformer's own scale (after the VAE's scaling), the scale the sampler works in.
+The axes are B (batch), C (latent channels), F (latent frames), and H and W (latent height and width). Latents are
+always in the scale that the transformer and the sampler use, that is, after the VAE's scaling.
 """
 
 from __future__ import annotations
@@ -21,22 +21,22 @@ from magicid.video_models.base import TextEmbeddings
 
 
 class VideoBackbone(Protocol):
-    """What training needs of a text-to-video model; `magicid.backbones.pipeline.PipelineBackbone` is one."""
+    """The interface of a text-to-video model that training needs. `PipelineBackbone` implements it."""
 
     def predict_velocity(
         self, latents_BCFHW: Tensor, sigma_B: Tensor, text: TextEmbeddings, guidance_scale: float | Tensor
     ) -> Tensor:
-        """The transformer's velocity at noise level sigma (0..1), (B, C, F, H, W), with the adapters now active."""
+        """Predict the velocity (B, C, F, H, W) at noise level sigma (0..1), using the active adapters."""
 
 
 class Steers(Protocol):
-    """Moves one clip while it is made."""
+    """The interface for adjusting one clip's latents between sampling steps, as `clips.steering.Steering` does."""
 
     def is_due(self, sigma: float) -> bool:
-        """Whether to move it before the step that begins at this noise level."""
+        """Return whether to adjust the latents before the step that starts at this noise level."""
 
     def move(self, latents: Tensor, clean: Tensor, sigma: float) -> Tensor:
-        """Noisy latents (1, C, F, H, W) of a level, moved; `clean` is what the model predicts from them."""
+        """Return the adjusted noisy latents (1, C, F, H, W). `clean` is the model's prediction of the clean clip."""
 
 
 def stack_text(items: Sequence[TextEmbeddings]) -> TextEmbeddings:
@@ -45,32 +45,32 @@ def stack_text(items: Sequence[TextEmbeddings]) -> TextEmbeddings:
 
 
 def add_noise(latents_BCFHW: Tensor, noise_BCFHW: Tensor, sigma_B: Tensor) -> Tensor:
-    """x_s = (1 - s) x0 + s n."""
+    """Return the noisy latents (1 - sigma) * latents + sigma * noise."""
     sigma = sigma_B.view(-1, 1, 1, 1, 1).to(latents_BCFHW)
     return (1 - sigma) * latents_BCFHW + sigma * noise_BCFHW
 
 
 def velocity_target(latents_BCFHW: Tensor, noise_BCFHW: Tensor) -> Tensor:
-    """v = n - x0."""
+    """Return the flow-matching target, noise - latents."""
     return noise_BCFHW - latents_BCFHW
 
 
 def shifted_sigma(uniform: Tensor, shift: float, noise_range: tuple[float, float] = (0.0, 1.0)) -> Tensor:
-    """Training noise levels: logit-normal(0, 1) of uniform draws in (0, 1), shifted as the sampler shifts its own.
+    """Map uniform draws in (0, 1) to training noise levels: logit-normal(0, 1), shifted like the sampler's levels.
 
-    sigma = shift * u' / (1 + (shift - 1) * u'), u' = sigmoid(normal_icdf(u)). Source: Stable Diffusion 3 report,
-    sections 3.1 and 5.3.2; the shift is the one of FlowMatchEulerDiscreteScheduler. With a `noise_range` the draws are
-    those of the same distribution that fall into it.
+    sigma = shift * u' / (1 + (shift - 1) * u'), where u' = sigmoid(normal_icdf(u)). With a `noise_range`, the
+    distribution is truncated to that range. Source: Stable Diffusion 3 report, sections 3.1 and 5.3.2. The shift is
+    that of FlowMatchEulerDiscreteScheduler.
     """
     if noise_range != (0.0, 1.0):
         ends = torch.tensor(noise_range, dtype=torch.float64)
-        low, high = torch.special.ndtr(torch.logit(ends / (shift - (shift - 1) * ends)))  # the way back to u
+        low, high = torch.special.ndtr(torch.logit(ends / (shift - (shift - 1) * ends)))  # Invert the mapping.
         uniform = low + uniform * (high - low)
     logit_normal = torch.sigmoid(torch.special.ndtri(uniform.clamp(1e-6, 1 - 1e-6)))
     return shift * logit_normal / (1 + (shift - 1) * logit_normal)
 
 
 def generator(seed: int, *key: object) -> torch.Generator:
-    """A CPU generator that depends on nothing but its arguments."""
+    """Return a CPU random generator that is seeded from a hash of the arguments."""
     digest = hashlib.sha256("/".join(str(part) for part in (seed, *key)).encode()).digest()
     return torch.Generator().manual_seed(int.from_bytes(digest[:8], "big") >> 1)

@@ -1,4 +1,4 @@
-"""Several transformers that share the way from noise to picture, behind one module."""
+"""Wraps the high-noise and low-noise transformers (experts) of a model such as Wan 2.2 A14B in one module."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from torch import Tensor, nn
 
 
 class Experts(nn.Module):
-    """Two transformers of one shape, each for its own noise levels; which one computes is the timestep's choice.
+    """Routes each forward pass to one of two transformers of the same architecture, depending on the timestep.
 
-    Its modules have the names that a published adapter gives them: `transformer.<module>`, `transformer_2.<module>`.
+    Submodules are named as in a published adapter: `transformer.<module>` and `transformer_2.<module>`.
 
     Args:
-        transformers: name -> transformer, the one for the highest noise first.
-        boundary: from this noise level on, 0..1, the first one computes, as in diffusers' WanPipeline.
+        transformers: the transformers by name, with the high-noise expert first.
+        boundary: the noise level (0..1) at and above which the first expert is used, as in diffusers' WanPipeline.
     """
 
     def __init__(self, transformers: dict[str, nn.Module], boundary: float) -> None:
@@ -26,13 +26,13 @@ class Experts(nn.Module):
 
     @property
     def dtype(self) -> torch.dtype:
-        """Of the weights."""
+        """The dtype of the experts' weights."""
         return getattr(self, self.names[0]).dtype
 
     def forward(self, hidden_states: Tensor, timestep: Tensor, **inputs: Any) -> Any:
-        """As the transformers; all rows must be on one side of the boundary, or ValueError."""
+        """Run the expert for this timestep. Raises ValueError if the batch has rows on both sides of the boundary."""
         high = (timestep >= 1000 * self.boundary).flatten()
         if high.any() != high.all():
-            raise ValueError("these rows need both experts: give those above and below the boundary apart")
+            raise ValueError("these rows need both experts: pass the rows above and below the boundary separately")
         chosen = getattr(self, self.names[0 if high.all() else 1])
         return chosen(hidden_states=hidden_states, timestep=timestep, **inputs)

@@ -1,4 +1,4 @@
-"""What a recipe may switch on to make a forward faster or smaller: each is diffusers' own, for one transformer."""
+"""Applies diffusers' optional speed and memory optimizations to a transformer, as the recipe requests."""
 
 from __future__ import annotations
 
@@ -13,32 +13,34 @@ from torch import Tensor, nn
 from magicid import recipe
 from magicid.errors import BackboneError
 
-ONLY_FORWARD = ("sage", "_flash")  # attention backends of which some or all have no gradient
-COMPILER = "inductor"  # backend of torch.compile
-CACHE_THRESHOLD = 0.05  # diffusers' default: HunyuanVideo and Wan keep their quality there (its pull request 11180)
+ONLY_FORWARD = ("sage", "_flash")  # Prefixes of attention backends that may have no backward pass.
+COMPILER = "inductor"  # The backend of torch.compile.
+# This is diffusers' default, at which HunyuanVideo and Wan keep their quality (diffusers pull request 11180).
+CACHE_THRESHOLD = 0.05
 _QUERY_AND_KEY_NORMS = (".norm_q", ".norm_k", ".norm_added_q", ".norm_added_k")
 
 
 def apply(transformer: Any, settings: recipe.Backbone, *, only_clips: bool) -> None:
-    """What of `storage_dtype`, `attention` and `compile` is set; some of it only where nothing trains.
+    """Apply the recipe's `storage_dtype`, `attention` and `compile` settings to a transformer.
 
-    To be called before the transformer lies on its GPU, which may be too small for the whole.
+    Compilation and forward-only attention backends apply only with `only_clips` (inference). Call this before moving
+    the transformer to the GPU, which may be too small for the unquantized weights.
 
     Raises:
         BackboneError: the attention backend cannot be used here.
     """
-    if settings.storage_dtype:  # the weights of the large layers; each is widened while it computes
+    if settings.storage_dtype:  # Store large layers in float8, and upcast each one while it runs.
         transformer.enable_layerwise_casting(storage_dtype=torch.float8_e4m3fn, compute_dtype=transformer.dtype)
     if settings.attention and (only_clips or not settings.attention.startswith(ONLY_FORWARD)):
         try:
             transformer.set_attention_backend(settings.attention)
-        except (RuntimeError, ValueError, ImportError, OSError) as error:  # as its package is missing or too old
+        except (RuntimeError, ValueError, ImportError, OSError) as error:  # Its package is missing or too old.
             offline = settings.attention.endswith("_hub") and constants.HF_HUB_OFFLINE
             raise BackboneError(
                 f"backbone.attention = {settings.attention!r} cannot be used here: {error}",
                 "set HF_HUB_OFFLINE=0, so that it can be fetched"
                 if offline
-                else "install what it needs, or leave it empty",
+                else "install the backend's package, or leave backbone.attention empty",
             ) from error
     if settings.compile and only_clips:
         compile_blocks(transformer)
@@ -62,13 +64,14 @@ def _cast_to_input_dtype(module: nn.Module, inputs: tuple[Tensor, ...], output: 
 
 
 def compile_blocks(transformer: Any) -> None:
-    """Compile the repeated blocks, at the first forward that needs them.
+    """Compile the transformer's repeated blocks lazily, on their first forward pass.
 
-    All blocks of a kind share what is compiled. It is made anew for the first adapter, and for one of other modules or
-    another rank; an adapter like the last one is copied over it, and nothing is compiled.
+    Blocks of the same kind share the compiled code. Loading the first adapter, or one with different modules or rank,
+    triggers recompilation. An adapter with the same layout is copied in place and does not.
 
-    What is compiled is `forward` and not, as by diffusers' `compile_repeated_blocks`, the module with its hooks: the
-    cache hangs another hook on each block, so that each would be compiled by itself, and after eight none.
+    Only `forward` is compiled, whereas diffusers' `compile_repeated_blocks` compiles the module with its hooks. The
+    step cache adds a different hook to each block, so each would compile separately and hit the limit of eight
+    recompilations.
     """
     for block in transformer.modules():
         if type(block).__name__ in transformer._repeated_blocks:
@@ -76,11 +79,11 @@ def compile_blocks(transformer: Any) -> None:
 
 
 def begin_clip(transformer: Any, cache: str) -> None:
-    """Switch the cache of steps on or off, and forget what an earlier clip has left in it.
+    """Enable or disable the step cache for the next clip, and clear any state from the previous clip.
 
     Args:
-        cache: as `backbone.cache` in a recipe. With "first-block" a step whose first block changes its input almost as
-            in the step before takes the other blocks' change from there.
+        cache: the recipe's `backbone.cache`. With "first-block", a step reuses the previous step's residual of the
+            remaining blocks if the first block's residual has barely changed.
     """
     if transformer.is_cache_enabled != bool(cache):
         if cache:

@@ -15,7 +15,7 @@ from magicid.recipe import Recipe
 
 
 def move_to_device(pipeline: Any, recipe: Recipe, device: torch.device) -> None:
-    """Move a pipeline's models to the device. An offloaded text encoder visits it one layer at a time instead."""
+    """Move a pipeline's models to the device. An offloaded text encoder is instead loaded layer by layer as it runs."""
     for name, component in pipeline.components.items():
         if not isinstance(component, nn.Module):
             continue
@@ -26,7 +26,7 @@ def move_to_device(pipeline: Any, recipe: Recipe, device: torch.device) -> None:
 
 
 def saved_activations(recipe: Recipe) -> AbstractContextManager[Any]:
-    """Return a context for a forward pass, in which autograd saves activations where the recipe says.
+    """Return a forward-pass context that saves activations in host memory if `memory.offload_activations` is set.
 
     Unlike `torch.autograd.graph.save_on_cpu`, it makes no host copy of the weights, and only one of a tensor that
     every block receives. For Wan 2.2 5B these copies would double the host memory.

@@ -1,12 +1,13 @@
-"""Several people in one clip, each with an adapter of their own that was trained apart.
+"""Region-wise adapters and attention for clips that show several people, each with a separately trained adapter.
 
-At high noise levels all tokens get the mean of the adapters, which agree on where people stand. Then faces are looked
-for in the clean clip that the model predicts. From there on the tokens of a head and its body get that person's adapter
-alone, and do not attend to the tokens of the others: else they mix. All see the rest of the picture and the text, which
-see everybody. So a step takes one forward, as for one person. What is added are three decodes: by counting operations
-0.6 % of a clip of wan-480p, 4 % of hunyuan-480p, 15 % of wan22-5b.
+At high noise levels, all tokens use the mean of the adapters, which agree on where people stand. Faces are then
+detected in the model's prediction of the clean clip. From then on, the tokens of a head and its body use only that
+person's adapter and do not attend to other people's tokens, which keeps the identities from blending. All tokens attend
+to the background and the text, and those attend to all tokens. A step therefore takes one forward pass, as for one
+person. The extra cost is three VAE decodes, estimated from FLOP counts at 0.6% of a clip for wan-480p, 4% for
+hunyuan-480p and 15% for wan22-5b.
 
-Only places of faces are used, nothing by which a person could be known: who stands where is the order of the request.
+Only face positions are used, without face recognition. People are assigned from left to right in request order.
 """
 
 from __future__ import annotations
@@ -28,18 +29,21 @@ from magicid.backbones.regions import Grid, boxes_of, follow, regions
 from magicid.errors import GenerationError
 
 LOOKS = (0.98, 0.92, 0.8)
-"""Noise levels, 0..1, below which faces are looked for again; who is not found at the last one is not there."""
+"""The noise levels (0..1) at which faces are detected again. Sampling fails if no detection finds all the people."""
 
 FindFaces = Callable[[NDArray[np.uint8]], NDArray[np.floating[Any]]]
-"""Boxes with scores (N, 5) of the faces in an RGB picture."""
+"""A face detector that maps an RGB image to boxes with scores (N, 5)."""
 
 
 class PeopleNotFound(GenerationError):
-    """The clip that was to show several people does not show so many."""
+    """A clip shows fewer people than were requested."""
 
 
 class Call(NamedTuple):
-    """Tokens of the video that attend together, and those that they see beside the text; `turn` as in `Origins`."""
+    """One attention call: indices of the query tokens (`asking`) and of the video tokens that they attend to (`seen`).
+
+    The queries also attend to the text. `turn` is an optional rotary offset (see `Origins`).
+    """
 
     asking: Tensor
     seen: Tensor
@@ -48,12 +52,12 @@ class Call(NamedTuple):
 
 @dataclass(frozen=True)
 class Apart:
-    """Whose each token is, ready for the transformer.
+    """The assignment of video tokens to people, as per-token LoRA weights and attention groups.
 
     Attributes:
-        shares: (N, people) what each person's LoRA is multiplied with on a token; the mean of all is 1.
-        calls: which tokens attend to which; each token asks once.
-        turns: (N, width / 2) of all tokens, for the text that sees them; None: as they are.
+        shares: (N, people) multipliers for each person's LoRA on each token. They average to 1 over the people.
+        calls: the attention calls. Each token is a query in exactly one of them.
+        turns: (N, width / 2) rotary offsets for the video keys when text tokens attend to them, or None for no offset.
     """
 
     shares: Tensor
@@ -61,15 +65,15 @@ class Apart:
     turns: Tensor | None = None
 
     def shares_of(self, loras: int) -> Tensor:
-        """`shares`, and 1 for those of so many LoRAs that are no person's, which act on the whole clip: (N, loras)."""
+        """Return `shares` padded to (N, loras) with ones, for additional LoRAs that apply to the whole clip."""
         return torch.nn.functional.pad(self.shares, (0, loras - self.shares.shape[1]), value=1)
 
     @classmethod
     def of(cls, whose: NDArray[np.int64], count: int, device: torch.device, origins: Origins | None = None) -> Apart:
-        """From the regions (N,) of `magicid.backbones.regions`."""
+        """Build the assignment for `count` people from the token owners (N,) that `regions.regions` returns."""
         owner = torch.from_numpy(whose)
-        own = owner[:, None] == torch.arange(1, count + 1)
-        shares = torch.where(owner[:, None] == 0, 1.0, count * own.float())
+        is_owner = owner[:, None] == torch.arange(1, count + 1)
+        shares = torch.where(owner[:, None] == 0, 1.0, count * is_owner.float())
         part = torch.zeros_like(owner) if origins is None else origins.part
         calls = []
         for person in range(count + 1):
@@ -85,14 +89,14 @@ class Apart:
 
 
 class Origins(NamedTuple):
-    """For a model that was trained on pictures of one person: a wide clip as several such pictures beside each other.
+    """Rotary offsets that present a wide clip as side-by-side tiles to a model trained on single-person images.
 
-    Video tokens see each other by their distance, but the text sees their absolute place, and draws little beyond the
-    width that it knows. So each part of the clip is turned back to where the first one is.
+    Attention between video tokens depends on their distance, but the text sees their absolute positions and draws
+    little beyond the training width. Each tile's positions are therefore rotated back onto those of the first tile.
 
     Attributes:
-        part: (N,) which part a token is in.
-        turns: (parts, width / 2) complex: the rotary embedding's way back from each part.
+        part: (N,) the tile of each token.
+        turns: (parts, width / 2) complex rotations that map each tile onto the first.
     """
 
     part: Tensor
@@ -100,27 +104,28 @@ class Origins(NamedTuple):
 
     @classmethod
     def of(cls, grid: Grid, columns: int, config: Any) -> Origins:
-        """For parts of so many columns of tokens, by the configuration of a HunyuanVideo transformer."""
+        """Compute the offsets for tiles that are `columns` tokens wide, from a HunyuanVideo transformer's config."""
         part = (torch.arange(grid.columns) // columns).expand(grid.frames, grid.rows, -1).reshape(-1)
         width, theta = config["rope_axes_dim"][-1], config["rope_theta"]
         angles = (
             -columns * torch.arange(-(-grid.columns // columns))[:, None] / theta ** (torch.arange(0, width, 2) / width)
         )
-        still = torch.zeros(len(angles), (sum(config["rope_axes_dim"]) - width) // 2)  # frames and rows stay
+        # Frames and rows are not rotated.
+        still = torch.zeros(len(angles), (sum(config["rope_axes_dim"]) - width) // 2)
         angles = torch.cat([still, angles], 1)
         return cls(part, torch.polar(torch.ones_like(angles), angles))
 
 
 class People:
-    """The people of one clip on its way from noise to picture.
+    """Tracks where the people of one clip are while it is sampled.
 
     Args:
-        count: how many there are.
-        grid: the clip's tokens.
+        count: the number of people.
+        grid: the clip's token grid.
         find: a face detector.
 
     Attributes:
-        apart: whose each token is. Nobody's, as long as nobody was looked for, or not all were found.
+        apart: the current assignment of tokens to people. No token is assigned until all people have been detected.
     """
 
     def __init__(
@@ -129,39 +134,41 @@ class People:
         self.count, self._grid, self._find, self._device, self._origins = count, grid, find, device, origins
         self.apart = Apart.of(np.zeros(len(grid), np.int64), count, device, origins)
         self._tracks: NDArray[np.floating[Any]] | None = None
-        self._looks = list(LOOKS)
+        self._pending_levels = list(LOOKS)
 
     def is_due(self, sigma: float) -> bool:
-        """Whether to look at the predicted clip before the step that begins at this noise level."""
-        return bool(self._looks) and sigma <= self._looks[0]
+        """Return whether to detect faces before the step that starts at this noise level."""
+        return bool(self._pending_levels) and sigma <= self._pending_levels[0]
 
     def look(self, frames: NDArray[np.uint8], sigma: float) -> None:
-        """See who stands where in the predicted clip, uint8 RGB (F, H, W, 3).
+        """Detect the faces in the predicted clip, uint8 RGB (F, H, W, 3), and update `apart`.
 
         Raises:
-            PeopleNotFound: this was the last look, and none of them showed so many people.
+            PeopleNotFound: this was the last detection, and none of them found enough people.
         """
-        self._looks = [level for level in self._looks if level < sigma]
-        found = [self._find(frame) for frame in frames]
-        seen = follow(found, self.count, self._tracks)
-        if seen is not None:
-            self._tracks = boxes_of(found, seen)
+        self._pending_levels = [level for level in self._pending_levels if level < sigma]
+        detections = [self._find(frame) for frame in frames]
+        face_indices = follow(detections, self.count, self._tracks)
+        if face_indices is not None:
+            self._tracks = boxes_of(detections, face_indices)
             self.apart = Apart.of(regions(self._tracks, self._grid), self.count, self._device, self._origins)
-        elif self._tracks is None and not self._looks:
-            most = max(map(len, found))
+        elif self._tracks is None and not self._pending_levels:
+            max_faces = max(map(len, detections))
             raise PeopleNotFound(
-                f"the clip was to show {self.count} people, and shows {most or 'none'}",
+                f"the clip was to show {self.count} people, and shows {max_faces or 'none'}",
                 'name each of them in the prompt, as in "a woman and a man", or try another seed or a wider picture',
             )
 
 
 @contextmanager
 def attending(transformer: Any, rows: Sequence[Apart | None]) -> Iterator[None]:
-    """In forwards inside the block, people of these rows of the batch do not attend to each other; None: as always.
+    """Return a context in which different people's tokens do not attend to each other.
 
-    A mask of all pairs of tokens would take a gigabyte at full size, and a slow kernel. Instead each person's tokens
-    ask in a call of their own, for what they see. diffusers has no place between the projections and the attention, so
-    its function is exchanged in the transformer's module; not safe for several threads.
+    `rows` holds the token assignment for each row of the batch, or None for ordinary attention.
+
+    A full token-by-token mask would take a gigabyte at full size and force a slow kernel, so each person's tokens get a
+    separate attention call. diffusers has no hook between the projections and the attention, so its attention function
+    is patched in the transformer's Python module. This is not thread-safe.
     """
     first = getattr(transformer, transformer.names[0]) if isinstance(transformer, Experts) else transformer
     module: Any = sys.modules[type(first).__module__]
@@ -180,38 +187,38 @@ def _attend(
     key: Tensor,
     value: Tensor,
     attn_mask: Tensor | None = None,
-    **more: Any,
+    **kwargs: Any,
 ) -> Tensor:
-    """diffusers' `dispatch_attention_fn`, for (B, tokens, heads, width): the video's tokens, then those of the text."""
+    """Replace diffusers' `dispatch_attention_fn` for inputs (B, tokens, heads, width) with the video tokens first."""
     count = next((len(row.shares) for row in rows if row is not None), 0)
-    if not count or key.shape[1] != query.shape[1]:  # the second: video that attends to the text alone
-        return plain(query, key, value, attn_mask=attn_mask, **more)
-    found = torch.empty_like(query)
-    alone = [number for number, row in enumerate(rows) if row is None]
-    if alone:
-        mask = None if attn_mask is None else attn_mask[alone]
-        found[alone] = plain(query[alone], key[alone], value[alone], attn_mask=mask, **more)
+    if not count or key.shape[1] != query.shape[1]:  # Different lengths mean cross-attention to the text.
+        return plain(query, key, value, attn_mask=attn_mask, **kwargs)
+    output = torch.empty_like(query)
+    plain_rows = [number for number, row in enumerate(rows) if row is None]
+    if plain_rows:
+        mask = None if attn_mask is None else attn_mask[plain_rows]
+        output[plain_rows] = plain(query[plain_rows], key[plain_rows], value[plain_rows], attn_mask=mask, **kwargs)
     text = torch.arange(count, key.shape[1], device=key.device)
     for number, row in enumerate(rows):
         if row is None:
             continue
         q, k, v = (tensor[number : number + 1] for tensor in (query, key, value))
-        for asking, seen, turn in row.calls:
-            both = torch.cat([seen, text])
-            mask = None if attn_mask is None else attn_mask[number : number + 1, ..., both]
-            asks, answers = q[:, asking], k[:, both]
+        for query_indices, visible_indices, turn in row.calls:
+            key_indices = torch.cat([visible_indices, text])
+            mask = None if attn_mask is None else attn_mask[number : number + 1, ..., key_indices]
+            queries, keys = q[:, query_indices], k[:, key_indices]
             if turn is not None:
-                asks, answers = _turned(asks, turn), _turned(answers, turn, len(seen))
-            found[number, asking] = plain(asks, answers, v[:, both], attn_mask=mask, **more)[0]
+                queries, keys = _turned(queries, turn), _turned(keys, turn, len(visible_indices))
+            output[number, query_indices] = plain(queries, keys, v[:, key_indices], attn_mask=mask, **kwargs)[0]
         if len(text):
             mask = None if attn_mask is None else attn_mask[number : number + 1]
-            answers = k if row.turns is None else _turned(k, row.turns[:, None], count)
-            found[number, text] = plain(q[:, text], answers, v, attn_mask=mask, **more)[0]
-    return found
+            keys = k if row.turns is None else _turned(k, row.turns[:, None], count)
+            output[number, text] = plain(q[:, text], keys, v, attn_mask=mask, **kwargs)[0]
+    return output
 
 
 def _turned(tokens: Tensor, turn: Tensor, video: int | None = None) -> Tensor:
-    """Rotary tokens (1, N, heads, width), the first `video` of them turned further."""
+    """Apply an extra rotary offset to the first `video` of the tokens (1, N, heads, width), or to all of them."""
     pairs = torch.view_as_complex(tokens[:, :video].float().unflatten(-1, (-1, 2)).contiguous())
     turned = torch.view_as_real(pairs * turn).flatten(-2).to(tokens)
     return turned if video is None else torch.cat([turned, tokens[:, video:]], 1)

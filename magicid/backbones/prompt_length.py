@@ -1,4 +1,4 @@
-"""How much of a text the video model reads: counted by its tokenizer alone, without torch or the model's weights."""
+"""Counts how many tokens of a text the video model reads, using only its tokenizer (no torch and no weights)."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from magicid.recipe import Recipe
 
 @dataclass(frozen=True)
 class PromptLength:
-    """Length of a text in tokens, and the most that the video model reads; what is beyond has no effect.
+    """The length of a text in tokens, and the model's limit. Tokens beyond the limit have no effect.
 
-    As text: "has 300 tokens, of which the video model reads the first 255". It never quotes the text itself.
+    `str()` gives "has 300 tokens, of which the video model reads the first 255", and never quotes the text.
     """
 
     tokens: int
@@ -25,7 +25,7 @@ class PromptLength:
 
     @property
     def too_long(self) -> bool:
-        """Whether the end of the text would be lost."""
+        """Whether the text exceeds the limit and would be truncated."""
         return self.tokens > self.limit
 
     def __str__(self) -> str:
@@ -33,18 +33,18 @@ class PromptLength:
 
 
 def prompt_length(recipe: Recipe, text: str) -> PromptLength:
-    """Count a prompt, negative prompt or caption as the recipe's video model will; safe in several threads.
+    """Count the tokens of a prompt, negative prompt or caption as the recipe's video model does. This is thread-safe.
 
-    The limit is `backbone.max_sequence_length` less the tokens that the model puts around every text. HunyuanVideo's
-    second encoder, CLIP, makes one vector of the first 75 tokens only; the first encoder reads the rest, so nothing is
-    lost there.
+    The limit is `backbone.max_sequence_length` minus the tokens that the model adds around every text. HunyuanVideo's
+    second encoder, CLIP, pools only the first 75 tokens, but the first encoder reads the rest, so they still count.
 
     Raises:
-        BackboneError: the model folder is not there.
+        BackboneError: the model folder does not exist.
     """
     settings = recipe.backbone
     tokenizer = _tokenizer(resolve(settings.path) / "tokenizer")
-    # HunyuanVideo's own template is cropped from the embeddings but for one token: as many as begin a bare text.
+    # HunyuanVideo crops its default template from the embeddings except for one token, the same overhead as a bare
+    # text.
     template = settings.prompt_template or "{}"
     cleaned = video_models.get(settings.kind).cleaned
     tokens = len(tokenizer.encode(cleaned(text), add_special_tokens=False).ids)
@@ -56,7 +56,7 @@ def prompt_length(recipe: Recipe, text: str) -> PromptLength:
 def _tokenizer(folder: Path) -> Tokenizer:
     if (folder / "tokenizer.json").is_file():
         tokenizer = Tokenizer.from_file(str(folder / "tokenizer.json"))
-    else:  # an older folder: its class knows how to read it
+    else:  # Older folders need the tokenizer's own class.
         from transformers import AutoTokenizer
 
         tokenizer = AutoTokenizer.from_pretrained(folder, local_files_only=True).backend_tokenizer

@@ -1,4 +1,4 @@
-"""Makes diffusers' pipelines sample at the authors' noise levels and in the authors' precision."""
+"""Makes diffusers' pipelines sample at the noise levels and in the precision that the models' authors use."""
 
 from __future__ import annotations
 

@@ -12,7 +12,8 @@ import torch
 from torch import nn
 
 from magicid.backbones import faster
-from magicid.backbones.pipeline import _DTYPES, PipelineBackbone, part_dtypes
+from magicid.backbones.loading import DTYPES, part_dtypes
+from magicid.backbones.pipeline import PipelineBackbone
 from magicid.planning.costs import Sizes
 from magicid.recipe import Recipe
 
@@ -30,7 +31,7 @@ class RandomBackbone(PipelineBackbone):
         self, recipe: Recipe, sizes: Sizes, *, parts: tuple[str, ...], device: torch.device, only_clips: bool = False
     ) -> None:
         self.recipe, self.folder, self.parts, self.only_clips = recipe, Path(), parts, only_clips
-        self.device, self.dtype = device, _DTYPES[recipe.backbone.dtype]
+        self.device, self.dtype = device, DTYPES[recipe.backbone.dtype]
         self.base_sha256, self._texts, self._unmerged = "", {}, {}
         dtypes = part_dtypes(self.model, self.dtype)
         self.pipeline = SimpleNamespace(

@@ -1,6 +1,7 @@
-"""The text-to-video models that can be customised: one file each, with everything that is particular to that model.
+"""The supported text-to-video models. Each has one module with all of its model-specific code and numbers.
 
-Recipe, check, plan, training, endpoint and export read it there. Importing these files loads no model code.
+Recipes, checks, planning, training, serving and export all read these definitions. Importing them loads neither torch
+nor diffusers.
 """
 
 from __future__ import annotations
@@ -19,16 +20,16 @@ from magicid.video_models.base import VideoModel
 
 @lru_cache(maxsize=1)
 def known() -> dict[str, VideoModel]:
-    """Every model by its name in recipes, `backbone.kind`: the `MODEL` of each file in this folder."""
+    """Return the `MODEL` of each module in this package, keyed by its `backbone.kind` in recipes."""
     names = sorted({module.name for module in pkgutil.iter_modules(__path__)} - {"base", "whole_text"})
     models = [importlib.import_module(f"{__name__}.{name}").MODEL for name in names]
     return {model.kind: model for model in models}
 
 
 def get(kind: str) -> VideoModel:
-    """The model that a recipe calls so. Raises BackboneError for an unknown name."""
+    """Return the model with this `backbone.kind`. Raises BackboneError if there is none."""
     if kind not in known():
-        raise BackboneError(f"no video model {kind!r}", f"backbone.kind is one of {', '.join(known())}")
+        raise BackboneError(f"no video model {kind!r}", f"set backbone.kind to one of {', '.join(known())}")
     return known()[kind]
 
 
@@ -39,14 +40,14 @@ def check_folder(folder: Path, kind: str) -> None:
 
 def check_index(index: Mapping[str, Any], kind: str, folder: str) -> None:
     """Raise BackboneError unless a folder's model_index.json is of that kind of model."""
-    wanted = get(kind)
-    if wanted.holds(index):
+    expected = get(kind)
+    if expected.holds(index):
         return
-    found = next((model for model in known().values() if model.holds(index)), None)
-    if found is not None:
+    actual = next((model for model in known().values() if model.holds(index)), None)
+    if actual is not None:
         raise BackboneError(
-            f"{folder} holds a {found.pipeline} of {found.title}, not a {wanted.pipeline} of {wanted.title}",
-            f"set backbone.kind = {found.kind!r} and that model's sampling settings, or correct backbone.path",
+            f"{folder} holds a {actual.pipeline} of {actual.title}, not a {expected.pipeline} of {expected.title}",
+            f"set backbone.kind = {actual.kind!r} and that model's sampling settings, or correct backbone.path",
         )
     names = "; ".join(f"{model.title} ({model.published[0].repository})" for model in known().values())
     raise BackboneError(
@@ -56,11 +57,11 @@ def check_index(index: Mapping[str, Any], kind: str, folder: str) -> None:
 
 
 def read_index(folder: Path) -> dict[str, Any]:
-    """A pipeline folder's model_index.json. Raises BackboneError."""
+    """Read a pipeline folder's model_index.json. Raises BackboneError if it is missing or invalid."""
     try:
         index = json.loads((folder / "model_index.json").read_text())
         if not isinstance(index, dict):
-            raise ValueError("it is no JSON object")
+            raise ValueError("it is not a JSON object")
     except (OSError, ValueError) as error:
         raise BackboneError(
             f"{folder} is not a diffusers pipeline folder: cannot read model_index.json ({error})",

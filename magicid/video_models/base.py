@@ -1,4 +1,4 @@
-"""What there is to say about a text-to-video model, and what most models have in common."""
+"""The base class that describes a text-to-video model, and the data types that it uses."""
 
 from __future__ import annotations
 
@@ -12,10 +12,11 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 TextEmbeddings = dict[str, "Tensor"]
-"""Named tensors, batch first; exactly what `predict_velocity` needs for its prompts."""
+"""The named tensors, batch first, that `predict_velocity` needs for its prompts."""
 
 Layers = Mapping[str, tuple[str, ...]]
-"""Layer of the original model -> diffusers' modules in it, from its first row to its last."""
+"""Maps a layer of the original model to the diffusers modules that it is split into, in the order of its weight's rows.
+"""
 
 
 def unshifted_sigmas(steps: int) -> list[float]:
@@ -27,7 +28,7 @@ def unshifted_sigmas(steps: int) -> list[float]:
 
 
 class TextSettings(Protocol):
-    """What a model reads of a recipe's `backbone`."""
+    """The settings that a model reads from a recipe's `backbone` section."""
 
     @property
     def prompt_template(self) -> str | None: ...
@@ -36,7 +37,7 @@ class TextSettings(Protocol):
 
 
 class Guidance(Protocol):
-    """What a model reads of a recipe's `sampling`."""
+    """The settings that a model reads from a recipe's `sampling` section."""
 
     @property
     def guidance_scale(self) -> float: ...
@@ -45,7 +46,7 @@ class Guidance(Protocol):
 
 
 class AdaptedLayers(Protocol):
-    """What a model reads of a recipe's `lora`."""
+    """The settings that a model reads from a recipe's `lora` section."""
 
     @property
     def blocks(self) -> str: ...
@@ -55,7 +56,7 @@ class AdaptedLayers(Protocol):
 
 @dataclass(frozen=True)
 class Parameters:
-    """How many numbers the parts of a video model have. Of several experts it is those of one."""
+    """The parameter counts of a video model's parts. For a model with experts, `transformer` counts one expert."""
 
     transformer: float
     vae: float
@@ -64,11 +65,11 @@ class Parameters:
 
 @dataclass(frozen=True)
 class Flops:
-    """Floating-point operations of one forward of a transformer; a multiplication and its addition are two.
+    """The floating-point operations of one transformer forward pass. A multiply-add counts as two.
 
     Attributes:
-        linear: of the layers, which have weights.
-        attention: of queries with keys, and of their scores with values.
+        linear: the operations in linear layers.
+        attention: the operations in the query-key and score-value products.
     """
 
     linear: float
@@ -76,13 +77,13 @@ class Flops:
 
     @property
     def total(self) -> float:
-        """Both."""
+        """The sum of linear and attention operations."""
         return self.linear + self.attention
 
 
 @dataclass(frozen=True)
 class MemoryProfile:
-    """The activations of a video model in bytes, as counted by tests/simulated_gpu/count_memory.py.
+    """The activation memory of a video model in bytes, as counted by tests/simulated_gpu/count_memory.py.
 
     The defaults are HunyuanVideo's.
 
@@ -107,12 +108,12 @@ class MemoryProfile:
 
 @dataclass(frozen=True)
 class Published:
-    """One published set of weights.
+    """A published checkpoint of a video model.
 
     Attributes:
-        repository: its id on the Hugging Face hub, in diffusers' layout.
-        transformer, vae: where their configurations differ from the defaults of the class.
-        sampling: where the authors advise other settings than for the usual weights.
+        repository: its Hugging Face Hub id. The repository uses diffusers' layout.
+        transformer, vae: the configuration values that differ from the class defaults.
+        sampling: the settings that the authors recommend for this checkpoint instead of the model's defaults.
     """
 
     name: str
@@ -124,28 +125,27 @@ class Published:
 
 
 class VideoModel(ABC):
-    """One text-to-video model: its names, its numbers, and where its pipeline has ways of its own.
+    """Describes one text-to-video model: its classes, sizes and defaults, and its pipeline-specific behaviour.
 
     Attributes:
-        kind: its name in recipes.
-        pipeline, transformer, vae: diffusers' classes, by name.
-        experts: the pipeline's folders of transformers, the one for the highest noise first.
-        text_parts: the pipeline's folders of text encoders and tokenizers; the first one is an encoder.
-        vae_dtype, text_dtype: of the VAE's and the text encoders' weights, where the authors run them in another one
-            than the transformer's bfloat16.
-        configuration: what `forward_flops` reads of the transformer's, with the defaults of its class.
-        blocks: its keys for the number of blocks of each kind.
-        in_8_bits: part of the transformer that `backbone.storage_dtype = "float8"` keeps so.
-        published: the weights that are known, the usual ones first.
-        licence: of those weights; what a user must accept.
-        text_tokens: the longest text that the model was trained on.
-        sampling: the authors' own settings; a recipe that does not set a key takes it from here.
+        kind: the model's `backbone.kind` in recipes.
+        pipeline, transformer, vae: the names of its diffusers classes.
+        experts: the pipeline's transformer folders, with the high-noise expert first.
+        text_parts: the pipeline's text encoder and tokenizer folders. The first is an encoder.
+        vae_dtype, text_dtype: the dtypes in which the authors run the VAE and the text encoders, if not bfloat16.
+        configuration: the default values of the transformer settings that `forward_flops` reads.
+        blocks: the configuration keys that give the number of blocks of each kind.
+        in_8_bits: the fraction of the transformer's weights that `backbone.storage_dtype = "float8"` stores in 8 bits.
+        published: the known checkpoints, with the default first.
+        licence: the licence of those checkpoints, which a user must accept.
+        text_tokens: the maximum text length, in tokens, that the model was trained on.
+        sampling: the authors' sampling settings, which are the defaults for recipes.
         revision: counts the corrections that changed this model's clips or text embeddings by more than rounding. It is
             part of their ids, so that cached results of an earlier revision are not reused.
-        frame_step, pixel_step: clips have 1 more than a multiple of so many frames, and sides of a multiple in px.
-        comfyui: diffusers' list of blocks -> the original one and its layers, as ComfyUI knows them.
-        text_layers: a regular expression, searched in the names of the transformer's layers: those that see the text
-            alone. In the others the video's tokens come first.
+        frame_step, pixel_step: a clip has k * `frame_step` + 1 frames, and its sides are multiples of `pixel_step` px.
+        comfyui: maps each diffusers block list to its original name and layers, which ComfyUI uses.
+        text_layers: a regular expression that is searched in the transformer's layer names to find the text-only
+            layers. In all other layers, the video tokens come first.
     """
 
     kind: str
@@ -171,60 +171,63 @@ class VideoModel(ABC):
     text_layers: str
 
     def width(self, transformer: Mapping[str, Any]) -> int:
-        """Of a transformer, by what its configuration says beside `configuration`."""
-        whole = {**self.configuration, **transformer}
-        return int(whole["num_attention_heads"] * whole["attention_head_dim"])
+        """Return the hidden size of a transformer whose settings override the defaults in `configuration`."""
+        settings = {**self.configuration, **transformer}
+        return int(settings["num_attention_heads"] * settings["attention_head_dim"])
 
     def holds(self, index: Mapping[str, Any]) -> bool:
-        """Whether a pipeline folder with this model_index.json is of this model."""
+        """Return whether a pipeline folder with this model_index.json contains this model."""
         return index.get("_class_name") == self.pipeline
 
     def published_as(self, location: str) -> Published:
-        """The weights whose repository has the name of this folder; the usual ones where none has."""
+        """Return the checkpoint whose repository is named like this folder, or else the default checkpoint."""
         name = location.rstrip("/").rsplit("/", 1)[-1]
-        return next((one for one in self.published if one.repository.endswith(f"/{name}")), self.published[0])
+        return next(
+            (checkpoint for checkpoint in self.published if checkpoint.repository.endswith(f"/{name}")),
+            self.published[0],
+        )
 
     def dtypes(self, dtype: str) -> dict[str, str]:
-        """Names of the dtypes of the pipeline's parts where the transformer's is `dtype`; `default` for the others."""
-        own = {"vae": self.vae_dtype, **dict.fromkeys(self.text_parts, self.text_dtype)}
-        return {"default": dtype} | {part: name for part, name in own.items() if name and dtype != "float32"}
+        """Return the dtype name of each pipeline part for a transformer in `dtype`. `default` covers unlisted parts."""
+        part_dtypes = {"vae": self.vae_dtype, **dict.fromkeys(self.text_parts, self.text_dtype)}
+        return {"default": dtype} | {part: name for part, name in part_dtypes.items() if name and dtype != "float32"}
 
     # ---- text and guidance ---------------------------------------------------------------------------------------
 
     def cleaned(self, text: str) -> str:
-        """Return a text as the tokenizer gets it from the pipeline. This does not import torch."""
+        """Return a text as the pipeline cleans it before tokenizing. This does not import torch."""
         return text
 
     @abstractmethod
     def encode_prompt(self, pipeline: Any, prompt: str, settings: TextSettings, device: torch.device) -> TextEmbeddings:
-        """One prompt's embeddings, under the names that the transformer gives them."""
+        """Return one prompt's embeddings, keyed by the transformer's argument names."""
 
     @abstractmethod
     def call_arguments(self, text: TextEmbeddings, sampling: Guidance) -> dict[str, Any]:
-        """Text embeddings and guidance as the pipeline's call names them."""
+        """Return the text embeddings and guidance as keyword arguments for calling the pipeline."""
 
     @abstractmethod
     def true_guidance(self, sampling: Guidance, expert: int = 0) -> float:
-        """Scale of the classifier-free guidance; above 1 every step also takes a forward under the negative prompt."""
+        """Return the classifier-free guidance scale. Above 1, each step also runs the negative prompt."""
 
     def uses_negative(self, sampling: Guidance) -> bool:
-        """Whether the negative prompt has an effect."""
+        """Return whether the negative prompt has an effect under these settings."""
         return self.true_guidance(sampling) > 1
 
     def boundary(self, index: Mapping[str, Any]) -> float:
-        """The noise level, 0..1, from which on the first expert computes, by the folder's model_index.json."""
+        """Return the noise level (0..1) at and above which the first expert is used, given model_index.json."""
         return 0.0
 
     @abstractmethod
     def random_text(self, transformer: Mapping[str, Any], tokens: int, device: torch.device) -> TextEmbeddings:
-        """Embeddings of a text that nobody wrote, for a transformer of this configuration: one row, float32."""
+        """Return random float32 text embeddings with batch size 1, for a transformer with this configuration."""
 
     def guidance_inputs(self, config: Any, guidance_scale: float | Tensor, latents: Tensor) -> dict[str, Tensor]:
-        """What the transformer wants to know of the guidance, in the latents' dtype: nothing."""
+        """Return the transformer's embedded-guidance arguments in the latents' dtype. By default there are none."""
         return {}
 
     def timesteps(self, timesteps: Tensor, latents: Tensor) -> Tensor:
-        """The timesteps (B,), 0..1000, of latents (B, C, F, H, W) as the transformer wants them."""
+        """Convert the timesteps (B,), in 0..1000, of latents (B, C, F, H, W) to the shape the transformer expects."""
         return timesteps
 
     def set_steps(self, scheduler: Any, steps: int) -> None:
@@ -234,27 +237,27 @@ class VideoModel(ABC):
     # ---- latents -------------------------------------------------------------------------------------------------
 
     def prepare(self, pipeline: Any) -> None:  # noqa: B027 -- most models need nothing
-        """Settings of a pipeline that has just been loaded; parts of it may be None."""
+        """Apply model-specific settings to a newly loaded pipeline, some of whose parts may be None."""
 
     @abstractmethod
     def compression(self, vae: Any) -> tuple[int, int]:
-        """Frames per latent frame, pixels per latent pixel, by the VAE's configuration."""
+        """Return the frames per latent frame and the pixels per latent pixel, given the VAE's configuration."""
 
     @abstractmethod
     def to_transformer_scale(self, latents: Tensor, vae: Any) -> Tensor:
-        """Latents as the VAE makes them -> as the transformer wants them, by the VAE's configuration."""
+        """Scale latents from the VAE's output range to the transformer's, given the VAE's configuration."""
 
     @abstractmethod
     def to_vae_scale(self, latents: Tensor, vae: Any) -> Tensor:
-        """The way back."""
+        """Invert `to_transformer_scale`."""
 
     # ---- cost ----------------------------------------------------------------------------------------------------
 
     @abstractmethod
     def forward_flops(self, transformer: Mapping[str, Any], video_tokens: int, text_tokens: int) -> Flops:
-        """What one forward of one clip takes, by the transformer's configuration.
+        """Count the operations of one forward pass on one clip, given the transformer's configuration.
 
-        Only what grows with the clip and the number of blocks counts; the rest is below 1 % of a real model.
+        Only terms that grow with the clip and the number of blocks are counted. The rest is below 1% in a real model.
         """
 
     def memory_profile(self, transformer: Mapping[str, Any]) -> MemoryProfile:
@@ -265,8 +268,8 @@ class VideoModel(ABC):
 
     @abstractmethod
     def lora_target_modules(self, lora: AdaptedLayers) -> str:
-        """A regular expression that PEFT matches against whole module names."""
+        """Return a regular expression for the modules that a LoRA adapts. PEFT matches it against full names."""
 
     @abstractmethod
     def projections(self, transformer: Mapping[str, Any]) -> int:
-        """Attention projections that a LoRA on all blocks adapts, by the transformer's configuration."""
+        """Return the number of attention projections that a LoRA on all blocks adapts."""

@@ -1,7 +1,8 @@
-"""HunyuanVideo (arXiv 2412.03603), 13 billion parameters.
+"""HunyuanVideo (arXiv 2412.03603), with 13 billion parameters.
 
-Guidance is distilled into the transformer: `guidance_scale` is embedded (1000 times its value), one forward per step.
-True classifier-free guidance (`true_cfg_scale` > 1) comes on top and is off as the model is meant to be used.
+Guidance is distilled into the transformer: `guidance_scale` is an embedded input (1000 times its value), so a step
+takes one forward pass. True classifier-free guidance (`true_cfg_scale` > 1) can be added, but is off by default, as the
+authors intend.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
 
 _FEED_FORWARD = "(ff\\.net\\.0\\.proj|ff\\.net\\.2|proj_mlp|proj_out)"
 _PROJECTIONS = "(to_q|to_k|to_v|to_out\\.0|add_q_proj|add_k_proj|add_v_proj|to_add_out)"
-_ARGUMENTS = {  # of the transformer -> of the pipeline's call
+_ARGUMENTS = {  # Maps the transformer's argument names to the pipeline's.
     "encoder_hidden_states": "prompt_embeds",
     "encoder_attention_mask": "prompt_attention_mask",
     "pooled_projections": "pooled_prompt_embeds",
@@ -48,7 +49,7 @@ _SINGLE: Layers = {"linear1": ("attn.to_q", "attn.to_k", "attn.to_v", "proj_mlp"
 
 
 class HunyuanVideo(VideoModel):
-    """Dual-stream and single-stream blocks, a Llama-type and a CLIP text encoder."""
+    """HunyuanVideo, which has dual-stream and single-stream blocks, a Llama text encoder and a CLIP text encoder."""
 
     kind = "hunyuan"
     title = "HunyuanVideo"
@@ -56,7 +57,8 @@ class HunyuanVideo(VideoModel):
     transformer = "HunyuanVideoTransformer3DModel"
     vae = "AutoencoderKLHunyuanVideo"
     text_parts = ("text_encoder", "tokenizer", "text_encoder_2", "tokenizer_2")
-    vae_dtype = text_dtype = "float16"  # its published code, hyvideo/config.py: vae-precision, text-encoder-precision
+    # As in the authors' hyvideo/config.py: vae-precision and text-encoder-precision.
+    vae_dtype = text_dtype = "float16"
     configuration: Mapping[str, Any] = {
         "num_attention_heads": 24,
         "attention_head_dim": 128,
@@ -77,13 +79,13 @@ class HunyuanVideo(VideoModel):
         ),
     )
     licence = "Tencent Hunyuan Community: not for the EU, the UK and South Korea, outputs included"
-    text_tokens = 256  # its published code, hyvideo/config.py: text-len
+    text_tokens = 256  # The authors' hyvideo/config.py: text-len
     sampling: Mapping[str, Any] = {
         "fps": 24,  # sample_video.py
         "steps": 50,  # infer-steps
         "guidance_scale": 6.0,  # embedded-cfg-scale
         "true_cfg_scale": 1.0,  # cfg-scale
-        "shift": 7.0,  # flow-shift; for training, musubi-tuner suggests 3 where details of a face are not learned
+        "shift": 7.0,  # flow-shift. For training, musubi-tuner suggests 3 if facial details are not learned.
     }
     comfyui: Mapping[str, tuple[str, Layers]] = {
         "transformer_blocks": ("double_blocks", _DOUBLE),
@@ -92,7 +94,7 @@ class HunyuanVideo(VideoModel):
     text_layers = r"context|attn\.(add_|to_add_out)"
 
     def encode_prompt(self, pipeline: Any, prompt: str, settings: TextSettings, device: torch.device) -> TextEmbeddings:
-        """Tokens with their mask from the Llama-type encoder, one vector from CLIP."""
+        """Return the Llama encoder's token embeddings and mask, and CLIP's pooled embedding."""
         template = {}
         if settings.prompt_template is not None:
             template = {"prompt_template": {"template": settings.prompt_template, "crop_start": 0}}
@@ -102,7 +104,7 @@ class HunyuanVideo(VideoModel):
         return {"encoder_hidden_states": tokens, "encoder_attention_mask": mask, "pooled_projections": pooled}
 
     def call_arguments(self, text: TextEmbeddings, sampling: Guidance) -> dict[str, Any]:
-        """Text embeddings, those of the negative prompt too, and both kinds of guidance."""
+        """Return the pipeline's arguments for the prompt, the negative prompt and both kinds of guidance."""
         names = _ARGUMENTS | {f"negative_{ours}": f"negative_{theirs}" for ours, theirs in _ARGUMENTS.items()}
         return {
             **{names[name]: tensor for name, tensor in text.items()},
@@ -111,11 +113,11 @@ class HunyuanVideo(VideoModel):
         }
 
     def true_guidance(self, sampling: Guidance, expert: int = 0) -> float:
-        """`true_cfg_scale`, apart from the embedded one."""
+        """Return `true_cfg_scale`, which is separate from the embedded guidance."""
         return sampling.true_cfg_scale
 
     def random_text(self, transformer: Mapping[str, Any], tokens: int, device: torch.device) -> TextEmbeddings:
-        """With a mask that leaves no token out."""
+        """Return random text embeddings with a mask that includes every token."""
         import torch
 
         return {
@@ -125,7 +127,7 @@ class HunyuanVideo(VideoModel):
         }
 
     def guidance_inputs(self, config: Any, guidance_scale: float | Tensor, latents: Tensor) -> dict[str, Tensor]:
-        """The embedded guidance of each row."""
+        """Return the embedded guidance of each row, if the transformer takes one."""
         import torch
 
         if not config["guidance_embeds"]:
@@ -134,31 +136,34 @@ class HunyuanVideo(VideoModel):
         return {"guidance": 1000 * guidance.expand(len(latents))}
 
     def prepare(self, pipeline: Any) -> None:
-        """Decode in tiles, attend without a mask where no text is padded, and keep prompts out of the log."""
-        # The one warning of this module quotes the end of every prompt that CLIP does not read.
+        """Enable VAE tiling, skip attention masks for unpadded text, and keep prompts out of the log."""
+        # The only warning in the pipeline's module quotes the part of each prompt that CLIP truncates.
         logging.getLogger(type(pipeline).__module__).setLevel(logging.ERROR)
         if pipeline.vae is not None:
-            pipeline.vae.enable_tiling()  # takes effect above one tile (256 px): whole 720p frames do not fit a card
+            pipeline.vae.enable_tiling()  # Tiling starts above 256 px. Untiled 720p frames do not fit in GPU memory.
         if pipeline.transformer is not None:
             from magicid.video_models.whole_text import WholeText
 
             WholeText(pipeline.transformer)
 
     def compression(self, vae: Any) -> tuple[int, int]:
-        """4 frames and 8 pixels in the published one."""
+        """Return the VAE's compression ratios, which are 4 frames and 8 pixels for the published weights."""
         return vae["temporal_compression_ratio"], vae["spatial_compression_ratio"]
 
     def to_transformer_scale(self, latents: Tensor, vae: Any) -> Tensor:
-        """One factor for all channels."""
+        """Multiply the latents by the VAE's scaling factor."""
         return latents * vae["scaling_factor"]
 
     def to_vae_scale(self, latents: Tensor, vae: Any) -> Tensor:
-        """One factor for all channels."""
+        """Divide the latents by the VAE's scaling factor."""
         return latents / vae["scaling_factor"]
 
     def forward_flops(self, transformer: Mapping[str, Any], video_tokens: int, text_tokens: int) -> Flops:
-        """In both kinds of block every token, of video and text, passes 4 h^2 weights of attention and 2 r h^2 of a
-        feed-forward layer, and attends to all tokens; before them the text passes blocks of its own, where r is 4."""
+        """Count the operations of one forward pass on one clip.
+
+        With hidden size h and MLP ratio r, every video and text token passes 4 h^2 attention weights and 2 r h^2
+        feed-forward weights in each block, and attends to all tokens. The text first passes the refiner, where r is 4.
+        """
         width = transformer["num_attention_heads"] * transformer["attention_head_dim"]
         blocks = transformer["num_layers"] + transformer["num_single_layers"]
         tokens = video_tokens + text_tokens
@@ -167,15 +172,18 @@ class HunyuanVideo(VideoModel):
         return Flops(2 * (blocks * tokens * weights + text_tokens * refiner), 4 * blocks * tokens**2 * width)
 
     def lora_target_modules(self, lora: AdaptedLayers) -> str:
-        """Attention projections of all blocks, or with `lora.blocks = "double"` of the dual-stream blocks only (which
-        is reported to keep motion better); with `lora.layers = "all"` also what the feed-forward layers do to the
-        picture. The text refiner, and the feed-forward layers of the text, are never adapted."""
+        """Return a regular expression for the adapted modules, which by default are all attention projections.
+
+        `lora.blocks = "double"` limits them to the dual-stream blocks, which reportedly preserves motion better.
+        `lora.layers = "all"` adds the feed-forward layers that process video. The text refiner and the text's
+        feed-forward layers are never adapted.
+        """
         single = "" if lora.blocks == "double" else "(single_)?"
         layers = f"(attn\\.{_PROJECTIONS}|{_FEED_FORWARD})" if lora.layers == "all" else f"attn\\.{_PROJECTIONS}"
         return f"{single}transformer_blocks\\.\\d+\\.{layers}"
 
     def projections(self, transformer: Mapping[str, Any]) -> int:
-        """Eight in a dual-stream block, three in a single-stream one."""
+        """Count the adapted attention projections: eight per dual-stream block and three per single-stream block."""
         return 8 * int(transformer["num_layers"]) + 3 * int(transformer["num_single_layers"])
 
 

@@ -1,4 +1,4 @@
-"""Wan 2.1 text-to-video (arXiv 2503.20314), 14 and 1.3 billion parameters.
+"""Wan 2.1 text-to-video (arXiv 2503.20314), with 14 or 1.3 billion parameters.
 
 Wan has no embedded guidance: `guidance_scale` is classifier-free guidance (two forwards per step when above 1). It is
 sampled at its authors' timesteps, but with Euler steps instead of their default solver UniPC: steering changes the
@@ -40,7 +40,7 @@ _LAYERS: Layers = {
 
 
 class Wan21(VideoModel):
-    """One kind of block with self- and cross-attention, an UMT5 text encoder."""
+    """Wan 2.1, which has blocks with self-attention and cross-attention, and a UMT5 text encoder."""
 
     kind = "wan"
     title = "Wan 2.1"
@@ -48,7 +48,7 @@ class Wan21(VideoModel):
     transformer = "WanTransformer3DModel"
     vae = "AutoencoderKLWan"
     text_parts = ("text_encoder", "tokenizer")
-    vae_dtype = "float32"  # as its authors run it; in half precision it bands
+    vae_dtype = "float32"  # As the authors run it. Half precision causes banding.
     configuration: Mapping[str, Any] = {
         "num_attention_heads": 40,
         "attention_head_dim": 128,
@@ -68,17 +68,17 @@ class Wan21(VideoModel):
             "Wan-AI/Wan2.1-T2V-1.3B-Diffusers",
             Parameters(1.42e9, 0.13e9, 5.7e9),
             {"num_attention_heads": 12, "ffn_dim": 8960, "num_layers": 30},
-            sampling={"guidance_scale": 6.0, "shift": 8.0},  # its README: 6, and 8 to 12
+            sampling={"guidance_scale": 6.0, "shift": 8.0},  # Its README recommends guidance 6 and shift 8 to 12.
         ),
     )
     licence = "Apache-2.0"
-    text_tokens = 512  # its published code, wan/configs/shared_config.py: text_len
+    text_tokens = 512  # The authors' wan/configs/shared_config.py: text_len
     sampling: Mapping[str, Any] = {
         "fps": 16,  # sample_fps
         "steps": 50,  # sample_steps
         "guidance_scale": 5.0,  # sample_guide_scale
-        "shift": 5.0,  # generate.py, sample_shift: 3 is for videos from a picture, at 480p
-        # sample_neg_prompt. Among much else it names a static picture, which keeps clips moving.
+        "shift": 5.0,  # generate.py, sample_shift. The value 3 there is for image-to-video at 480p.
+        # sample_neg_prompt. Among other things it lists "static picture", which keeps clips moving.
         "negative_prompt": "色调艳丽，过曝，静态，细节模糊不清，字幕，风格，作品，画作，画面，静止，"
         "整体发灰，最差质量，低质量，"
         "JPEG压缩残留，丑陋的，残缺的，多余的手指，画得不好的手部，画得不好的脸部，"
@@ -90,9 +90,9 @@ class Wan21(VideoModel):
     text_layers = r"condition_embedder|attn2\.to_[kv]"
 
     def holds(self, index: Mapping[str, Any]) -> bool:
-        """Wan 2.2 has the same class, with a second transformer or a timestep for each token."""
-        later = index.get("boundary_ratio") is not None or index.get("expand_timesteps")
-        return super().holds(index) and not later
+        """Return whether the index is Wan 2.1's. Wan 2.2 has the same class, plus experts or per-token timesteps."""
+        is_wan22 = index.get("boundary_ratio") is not None or index.get("expand_timesteps")
+        return super().holds(index) and not is_wan22
 
     def cleaned(self, text: str) -> str:
         """Repair Unicode, resolve HTML entities and collapse whitespace, as the authors' tokenizer wrapper does."""
@@ -101,7 +101,7 @@ class Wan21(VideoModel):
         return " ".join(html.unescape(html.unescape(ftfy.fix_text(text))).split())
 
     def encode_prompt(self, pipeline: Any, prompt: str, settings: TextSettings, device: torch.device) -> TextEmbeddings:
-        """Tokens from UMT5, zeros behind the text."""
+        """Return UMT5's token embeddings, padded with zeros."""
         template = settings.prompt_template
         tokens, _ = pipeline.encode_prompt(
             prompt=template.format(prompt) if template else prompt,
@@ -112,37 +112,40 @@ class Wan21(VideoModel):
         return {"encoder_hidden_states": tokens}
 
     def call_arguments(self, text: TextEmbeddings, sampling: Guidance) -> dict[str, Any]:
-        """Text embeddings, those of the negative prompt too, and the guidance."""
+        """Return the pipeline's arguments for the prompt, the negative prompt and the guidance."""
         names = {name: name.replace("encoder_hidden_states", "prompt_embeds") for name in text}
         return {**{names[name]: tensor for name, tensor in text.items()}, "guidance_scale": sampling.guidance_scale}
 
     def true_guidance(self, sampling: Guidance, expert: int = 0) -> float:
-        """The only guidance there is."""
+        """Return `guidance_scale`, which for Wan is classifier-free guidance."""
         return sampling.guidance_scale
 
     def random_text(self, transformer: Mapping[str, Any], tokens: int, device: torch.device) -> TextEmbeddings:
-        """Tokens alone."""
+        """Return random token embeddings. Wan takes no mask and no pooled embedding."""
         import torch
 
         return {"encoder_hidden_states": torch.randn(1, tokens, transformer["text_dim"], device=device)}
 
     def compression(self, vae: Any) -> tuple[int, int]:
-        """4 frames and 8 pixels in the published one."""
+        """Return the VAE's compression ratios, which are 4 frames and 8 pixels for Wan 2.1."""
         return vae["scale_factor_temporal"], vae["scale_factor_spatial"]
 
     def to_transformer_scale(self, latents: Tensor, vae: Any) -> Tensor:
-        """Each channel by its mean and deviation."""
+        """Normalize each latent channel by its mean and standard deviation."""
         mean, std = _statistics(latents, vae)
         return (latents - mean) / std
 
     def to_vae_scale(self, latents: Tensor, vae: Any) -> Tensor:
-        """Each channel by its mean and deviation."""
+        """Undo the per-channel normalization of `to_transformer_scale`."""
         mean, std = _statistics(latents, vae)
         return latents * std + mean
 
     def forward_flops(self, transformer: Mapping[str, Any], video_tokens: int, text_tokens: int) -> Flops:
-        """In every block the video attends to itself and to the text: six layers of h^2 weights see the video, two the
-        text, and a feed-forward layer the video."""
+        """Count the operations of one forward pass on one clip.
+
+        In each block, the video attends to itself and to the text. With hidden size h, six layers of h^2 weights and
+        the feed-forward layer process the video, and two layers of h^2 weights process the text.
+        """
         width = transformer["num_attention_heads"] * transformer["attention_head_dim"]
         blocks = transformer["num_layers"]
         video = video_tokens * (6 * width**2 + 2 * width * transformer["ffn_dim"])
@@ -162,14 +165,16 @@ class Wan21(VideoModel):
         )
 
     def lora_target_modules(self, lora: AdaptedLayers) -> str:
-        """Self- and cross-attention projections of all blocks, with `lora.layers = "all"` the feed-forward layers too;
-        Wan has no single-stream blocks to leave out."""
+        """Return a regular expression for the self-attention and cross-attention projections of all blocks.
+
+        `lora.layers = "all"` adds the feed-forward layers. `lora.blocks` has no effect, as Wan has one kind of block.
+        """
         attention = "attn[12]\\.(to_q|to_k|to_v|to_out\\.0)"
         layers = f"({attention}|ffn\\.net\\.(0\\.proj|2))" if lora.layers == "all" else attention
         return f"blocks\\.\\d+\\.{layers}"
 
     def projections(self, transformer: Mapping[str, Any]) -> int:
-        """Four each of self- and cross-attention in every block."""
+        """Count the adapted attention projections: four for self-attention and four for cross-attention per block."""
         return 8 * int(transformer["num_layers"])
 
 

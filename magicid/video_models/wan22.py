@@ -1,7 +1,7 @@
-"""Wan 2.2 text-to-video A14B: two experts of 14 billion parameters each, one for high noise and one for low.
+"""Wan 2.2 text-to-video A14B, with a high-noise and a low-noise expert of 14 billion parameters each.
 
-Layers, text encoder and autoencoder are Wan 2.1's. Each expert gets a LoRA of its own, trained on its noise levels with
-only that expert in memory; both are one adapter.
+The layers, text encoder and VAE are those of Wan 2.1. Each expert gets its own LoRA, trained on its noise levels with
+only that expert in memory. Both LoRAs are published as one adapter.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from typing import Any
 from magicid.video_models.base import Guidance, Parameters, Published, TextEmbeddings
 from magicid.video_models.wan21 import Wan21
 
-_LOW_NOISE_GUIDANCE = 0.75  # of `guidance_scale`: the authors take 4 for high noise and 3 for low
+_LOW_NOISE_GUIDANCE = 0.75  # A multiplier for `guidance_scale`. The authors use 4 at high noise and 3 at low noise.
 
 
 class Wan22(Wan21):
-    """Wan 2.1 twice."""
+    """Wan 2.2 A14B, which consists of two Wan 2.1 transformers for different noise levels."""
 
     kind = "wan2.2"
     title = "Wan 2.2 A14B"
@@ -28,27 +28,27 @@ class Wan22(Wan21):
             Parameters(14.3e9, 0.13e9, 5.7e9),
         ),
     )
-    sampling: Mapping[str, Any] = {  # its published code, wan/configs/wan_t2v_A14B.py
+    sampling: Mapping[str, Any] = {  # From the authors' wan/configs/wan_t2v_A14B.py.
         **Wan21.sampling,
         "steps": 40,  # sample_steps
-        "guidance_scale": 4.0,  # sample_guide_scale, of the high noise
+        "guidance_scale": 4.0,  # sample_guide_scale, for the high-noise expert
         "shift": 12.0,  # sample_shift
     }
 
     def holds(self, index: Mapping[str, Any]) -> bool:
-        """A WanPipeline with a boundary between two transformers."""
+        """Return whether the index describes a WanPipeline with a boundary between two transformers."""
         return index.get("_class_name") == self.pipeline and index.get("boundary_ratio") is not None
 
     def boundary(self, index: Mapping[str, Any]) -> float:
-        """0.875 as published."""
+        """Return the noise level that separates the experts, which is 0.875 for the published weights."""
         return float(index["boundary_ratio"])
 
     def call_arguments(self, text: TextEmbeddings, sampling: Guidance) -> dict[str, Any]:
-        """Guidance for both experts."""
+        """Return Wan 2.1's pipeline arguments, plus the guidance scale of the second expert."""
         return {**super().call_arguments(text, sampling), "guidance_scale_2": self.true_guidance(sampling, 1)}
 
     def true_guidance(self, sampling: Guidance, expert: int = 0) -> float:
-        """Less for low noise."""
+        """Return an expert's classifier-free guidance scale, which is lower for the low-noise expert."""
         scale = sampling.guidance_scale
         return scale if expert == 0 else max(1.0, _LOW_NOISE_GUIDANCE * scale)
 

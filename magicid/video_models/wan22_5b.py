@@ -1,6 +1,6 @@
-"""Wan 2.2 TI2V-5B, used for text to video: five billion parameters, for cards of 24 GB.
+"""Wan 2.2 TI2V-5B, used for text-to-video. It has five billion parameters and is meant for 24 GB GPUs.
 
-Its autoencoder makes 16x16 pixels one latent, and its transformer is told the noise level of each token.
+Its VAE compresses 16x16 pixels into one latent pixel, and its transformer takes one timestep per token.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class Wan22Small(Wan21):
-    """Wan 2.1's blocks under another autoencoder."""
+    """Wan 2.2 TI2V-5B, which combines Wan 2.1's transformer blocks with a different VAE."""
 
     kind = "wan2.2-5b"
     title = "Wan 2.2 TI2V-5B"
@@ -36,21 +36,21 @@ class Wan22Small(Wan21):
                 "out_channels": 12,
                 "patch_size": 2,
                 "scale_factor_spatial": 16,
-                # What a trial with random weights is scaled by; the folder has the trained ones.
+                # Placeholders for trials with random weights. The model folder has the real statistics.
                 "latents_mean": [0.0] * 48,
                 "latents_std": [1.0] * 48,
             },
         ),
     )
-    sampling: Mapping[str, Any] = {  # its published code, wan/configs/wan_ti2v_5B.py
+    sampling: Mapping[str, Any] = {  # From the authors' wan/configs/wan_ti2v_5B.py.
         **Wan21.sampling,
         "fps": 24,  # sample_fps
         "shift": 5.0,  # sample_shift
     }
-    pixel_step = 32  # 16 to a latent, 2 latents to a patch
+    pixel_step = 32  # 16 pixels per latent pixel, and 2 latent pixels per patch
 
     def holds(self, index: Mapping[str, Any]) -> bool:
-        """A WanPipeline with a timestep for each token."""
+        """Return whether the index describes a WanPipeline with one timestep per token."""
         return index.get("_class_name") == self.pipeline and bool(index.get("expand_timesteps"))
 
     def memory_profile(self, transformer: Mapping[str, Any]) -> MemoryProfile:
@@ -61,13 +61,13 @@ class Wan22Small(Wan21):
             forward=blocks.forward + 38,
             backward=blocks.backward + 44,
             decoding=21_400,
-            tile_pixels=92_000,  # encoding a tile of 512x512 takes as much as decoding so many pixels
+            tile_pixels=92_000,  # Encoding a 512x512 tile needs as much memory as decoding this many pixels.
             first_frame_gradient=23_300,
             frames_gradient=16_300,
         )
 
     def timesteps(self, timesteps: Tensor, latents: Tensor) -> Tensor:
-        """(B,) -> (B, tokens): without a first picture all tokens of a row have one noise level."""
+        """Expand timesteps from (B,) to (B, tokens). Without an input image, a row's tokens share one noise level."""
         frames, height, width = latents.shape[2:]
         return timesteps[:, None].expand(-1, frames * (height // 2) * (width // 2))
 

@@ -1,7 +1,8 @@
-"""HunyuanVideo without an attention mask where a batch's texts are as long: always for one prompt, and for a pair.
+"""Removes HunyuanVideo's attention mask when all texts in a batch have the same length.
 
-diffusers' transformer makes a mask for every forward, and torch's flash attention takes none: with a mask, a slower
-kernel runs. Here padding is cut off before the forward, and attention gets no mask when nothing is left to leave out.
+That is always true for a single prompt and for a preference pair. diffusers' transformer builds a mask for every
+forward pass, but PyTorch's flash attention accepts none, so a slower kernel would run. This module trims the padding
+before the forward pass and then omits the mask.
 """
 
 from __future__ import annotations
@@ -16,10 +17,10 @@ _HIDDEN, _MASK = "encoder_hidden_states", "encoder_attention_mask"
 
 
 class WholeTextRotary(NamedTuple):
-    """Rotary embeddings of a forward whose texts have no padding.
+    """Rotary embeddings whose type signals that the texts of this forward pass have no padding.
 
-    They are the one argument that every block of a forward gets as it was made. So the word that no mask is needed goes
-    with them, and still holds when gradient checkpointing runs a block again after other forwards.
+    They are the only argument that reaches every block unchanged. The signal therefore stays correct when gradient
+    checkpointing recomputes a block after other forward passes.
     """
 
     cos: Tensor
@@ -27,9 +28,9 @@ class WholeTextRotary(NamedTuple):
 
 
 class _Attention(HunyuanVideoAttnProcessor2_0):
-    """diffusers' own, which forgets the mask where it would leave nothing out.
+    """diffusers' attention processor, except that it drops the mask when the text has no padding.
 
-    With a mask, torch's attention computes, whatever backend is set: most of the others take none.
+    With a mask, it uses PyTorch's attention regardless of the configured backend, because most backends accept no mask.
     """
 
     def __init__(self) -> None:
@@ -50,36 +51,37 @@ class _Attention(HunyuanVideoAttnProcessor2_0):
 
 
 class WholeText:
-    """Cuts the padding of equally long texts, for every forward of a HunyuanVideoTransformer3DModel.
+    """Installs hooks on a HunyuanVideoTransformer3DModel that trim the padding of equally long texts.
 
-    Texts of several lengths stay as they are, with their mask. Not safe for several threads.
+    A batch with texts of different lengths keeps its padding and mask. This class is not thread-safe.
     """
 
     def __init__(self, transformer: Any) -> None:
-        self._whole = False  # of the forward that has begun
-        transformer.register_forward_pre_hook(self._cut, with_kwargs=True)
-        transformer.rope.register_forward_hook(self._tell)
+        self._unpadded = False  # Whether the current forward pass has no text padding.
+        transformer.register_forward_pre_hook(self._trim_padding, with_kwargs=True)
+        transformer.rope.register_forward_hook(self._mark_rotary)
         for block in (*transformer.transformer_blocks, *transformer.single_transformer_blocks):
             block.attn.set_processor(_Attention())
 
-    def _cut(
-        self, transformer: nn.Module, inputs: tuple[Any, ...], named: dict[str, Any]
+    def _trim_padding(
+        self, transformer: nn.Module, inputs: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
-        length = common_length(named[_MASK]) if {_HIDDEN, _MASK} <= named.keys() else 0
-        self._whole = length > 0
-        if not self._whole:
+        length = common_length(kwargs[_MASK]) if {_HIDDEN, _MASK} <= kwargs.keys() else 0
+        self._unpadded = length > 0
+        if not self._unpadded:
             return None
-        return inputs, {**named, _HIDDEN: named[_HIDDEN][:, :length], _MASK: named[_MASK][:, :length]}
+        return inputs, {**kwargs, _HIDDEN: kwargs[_HIDDEN][:, :length], _MASK: kwargs[_MASK][:, :length]}
 
-    def _tell(self, rope: nn.Module, inputs: tuple[Any, ...], output: tuple[Tensor, Tensor]) -> Any:
-        return WholeTextRotary(*output) if self._whole else output
+    def _mark_rotary(self, rope: nn.Module, inputs: tuple[Any, ...], output: tuple[Tensor, Tensor]) -> Any:
+        return WholeTextRotary(*output) if self._unpadded else output
 
 
 @torch.compiler.disable
 def common_length(mask_BL: Tensor) -> int:
-    """How many tokens each text has, padding behind them; 0 where the texts differ or have padding elsewhere."""
+    """Return the token count that all texts share, or 0 if their lengths differ or their padding is not at the end."""
     used = mask_BL != 0
     counts = used.sum(1)
     ends = (used * torch.arange(1, used.shape[1] + 1, device=used.device)).amax(1)
-    shortest, longest, end = torch.stack([counts.amin(), counts.amax(), ends.amax()]).tolist()  # waits for the GPU once
+    # One GPU synchronization for all three values.
+    shortest, longest, end = torch.stack([counts.amin(), counts.amax(), ends.amax()]).tolist()
     return int(longest) if shortest == longest == end else 0

@@ -1,4 +1,4 @@
-"""One tiny folder of each pipeline class for all tests here."""
+"""Tiny pipeline folders, shared by all backbone tests."""
 
 from __future__ import annotations
 
@@ -11,7 +11,9 @@ from tests.tiny_models import tiny_folder
 
 @pytest.fixture(scope="session")
 def folders(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
-    """Pipeline folders by recipe name."""
+    """Return a tiny pipeline folder for each recipe name."""
     root = tmp_path_factory.mktemp("backbones")
-    found = {name: tiny_folder(name, root / name) for name in ("hunyuan-480p", "wan-480p", "wan22-480p", "wan22-5b")}
-    return {**found, "hunyuan-paper": found["hunyuan-480p"]}
+    by_recipe = {
+        name: tiny_folder(name, root / name) for name in ("hunyuan-480p", "wan-480p", "wan22-480p", "wan22-5b")
+    }
+    return {**by_recipe, "hunyuan-paper": by_recipe["hunyuan-480p"]}

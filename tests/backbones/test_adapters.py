@@ -20,7 +20,7 @@ RECIPES = ["hunyuan-480p", "wan-480p", "wan22-480p"]
 
 
 def trained_lora(recipe: Any, seed: int = 0, rank: int | None = None) -> tuple[Any, dict[str, torch.Tensor]]:
-    """A training backbone whose policy adapter holds random numbers, and these under their published names."""
+    """Return a training backbone with a random policy adapter, and that adapter's tensors under published names."""
     backbone = load_backbone(recipe, parts=("transformer",))
     lora.attach(backbone.transformer, backbone.lora_target_modules(), rank or recipe.lora.rank, recipe.lora.alpha)
     policy = lora.parameters(backbone.transformer, lora.POLICY)
@@ -49,7 +49,7 @@ def test_published_training_sampling_and_the_plain_pipeline_agree(
 
     pipeline = plain_pipeline(recipe)
     pipeline.load_lora_weights(str(tmp_path))
-    if name == "wan22-480p":  # the README's second line for a model with two experts
+    if name == "wan22-480p":  # A model with two experts needs this extra call, as the adapter's README says.
         pipeline.transformer_2.load_lora_adapter(str(tmp_path), weight_name=WEIGHTS_NAME, prefix="transformer_2")
     torch.testing.assert_close(plain_call(pipeline, recipe), adapted, atol=1e-5, rtol=0)
 
@@ -66,7 +66,7 @@ def test_adapters_are_swapped_switched_off_and_on(folders: dict[str, Path], name
     recipe = tiny_recipe(name, folders[name])
     (_, first), (_, second) = trained_lora(recipe, 1), trained_lora(recipe, 2)
     backbone = load_backbone(recipe, device=DEVICE)
-    backbone.load_adapter(None)  # nothing to switch off yet
+    backbone.load_adapter(None)  # No adapter is loaded yet.
     samples = [backbone.sample(PROMPTS[:1], [0])]
     for state in (first, second, None, first):
         start = time.perf_counter()
@@ -83,7 +83,7 @@ def test_adapters_are_swapped_switched_off_and_on(folders: dict[str, Path], name
     assert not any(parameter.requires_grad for parameter in backbone.transformer.parameters())
 
 
-def test_an_adapter_of_another_rank_replaces_the_first(folders: dict[str, Path]) -> None:
+def test_an_adapter_of_a_different_rank_replaces_the_loaded_one(folders: dict[str, Path]) -> None:
     recipe = tiny_recipe("hunyuan-480p", folders["hunyuan-480p"])
     (_, small), (_, large) = trained_lora(recipe, 1, rank=2), trained_lora(recipe, 2, rank=8)
     backbone, fresh = load_backbone(recipe), load_backbone(recipe)
@@ -112,9 +112,7 @@ def test_double_means_the_dual_stream_blocks(folders: dict[str, Path]) -> None:
         ("wan-480p", {f"blocks.{block}.ffn.net.{layer}" for block in (0, 1) for layer in ("0.proj", "2")}),
     ],
 )  # fmt: skip
-def test_all_layers_are_the_feed_forward_ones_of_the_picture_too(
-    folders: dict[str, Path], name: str, added: set[str]
-) -> None:
+def test_all_layers_adds_the_video_feed_forward_layers(folders: dict[str, Path], name: str, added: set[str]) -> None:
     modules = {}
     for layers in ("attention", "all"):
         _, published = trained_lora(tiny_recipe(name, folders[name], lora__layers=layers))
@@ -134,7 +132,7 @@ def test_wan_adapts_both_attentions_of_every_block(folders: dict[str, Path]) -> 
     }
 
 
-def test_a_lora_that_does_not_fit_is_named(folders: dict[str, Path]) -> None:
+def test_a_lora_that_does_not_fit_is_rejected(folders: dict[str, Path]) -> None:
     recipe = tiny_recipe("hunyuan-480p", folders["hunyuan-480p"])
     _, state = trained_lora(recipe)
     backbone = load_backbone(recipe)
@@ -146,4 +144,4 @@ def test_a_lora_that_does_not_fit_is_named(folders: dict[str, Path]) -> None:
     for broken in ({}, wrong_shape, half, other_rank, foreign):
         with pytest.raises(AdapterError, match=r"LoRA|does not fit"):
             backbone.load_adapter(broken)
-    backbone.load_adapter(state)  # a refused adapter leaves the model usable
+    backbone.load_adapter(state)  # The model is still usable after a rejected adapter.

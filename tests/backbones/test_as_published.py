@@ -1,4 +1,4 @@
-"""Sampling and text cleaning against what the models' publishers compute, and the autoencoder's overflows."""
+"""Sampling and text cleaning match the models' reference implementations, and VAE overflows are handled."""
 
 from __future__ import annotations
 
@@ -114,7 +114,7 @@ def test_an_autoencoder_that_overflows_in_float16_runs_again_in_float32(folders)
 
 
 @pytest.mark.parametrize("value", [torch.nan, torch.inf])
-def test_a_decoder_that_is_not_finite_is_an_error_everywhere(folders, value):
+def test_non_finite_decoder_output_is_an_error_in_the_job_and_the_endpoint(folders, value):
     """NaN would become black frames, and infinity white ones."""
     backbone = load_backbone(tiny_recipe("hunyuan-480p", folders["hunyuan-480p"]))
     latents = torch.zeros(1, *backbone.latent_shape())

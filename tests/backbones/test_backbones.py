@@ -1,4 +1,4 @@
-"""Both backbones against the plain diffusers pipelines they stand on."""
+"""`PipelineBackbone` must give the same results as the plain diffusers pipelines that it wraps."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ PROMPTS, SEEDS = ["a person nods in the kitchen", "a man jumps"], [3, 4]
 
 
 def plain_pipeline(recipe: Any) -> Any:
-    """The pipeline as anybody would load it, with the recipe's scheduler."""
+    """Load the pipeline with plain diffusers, and give it the recipe's scheduler."""
     cls = HunyuanVideoPipeline if recipe.backbone.kind == "hunyuan" else WanPipeline
     pipeline = cls.from_pretrained(recipe.backbone.path, dtype=torch.float32)
     pipeline.set_progress_bar_config(disable=True)
     pipeline.scheduler = scheduler = FlowMatchEulerDiscreteScheduler(shift=recipe.sampling.shift)
-    if cls is WanPipeline:  # It takes no noise levels. Those of its authors are in test_as_published.py.
+    if cls is WanPipeline:  # WanPipeline takes no noise levels. test_as_published.py checks the authors' levels.
         levels = np.linspace(1, 0, recipe.sampling.steps + 1)[:-1]
         scheduler.set_timesteps = partial(scheduler.set_timesteps, sigmas=levels)
     return pipeline
 
 
 def plain_call(pipeline: Any, recipe: Any, output_type: str = "latent") -> Any:
-    """One ordinary call of the pipeline with the recipe's numbers, for PROMPTS and SEEDS."""
+    """Call the pipeline directly with the recipe's settings, for PROMPTS and SEEDS."""
     sampling = recipe.sampling
     arguments: dict[str, Any] = {"guidance_scale": sampling.guidance_scale}
     if recipe.backbone.kind == "hunyuan":
@@ -64,10 +64,10 @@ def plain_call(pipeline: Any, recipe: Any, output_type: str = "latent") -> Any:
         ("hunyuan-480p", {}),
         ("hunyuan-480p", {"sampling__shift": 3.0, "sampling__guidance_scale": 2.0}),
         ("hunyuan-paper", {"sampling__true_cfg_scale": 4.0, "sampling__negative_prompt": "snow"}),
-        ("wan-480p", {}),  # under the negative prompt of the recipe
+        ("wan-480p", {}),  # Uses the recipe's negative prompt.
         ("wan-480p", {"sampling__negative_prompt": "snow"}),
         ("wan-480p", {"sampling__guidance_scale": 1.0}),
-        ("wan22-480p", {"sampling__steps": 8}),  # some on each side of the boundary
+        ("wan22-480p", {"sampling__steps": 8}),  # Both experts get some steps.
         ("wan22-5b", {}),
     ],
 )
@@ -83,7 +83,7 @@ def test_samples_equal_a_plain_pipeline_call(folders: dict[str, Path], name: str
 @pytest.mark.gpu
 @pytest.mark.parametrize("name", ["hunyuan-480p", "wan-480p", "wan22-480p", "wan22-5b"])
 def test_bfloat16_makes_nearly_the_same_clip(folders: dict[str, Path], name: str) -> None:
-    """It rounds each number by up to 0.4 %."""
+    """bfloat16 rounds each value by up to 0.4%."""
     exact = load_backbone(tiny_recipe(name, folders[name])).sample(PROMPTS, SEEDS)
     recipe = tiny_recipe(name, folders[name], backbone__dtype="bfloat16")
     rounded = load_backbone(recipe, device=DEVICE).sample(PROMPTS, SEEDS).cpu()
@@ -109,7 +109,7 @@ def test_settings_change_the_sample(folders: dict[str, Path]) -> None:
 
 @pytest.mark.gpu
 @pytest.mark.parametrize("name", [*RECIPES, "wan22-5b"])
-def test_decoding_equals_the_pipelines_own(folders: dict[str, Path], name: str) -> None:
+def test_decoding_matches_the_plain_pipeline(folders: dict[str, Path], name: str) -> None:
     recipe = tiny_recipe(name, folders[name])
     backbone = load_backbone(recipe, device=DEVICE)
     frames = backbone.decode(backbone.sample(PROMPTS, SEEDS))
@@ -152,7 +152,7 @@ def test_encoding_is_the_posteriors_mode_in_the_transformers_scale(folders: dict
 
 
 @pytest.mark.parametrize("name", ["hunyuan-480p", "wan-480p"])
-def test_euler_steps_along_the_predicted_velocity_are_the_sampler(folders: dict[str, Path], name: str) -> None:
+def test_euler_steps_on_the_predicted_velocity_reproduce_the_sampler(folders: dict[str, Path], name: str) -> None:
     recipe = tiny_recipe(name, folders[name], sampling__guidance_scale=1.0 if name == "wan-480p" else 6.0)
     backbone = load_backbone(recipe)
     text = backbone.encode_prompts(PROMPTS)
@@ -198,14 +198,16 @@ def test_the_pipelines_own_prompt_template_is_the_default(folders: dict[str, Pat
 
 
 @pytest.mark.parametrize("name", RECIPES)
-def test_a_trainer_samples_from_kept_text_without_text_encoders(folders: dict[str, Path], name: str) -> None:
+def test_sampling_from_stored_embeddings_needs_no_text_encoders(folders: dict[str, Path], name: str) -> None:
     recipe = tiny_recipe(name, folders[name], sampling__negative_prompt="snow")
-    whole = load_backbone(recipe)
-    kept = {key: value.float() for key, value in whole.encode_prompts(PROMPTS).items()}  # as read from storage
+    full_backbone = load_backbone(recipe)
+    stored_text = {
+        key: value.float() for key, value in full_backbone.encode_prompts(PROMPTS).items()
+    }  # as read from storage
     training = load_backbone(recipe, parts=("transformer",))
-    assert torch.equal(training.sample_text(kept, SEEDS), whole.sample(PROMPTS, SEEDS))
+    assert torch.equal(training.sample_text(stored_text, SEEDS), full_backbone.sample(PROMPTS, SEEDS))
     with pytest.raises(ValueError, match="as many seeds"):
-        training.sample_text(kept, [1])
+        training.sample_text(stored_text, [1])
 
 
 @pytest.mark.parametrize("name", RECIPES)
@@ -224,9 +226,7 @@ def test_only_the_parts_asked_for_are_loaded(folders: dict[str, Path], name: str
     assert training.base_sha256 == base_sha256(recipe)
 
 
-def test_settings_that_an_old_folder_does_not_name_take_their_defaults(
-    folders: dict[str, Path], tmp_path: Path
-) -> None:
+def test_settings_missing_from_an_old_folder_take_their_defaults(folders: dict[str, Path], tmp_path: Path) -> None:
     folder = Path(shutil.copytree(folders["wan-480p"], tmp_path / "old"))
     config = json.loads((folder / "vae" / "config.json").read_text())
     for key in ("scale_factor_temporal", "scale_factor_spatial"):
@@ -245,7 +245,7 @@ def test_bfloat16_weights_give_float32_latents(folders: dict[str, Path]) -> None
     assert torch.isfinite(latents).all()
 
 
-def test_each_part_has_the_precision_of_its_authors(folders: dict[str, Path]) -> None:
+def test_each_part_has_the_dtype_that_its_authors_use(folders: dict[str, Path]) -> None:
     hunyuan, wan = (
         load_backbone(tiny_recipe(name, folders[name], backbone__dtype="bfloat16")).pipeline
         for name in ("hunyuan-480p", "wan-480p")
@@ -255,21 +255,21 @@ def test_each_part_has_the_precision_of_its_authors(folders: dict[str, Path]) ->
     assert hunyuan.transformer.dtype == wan.transformer.dtype == torch.bfloat16
 
 
-def test_a_face_is_followed_through_a_vae_in_float16(folders: dict[str, Path]) -> None:
-    """Of gradients as small as a single pixel's none is lost."""
+def test_small_gradients_survive_a_float16_vae(folders: dict[str, Path]) -> None:
+    """Gradients as small as those of a single pixel must not underflow."""
     torch.manual_seed(0)
     latents, gradients = torch.randn(1, 4, 2, 4, 6), []
     for dtype in ("float32", "bfloat16"):
         backbone = load_backbone(tiny_recipe("hunyuan-480p", folders["hunyuan-480p"], backbone__dtype=dtype))
-        followed = latents.clone().requires_grad_()
-        (1e-9 * backbone.pixels(followed).sum()).backward()
-        gradients.append(followed.grad)
+        inputs = latents.clone().requires_grad_()
+        (1e-9 * backbone.pixels(inputs).sum()).backward()
+        gradients.append(inputs.grad)
     exact, half = gradients
     assert torch.nn.functional.cosine_similarity(exact.flatten(), half.flatten(), dim=0) > 0.99
     assert float(half.norm()) == pytest.approx(float(exact.norm()), rel=0.05)
 
 
-def test_the_hash_follows_transformer_and_vae_only(folders: dict[str, Path], tmp_path: Path) -> None:
+def test_the_base_hash_covers_only_the_transformer_and_the_vae(folders: dict[str, Path], tmp_path: Path) -> None:
     before = base_sha256(tiny_recipe("wan-480p", folders["wan-480p"]))
     for number, (file, changes) in enumerate([("vae/config.json", True), ("tokenizer/tokenizer_config.json", False)]):
         folder = Path(shutil.copytree(folders["wan-480p"], tmp_path / str(number)))
@@ -277,7 +277,7 @@ def test_the_hash_follows_transformer_and_vae_only(folders: dict[str, Path], tmp
         assert (base_sha256(tiny_recipe("wan-480p", folder)) != before) is changes
 
 
-def test_what_does_not_fit_is_named(folders: dict[str, Path], tmp_path: Path) -> None:
+def test_unusable_model_folders_are_rejected_with_the_cause(folders: dict[str, Path], tmp_path: Path) -> None:
     hunyuan = folders["hunyuan-480p"]
     with pytest.raises(BackboneError, match="no model folder"):
         load_backbone(tiny_recipe("hunyuan-480p", tmp_path / "absent"))

@@ -1,4 +1,4 @@
-"""Two transformers that share the noise levels: one in memory while training, both while sampling."""
+"""Models with two experts: training holds one expert in memory, and sampling holds both."""
 
 from __future__ import annotations
 
@@ -16,23 +16,23 @@ from tests.tiny_models import tiny_folder, tiny_recipe
 NAME = "wan22-480p"
 
 
-def test_one_expert_takes_the_others_place_under_the_same_lora(folders: dict[str, Path]) -> None:
+def test_experts_are_swapped_under_the_same_lora(folders: dict[str, Path]) -> None:
     recipe = tiny_recipe(NAME, folders[NAME])
-    both, one = load_backbone(recipe), load_backbone(recipe, parts=("transformer",), expert=0)
+    both, single = load_backbone(recipe), load_backbone(recipe, parts=("transformer",), expert=0)
     text = both.encode_prompts(["a man jumps"])
     latents = torch.randn(1, *both.latent_shape(), generator=torch.Generator().manual_seed(0))
     with torch.no_grad():
         expected = {sigma: both.predict_velocity(latents, torch.tensor([sigma]), text, 1.0) for sigma in (0.9, 0.5)}
-        lora.attach(one.transformer, one.lora_target_modules(), 4, 8)  # B is zero: it changes nothing yet
+        lora.attach(single.transformer, single.lora_target_modules(), 4, 8)  # B is zero, so the LoRA has no effect yet.
         for expert, sigma, levels in ((0, 0.9, (0.875, 1.0)), (1, 0.5, (0.0, 0.875)), (0, 0.9, (0.875, 1.0))):
-            one.hold(expert)
-            assert one.noise_range == levels
-            assert torch.equal(one.predict_velocity(latents, torch.tensor([sigma]), text, 1.0), expected[sigma])
+            single.hold(expert)
+            assert single.noise_range == levels
+            assert torch.equal(single.predict_velocity(latents, torch.tensor([sigma]), text, 1.0), expected[sigma])
     with pytest.raises(ValueError, match="both experts"):
         both.predict_velocity(latents.repeat(2, 1, 1, 1, 1), torch.tensor([0.9, 0.5]), text, 1.0)
 
 
-def test_a_damaged_expert_is_not_taken_for_whole(tmp_path: Path) -> None:
+def test_an_expert_with_missing_files_is_rejected_and_can_be_reloaded(tmp_path: Path) -> None:
     folder = tiny_folder(NAME, tmp_path)
     backbone = load_backbone(tiny_recipe(NAME, folder), parts=("transformer",), expert=0)
     files = {file: file.read_bytes() for file in (folder / "transformer_2").glob("*.safetensors")}
@@ -46,12 +46,12 @@ def test_a_damaged_expert_is_not_taken_for_whole(tmp_path: Path) -> None:
     assert backbone.noise_range == (0.0, 0.875)
 
 
-def test_noise_levels_of_a_range_are_those_of_the_whole_that_fall_into_it() -> None:
+def test_a_noise_range_truncates_the_distribution_of_noise_levels() -> None:
     uniform = torch.linspace(0, 1, 100_001, dtype=torch.float64)[1:-1]
-    whole = shifted_sigma(uniform, 12.0)
+    unrestricted = shifted_sigma(uniform, 12.0)
     for low, high in ((0.875, 1.0), (0.0, 0.875)):
         within = shifted_sigma(uniform, 12.0, (low, high))
         assert low - 1e-6 <= within.min() < within.max() <= high + 1e-6
-        expected = whole[(whole >= low) & (whole <= high)]
+        expected = unrestricted[(unrestricted >= low) & (unrestricted <= high)]
         for share in (0.1, 0.5, 0.9):
             torch.testing.assert_close(within.quantile(share), expected.quantile(share), atol=1e-3, rtol=0)

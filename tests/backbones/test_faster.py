@@ -1,4 +1,4 @@
-"""What a recipe switches on to make a forward faster or smaller: it is used, and results stay what they were."""
+"""A recipe's speed and memory optimizations take effect and barely change the results."""
 
 from __future__ import annotations
 
@@ -29,26 +29,26 @@ def test_a_cached_clip_takes_fewer_blocks_and_differs_little(
     """Random weights change more from step to step than trained ones, so HunyuanVideo gets another threshold here."""
     monkeypatch.setattr(faster, "CACHE_THRESHOLD", threshold)
 
-    def sampled(cache: str, prompts: list[str], **how: Any) -> tuple[torch.Tensor, int]:
-        """Latents, and how often the last block's attention ran."""
+    def sampled(cache: str, prompts: list[str], **options: Any) -> tuple[torch.Tensor, int]:
+        """Return the sampled latents and how often the last block's attention ran."""
         settings = tiny_recipe(name, folders[name], sampling__steps=50, backbone__cache=cache)
-        backbone, ran = load_backbone(settings, device=DEVICE, **how), []
+        backbone, calls = load_backbone(settings, device=DEVICE, **options), []
         for expert in backbone.model.experts:
             last = list(getattr(backbone.pipeline, expert).children())
             blocks = [part for part in last if isinstance(part, torch.nn.ModuleList)][-1]
             next(blocks[-1].children() if name.startswith("hun") else iter([blocks[-1].attn1])).register_forward_hook(
-                lambda *_: ran.append(1)
+                lambda *_: calls.append(1)
             )
         backbone.sample(prompts, list(range(1, len(prompts) + 1)))
-        once = len(ran)
-        latents = backbone.sample(prompts, list(range(len(prompts))))  # an earlier clip leaves nothing behind
-        return latents, len(ran) - once
+        once = len(calls)
+        latents = backbone.sample(prompts, list(range(len(prompts))))  # The earlier clip must leave no cached state.
+        return latents, len(calls) - once
 
-    whole, blocks = sampled("", PROMPT, only_clips=True)
+    exact, blocks = sampled("", PROMPT, only_clips=True)
     cached, fewer = sampled("first-block", PROMPT, only_clips=True)
     assert fewer < 0.9 * blocks
-    assert 0 < (cached - whole).norm() < 0.05 * whole.norm()
-    assert sampled("first-block", PROMPT)[1] == blocks  # one that may be trained
+    assert 0 < (cached - exact).norm() < 0.05 * exact.norm()
+    assert sampled("first-block", PROMPT)[1] == blocks  # A trainable backbone does not cache.
 
 
 @pytest.mark.gpu
@@ -63,7 +63,7 @@ def test_a_cached_clip_takes_fewer_blocks_and_differs_little(
 def test_compiled_blocks_make_the_same_clip_with_one_adapter_after_another(
     folders: dict[str, Path], monkeypatch: pytest.MonkeyPatch, name: str, others: dict[str, Any]
 ) -> None:
-    """A CPU runs what is traced as it is: its compiler takes minutes."""
+    """On the CPU, the traced graph runs uncompiled, because compiling would take minutes."""
     graphs, generate = [], lookup_backend(faster.COMPILER)
 
     def compiler(graph: torch.fx.GraphModule, inputs: list[Any]) -> Any:
@@ -89,9 +89,9 @@ def test_compiled_blocks_make_the_same_clip_with_one_adapter_after_another(
 @pytest.mark.gpu
 @pytest.mark.parametrize("attention", [name for name in ATTENTION if not name.endswith("hub")])  # no downloads
 def test_attention_backends_make_nearly_the_same_clip(attention: str) -> None:
-    """With the shipped model, whose heads have a size that all kernels take."""
+    """Use the bundled model, whose head size is supported by all kernels."""
     if DEVICE.type == "cpu" and attention not in ("native", "_native_math", "flex"):
-        pytest.skip("it needs a card")  # its kernels are written for CUDA alone
+        pytest.skip("this attention backend needs a GPU")  # These kernels are CUDA-only.
     changes = {"backbone.dtype": "bfloat16", "sampling.steps": 3}
     try:
         clip, usual = (
@@ -101,29 +101,30 @@ def test_attention_backends_make_nearly_the_same_clip(attention: str) -> None:
             for name in (attention, "")
         )
     except BackboneError as error:
-        if attention.startswith(("native", "_native", "flex")):  # torch's own: here nothing can be missing
+        if attention.startswith(("native", "_native", "flex")):  # PyTorch's own backends are always installed.
             raise
         pytest.skip(str(error))  # its package is not installed; `make test-gpu` prints which
     assert (clip - usual).norm() < 0.05 * usual.norm()
 
 
-def test_an_attention_backend_that_cannot_be_used_is_refused(folders: dict[str, Path]) -> None:
+def test_an_unusable_attention_backend_is_rejected(folders: dict[str, Path]) -> None:
     name = "hunyuan-480p"
     with pytest.raises(BackboneError, match=r"backbone.attention = 'sage' cannot be used here"):
         load_backbone(tiny_recipe(name, folders[name], backbone__attention="sage"), only_clips=True)
-    load_backbone(tiny_recipe(name, folders[name], backbone__attention="sage"))  # it has no gradient: not for training
+    # Training ignores this forward-only backend.
+    load_backbone(tiny_recipe(name, folders[name], backbone__attention="sage"))
     with pytest.raises(RecipeError, match="attention"):
         recipe.load(name, {"backbone.attention": "fast"})
 
 
 @pytest.mark.gpu
 @pytest.mark.parametrize("name", ["hunyuan-480p", "wan22-480p"])
-def test_a_base_in_8_bits_trains_and_serves(folders: dict[str, Path], name: str) -> None:
-    """Rounding to 8 bits changes a weight by 3 % on average; gradients and clips by not much more."""
+def test_a_float8_base_model_trains_and_serves(folders: dict[str, Path], name: str) -> None:
+    """Rounding to 8 bits changes weights by 3% on average, and must change gradients and clips by little more."""
     settings = [tiny_recipe(name, folders[name], backbone__storage_dtype=dtype) for dtype in ("", "float8")]
     gradients, velocities, clips, sizes = [], [], [], []
-    for one in settings:
-        backbone = load_backbone(one, parts=("transformer", "text"), device=DEVICE, expert=0)
+    for variant in settings:
+        backbone = load_backbone(variant, parts=("transformer", "text"), device=DEVICE, expert=0)
         transformer = backbone.transformer
         sizes.append(sum(tensor.nbytes for tensor in transformer.parameters()))
         lora.attach(transformer, backbone.lora_target_modules(), 4, 8)
@@ -135,32 +136,32 @@ def test_a_base_in_8_bits_trains_and_serves(folders: dict[str, Path], name: str)
         backbone.predict_velocity(latents, torch.tensor([0.95]), text, 6.0).square().mean().backward()
         gradients.append(torch.cat([p.grad.flatten() for p in lora.parameters(transformer, lora.POLICY).values()]))
 
-        backbone = load_backbone(one, parts=("transformer", "text"), device=DEVICE)
+        backbone = load_backbone(variant, parts=("transformer", "text"), device=DEVICE)
         state = trained_lora(settings[0], seed=1, rank=4)[1]
         rows = MixedLora(backbone.transformer, ".*")
         rows.set_rows([[LoraWeights.from_published(state, 8, backbone.transformer)]])
         with torch.no_grad():
             velocities.append(backbone.predict_velocity(latents, torch.tensor([0.95]), text, 6.0))
-        backbone = load_backbone(one, parts=("transformer", "text"), device=DEVICE)
-        for seed in (2, 3):  # a new adapter, and one that is copied over it
+        backbone = load_backbone(variant, parts=("transformer", "text"), device=DEVICE)
+        for seed in (2, 3):  # Load a new adapter, then copy another one over it.
             backbone.load_adapter(trained_lora(settings[0], seed=seed, rank=4)[1])
             clips.append(backbone.sample(PROMPT, [7]))
     assert sizes[1] < 0.8 * sizes[0]
-    for whole, rounded in (gradients, velocities, clips[::2], clips[1::2]):
-        assert 0 < (rounded - whole).norm() < 0.15 * whole.norm()
+    for exact, rounded in (gradients, velocities, clips[::2], clips[1::2]):
+        assert 0 < (rounded - exact).norm() < 0.15 * exact.norm()
 
 
-def test_a_run_may_go_on_with_other_kernels(tmp_path: Path) -> None:
-    """Compiled or not, and with which attention, differs by rounding; the cache's clips are others."""
-    plain, own = recipe.load("hunyuan-480p"), tmp_path / "own.toml"
+def test_a_run_can_resume_with_different_kernels(tmp_path: Path) -> None:
+    """Compilation and the attention backend affect only rounding, whereas the step cache changes the clips."""
+    plain, recipe_file = recipe.load("hunyuan-480p"), tmp_path / "own.toml"
     assert recipe.load("hunyuan-480p", {"backbone.compile": True}).content_sha256 == plain.content_sha256
     assert recipe.load("hunyuan-480p", {"backbone.cache": "first-block"}).content_sha256 != plain.content_sha256
-    own.write_text(plain.to_toml().replace("[backbone]", '[backbone]\ncache = "first-block"'))
-    assert recipe.load(str(own), {"backbone.cache": ""}).explicit()["backbone.cache"] == ""
+    recipe_file.write_text(plain.to_toml().replace("[backbone]", '[backbone]\ncache = "first-block"'))
+    assert recipe.load(str(recipe_file), {"backbone.cache": ""}).explicit()["backbone.cache"] == ""
 
 
 def test_recipes_without_these_keys_keep_their_clips() -> None:
-    """Clip ids and copies of recipes do not name what is not used."""
+    """Unused settings must not appear in clip ids or in stored recipes."""
     plain = recipe.load("hunyuan-480p")
     assert not set(recipe.SAVINGS) & (plain.backbone.model_dump().keys() | plain.backbone.of_clips().keys())
     used = recipe.load("hunyuan-480p", {"backbone.compile": True, "backbone.attention": "_native_cudnn"})

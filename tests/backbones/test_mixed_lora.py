@@ -1,4 +1,4 @@
-"""One forward with a LoRA of its own for each row equals a forward of each row under PEFT's adapter."""
+"""A batch with a different LoRA per row must match separate forward passes with PEFT's adapters."""
 
 from __future__ import annotations
 
@@ -60,11 +60,11 @@ def case(request: pytest.FixtureRequest, folders: dict[str, Path]) -> Case:
 
 def test_rows_of_different_adapters_ranks_and_guidance_equal_peft(case: Case) -> None:
     small, middle, large = case.loras
-    found = case.together([small, None, large, middle, small])
+    actual = case.together([small, None, large, middle, small])
     states: list[Any] = [case.states[0], None, case.states[2], case.states[1], case.states[0]]
     for row, state in enumerate(states):
-        torch.testing.assert_close(found[row], case.alone(row, state), atol=1e-5, rtol=0)
-    assert (found[0] - case.alone(0, None)).abs().max() > 1e-2
+        torch.testing.assert_close(actual[row], case.alone(row, state), atol=1e-5, rtol=0)
+    assert (actual[0] - case.alone(0, None)).abs().max() > 1e-2
     assert [key for key, _ in case.mixed.transformer.named_modules()] == case.names
 
 
@@ -73,19 +73,19 @@ def test_buffers_are_refilled_in_any_order(case: Case) -> None:
     expected = {(row, n): case.alone(row, state) for row in range(3) for n, state in enumerate([*case.states, None])}
     choice: list[LoraWeights | None] = [small, middle, large, None]
     for rows in ([2, 2, 2], [0, 3, 1], [3, 3, 3], [0, 0], [1, 0, 2], [1], [3, 2], [2, 0, 1]):
-        found = case.together([choice[n] for n in rows])
+        actual = case.together([choice[n] for n in rows])
         for row, n in enumerate(rows):
-            torch.testing.assert_close(found[row], expected[row, n], atol=1e-5, rtol=0)
+            torch.testing.assert_close(actual[row], expected[row, n], atol=1e-5, rtol=0)
 
 
 def test_the_scale_belongs_to_the_row(case: Case) -> None:
     lora, state = case.loras[1], case.states[1]
     halved = {key: tensor * 0.5 if ".lora_B." in key else tensor for key, tensor in state.items()}
     for rows in ([lora.scaled(0.5), lora, lora.scaled(0)], [lora.scaled(0.5), lora.scaled(0.5)], [lora, lora]):
-        found = case.together(list(rows))
+        actual = case.together(list(rows))
         for row, scaled in enumerate(rows):
             expected = {case.alpha / 4: state, case.alpha / 8: halved, 0: None}[scaled.scale]
-            torch.testing.assert_close(found[row], case.alone(row, expected), atol=1e-5, rtol=0)
+            torch.testing.assert_close(actual[row], case.alone(row, expected), atol=1e-5, rtol=0)
 
 
 def test_a_swap_allocates_nothing_and_keeps_no_adapter_alive(case: Case) -> None:
@@ -106,9 +106,9 @@ def test_a_broken_adapter_breaks_its_row_only_and_leaves_no_trace(case: Case) ->
         tensors = {name: (a * factors[0], b * factors[1]) for name, (a, b) in large.tensors.items()}
         broken = LoraWeights(tensors, large.scale)
         for after in (None, small.scaled(2)):
-            found = case.together([small, broken, large])
-            assert not found[1].isfinite().all()
-            torch.testing.assert_close(found[2], case.alone(2, case.states[2]), atol=1e-5, rtol=0)
+            actual = case.together([small, broken, large])
+            assert not actual[1].isfinite().all()
+            torch.testing.assert_close(actual[2], case.alone(2, case.states[2]), atol=1e-5, rtol=0)
             assert case.together([small, after, large]).isfinite().all()
     torch.testing.assert_close(case.together([None])[0], case.alone(0, None), atol=1e-5, rtol=0)
 
@@ -118,12 +118,12 @@ def test_an_adapter_of_some_modules_leaves_the_others(folders: dict[str, Path]) 
     case = Case(name, folders[name])
     _, double = trained_lora(tiny_recipe(name, folders[name], lora__blocks="double"), seed=9)
     lora = LoraWeights.from_published(double, case.alpha, case.mixed.transformer)
-    found = case.together([lora, case.loras[2], None])
+    actual = case.together([lora, case.loras[2], None])
     for row, state in enumerate([double, case.states[2], None]):
-        torch.testing.assert_close(found[row], case.alone(row, state), atol=1e-5, rtol=0)
+        torch.testing.assert_close(actual[row], case.alone(row, state), atol=1e-5, rtol=0)
 
 
-def test_what_does_not_fit_is_refused(case: Case, folders: dict[str, Path]) -> None:
+def test_loras_that_do_not_fit_are_rejected(case: Case, folders: dict[str, Path]) -> None:
     state, transformer = case.states[0], case.mixed.transformer
     key = next(key for key in state if ".lora_A." in key)
     for broken in (
@@ -177,11 +177,11 @@ def test_buffers_grow_in_rows_and_ranks() -> None:
     for chosen in ([0, 1], [0, 1, 0], [0, 1, 0, 2], [0, 1]):
         rows.set_rows([[loras[number]] for number in chosen])
         with torch.no_grad():
-            found = layer(x[: len(chosen)])
+            actual = layer(x[: len(chosen)])
             for row, number in enumerate(chosen):
                 a, b = loras[number].tensors["0"]
                 expected = x[row] @ layer[0].weight.T + layer[0].bias + 0.5 * (x[row] @ a.T) @ b.T
-                torch.testing.assert_close(found[row], expected)
+                torch.testing.assert_close(actual[row], expected)
 
 
 def test_biases_are_added_where_a_row_has_them() -> None:
@@ -199,16 +199,16 @@ def test_biases_are_added_where_a_row_has_them() -> None:
     ):
         rows.set_rows(chosen)
         with torch.no_grad():
-            found = layer(x)
+            actual = layer(x)
             for row, loras in enumerate(chosen):
                 expected = x[row] @ layer[0].weight.T + layer[0].bias
                 for lora in loras:
                     a, b = lora.tensors["0"]
                     expected = expected + lora.scale * ((x[row] @ a.T) @ b.T + lora.biases.get("0", torch.zeros(5)))
-                torch.testing.assert_close(found[row], expected)
+                torch.testing.assert_close(actual[row], expected)
 
 
-def test_buffers_made_in_inference_mode_serve_outside_of_it() -> None:
+def test_buffers_created_in_inference_mode_work_outside_it() -> None:
     torch.manual_seed(0)
     layer = nn.Sequential(nn.Linear(6, 5))
     rows = MixedLora(layer, "0")
@@ -218,11 +218,11 @@ def test_buffers_made_in_inference_mode_serve_outside_of_it() -> None:
     x = torch.randn(2, 4, 6)
     rows.set_rows([[loras[1]], [loras[0]]])
     with torch.no_grad():
-        found = layer(x)
+        actual = layer(x)
         for row, lora in enumerate((loras[1], loras[0])):
             a, b = lora.tensors["0"]
             expected = x[row] @ layer[0].weight.T + layer[0].bias + 0.5 * (x[row] @ a.T) @ b.T
-            torch.testing.assert_close(found[row], expected)
+            torch.testing.assert_close(actual[row], expected)
 
 
 def test_each_token_of_the_video_has_its_own_share_of_each_lora() -> None:
@@ -237,11 +237,11 @@ def test_each_token_of_the_video_has_its_own_share_of_each_lora() -> None:
     rows.set_rows([[first, second], [first]], [shares, None])
     for name, layer in layers.items():
         with torch.no_grad():
-            found = layer(x)
+            actual = layer(x)
         act = {"video": torch.cat([shares, torch.ones(2, 2)]), "text": torch.ones(5, 2)}[name]
         added = [0.5 * (x @ lora.tensors[name][0].T) @ lora.tensors[name][1].T for lora in (first, second)]
         base = x @ layer.weight.T + layer.bias
-        torch.testing.assert_close(found[0], base[0] + act[:, :1] * added[0][0] + act[:, 1:] * added[1][0])
-        torch.testing.assert_close(found[1], base[1] + added[0][1])
+        torch.testing.assert_close(actual[0], base[0] + act[:, :1] * added[0][0] + act[:, 1:] * added[1][0])
+        torch.testing.assert_close(actual[1], base[1] + added[0][1])
     rows.remove()
     torch.testing.assert_close(layers["video"](x), x @ layers["video"].weight.T + layers["video"].bias)

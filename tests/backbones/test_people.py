@@ -1,4 +1,4 @@
-"""Several people in one clip, on narrow layers of every video model."""
+"""Clips with several people, tested with a tiny version of every video model."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def face(x: float, y: float, side: float = 16.0, score: float = 0.9) -> list[flo
 
 
 class Detector:
-    """Finds what it is told to find, in every picture."""
+    """A fake face detector that returns the same faces for every image."""
 
     def __init__(self, *faces: list[float]) -> None:
         self.faces, self.looks = np.array(faces).reshape(-1, 5), 0
@@ -47,14 +47,14 @@ class Detector:
 
 @pytest.fixture
 def detector(monkeypatch: pytest.MonkeyPatch) -> Detector:
-    found = Detector(face(96, 24), face(32, 24))
-    monkeypatch.setattr(pipeline, "_face_detector", lambda folder, size, threshold: found)
+    fake = Detector(face(96, 24), face(32, 24))
+    monkeypatch.setattr(pipeline, "_face_detector", lambda folder, size, threshold: fake)
     monkeypatch.setattr(pipeline, "resolve", lambda location: Path(location))
-    return found
+    return fake
 
 
 class Case:
-    """A model with two adapters and a batch of three rows: two people, one, two people who stand elsewhere."""
+    """A model with two adapters, and a batch of three rows: two people, one person, and two people in other places."""
 
     def __init__(self, name: str, folder: Path) -> None:
         recipe = tiny_recipe(name, folder, **SIZE)
@@ -82,7 +82,8 @@ class Case:
         both = [lora.scaled(0.5) for lora in self.loras]
         apart = [self.apart[row] for row in rows]
         self.mixed.set_rows(
-            [self.loras[:1] if one is None else both for one in apart], [one and one.shares for one in apart]
+            [self.loras[:1] if assignment is None else both for assignment in apart],
+            [assignment and assignment.shares for assignment in apart],
         )
         text = {key: value[rows] for key, value in self.text.items()}
         sigma = torch.full((len(rows),), 0.95, device=DEVICE)
@@ -96,7 +97,7 @@ def case(request: pytest.FixtureRequest, folders: dict[str, Path]) -> Case:
 
 
 def masked(whose: np.ndarray) -> Any:
-    """The plain way: attention with a mask of all pairs of tokens."""
+    """Return a reference attention function that uses a full token-by-token mask."""
     owner = torch.from_numpy(whose).to(DEVICE)
 
     def attend(rows: Any, query: Tensor, key: Tensor, value: Tensor, attn_mask: Tensor | None = None, **rest: Any):
@@ -114,11 +115,11 @@ def masked(whose: np.ndarray) -> Any:
 
 
 @pytest.mark.gpu
-def test_people_attend_apart_as_under_a_mask_and_leave_the_batch_alone(case: Case) -> None:
+def test_per_person_attention_matches_a_full_mask_and_does_not_affect_other_rows(case: Case) -> None:
     together = case.velocity([0, 1, 2])
     for row in range(3):
         torch.testing.assert_close(together[row], case.velocity([row])[0], atol=ROUNDING, rtol=0)
-    with mock.patch.object(people, "_attend", lambda plain, *rest, **more: masked(case.whose[1])(*rest, **more)):
+    with mock.patch.object(people, "_attend", lambda plain, *rest, **kwargs: masked(case.whose[1])(*rest, **kwargs)):
         torch.testing.assert_close(together[2], case.velocity([2])[0], atol=ROUNDING, rtol=0)
     case.apart[2] = case.apart[0]
     assert (together[2] - case.velocity([2])[0]).abs().max() > 1e-3
@@ -144,17 +145,17 @@ def test_clips_of_two_people_are_sampled(name: str, folders: dict[str, Path], de
     alone = backbone.sample([TWO], [1])
     both = backbone.sample([TWO, TWO], [1, 2], people=case.states)
     assert both.shape == (2, *backbone.latent_shape())
-    assert detector.looks == 2 * 3 * 5  # clips, looks, frames
+    assert detector.looks == 2 * 3 * 5  # clips * detections * frames
     assert both.isfinite().all()
     for other in (plain, alone):
         assert (both[:1] - other).abs().max() > 1e-3
     torch.testing.assert_close(both[1:], backbone.sample([TWO], [2], people=case.states), atol=ROUNDING, rtol=0)
     swapped = backbone.sample([TWO], [1], people=case.states[::-1])
-    assert (both[:1] - swapped).abs().max() > 1e-4  # who comes first stands on the left
-    torch.testing.assert_close(backbone.sample([TWO], [1]), plain, atol=ROUNDING, rtol=0)  # and nothing stays behind
+    assert (both[:1] - swapped).abs().max() > 1e-4  # The first adapter belongs to the left person.
+    torch.testing.assert_close(backbone.sample([TWO], [1]), plain, atol=ROUNDING, rtol=0)  # No adapter stays loaded.
 
 
-def test_who_is_not_in_the_picture_is_told(folders: dict[str, Path], detector: Detector) -> None:
+def test_a_missing_person_is_reported(folders: dict[str, Path], detector: Detector) -> None:
     case = Case("wan-480p", folders["wan-480p"])
     case.mixed.remove()
     detector.faces = detector.faces[:1]
@@ -164,12 +165,12 @@ def test_who_is_not_in_the_picture_is_told(folders: dict[str, Path], detector: D
     with pytest.raises(PeopleNotFound, match="shows none"):
         case.backbone.sample([TWO], [1], people=case.states)
     small = case.backbone.with_sampling(width=32, height=64)
-    assert len(small.token_grid()) == 16  # as many as the text has: attention could not tell them apart
+    assert len(small.token_grid()) == 16  # The text also has 16 tokens, so attention could not distinguish them.
     with pytest.raises(BackboneError, match="16 tokens cannot show several people"):
         small.people(2)
 
 
-def test_looks_follow_the_noise_level_and_not_the_step() -> None:
+def test_detections_are_scheduled_by_noise_level_rather_than_by_step() -> None:
     grid = Grid(2, 4, 8, 4, 16)
     for steps in (5, 12, 50):
         clip = People(2, grid, lambda picture: np.array([face(32, 24), face(96, 24)]), torch.device("cpu"))
@@ -183,21 +184,22 @@ def _look(clip: People, sigma: float) -> bool:
     return True
 
 
-def test_people_are_followed_past_each_other_and_keep_their_numbers() -> None:
-    paths = [(10 + 10 * frame, 90 - 10 * frame) for frame in range(9)]  # they meet in the fifth frame, one lower
-    found = [np.array([face(b, 40), face(a, 20)]) for a, b in paths]
-    found[4] = found[4][:1]  # one hides the other
-    seen = follow(found, 2)
+def test_people_keep_their_numbers_when_they_cross() -> None:
+    # They cross in the fifth frame, at different heights.
+    paths = [(10 + 10 * frame, 90 - 10 * frame) for frame in range(9)]
+    detections = [np.array([face(b, 40), face(a, 20)]) for a, b in paths]
+    detections[4] = detections[4][:1]  # one hides the other
+    seen = follow(detections, 2)
     assert seen is not None
     assert seen[0].tolist() == [1, 1, 1, 1, -1, 1, 1, 1, 1]
-    boxes = boxes_of(found, seen)
+    boxes = boxes_of(detections, seen)
     np.testing.assert_allclose(boxes[0, :, 0] + 8, [a for a, _ in paths])
-    later = follow([found[0][:0]] * 7 + found[7:], 2, boxes)
+    later = follow([detections[0][:0]] * 7 + detections[7:], 2, boxes)
     assert later is not None
-    assert later[:, -1].tolist() == [1, 0]  # an earlier look knows who was on the left
-    assert follow([boxes[:1] for boxes in found], 2) is None
-    extra = [np.vstack([boxes, face(50, 5, score=0.5)]) for boxes in found]
-    np.testing.assert_array_equal(follow(extra[:3], 2), seen[:, :3])  # the surest ones are the people
+    assert later[:, -1].tolist() == [1, 0]  # The earlier detection records who started on the left.
+    assert follow([boxes[:1] for boxes in detections], 2) is None
+    extra = [np.vstack([boxes, face(50, 5, score=0.5)]) for boxes in detections]
+    np.testing.assert_array_equal(follow(extra[:3], 2), seen[:, :3])  # The faces with the highest scores are used.
 
 
 def test_regions_are_heads_and_bodies() -> None:
@@ -209,11 +211,11 @@ def test_regions_are_heads_and_bodies() -> None:
     assert drawn == ["  aa    bb  ", " aaaa  bbbb ", *["aaaaaabbbbbb"] * 4]
     near = np.array([[face(40, 32, 24)[:4]] * 5, [face(56, 12, 12)[:4]] * 5])
     behind = regions(near, grid).reshape(2, 6, 12)[0]
-    assert behind[1, 6] == 2  # who stands behind keeps the head
-    assert behind[4, 6] == 1  # and not the body that the other one hides
+    assert behind[1, 6] == 2  # The person behind keeps their head region,
+    assert behind[4, 6] == 1  # but not the body region that the other person hides.
 
 
-def test_a_detector_alone_is_loaded_and_nothing_else() -> None:
+def test_loading_the_detector_opens_no_other_model() -> None:
     folder, picture = resolve(recipes.load("face-world").rewards.identity), np.zeros((48, 96, 3), np.uint8)
     from insightface import model_zoo
 
@@ -228,8 +230,8 @@ def test_a_detector_alone_is_loaded_and_nothing_else() -> None:
         FaceDetector.from_pretrained(folder / "nothing")
 
 
-class Watches:
-    """Moves a clip to where it is; told what the model predicts."""
+class RecordingSteering:
+    """A fake steering object that records the model's predictions and adds a constant to the latents."""
 
     def __init__(self, change: float = 0.0) -> None:
         self.change, self.seen = change, []
@@ -243,13 +245,13 @@ class Watches:
 
 
 @pytest.mark.parametrize("name", RECIPES)
-def test_a_clip_is_steered_on_its_way(folders: dict[str, Path], name: str) -> None:
+def test_a_clip_is_steered_during_sampling(folders: dict[str, Path], name: str) -> None:
     backbone = load_backbone(tiny_recipe(name, folders[name], sampling__steps=6), device=DEVICE)
     plain = backbone.sample(["a man jumps"] * 2, [1, 2])
-    watches = [Watches(), Watches(0.5)]
-    steered = backbone.sample(["a man jumps"] * 2, [1, 2], steering=watches)
+    steerings = [RecordingSteering(), RecordingSteering(0.5)]
+    steered = backbone.sample(["a man jumps"] * 2, [1, 2], steering=steerings)
     torch.testing.assert_close(steered[0], plain[0])
     assert (steered[1] - plain[1]).abs().max() > 0.1
-    levels = [sigma for sigma, _ in watches[0].seen]
+    levels = [sigma for sigma, _ in steerings[0].seen]
     assert levels == sorted(levels, reverse=True)
     assert len(levels) >= 2

@@ -1,4 +1,4 @@
-"""The count of a prompt's tokens against what the encoders make of it, and what the log says of a long one."""
+"""Token counts must match what the text encoders read, and a truncated prompt is logged without being quoted."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ from tests.tiny_models import tiny_recipe
 
 
 @pytest.mark.parametrize(
-    ("name", "template", "limit", "after"),  # words that the template has after the prompt: they are cut first
+    # `after` counts the template's words after the prompt, which are cut first.
+    ("name", "template", "limit", "after"),
     [("hunyuan-480p", "{}", 15, 0), ("hunyuan-480p", "a man {} in the snow", 10, 3), ("wan-480p", None, 15, 0)],
 )
 def test_the_limit_is_the_last_token_that_the_model_reads(
@@ -39,15 +40,17 @@ def test_the_limit_is_the_last_token_that_the_model_reads(
     assert torch.equal(hidden(limit + after + 1, "nods"), hidden(limit + after + 1, "jumps"))
 
 
-def test_hunyuans_own_template_leaves_all_tokens_but_one(folders: dict[str, Path]) -> None:
-    assert DEFAULT_PROMPT_TEMPLATE["template"].endswith("{}<|eot_id|>")  # what is before the prompt is cropped
+def test_hunyuans_default_template_costs_one_token(folders: dict[str, Path]) -> None:
+    assert DEFAULT_PROMPT_TEMPLATE["template"].endswith("{}<|eot_id|>")  # The part before the prompt is cropped.
     recipe = tiny_recipe("hunyuan-480p", folders["hunyuan-480p"], backbone__max_sequence_length=256)
-    own = recipe.model_copy(update={"backbone": recipe.backbone.model_copy(update={"prompt_template": None})})
-    assert prompt_length(own, "a man jumps") == PromptLength(3, 255)
+    default_template = recipe.model_copy(
+        update={"backbone": recipe.backbone.model_copy(update={"prompt_template": None})}
+    )
+    assert prompt_length(default_template, "a man jumps") == PromptLength(3, 255)
 
 
 @pytest.mark.parametrize("name", ["hunyuan-480p", "wan-480p"])
-def test_a_long_prompt_is_told_in_the_log_and_not_quoted(
+def test_a_long_prompt_is_logged_without_being_quoted(
     folders: dict[str, Path], name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     recipe = tiny_recipe(name, folders[name], sampling__negative_prompt="")
@@ -78,6 +81,6 @@ def test_a_prompt_is_counted_without_torch_and_needs_its_folder(tmp_path: Path) 
 def test_a_tokenizer_without_tokenizer_json_counts_as_its_class_does(tmp_path: Path) -> None:
     folder = published_world(tmp_path / "HunyuanVideo")
     shutil.rmtree(folder / "tokenizer")
-    (folder / "tokenizer_2").rename(folder / "tokenizer")  # vocab.json and merges.txt alone
+    (folder / "tokenizer_2").rename(folder / "tokenizer")  # It has only vocab.json and merges.txt.
     settings = load("face-world", {"backbone.path": str(folder)})
-    assert prompt_length(settings, "a person nods") == PromptLength(3, 18)  # two tokens go around it
+    assert prompt_length(settings, "a person nods") == PromptLength(3, 18)  # Two special tokens surround the text.

@@ -1,4 +1,4 @@
-"""HunyuanVideo without a mask against the plain transformer, which always has one."""
+"""HunyuanVideo without an attention mask must match the plain transformer, which always uses one."""
 
 from __future__ import annotations
 
@@ -24,16 +24,18 @@ SIZE = {"sampling__height": 48, "sampling__width": 64}  # 24 tokens of video: mo
 
 @pytest.fixture
 def masks(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
-    """Whether each attention over video and text, from now on, had a mask."""
+    """Record whether each attention call over video and text has a mask."""
     seen: list[bool] = []
     attend = F.scaled_dot_product_attention
 
-    def noting(query: Tensor, key: Tensor, value: Tensor, attn_mask: Tensor | None = None, **rest: Any) -> Tensor:
+    def recording_attention(
+        query: Tensor, key: Tensor, value: Tensor, attn_mask: Tensor | None = None, **rest: Any
+    ) -> Tensor:
         if query.shape[2] > 24:
             seen.append(attn_mask is not None)
         return attend(query, key, value, attn_mask=attn_mask, **rest)
 
-    monkeypatch.setattr(F, "scaled_dot_product_attention", noting)
+    monkeypatch.setattr(F, "scaled_dot_product_attention", recording_attention)
     return seen
 
 
@@ -41,27 +43,28 @@ def masks(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
     ("prompts", "masked"),
     [([SHORT], False), ([LONG], False), ([SHORT, SHORT], False), ([SHORT, "a woman walks"], False), (PROMPTS, True)],
 )
-def test_velocity_is_the_plain_transformers(
+def test_velocity_matches_the_plain_transformer(
     folders: dict[str, Path], masks: list[bool], prompts: list[str], masked: bool
 ) -> None:
     recipe = tiny_recipe("hunyuan-480p", folders["hunyuan-480p"], **SIZE)
     backbone, plain = load_backbone(recipe), plain_pipeline(recipe).transformer
     text = backbone.encode_prompts(prompts)
-    assert text["encoder_attention_mask"].shape[1] == 16  # what is kept on storage has the full length
-    masks.clear()  # of the text encoders
+    assert text["encoder_attention_mask"].shape[1] == 16  # Stored embeddings keep their padding.
+    masks.clear()  # Ignore the text encoders' calls.
     latents = torch.randn(len(prompts), *backbone.latent_shape())
     sigma = torch.linspace(0.2, 0.9, len(prompts))
     with torch.no_grad():
-        found = backbone.predict_velocity(latents, sigma, text, 6.0)
+        actual = backbone.predict_velocity(latents, sigma, text, 6.0)
         assert masks == [masked, masked]
         guidance = torch.full((len(prompts),), 6000.0)
         expected = plain(latents, timestep=1000 * sigma, guidance=guidance, return_dict=False, **text)[0]
     assert masks[2:] == [True, True]
-    torch.testing.assert_close(found, expected, atol=1e-5, rtol=0)
+    torch.testing.assert_close(actual, expected, atol=1e-5, rtol=0)
 
 
 def test_a_clip_of_one_prompt_is_sampled_without_a_mask(folders: dict[str, Path], masks: list[bool]) -> None:
-    changes = {**SIZE, "sampling__true_cfg_scale": 4.0, "sampling__negative_prompt": "snow"}  # of another length
+    # The negative prompt has a different length.
+    changes = {**SIZE, "sampling__true_cfg_scale": 4.0, "sampling__negative_prompt": "snow"}
     backbone = load_backbone(tiny_recipe("hunyuan-480p", folders["hunyuan-480p"], **changes))
     text = backbone.encode_prompts([LONG])
     masks.clear()
@@ -69,26 +72,26 @@ def test_a_clip_of_one_prompt_is_sampled_without_a_mask(folders: dict[str, Path]
     assert masks == [False] * (3 * 2 * 2)  # steps, prompts, blocks
 
 
-def test_gradients_are_right_where_a_block_runs_again_after_another_forward(folders: dict[str, Path]) -> None:
+def test_gradients_are_correct_when_a_block_is_recomputed_after_another_forward_pass(folders: dict[str, Path]) -> None:
     recipe = tiny_recipe("hunyuan-480p", folders["hunyuan-480p"], **SIZE)
     backbone, plain = load_backbone(recipe), plain_pipeline(recipe).transformer
-    again = partial(checkpoint, use_reentrant=False)
-    backbone.transformer.enable_gradient_checkpointing(again)
+    checkpoint_function = partial(checkpoint, use_reentrant=False)
+    backbone.transformer.enable_gradient_checkpointing(checkpoint_function)
     texts = [backbone.encode_prompts([prompt] * 2) for prompt in (SHORT, LONG)]
     texts.append(stack_text([backbone.encode_prompts([prompt]) for prompt in (SHORT, LONG)]))
     latents, sigma = torch.randn(2, *backbone.latent_shape()), torch.tensor([0.3, 0.6])
     inputs = [latents.clone().requires_grad_() for _ in texts]
     losses = [backbone.predict_velocity(x, sigma, text, 1.0).square().sum() for x, text in zip(inputs, texts)]
-    for x, text, loss in zip(inputs, texts, losses):  # after all forwards
+    for x, text, loss in zip(inputs, texts, losses):  # Run the backward passes after all forward passes.
         loss.backward()
-        own = latents.clone().requires_grad_()
+        plain_latents = latents.clone().requires_grad_()
         guidance = torch.full((2,), 1000.0)
-        velocity = plain(own, timestep=1000 * sigma, guidance=guidance, return_dict=False, **text)[0]
+        velocity = plain(plain_latents, timestep=1000 * sigma, guidance=guidance, return_dict=False, **text)[0]
         velocity.square().sum().backward()
-        torch.testing.assert_close(x.grad, own.grad, atol=1e-4, rtol=1e-4)
+        torch.testing.assert_close(x.grad, plain_latents.grad, atol=1e-4, rtol=1e-4)
 
 
-def test_only_padding_behind_equally_long_texts_is_cut() -> None:
+def test_only_trailing_padding_of_equally_long_texts_is_trimmed() -> None:
     def length(*rows: list[int]) -> int:
         return common_length(torch.tensor(rows))
 

@@ -1,0 +1,232 @@
+"""Loads parts of a video model's diffusers pipeline, swaps its experts, and derives latent sizes from its config."""
+
+from __future__ import annotations
+
+import copy
+import inspect
+from pathlib import Path
+from typing import Any, Self
+
+import diffusers
+import safetensors
+import torch
+import transformers
+from torch import Tensor, nn
+
+from magicid import video_models
+from magicid.backbones import faster, offload
+from magicid.backbones.base import TextEmbeddings
+from magicid.backbones.experts import Experts
+from magicid.backbones.regions import Grid
+from magicid.errors import BackboneError
+from magicid.models.locations import base_sha256
+from magicid.models.tokenizers import as_written
+from magicid.recipe import Recipe
+from magicid.video_models.base import VideoModel
+
+DTYPES = {name: getattr(torch, name) for name in ("float32", "bfloat16", "float16")}
+
+
+class LoadedPipeline:
+    """Loads parts of a video model's diffusers pipeline, and provides its components and latent sizes.
+
+    Attributes:
+        expert: the index of the transformer whose weights are in memory, or None if all experts are loaded.
+        boundary: the noise level (0..1) at and above which the first expert is used.
+        only_clips: whether the model is used for inference only, which enables `backbone.compile` and `backbone.cache`.
+    """
+
+    expert: int | None = 0
+    boundary: float = 0.0
+    only_clips: bool = False
+    _transformer_name: str = "transformer"  # The pipeline attribute whose weights `hold` replaces.
+    _experts: Experts | None = None
+
+    def __init__(
+        self,
+        recipe: Recipe,
+        folder: Path,
+        *,
+        parts: tuple[str, ...],
+        device: str | torch.device,
+        dtype: torch.dtype | None = None,
+        expert: int | None = None,
+        only_clips: bool = False,
+    ) -> None:
+        self.recipe, self.folder, self.parts, self.only_clips = recipe, folder, parts, only_clips
+        self.device = torch.device(device)
+        self.dtype = dtype or DTYPES[recipe.backbone.dtype]
+        self.base_sha256 = base_sha256(recipe)
+        self.boundary = self.model.boundary(video_models.read_index(folder))
+        self.expert = expert if len(self.model.experts) > 1 else 0
+        self._transformer_name = self.model.experts[self.expert or 0]
+        self.pipeline = self._load()
+        if self.expert is None and "transformer" in parts:
+            self._experts = Experts({name: getattr(self.pipeline, name) for name in self.model.experts}, self.boundary)
+        self._texts: dict[str, TextEmbeddings] = {}
+        self._unmerged: dict[Any, Tensor] = {}  # The base weights from before the active adapter was merged.
+        self._check_sizes()
+
+    @property
+    def model(self) -> VideoModel:
+        """The model-specific definition from `magicid.video_models`."""
+        return video_models.get(self.recipe.backbone.kind)
+
+    @property
+    def transformer(self) -> Any:
+        """The denoising transformer. For a model with experts, this is the loaded expert or an `Experts` module."""
+        return self._require(self._transformer_name) if self._experts is None else self._experts
+
+    def _load(self) -> Any:
+        """Load the pipeline. Parts that were not requested are set to None and are not read from disk."""
+        absent: dict[str, None] = {"vae": None} if "vae" not in self.parts else {}
+        wanted = self.model.experts if self.expert is None else self.model.experts[self.expert : self.expert + 1]
+        absent.update(
+            dict.fromkeys(name for name in self.model.experts if "transformer" not in self.parts or name not in wanted)
+        )
+        if "text" not in self.parts:
+            absent.update(dict.fromkeys(self.model.text_parts))
+        diffusers.utils.logging.disable_progress_bar()
+        transformers.utils.logging.disable_progress_bar()
+        try:
+            pipeline = getattr(diffusers, self.model.pipeline).from_pretrained(
+                self.folder,
+                dtype=part_dtypes(self.model, self.dtype),
+                use_safetensors=True,
+                local_files_only=True,
+                **absent,
+            )
+            for name in self.model.text_parts:
+                if name.startswith("tokenizer") and name not in absent:
+                    setattr(pipeline, name, as_written(getattr(pipeline, name), self.folder / name))
+        except (OSError, ValueError, KeyError, RuntimeError, TypeError) as error:
+            raise BackboneError(
+                f"cannot load the {self.model.pipeline} in {self.folder}: {error}", "download the model again"
+            ) from error
+        pipeline.set_progress_bar_config(disable=True)
+        for component in pipeline.components.values():
+            if isinstance(component, nn.Module):
+                component.eval().requires_grad_(False)
+        self._prepare(pipeline)
+        return pipeline
+
+    def _prepare(self, pipeline: Any) -> None:
+        """Apply the recipe's speed and memory settings to a loaded pipeline, and move it to the device."""
+        self.model.prepare(pipeline)
+        if self.recipe.backbone.tile_vae and pipeline.vae is not None:
+            pipeline.vae.enable_tiling()
+        for transformer in self._transformers(pipeline):
+            faster.apply(transformer, self.recipe.backbone, only_clips=self.only_clips)
+        offload.move_to_device(pipeline, self.recipe, self.device)
+
+    def _transformers(self, pipeline: Any) -> list[Any]:
+        """Return the pipeline's transformers that are loaded."""
+        transformers = (getattr(pipeline, name, None) for name in self.model.experts)
+        return [transformer for transformer in transformers if transformer is not None]
+
+    def _require(self, part: str) -> Any:
+        """Return a pipeline component by name. Raises BackboneError if it was not loaded."""
+        component = getattr(self.pipeline, part)
+        if component is None:
+            raise BackboneError(
+                f"the backbone was loaded without its {part}", "add the part to load_backbone(parts=...)"
+            )
+        return component
+
+    def hold(self, expert: int) -> None:
+        """Load another expert's weights into the transformer in memory, leaving its adapters unchanged.
+
+        Raises:
+            BackboneError: the expert's files are incomplete. `expert` is then None until a later call succeeds.
+        """
+        if expert == self.expert:
+            return
+        self.expert, folder = None, self.folder / self.model.experts[expert]
+        weights = {
+            name.replace(".base_layer.", "."): parameter
+            for name, parameter in self.transformer.named_parameters()
+            if ".lora_" not in name
+        }
+        missing = set(weights)
+        for file in sorted(folder.glob("*.safetensors")):
+            with safetensors.safe_open(file, framework="pt") as tensors:
+                for name in tensors.keys():  # noqa: SIM118 -- the file handle is not iterable
+                    weights[name].data.copy_(tensors.get_tensor(name))
+                    missing.discard(name)
+        if missing:
+            raise BackboneError(f"{folder} lacks {min(missing)}", "download the model again")
+        self.expert = expert
+
+    @property
+    def noise_range(self) -> tuple[float, float]:
+        """The range of noise levels (0..1) that the expert in memory handles."""
+        if len(self.model.experts) == 1:
+            return 0.0, 1.0
+        return (self.boundary, 1.0) if self.expert == 0 else (0.0, self.boundary)
+
+    def _config(self, part: str) -> Any:
+        """Return the configuration of the transformer or the VAE, even if its weights are not loaded."""
+        module = getattr(self.pipeline, part)
+        if module is not None:
+            return module.config
+        cls = getattr(diffusers, {"vae": self.model.vae, "transformer": self.model.transformer}[part])
+        # Older folders omit some settings (Wan 2.1 has no compression ratios), so fall back to the class defaults.
+        defaults = {key: value.default for key, value in inspect.signature(cls.__init__).parameters.items()}
+        return {**defaults, **cls.load_config(self.folder / part)}
+
+    def compression(self) -> tuple[int, int]:
+        """Return the VAE's compression ratios: frames per latent frame, and pixels per latent pixel."""
+        return self.model.compression(self._config("vae"))
+
+    def latent_shape(self) -> tuple[int, int, int, int]:
+        """Return the latent shape (C, F, H, W) of the recipe's clips."""
+        temporal, spatial = self.compression()
+        sampling = self.recipe.sampling
+        return (
+            int(self._config("transformer")["in_channels"]),
+            (sampling.frames - 1) // temporal + 1,
+            sampling.height // spatial,
+            sampling.width // spatial,
+        )
+
+    def token_grid(self) -> Grid:
+        """Return the token grid of a clip of the recipe's size."""
+        temporal, spatial = self.compression()
+        _, frames, height, width = self.latent_shape()
+        side = self._patch_size()
+        return Grid(frames, height // side, width // side, temporal, spatial * side)
+
+    def _patch_size(self) -> int:
+        """Return the side length of a transformer patch, in latent pixels."""
+        patch = self._config("transformer")["patch_size"]
+        return int(patch if isinstance(patch, int) else patch[-1])
+
+    def _check_sizes(self) -> None:
+        temporal, spatial = self.compression()
+        step = max(spatial * self._patch_size(), self.model.pixel_step)
+        sampling = self.recipe.sampling
+        for key, offset, multiple in (("frames", 1, temporal), ("height", 0, step), ("width", 0, step)):
+            if (getattr(sampling, key) - offset) % multiple:
+                rule = f"{'1 more than ' if offset else ''}a multiple of {multiple}"
+                raise BackboneError(
+                    f"sampling.{key} = {getattr(sampling, key)} does not fit {self.folder}: it must be {rule}",
+                    f"correct sampling.{key}",
+                )
+
+    def with_sampling(self, **changes: Any) -> Self:
+        """Return a backbone that shares these weights but has different sampling settings and its own prompt cache.
+
+        Raises:
+            BackboneError: frames, height or width do not fit the model.
+        """
+        backbone = copy.copy(self)
+        sampling = self.recipe.sampling.model_copy(update=changes)
+        backbone.recipe = self.recipe.model_copy(update={"sampling": sampling})
+        backbone._texts = {}
+        backbone._check_sizes()
+        return backbone
+
+
+def part_dtypes(model: VideoModel, dtype: torch.dtype) -> dict[str, torch.dtype]:
+    """The dtype of each of a pipeline's parts, `default` for those not named, where the transformer's is `dtype`."""
+    return {part: DTYPES[name] for part, name in model.dtypes(str(dtype).removeprefix("torch.")).items()}
