@@ -1,4 +1,4 @@
-"""A real vision-language model for tests: small and published, it reads pictures and no videos."""
+"""A small, real vision-language model for tests. It accepts images but not videos."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ FILES = (
 
 
 def vision_folder() -> Path:
-    """The model's folder in the hub's own cache, half a gigabyte; skips the test where it cannot be downloaded."""
+    """Return the model's folder (0.5 GB) in the Hugging Face cache. Skip the test if it cannot be downloaded."""
     script = (
         "import sys; from huggingface_hub import hf_hub_download;"
         f"print([hf_hub_download({MODEL!r}, name) for name in sys.argv[1:]][0])"

@@ -1,6 +1,7 @@
-"""Tiny random-weight pipeline folders of the production classes, made in seconds, and recipes for them.
+"""Tiny pipeline folders with random weights for the production model classes, and recipes that use them.
 
-Sizes: clips of 5 frames at 16x16 or more; the VAEs compress 4 times in time and 8 times in space.
+They take seconds to create. Clips have 5 frames of at least 16x16 pixels, and the VAEs compress by 4 in time and by 8
+in space.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ WORDS = [
 
 
 def tiny_hunyuan_folder(path: Path, seed: int = 0) -> Path:
-    """A HunyuanVideoPipeline folder: one double and one single block, Llama- and CLIP-type encoders."""
+    """Write a HunyuanVideoPipeline folder with one double and one single block, and Llama and CLIP encoders."""
     torch.manual_seed(seed)
     transformer = HunyuanVideoTransformer3DModel(
         in_channels=4, out_channels=4, num_attention_heads=2, attention_head_dim=12, num_layers=1, num_single_layers=1,
@@ -94,9 +95,9 @@ def _wan_transformer() -> WanTransformer3DModel:
 
 
 def tiny_wan_folder(path: Path, seed: int = 0, *, vae: dict[str, Any] | None = None, **settings: Any) -> Path:
-    """A WanPipeline folder: two blocks, an UMT5 encoder, the UniPC scheduler that real Wan folders have.
+    """Write a WanPipeline folder with two blocks, a UMT5 encoder, and the UniPC scheduler of real Wan folders.
 
-    `settings` are the pipeline's own: with a `boundary_ratio` it has two experts.
+    `settings` are passed to the pipeline. With a `boundary_ratio`, it has two experts.
     """
     torch.manual_seed(seed)
     transformer = _wan_transformer()
@@ -122,7 +123,7 @@ def tiny_wan_folder(path: Path, seed: int = 0, *, vae: dict[str, Any] | None = N
 
 
 def tiny_folder(name: str, path: Path) -> Path:
-    """The folder that a shipped production recipe wants."""
+    """Write the tiny pipeline folder that matches a bundled GPU recipe."""
     if name == "wan22-480p":
         return tiny_wan_folder(path, boundary_ratio=0.875)
     if name == "wan22-5b":
@@ -132,9 +133,9 @@ def tiny_folder(name: str, path: Path) -> Path:
 
 
 def tiny_recipe(name: str, folder: Path, **changes: Any) -> recipe.Recipe:
-    """A shipped production recipe (`hunyuan-480p`, `hunyuan-paper`, `wan-480p`) on a tiny folder.
+    """Load a bundled GPU recipe, such as `wan-480p`, and shrink it to fit a tiny folder.
 
-    Only sizes change: folder, dtype, clip size, steps. `changes` are dotted keys with `__` for the dot.
+    Only the folder, dtype, sizes and step counts change. `changes` are dotted keys with `__` in place of the dot.
     """
     tiny = {
         "backbone.path": str(folder),

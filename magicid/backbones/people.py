@@ -155,7 +155,7 @@ class People:
         elif self._tracks is None and not self._pending_levels:
             max_faces = max(map(len, detections))
             raise PeopleNotFound(
-                f"the clip was to show {self.count} people, and shows {max_faces or 'none'}",
+                f"the clip should show {self.count} people, but shows {max_faces or 'none'}",
                 'name each of them in the prompt, as in "a woman and a man", or try another seed or a wider picture',
             )
 

@@ -1,4 +1,4 @@
-"""Clips: which ones a run wants, their prompts, how they are made, and their frames as MP4."""
+"""Clips: planning which ones a run needs, their prompts, their generation and their MP4 encoding."""
 
 from magicid import moved
 

@@ -1,7 +1,7 @@
-"""The frame of a photo to train on: its own shape, so that nobody's hair or chin is cut to fit a wide clip.
+"""Crops photos for training in their own aspect ratio, so that hair and chin are not cut off to fit a wide clip.
 
-The video models take clips of any height and width that are multiples of 16 px, or of 32. A photo is kept whole, save
-the few pixels that bring it to the nearest such shape; only a panorama loses more, around the head.
+The video models accept any height and width that are multiples of 16 px (32 px for some). A photo loses only the few
+pixels needed to reach the nearest such shape. Only a panorama loses more, and is cropped around the head.
 """
 
 from __future__ import annotations
@@ -13,24 +13,27 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image
 
-_LONGEST = 2  # times the shorter side: the models have hardly seen narrower clips
-_LEAST_AREA = 0.9  # of the recipe's clips: at 480p shapes are then so close that a photo loses 1 % at most
-_SEEN = 512  # px, longer side: what CLIP and people in a study look at, where clips are smaller
+_MAX_ASPECT = 2  # The maximum aspect ratio. The models have rarely seen narrower clips.
+# The minimum area relative to the recipe's clips. At 480p, a photo then loses at most 1% to cropping.
+_MIN_AREA = 0.9
+_MIN_VIEWING_SIZE = (
+    512  # Photos keep this many pixels on their longer side, even for smaller clips, for CLIP and for human raters.
+)
 
-# A detector's box ends at the brow, the chin and the cheeks. In parts of its height and width: so far above it hair
-# reaches, so far below it the neck begins, and so far to each side ears and hair stand out.
+# A detector's box ends at the brow, the chin and the cheeks. The head extends beyond it by these fractions of the box's
+# size: hair above, the neck below, and ears and hair on each side.
 _ABOVE, _BELOW, _BESIDE = 0.6, 0.3, 0.3
 
 
 @dataclass(frozen=True)
 class Framed:
-    """A photo as it is trained on.
+    """A photo that was cropped and resized for training.
 
     Attributes:
         pixels: uint8 RGB (H, W, 3), no larger than needed.
-        left_out: share of the photo's area that was cropped, 0..1.
-        head_is_whole: whether all that the photo shows of the head is in the picture.
-        scale: px of the clip for one of the photo.
+        left_out: the fraction of the photo's area that was cropped away, 0..1.
+        head_is_whole: whether the crop contains all of the head that the photo shows.
+        scale: clip pixels per photo pixel.
     """
 
     pixels: NDArray[np.uint8]
@@ -40,27 +43,26 @@ class Framed:
 
 
 def clip_size(photo_height: int, photo_width: int, height: int, width: int, step: int = 16) -> tuple[int, int]:
-    """Height and width, px, of the clips made of a photo, where those of the recipe have `height` and `width`.
+    """Return the height and width, in pixels, of a photo's clips, given the recipe's `height` and `width`.
 
-    Both are multiples of `step`, the video model's `pixel_step`.
-
-    Of all shapes with nearly the recipe's area and no more, so that a training step takes no more memory and time, the
-    one nearest to the photo's. A photo in the shape of the recipe's clips, to a pixel, has exactly their size: so had
-    all photos once, and runs begun then go on with the same clips.
+    Both are multiples of `step`, the video model's `pixel_step`. The result is the shape closest to the photo's aspect
+    ratio whose area is near the recipe's but not larger, so that a training step needs no more memory or time. A photo
+    within one pixel of the recipe's aspect ratio gets exactly the recipe's size. Earlier versions cropped all photos to
+    that ratio, so their runs resume with the same clips.
     """
     if abs(photo_height - photo_width * height / width) < 1 or abs(photo_width - photo_height * width / height) < 1:
         return height, width
     area = (height // step) * (width // step)
     shapes = [(height // step, width // step)] + [
         (rows, columns)
-        for rows in range(1, math.isqrt(_LONGEST * area) + 1)
-        for columns in range(math.ceil(_LEAST_AREA * area / rows), area // rows + 1)
-        if max(rows, columns) <= _LONGEST * min(rows, columns)
+        for rows in range(1, math.isqrt(_MAX_ASPECT * area) + 1)
+        for columns in range(math.ceil(_MIN_AREA * area / rows), area // rows + 1)
+        if max(rows, columns) <= _MAX_ASPECT * min(rows, columns)
     ]
 
     def misfit(shape: tuple[int, int]) -> tuple[float, int]:
-        one, other = photo_height * shape[1], photo_width * shape[0]
-        return max(one, other) / min(one, other), -shape[0] * shape[1]
+        photo_ratio, shape_ratio = photo_height * shape[1], photo_width * shape[0]
+        return max(photo_ratio, shape_ratio) / min(photo_ratio, shape_ratio), -shape[0] * shape[1]
 
     rows, columns = min(shapes, key=misfit)
     return rows * step, columns * step
@@ -69,42 +71,41 @@ def clip_size(photo_height: int, photo_width: int, height: int, width: int, step
 def frame(
     pixels_HWC: NDArray[np.uint8], face_box: NDArray[np.float32], height: int, width: int, step: int = 16
 ) -> Framed:
-    """A photo cropped to the shape of its clips, the head in the middle where something must go, and made smaller
-    where it is larger than they are.
+    """Crop a photo to its clips' aspect ratio, centred on the head, and downscale it if it is larger than they are.
 
     Args:
         face_box: x1, y1, x2, y2 of the face, px.
-        height, width: of the recipe's clips, px.
-        step: as for `clip_size`.
+        height, width: the size of the recipe's clips, in pixels.
+        step: see `clip_size`.
     """
     photo_height, photo_width = pixels_HWC.shape[:2]
     clip_height, clip_width = clip_size(photo_height, photo_width, height, width, step)
     x1, y1, x2, y2 = (float(side) for side in face_box)
     face_height, face_width = y2 - y1, x2 - x1
-    rows, fits_rows = _part(
+    rows, fits_rows = _crop_axis(
         photo_height, photo_width * clip_height / clip_width, y1 - _ABOVE * face_height, y2 + _BELOW * face_height
     )
-    columns, fits_columns = _part(
+    columns, fits_columns = _crop_axis(
         photo_width, photo_height * clip_width / clip_height, x1 - _BESIDE * face_width, x2 + _BESIDE * face_width
     )
     kept = pixels_HWC[rows, columns]
     left_out = 1 - kept.shape[0] * kept.shape[1] / (photo_height * photo_width)
     scale = clip_height / kept.shape[0]
-    return Framed(_no_larger(kept, clip_height, clip_width), left_out, fits_rows and fits_columns, scale)
+    return Framed(_downscaled(kept, clip_height, clip_width), left_out, fits_rows and fits_columns, scale)
 
 
-def _part(length: int, wanted: float, head_from: float, head_to: float) -> tuple[slice, bool]:
-    """So many of `length` pixels, the head's in their middle as far as the border allows; and whether they hold it."""
+def _crop_axis(length: int, wanted: float, head_from: float, head_to: float) -> tuple[slice, bool]:
+    """Return a slice of `wanted` out of `length` pixels, centred on the head, and whether it contains the head."""
     kept = min(length, round(wanted))
     head_from, head_to = max(0.0, head_from), min(float(length), head_to)
     first = int(np.clip(round((head_from + head_to - kept) / 2), 0, length - kept))
-    return slice(first, first + kept), head_to - head_from <= kept + 0.01 * length  # a hair's breadth is no cut
+    return slice(first, first + kept), head_to - head_from <= kept + 0.01 * length  # Tolerate an overshoot of 1%.
 
 
-def _no_larger(pixels: NDArray[np.uint8], height: int, width: int) -> NDArray[np.uint8]:
-    """The picture at the size of its clips, or with `_SEEN` px where these are smaller; never enlarged."""
-    more = max(1.0, _SEEN / max(height, width))
-    height, width = round(height * more), round(width * more)
+def _downscaled(pixels: NDArray[np.uint8], height: int, width: int) -> NDArray[np.uint8]:
+    """Downscale an image to its clips' size, keeping at least `_MIN_VIEWING_SIZE` pixels on the longer side."""
+    factor = max(1.0, _MIN_VIEWING_SIZE / max(height, width))
+    height, width = round(height * factor), round(width * factor)
     if pixels.shape[0] <= height:
         return pixels
     return np.asarray(Image.fromarray(pixels).resize((width, height), Image.Resampling.LANCZOS))

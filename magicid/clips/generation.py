@@ -1,8 +1,8 @@
-"""Making the clips of a run: sample (or encode a photo), write mp4 + latents + text embeddings, return the rows.
+"""Generates a run's clips: samples them or encodes a photo, then writes the MP4, latents and text embeddings.
 
-Outputs are content-addressed, so a finished clip is found, never made twice. A clip that fails is tried again; after
-`repository.attempts` tries within one job its row carries the reason. A try is written down before it begins, so a clip
-that kills the process is given up as well.
+Outputs are content-addressed, so a finished clip is never generated twice. A failed clip is retried, and after
+`repository.attempts` attempts within one job its row carries the error. Each attempt is recorded before it starts, so a
+clip that crashes the process is also abandoned eventually.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ _log = logging.getLogger(__name__)
 
 
 class Generator:
-    """Holds the whole video model and makes clips.
+    """Holds the full video model and generates clips.
 
     Args:
-        job: name of this start of the job; tries are counted per job, so an interruption costs no clip its tries.
-        device: torch device.
+        job: the name of this job launch. Attempts are counted per job, so a resumed run starts with fresh attempts.
+        device: the torch device.
     """
 
     def __init__(self, recipe: Recipe, run: Run, *, job: str, device: str = "cpu") -> None:
@@ -51,22 +51,22 @@ class Generator:
         self._texts: dict[str, str] = {}  # prompt -> URI of its embeddings, once written
 
     def make(self, wanted: Sequence[Clip]) -> Iterator[Clip]:
-        """One row for each wanted clip, in order. One clip's failure, of whatever kind, does not end the others.
+        """Yield one row per requested clip, in order. A failing clip gets an error row and does not stop the others.
 
         Raises:
-            StorageError: the run's storage is full or away, which is no clip's failure.
+            StorageError: the run's storage is full or unavailable, which does not count as a clip's failure.
         """
         for clip in wanted:
-            found = self._finished(clip)
-            if found is None and self.shared.take(clip):
-                found = self._finished(clip)
-            if found is None:
-                found = self._try(clip)
-                self.shared.keep(found)
-            yield found
+            row = self._finished(clip)
+            if row is None and self.shared.take(clip):
+                row = self._finished(clip)
+            if row is None:
+                row = self._try(clip)
+                self.shared.keep(row)
+            yield row
 
     def _finished(self, clip: Clip) -> Clip | None:
-        """The row of a clip whose files are there and whole; None otherwise. The mp4 is written last."""
+        """Return the row of a clip whose files exist and are intact, or else None. The MP4 is always written last."""
         video_uri, latents_uri = files(clip)
         try:
             if not storage.exists(self.run.path(video_uri)):
@@ -74,7 +74,7 @@ class Generator:
             video = storage.read_bytes(self.run.path(video_uri))
             frames, _ = decode_mp4(video)
             storage.read_arrays(self.run.path(latents_uri))
-            if clip.still_uri and not storage.exists(self.run.path(clip.still_uri)):  # made by an earlier version
+            if clip.still_uri and not storage.exists(self.run.path(clip.still_uri)):  # An earlier version made it.
                 self._hold_still(frames, clip.still_uri)
             return dataclasses.replace(
                 clip,
@@ -82,30 +82,30 @@ class Generator:
                 video_sha256=storage.sha256_bytes(video),
                 latents_uri=latents_uri,
                 latents_sha256=storage.sha256_bytes(storage.read_bytes(self.run.path(latents_uri))),
-                text_uri=self._text(clip),
+                text_uri=self._stored_text_uri(clip),
             )
         except Exception as error:
             if isinstance(error, StorageError) and storage_errors.outage(error):
-                raise  # it may well be whole
-            _log.warning("clip %s is made again: %s", clip.clip_id, error)
+                raise  # The clip may be intact.
+            _log.warning("clip %s will be generated again: %s", clip.clip_id, error)
             return None
 
     def _try(self, clip: Clip) -> Clip:
         limit, problem = self.recipe.repository.attempts, ""
         for number in range(limit):
             try:
-                tries = self.attempts.begin(clip.clip_id)
-            except MagicIDError as error:  # earlier tries took their process with them
+                attempts = self.attempts.begin(clip.clip_id)
+            except MagicIDError as error:  # Earlier attempts crashed their process.
                 if isinstance(error, StorageError) and storage_errors.outage(error):
                     raise
                 return dataclasses.replace(clip, attempts=number, error=problem or str(error))
             try:
-                return dataclasses.replace(self._make(clip), attempts=tries)
+                return dataclasses.replace(self._make(clip), attempts=attempts)
             except Exception as error:
                 if isinstance(error, StorageError) and storage_errors.outage(error):
                     raise
                 text = str(error) if isinstance(error, MagicIDError) else f"{type(error).__name__}: {error}"
-                problem = f"failed {tries} times: {text}"
+                problem = f"failed {attempts} times: {text}"
         return dataclasses.replace(clip, attempts=limit, error=problem)
 
     def _make(self, clip: Clip) -> Clip:
@@ -116,7 +116,7 @@ class Generator:
             frames = self.backbone.decode(latents)[0]
         if clip.still_uri:
             self._hold_still(frames, clip.still_uri)
-        text = self._text(clip)
+        text = self._stored_text_uri(clip)
         video_uri, latents_uri = files(clip)
         latents_sha256 = storage.write_arrays(
             self.run.path(latents_uri), {"latents": latents[0].to(torch.float32).cpu().numpy()}
@@ -132,12 +132,12 @@ class Generator:
         )
 
     def _hold_still(self, frames: NDArray[np.uint8], uri: str) -> None:
-        """Write the latents of a clip that is nothing but the first of these frames."""
+        """Write the latents of a static clip that repeats the first of these frames."""
         latents = self._encode_video(np.repeat(frames[:1], len(frames), axis=0))
         storage.write_arrays(self.run.path(uri), {"latents": latents[0].to(torch.float32).cpu().numpy()})
 
     def _latents(self, clip: Clip) -> torch.Tensor:
-        """Latents (1, C, F, H, W): sampled, or encoded from a photo."""
+        """Return a clip's latents (1, C, F, H, W), either sampled or encoded from a photo."""
         if clip.kind == STATIC_CLIP:
             return self._photo_latents(clip)
         text = self._encode_prompt(clip.prompt)
@@ -172,29 +172,30 @@ class Generator:
         self.backbone.load_adapter(state)
         self._adapter = clip.adapter_sha256
 
-    def _text(self, clip: Clip) -> str:
-        """Write the prompt's text embeddings once, for training; returns their URI.
+    def _stored_text_uri(self, clip: Clip) -> str:
+        """Write a clip's text embeddings for training, unless they exist, and return their URI.
 
-        Those of a photo are the clip's own: its caption may say something of the person, and goes when the clip goes.
+        A photo's embeddings are stored per clip, because its caption may describe the person and must be deleted with
+        it.
         """
         if clip.kind == STATIC_CLIP:
-            return self._written(caption_uri(clip.clip_id), clip.prompt)
+            return self._write_embeddings(caption_uri(clip.clip_id), clip.prompt)
         if clip.prompt not in self._texts:
             settings_sha256 = text_settings_sha256(self.recipe, self.backbone.base_sha256)
-            self._texts[clip.prompt] = self._written(text_uri(clip.prompt, settings_sha256), clip.prompt)
+            self._texts[clip.prompt] = self._write_embeddings(text_uri(clip.prompt, settings_sha256), clip.prompt)
         return self._texts[clip.prompt]
 
-    def _written(self, uri: str, prompt: str) -> str:
+    def _write_embeddings(self, uri: str, prompt: str) -> str:
         if not storage.exists(self.run.path(uri)):
             storage.write_arrays(self.run.path(uri), _arrays(self._encode_prompt(prompt)))
         return uri
 
 
 def files(clip: Clip) -> tuple[str, str]:
-    """(mp4, latents) of a clip, relative to the run."""
+    """Return the paths of a clip's MP4 and latents, relative to the run directory."""
     return clip_uri(clip.clip_id, ".mp4"), clip_uri(clip.clip_id, ".safetensors")
 
 
 def _arrays(text: TextEmbeddings) -> dict[str, np.ndarray]:
-    """Text embeddings as arrays that every reader has: bfloat16 is widened."""
+    """Convert text embeddings to NumPy arrays, in float32 because NumPy has no bfloat16."""
     return {n: (t.float() if t.is_floating_point() else t).cpu().numpy() for n, t in text.items()}

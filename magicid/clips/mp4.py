@@ -1,7 +1,7 @@
-"""Clips: frames <-> H.264 MP4 bytes, and a photo inflated to a static clip.
+"""Encodes and decodes clips as H.264 MP4, and turns a photo into a clip.
 
-Frames are uint8 RGB (F, H, W, 3). Small clips are what rewards are measured on, so the encoding is near lossless:
-CRF 8, where the chroma subsampling of yuv420p (the only format every browser plays) is the larger error.
+Frames are uint8 RGB (F, H, W, 3). Rewards are measured on small clips, so the encoding is nearly lossless. At CRF 8,
+the larger error comes from the chroma subsampling of yuv420p, the only format that every browser plays.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from magicid.storage import read_bytes
 
 Frames = NDArray[np.uint8]  # (F, H, W, 3) RGB
 
-# x264's lookahead reads memory that nobody wrote when the picture is small, and what it does depends on the number of
-# threads: without it, and with one thread, the same frames are the same bytes in every process and on every machine.
+# x264's lookahead reads uninitialized memory for small frames, and depends on the thread count. Without it, and with
+# one thread, the same frames give the same bytes in every process and on every machine.
 _X264 = {"crf": "8", "preset": "medium", "x264-params": "mbtree=0:bframes=0:scenecut=0:rc-lookahead=0:weightp=0"}
 # Without these flags each conversion between RGB and YUV darkens the picture by a level.
 _EXACT = (
@@ -31,9 +31,9 @@ _BT709 = 1  # AVCOL_SPC_BT709, AVCOL_PRI_BT709 and AVCOL_TRC_BT709 share this nu
 
 
 def encode_mp4(frames_FHWC: Frames, fps: int) -> bytes:
-    """Frames uint8 RGB (F, H, W, 3) as an H.264 MP4 that plays at `fps`; H and W even.
+    """Encode uint8 RGB frames (F, H, W, 3), with even H and W, as an H.264 MP4 that plays at `fps`.
 
-    The index comes last, so a truncated file cannot be mistaken for a whole one.
+    The index is written last, so a truncated file cannot be mistaken for a complete one.
 
     Raises:
         ValueError: not uint8 (F, H, W, 3), no frame, an odd height or width, or fps < 1.
@@ -65,10 +65,10 @@ def encode_mp4(frames_FHWC: Frames, fps: int) -> bytes:
 
 
 def decode_mp4(data: bytes) -> tuple[Frames, int]:
-    """The frames uint8 RGB (F, H, W, 3) of a video file's first video stream, and its frames per second, rounded.
+    """Decode a file's first video stream, and return its uint8 RGB frames (F, H, W, 3) and its rounded frame rate.
 
     Raises:
-        StorageError: not a video, or truncated: fewer frames than its index names.
+        StorageError: the data is not a video, or has fewer frames than its index lists.
     """
     try:
         with av.open(io.BytesIO(data), "r") as container:
@@ -85,7 +85,7 @@ def decode_mp4(data: bytes) -> tuple[Frames, int]:
 
 
 def read_clip(location: str) -> tuple[Frames, int]:
-    """Frames and fps of a clip on storage. Raises StorageError: missing, not a video, truncated."""
+    """Read a stored clip's frames and frame rate. Raises StorageError if it is missing, invalid or truncated."""
     data = read_bytes(location)
     try:
         return decode_mp4(data)
@@ -94,8 +94,10 @@ def read_clip(location: str) -> tuple[Frames, int]:
 
 
 def inflate_photo(image_HWC: NDArray[np.uint8], frames: int, height: int, width: int) -> Frames:
-    """A photo as a static clip uint8 (F, height, width, 3): centre-cropped to the clip's aspect, resized with
-    antialiasing, repeated (paper, section on the initial fine-tune and on V_id)."""
+    """Turn a photo into a static uint8 clip (F, height, width, 3), as the paper does for SFT and V_id.
+
+    The photo is centre-cropped to the clip's aspect ratio, resized with antialiasing and repeated.
+    """
     photo_height, photo_width = image_HWC.shape[:2]
     scale = min(photo_height / height, photo_width / width)
     crop_height, crop_width = scale * height, scale * width
@@ -107,23 +109,23 @@ def inflate_photo(image_HWC: NDArray[np.uint8], frames: int, height: int, width:
 
 
 def pan_photo(image_HWC: NDArray[np.uint8], frames: int, height: int, width: int, seed: int) -> Frames:
-    """A photo as a clip uint8 (F, height, width, 3) in which it wanders, turns and comes nearer, smoothly.
+    """Turn a photo into a uint8 clip (F, height, width, 3) that smoothly pans, rotates and zooms.
 
-    `inflate_photo` under a similarity that swings around none: by up to a tenth of the picture to each side, 8 degrees
-    and 8 % of size, at a half to one and a half periods a clip. What lies beyond the border is its mirror image.
+    The transform oscillates by up to a tenth of the image in each direction, 8 degrees and 8% in scale, with 0.5 to 1.5
+    periods per clip. Areas beyond the border are mirrored.
 
     Args:
-        seed: of the phases and periods.
+        seed: the seed for the phases and periods.
     """
     random = np.random.default_rng(seed)
     phases, periods = random.uniform(0, 2 * np.pi, 4), random.uniform(0.5, 1.5, 4)
     swings = np.sin(np.linspace(0, 2 * np.pi, frames)[:, None] * periods + phases)  # (F, 4)
     photo = inflate_photo(image_HWC, 1, height, width)[0]
-    made = []
+    warped = []
     for x, y, turn, size in swings:
         matrix = cv2.getRotationMatrix2D((width / 2, height / 2), 8 * turn, 1.06 * (1 + 0.08 * size))
         matrix[:, 2] += (0.1 * width * x, 0.083 * height * y)
-        made.append(
+        warped.append(
             cv2.warpAffine(photo, matrix, (width, height), flags=cv2.INTER_LINEAR, borderMode=cv2.BORDER_REFLECT)
         )
-    return np.stack(made)
+    return np.stack(warped)

@@ -1,4 +1,4 @@
-"""Language models that write prompts: behind an OpenAI-compatible URL, or a local transformers folder."""
+"""Clients for the language models that write prompts: an OpenAI-compatible server or a local transformers model."""
 
 from __future__ import annotations
 
@@ -14,16 +14,17 @@ from magicid.models.tokenizers import as_written
 
 Ask = Callable[[str, int], str]  # (request, seed) -> the language model's answer
 
-_RETRIES = 4  # of the client, with growing waits
+_RETRIES = 4  # The client retries with exponential backoff.
 _TIMEOUT_S = 120.0
 _NEW_TOKENS = 2048
 
 
 def openai_model(settings: recipe.Prompts) -> Ask:
-    """A model behind an OpenAI-compatible server; the key is OPENAI_API_KEY, where the server wants one.
+    """Return a function that queries an OpenAI-compatible server, with OPENAI_API_KEY if it is set.
 
     Raises:
-        RecipeError: `url` or `model` is empty; on asking: the server cannot be reached or refuses.
+        RecipeError: `url` or `model` is empty. The returned function raises it if the server is unreachable or rejects
+            the request.
     """
     if not settings.url or not settings.model:
         raise RecipeError("prompts.source = openai needs prompts.url and prompts.model", "set both")
@@ -51,7 +52,7 @@ def openai_model(settings: recipe.Prompts) -> Ask:
 
 
 def transformers_model(settings: recipe.Prompts) -> Ask:
-    """A causal language model from a local folder (safetensors), asked through its chat template where it has one.
+    """Return a function that queries a local causal language model (safetensors), using its chat template if any.
 
     Raises:
         RecipeError: the folder cannot be loaded.

@@ -1,7 +1,7 @@
-"""Action prompts: shipped sets, or sampled from a language model (paper: 20 for training, 40 others for evaluation).
+"""Loads action prompts from a bundled set or samples them from a language model.
 
-A prompt is stored with the literal token `{class_word}` where the person is named; `for_class` fills it. So all people
-of one class word share their base clips.
+The paper uses 20 prompts for training and 40 others for evaluation. A stored prompt contains the placeholder
+`{class_word}`, which `for_class` fills in. All people with the same class word therefore share their base clips.
 """
 
 from __future__ import annotations
@@ -19,9 +19,10 @@ from magicid.schema import Prompt
 from magicid.storage import sha256_json
 
 TOKEN = "{class_word}"
-PEOPLE = ("person", "woman", "man", "girl", "boy")  # what captions call somebody, whatever the class word is
+# Words that captions use for a person, regardless of the class word.
+PEOPLE = ("person", "woman", "man", "girl", "boy")
 
-_BATCH = 20  # prompts asked for at once
+_BATCH = 20  # The number of prompts per request.
 _MAX_LENGTH = 400
 _REQUEST = """\
 Write {count} different prompts for a text-to-video model. Each is one English sentence about one person who does
@@ -29,18 +30,18 @@ something that moves the whole body or the face, in a named place, with light or
 for the person, exactly once in each sentence, as in "A {token} jumps over a puddle on a rainy street". No names,
 no age, no looks. Answer with a JSON list of {count} strings and nothing else."""
 _PLAIN = r'[^{}":()<>“”]*'
-_SOMEBODY_ACTS = re.compile(
+_ACTION_PROMPT = re.compile(
     rf"{_PLAIN}\b(an?|the|one) ([\w-]+ ){{0,3}}{re.escape(TOKEN)},? [\w-]+,? \w+{_PLAIN}", re.IGNORECASE
 )
-_OTHERS = "\nNone of these again:\n"
+_AVOID_REPEATS = "\nNone of these again:\n"
 
 
 def load_prompts(settings: recipe.Prompts) -> list[Prompt]:
-    """The training prompts, then the held-out ones; all texts differ.
+    """Return the training prompts followed by the held-out prompts, all with distinct texts.
 
     Raises:
-        RecipeError: no such set, too few prompts in it, or a language model that cannot be reached or does not answer
-            with enough usable prompts.
+        RecipeError: the set does not exist or is too small, or the language model is unreachable or returns too few
+            usable prompts.
     """
     if settings.source == "shipped":
         texts = _shipped(settings)
@@ -53,17 +54,18 @@ def load_prompts(settings: recipe.Prompts) -> list[Prompt]:
 
 
 def for_class(prompt_text: str, class_word: str) -> str:
-    """The prompt for one class word; the article before it agrees: "an old man"."""
+    """Fill a class word into a prompt, and adjust the article before it, as in "an old man"."""
     if class_word[:1].lower() in "aeiou":
         prompt_text = re.sub(r"\b([Aa]) (?=\{class_word\})", r"\1n ", prompt_text)
     return prompt_text.replace(TOKEN, class_word)
 
 
 def for_people(prompt_text: str, class_words: Sequence[str], *, together: bool = True) -> str:
-    """The prompt for several people: each `{class_word}` is the next one's, and a single one names them all.
+    """Fill several people's class words into a prompt's `{class_word}` placeholders, in order.
 
     Args:
-        together: False for a model that knows pictures of one person: it draws everybody as if alone.
+        together: whether a single placeholder expands to all people ("a woman and a man"). Pass False for a model
+            trained on single-person images, which draws each person as if they were alone.
     """
     if together and prompt_text.count(TOKEN) == 1:
         prompt_text = prompt_text.replace(TOKEN, " and a ".join([TOKEN] * len(class_words)))
@@ -75,7 +77,7 @@ def for_people(prompt_text: str, class_words: Sequence[str], *, together: bool =
 
 
 def shipped() -> list[str]:
-    """Names of the shipped prompt sets."""
+    """Return the names of the bundled prompt sets."""
     folder = resources.files("magicid.clips") / "prompt_sets"
     return sorted(entry.name.removesuffix(".json") for entry in folder.iterdir() if entry.name.endswith(".json"))
 
@@ -96,13 +98,13 @@ def _shipped(settings: recipe.Prompts) -> list[str]:
 
 
 def sample_texts(ask: Ask, count: int, name: str) -> list[str]:
-    """`count` different prompt texts from a language model, asked in batches until there are enough.
+    """Query a language model in batches until it has returned `count` distinct, usable prompts.
 
     Args:
-        name: of the model, for the error.
+        name: the model's name, for the error message.
 
     Raises:
-        RecipeError: three times as many batches as needed gave too few.
+        RecipeError: there are still too few prompts after three times the minimum number of batches.
     """
     texts: list[str] = []
     answer = ""
@@ -110,7 +112,7 @@ def sample_texts(ask: Ask, count: int, name: str) -> list[str]:
         missing = min(_BATCH, count - len(texts))
         request = _REQUEST.format(count=missing, token=TOKEN)
         if texts:
-            request += _OTHERS + "\n".join(texts)
+            request += _AVOID_REPEATS + "\n".join(texts)
         answer = ask(request, seed)
         texts += [text for text in usable(answer) if text not in texts]
         if len(texts) >= count:
@@ -122,18 +124,18 @@ def sample_texts(ask: Ask, count: int, name: str) -> list[str]:
 
 
 def usable(answer: str) -> list[str]:
-    """The usable prompts of a language model's answer: a JSON list, or one prompt per line; different ones, in order.
+    """Extract the distinct usable prompts, in order, from a model's response: a JSON list or one prompt per line.
 
-    Usable: one line of up to 400 characters that names the person once, by the token (a single "person" is taken for
-    it), as somebody who does something: "a {class_word}" and what follows. Weak models write about the request instead,
-    and quote.
+    A usable prompt has at most 400 characters and names the person exactly once, as "a {class_word}" followed by an
+    action. The word "person" is accepted in place of the placeholder. These rules filter out the commentary and
+    quotations that weak models produce.
     """
     texts: list[str] = []
     for candidate in _candidates(answer):
         text = " ".join(candidate.split())
         if TOKEN not in text:
             text = re.sub(r"\bperson\b", TOKEN, text)
-        if len(text) <= _MAX_LENGTH and _SOMEBODY_ACTS.fullmatch(text) and text not in texts:
+        if len(text) <= _MAX_LENGTH and _ACTION_PROMPT.fullmatch(text) and text not in texts:
             texts.append(text)
     return texts
 
@@ -144,5 +146,5 @@ def _candidates(answer: str) -> Sequence[str]:
         try:
             return [item for item in json.loads(answer[start : end + 1]) if isinstance(item, str)]
         except ValueError:
-            pass  # not JSON after all: read it line by line
+            pass  # It is not JSON, so read it line by line.
     return [re.sub(r"^[\s\-*]*(\d+[.)])?\s*", "", line).strip(' ",') for line in answer.splitlines()]

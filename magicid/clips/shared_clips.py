@@ -1,7 +1,7 @@
-"""Clips of the base model alone, kept beside the runs: what one run has made, others copy.
+"""A cache of base model clips that several runs share, so that each clip is generated only once.
 
-A clip's id is the hash of all that decides its pixels, so equal clips of different runs have one id. They show nobody
-whose photos were given.
+A clip's id is a hash of everything that determines its pixels, so equal clips have the same id in every run. Base model
+clips use no adapter, so they show none of the people whose photos were provided.
 """
 
 from __future__ import annotations
@@ -13,23 +13,23 @@ from magicid.errors import StorageError
 from magicid.runs.directory import Run, clip_uri
 from magicid.schema import Clip
 
-_SUFFIXES = (".safetensors", ".mp4")  # in this order: a clip whose mp4 is there is whole
+_SUFFIXES = (".safetensors", ".mp4")  # Copied in this order, so that an existing MP4 implies a complete clip.
 _log = logging.getLogger(__name__)
 
 
 class SharedClips:
-    """The folder `fleet.shared_clips`, on any fsspec URL. Where it fails, clips are made as if it were not there.
+    """Copies clips to and from the folder `fleet.shared_clips`. Storage errors are logged and treated as cache misses.
 
     Args:
-        location: empty: nothing is shared.
+        location: any fsspec URL. An empty string disables sharing.
     """
 
     def __init__(self, location: str, run: Run) -> None:
         self.location, self.run = location, run
-        self._taken: set[str] = set()  # clips that were copied from there
+        self._taken: set[str] = set()  # The ids of the clips that were copied from the shared folder.
 
     def take(self, clip: Clip) -> bool:
-        """Copy a clip's files into the run; whether they were there."""
+        """Copy a clip's files from the shared folder into the run, and return whether that succeeded."""
         if not self._is_shared(clip):
             return False
         try:
@@ -38,15 +38,15 @@ class SharedClips:
             self._taken.add(clip.clip_id)
             self._copy(clip, self.location, self.run.location)
         except StorageError as error:
-            _log.warning("clip %s is made again: %s", clip.clip_id, error)
+            _log.warning("clip %s will be generated again: %s", clip.clip_id, error)
             return False
         return True
 
     def keep(self, clip: Clip) -> None:
-        """Copy the files of a clip that the run has made, unless it is there and whole."""
+        """Copy a newly generated base clip to the shared folder, unless an intact copy is already there."""
         if self._is_shared(clip) and clip.error is None:
             try:
-                # What was taken and made again all the same was damaged.
+                # If a clip was copied from there but still had to be generated, the shared copy is corrupt.
                 if clip.clip_id in self._taken or not storage.exists(self._video(clip)):
                     self._copy(clip, self.run.location, self.location)
             except StorageError as error:

@@ -1,11 +1,11 @@
-"""A clip is helped to show its people while it is made, by the face recogniser's gradient.
+"""Steering: uses a face recogniser's gradient during sampling to make a clip's faces resemble their people.
 
-At some noise levels the clean clip that the model predicts is searched for faces. What is around them is decoded again,
-with a gradient: the direction in which the faces resemble their person more. The noisy clip moves as it would if its
-clean one had gone that way. The gradient passes through the autoencoder and the recogniser, not through the
-transformer, so this costs little beside a clip's forwards.
+At a few noise levels, faces are detected in the model's prediction of the clean clip. The regions around them are
+decoded again with a gradient, which gives the direction of greater likeness. The noisy latents are then shifted as if
+the clean clip had moved in that direction. The gradient passes through the VAE and the recogniser but not through the
+transformer, so it costs little compared with sampling.
 
-Part of what the steering recogniser gains is its own deception. So how much a clip is the person is said by another.
+Part of the gain in the steering recogniser's score is adversarial, so a different recogniser should measure likeness.
 
 Source: Bansal et al., Universal Guidance for Diffusion Models, arXiv:2302.07121.
 """
@@ -28,20 +28,20 @@ from magicid.rewards.likeness import Likeness, person_of
 from magicid.rewards.recogniser import Recogniser
 
 LEVELS = (0.87, 0.75, 0.6, 0.38)
-"""Noise levels, 0..1, below which the clip is moved once each: in earlier ones no face can be told."""
+"""The noise levels (0..1) at which a clip is steered, once each. At higher levels, no face is recognisable."""
 
 FindFaces = Callable[[NDArray[np.uint8]], tuple[NDArray[np.floating[Any]], NDArray[np.float32]]]
-"""Boxes with scores (N, 5) of the faces in an RGB picture, the largest first, and their landmarks (N, 5, 2)."""
+"""A face detector that maps an RGB image to boxes with scores (N, 5), largest first, and landmarks (N, 5, 2)."""
 
 
 class Steering:
-    """One clip on its way from noise to picture.
+    """Steers one clip toward its people's faces while it is sampled.
 
     Args:
         find: a face detector.
-        people: unit embeddings (K, D) of the clip's people, from left to right, by the recogniser of `likeness`.
-        strength: how far the clean clip moves each time, as a part of its latents' size.
-        seed: of what differs between the looks of the recogniser.
+        people: the unit embeddings (K, D) of the clip's people, from left to right, from the recogniser of `likeness`.
+        strength: the root-mean-square change of the clean latents in each steering step.
+        seed: the seed for the random augmentations of the faces.
 
     Attributes:
         moved_toward: positions in `people` of the people whose gradient has moved the clip so far.
@@ -53,11 +53,11 @@ class Steering:
         self.moved_toward: set[int] = set()
 
     def is_due(self, sigma: float) -> bool:
-        """Whether to move the clip before the step that begins at this noise level."""
-        return bool(self._levels) and 0 < sigma <= self._levels[0]  # at 0 the clip is done: nothing would smooth it
+        """Return whether to steer before the step that starts at this noise level."""
+        return bool(self._levels) and 0 < sigma <= self._levels[0]  # At 0, no step remains to smooth the change.
 
     def move(self, latents: Tensor, clean: Tensor, sigma: float) -> Tensor:
-        """Noisy latents (1, C, F, H, W) of a level, moved; `clean` is what the model predicts from them."""
+        """Return the steered noisy latents (1, C, F, H, W). `clean` is the model's prediction of the clean clip."""
         self._levels = [level for level in self._levels if level < sigma]
         looks = [self._likeness.look_through(face, self._random) for face in self._faces(clean)]
         contributed = set()
@@ -69,10 +69,10 @@ class Steering:
                     continue
                 # The memory plan allows for one person's graph at a time.
                 cosine = self._likeness(start, [look], person[None].to(start, copy=True))
-                (own,) = torch.autograd.grad(cosine.sum(), start)
-                if own.any():
+                (person_gradient,) = torch.autograd.grad(cosine.sum(), start)
+                if person_gradient.any():
                     contributed.add(position)
-                    gradient += own
+                    gradient += person_gradient
         size = gradient.square().mean().sqrt().clamp_min(torch.finfo(gradient.dtype).tiny)
         if not contributed or not size.isfinite():  # A float16 autoencoder can overflow.
             return latents
@@ -80,29 +80,32 @@ class Steering:
         return latents + (1 - sigma) * self._strength * gradient / size
 
     def _faces(self, clean: Tensor) -> Sequence[NDArray[np.float32]]:
-        """Landmarks (F, 5, 2) of each person, NaN where they are not seen."""
-        found = [self._find(frame) for frame in self._likeness.autoencoder.decode(clean)[0]]
+        """Return each person's face landmarks (F, 5, 2), with NaN for frames in which they are not visible."""
+        detections = [self._find(frame) for frame in self._likeness.autoencoder.decode(clean)[0]]
         count = len(self._people)
         if count == 1:
-            seen = np.array([[0 if len(boxes) else -1 for boxes, _ in found]])
+            face_indices = np.array([[0 if len(boxes) else -1 for boxes, _ in detections]])
         else:
-            tracks = follow([boxes for boxes, _ in found], count)
-            seen = np.full((count, len(found)), -1) if tracks is None else tracks
+            tracks = follow([boxes for boxes, _ in detections], count)
+            face_indices = np.full((count, len(detections)), -1) if tracks is None else tracks
         missing = np.full((5, 2), np.nan, np.float32)
-        return [np.stack([marks[i] if i >= 0 else missing for i, (_, marks) in zip(own, found)]) for own in seen]
+        return [
+            np.stack([marks[i] if i >= 0 else missing for i, (_, marks) in zip(track, detections)])
+            for track in face_indices
+        ]
 
 
 class Steerer:
-    """Steers clips of one video model by the recogniser and the detector of its recipe's `rewards.identity`.
+    """Creates a `Steering` for each clip, using the face detector and recogniser of the recipe's `rewards.identity`.
 
     Args:
-        backbone: with its autoencoder.
+        backbone: the video model, with its VAE loaded.
 
     Attributes:
-        recogniser: its folder as the recipe names it; people's embeddings must be of the same.
+        recogniser: the recogniser's folder, as named in the recipe. People's embeddings must come from the same model.
 
     Raises:
-        RewardError: the recipe's face models cannot be loaded, or not with a gradient.
+        RewardError: the recipe's face models cannot be loaded, or the recogniser cannot run in PyTorch.
     """
 
     def __init__(self, backbone: PipelineBackbone) -> None:
@@ -117,6 +120,6 @@ class Steerer:
     def clip(
         self, people: Sequence[Sequence[Sequence[float]] | NDArray[np.float32]], strength: float, seed: int
     ) -> Steering:
-        """For one clip of these people, from left to right: each the embeddings (N, D) of their photos."""
+        """Create the steering for one clip, from each person's photo embeddings (N, D), ordered left to right."""
         known = torch.stack([person_of(photos) for photos in people])
         return Steering(self._likeness, self._detector.boxes, known, strength, seed)

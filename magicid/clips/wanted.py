@@ -1,7 +1,7 @@
-"""What clips a run wants: the preference repository B = V_t + V_s + V_id, and the evaluation clips.
+"""Lists the clips that a run needs: those for preference pairs (V_t, V_s and V_id) and those for evaluation.
 
-Pure functions from identities, prompts and adapters to clip requests. A clip's id is the hash of everything that
-decides its pixels, so the same request in another run, or after a crash, finds the finished clip.
+These are pure functions from identities, prompts and adapters to clip requests. A clip's id is a hash of everything
+that determines its pixels, so the same request finds the finished clip after a crash or in another run.
 """
 
 from __future__ import annotations
@@ -21,17 +21,18 @@ from magicid.storage import sha256_json
 
 @dataclass(frozen=True)
 class AdapterFile:
-    """An adapter file in the published form; `uri` is relative to the run."""
+    """A reference to an adapter file in the published format. `uri` is relative to the run directory."""
 
     uri: str
     sha256: str
 
 
-AdapterRef = AdapterFile  # its earlier name, by which programs may import it; `magicid.adapters` has another of it
+# An earlier name, which programs may still import. It is unrelated to the class of that name in `magicid.adapters`.
+AdapterRef = AdapterFile
 
 
 def base_clips(recipe: Recipe, base_sha256: str, prompts: Sequence[Prompt], class_word: str) -> list[Clip]:
-    """V_s: clips of the untouched base, made once per run and class word and shared by all identities."""
+    """Return the requests for the base model's clips (V_s), which all identities with this class word share."""
     return _sampled(
         recipe, base_sha256, schema.BASE_CLIP, "base", prompts, class_word, recipe.repository.base_clips, None, None,
         recipe.repository.seed,
@@ -41,7 +42,7 @@ def base_clips(recipe: Recipe, base_sha256: str, prompts: Sequence[Prompt], clas
 def trained_clips(
     recipe: Recipe, base_sha256: str, prompts: Sequence[Prompt], identity: Identity, adapter: AdapterFile
 ) -> list[Clip]:
-    """V_t: clips of the identity's SFT adapter; where pairs may have V_still, with the place of its latents."""
+    """Return the requests for the SFT adapter's clips (V_t), with a `still_uri` if selection needs V_still."""
     clips = _sampled(
         recipe, base_sha256, schema.TRAINED_CLIP, "sft", prompts, identity.class_word, recipe.repository.trained_clips,
         identity.identity_id, adapter, recipe.repository.seed,
@@ -62,9 +63,9 @@ def evaluation_clips(
     step: int = 0,
     kind: str = schema.EVALUATION_CLIP,
 ) -> list[Clip]:
-    """Held-out clips of one method: the same (prompt, seed) list for every method and identity.
+    """Return the requests for one method's held-out clips. All methods and identities get the same prompts and seeds.
 
-    `step` is how many training steps are behind the adapter; one on its way makes clips of the kind CURVE_CLIP.
+    `step` is the number of steps that the adapter was trained for. Intermediate adapters use the kind CURVE_CLIP.
     """
     return _sampled(
         recipe, base_sha256, kind, method, prompts, class_word, recipe.evaluation.clips,
@@ -73,11 +74,11 @@ def evaluation_clips(
 
 
 def static_clips(recipe: Recipe, base_sha256: str, identity: Identity) -> list[Clip]:
-    """V_id: each reference photo inflated to a clip, under its own caption if the manifest has one, else the SFT's."""
+    """Return the requests for one static clip per photo (V_id), with the photo's caption or else `sft.prompt`."""
     captions = identity.captions if recipe.sft.captions else []
     pixels = {key: getattr(recipe.sampling, key) for key in ("frames", "height", "width", "fps")}
-    # The model's revision is no part of these ids. Photo clips are not sampled and never leave their run, and an SFT
-    # checkpoint resumes only with the caption embeddings that it started from.
+    # These ids omit the model's revision. Photo clips are not sampled and never leave their run, and an SFT checkpoint
+    # resumes only with the caption embeddings that it started from.
     clips = []
     for photo_uri, caption in itertools.zip_longest(identity.photos, captions, fillvalue=""):
         prompt = for_class(caption or recipe.sft.prompt, identity.class_word)
@@ -100,7 +101,10 @@ def static_clips(recipe: Recipe, base_sha256: str, identity: Identity) -> list[C
 def candidate_clips(
     recipe: Recipe, base_sha256: str, prompts: Sequence[Prompt], identity: Identity, adapter: AdapterFile, step: int
 ) -> list[Clip]:
-    """The first `hpo.validation_clips` of V_t again, by an adapter behind which are so many training steps in all."""
+    """Return the requests that validate a candidate adapter, which was trained for `step` steps in total.
+
+    They repeat the prompts and seeds of the first `hpo.validation_clips` V_t clips.
+    """
     return _sampled(
         recipe, base_sha256, schema.CANDIDATE_CLIP, "hpo", prompts, identity.class_word,
         min(recipe.hpo.validation_clips, recipe.repository.trained_clips), identity.identity_id, adapter,
@@ -109,10 +113,10 @@ def candidate_clips(
 
 
 def sampling_steps(recipe: Recipe, kind: str) -> int:
-    """Sampling steps of a clip: those that are only compared with each other may have fewer."""
+    """Return the number of sampling steps for a kind of clip. Clips used only for comparisons may have fewer."""
     compared = (schema.BASE_CLIP, schema.TRAINED_CLIP, schema.CANDIDATE_CLIP)
-    own = recipe.repository.sampling_steps if kind in compared else 0
-    return own or recipe.sampling.steps
+    override = recipe.repository.sampling_steps if kind in compared else 0
+    return override or recipe.sampling.steps
 
 
 def text_settings_sha256(recipe: Recipe, base_sha256: str) -> str:
@@ -123,7 +127,7 @@ def text_settings_sha256(recipe: Recipe, base_sha256: str) -> str:
 
 
 def earlier_ids(recipe: Recipe, base_sha256: str, clip: Clip) -> list[str]:
-    """Return the ids that a wanted clip had under earlier revisions of the video model (`VideoModel.revision`).
+    """Return the ids that a clip had under earlier revisions of the video model (`VideoModel.revision`).
 
     Such clips are never reused, but an older run may still hold them, and deleting a person has to find them.
     """
@@ -158,7 +162,7 @@ def _sampled(
     first_seed: int,
     step: int = 0,
 ) -> list[Clip]:
-    """`count` clips over the prompts in turn; the seed is the clip's number, so no (prompt, seed) comes twice."""
+    """Return requests for `count` clips that cycle through the prompts, each with the next seed."""
     settings = _settings(recipe, kind, video_models.get(recipe.backbone.kind).revision)
     clips = []
     for number in range(count):

@@ -1,5 +1,6 @@
-"""The three rewards of a clip: identity (R_id), motion (R_dy), prompt following (R_sem); raw, and 1..10 to show."""
+"""The three rewards of a clip: identity (R_id), motion (R_dy) and prompt following (R_sem)."""
 
-FACE_PIXELS = 9 * 256 * 256  # of all frames, decoded around faces where their likeness needs a gradient
-CORRELATION_VALUES = 1 << 28  # limit of one forward pass of RAFT, 1 GiB in float32; one pair of frames may exceed it
-MAX_FLOW_BATCH = 16  # pairs of frames in one forward pass of RAFT
+FACE_PIXELS = 9 * 256 * 256  # The most pixels, summed over frames, that are decoded with a gradient around one face.
+# Limits RAFT's correlation volume to 1 GiB in float32 per forward pass. A single frame pair may exceed it.
+CORRELATION_VALUES = 1 << 28
+MAX_FLOW_BATCH = 16  # The most frame pairs in one forward pass of RAFT.

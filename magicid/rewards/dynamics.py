@@ -1,7 +1,7 @@
-"""R_dy: how much moves, by RAFT's optical flow between consecutive frames.
+"""The motion reward R_dy: the mean magnitude of RAFT's optical flow between consecutive frames.
 
-A picture that shakes earns it too. `rewards.motion_window = 3` averages the flow over three pairs of frames first, so
-that shaking cancels out (docs/results.md has figures).
+Jitter also earns this reward. `rewards.motion_window = 3` first averages the flow over three frame pairs, so that
+jitter cancels out (see docs/results.md).
 
 Source: MagicID, the dynamics reward; Teed and Deng, RAFT, ECCV 2020, arXiv:2003.12039 (torchvision's implementation).
 """
@@ -23,18 +23,18 @@ from magicid.models.inspection.choice import raft_file
 from magicid.rewards import CORRELATION_VALUES, MAX_FLOW_BATCH
 from magicid.rewards.frames import checked_frames
 
-SHORTEST_SIDE = 128  # px: RAFT's correlation pyramid has four levels on a grid of one eighth
+SHORTEST_SIDE = 128  # In pixels. RAFT's correlation pyramid has four levels, starting at 1/8 resolution.
 GRID = 8
 
 
 class MotionReward:
-    """RAFT. Make it with `from_pretrained`.
+    """Scores the amount of motion in a clip with RAFT optical flow. Create it with `from_pretrained`.
 
     Args:
         model: torchvision's `raft_small` or `raft_large`.
-        updates: refinement steps.
-        window: pairs of frames whose flow is averaged, pixel by pixel, before its length is taken. 1 is the paper's
-            R_dy, which a shaking picture earns too; what goes back and forth within a window cancels out.
+        updates: the number of RAFT's refinement steps.
+        window: the number of frame pairs whose flow is averaged per pixel before taking its magnitude. 1 is the paper's
+            R_dy. Larger values cancel back-and-forth jitter.
     """
 
     def __init__(self, model: nn.Module, updates: int = 12, window: int = 1) -> None:
@@ -43,7 +43,7 @@ class MotionReward:
 
     @classmethod
     def from_pretrained(cls, folder: str | Path, device: str = "cpu", window: int = 1) -> MotionReward:
-        """Load a folder with `model.safetensors`, or with the one .pth file of torchvision or of RAFT's authors.
+        """Load RAFT from a folder with `model.safetensors`, or with one .pth file from torchvision or RAFT's authors.
 
         A `config.json` may name the `architecture`, raft_small or raft_large, and `num_flow_updates` (12).
 
@@ -73,7 +73,7 @@ class MotionReward:
 
     @torch.no_grad()
     def flow(self, frames: NDArray[np.uint8]) -> NDArray[np.float32]:
-        """Optical flow float32 (F-1, 2, H, W) from each frame to the next: x and y in px of the given frames.
+        """Return the optical flow between consecutive frames as float32 (F-1, 2, H, W), with x and y in input pixels.
 
         Frames with a shorter side below 128 px are resized up for the network, and the flow is scaled back.
 
@@ -81,7 +81,7 @@ class MotionReward:
             frames: uint8 RGB (F, H, W, 3), at least two.
 
         Raises:
-            RewardError: frames of another form, or a network that fails or answers with non-finite numbers.
+            RewardError: the frames have the wrong shape or dtype, or the network fails or returns non-finite values.
         """
         frames = checked_frames(frames, least=2)
         height, width = frames.shape[1:3]
@@ -100,19 +100,19 @@ class MotionReward:
             raise RewardError(f"RAFT failed: {error}", "check the model folder and the clip") from error
         result = torch.cat(parts).numpy()
         if not np.isfinite(result).all():
-            raise RewardError("RAFT answered with non-finite flow", "check the model folder")
+            raise RewardError("RAFT returned non-finite flow", "check the model folder")
         return result
 
     def score(self, frames: NDArray[np.uint8]) -> float:
-        """R_dy: the mean length of the flow over all pixels and pairs of consecutive frames, px per frame (>= 0).
+        """Return R_dy, the mean flow magnitude over all pixels and frame pairs, in pixels per frame.
 
-        With a `window` of w, of the mean flow of every w pairs in a row; of all pairs of a shorter clip.
+        The flow is first averaged over every `window` consecutive pairs, or over all pairs of a shorter clip.
         """
         return float(mean_length(torch.from_numpy(self.flow(frames))[None], self.window)[0])
 
     @torch.no_grad()
     def score_many(self, clips_NFHWC: NDArray[np.uint8], batch: int = 32) -> list[float]:
-        """`score` of clips of one size, `batch` clips in one pass: for a GPU that one small clip leaves idle."""
+        """Return `score` for each of several equally sized clips, running `batch` clips at once to keep a GPU busy."""
         clips, frames, height, width, _ = clips_NFHWC.shape
         device, scores = next(self.model.parameters()).device, []
         for start in range(0, clips, batch):
@@ -126,7 +126,7 @@ class MotionReward:
 
 
 class _FrameFeatures(nn.Module):
-    """RAFT's feature encoder. It is asked for both frames of each pair, and all but the ends of a clip are in two."""
+    """Wraps RAFT's feature encoder so that a frame shared by two consecutive pairs is encoded only once."""
 
     def __init__(self, encoder: nn.Module) -> None:
         super().__init__()
@@ -134,14 +134,14 @@ class _FrameFeatures(nn.Module):
 
     def forward(self, frames: Tensor) -> Tensor:
         first, second = frames.chunk(2)
-        if not torch.equal(first[1:], second[:-1]):  # pairs of several clips
+        if not torch.equal(first[1:], second[:-1]):  # The pairs come from several clips.
             return self.encoder(frames)  # type: ignore[no-any-return]
         features = self.encoder(torch.cat([first, second[-1:]]))
         return torch.cat([features[:-1], features[1:]])
 
 
 def _with_group_norm(module: nn.Module) -> nn.Module:
-    """The module with its instance norms, which have no weights, as group norms: the same, faster on a CPU."""
+    """Replace a module's weightless instance norms with equivalent group norms, which are faster on the CPU."""
     for name, child in module.named_children():
         if isinstance(child, nn.InstanceNorm2d) and not child.affine and not child.track_running_stats:
             setattr(module, name, nn.GroupNorm(child.num_features, child.num_features, child.eps, affine=False))
@@ -151,7 +151,7 @@ def _with_group_norm(module: nn.Module) -> nn.Module:
 
 
 def mean_length(flow: Tensor, window: int) -> Tensor:
-    """Mean length float64 (N,) of flow (N, T, 2, H, W), averaged over every `window` consecutive pairs before."""
+    """Return the mean magnitude (N,), in float64, of flow (N, T, 2, H, W) averaged over `window` consecutive pairs."""
     window = min(window, flow.shape[1])
     averaged = flow.double()
     if window > 1:  # a window of 1 would copy a gigabyte of a large clip's flow for nothing
@@ -165,7 +165,7 @@ def _resized(height: int, width: int) -> tuple[int, int]:
 
 
 def _network_input(frames: NDArray[np.uint8]) -> Tensor:
-    """(F, 3, h, w) in -1..1: at least 128 px a side, the last rows and columns repeated up to a multiple of 8."""
+    """Convert frames to (F, 3, h, w) in -1..1, at least 128 px per side and edge-padded to a multiple of 8."""
     images = torch.from_numpy(frames).permute(0, 3, 1, 2).float().div(127.5).sub(1)
     height, width = _resized(*frames.shape[1:3])
     if (height, width) != frames.shape[1:3]:
@@ -174,7 +174,7 @@ def _network_input(frames: NDArray[np.uint8]) -> Tensor:
 
 
 def _original_size(flow: Tensor, height: int, width: int) -> Tensor:
-    """Flow (N, 2, h, w) of the network's frames as flow (N, 2, H, W) of the original ones, in their pixels."""
+    """Convert the network's flow (N, 2, h, w) to the original frames' size (N, 2, H, W) and pixel units."""
     resized_height, resized_width = _resized(height, width)
     flow = flow[..., :resized_height, :resized_width]
     if (resized_height, resized_width) == (height, width):

@@ -1,4 +1,4 @@
-"""What every reward does with the frames of a clip before its model sees them."""
+"""Validation and subsampling of a clip's frames, shared by all rewards."""
 
 from __future__ import annotations
 
@@ -11,18 +11,21 @@ from magicid.errors import RewardError
 
 
 def checked_frames(frames: NDArray[Any], least: int = 1) -> NDArray[np.uint8]:
-    """The frames, contiguous, when they are uint8 RGB (F, H, W, 3) with at least `least` frames; else RewardError."""
+    """Return the frames as a contiguous array.
+
+    Raises RewardError unless they are uint8 RGB (F, H, W, 3) and there are at least `least` of them.
+    """
     if frames.ndim != 4 or frames.shape[-1] != 3 or frames.dtype != np.uint8 or 0 in frames.shape:
         raise RewardError(
-            f"frames are {frames.dtype} of shape {frames.shape}", "give uint8 RGB frames of shape (F, H, W, 3)"
+            f"frames are {frames.dtype} of shape {frames.shape}", "pass uint8 RGB frames of shape (F, H, W, 3)"
         )
     if len(frames) < least:
-        raise RewardError(f"the clip has {len(frames)} frames", f"give at least {least}")
+        raise RewardError(f"the clip has {len(frames)} frames", f"pass at least {least} frames")
     return np.ascontiguousarray(frames)
 
 
 def evenly_spaced(total: int, count: int) -> NDArray[np.int64]:
-    """Indices (n,) of n = min(count, total) frames, from the first to the last; the middle one for n = 1."""
+    """Return the indices of up to `count` evenly spaced frames, from first to last. A count of 1 gives the middle."""
     if count == 1:
         return np.array([total // 2])
     return np.round(np.linspace(0, total - 1, min(count, total))).astype(np.int64)

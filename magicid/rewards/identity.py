@@ -1,4 +1,4 @@
-"""R_id: the cosine of face embeddings, by an insightface folder (SCRFD detector and ArcFace recogniser as ONNX).
+"""The identity reward R_id: the cosine similarity of face embeddings, from insightface's SCRFD and ArcFace models.
 
 Source: MagicID, the identity reward; Deng et al., ArcFace, CVPR 2019, arXiv:1801.07698.
 """
@@ -29,9 +29,10 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class Face:
-    """One face of a picture: box (4,) x1 y1 x2 y2 and landmarks (5, 2) in px, detector score 0..1, unit embedding (D,).
+    """A detected face: its box, landmarks, detector score (0..1) and unit embedding (D,).
 
-    Landmarks: left eye, right eye, nose, left and right corner of the mouth, as seen in the picture.
+    The box (4,) is x1, y1, x2, y2 in pixels. The landmarks (5, 2) are the left eye, right eye, nose, and left and right
+    mouth corners in pixels, with left and right as seen in the image.
     """
 
     box: FloatArray
@@ -41,16 +42,16 @@ class Face:
 
     @property
     def shorter_side(self) -> float:
-        """Of the box, px."""
+        """The length of the box's shorter side, in pixels."""
         return float(min(self.box[2] - self.box[0], self.box[3] - self.box[1]))
 
 
 class IdentityReward:
-    """A face detector and a face recogniser. Make it with `from_pretrained`.
+    """Detects faces and computes their embeddings. Create it with `from_pretrained`.
 
     Args:
-        detector: insightface's SCRFD, prepared.
-        recogniser: insightface's ArcFaceONNX; it knows its file and how pictures are scaled for it.
+        detector: insightface's SCRFD detector, after `prepare`.
+        recogniser: insightface's ArcFaceONNX, which also provides its file name and input normalization.
     """
 
     def __init__(self, detector: Any, recogniser: Any) -> None:
@@ -66,20 +67,21 @@ class IdentityReward:
         detection_threshold: float = 0.5,
         device: str = "cpu",
     ) -> IdentityReward:
-        """Load a folder that holds an SCRFD detector and an ArcFace recogniser; nothing is downloaded.
+        """Load an SCRFD detector and an ArcFace recogniser from a folder of ONNX files, without downloading anything.
 
         Args:
-            folder: any file names; insightface tells the models apart by their shapes. They may lie one folder deeper.
-            detection_size: side of the detector's square input, px; a detector with a fixed input keeps its own.
-            detection_threshold: faces with a lower score are not seen.
-            device: `cuda...` uses the CUDA provider of onnxruntime; the log says where there is none.
+            folder: the files may have any names and may be one level deeper. insightface identifies them by shape.
+            detection_size: the side of the detector's square input, in pixels. A detector with a fixed input ignores
+                it.
+            detection_threshold: faces with a lower score are ignored.
+            device: `cuda...` selects onnxruntime's CUDA provider. A warning is logged if it is unavailable.
 
         Raises:
-            RewardError: no such folder, or not both models in it.
+            RewardError: the folder does not exist or lacks one of the models.
         """
         folder = Path(folder).expanduser().resolve()
         action = "point the recipe at a folder with an SCRFD detector and an ArcFace recogniser, both as ONNX"
-        if not folder.is_dir():  # insightface would go on to download a pack of this name
+        if not folder.is_dir():  # Otherwise insightface would try to download a model pack of this name.
             raise RewardError(f"no identity model folder {folder}", action)
         folder /= onnx_folder(str(file.relative_to(folder)) for file in folder.rglob("*.onnx"))
         with quiet():
@@ -89,7 +91,7 @@ class IdentityReward:
                 analysis = FaceAnalysis(
                     name=str(folder),
                     allowed_modules=["detection", "recognition"],
-                    providers=[_CUDA, _CPU] if device.startswith("cuda") else [_CPU],  # takes those that it has
+                    providers=[_CUDA, _CPU] if device.startswith("cuda") else [_CPU],  # Unavailable ones are skipped.
                     sess_options=_session_options(),
                 )
                 analysis.prepare(
@@ -105,11 +107,11 @@ class IdentityReward:
         if not analysis.det_model.use_kps:
             raise RewardError(f"the detector in {folder} gives no landmarks", action)
         if device.startswith("cuda") and _CUDA not in analysis.det_model.session.get_providers():
-            _tell_of_cpu()
+            _warn_about_cpu_fallback()
         return cls(analysis.det_model, analysis.models["recognition"])
 
     def detect(self, image_HWC: NDArray[np.uint8]) -> list[Face]:
-        """All faces of an RGB picture uint8 (H, W, 3), the largest box first. Raises RewardError."""
+        """Return all faces in a uint8 RGB image (H, W, 3), largest first. Raises RewardError as `embed` does."""
         image = checked_frames(image_HWC[None])[0]
         boxes, landmarks = self._faces.boxes(image)
         if not len(boxes):
@@ -121,18 +123,18 @@ class IdentityReward:
         ]
 
     def embed(self, frames: NDArray[np.uint8]) -> FloatArray:
-        """Embeddings float32 (F, D) of the largest face in each frame, unit length; NaN rows where none was found.
+        """Return the unit embedding of each frame's largest face as float32 (F, D), with NaN rows for no face.
 
         Args:
             frames: uint8 RGB (F, H, W, 3).
 
         Raises:
-            RewardError: frames of another form, or a model that fails or answers with non-finite numbers.
+            RewardError: the frames have the wrong shape or dtype, or a model fails or returns non-finite values.
         """
         return self.largest(frames)[0]
 
     def largest(self, frames: NDArray[np.uint8]) -> tuple[FloatArray, FloatArray]:
-        """`embed` of the frames, and the landmarks (F, 5, 2) of the same faces in px, NaN where none was found."""
+        """Return the embeddings (F, D) and pixel landmarks (F, 5, 2) of each frame's largest face, NaN for no face."""
         frames = checked_frames(frames)
         landmarks = np.full((len(frames), 5, 2), np.nan, dtype=np.float32)
         for number, frame in enumerate(frames):
@@ -140,29 +142,29 @@ class IdentityReward:
             if len(boxes):
                 landmarks[number] = points[0]
         rows = np.full((len(frames), self.dimension), np.nan, dtype=np.float32)
-        found = np.flatnonzero(~np.isnan(landmarks).any((1, 2)))
-        if len(found):
-            rows[found] = self._recognise([frames[number] for number in found], landmarks[found])
+        face_frames = np.flatnonzero(~np.isnan(landmarks).any((1, 2)))
+        if len(face_frames):
+            rows[face_frames] = self._recognise([frames[number] for number in face_frames], landmarks[face_frames])
         return rows, landmarks
 
     @property
     def dimension(self) -> int:
-        """D, the length of an embedding."""
+        """The length D of an embedding."""
         return int(self.recogniser.output_shape[-1])
 
     def _recognise(self, images: list[NDArray[np.uint8]], landmarks: FloatArray) -> FloatArray:
-        """Unit embeddings (N, D) of one face in each picture, by its landmarks (N, 5, 2)."""
+        """Return the unit embeddings (N, D) of one face per image, aligned by its landmarks (N, 5, 2)."""
         from insightface.utils import face_align
 
         try:
             with warnings.catch_warnings():
-                warnings.simplefilter("ignore", FutureWarning)  # of scikit-image, by insightface's alignment
+                warnings.simplefilter("ignore", FutureWarning)  # insightface uses a deprecated scikit-image call.
                 side = self.recogniser.input_size[0]
                 crops = [
                     face_align.norm_crop(np.ascontiguousarray(image[..., ::-1]), landmark=points, image_size=side)
                     for image, points in zip(images, landmarks)
                 ]
-                if self.recogniser.input_shape[0] == 1:  # exported for one face at a time
+                if self.recogniser.input_shape[0] == 1:  # The model was exported with batch size 1.
                     raw = np.concatenate([self.recogniser.get_feat(crop) for crop in crops])
                 else:
                     raw = self.recogniser.get_feat(crops)
@@ -176,49 +178,51 @@ class IdentityReward:
 
 
 def references_of(photos: Sequence[NDArray[np.uint8]], faces: IdentityReward) -> FloatArray | None:
-    """Embeddings (N, D) of the largest face in each photo (H, W, 3) that shows one; None where none does."""
-    found = [faces.embed(photo[None])[0] for photo in photos]
-    good = [embedding for embedding in found if np.isfinite(embedding).all()]
-    return np.stack(good) if good else None
+    """Return the embeddings (N, D) of the largest face in each photo that has one, or None if no photo has a face."""
+    embeddings = [faces.embed(photo[None])[0] for photo in photos]
+    valid = [embedding for embedding in embeddings if np.isfinite(embedding).all()]
+    return np.stack(valid) if valid else None
 
 
 def by_frame(faces: FloatArray) -> list[list[float] | None]:
-    """Embeddings or landmarks (F, ...) of a clip's faces as tables keep them: a list a frame, None without a face."""
+    """Convert per-frame embeddings or landmarks (F, ...) for a table: one flat list per frame, or None for no face."""
     return [None if np.isnan(face).any() else face.ravel().tolist() for face in faces]
 
 
 def identity_reward(embeddings: NDArray[Any], references: NDArray[Any]) -> float | None:
-    """R_id: the mean cosine over all frames with a face and all references, -1..1; None when no frame has a face.
+    """Return R_id, the mean cosine (-1..1) between all detected faces and all references, or None for no face.
 
     Args:
         embeddings: unit rows (F, D); NaN rows where no face was found.
         references: unit rows (N, D).
 
     Raises:
-        RewardError: no references, non-finite ones, or another D (made by another recogniser).
+        RewardError: the references are empty or not finite, or come from a recogniser with a different D.
     """
-    frames, people = np.asarray(embeddings, dtype=np.float64), np.asarray(references, dtype=np.float64)
-    if people.ndim != 2 or not people.size or not np.isfinite(people).all():
-        raise RewardError(f"reference embeddings of shape {people.shape} are empty or not finite", "check the identity")
-    if frames.ndim != 2 or frames.shape[1] != people.shape[1]:
+    frames, known_faces = np.asarray(embeddings, dtype=np.float64), np.asarray(references, dtype=np.float64)
+    if known_faces.ndim != 2 or not known_faces.size or not np.isfinite(known_faces).all():
         raise RewardError(
-            f"frame embeddings {frames.shape} do not fit the references {people.shape}",
+            f"reference embeddings of shape {known_faces.shape} are empty or not finite", "check the identity"
+        )
+    if frames.ndim != 2 or frames.shape[1] != known_faces.shape[1]:
+        raise RewardError(
+            f"frame embeddings {frames.shape} do not fit the references {known_faces.shape}",
             "make both with the same recogniser",
         )
-    found = frames[~np.isnan(frames).any(axis=1)]
-    if not len(found):
+    detected = frames[~np.isnan(frames).any(axis=1)]
+    if not len(detected):
         return None
-    return float((found @ people.T).mean())
+    return float((detected @ known_faces.T).mean())
 
 
 @functools.cache
-def _tell_of_cpu() -> None:
-    """Once in a process."""
+def _warn_about_cpu_fallback() -> None:
+    """Warn, once per process, that faces are scored on the CPU."""
     _log.warning("faces are scored on the CPU: this onnxruntime has no CUDA; install onnxruntime-gpu in its place")
 
 
 def _session_options() -> Any:
-    """As many threads as torch may use in this process, and none that spins while several processes share the cores."""
+    """Return onnxruntime options that use torch's thread count and no spin-waiting, since processes share cores."""
     import onnxruntime
     import torch
 

@@ -1,8 +1,8 @@
-"""How much the faces of predicted clips resemble a person, by the reward's recogniser, with a gradient.
+"""A differentiable measure of how much the faces in predicted clips resemble a person.
 
-Only the latents around the faces are decoded. Autoencoders are causal: a frame is decoded with all before it. The
-recogniser sees the faces a little turned, mirrored, brighter or noisy: what raises the cosine under all of that is the
-person, not a flaw of this recogniser.
+It uses the identity reward's recogniser, and decodes only the latents around the faces. The VAEs are causal, so
+decoding a frame requires all earlier frames. Each face is randomly rotated, mirrored, brightened and noised, so that
+the gradient improves true likeness instead of exploiting a flaw of this recogniser.
 """
 
 from __future__ import annotations
@@ -27,18 +27,18 @@ from magicid.rewards import FACE_PIXELS
 if TYPE_CHECKING:
     from magicid.backbones.pipeline import PipelineBackbone
 
-MARGIN = 2  # latent pixels decoded around what the recogniser sees
+MARGIN = 2  # The margin, in latent pixels, that is decoded around the recogniser's crop.
 
 
 @dataclass(frozen=True)
 class Look:
-    """Which faces of a clip are looked at.
+    """The faces of a clip that were selected for one comparison with a person.
 
     Attributes:
-        latent: the last latent frame that is decoded for it.
-        frames: which of the decoded frames show the faces; negative ones count from the last.
-        landmarks: (N, 5, 2) of the faces in them, px, each as if the head were held a little differently.
-        random: for the rest of what differs.
+        latent: the last latent frame to decode.
+        frames: the indices of the faces' frames among the decoded frames. Negative indices count from the end.
+        landmarks: the faces' landmarks (N, 5, 2) in pixels, with random jitter applied.
+        random: the generator for the remaining augmentations.
     """
 
     latent: int
@@ -48,27 +48,27 @@ class Look:
 
 
 def look(landmarks_F52: NDArray[np.float32], temporal: int, random: torch.Generator) -> Look:
-    """A latent frame that shows a face, each with the same chance.
+    """Choose uniformly among the latent frames that show a face, and return the faces in the chosen one.
 
     Args:
-        landmarks_F52: of a clip's first frames, NaN without a face; one frame at least has one.
-        temporal: frames of a latent frame; the first one has a single frame.
+        landmarks_F52: the landmarks of a clip's first frames, NaN for no face. At least one frame must have a face.
+        temporal: the number of video frames per latent frame. The first latent frame holds a single frame.
     """
     faces = _frames_with_face(landmarks_F52)
     latents = -(-faces // temporal)
-    there = np.unique(latents)
-    latent = int(there[int(torch.randint(len(there), (), generator=random))])
+    candidates = np.unique(latents)
+    latent = int(candidates[int(torch.randint(len(candidates), (), generator=random))])
     frames = faces[latents == latent]
-    places = tuple(int(frame) - latent * temporal - 1 for frame in frames)
-    return Look(latent, places, _moved(landmarks_F52[frames], random), random)
+    offsets = tuple(int(frame) - latent * temporal - 1 for frame in frames)
+    return Look(latent, offsets, _jittered(landmarks_F52[frames], random), random)
 
 
 def _frames_with_face(landmarks_F52: NDArray[np.float32]) -> NDArray[np.intp]:
     return np.flatnonzero(~np.isnan(landmarks_F52).any((1, 2)))
 
 
-def _moved(landmarks_N52: NDArray[np.float32], random: torch.Generator) -> NDArray[np.float32]:
-    """Each face turned, scaled and shifted by a few hundredths of its size."""
+def _jittered(landmarks_N52: NDArray[np.float32], random: torch.Generator) -> NDArray[np.float32]:
+    """Randomly rotate, scale and shift each face's landmarks by a few percent of its size."""
     turn, size, *shift = (0.06 * torch.randn(4, len(landmarks_N52), generator=random).numpy())[..., None]
     x, y = np.moveaxis(landmarks_N52 - landmarks_N52.mean(1, keepdims=True), -1, 0)
     scale, extent = np.exp(size), np.ptp(landmarks_N52, axis=1).max(-1, keepdims=True)
@@ -76,8 +76,8 @@ def _moved(landmarks_N52: NDArray[np.float32], random: torch.Generator) -> NDArr
     return landmarks_N52.mean(1, keepdims=True) + np.stack([m + extent * s for m, s in zip(moved, shift)], -1)
 
 
-def _photographed(faces_NCHW: Tensor, random: torch.Generator) -> Tensor:
-    """Faces 0..255 as in other light, by another camera, or in a mirror."""
+def _augmented(faces_NCHW: Tensor, random: torch.Generator) -> Tensor:
+    """Augment face crops (0..255) with random contrast, colour shift, noise and mirroring."""
     count = len(faces_NCHW)
     contrast, colour, noise = (
         scale * torch.randn(shape, generator=random).to(faces_NCHW.device)
@@ -88,24 +88,24 @@ def _photographed(faces_NCHW: Tensor, random: torch.Generator) -> Tensor:
 
 
 class FaceNetwork(Protocol):
-    """What is needed of a recogniser; `magicid.rewards.recogniser.Recogniser` is one."""
+    """The interface of a differentiable face recogniser. `magicid.rewards.recogniser.Recogniser` implements it."""
 
     def region(self, landmarks_N52: NDArray[np.float32]) -> tuple[float, float, float, float]:
-        """x1, y1, x2, y2 in px of all that is seen of these faces."""
+        """Return the box x1, y1, x2, y2, in pixels, that encloses the aligned crops of these faces."""
 
     def align(self, pictures_NCHW: Tensor, landmarks_N52: NDArray[np.float32]) -> Tensor:
-        """The faces upright and in the network's size, 0..255."""
+        """Return the aligned face crops at the network's input size, with values in 0..255."""
 
     def embed_crops(self, crops_NCHW: Tensor) -> Tensor:
-        """Embeddings (N, D), of any length, of aligned faces."""
+        """Return the unnormalized embeddings (N, D) of aligned faces."""
 
 
 class Likeness:
-    """How much the faces of predicted clips resemble a person, with a gradient.
+    """Computes a differentiable cosine similarity between the faces in predicted clips and a person.
 
     Args:
-        autoencoder: a backbone with its VAE; no other part is used.
-        recogniser: the reward's, on the same device.
+        autoencoder: a backbone with its VAE loaded. No other part is used.
+        recogniser: the identity reward's recogniser, on the same device.
     """
 
     def __init__(self, autoencoder: PipelineBackbone, recogniser: FaceNetwork) -> None:
@@ -135,7 +135,7 @@ class Likeness:
             frames.pop()
         if not frames:
             return None
-        return Look(self._latent_frame(frames[-1]), tuple(frames), _moved(landmarks_F52[frames], random), random)
+        return Look(self._latent_frame(frames[-1]), tuple(frames), _jittered(landmarks_F52[frames], random), random)
 
     def _latent_frame(self, frame: int) -> int:
         """Return the latent frame that holds a video frame. Latent frame 0 holds frame 0 alone."""
@@ -165,16 +165,16 @@ class Likeness:
         return kept
 
     def __call__(self, clean_BCFHW: Tensor, looks: Sequence[Look], person_BD: Tensor) -> Tensor:
-        """The mean cosine (B,) of each clip's faces with a unit embedding.
+        """Return the mean cosine (B,) between each clip's selected faces and that clip's unit person embedding.
 
-        Of each clip the latents around the face are decoded, from the first frame on: the autoencoders are causal.
+        Only the latents around the face are decoded, starting from the first frame because the VAEs are causal.
         """
-        windows = [self._window(of, *clean_BCFHW.shape[-2:]) for of in looks]
-        groups: dict[tuple[int, ...], list[int]] = {}  # of one shape, to be decoded together
+        windows = [self._window(selected, *clean_BCFHW.shape[-2:]) for selected in looks]
+        groups: dict[tuple[int, ...], list[int]] = {}  # Windows of the same shape are decoded together.
         for row, (frames, rows, columns) in enumerate(windows):
             shape = (frames.stop - frames.start, rows.stop - rows.start, columns.stop - columns.start)
             groups.setdefault(shape, []).append(row)
-        found: dict[int, Tensor] = {}
+        cosines: dict[int, Tensor] = {}
         for members in groups.values():
             latents = torch.stack([clean_BCFHW[row][:, *windows[row]] for row in members])
             with _untiled(self.autoencoder.pipeline.vae):
@@ -187,15 +187,17 @@ class Likeness:
             counts = [len(looks[row].frames) for row in members]
             with torch.autocast(clean_BCFHW.device.type, enabled=False), saved_activations(self.autoencoder.recipe):
                 faces = self.recogniser.align(torch.stack(pictures), np.concatenate(landmarks)).split(counts)
-                seen = torch.cat([_photographed(own, looks[row].random) for row, own in zip(members, faces)])
-                embeddings = F.normalize(self.recogniser.embed_crops(seen))
-            for row, own in zip(members, embeddings.split(counts)):
-                found[row] = (own @ person_BD[row]).mean()
-        return torch.stack([found[row] for row in range(len(looks))])
+                augmented = torch.cat(
+                    [_augmented(row_values, looks[row].random) for row, row_values in zip(members, faces)]
+                )
+                embeddings = F.normalize(self.recogniser.embed_crops(augmented))
+            for row, row_values in zip(members, embeddings.split(counts)):
+                cosines[row] = (row_values @ person_BD[row]).mean()
+        return torch.stack([cosines[row] for row in range(len(looks))])
 
-    def _window(self, of: Look, height: int, width: int) -> tuple[slice, slice, slice]:
+    def _window(self, selected: Look, height: int, width: int) -> tuple[slice, slice, slice]:
         """Return the frames, rows and columns of the latents to decode, which never exceed `FACE_PIXELS`."""
-        x1, y1, x2, y2 = (side / self.spatial for side in self.recogniser.region(of.landmarks))
+        x1, y1, x2, y2 = (side / self.spatial for side in self.recogniser.region(selected.landmarks))
 
         def within(first: float, last: float, size: int) -> range:
             start = min(max(0, math.floor(first) - MARGIN), size - 1)
@@ -203,12 +205,12 @@ class Likeness:
 
         sides = [within(y1, y2, height), within(x1, x2, width)]
         # Random jitter and rounding to whole latents can enlarge a window that `_fits` accepted. Trim its edges.
-        limit = max(1, FACE_PIXELS // ((of.latent * self.temporal + 1) * self.spatial**2))
+        limit = max(1, FACE_PIXELS // ((selected.latent * self.temporal + 1) * self.spatial**2))
         while len(sides[0]) * len(sides[1]) > limit:
             longer = int(len(sides[1]) > len(sides[0]))
             sides[longer] = sides[longer][1:] if len(sides[longer]) % 2 else sides[longer][:-1]
         rows, columns = (slice(side.start, side.stop) for side in sides)
-        return slice(0, of.latent + 1), rows, columns
+        return slice(0, selected.latent + 1), rows, columns
 
 
 @contextmanager
@@ -225,5 +227,5 @@ def _untiled(vae: Any) -> Iterator[None]:
 
 
 def person_of(photos_ND: Sequence[Sequence[float]] | NDArray[np.float32]) -> Tensor:
-    """The unit embedding (D,) that resembles all photos' (N, D) most."""
+    """Return a person's unit embedding (D,): the normalized mean of their photos' embeddings (N, D)."""
     return F.normalize(torch.from_numpy(np.asarray(photos_ND, np.float32)).mean(0), dim=0)

@@ -1,7 +1,8 @@
-"""A face recogniser that gradients go through: a video adapter can learn a person from it.
+"""A differentiable face recogniser, which runs insightface's ArcFace ONNX file in PyTorch.
 
-insightface runs its recognisers with onnxruntime, which gives embeddings only. Here the same ONNX file runs in torch.
-Source: Deng et al., ArcFace, CVPR 2019, arXiv:1801.07698; the operators are those of https://onnx.ai/onnx/operators.
+insightface uses onnxruntime, which returns embeddings without gradients. Training and steering need the gradients.
+
+Source: Deng et al., ArcFace, CVPR 2019, arXiv:1801.07698. The operators follow https://onnx.ai/onnx/operators.
 """
 
 from __future__ import annotations
@@ -26,13 +27,13 @@ Ints = list[int] | tuple[int, ...]
 
 
 class Recogniser(torch.nn.Module):
-    """The ArcFace recogniser of an insightface folder in torch: differentiable, and insightface's own embeddings.
+    """A differentiable PyTorch version of an insightface ArcFace recogniser, with the same embeddings.
 
     Args:
         recogniser: insightface's ArcFaceONNX, such as `IdentityReward.recogniser`.
 
     Raises:
-        RewardError: its file has an operator that is unknown here, or gives other embeddings than in onnxruntime.
+        RewardError: the ONNX file has an unsupported operator, or its embeddings differ from onnxruntime's.
     """
 
     def __init__(self, recogniser: Any) -> None:
@@ -48,15 +49,17 @@ class Recogniser(torch.nn.Module):
         except Exception as error:
             raise RewardError(f"torch cannot run {file}: {described(error)}", action) from error
         if not difference < 0.01:
-            raise RewardError(f"{file} has other embeddings in torch than in onnxruntime, by {difference:.1%}", action)
+            raise RewardError(
+                f"{file} gives other embeddings in torch than in onnxruntime, by {difference:.1%}", action
+            )
 
     @classmethod
     def from_pretrained(cls, folder: str | Path, device: str | torch.device = "cpu") -> Recogniser:
-        """Load the recogniser that `IdentityReward` finds in the folder. Raises RewardError, as both do."""
+        """Load the recogniser from an insightface folder. Raises RewardError if it is missing or unsupported."""
         return cls(IdentityReward.from_pretrained(folder).recogniser).to(device)
 
     def forward(self, pictures_NCHW: Tensor, landmarks_N52: ArrayLike) -> Tensor:
-        """Unit embeddings float32 (N, D) of one face in each picture. Gradients reach the pictures.
+        """Return the unit embeddings, float32 (N, D), of one face per image, differentiably in the images.
 
         As in insightface, a face larger than the recogniser's input is sampled without smoothing: the gradient is zero
         at the pixels in between.
@@ -66,75 +69,75 @@ class Recogniser(torch.nn.Module):
             landmarks_N52: (x, y) in px: eyes, nose and corners of the mouth, as `IdentityReward` finds them.
 
         Raises:
-            RewardError: landmarks of another shape, or which are no face.
+            RewardError: the landmarks have the wrong shape, are not finite, or all coincide.
         """
         with torch.autocast(pictures_NCHW.device.type, enabled=False):
             return F.normalize(self.embed_crops(self.align(pictures_NCHW.float(), landmarks_N52)))
 
     def align(self, pictures_NCHW: Tensor, landmarks_N52: ArrayLike) -> Tensor:
-        """The faces upright and in the recogniser's size (N, 3, S, S), black outside the pictures."""
-        places, (height, width) = self._places(landmarks_N52), pictures_NCHW.shape[-2:]
-        if len(places) != len(pictures_NCHW):
+        """Return the aligned face crops (N, 3, S, S) at the recogniser's size, black where they leave the image."""
+        coordinates, (height, width) = self._source_coordinates(landmarks_N52), pictures_NCHW.shape[-2:]
+        if len(coordinates) != len(pictures_NCHW):
             raise RewardError(
-                f"landmarks of {len(places)} faces do not fit {len(pictures_NCHW)} pictures",
-                "give five points (x, y) for one face in each picture",
+                f"landmarks of {len(coordinates)} faces do not fit {len(pictures_NCHW)} pictures",
+                "pass five points (x, y) for one face in each picture",
             )
-        grid = torch.from_numpy(((2 * places + 1) / (width, height) - 1).astype(np.float32))  # as `grid_sample` counts
+        grid = torch.from_numpy(((2 * coordinates + 1) / (width, height) - 1).astype(np.float32))  # Normalize to -1..1.
         return F.grid_sample(pictures_NCHW, grid.to(pictures_NCHW.device), align_corners=False)
 
     def region(self, landmarks_N52: ArrayLike) -> tuple[float, float, float, float]:
-        """x1, y1, x2, y2 in px of all that is seen of these faces; it may reach beyond the picture."""
-        places = self._places(landmarks_N52).reshape(-1, 2)
-        return (*places.min(0).tolist(), *places.max(0).tolist())
+        """Return the box x1, y1, x2, y2, in pixels, that encloses these faces' crops. It may exceed the image."""
+        coordinates = self._source_coordinates(landmarks_N52).reshape(-1, 2)
+        return (*coordinates.min(0).tolist(), *coordinates.max(0).tolist())
 
-    def _places(self, landmarks_N52: ArrayLike) -> NDArray[np.float64]:
-        """Where in its picture each pixel of an aligned face lies: (N, S, S, 2), x and y in px."""
+    def _source_coordinates(self, landmarks_N52: ArrayLike) -> NDArray[np.float64]:
+        """Return the image coordinates (x, y) of each pixel of each aligned crop, as (N, S, S, 2)."""
         from insightface.utils import face_align
 
         landmarks = np.asarray(landmarks_N52, dtype=np.float32)
         if landmarks.shape[1:] != (5, 2):
-            raise RewardError(f"landmarks have the shape {landmarks.shape}", "give five points (x, y) for each face")
+            raise RewardError(f"landmarks have the shape {landmarks.shape}", "pass five points (x, y) for each face")
         extent = np.ptp(landmarks, axis=1).sum(axis=1)
         if not ((extent > 0) & (extent < np.inf)).all():
             raise RewardError("landmarks are not finite, or all in one place", "leave out pictures without a face")
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore", FutureWarning)  # of scikit-image, by insightface's alignment
+            warnings.simplefilter("ignore", FutureWarning)  # insightface uses a deprecated scikit-image call.
             to_crop = np.stack([face_align.estimate_norm(points, self._side) for points in landmarks])
         turn, shift = to_crop[:, None, :, :2], to_crop[:, None, None, :, 2]
         pixels = np.stack(np.meshgrid(np.arange(self._side), np.arange(self._side)), axis=-1)
         return np.asarray((pixels - shift) @ np.linalg.inv(turn).swapaxes(-1, -2))
 
     def embed_crops(self, crops_NCHW: Tensor) -> Tensor:
-        """The network's own embeddings (N, D), of any length, of aligned faces float32 RGB 0..255."""
+        """Return the unnormalized embeddings (N, D) of aligned faces, given as float32 RGB in 0..255."""
         return self._network((crops_NCHW - self._mean) / self._std)
 
     @torch.no_grad()
     def _difference(self, recogniser: Any) -> float:
-        """From onnxruntime's embeddings, relative, on coloured blocks: an overlooked option of an operator shows."""
+        """Return the relative difference from onnxruntime on a test image, to detect unsupported operator options."""
         blocks = np.random.default_rng(0).uniform(0, 255, (2, 3, self._side // 16, self._side // 16))
         pictures = blocks.repeat(16, axis=2).repeat(16, axis=3).astype(np.float32)
         expected = np.concatenate([recogniser.forward(picture[None]) for picture in pictures])
-        found = self.embed_crops(torch.from_numpy(pictures)).numpy()
-        return float(np.linalg.norm(found - expected) / np.linalg.norm(expected))
+        actual = self.embed_crops(torch.from_numpy(pictures)).numpy()
+        return float(np.linalg.norm(actual - expected) / np.linalg.norm(expected))
 
 
 class _Step(NamedTuple):
     run: Callable[..., Tensor]
     inputs: Sequence[str]
     output: str
-    done: set[str]  # what no later step reads
+    done: set[str]  # The values that no later step reads.
 
 
 class OnnxNetwork(torch.nn.Module):
-    """An ONNX file with one input and one output, in torch: float32, without gradients of the weights.
+    """Runs an ONNX model with one input and one output in PyTorch, in float32 and with frozen weights.
 
     Args:
-        file: any opset; in old files the weights are inputs too.
-        source: name of the input.
-        result: name of the output.
+        file: an ONNX file of any opset. Old files also list their weights as inputs.
+        source: the name of the input.
+        result: the name of the output.
 
     Raises:
-        RewardError: an operator that is not in `OPERATORS`.
+        RewardError: the file uses an operator that is not in `OPERATORS`.
     """
 
     def __init__(self, file: str | Path, source: str, result: str) -> None:
@@ -156,13 +159,13 @@ class OnnxNetwork(torch.nn.Module):
                 steps.append(_Step(run, list(node.input), node.output[0], set()))
         self._source, self._result, self._steps = source, result, steps
         self._weights: dict[str, str] = {}  # name in the file -> name of the buffer
-        self._others: dict[str, Tensor | None] = {}  # sizes and axes: they stay on the CPU, whose code reads them
-        later = {result}
+        self._others: dict[str, Tensor | None] = {}  # Sizes and axes, which stay on the CPU.
+        still_needed = {result}
         for step in reversed(steps):
-            step.done.update(set(step.inputs) - later)
-            later.update(step.inputs)
+            step.done.update(set(step.inputs) - still_needed)
+            still_needed.update(step.inputs)
         for name, value in constants.items():
-            if name not in later:
+            if name not in still_needed:
                 continue
             if value is not None and value.is_floating_point():
                 self._weights[name] = f"weight_{len(self._weights)}"
@@ -171,7 +174,7 @@ class OnnxNetwork(torch.nn.Module):
                 self._others[name] = value
 
     def forward(self, x: Tensor) -> Tensor:
-        """The output for an input float32, both with the faces on the first axis."""
+        """Run the network on a float32 input. Input and output have the batch on the first axis."""
         values = {name: getattr(self, buffer) for name, buffer in self._weights.items()}
         values |= self._others | {self._source: x}
         for step in self._steps:
@@ -186,7 +189,8 @@ def _tensor(tensor: onnx.TensorProto) -> Tensor:
     return value.float() if value.is_floating_point() else value
 
 
-# Options that are left out here are of no effect in a trained network, or unusual: `Recogniser` would refuse the file.
+# Options that are ignored here either have no effect at inference or are rare. If one changes the embeddings,
+# `Recogniser` rejects the file.
 
 
 def _conv(
@@ -210,7 +214,7 @@ def _batch_norm(
 
 
 def _prelu(x: Tensor, slope: Tensor) -> Tensor:
-    """In ONNX the slopes are broadcast; one for each channel has a quick form in torch."""
+    """Apply ONNX's broadcasting PReLU, using torch's faster kernel if there is one slope per channel."""
     if slope.shape[-x.ndim + 1 :] == (x.shape[1], *[1] * (x.ndim - 2)):
         return F.prelu(x, slope.flatten())
     return torch.where(x > 0, x, slope * x)
@@ -224,7 +228,7 @@ def _gemm(
 
 def _reshape(x: Tensor, shape: Tensor, **_: Any) -> Tensor:
     sizes = [x.shape[i] if size == 0 else size for i, size in enumerate(shape.tolist())]
-    if sizes[0] == 1 and x.ndim > 1:  # exported for one face at a time; what has one axis is a weight
+    if sizes[0] == 1 and x.ndim > 1:  # The model was exported with batch size 1. One-dimensional inputs are weights.
         sizes[0] = len(x)
     return x.reshape(sizes)
 

@@ -1,4 +1,4 @@
-"""Raw rewards on the scale 1..10, for people to read. Selection never uses it: rounding and clamping make ties."""
+"""Maps raw rewards to a 1..10 scale for display. Selection uses raw rewards, because clamping would create ties."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ LOWEST, HIGHEST = 1.0, 10.0
 
 
 def to_scale(raw: float | None, limits: tuple[float, float]) -> float | None:
-    """A raw reward on 1..10, linear between `limits` (the raw values shown as 1 and as 10) and clamped.
+    """Map a raw reward linearly to 1..10 and clamp it. `limits` are the raw values that map to 1 and to 10.
 
-    None and NaN give None. Raises ValueError when the limits are equal or not finite. `limits` may be descending.
+    The limits may be descending. None and NaN return None. Raises ValueError if the limits are equal or not finite.
     """
     low, high = limits
     if low == high or not (math.isfinite(low) and math.isfinite(high)):
@@ -28,12 +28,12 @@ def to_scale(raw: float | None, limits: tuple[float, float]) -> float | None:
 def scaled_rewards(
     identity: float | None, motion: float | None, semantics: float | None, settings: Rewards
 ) -> dict[str, float | None]:
-    """The three raw rewards of a clip on 1..10, by their names in `magicid.schema.REWARD_NAMES`; missing: None.
+    """Return a clip's three rewards on the 1..10 scale, keyed by `schema.REWARD_NAMES`, with None if missing.
 
     Args:
-        identity: mean cosine, -1..1; shown by `settings.identity_range`.
-        motion: px per frame; shown by `settings.motion_range`.
-        semantics: the expected rating, 1..10 as it stands.
+        identity: the mean cosine, -1..1, which is scaled by `settings.identity_range`.
+        motion: the flow in pixels per frame, which is scaled by `settings.motion_range`.
+        semantics: the expected rating, which is already in 1..10.
     """
     rating = None if semantics is None or math.isnan(semantics) else min(HIGHEST, max(LOWEST, semantics))
     return {
@@ -44,10 +44,10 @@ def scaled_rewards(
 
 
 def reward_rows(scored: Sequence[ScoredClip], selected: Selection, settings: Rewards) -> list[RewardRow]:
-    """What selection saw of one identity's clips: raw rewards, the same on 1..10, and the fronts.
+    """Return one table row per clip, with its raw rewards, its scaled rewards and its Pareto front membership.
 
     Args:
-        scored: with `identity_reward` filled (`selection.with_identity_reward`).
+        scored: one identity's clips, with `identity_reward` set by `selection.with_identity_reward`.
     """
     upper, lower = set(selected.upper), set(selected.lower)
     rows = []

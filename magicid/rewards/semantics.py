@@ -1,10 +1,10 @@
-"""R_sem: how well a clip follows its prompt, as a vision-language model sees it, on 1..10.
+"""The prompt reward R_sem: a vision-language model's rating, from 1 to 10, of how well a clip follows its prompt.
 
-Source: MagicID, the semantics reward. The paper asks for a number; a number as text would be an integer and tie almost
-everything, so the expectation is taken over the model's probabilities of the ten answers. Small models cannot rate, but
-know whether a video shows something: then the probability of "yes" counts (`rewards.semantics_question = "shows"`). Of
-four photographs and their names, SmolVLM-256M puts the right name first in 12 of 12 pairs so, and in 4 by ratings.
-Which suits Qwen2.5-VL-7B is not measured, so it rates, as in the paper.
+Source: MagicID, the semantics reward. The paper asks the model for a number. Generated integers would tie most clips,
+so this module takes the expectation over the model's probabilities for the ten ratings. Small models cannot rate, but
+can say whether a video shows something, so `rewards.semantics_question = "shows"` uses the probability of "yes". On
+four photographs and their labels, SmolVLM-256M ranks the correct label first in 12 of 12 comparisons that way, and in 4
+with ratings. Qwen2.5-VL-7B has not been measured, so it uses ratings, as in the paper.
 """
 
 from __future__ import annotations
@@ -36,13 +36,13 @@ Tokens = tuple[int, ...]
 
 
 class SemanticsReward:
-    """A vision-language model that rates clips. Make it with `from_pretrained`.
+    """Rates clips against their prompts with a vision-language model. Create it with `from_pretrained`.
 
     Args:
-        model: of an image-text-to-text class of transformers.
-        processor: its processor, with a chat template that has videos or pictures.
-        frames: frames shown, at most.
-        question: `rating`, from 1 to 10, or `shows`, yes or no.
+        model: a transformers image-text-to-text model.
+        processor: the model's processor, whose chat template must support videos or images.
+        frames: the maximum number of frames to show the model.
+        question: `rating` asks for a number from 1 to 10, and `shows` asks for yes or no.
     """
 
     def __init__(
@@ -55,7 +55,8 @@ class SemanticsReward:
         possible = RATINGS if question == "rating" else (*YES, *NO)
         self.answers = answer_tokens(processor.tokenizer, possible, _before_answers(processor))
         if hasattr(processor.image_processor, "do_image_splitting"):
-            processor.image_processor.do_image_splitting = False  # a frame is one picture, not one and its 16 parts
+            # Send each frame as one image, without 16 extra crops.
+            processor.image_processor.do_image_splitting = False
         self._limits_logits = "logits_to_keep" in inspect.signature(model.forward).parameters
 
     @classmethod
@@ -68,23 +69,23 @@ class SemanticsReward:
         dtype: torch.dtype | None = None,
         question: Literal["rating", "shows"] = "rating",
     ) -> SemanticsReward:
-        """Load a transformers folder (safetensors only); nothing is downloaded.
+        """Load the model from a transformers folder with safetensors weights, without downloading anything.
 
         Args:
             folder: read by AutoProcessor and AutoModelForImageTextToText.
             frames: frames shown to the model, evenly spaced.
             dtype: None is bfloat16 on a GPU and float32 on a CPU.
-            question: as for the class.
+            question: see `SemanticsReward`.
 
         Raises:
-            RewardError: not such a folder, or a model that is shown nothing.
+            RewardError: the folder cannot be loaded, or its processor passes no images to the model.
         """
         from transformers import AutoModelForImageTextToText, AutoProcessor
         from transformers.utils import logging
 
         folder = Path(folder).expanduser()
         action = "put a vision-language model with its processor there, or point the recipe at another folder"
-        if not folder.is_dir():  # transformers would take it for the name of a hosted model
+        if not folder.is_dir():  # Otherwise transformers would treat the path as a Hub model id.
             raise RewardError(f"no vision-language model folder {folder}", action)
         logging.disable_progress_bar()
         chosen = dtype or (torch.bfloat16 if device.startswith("cuda") else torch.float32)
@@ -94,14 +95,15 @@ class SemanticsReward:
             model: Any = AutoModelForImageTextToText.from_pretrained(
                 folder, dtype=chosen, use_safetensors=True, local_files_only=True
             )
-            question_inputs(processor, np.zeros((2, 64, 64, 3), np.uint8), "What is this?", 1, 2)  # it sees something
+            # Check that images reach the model.
+            question_inputs(processor, np.zeros((2, 64, 64, 3), np.uint8), "What is this?", 1, 2)
             return cls(model.to(device), processor, frames, question)
         except Exception as error:
             raise RewardError(f"cannot load the vision-language model {folder}: {error}", action) from error
 
     @torch.no_grad()
     def score(self, frames_FHWC: NDArray[np.uint8], prompt: str, fps: float) -> float:
-        """R_sem of the clip under its prompt, 1..10: the expected rating, or the probability of "yes" on that scale.
+        """Return R_sem in 1..10: the expected rating, or the probability of "yes" mapped to that range.
 
         Args:
             frames_FHWC: uint8 RGB (F, H, W, 3).
@@ -109,7 +111,7 @@ class SemanticsReward:
             fps: frames per second of the clip.
 
         Raises:
-            RewardError: frames of another form, or a model that fails or answers with non-finite numbers.
+            RewardError: the frames have the wrong shape or dtype, or the model fails or returns non-finite values.
         """
         frames = checked_frames(frames_FHWC)
         try:
@@ -125,44 +127,44 @@ class SemanticsReward:
 
     @torch.no_grad()
     def answer(self, frames_FHWC: NDArray[np.uint8], question: str, fps: float, tokens: int = 64) -> str:
-        """What the model says of a clip, its likeliest words, on one line.
+        """Ask the model a question about a clip, and return its greedily decoded answer as one line.
 
         Args:
             frames_FHWC: uint8 RGB (F, H, W, 3).
             fps: frames per second of the clip.
-            tokens: the longest answer.
+            tokens: the maximum length of the answer, in tokens.
 
         Raises:
-            RewardError: frames of another form, or a model that fails.
+            RewardError: the frames have the wrong shape or dtype, or the model fails.
         """
         frames = checked_frames(frames_FHWC)
         try:
             inputs = question_inputs(self.processor, frames, question, fps, self.frames)
             device = next(self.model.parameters()).device
-            asked = {name: tensor.to(device) for name, tensor in inputs.items()}
-            said = self.model.generate(**asked, max_new_tokens=tokens, do_sample=False)[
-                0, asked["input_ids"].shape[1] :
+            on_device = {name: tensor.to(device) for name, tensor in inputs.items()}
+            generated = self.model.generate(**on_device, max_new_tokens=tokens, do_sample=False)[
+                0, on_device["input_ids"].shape[1] :
             ]
-            return " ".join(self.processor.tokenizer.decode(said, skip_special_tokens=True).split())
+            return " ".join(self.processor.tokenizer.decode(generated, skip_special_tokens=True).split())
         except Exception as error:
             raise RewardError(f"the vision-language model failed: {error}", "check its folder and the clip") from error
 
     def _log_probs(self, inputs: Mapping[str, Tensor]) -> dict[Tokens, NDArray[np.float64]]:
-        """Log-probabilities (V,) of the next token after each proper beginning of an answer.
+        """Return the next-token log-probabilities (V,) after each proper prefix of an answer.
 
-        The longest beginnings are appended to the question, one forward pass each (for digits one: the "1" of "10");
-        the logits on the way are those of the shorter ones.
+        Each longest prefix is appended to the question and takes one forward pass, which also yields the logits of its
+        shorter prefixes. For ratings there is one such prefix, the "1" of "10".
         """
         device = next(self.model.parameters()).device
         result: dict[Tokens, NDArray[np.float64]] = {}
-        for beginning in _longest_beginnings(self.answers):
-            extended = {name: tensor.to(device) for name, tensor in _extended(inputs, beginning).items()}
-            count = len(beginning) + 1
+        for prefix in _longest_prefixes(self.answers):
+            extended = {name: tensor.to(device) for name, tensor in _extended(inputs, prefix).items()}
+            count = len(prefix) + 1
             keep = {"logits_to_keep": count} if self._limits_logits else {}
             logits = self.model(**extended, use_cache=False, **keep).logits[0, -count:]
             rows = logits.double().log_softmax(-1).cpu().numpy()
             for length, row in enumerate(rows):
-                result.setdefault(beginning[:length], row)
+                result.setdefault(prefix[:length], row)
         return result
 
 
@@ -174,43 +176,43 @@ def rating_inputs(
     frames: int = 8,
     question: str = RATING_QUESTION,
 ) -> dict[str, Tensor]:
-    """The model's inputs (batch 1) for a question about a clip and its prompt; see `question_inputs`."""
+    """Fill the prompt into `question`, and return the model's inputs for it (see `question_inputs`)."""
     return question_inputs(processor, frames_FHWC, question.format(prompt=prompt), fps, frames)
 
 
 def question_inputs(
     processor: Any, frames_FHWC: NDArray[np.uint8], question: str, fps: float, frames: int
 ) -> dict[str, Tensor]:
-    """The model's inputs (batch 1) for a question about a clip, through the processor's own chat template.
+    """Build the model's inputs (batch size 1) for a question about a clip, with the processor's chat template.
 
-    A template that knows no videos leaves them out without a word: such a model is shown the frames as pictures.
+    A template without video support silently drops videos, so such a model gets the frames as images instead.
 
     Args:
-        processor: of a vision-language model.
+        processor: the vision-language model's processor.
         frames_FHWC: uint8 RGB (F, H, W, 3).
         fps: frames per second of the clip.
-        frames: frames shown, evenly spaced.
+        frames: the number of evenly spaced frames to show.
 
     Raises:
-        RewardError: the template knows no pictures either.
+        RewardError: the template supports neither videos nor images.
     """
 
-    def asked(*seen: dict[str, str]) -> str:
-        messages = [{"role": "user", "content": [*seen, {"type": "text", "text": question}]}]
+    def on_device(*media: dict[str, str]) -> str:
+        messages = [{"role": "user", "content": [*media, {"type": "text", "text": question}]}]
         return str(processor.apply_chat_template(messages, tokenize=False, add_generation_prompt=True))
 
     shown = evenly_spaced(len(frames_FHWC), frames)
-    text = blind = asked()
+    text = text_only = render()
     if getattr(processor, "video_processor", None) is not None:
-        with suppress(jinja2.TemplateError):  # raised by some that know no videos
-            text = asked({"type": "video"})
-    if text == blind:
+        with suppress(jinja2.TemplateError):  # Some templates without video support raise this.
+            text = render({"type": "video"})
+    if text == text_only:
         pictures = list(frames_FHWC[shown])
-        if all(np.array_equal(picture, pictures[0]) for picture in pictures):  # of a photo one is enough
+        if all(np.array_equal(picture, pictures[0]) for picture in pictures):  # One image is enough for a static clip.
             pictures = pictures[:1]
-        text = asked(*[{"type": "image"}] * len(pictures))
-        if text == blind:
-            raise RewardError("its chat template shows it neither videos nor pictures", "use another model")
+        text = render(*[{"type": "image"}] * len(pictures))
+        if text == text_only:
+            raise RewardError("the model's chat template supports neither videos nor images", "use another model")
         return _with_pixels(processor(text=[text], images=[pictures], return_tensors="pt"))
     step = (len(frames_FHWC) - 1) / (len(shown) - 1) if len(shown) > 1 else 1.0
     metadata = {
@@ -233,79 +235,86 @@ def question_inputs(
 
 
 def _with_pixels(inputs: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """The inputs, if they hold what is to be seen. Raises RewardError."""
+    """Return the inputs as a dict. Raises RewardError if they contain no pixel values."""
     if not any(name.startswith("pixel_values") for name in inputs):
-        raise RewardError("its processor leaves the pictures out", "use another model")
+        raise RewardError("the model's processor drops the images", "use another model")
     return dict(inputs)
 
 
 def answer_tokens(tokenizer: Any, possible: Sequence[object] = RATINGS, before: str = "") -> list[Tokens]:
-    """The tokens of the possible answers, "1" to "10", with what stands before each.
+    """Tokenize each possible answer ("1" to "10" by default), preceded by `before`.
 
-    Raises RewardError when two of them are the same.
+    Raises RewardError if an answer has no tokens or two answers have the same tokens.
     """
     answers = [tuple(tokenizer(f"{before}{answer}", add_special_tokens=False)["input_ids"]) for answer in possible]
     if len(set(answers)) < len(possible) or () in answers:
-        told = f"{possible[0]} to {possible[-1]}"
-        raise RewardError(f"the tokenizer cannot tell the answers {told} apart", "use another vision-language model")
+        answer_range = f"{possible[0]} to {possible[-1]}"
+        raise RewardError(
+            f"the tokenizer cannot tell the answers {answer_range} apart", "use another vision-language model"
+        )
     return answers
 
 
 def _before_answers(processor: Any) -> str:
-    """What a chat template has between the word that an answer begins and the answer: nothing, or a space."""
+    """Return the text that the chat template puts between the generation prompt and the answer: "" or a space."""
     question = {"role": "user", "content": [{"type": "text", "text": "?"}]}
     answer = {"role": "assistant", "content": [{"type": "text", "text": "Yes"}]}
-    begun = processor.apply_chat_template([question], tokenize=False, add_generation_prompt=True)
-    whole = processor.apply_chat_template([question, answer], tokenize=False)
-    return str(whole[len(begun) :]).partition("Yes")[0] if whole.startswith(begun) else ""
+    prompt_text = processor.apply_chat_template([question], tokenize=False, add_generation_prompt=True)
+    full_text = processor.apply_chat_template([question, answer], tokenize=False)
+    return str(full_text[len(prompt_text) :]).partition("Yes")[0] if full_text.startswith(prompt_text) else ""
 
 
 def answer_probabilities(log_probs: Mapping[Tokens, NDArray[Any]], answers: Sequence[Tokens]) -> NDArray[np.float64]:
-    """Probabilities of complete answers, normalised over the answers: (len(answers),).
+    """Return the probability of each complete answer, normalised over `answers`.
 
-    An answer's tokens have the product of their conditional probabilities; what goes on to a longer answer is not the
-    short one: P("10") = P("1") P("0" | "1") and P("1") is what is left, P("1") (1 - P("0" | "1")), when "10" is two
-    tokens. Nothing is left out when it is one.
+    An answer's probability is the product of its tokens' conditional probabilities, minus the probability of continuing
+    into a longer answer. If "10" is two tokens, P("10") = P("1") P("0" | "1"), and the answer "1" gets P("1") (1 -
+    P("0" | "1")). If "10" is one token, nothing is subtracted.
 
     Args:
-        log_probs: after each proper beginning of an answer, the empty one too: log-probabilities (V,) of the next
-            token.
-        answers: token sequences, all different.
+        log_probs: the next-token log-probabilities (V,) after each proper prefix of an answer, including the empty one.
+        answers: distinct token sequences.
 
     Raises:
-        RewardError: non-finite probabilities, or none of the answers is possible.
+        RewardError: the probabilities are not finite, or all answers have probability 0.
     """
-    begins = np.array(
+    sequence_log_probs = np.array(
         [sum(float(log_probs[answer[:i]][token]) for i, token in enumerate(answer)) for answer in answers]
     )
-    if np.isnan(begins).any() or not begins.max() > -np.inf or begins.max() == np.inf:
+    if (
+        np.isnan(sequence_log_probs).any()
+        or not sequence_log_probs.max() > -np.inf
+        or sequence_log_probs.max() == np.inf
+    ):
         raise RewardError("the vision-language model gives no rating a finite probability", "check its folder")
-    probabilities = np.exp(begins - begins.max())
+    probabilities = np.exp(sequence_log_probs - sequence_log_probs.max())
     for short in sorted(range(len(answers)), key=lambda i: -len(answers[i])):
         longer = [
-            i for i, other in enumerate(answers) if len(other) > len(answers[short]) and _begins(answers[short], other)
+            i
+            for i, other in enumerate(answers)
+            if len(other) > len(answers[short]) and _is_prefix(answers[short], other)
         ]
         probabilities[short] = max(0.0, probabilities[short] - probabilities[longer].sum())
     return np.asarray(probabilities / probabilities.sum())
 
 
 def expected_rating(log_probs: Mapping[Tokens, NDArray[Any]], answers: Sequence[Tokens]) -> float:
-    """The mean of 1..10 under `answer_probabilities`; arguments and errors as there, `answers` in the order 1..10."""
+    """Return the expected rating under `answer_probabilities`. `answers` must be in the order 1 to 10."""
     return float(answer_probabilities(log_probs, answers) @ np.array(RATINGS, dtype=np.float64))
 
 
-def _begins(short: Tokens, long: Tokens) -> bool:
+def _is_prefix(short: Tokens, long: Tokens) -> bool:
     return long[: len(short)] == short
 
 
-def _longest_beginnings(answers: Sequence[Tokens]) -> list[Tokens]:
-    """Proper beginnings of answers that begin no other one: together with their own beginnings, all there are."""
-    beginnings = {answer[:length] for answer in answers for length in range(len(answer))}
-    return sorted(b for b in beginnings if not any(b != other and _begins(b, other) for other in beginnings))
+def _longest_prefixes(answers: Sequence[Tokens]) -> list[Tokens]:
+    """Return the answers' proper prefixes that are not themselves a prefix of another such prefix."""
+    prefixes = {answer[:length] for answer in answers for length in range(len(answer))}
+    return sorted(b for b in prefixes if not any(b != other and _is_prefix(b, other) for other in prefixes))
 
 
 def _extended(inputs: Mapping[str, Tensor], tokens: Tokens) -> dict[str, Tensor]:
-    """Inputs with tokens after the question; masks see them as text."""
+    """Return the inputs with `tokens` appended as text, extending the masks to match."""
     shape = inputs["input_ids"].shape
     result = dict(inputs)
     for name, tensor in inputs.items():

@@ -1,4 +1,4 @@
-"""R_id of a clip that shows several people: each face is given to one of them, as fits best."""
+"""The identity reward R_id for a clip with several people, which matches each face to the best-fitting person."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from magicid.rewards.identity import Face
 
 @dataclass(frozen=True)
 class Likenesses:
-    """How much the people of one clip are themselves, in the order of the people.
+    """The face similarities of one clip's K people, in the order in which the people were given.
 
     Attributes:
-        right: (K,) mean cosine of a person's photos and the face that is theirs; 0 where there is none for them.
-        wrong: (K,) the same with the photos of the others, their mean; NaN where there is no face.
-        seen: share of the frames that show as many faces as people.
+        right: (K,) the mean cosine between each person's photos and their matched face, or 0 if none was matched.
+        wrong: (K,) the mean cosine between that face and the other people's photos, or NaN if none was matched.
+        seen: the fraction of frames that show at least as many faces as there are people.
     """
 
     right: NDArray[np.float64]
@@ -30,24 +30,24 @@ class Likenesses:
 
     @property
     def reward(self) -> float:
-        """R_id, -1..1: of the one who is least themselves, so that nobody is made at the cost of another."""
+        """R_id (-1..1) of the least similar person, so that one person's likeness cannot compensate for another's."""
         return float(self.right.min())
 
 
 def likenesses(frames: Sequence[Sequence[Face]], people: Sequence[NDArray[Any]]) -> Likenesses | None:
-    """Rate a clip by the faces in each of its frames and unit embeddings (N, D) of each person's photos.
+    """Score a clip from the faces in each frame and the unit embeddings (N, D) of each person's photos.
 
-    A face is followed through the clip and is one person's in all of it: who turns into another is neither.
+    Each face is tracked and matched to one person for the whole clip, so a face that changes identity scores low.
 
     Returns:
-        None where no frame has a face.
+        None if no frame has a face.
     """
-    found = [np.array([[*face.box, face.score] for face in faces]).reshape(-1, 5) for faces in frames]
-    most = min(len(people), max(map(len, found)))
-    tracks = follow(found, most) if most else None
+    detections = [np.array([[*face.box, face.score] for face in faces]).reshape(-1, 5) for faces in frames]
+    track_count = min(len(people), max(map(len, detections)))
+    tracks = follow(detections, track_count) if track_count else None
     if tracks is None:
         return None
-    cosine = np.empty((most, len(people)))
+    cosine = np.empty((track_count, len(people)))
     for row, track in zip(cosine, tracks):
         faces = np.stack([frames[frame][face].embedding for frame, face in enumerate(track) if face >= 0])
         row[:] = [(faces @ photos.T).mean() for photos in people]
@@ -56,4 +56,4 @@ def likenesses(frames: Sequence[Sequence[Face]], people: Sequence[NDArray[Any]])
         right[person] = cosine[track, person]
         if len(people) > 1:
             wrong[person] = np.delete(cosine[track], person).mean()
-    return Likenesses(right, wrong, float(np.mean([len(boxes) >= len(people) for boxes in found])))
+    return Likenesses(right, wrong, float(np.mean([len(boxes) >= len(people) for boxes in detections])))

@@ -159,7 +159,7 @@ def test_a_missing_person_is_reported(folders: dict[str, Path], detector: Detect
     case = Case("wan-480p", folders["wan-480p"])
     case.mixed.remove()
     detector.faces = detector.faces[:1]
-    with pytest.raises(PeopleNotFound, match="was to show 2 people, and shows 1 — name each"):
+    with pytest.raises(PeopleNotFound, match="should show 2 people, but shows 1 — name each"):
         case.backbone.sample([TWO], [1], people=case.states)
     detector.faces = detector.faces[:0]
     with pytest.raises(PeopleNotFound, match="shows none"):

@@ -1,4 +1,4 @@
-"""The shapes that photos are trained in: their own, whole; and those of the face world as they always were."""
+"""Photos are trained on in their own aspect ratio, and the face world's photo clips are unchanged."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_copies_that_were_cropped_to_the_clips_shape_keep_the_clips_size(clip: t
 
 def test_a_panorama_is_cropped_around_the_head() -> None:
     pixels = np.zeros((1000, 5000, 3), np.uint8)
-    pixels[:, 3900:4300] = 200  # the head; its face is from 4000 to 4200
+    pixels[:, 3900:4300] = 200  # The head. Its face spans x = 4000 to 4200.
     framed = frame(pixels, np.array([4000, 300, 4200, 560], np.float32), 480, 832)
     height, width = framed.pixels.shape[:2]
     assert width == 2 * height
@@ -51,21 +51,21 @@ def test_a_panorama_is_cropped_around_the_head() -> None:
     assert (framed.pixels[0] == 200).mean() == pytest.approx(400 / 2000, abs=0.01)
 
 
-def test_a_head_that_fills_a_strip_is_said_to_be_cut() -> None:
+def test_a_head_that_does_not_fit_the_crop_is_reported() -> None:
     framed = frame(np.zeros((3000, 1000, 3), np.uint8), np.array([0, 700, 1000, 2100], np.float32), 480, 832)
     assert not framed.head_is_whole
 
 
-def test_a_copy_is_as_large_as_its_clips_and_a_small_photo_stays_as_it_is() -> None:
+def test_large_photos_are_downscaled_and_small_ones_are_unchanged() -> None:
     large = np.random.default_rng(0).integers(0, 256, (1600, 1200, 3), dtype=np.uint8)
     assert frame(large, FACE, 480, 832).pixels.shape == (704, 528, 3)
-    assert frame(large, FACE, 48, 48).pixels.shape == (512, 512, 3), "clips of stamps are no picture to look at"
+    assert frame(large, FACE, 48, 48).pixels.shape == (512, 512, 3), "photos stay viewable even for tiny clips"
     small = large[:360, :270]
     assert np.array_equal(frame(small, FACE / 4, 480, 832).pixels, small)
 
 
-def test_nobodys_hair_or_chin_is_cut(tmp_path: Path) -> None:
-    """Real portraits in the shape of 480p clips: all that the photo shows of the head is there."""
+def test_hair_and_chin_are_not_cropped(tmp_path: Path) -> None:
+    """Real portraits, framed for 480p clips, must keep all of the head that the photo shows."""
     model = IdentityReward.from_pretrained(identity_folder(tmp_path / "real"))
     for name in ("a1", "a2", "b1", "b2", "c", "d"):
         pixels = photo(name)
@@ -74,8 +74,8 @@ def test_nobodys_hair_or_chin_is_cut(tmp_path: Path) -> None:
         assert framed.left_out < 0.012, name
 
 
-def test_the_face_worlds_photo_clips_are_what_they_always_were(tmp_path: Path) -> None:
-    """Ids and pixels of the example people's photo clips, as version 0.1.0 first made them."""
+def test_the_face_worlds_photo_clips_are_unchanged(tmp_path: Path) -> None:
+    """The hashes are those of the example people's clip ids and pixels in version 0.1.0."""
     recipe = recipes.load("face-world")
     size = (recipe.sampling.frames, recipe.sampling.height, recipe.sampling.width)
     faces = IdentityReward.from_pretrained(

@@ -1,4 +1,4 @@
-"""Clips survive MP4, at their true rate; photos become static clips; broken files are named."""
+"""MP4 round trips keep frames and frame rate, photos become clips, and errors name the broken file."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from magicid.storage import write_bytes
 
 
 def moving_square(frames: int = 13, size: int = 48) -> np.ndarray:
-    """A smooth coloured background with an orange square that moves 2 px per frame."""
+    """Return a clip of an orange square that moves 2 px per frame over a smooth background."""
     y, x = np.mgrid[:size, :size] / size
     background = np.stack([80 + 90 * x, 90 + 100 * y, 160 - 60 * x], -1)
     clip = np.repeat(background[None], frames, axis=0)
@@ -26,7 +26,7 @@ def moving_square(frames: int = 13, size: int = 48) -> np.ndarray:
 
 
 @pytest.mark.parametrize("fps", [8, 24])
-def test_a_small_clip_survives(fps: int) -> None:
+def test_a_small_clip_round_trips(fps: int) -> None:
     frames = moving_square()
     decoded, decoded_fps = decode_mp4(encode_mp4(frames, fps))
     assert decoded_fps == fps
@@ -37,15 +37,15 @@ def test_a_small_clip_survives(fps: int) -> None:
     assert np.abs(decoded.mean((0, 1, 2)) - frames.mean((0, 1, 2))).max() < 1.0  # no colour shift
 
 
-def test_flat_colours_come_back_exactly_to_two_levels() -> None:
+def test_flat_colours_round_trip_within_three_levels() -> None:
     for colour in [(255, 0, 0), (0, 255, 0), (0, 0, 255), (250, 250, 250), (12, 12, 12)]:
         frames = np.full((5, 32, 32, 3), colour, np.uint8)
         decoded, _ = decode_mp4(encode_mp4(frames, 8))
         assert np.abs(decoded.astype(int) - frames).max() <= 3
 
 
-def test_the_same_frames_give_the_same_bytes_and_back_in_every_process() -> None:
-    """Also where fresh memory holds something else: what an encoder reads before it writes shows here (glibc)."""
+def test_encoding_and_decoding_are_deterministic_across_processes() -> None:
+    """glibc's MALLOC_PERTURB_ varies fresh memory, which exposes an encoder's reads of uninitialized memory."""
     code = (
         "from hashlib import sha256; from magicid.clips.mp4 import *; from tests.clips.test_mp4 import moving_square\n"
         "for size in (48, 64, 96):\n"
@@ -73,7 +73,7 @@ def test_one_frame_is_a_clip() -> None:
 
 
 @pytest.mark.parametrize("shape", [(0, 16, 16, 3), (5, 15, 16, 3), (5, 16, 16, 4), (16, 16, 3)])
-def test_impossible_frames_are_refused(shape: tuple[int, ...]) -> None:
+def test_invalid_frames_are_rejected(shape: tuple[int, ...]) -> None:
     with pytest.raises(ValueError, match="must be"):
         encode_mp4(np.zeros(shape, np.uint8), 8)
 
@@ -113,7 +113,7 @@ def test_resizing_is_antialiased() -> None:
     assert np.abs(clip.astype(int) - 127).max() <= 24
 
 
-def test_a_panned_photo_wanders_smoothly_and_comes_from_its_seed() -> None:
+def test_a_panned_photo_moves_smoothly_and_depends_on_its_seed() -> None:
     photo = np.zeros((96, 96, 3), np.uint8)
     photo[40:56, 40:56] = (250, 120, 30)  # 8 px of 48, in the middle
     clip = pan_photo(photo, 25, 48, 48, seed=3)

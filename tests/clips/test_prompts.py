@@ -1,4 +1,4 @@
-"""Prompt sets: distinct, complete, and the same shape whether shipped or sampled from a language model."""
+"""Prompt sets are distinct and complete, whether they are bundled or sampled from a language model."""
 
 from __future__ import annotations
 
@@ -63,10 +63,10 @@ def test_several_people_are_named_in_turn_or_at_once() -> None:
     assert for_people("no token", ["man", "woman"]) == "no token"
 
 
-def test_fewer_prompts_are_the_first_ones_and_more_are_refused() -> None:
-    whole = load_prompts(Prompts(name="face-world"))
-    some = load_prompts(Prompts(name="face-world", training=2, heldout=3))
-    assert some == whole[:2] + whole[20:23]
+def test_smaller_counts_take_the_first_prompts_and_larger_ones_are_rejected() -> None:
+    all_prompts = load_prompts(Prompts(name="face-world"))
+    subset = load_prompts(Prompts(name="face-world", training=2, heldout=3))
+    assert subset == all_prompts[:2] + all_prompts[20:23]
     with pytest.raises(RecipeError, match=r"prompts\.training = 21, but the set face-world has 20"):
         load_prompts(Prompts(name="face-world", training=21))
     with pytest.raises(RecipeError, match="face-wrld") as caught:
@@ -91,14 +91,14 @@ def test_answers_are_read_as_json_or_line_by_line() -> None:
     assert usable("\n".join(about_the_request)) == []
 
 
-def test_every_shipped_prompt_could_have_been_written_by_a_model() -> None:
+def test_every_bundled_prompt_passes_the_usability_filter() -> None:
     for name in shipped():
         sets = Prompts(name=name)
         texts = [prompt.text for prompt in load_prompts(sets)]
         assert usable(json.dumps(texts)) == texts
 
 
-def test_asking_goes_on_until_there_are_enough_different_ones() -> None:
+def test_sampling_continues_until_there_are_enough_distinct_prompts() -> None:
     requests = []
 
     def ask(request: str, seed: int) -> str:
@@ -108,11 +108,11 @@ def test_asking_goes_on_until_there_are_enough_different_ones() -> None:
     texts = sample_texts(ask, 22, "model")
     assert len(set(texts)) == len(texts) == 22
     assert texts[0] not in requests[0]
-    assert texts[0] in requests[1]  # the model is told what it has said already
+    assert texts[0] in requests[1]  # The request lists the earlier prompts.
 
 
 class ChatServer(BaseHTTPRequestHandler):
-    """Speaks the chat completions protocol; refuses the first request of each test."""
+    """A fake chat completions server that responds to the first request of each test with 503."""
 
     seen: list[dict[str, Any]]
     answers = True
@@ -134,7 +134,7 @@ class ChatServer(BaseHTTPRequestHandler):
         self.wfile.write(reply.encode())
 
     def log_message(self, *_: Any) -> None:
-        """Quiet."""
+        """Suppress the request log."""
 
 
 @pytest.fixture
@@ -158,10 +158,10 @@ def test_prompts_come_from_an_openai_compatible_server(chat: tuple[str, type[Cha
     assert len({p.text for p in prompts}) == 23
     assert {request["path"] for request in handler.seen} == {"/v1/chat/completions"}
     assert {request["model"] for request in handler.seen} == {"writer"}
-    assert len(handler.seen) == 3  # one refused and repeated, then two batches
+    assert len(handler.seen) == 3  # One retried request, then two batches.
 
 
-def test_a_server_that_does_not_answer_well_is_named(chat: tuple[str, type[ChatServer]]) -> None:
+def test_a_server_with_unusable_responses_is_reported(chat: tuple[str, type[ChatServer]]) -> None:
     url, handler = chat
     handler.answers = False
     with pytest.raises(RecipeError, match=r"writer gave 0 usable prompts of 2; .*I cannot help"):
@@ -170,13 +170,13 @@ def test_a_server_that_does_not_answer_well_is_named(chat: tuple[str, type[ChatS
         load_prompts(Prompts(source="openai"))
 
 
-def test_a_server_that_is_not_there_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unreachable_server_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("magicid.clips.prompt_models._RETRIES", 0)
     with pytest.raises(RecipeError, match=r"prompts\.url http://127\.0\.0\.1:9/v1 failed"):
         load_prompts(Prompts(source="openai", url="http://127.0.0.1:9/v1", model="writer"))
 
 
-def test_a_local_model_that_is_too_weak_or_absent_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_weak_or_missing_local_model_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     import torch
     from transformers import LlamaConfig, LlamaForCausalLM
 
@@ -198,8 +198,8 @@ def test_a_local_model_that_is_too_weak_or_absent_is_named(tmp_path: Path, monke
         load_prompts(Prompts(source="transformers", model=str(tmp_path / "absent")))
 
 
-def test_a_local_model_answers_through_its_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A tiny model cannot write prompts, so its generated tokens are replaced; all else is the real path."""
+def test_prompts_come_from_a_local_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A tiny model cannot write prompts, so only its `generate` method is replaced."""
     import torch
     from transformers import LlamaConfig, LlamaForCausalLM
 
@@ -213,10 +213,10 @@ def test_a_local_model_answers_through_its_folder(tmp_path: Path, monkeypatch: p
         max_position_embeddings=4096, bos_token_id=1, eos_token_id=2, pad_token_id=3,
     )  # fmt: skip
     LlamaForCausalLM(config).save_pretrained(tmp_path)
-    asked = []
+    requests = []
 
     def generate(self: Any, input_ids: torch.Tensor, **_: Any) -> torch.Tensor:
-        asked.append(tokens.decode(input_ids[0], skip_special_tokens=True))
+        requests.append(tokens.decode(input_ids[0], skip_special_tokens=True))
         text = json.dumps(["A {class_word} jumps in the rain.", "A {class_word} runs in the sun."])
         answer = tokens(text, add_special_tokens=False, return_tensors="pt").input_ids
         return torch.cat([input_ids, answer], dim=1)
@@ -224,4 +224,4 @@ def test_a_local_model_answers_through_its_folder(tmp_path: Path, monkeypatch: p
     monkeypatch.setattr(LlamaForCausalLM, "generate", generate)
     prompts = load_prompts(Prompts(source="transformers", model=str(tmp_path), training=1, heldout=1))
     assert [p.text for p in prompts] == ["A {class_word} jumps in the rain.", "A {class_word} runs in the sun."]
-    assert "JSON list of 2 strings" in asked[0]
+    assert "JSON list of 2 strings" in requests[0]

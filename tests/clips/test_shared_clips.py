@@ -1,4 +1,4 @@
-"""Clips of the base model that one run has made are copied by others; a folder that fails costs nobody a clip."""
+"""Runs share the base model's clips through a folder, and a failure of that folder loses no clip."""
 
 from __future__ import annotations
 
@@ -19,21 +19,21 @@ PROMPTS = [Prompt("p1", "a person nods", "training"), Prompt("p2", "a person jum
 
 
 class Runs:
-    """Runs that share a folder, and what their models sampled."""
+    """Creates runs that share a clip folder, and records which clips they sample."""
 
     def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.folder, self.sampled = folder, []
         self.model = tiny_folder("wan-480p", folder / "model")
         make = generation.Generator._make
 
-        def noting(generator: Generator, clip: Clip) -> Clip:
+        def recording_make(generator: Generator, clip: Clip) -> Clip:
             self.sampled.append(clip.method)
             return make(generator, clip)
 
-        monkeypatch.setattr(generation.Generator, "_make", noting)
+        monkeypatch.setattr(generation.Generator, "_make", recording_make)
 
     def make(self, name: str, shared: str) -> tuple[Run, list[Clip]]:
-        """Two clips of the base model and one of a person's adapter, in a new run."""
+        """Generate two base model clips and one adapter clip in the run with this name."""
         recipe = tiny_recipe("wan-480p", self.model, fleet__shared_clips=shared, repository__base_clips=2)
         run = Run(str(self.folder / name))
         generator = Generator(recipe, run, job="1")
@@ -48,7 +48,7 @@ def runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Runs:
     return Runs(tmp_path, monkeypatch)
 
 
-def test_a_second_run_copies_what_shows_nobody(runs: Runs, tmp_path: Path) -> None:
+def test_a_second_run_copies_only_base_clips(runs: Runs, tmp_path: Path) -> None:
     shared = str(tmp_path / "shared")
     _, first = runs.make("first", shared)
     assert runs.sampled[:2] == ["base", "base"]
@@ -57,7 +57,7 @@ def test_a_second_run_copies_what_shows_nobody(runs: Runs, tmp_path: Path) -> No
     assert set(runs.sampled) == {"sft"}
     assert [clip.video_sha256 for clip in copied[:2]] == [clip.video_sha256 for clip in first[:2]]
     assert all(storage.exists(second.path(str(clip.text_uri))) for clip in copied[:2])
-    assert len(storage.list_files(shared)) == 4  # mp4 and latents of the base clips alone
+    assert len(storage.list_files(shared)) == 4  # Only the base clips' MP4s and latents are shared.
 
 
 def test_clips_of_the_old_wan_schedule_are_kept_but_not_reused(runs: Runs, tmp_path: Path, monkeypatch) -> None:
@@ -70,7 +70,8 @@ def test_clips_of_the_old_wan_schedule_are_kept_but_not_reused(runs: Runs, tmp_p
     assert runs.sampled[:2] == ["base", "base"]
     assert old[0].video_uri != new[0].video_uri
     assert old[0].text_uri != new[0].text_uri
-    assert all(storage.exists(run.path(str(uri))) for uri in (old[0].latents_uri, old[0].text_uri))  # for stored pairs
+    # Stored pairs still refer to them.
+    assert all(storage.exists(run.path(str(uri))) for uri in (old[0].latents_uri, old[0].text_uri))
 
 
 def test_a_damaged_or_missing_copy_is_made_again(runs: Runs, tmp_path: Path) -> None:
@@ -84,11 +85,11 @@ def test_a_damaged_or_missing_copy_is_made_again(runs: Runs, tmp_path: Path) -> 
     assert [clip.error for clip in again[:2]] == [None, None]
     runs.sampled.clear()
     runs.make("third", shared)
-    assert "base" not in runs.sampled  # what was made again lies there whole
+    assert "base" not in runs.sampled  # The regenerated clips repaired the shared folder.
 
 
-def test_a_folder_that_cannot_be_written_costs_no_clip(runs: Runs, tmp_path: Path, caplog: Any) -> None:
+def test_an_unwritable_shared_folder_fails_no_clip(runs: Runs, tmp_path: Path, caplog: Any) -> None:
     (tmp_path / "file").write_text("in the way")
-    _, made = runs.make("first", str(tmp_path / "file" / "shared"))
-    assert [clip.error for clip in made[:2]] == [None, None]
+    _, clips = runs.make("first", str(tmp_path / "file" / "shared"))
+    assert [clip.error for clip in clips[:2]] == [None, None]
     assert "is not shared with other runs" in caplog.text

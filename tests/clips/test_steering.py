@@ -1,4 +1,4 @@
-"""A clip that is steered toward its people while it is made."""
+"""Steering a clip toward its people's faces during sampling."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ def likeness() -> Likeness:
 
 @pytest.fixture(scope="module")
 def clips() -> np.ndarray:
-    """Two people who do the same, uint8 (2, F, H, W, 3)."""
+    """Return uint8 clips (2, F, H, W, 3) of two people who perform the same action."""
     return render_clips(sample_people(2, seed=3), [2, 2], [1, 1], [5, 5]).frames
 
 
 def moved(steering: Steering, latents: torch.Tensor, levels: list[float]) -> torch.Tensor:
-    """A clip that its model predicts as it is, at each of these levels."""
+    """Steer at each noise level as if the model predicted the current clip exactly, and return the clean clip."""
     clean = latents
     for sigma in levels:
         if steering.is_due(sigma):
@@ -38,18 +38,20 @@ def moved(steering: Steering, latents: torch.Tensor, levels: list[float]) -> tor
     return clean
 
 
-def test_another_recogniser_sees_more_of_the_person(likeness, clips) -> None:
+def test_steering_raises_likeness_for_an_independent_recogniser(likeness, clips) -> None:
     find = FaceDetector.from_pretrained(resolve("world:identity"), detection_size=128).boxes
     reward, metric = (
         IdentityReward.from_pretrained(resolve(name), detection_size=128)
         for name in ("world:identity", "world:identity_metric")
     )
-    with torch.inference_mode():  # as callers may that train nothing
+    with torch.inference_mode():  # Callers that do not train may use inference mode.
         person = person_of(reward.embed(clips[1][:5]))[None]
     latents = likeness.autoencoder.encode_video(clips[:1])
 
-    def cosine(made: torch.Tensor) -> float:
-        return float(np.nanmean(metric.embed(likeness.autoencoder.decode(made)[0]) @ metric.embed(clips[1][:1]).T))
+    def cosine(clip_latents: torch.Tensor) -> float:
+        return float(
+            np.nanmean(metric.embed(likeness.autoencoder.decode(clip_latents)[0]) @ metric.embed(clips[1][:1]).T)
+        )
 
     steering = Steering(likeness, find, person, 0.05)
     steered = moved(steering, latents, [0.8, 0.7, 0.5, 0.3])
@@ -57,13 +59,13 @@ def test_another_recogniser_sees_more_of_the_person(likeness, clips) -> None:
     assert cosine(steered) > cosine(latents) + 0.1
 
     lost = Steering(likeness, find, person * torch.nan, 0.2)
-    assert not lost.is_due(0.0), "it is done"
+    assert not lost.is_due(0.0), "a finished clip is not steered"
     assert lost.move(latents, latents, 0.8) is latents, "a gradient that is not finite spoils no clip"
     assert lost.moved_toward == set()
 
 
 @pytest.mark.parametrize("steps", [7, 12, 50])
-def test_a_clip_moves_once_below_each_level_however_many_steps_it_has(likeness, steps) -> None:
+def test_a_clip_is_steered_once_per_level_for_any_number_of_steps(likeness, steps) -> None:
     steering, moves = (
         Steering(likeness, lambda picture: (np.empty((0, 5)), np.empty((0, 5, 2))), torch.ones(1, 4), 1),
         0,
@@ -78,21 +80,21 @@ def test_a_clip_moves_once_below_each_level_however_many_steps_it_has(likeness, 
     assert moves == len(LEVELS)
 
 
-def test_each_of_several_people_moves_toward_themselves(likeness, clips) -> None:
-    """Where only one of two is seen, nobody can tell who it is."""
-    found = FaceDetector.from_pretrained(resolve("world:identity"), detection_size=128).boxes
+def test_each_person_is_steered_toward_their_own_face(likeness, clips) -> None:
+    """A clip that shows only one of two people is not steered, because the face cannot be assigned."""
+    find_faces = FaceDetector.from_pretrained(resolve("world:identity"), detection_size=128).boxes
     beside = np.concatenate([clips[0], clips[1]], axis=2)
     latents = likeness.autoencoder.encode_video(beside[None])
     reward = IdentityReward.from_pretrained(resolve("world:identity"), detection_size=128)
     people = torch.stack([person_of(reward.embed(clip[:5])) for clip in clips])
 
-    def rewarded(made: torch.Tensor, person: int, side: slice) -> float:
-        picture = likeness.autoencoder.decode(made)[0][:, :, side]
+    def rewarded(clip_latents: torch.Tensor, person: int, side: slice) -> float:
+        picture = likeness.autoencoder.decode(clip_latents)[0][:, :, side]
         return float(np.nanmean(reward.embed(picture) @ people[person].numpy()))
 
     width = clips.shape[3]
-    exchanged = moved(Steering(likeness, found, people.flip(0), 0.2), latents, [0.8, 0.7, 0.5, 0.3])
+    exchanged = moved(Steering(likeness, find_faces, people.flip(0), 0.2), latents, [0.8, 0.7, 0.5, 0.3])
     for person, side in ((1, slice(0, width)), (0, slice(width, None))):
         assert rewarded(exchanged, person, side) > rewarded(latents, person, side) + 0.1
     alone = likeness.autoencoder.encode_video(clips[:1])
-    assert Steering(likeness, found, people, 0.2).move(alone, alone, 0.8) is alone
+    assert Steering(likeness, find_faces, people, 0.2).move(alone, alone, 0.8) is alone

@@ -1,4 +1,4 @@
-"""What clips a run wants of a person's photos."""
+"""The clip requests of a run, and their ids."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ PERSON = Identity(
     "ada", "x", ["1.png", "2.png"], class_word="woman", captions=["a {class_word} stands in the snow", ""]
 )
 BASE = "0" * 64
-RELEASED_IDS = {  # of a sampled clip, a photo clip and the text settings, as commit 6610c1e computed them
+RELEASED_IDS = {  # The ids of a sampled clip, a photo clip and the text settings, as commit 6610c1e computed them.
     "face-world": ("9d6c63036aa4f7bc753f02764a287832", "61b9d1e5a2d6", "a3299a7aa2ad"),
     "hunyuan-480p": ("f3316d42e11d0c6123a20483b56fff31", "f283aa0c0661", "4fafc346b34d"),
     "wan-480p": ("f38e91fdd1aca18055292195dfa45e4d", "47e1cb6534d9", "a63c4ec08c2c"),
@@ -31,7 +31,7 @@ RELEASED_IDS = {  # of a sampled clip, a photo clip and the text settings, as co
 
 
 @pytest.mark.parametrize("name", RELEASED_IDS)
-def test_only_wans_sampled_clips_and_embeddings_have_other_ids_than_before_its_correction(name: str) -> None:
+def test_only_wans_sampled_clips_and_embeddings_changed_ids_with_its_correction(name: str) -> None:
     sizes = {"sampling.frames": 17, "sampling.height": 64, "sampling.width": 64, "repository.sampling_steps": 4}
     recipe, corrected = recipes.load(name, sizes), name.startswith("wan")
     clip = base_clips(recipe, BASE, [schema.Prompt("1", "a {class_word} waves", "training")], "woman")[0]
@@ -43,13 +43,15 @@ def test_only_wans_sampled_clips_and_embeddings_have_other_ids_than_before_its_c
     assert (photo.clip_id[:12], earlier_ids(recipe, BASE, photo)) == (photo_id, [])
 
 
-def test_captions_can_be_turned_off_and_another_caption_is_another_clip() -> None:
-    told, untold = (recipes.load("face-world", {"sft.captions": value}) for value in (True, False))
-    (first, second), (first_untold, second_untold) = (static_clips(r, BASE, PERSON) for r in (told, untold))
+def test_captions_can_be_disabled_and_affect_the_clip_id() -> None:
+    with_captions, without_captions = (recipes.load("face-world", {"sft.captions": value}) for value in (True, False))
+    (first, second), (first_uncaptioned, second_uncaptioned) = (
+        static_clips(r, BASE, PERSON) for r in (with_captions, without_captions)
+    )
     assert [first.prompt, second.prompt] == ["a woman stands in the snow", "a woman"]
-    assert first_untold.prompt == second_untold.prompt == "a woman"
-    assert first.clip_id != first_untold.clip_id
-    assert second.clip_id == second_untold.clip_id
+    assert first_uncaptioned.prompt == second_uncaptioned.prompt == "a woman"
+    assert first.clip_id != first_uncaptioned.clip_id
+    assert second.clip_id == second_uncaptioned.clip_id
 
 
 def test_only_clips_for_preferences_have_the_repositorys_sampling_steps() -> None:
@@ -62,11 +64,11 @@ def test_only_clips_for_preferences_have_the_repositorys_sampling_steps() -> Non
         prompts, adapter = [schema.Prompt("1", "a {class_word} waves", "training")], AdapterFile("sft", BASE)
         return [clip.clip_id for clip in trained_clips(recipe, BASE, prompts, PERSON, adapter)]
 
-    assert ids(usual) == ids(same)  # a clip is known by how it was made, not by which key said so
+    assert ids(usual) == ids(same)  # The id depends on the step count, not on which key set it.
     assert not set(ids(usual)) & set(ids(quick))
 
 
-def test_a_first_frame_is_held_still_only_where_pairs_may_have_it() -> None:
+def test_still_frames_are_requested_only_if_selection_uses_them() -> None:
     for settings, wanted in (
         ({}, True),
         ({"selection.fronts": "all"}, False),

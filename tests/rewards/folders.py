@@ -1,4 +1,4 @@
-"""Tiny model folders of the production classes, whose answers can be worked out by hand."""
+"""Tiny model folders of the production classes, whose outputs can be calculated analytically."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from onnx import TensorProto, helper, numpy_helper
 from safetensors.torch import save_file
 
 CANVAS = 64
-LANDMARKS = np.array([[2, 3], [6, 3], [4, 5], [2, 6], [6, 6]], dtype=np.float32)  # of a face of 8 px, in px
+LANDMARKS = np.array([[2, 3], [6, 3], [4, 5], [2, 6], [6, 6]], dtype=np.float32)  # In pixels, for an 8 px face.
 
 
 def _constant(name: str, values) -> onnx.NodeProto:
@@ -20,7 +20,7 @@ def _constant(name: str, values) -> onnx.NodeProto:
 
 
 def detector(path: Path) -> None:
-    """SCRFD's layout at 64 x 64: a red block of 8 px on the grid is a face, a green block of 16 px a larger one."""
+    """Write a 64 x 64 SCRFD-style detector that finds grid-aligned 8 px red blocks and 16 px green blocks as faces."""
     nodes, outputs = [_constant("pairs", np.int64([-1, 1])), _constant("scale", np.float32(40))], []
     nodes.append(_constant("half", np.float32(0.5)))
     for stride, channel in ((8, 0), (16, 1), (32, None)):
@@ -29,7 +29,7 @@ def detector(path: Path) -> None:
             nodes.append(_constant(f"score_{stride}", np.zeros((2 * cells, 1), np.float32)))
         else:
             weight = np.zeros((2, 3, stride, stride), np.float32)
-            weight[0, channel] = 1 / stride**2  # the mean of one channel; the second anchor stays silent
+            weight[0, channel] = 1 / stride**2  # The mean of one channel. The second anchor never fires.
             weight[0, 1 - channel] = -1 / stride**2
             nodes += [
                 _constant(f"weight_{stride}", weight),
@@ -51,7 +51,7 @@ def detector(path: Path) -> None:
 
 
 def recogniser(path: Path, batch: int | str = "faces", scale: float = 1.0) -> None:
-    """Embedding: `scale` times the mean of each channel over the quarters of the aligned crop (12 numbers)."""
+    """Write a recogniser whose 12 outputs are `scale` times each channel's mean in each quarter of the crop."""
     nodes = [
         helper.make_node("AveragePool", ["input"], ["quarters"], kernel_shape=[56, 56], strides=[56, 56]),
         helper.make_node("Flatten", ["quarters"], ["flat"]),
@@ -71,16 +71,16 @@ def _save(nodes, shape, outputs, path: Path) -> None:
     onnx.save(model, str(path))
 
 
-def identity_folder(folder: Path, **more) -> Path:
-    """An insightface folder."""
+def identity_folder(folder: Path, **options) -> Path:
+    """Create an insightface folder with the tiny detector and recogniser."""
     folder.mkdir(parents=True)
     detector(folder / "detector.onnx")
-    recogniser(folder / "recognizer.onnx", **more)
+    recogniser(folder / "recognizer.onnx", **options)
     return folder
 
 
 def motion_folder(folder: Path, name: str = "raft_small") -> Path:
-    """A RAFT of random weights."""
+    """Create a folder with a randomly initialized RAFT."""
     from torchvision.models import optical_flow
 
     torch.manual_seed(0)
@@ -99,7 +99,7 @@ CHAT_TEMPLATE = (
 
 
 def semantics_folder(folder: Path, ten_is_one_token: bool = False) -> Path:
-    """A Qwen2.5-VL of random weights whose tokenizer knows single bytes, and "10" where asked."""
+    """Create a folder with a random Qwen2.5-VL and a byte-level tokenizer, optionally with "10" as one token."""
     from tokenizers.pre_tokenizers import ByteLevel
     from transformers import (
         Qwen2_5_VLConfig,

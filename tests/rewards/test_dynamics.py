@@ -1,4 +1,4 @@
-"""The motion reward: torchvision's RAFT called directly, and a network whose flow is known."""
+"""The motion reward, compared with torchvision's RAFT and tested with a network whose flow is known."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.rewards.folders import motion_folder
 
 
 class KnownFlow(nn.Module):
-    """Flow (x, y) = (rise of the red mean, 6) px of the frames it is given; remembers their sizes."""
+    """A fake RAFT whose flow is (increase in mean red, 6) pixels. It records its input sizes."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -79,14 +79,14 @@ def test_score_is_the_mean_length_in_px_per_frame() -> None:
 
 
 @pytest.mark.parametrize(("window", "shaken"), [(1, 2.0), (2, 0.0), (3, 2 / 3), (4, 0.0), (9, 0.0)])
-def test_what_goes_back_and_forth_cancels_out_in_a_window(window: int, shaken: float) -> None:
+def test_back_and_forth_motion_cancels_out_in_a_window(window: int, shaken: float) -> None:
     back_and_forth = torch.tensor([2.0, -2.0, 2.0, -2.0]).view(1, 4, 1, 1, 1) * torch.tensor([1.0, 0.0]).view(2, 1, 1)
     steady = torch.tensor([3.0, 4.0]).view(1, 1, 2, 1, 1).expand(1, 4, 2, 1, 1)
     lengths = mean_length(torch.cat([back_and_forth, steady]).expand(2, 4, 2, 5, 6), window)
     assert lengths.tolist() == pytest.approx([shaken, 5.0])
 
 
-def test_many_clips_score_as_each_alone_under_a_window() -> None:
+def test_batched_scores_match_single_scores_with_a_window() -> None:
     reward = MotionReward(KnownFlow(), window=2)
     clips = np.stack([reds([0, 8, 24, 8], 48, 48), reds([8, 0, 8, 0], 48, 48)])
     assert reward.score_many(clips) == pytest.approx([reward.score(clip) for clip in clips])
@@ -127,7 +127,7 @@ def test_non_finite_flow_is_an_error_not_a_number() -> None:
 
 
 @pytest.mark.parametrize("problem", ["no folder", "architecture", "weights"])
-def test_a_folder_that_cannot_be_used_is_refused(tmp_path, problem) -> None:
+def test_an_unusable_folder_is_rejected(tmp_path, problem) -> None:
     folder = tmp_path / "motion"
     if problem != "no folder":
         motion_folder(folder)
@@ -140,7 +140,7 @@ def test_a_folder_that_cannot_be_used_is_refused(tmp_path, problem) -> None:
 
 
 def _authors_names() -> set[str]:
-    """The tensors of raft-things.pth, by the modules of github.com/princeton-vl/RAFT."""
+    """Return the tensor names of raft-things.pth, derived from the modules of github.com/princeton-vl/RAFT."""
     blocks = [f"layer{layer}.{block}" for layer in (1, 2, 3) for block in (0, 1)]
     convolutions = ["conv1", "conv2", *(f"{block}.conv{n}" for block in blocks for n in (1, 2))]
     convolutions += ["layer2.0.downsample.0", "layer3.0.downsample.0"]
@@ -155,7 +155,7 @@ def _authors_names() -> set[str]:
     return names | {f"module.cnet.{name}.{kind}" for name in norms for kind in kinds}
 
 
-def test_the_published_files_are_read_as_they_are(tmp_path) -> None:
+def test_published_weight_files_load_without_conversion(tmp_path) -> None:
     folder = motion_folder(tmp_path / "motion")
     expected = MotionReward.from_pretrained(folder).score(reds([0, 4], 128, 128))
     torch.save(load_file(folder / "model.safetensors"), folder / "raft_small_C_T_V2-01064c6d.pth")

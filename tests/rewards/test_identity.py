@@ -1,4 +1,4 @@
-"""The identity reward on a detector and a recogniser whose answers are known by hand."""
+"""The identity reward, tested with a detector and a recogniser whose outputs are known."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from magicid.rewards.identity import IdentityReward, identity_reward
 from tests.rewards.folders import LANDMARKS, identity_folder
 
 NAN = math.nan
-pytestmark = pytest.mark.filterwarnings("ignore:.*estimate.*is deprecated:FutureWarning")  # of insightface
+pytestmark = pytest.mark.filterwarnings("ignore:.*estimate.*is deprecated:FutureWarning")  # From insightface.
 
 
 @pytest.fixture(scope="module")
@@ -24,7 +24,7 @@ def model(tmp_path_factory) -> IdentityReward:
 
 
 def picture(small=(), large=()) -> np.ndarray:
-    """Black, with red faces of 8 px and green ones of 16 px at (x, y), each with a blue right half."""
+    """Return a black image with 8 px red and 16 px green faces at (x, y), each with a blue right half."""
     image = np.zeros((64, 64, 3), np.uint8)
     for places, side, channel in ((small, 8, 0), (large, 16, 1)):
         for x, y in places:
@@ -34,19 +34,19 @@ def picture(small=(), large=()) -> np.ndarray:
 
 
 def at(x: int, y: int, scale: int = 1) -> np.ndarray:
-    """The landmarks of a face at (x, y)."""
+    """Return the landmarks of a face at (x, y)."""
     return scale * LANDMARKS + np.array([x, y], np.float32)
 
 
 def expected_embedding(image: np.ndarray, landmarks: np.ndarray) -> np.ndarray:
-    """The tiny recogniser in NumPy, on the RGB picture."""
+    """Compute the tiny recogniser's embedding of an RGB image in NumPy."""
     crop = face_align.norm_crop(image, landmark=landmarks, image_size=112).astype(np.float64)
     scaled = (crop - 127.5) / 127.5
     quarters = scaled.reshape(2, 56, 2, 56, 3).mean((1, 3)).transpose(2, 0, 1).ravel()
     return quarters / np.linalg.norm(quarters)
 
 
-def test_faces_are_found_where_they_are_the_largest_first(model: IdentityReward) -> None:
+def test_faces_are_located_and_sorted_largest_first(model: IdentityReward) -> None:
     image = picture(small=[(8, 16)], large=[(32, 48)])
     large, small = model.detect(image)
     np.testing.assert_allclose(large.box, [32, 48, 48, 64], atol=1e-3)
@@ -78,13 +78,13 @@ def test_embed_takes_the_largest_face_and_leaves_nan_without_one(model: Identity
     _, landmarks = model.largest(frames)
     np.testing.assert_allclose(landmarks[[0, 2]], [at(32, 48, 2), at(40, 8)], atol=1e-3)
     assert np.isnan(landmarks[1]).all()
-    # Red, green and blue are told apart: the small face is red, so its first four numbers are high.
+    # The channel order is RGB: the small face is red, so its first four values are high.
     assert rows[2, :4].mean() > rows[2, 4:8].mean()
 
 
 def test_a_face_that_fills_the_picture_is_found_in_photos_and_clips_alike() -> None:
     class Detector:
-        """Misses faces above 300 px, as SCRFD does."""
+        """A fake detector that misses faces above 300 px, as SCRFD does."""
 
         input_size, static_input_size = (640, 640), None
 
@@ -105,20 +105,20 @@ def test_a_face_that_fills_the_picture_is_found_in_photos_and_clips_alike() -> N
     np.testing.assert_allclose(model.embed(portrait[None]), face.embedding[None])
 
 
-def test_a_recogniser_for_one_face_at_a_time_gives_the_same(model: IdentityReward, tmp_path) -> None:
+def test_a_recogniser_with_batch_size_one_gives_the_same_embeddings(model: IdentityReward, tmp_path) -> None:
     single = IdentityReward.from_pretrained(identity_folder(tmp_path / "one", batch=1), detection_size=64)
     frames = np.stack([picture(small=[(8, 16)]), picture(large=[(16, 16)])])
     np.testing.assert_allclose(single.embed(frames), model.embed(frames), atol=1e-6)
 
 
-def test_loading_and_running_say_nothing(model: IdentityReward, tmp_path, capsys, recwarn) -> None:
+def test_loading_and_running_print_nothing(model: IdentityReward, tmp_path, capsys, recwarn) -> None:
     IdentityReward.from_pretrained(identity_folder(tmp_path / "quiet"), detection_size=64).detect(picture([(8, 8)]))
     assert capsys.readouterr() == ("", "")
     assert list(recwarn) == []
 
 
 @pytest.mark.parametrize("missing", ["detector.onnx", "recognizer.onnx", None])
-def test_an_incomplete_folder_is_refused(tmp_path, missing) -> None:
+def test_an_incomplete_folder_is_rejected(tmp_path, missing) -> None:
     folder = tmp_path / "identity"
     if missing:
         (identity_folder(folder) / missing).unlink()
@@ -126,7 +126,7 @@ def test_an_incomplete_folder_is_refused(tmp_path, missing) -> None:
         IdentityReward.from_pretrained(folder)
 
 
-def test_a_corrupt_model_is_refused(tmp_path) -> None:
+def test_a_corrupt_model_is_rejected(tmp_path) -> None:
     folder = identity_folder(tmp_path / "identity")
     (folder / "recognizer.onnx").write_bytes(b"not a model")
     with pytest.raises(RewardError, match="not an insightface folder"):
@@ -140,7 +140,7 @@ def test_a_zero_embedding_is_an_error_not_a_number(tmp_path) -> None:
 
 
 @pytest.mark.parametrize("frames", [np.zeros((2, 8, 8, 3), np.float32), np.zeros((8, 8, 3), np.uint8)])
-def test_frames_of_another_form_are_refused(model: IdentityReward, frames) -> None:
+def test_frames_of_the_wrong_shape_or_dtype_are_rejected(model: IdentityReward, frames) -> None:
     with pytest.raises(RewardError, match="uint8 RGB"):
         model.embed(frames)
 
@@ -153,7 +153,7 @@ def test_identity_reward_is_the_mean_cosine_over_frames_with_a_face_and_referenc
 
 
 @pytest.mark.parametrize("references", [np.zeros((0, 2)), np.array([[NAN, 1]]), np.ones((1, 3))])
-def test_references_that_cannot_be_used_are_refused(references) -> None:
+def test_unusable_references_are_rejected(references) -> None:
     with pytest.raises(RewardError, match="reference"):
         identity_reward(np.array([[1.0, 0]]), references)
 
@@ -163,7 +163,7 @@ def test_a_pack_one_folder_deeper_is_read(tmp_path) -> None:
     assert IdentityReward.from_pretrained(tmp_path / "antelopev2", detection_size=64).dimension == 12
 
 
-def test_a_gpu_that_faces_do_not_use_is_said_once(tmp_path, caplog) -> None:
+def test_the_cpu_fallback_is_logged_once(tmp_path, caplog) -> None:
     if "CUDAExecutionProvider" in onnxruntime.get_available_providers():
         pytest.skip("this onnxruntime has CUDA")
     folder = identity_folder(tmp_path / "faces")

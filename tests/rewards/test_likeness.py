@@ -1,4 +1,4 @@
-"""The likeness of predicted clips: what is decoded for it, and that its gradient raises it."""
+"""The differentiable face similarity: which latents it decodes, and that its gradient increases it."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from magicid.world.renderer import render_clips, sample_people
 
 @pytest.fixture(scope="module")
 def world() -> tuple[Likeness, OwnClip, np.ndarray]:
-    """The shipped autoencoder and recogniser, a clip of a person who walks, and the same person's embeddings."""
+    """Return a `Likeness` with the bundled models, a clip of a person walking, and that person's embeddings."""
     settings = recipe.load("face-world")
     faces = IdentityReward.from_pretrained(resolve("world:identity"), detection_size=128)
     autoencoder = load_backbone(settings, parts=("vae",))
@@ -32,21 +32,22 @@ def world() -> tuple[Likeness, OwnClip, np.ndarray]:
     return Likeness(autoencoder, Recogniser(faces.recogniser)), clip, embeddings
 
 
-def test_a_look_is_at_the_faces_of_one_latent_frame() -> None:
+def test_look_selects_the_faces_of_one_latent_frame() -> None:
     landmarks = np.full((13, 5, 2), np.nan, np.float32)
     face = np.array([[10, 10], [20, 10], [15, 15], [11, 20], [19, 20]], np.float32)
     landmarks[[0, 6, 8]] = face
     looks = [look(landmarks, 4, generator(0, "look", number)) for number in range(40)]
-    assert {(found.latent, found.frames) for found in looks} == {(0, (-1,)), (2, (-3, -1))}  # 5 to 8 are latent 2's
-    places = np.concatenate([found.landmarks for found in looks])
+    # Frames 5 to 8 belong to latent frame 2.
+    assert {(selected.latent, selected.frames) for selected in looks} == {(0, (-1,)), (2, (-3, -1))}
+    places = np.concatenate([selected.landmarks for selected in looks])
     assert np.abs(places - face).max() < 5
-    assert 0.2 < (places - face).std() < 1  # each as if the head were held a little differently
+    assert 0.2 < (places - face).std() < 1  # The landmarks are jittered.
     again = look(landmarks, 4, generator(0, "look", 7))
     np.testing.assert_array_equal(again.landmarks, looks[7].landmarks)
 
 
-def test_of_a_close_up_only_the_first_frames_are_decoded(world) -> None:
-    """As many pixels as `magicid check` counts memory for."""
+def test_only_the_first_frames_of_a_close_up_are_decoded(world) -> None:
+    """The limit is the number of pixels for which `magicid check` budgets memory."""
     likeness, _, _ = world
     face = np.array([[10, 10], [20, 10], [15, 15], [11, 20], [19, 20]], np.float32)
     for size, latents in ((1, {0, 1, 2}), (10, {0, 1}), (18, {0})):
@@ -78,12 +79,12 @@ def test_no_face_makes_the_decoder_exceed_the_planned_pixels(world, monkeypatch)
     assert 0.95 < max(shares) <= 1
 
 
-def test_a_look_through_a_clip_costs_no_more(world) -> None:
+def test_look_through_respects_the_pixel_limit(world) -> None:
     likeness, _, _ = world
     face = np.array([[10, 10], [20, 10], [15, 15], [11, 20], [19, 20]], np.float32)
     for size, frames in ((1, (0, 3, 6, 9, 12)), (10, (0, 3)), (18, (0,))):
-        found = likeness.look_through(np.repeat(size * face[None], 13, axis=0), generator(0, "look"))
-        assert (found.frames, found.latent) == (frames, -(-frames[-1] // 4))
+        selected = likeness.look_through(np.repeat(size * face[None], 13, axis=0), generator(0, "look"))
+        assert (selected.frames, selected.latent) == (frames, -(-frames[-1] // 4))
     assert likeness.look_through(np.full((13, 5, 2), np.nan, np.float32), generator(0, "look")) is None
     late = np.repeat(18 * face[None], 13, axis=0)
     late[:9] = np.nan
@@ -102,17 +103,19 @@ def test_the_face_is_decoded_without_tiles_in_space_or_time(world) -> None:
 
 
 def test_latents_around_the_face_are_enough(world, monkeypatch) -> None:
-    """Against the whole clip, decoded as a clip is made."""
-    monkeypatch.setattr("magicid.rewards.likeness._photographed", lambda faces, random: faces)
+    """Compare with decoding the full clip in the usual way."""
+    monkeypatch.setattr("magicid.rewards.likeness._augmented", lambda faces, random: faces)
     likeness, clip, embeddings = world
     whole = likeness.autoencoder.pixels(clip.latents[None])[0]
     person = torch.from_numpy(embeddings[0])
     for latent in range(3):
         frames = (0,) if latent == 0 else tuple(range(4 * latent - 3, 4 * latent + 1))
-        own = tuple(frame - 4 * latent - 1 for frame in frames)
+        offsets = tuple(frame - 4 * latent - 1 for frame in frames)
         plain = likeness.recogniser(whole[:, list(frames)].transpose(0, 1), clip.landmarks[list(frames)])
-        (found,) = likeness(clip.latents[None], [Look(latent, own, clip.landmarks[list(frames)], None)], person[None])
-        assert float(found) == pytest.approx(float((plain @ person).mean()), abs=0.02)
+        (cosine,) = likeness(
+            clip.latents[None], [Look(latent, offsets, clip.landmarks[list(frames)], None)], person[None]
+        )
+        assert float(cosine) == pytest.approx(float((plain @ person).mean()), abs=0.02)
 
 
 def test_the_gradient_raises_the_likeness(world) -> None:

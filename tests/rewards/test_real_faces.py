@@ -1,4 +1,4 @@
-"""Identity reward, detection, photo checks and face metrics on photographs of real people, by real models."""
+"""The identity reward, detection, photo checks and face metrics, with real models on photographs of real people."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def embeddings(model) -> dict[str, np.ndarray]:
 
 
 def panned(picture: np.ndarray, frames: int, step: float) -> np.ndarray:
-    """A camera that moves over a picture, `step` px per frame to the right: the picture goes left."""
+    """Return a clip in which the camera pans right over an image by `step` pixels per frame."""
     height, width = picture.shape[:2]
     view = width - round(step * (frames - 1))
     image = Image.fromarray(picture)
@@ -54,7 +54,7 @@ def test_one_face_is_found_where_there_is_one(model) -> None:
         assert left_mouth[0] < right_mouth[0]
 
 
-def test_the_same_person_years_later_is_above_every_stranger(embeddings) -> None:
+def test_photos_of_the_same_person_years_apart_score_above_all_strangers(embeddings) -> None:
     names = list(PEOPLE)
     pairs = [(x, y) for i, x in enumerate(names) for y in names[i + 1 :]]
     cosines = {pair: float(embeddings[pair[0]] @ embeddings[pair[1]]) for pair in pairs}
@@ -67,14 +67,14 @@ def test_the_same_person_years_later_is_above_every_stranger(embeddings) -> None
 def test_no_face_and_two_faces(model) -> None:
     astronaut = data.astronaut()
     assert len(model.detect(astronaut)) == 1
-    assert model.detect(astronaut[300:]) == []  # a suit
+    assert model.detect(astronaut[300:]) == []  # This crop shows only the suit.
     assert np.isnan(model.embed(astronaut[None, 300:])).all()
     height = min(photo("a2").shape[0], photo("b1").shape[0])
     both = np.concatenate([photo("a2")[:height], photo("b1")[:height]], axis=1)
     assert len(model.detect(both)) == 2
 
 
-def test_a_close_portrait_is_seen_from_further_away(model, embeddings) -> None:
+def test_a_close_portrait_is_detected_after_zooming_out(model, embeddings) -> None:
     picture = photo("a1")
     x1, y1, x2, y2 = model.detect(picture)[0].box.astype(int)
     side = int(1.1 * max(x2 - x1, y2 - y1))
@@ -98,7 +98,7 @@ def row(tmp_path, **pictures: np.ndarray) -> ManifestRow:
     return ManifestRow("ann", locations, consent="form-1")
 
 
-def test_photos_are_checked_as_people_send_them(model, tmp_path) -> None:
+def test_photos_of_strangers_two_faces_or_no_face_are_flagged(model, tmp_path) -> None:
     settings = recipe.load("hunyuan-480p", {"identities.min_photos": 2, "identities.outlier_similarity": 0.3})
     astronaut, pair = data.astronaut(), np.concatenate([photo("b1"), photo("b1")], axis=1)
     pictures = {
@@ -122,20 +122,24 @@ def test_face_metrics_of_a_clip_of_a_real_person(model, embeddings) -> None:
     clip = panned(photo("b1"), 7, 4.0)
     hidden = clip.copy()
     hidden[4:] = 127  # the face is gone in three of seven frames
-    own, other = embeddings["b2"][None], embeddings["a2"][None]
+    same_person, stranger = embeddings["b2"][None], embeddings["a2"][None]
     metrics = Metrics([FaceMetrics(model)], model)
     right, wrong, gone = metrics.measure_many(
-        [Sample(clip, 8, "", own), Sample(clip, 8, "", other), Sample(hidden, 8, "", own)]
+        [Sample(clip, 8, "", same_person), Sample(clip, 8, "", stranger), Sample(hidden, 8, "", same_person)]
     )
     assert right["face_sim"] > 0.55 > 0.3 > wrong["face_sim"]
-    assert right["face_sim_missing0"] == right["face_sim"] == pytest.approx(identity_reward(model.embed(clip), own))
+    assert (
+        right["face_sim_missing0"]
+        == right["face_sim"]
+        == pytest.approx(identity_reward(model.embed(clip), same_person))
+    )
     assert gone["face_detect_rate"] == pytest.approx(4 / 7)
     assert gone["face_sim"] == pytest.approx(right["face_sim"], abs=0.1)
     assert gone["face_sim_missing0"] == pytest.approx(gone["face_sim"] * 4 / 7)
 
 
 def test_head_motion_of_a_known_pan(model) -> None:
-    """The head goes 4 px a frame; half a head is one and a half times the distance of eyes and mouth."""
+    """The head moves 4 px per frame. Half a head is 1.5 times the distance between the eyes and the mouth."""
     clip = panned(photo("b1"), 9, 4.0)
     eyes, mouth = (model.detect(photo("b1"))[0].landmarks[rows].mean(0) for rows in ([0, 1], [3, 4]))
     half = 1.5 * float(np.linalg.norm(mouth - eyes))

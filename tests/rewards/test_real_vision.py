@@ -19,7 +19,7 @@ def folder() -> Path:
     return vision_folder()
 
 
-def test_it_sees_what_it_rates(folder: Path) -> None:
+def test_the_matching_prompt_gets_the_highest_score(folder: Path) -> None:
     model = SemanticsReward.from_pretrained(folder, frames=2, question="shows")
     pictures = {"a cat": data.chelsea(), "a cup of coffee": data.coffee()}
     for shown, picture in pictures.items():

@@ -1,4 +1,4 @@
-"""The recogniser in torch gives insightface's embeddings, and gradients of them."""
+"""The PyTorch recogniser reproduces insightface's embeddings and provides their gradients."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from magicid.world.renderer import render_clips, render_photos
 from tests import real_faces
 from tests.rewards.folders import identity_folder
 
-pytestmark = pytest.mark.filterwarnings("ignore:.*estimate.*is deprecated:FutureWarning")  # of insightface
+pytestmark = pytest.mark.filterwarnings("ignore:.*estimate.*is deprecated:FutureWarning")  # From insightface.
 
 
 class Network:
-    """An ONNX file of random weights, node by node."""
+    """Builds an ONNX file with random weights, one node at a time."""
 
     def __init__(self) -> None:
         self.nodes, self.weights, self.random = [], {}, np.random.default_rng(0)
@@ -42,10 +42,14 @@ class Network:
     def normal(self, *shape: int, scale: float = 1.0) -> np.ndarray:
         return self.random.standard_normal(shape, dtype=np.float32) * np.float32(scale)
 
-    def conv(self, x: str, to: int, of: int, side: int = 3, gain: float = 1.0, **options) -> str:
+    def conv(self, x: str, out_channels: int, in_channels: int, side: int = 3, gain: float = 1.0, **options) -> str:
         options = {"kernel_shape": [side] * 2, "pads": [side // 2] * 4, "strides": [1, 1]} | options
         return self.add(
-            "Conv", x, self.normal(to, of, side, side, scale=gain / side / of**0.5), self.normal(to), **options
+            "Conv",
+            x,
+            self.normal(out_channels, in_channels, side, side, scale=gain / side / in_channels**0.5),
+            self.normal(out_channels),
+            **options,
         )
 
     def batch_norm(self, x: str, channels: int) -> str:
@@ -54,14 +58,14 @@ class Network:
         return self.add("BatchNormalization", x, *moments, epsilon=2e-5, momentum=0.9)
 
     def save(self, path: Path, length: int | str, batch: int | str = "None") -> Path:
-        """As in old exports, the weights are inputs too."""
+        """Save the network. As in old exports, the weights are also listed as inputs."""
         tensors = [numpy_helper.from_array(value, name) for name, value in self.weights.items()]
         graph = helper.make_graph(
             self.nodes,
             "network",
             [
                 helper.make_tensor_value_info("data", TensorProto.FLOAT, [batch, 3, 112, 112]),
-                *(helper.make_tensor_value_info(one.name, one.data_type, one.dims) for one in tensors),
+                *(helper.make_tensor_value_info(tensor.name, tensor.data_type, tensor.dims) for tensor in tensors),
             ],
             [helper.make_tensor_value_info(self.nodes[-1].output[0], TensorProto.FLOAT, [batch, length])],
             tensors,
@@ -71,19 +75,21 @@ class Network:
 
 
 def resnet_100(path: Path, width: int) -> Path:
-    """As antelopev2 publishes it, where `width` is 64."""
-    network, of = Network(), width
+    """Write a ResNet-100 with antelopev2's layout. The published model has `width` 64."""
+    network, in_channels = Network(), width
     x = network.add("PRelu", network.conv("data", width, 3), network.normal(width, 1, 1, scale=0.25))
     for stage, blocks in enumerate([3, 13, 30, 3]):
         for block in range(blocks):
-            to, stride = width << stage, {"strides": [1 + (block == 0)] * 2}
-            inner = network.conv(network.batch_norm(x, of), to, of)
-            inner = network.add("PRelu", inner, network.normal(to, 1, 1, scale=0.25))
-            inner = network.conv(inner, to, to, gain=0.2, **stride)
-            x = network.add("Add", inner, network.conv(x, to, of, side=1, **stride) if block == 0 else x)
-            of = to
-    x = network.add("Flatten", network.add("Dropout", network.batch_norm(x, of)), axis=1)
-    weight = network.normal(8 * width, 49 * of, scale=(49 * of) ** -0.5)
+            out_channels, stride = width << stage, {"strides": [1 + (block == 0)] * 2}
+            inner = network.conv(network.batch_norm(x, in_channels), out_channels, in_channels)
+            inner = network.add("PRelu", inner, network.normal(out_channels, 1, 1, scale=0.25))
+            inner = network.conv(inner, out_channels, out_channels, gain=0.2, **stride)
+            x = network.add(
+                "Add", inner, network.conv(x, out_channels, in_channels, side=1, **stride) if block == 0 else x
+            )
+            in_channels = out_channels
+    x = network.add("Flatten", network.add("Dropout", network.batch_norm(x, in_channels)), axis=1)
+    weight = network.normal(8 * width, 49 * in_channels, scale=(49 * in_channels) ** -0.5)
     x = network.add("Gemm", x, weight, network.normal(8 * width), alpha=1.0, beta=1.0, transB=1)
     network.batch_norm(x, 8 * width)
     return network.save(path, 8 * width)
@@ -103,9 +109,9 @@ def as_torch(pictures: np.ndarray) -> torch.Tensor:
 
 
 def assert_agree(recogniser: Recogniser, faces: IdentityReward, picture: np.ndarray) -> np.ndarray:
-    """With insightface, on the largest face of a picture: gives its embedding.
+    """Assert that the recogniser agrees with insightface on an image's largest face, and return its embedding.
 
-    insightface rounds the aligned face to whole grey levels; on the same aligned face, there is no difference.
+    insightface rounds the aligned face to integer pixel values. Given the same crop, the embeddings are equal.
     """
     landmarks = faces.detect(picture)[0].landmarks
     rounded = face_align.norm_crop(picture, landmarks, 112)
@@ -133,7 +139,7 @@ def test_people_of_the_face_world_have_insightfaces_embeddings(world) -> None:
         assert_agree(recogniser, faces, picture)
 
 
-def test_real_people_are_told_apart(tmp_path) -> None:
+def test_real_people_are_distinguished(tmp_path) -> None:
     folder = real_faces.identity_folder(tmp_path / "real")
     recogniser, faces = Recogniser.from_pretrained(folder), IdentityReward.from_pretrained(folder)
     a1, a2, b1, b2, c = (assert_agree(recogniser, faces, real_faces.photo(n)) for n in ("a1", "a2", "b1", "b2", "c"))
@@ -150,7 +156,7 @@ def test_a_resnet_100_as_antelopev2_publishes_it(tmp_path, width: int) -> None:
 
 
 def view(network: Network, x: str) -> str:
-    """What torch writes for `x.view(len(x), -1)`."""
+    """Add the nodes that torch exports for `x.view(len(x), -1)`."""
     length = network.add("Gather", network.add("Shape", x), np.int64(0), axis=0)
     shape = network.add("Concat", network.add("Unsqueeze", length, axes=[0]), np.int64([-1]), axis=0)
     return network.add("Reshape", x, shape)
@@ -163,7 +169,7 @@ FLAT = {
 
 
 @pytest.mark.parametrize("flat", FLAT)
-def test_every_operator_is_that_of_onnxruntime(tmp_path, flat: str) -> None:
+def test_every_operator_matches_onnxruntime(tmp_path, flat: str) -> None:
     network, (flatten, batch) = Network(), FLAT[flat]
     x = network.add("Mul", network.add("Sub", "data", np.float32(0.1), name="Sub"), np.float32(0.9), name="Mul")
     x = network.conv(x, 8, 3, strides=[2, 2], dilations=[2, 2], pads=[2] * 4)
@@ -191,7 +197,7 @@ def test_every_operator_is_that_of_onnxruntime(tmp_path, flat: str) -> None:
     np.testing.assert_allclose(recogniser.embed_crops(crops), expected, atol=1e-5 * np.abs(expected).max())
 
 
-def test_pictures_come_to_resemble_a_person_by_the_gradient(world) -> None:
+def test_gradient_ascent_makes_images_resemble_a_person(world) -> None:
     recogniser, faces = world
     people = sample_people(3, seed=970_001)
     photos = [render_photos(person, 1, 5)[0] for person in people]
@@ -199,8 +205,8 @@ def test_pictures_come_to_resemble_a_person_by_the_gradient(world) -> None:
     target = recogniser(as_torch(photos[0][None]), landmarks[:1])[0]
     pictures = as_torch(np.stack(photos[1:])).float().requires_grad_()
 
-    def resemblance(of: torch.Tensor) -> torch.Tensor:
-        return recogniser(of, landmarks[1:]) @ target
+    def resemblance(images: torch.Tensor) -> torch.Tensor:
+        return recogniser(images, landmarks[1:]) @ target
 
     before = resemblance(pictures)
     (gradient,) = torch.autograd.grad(before.sum(), pictures)
@@ -216,15 +222,15 @@ def test_pictures_come_to_resemble_a_person_by_the_gradient(world) -> None:
     assert not [*recogniser.parameters()]
 
 
-def test_half_precision_around_it_changes_nothing(world) -> None:
+def test_autocast_does_not_change_the_embeddings(world) -> None:
     recogniser, faces = world
     photo = render_photos(sample_people(1, seed=970_001)[0], 1, 5)
     landmarks = faces.detect(photo[0])[0].landmarks[None]
     expected = recogniser(as_torch(photo), landmarks)
     with torch.autocast("cpu", torch.bfloat16):
-        found = recogniser.train()(as_torch(photo).bfloat16(), landmarks)
-    assert found.dtype == torch.float32
-    torch.testing.assert_close(found, expected)
+        actual = recogniser.train()(as_torch(photo).bfloat16(), landmarks)
+    assert actual.dtype == torch.float32
+    torch.testing.assert_close(actual, expected)
 
 
 @pytest.mark.parametrize(
@@ -235,7 +241,7 @@ def test_half_precision_around_it_changes_nothing(world) -> None:
         ("Relu", {}, "other embeddings in torch"),
     ],
 )
-def test_what_torch_would_not_run_alike_is_refused(tmp_path, monkeypatch, operator, options, problem) -> None:
+def test_models_that_torch_cannot_reproduce_are_rejected(tmp_path, monkeypatch, operator, options, problem) -> None:
     monkeypatch.setitem(OPERATORS, "Relu", torch.sigmoid)
     network = Network()
     network.add("Flatten", network.add(operator, network.conv("data", 4, 3), **options))
@@ -245,7 +251,7 @@ def test_what_torch_would_not_run_alike_is_refused(tmp_path, monkeypatch, operat
     assert str(file) in str(caught.value)
 
 
-def test_a_folder_without_a_recogniser_is_refused(tmp_path) -> None:
+def test_a_folder_without_a_recogniser_is_rejected(tmp_path) -> None:
     folder = identity_folder(tmp_path / "faces")
     (folder / "recognizer.onnx").unlink()
     with pytest.raises(RewardError, match="holds no face recogniser"):
@@ -253,6 +259,6 @@ def test_a_folder_without_a_recogniser_is_refused(tmp_path) -> None:
 
 
 @pytest.mark.parametrize("landmarks", [np.zeros((1, 5, 2)), np.full((1, 5, 2), np.nan), np.ones((2, 5, 2))])
-def test_landmarks_that_are_no_faces_are_refused(world, landmarks) -> None:
+def test_invalid_landmarks_are_rejected(world, landmarks) -> None:
     with pytest.raises(RewardError, match="landmarks"):
         world[0](torch.zeros(1, 3, 64, 64), landmarks)

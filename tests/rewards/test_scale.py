@@ -1,4 +1,4 @@
-"""Raw rewards on 1..10, and which frames a model is shown."""
+"""Scaling raw rewards to 1..10, and choosing the frames that a model sees."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from magicid.rewards.scale import scaled_rewards, to_scale
 from magicid.schema import REWARD_NAMES
 
 
-def test_scale_by_hand() -> None:
+def test_scale_matches_worked_examples() -> None:
     assert [to_scale(x, (0.0, 20.0)) for x in (0.0, 10.0, 20.0)] == [1.0, 5.5, 10.0]
     assert [to_scale(x, (0.0, 20.0)) for x in (-3.0, 99.0, math.inf)] == [1.0, 10.0, 10.0]
     assert to_scale(0.25, (1.0, 0.0)) == pytest.approx(7.75)
@@ -32,7 +32,7 @@ def test_each_reward_has_its_own_limits() -> None:
 
 
 @pytest.mark.parametrize("limits", [(1.0, 1.0), (0.0, math.inf)])
-def test_no_scale(limits) -> None:
+def test_equal_or_infinite_limits_are_rejected(limits) -> None:
     with pytest.raises(ValueError, match="no scale"):
         to_scale(0.5, limits)
 

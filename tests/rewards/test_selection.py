@@ -1,4 +1,4 @@
-"""Selection against a brute-force statement of the paper's sentences, one clip and one pair at a time."""
+"""Pair selection, compared with a brute-force implementation of the paper's definitions."""
 
 from __future__ import annotations
 
@@ -26,18 +26,18 @@ from magicid.schema import ScoredClip
 NAN = math.nan
 
 
-def clip(name: str, kind: str, identity=0.5, motion=1.0, semantics=5.0, prompt="p", **more) -> ScoredClip:
+def clip(name: str, kind: str, identity=0.5, motion=1.0, semantics=5.0, prompt="p", **overrides) -> ScoredClip:
     values = {
         "clip_id": name, "kind": kind, "identity_id": None if kind == "V_s" else "ann", "method": "m",
         "prompt_id": prompt, "prompt": prompt, "seed": 0,
         "latents_uri": f"{name}.safetensors", "text_uri": f"text/{prompt}",
         "identity_reward": identity, "motion_reward": motion, "semantics_reward": semantics,
     }  # fmt: skip
-    return ScoredClip(**{**values, **more})
+    return ScoredClip(**{**values, **overrides})
 
 
-def rules(**more) -> recipe.Selection:
-    return recipe.Selection(**{"motion_tolerance": 1.0, **more})
+def rules(**overrides) -> recipe.Selection:
+    return recipe.Selection(**{"motion_tolerance": 1.0, **overrides})
 
 
 def names(pairs, kind) -> list[tuple[str, str]]:
@@ -69,7 +69,7 @@ matrices = st.tuples(st.integers(1, 3), st.sampled_from([tied, continuous])).fla
 
 @settings(max_examples=300)
 @given(matrices)
-def test_fronts_are_the_papers_sentences(rows) -> None:
+def test_fronts_match_the_papers_definition(rows) -> None:
     matrix = np.array(rows, dtype=float).reshape(len(rows), -1 if rows else 3)
     upper, lower = brute_fronts(rows)
     assert upper_front(matrix).tolist() == upper
@@ -88,9 +88,9 @@ def test_fronts_of_random_and_tied_matrices_larger_than_one_chunk() -> None:
         assert (lower_front(matrix) == (complete & ~better.any(1))).all()
 
 
-def test_fronts_by_hand() -> None:
+def test_fronts_match_a_worked_example() -> None:
     rewards = np.array([[3, 3, 3], [1, 1, 1], [2, 2, 2], [3, 0, 3], [NAN, 9, 9], [0, 0, 0]], dtype=float)
-    # Row 3 is dominated by nobody: row 0 equals it in the first reward. The row with a NaN dominates nobody.
+    # Row 3 is not dominated, because row 0 only ties it in the first reward. The row with a NaN dominates no row.
     assert upper_front(rewards).tolist() == [True, False, False, True, False, False]
     assert lower_front(rewards).tolist() == [False, False, False, True, False, True]
 
@@ -115,7 +115,7 @@ def test_dominates_is_strict_on_all_rewards() -> None:
 
 
 def brute_pairs(clips, rule):
-    """(P_id, P_dy) as lists of (winner, loser), straight from the sentences of the method."""
+    """Return the P_id and P_dy pairs as (winner, loser) lists, directly from the method's definitions."""
 
     def rewards(clip):
         return (clip.identity_reward, clip.motion_reward, clip.semantics_reward)
@@ -126,7 +126,7 @@ def brute_pairs(clips, rule):
     def by_gap(pairs):
         return sorted(pairs, key=lambda p: (-gap(*p), p[0].clip_id, p[1].clip_id))
 
-    photos = [c for c in clips if c.kind == "V_id" and None not in rewards(c)[:2]]  # they follow no prompt
+    photos = [c for c in clips if c.kind == "V_id" and None not in rewards(c)[:2]]  # Photos need no prompt reward.
     counted = 3 if rule.dynamic_pairs else 2
     sampled = [c for c in clips if c.kind in ("V_s", "V_t") and None not in rewards(c)[:counted]]
     static = []
@@ -194,7 +194,7 @@ drawn_rules = st.builds(
 
 @settings(max_examples=300)
 @given(drawn_clips, drawn_rules, st.integers(0, 9))
-def test_pairs_are_the_papers_sentences(drawn, rule, order: int) -> None:
+def test_pairs_match_the_papers_definition(drawn, rule, order: int) -> None:
     clips = [clip(f"{i:02d}", k, a, b, c, prompt=p) for i, (k, a, b, c, p) in enumerate(drawn)]
     shuffled = random.Random(order).sample(clips, len(clips))
     selected = select_pairs("ann", shuffled, rule)
@@ -214,7 +214,7 @@ def test_pairs_are_the_papers_sentences(drawn, rule, order: int) -> None:
         assert any(r.kind == "pair" for r in selected.dropped)
 
 
-def test_static_pairs_by_hand() -> None:
+def test_static_pairs_match_a_worked_example() -> None:
     photos = [clip("a", "V_id", 0.9, 0.0, prompt="a person"), clip("b", "V_id", 0.8, 0.0, prompt="a person")]
     base = [clip("s", "V_s", 0.1, 0.9, prompt="nods"), clip("t", "V_s", 0.3, 1.0, prompt="jumps")]
     lively = clip("u", "V_s", 0.0, 1.1)
@@ -263,7 +263,7 @@ def test_everything_dropped_has_a_reason() -> None:
     ]  # fmt: skip
 
 
-def test_a_static_winner_without_any_partner_is_named() -> None:
+def test_a_photo_without_a_partner_is_reported() -> None:
     clips = [clip("still", "V_id", 0.9, 0.0), clip("alike", "V_id", 0.1, 3.0), clip("s", "V_s", 0.2, 2.0)]
     reasons = {r.name: r.problem for r in select_pairs("ann", clips, rules()).dropped if r.kind == "clip"}
     assert reasons == {
@@ -316,16 +316,16 @@ def test_thousands_of_clips_are_selected_quickly() -> None:
 # --- fewer rewards: the rows of Table 3
 
 
-def test_by_identity_alone_all_clips_are_in_one_order() -> None:
+def test_identity_alone_orders_all_clips_totally() -> None:
     clips = [clip("s", "V_id", 0.9, motion=None, semantics=None), clip("b", "V_s", 0.1, motion=9.0, semantics=None)]
     clips += [clip(f"t{i}", "V_t", r, motion=None, semantics=None) for i, r in enumerate((0.2, 0.3, 0.6))]
-    found = select_pairs("ann", clips, rules(rewards="id", motion_tolerance=0.0, dynamic_pairs=4)).pairs
-    assert names(found, "P_id") == [("s", "b")]  # no tolerance where motion does not count
-    assert names(found, "P_dy") == [("t2", "b"), ("t2", "t0"), ("t2", "t1"), ("t1", "b")]
+    pairs = select_pairs("ann", clips, rules(rewards="id", motion_tolerance=0.0, dynamic_pairs=4)).pairs
+    assert names(pairs, "P_id") == [("s", "b")]  # Without the motion reward, the tolerance is ignored.
+    assert names(pairs, "P_dy") == [("t2", "b"), ("t2", "t0"), ("t2", "t1"), ("t1", "b")]
 
 
-def test_without_the_prompt_reward_two_decide() -> None:
-    # fast dominates slow in identity and motion, and is the worse in the prompt
+def test_without_the_prompt_reward_identity_and_motion_decide() -> None:
+    # "fast" beats "slow" in identity and motion, but has the lower prompt reward.
     clips = [
         clip("fast", "V_t", 0.6, 2.0, 1.0),
         clip("slow", "V_t", 0.5, 1.0, 9.0),
@@ -350,7 +350,7 @@ def test_a_static_winner_is_trained_under_its_losers_prompt_or_its_own() -> None
         assert (pair.winner_id, pair.prompt, pair.text_uri) == ("photo", prompt, f"text/{prompt}")
 
 
-def test_a_first_frame_held_still_loses_where_fronts_are_those_of_a_prompt() -> None:
+def test_a_still_first_frame_can_lose_with_per_prompt_fronts() -> None:
     references = np.eye(3)[:1]
     clips = [
         clip("nods", "V_t", None, 1.0, 8.0, "nods", embeddings=[[0.5, 0.5, 0], [0.9, 0.1, 0]], still_semantics=3.0),
@@ -369,7 +369,7 @@ def test_a_first_frame_held_still_loses_where_fronts_are_those_of_a_prompt() -> 
     assert [r.name for r in selected.dropped if r.kind == "clip"] == ["blind-still"], "it shows no face"
 
 
-def test_a_begun_run_pairs_the_clips_that_move_most_with_their_first_frames() -> None:
+def test_older_recipes_pair_the_fastest_clips_with_their_still_frames() -> None:
     clips = [clip("slow", "V_t", motion=1.0), clip("fast", "V_t", motion=3.0), clip("mid", "V_t", motion=2.0)]
     clips += [clip("blind", "V_t", None, 9.0, identity_error="no face")]
     clips = with_stills([replace(c, still_uri=f"{c.clip_id}-still.safetensors", semantics_reward=None) for c in clips])
@@ -380,7 +380,7 @@ def test_a_begun_run_pairs_the_clips_that_move_most_with_their_first_frames() ->
         (0, "p", "text/p", "V_still", "fast-still.safetensors"),
         (1, "p", "text/p", "V_still", "mid-still.safetensors"),
     ]
-    assert [r.name for r in chosen.dropped] == ["blind"], "a copy needs no rewards, and nobody asked for other pairs"
+    assert [r.name for r in chosen.dropped] == ["blind"], "still clips need no rewards for P_still"
     assert select_pairs("ann", clips, rules(static_pairs=0, dynamic_pairs=0)).pairs == []
     none = select_pairs("ann", clips[:4], rules(still_pairs=2, static_pairs=0, dynamic_pairs=0))
     assert "no P_still pair: 3 complete V_t and 0 V_still clips" in [r.problem for r in none.dropped]

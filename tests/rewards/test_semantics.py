@@ -1,4 +1,4 @@
-"""The expected rating: by hand-made probabilities, and through a tiny Qwen2.5-VL against brute force."""
+"""The expected rating, tested with known probabilities and against brute force on a tiny Qwen2.5-VL."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ ONE_TOKEN = [*DIGITS, (10,)]
 
 
 def log_row(size: int = 12, **probabilities: float) -> np.ndarray:
-    """Log-probabilities with the given ones (`t3=0.5` is token 3), 0 elsewhere."""
+    """Return log-probabilities for the given tokens (`t3=0.5` is token 3). All other tokens have probability 0."""
     row = np.zeros(size)
     for name, value in probabilities.items():
         row[int(name[1:])] = value
@@ -33,7 +33,7 @@ def log_row(size: int = 12, **probabilities: float) -> np.ndarray:
         return np.log(row)
 
 
-def test_ten_as_two_tokens_by_hand() -> None:
+def test_expected_rating_when_ten_is_two_tokens() -> None:
     log_probs = {(): log_row(t1=0.4, t2=0.1, t11=0.5), (1,): log_row(t0=0.75, t11=0.25)}
     # P(1) = 0.4 * 0.25, P(2) = 0.1, P(10) = 0.4 * 0.75, normalised by 0.5; token 11 is no answer
     expected = np.zeros(10)
@@ -42,7 +42,7 @@ def test_ten_as_two_tokens_by_hand() -> None:
     assert expected_rating(log_probs, TWO_TOKENS) == pytest.approx(0.2 * 1 + 0.2 * 2 + 0.6 * 10)
 
 
-def test_ten_as_one_token_by_hand() -> None:
+def test_expected_rating_when_ten_is_one_token() -> None:
     log_probs = {(): log_row(t1=0.4, t10=0.1, t11=0.5)}
     assert expected_rating(log_probs, ONE_TOKEN) == pytest.approx((0.4 * 1 + 0.1 * 10) / 0.5)
 
@@ -59,7 +59,7 @@ def test_a_tokenizer_that_puts_a_space_in_front() -> None:
 
 
 @pytest.mark.parametrize("rating", range(1, 11))
-def test_certainty_is_that_rating(rating: int) -> None:
+def test_a_certain_answer_gives_exactly_that_rating(rating: int) -> None:
     first = "t1" if rating == 10 else f"t{rating}"
     log_probs = {(): log_row(**{first: 1.0}), (1,): log_row(**{"t0" if rating == 10 else "t11": 1.0})}
     assert expected_rating(log_probs, TWO_TOKENS) == pytest.approx(rating)
@@ -90,7 +90,7 @@ def frames() -> np.ndarray:
 
 
 def brute_force(model: SemanticsReward, inputs) -> np.ndarray:
-    """Each answer's probability by appending its tokens one at a time, each with a forward pass of its own."""
+    """Compute each answer's probability with one forward pass per token."""
     tokenizer = model.processor.tokenizer
     result = []
     for rating in range(1, 11):
@@ -130,21 +130,23 @@ def test_the_question_goes_through_the_chat_template(model: SemanticsReward, fra
     assert torch.equal(shown["pixel_values_videos"], inputs["pixel_values_videos"])
 
 
-def test_ten_is_as_many_tokens_as_the_tokenizer_makes_of_it(model: SemanticsReward, request) -> None:
+def test_the_token_count_of_ten_follows_the_tokenizer(model: SemanticsReward, request) -> None:
     lengths = [len(answer) for answer in answer_tokens(model.processor.tokenizer)]
     assert lengths == [1] * 9 + [2 if "ten-in-two" in request.node.name else 1]
 
 
 def test_yes_or_no_is_asked_on_the_same_scale(model: SemanticsReward, frames) -> None:
-    asks = SemanticsReward(model.model, model.processor, 4, question="shows")
+    yes_no_model = SemanticsReward(model.model, model.processor, 4, question="shows")
     inputs = rating_inputs(model.processor, frames, "a person nods", 8, 4, SHOWS_QUESTION)
     with torch.no_grad():
-        probabilities = answer_probabilities(asks._log_probs(inputs), asks.answers)  # of Yes, yes, No, no
-    assert asks.score(frames, "a person nods", 8) == pytest.approx(1 + 9 * probabilities[:2].sum(), abs=1e-4)
+        probabilities = answer_probabilities(
+            yes_no_model._log_probs(inputs), yes_no_model.answers
+        )  # of Yes, yes, No, no
+    assert yes_no_model.score(frames, "a person nods", 8) == pytest.approx(1 + 9 * probabilities[:2].sum(), abs=1e-4)
 
 
 class PictureProcessor:
-    """A processor whose chat template leaves out what it does not know."""
+    """A fake processor whose chat template silently drops unsupported content types."""
 
     def __init__(self, *known: str) -> None:
         self.known = ("text", *known)
@@ -158,32 +160,32 @@ class PictureProcessor:
 
 
 def test_a_model_without_videos_is_shown_pictures(frames) -> None:
-    found = question_inputs(PictureProcessor("image"), frames, "What is this?", 8, 3)
-    assert found["text"] == ["<image><image><image>What is this?"]
-    np.testing.assert_array_equal(found["pixel_values"], [frames[[0, 3, 6]]])
+    inputs = question_inputs(PictureProcessor("image"), frames, "What is this?", 8, 3)
+    assert inputs["text"] == ["<image><image><image>What is this?"]
+    np.testing.assert_array_equal(inputs["pixel_values"], [frames[[0, 3, 6]]])
     photo = question_inputs(PictureProcessor("image"), np.repeat(frames[:1], 7, axis=0), "What is this?", 8, 3)
     assert photo["text"] == ["<image>What is this?"]
-    with pytest.raises(RewardError, match="shows it neither videos nor pictures"):
+    with pytest.raises(RewardError, match="supports neither videos nor images"):
         question_inputs(PictureProcessor(), frames, "What is this?", 8, 3)
-    talks_of_videos = question_inputs(PictureProcessor("image", "video"), frames, "What is this?", 8, 3)
-    assert talks_of_videos["text"] == ["<image><image><image>What is this?"], "but has no processor for them"
-    with pytest.raises(RewardError, match="leaves the pictures out"):
+    video_template = question_inputs(PictureProcessor("image", "video"), frames, "What is this?", 8, 3)
+    assert video_template["text"] == ["<image><image><image>What is this?"], "it has no video processor"
+    with pytest.raises(RewardError, match="drops the images"):
         question_inputs(PictureProcessor("image", "blind"), frames, "What is this?", 8, 3)
 
 
-def test_a_folder_that_cannot_be_used_is_refused(tmp_path) -> None:
+def test_an_unusable_folder_is_rejected(tmp_path) -> None:
     with pytest.raises(RewardError, match="no vision-language model folder"):
         SemanticsReward.from_pretrained(tmp_path / "absent")
     with pytest.raises(RewardError, match="cannot load the vision-language model"):
         SemanticsReward.from_pretrained(tmp_path)
 
 
-def test_frames_of_another_form_are_refused(model: SemanticsReward) -> None:
+def test_frames_of_the_wrong_dtype_are_rejected(model: SemanticsReward) -> None:
     with pytest.raises(RewardError, match="uint8 RGB"):
         model.score(np.zeros((2, 8, 8, 3)), "a person nods", 8)
 
 
-def test_loading_says_nothing(tmp_path, capfd) -> None:
+def test_loading_prints_nothing(tmp_path, capfd) -> None:
     folder = semantics_folder(tmp_path / "vlm")
     capfd.readouterr()
     SemanticsReward.from_pretrained(folder)
