@@ -197,7 +197,7 @@ def question_inputs(
         RewardError: the template supports neither videos nor images.
     """
 
-    def on_device(*media: dict[str, str]) -> str:
+    def render(*media: dict[str, str]) -> str:
         messages = [{"role": "user", "content": [*media, {"type": "text", "text": question}]}]
         return str(processor.apply_chat_template(messages, tokenize=False, add_generation_prompt=True))
 
