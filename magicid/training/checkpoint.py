@@ -1,6 +1,6 @@
 """Training checkpoints: one safetensors file per identity, stage and step, independent of the number of workers.
 
-A checkpoint holds the LoRA and AdamW's moments in float32 (tens of megabytes, without the base model), the step, hashes
+A checkpoint holds the LoRA and AdamW's moments in float32 (never the base model), the step, hashes
 of the reference, settings and pairs, and the cached reference errors. The last two checkpoints are kept. If the newest
 is truncated or corrupt, it is removed and the previous one is used.
 """

@@ -3,7 +3,7 @@
 An engine is created once per worker and reused for many identities, in both SFT and HPO. `reset` replaces the LoRA and
 the optimizer state, while the base model stays in memory.
 
-Each worker accumulates the LoRA's gradients in a float32 buffer (tens of megabytes), and the workers synchronize once
+Each worker accumulates the LoRA's gradients in a float32 buffer of the LoRA's size, and the workers synchronize once
 per step. A step can therefore have any number of backward passes, each pair's gradient can be weighted after it is
 computed, and the optimizer runs only after every worker has confirmed that its losses are finite.
 """

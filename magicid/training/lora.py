@@ -1,6 +1,6 @@
 """Two LoRA adapters on one base transformer: the trained "policy" and the "reference", a frozen copy of the SFT LoRA.
 
-Keeping the reference as an adapter costs tens of megabytes instead of a second model. Tensors use PEFT's names without
+Keeping the reference as an adapter costs a second LoRA instead of a second model. Tensors use PEFT's names without
 the adapter name, such as `transformer_blocks.0.attn.to_q.lora_A.weight`.
 """
 
