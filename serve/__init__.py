@@ -1,1 +1,1 @@
-"""The endpoint: every published adapter behind one address, on Ray Serve."""
+"""The inference server: serves all published adapters of a run behind one HTTP API, on Ray Serve."""

@@ -1,10 +1,9 @@
-"""The operator's commands, on the endpoint's database: tenants and the audit log.
+"""Manage the server's tenants, API keys and grants, and read its audit log.
 
-python -m serve.admin add team-a --max-open 50 database=postgresql+psycopg://... (prints the key, once)
-python -m serve.admin set team-a --weight 2 | rotate team-a --keep 7d | remove team-a --queue finish
-python -m serve.admin tenants | grant team-b ada | revoke team-b ada | audit --subject ada
+The commands work directly on the server's database. Name it with `data=FOLDER` or `database=URL` after the command;
+without either, the default of `magicid serve` is used.
 
-Settings follow as key=value (`serve.settings.ServeSettings`); without any, those of `make serve`.
+Example: magicid admin add team-a --max-open 50 database=postgresql+psycopg://USER@HOST/NAME
 """
 
 from __future__ import annotations
@@ -22,91 +21,100 @@ from typing import Annotated, NamedTuple
 import typer
 
 from magicid.errors import StorageError
-from magicid.terminal import show, told_plainly
+from magicid.terminal import exits_on_error, show
 from serve.database import Database
 from serve.records.audit import AuditLog
 from serve.records.jobs import JobStore
-from serve.records.tenants import BELIEVED_S, TenantError, TenantStore
+from serve.records.tenants import KEY_CACHE_S, TenantError, TenantStore
 from serve.settings import load
 
 app = typer.Typer(add_completion=False, no_args_is_help=True, pretty_exceptions_enable=False, help=__doc__)
-Settings = Annotated[list[str] | None, typer.Argument(metavar="[key=value]...", help="settings of the endpoint")]
+Settings = Annotated[
+    list[str] | None,
+    typer.Argument(
+        metavar="[key=value]...", help="Server settings that locate the database: data=FOLDER or database=URL."
+    ),
+]
+TenantName = Annotated[str, typer.Argument(help="Name of the tenant.")]
+IdentityId = Annotated[str, typer.Argument(help="Id of the identity.")]
 _UNITS_S = {"s": 1, "m": 60, "h": 3600, "d": 86400}
-_SHARE = "share of the work while others wait too"
-_MAX_OPEN = "videos that may wait or run at once"
-_BUDGET = "more are refused until the next month, of UTC; inf: no bound"
+_ADMIN_HELP = "Allow the tenant to see, use and delete all videos and identities."
+_WEIGHT_HELP = "The tenant's relative share of the denoising steps while several tenants have queued videos."
+_MAX_OPEN_HELP = "Maximum number of the tenant's videos that may be queued or running at once."
+_RATE_HELP = "Maximum number of API requests per minute."
+_BUDGET_HELP = "GPU-seconds per calendar month (UTC), after which new videos are rejected; inf means no limit."
 
 
 class Queue(StrEnum):
-    """What becomes of a removed tenant's queue."""
+    """What happens to the open videos of a tenant that is removed."""
 
     FINISH = "finish"
     CANCEL = "cancel"
 
 
-class _Records(NamedTuple):
+class _Stores(NamedTuple):
     tenants: TenantStore
     jobs: JobStore
     log: AuditLog
     clock: Callable[[], float]
 
 
-def _open(values: list[str] | None, *, may_make: bool = False) -> _Records:
-    """The endpoint's records, without the models that `serve.parts` loads: a leaked key is shut out at once.
+def _open_stores(values: list[str] | None, *, may_create: bool = False) -> _Stores:
+    """Open the database without the slow imports of `serve.parts`, so that a leaked key can be revoked quickly.
 
     Args:
-        may_make: a database that is named and not there is made, for an endpoint that is still to start.
+        may_create: Create an explicitly named database that does not exist, for a server that has not started yet.
 
     Raises:
-        StorageError: there is no such database: keys in a new one would open nothing.
+        StorageError: The database does not exist. Keys in a new database would not work on any server.
     """
     settings = load(dict(value.partition("=")[::2] for value in values or []))
     file = Path(settings.database_url.removeprefix("sqlite:///").partition("?")[0])
     if settings.database_url.startswith("sqlite:///") and not file.exists():
-        if not (may_make and (settings.database or "data" in settings.model_fields_set)):
-            action = "run this where `magicid serve` runs, or add the endpoint's data=FOLDER or database=URL"
-            raise StorageError(f"no endpoint has its records in {file}", action)
+        if not (may_create and (settings.database or "data" in settings.model_fields_set)):
+            action = "run this where `magicid serve` runs, or add the server's data=FOLDER or database=URL"
+            raise StorageError(f"there is no server database at {file}", action)
         typer.echo(f"{file} is new: start the endpoint with the same settings", err=True)
     database = Database(settings.database_url)
     database.migrate()
-    rules = settings.model_dump(include={"lease_s", "max_attempts", "retention_s", "max_queued"})
-    return _Records(TenantStore(database), JobStore(database, **rules), AuditLog(database), database.clock)
+    job_settings = settings.model_dump(include={"lease_s", "max_attempts", "retention_s", "max_queued"})
+    return _Stores(TenantStore(database), JobStore(database, **job_settings), AuditLog(database), database.clock)
 
 
 @app.command()
-@told_plainly
+@exits_on_error
 def tenants(settings: Settings = None) -> None:
-    """List the tenants; keys cannot be shown, only their hashes are kept."""
+    """List the tenants and their limits. Keys cannot be shown, because only their hashes are stored."""
     rows = [
         [
-            each.name,
-            "yes" if each.admin else "",
-            f"{each.weight:g}",
-            str(each.max_open),
-            str(each.requests_per_minute),
-            f"{each.gpu_seconds_per_month:g}",
-            " ".join(sorted(each.grants)),
+            tenant.name,
+            "yes" if tenant.admin else "",
+            f"{tenant.weight:g}",
+            str(tenant.max_open),
+            str(tenant.requests_per_minute),
+            f"{tenant.gpu_seconds_per_month:g}",
+            " ".join(sorted(tenant.grants)),
         ]
-        for each in _open(settings).tenants.list()
+        for tenant in _open_stores(settings).tenants.list()
     ]
-    heads = ["tenant", "admin", "weight", "open at most", "requests a minute", "GPU-seconds a month", "may also use"]
-    show(heads, rows)
+    headers = ["tenant", "admin", "weight", "max open", "requests/minute", "GPU-seconds/month", "granted identities"]
+    show(headers, rows)
 
 
 @app.command()
-@told_plainly
+@exits_on_error
 def add(
-    name: str,
+    name: TenantName,
     settings: Settings = None,
-    admin: bool = typer.Option(False, help="may see, use and delete everything"),
-    weight: float = typer.Option(1.0, help=_SHARE),
-    max_open: int = typer.Option(100, help=_MAX_OPEN),
-    requests_per_minute: int = typer.Option(600),
-    gpu_seconds_per_month: float = typer.Option(float("inf"), help=_BUDGET),
+    admin: bool = typer.Option(False, help=_ADMIN_HELP),
+    weight: float = typer.Option(1.0, help=_WEIGHT_HELP),
+    max_open: int = typer.Option(100, help=_MAX_OPEN_HELP),
+    requests_per_minute: int = typer.Option(600, help=_RATE_HELP),
+    gpu_seconds_per_month: float = typer.Option(float("inf"), help=_BUDGET_HELP),
 ) -> None:
-    """Add a tenant and print its key. Identities whose manifest names it as `owner` are its own."""
-    records = _open(settings, may_make=True)
-    key = records.tenants.add(
+    """Add a tenant and print its API key once. The tenant owns the identities whose manifest names it as `owner`."""
+    stores = _open_stores(settings, may_create=True)
+    key = stores.tenants.add(
         name,
         admin=admin,
         weight=weight,
@@ -114,25 +122,25 @@ def add(
         requests_per_minute=requests_per_minute,
         gpu_seconds_per_month=gpu_seconds_per_month,
     )
-    if any(line.action == "tenant.remove" for line in records.log.read(subject=name)):
-        told = "its videos and usage stay with admins, but people whose owner it is are the new tenant's"
-        typer.echo(f"there was a tenant {name!r} before: {told}", err=True)
+    if any(entry.action == "tenant.remove" for entry in stores.log.read(subject=name)):
+        warning = "only admins see its videos and usage, but the new tenant owns its identities"
+        typer.echo(f"there was a tenant {name!r} before: {warning}", err=True)
     typer.echo(key)
 
 
 @app.command("set")
-@told_plainly
+@exits_on_error
 def change(
-    name: str,
+    name: TenantName,
     settings: Settings = None,
-    admin: bool | None = typer.Option(None, "--admin/--no-admin", help="may see, use and delete everything"),
-    weight: float | None = typer.Option(None, help=_SHARE),
-    max_open: int | None = typer.Option(None, help=_MAX_OPEN),
-    requests_per_minute: int | None = typer.Option(None),
-    gpu_seconds_per_month: float | None = typer.Option(None, help=_BUDGET),
+    admin: bool | None = typer.Option(None, "--admin/--no-admin", help=_ADMIN_HELP),
+    weight: float | None = typer.Option(None, help=_WEIGHT_HELP),
+    max_open: int | None = typer.Option(None, help=_MAX_OPEN_HELP),
+    requests_per_minute: int | None = typer.Option(None, help=_RATE_HELP),
+    gpu_seconds_per_month: float | None = typer.Option(None, help=_BUDGET_HELP),
 ) -> None:
-    """Change what is given of a tenant, and nothing else."""
-    _open(settings).tenants.change(
+    """Change a tenant's limits or admin status. Options that are not given keep their values."""
+    _open_stores(settings).tenants.change(
         name,
         admin=admin,
         weight=weight,
@@ -143,53 +151,54 @@ def change(
 
 
 @app.command()
-@told_plainly
+@exits_on_error
 def rotate(
-    name: str,
+    name: TenantName,
     settings: Settings = None,
-    keep: str = typer.Option("0s", help="for so long the old key works too, such as 12h or 7d"),
+    keep: str = typer.Option("0s", help="How long the old key stays valid, such as 12h or 7d."),
 ) -> None:
-    """Give a tenant a new key and print it; everything else stays. The old key ends at once, or after --keep."""
-    length = re.fullmatch(r"(\d{1,5})([smhd])", keep)
-    if not length:
-        raise TenantError(f"--keep {keep} is no length of time", "give a number with s, m, h or d, such as 7d")
-    keep_s = int(length[1]) * _UNITS_S[length[2]]
-    records = _open(settings)
-    key = records.tenants.rotate(name, keep_s=keep_s)
-    until = datetime.fromtimestamp(records.clock() + keep_s, UTC).isoformat(timespec="seconds")
-    ends = f"works until {until}" if keep_s else "has ended; with --keep 7d it would go on for a week"
-    typer.echo(f"the old key of {name} {ends}", err=True)
+    """Replace a tenant's API key and print the new key. The old key stops working at once, unless --keep is given."""
+    duration = re.fullmatch(r"(\d{1,5})([smhd])", keep)
+    if not duration:
+        raise TenantError(f"--keep {keep} is not a duration", "give a number with s, m, h or d, such as 7d")
+    keep_s = int(duration[1]) * _UNITS_S[duration[2]]
+    stores = _open_stores(settings)
+    key = stores.tenants.rotate(name, keep_s=keep_s)
+    until = datetime.fromtimestamp(stores.clock() + keep_s, UTC).isoformat(timespec="seconds")
+    validity = f"works until {until}" if keep_s else "no longer works; --keep 7d would have kept it valid for a week"
+    typer.echo(f"the old key of {name} {validity}", err=True)
     typer.echo(key)
 
 
 @app.command()
-@told_plainly
+@exits_on_error
 def remove(
-    name: str,
+    name: TenantName,
     settings: Settings = None,
     queue: Annotated[
-        Queue | None, typer.Option(help="what becomes of its videos that wait; asked where there are any")
+        Queue | None,
+        typer.Option(help="Finish or cancel the tenant's open videos. If omitted, a terminal prompts for it."),
     ] = None,
 ) -> None:
-    """Remove a tenant: its key stops working within a second, its finished videos stay until they expire."""
-    records = _open(settings)
-    waiting = sum(each.waiting for each in records.jobs.waiting_by_tenant() if each.tenant == name)
-    known = any(each.name == name for each in records.tenants.list())
-    if queue is None and known and waiting and _is_terminal():
-        queue = Queue(typer.prompt(f"{waiting} videos of {name!r} wait. What becomes of them?", type=Queue))
-    if known or not (waiting and queue is Queue.CANCEL):  # a tenant that went before may have left some
-        records.tenants.remove(name, queue=queue)
+    """Remove a tenant. Its key stops working within a second, and its finished videos stay until they expire."""
+    stores = _open_stores(settings)
+    waiting = sum(entry.waiting for entry in stores.jobs.waiting_by_tenant() if entry.tenant == name)
+    exists = any(tenant.name == name for tenant in stores.tenants.list())
+    if queue is None and exists and waiting and _is_terminal():
+        queue = Queue(typer.prompt(f"{waiting} videos of {name!r} are queued. Finish or cancel them?", type=Queue))
+    if exists or not (waiting and queue is Queue.CANCEL):  # A tenant that was removed earlier may have left videos.
+        stores.tenants.remove(name, queue=queue)
     if queue is Queue.CANCEL:
-        time.sleep(BELIEVED_S)  # until then, the endpoint may take in more of them
-        cancelled = records.jobs.cancel_open(
+        time.sleep(KEY_CACHE_S)  # Until their key caches expire, API processes may accept more videos.
+        cancelled = stores.jobs.cancel_open(
             name,
-            note=lambda connection, job: records.log.write(
+            note=lambda connection, job: stores.log.write(
                 "video.cancel", subject=job.id, detail={"status": job.status}, connection=connection
             ),
         )
         typer.echo(f"{cancelled} videos of {name} are cancelled", err=True)
     elif waiting and queue is None:
-        typer.echo(f"{waiting} videos of {name} are still made; `remove {name} --queue cancel` stops them", err=True)
+        typer.echo(f"{waiting} videos of {name} stay queued; `remove {name} --queue cancel` cancels them", err=True)
 
 
 def _is_terminal() -> bool:
@@ -197,34 +206,34 @@ def _is_terminal() -> bool:
 
 
 @app.command()
-@told_plainly
-def grant(name: str, identity_id: str, settings: Settings = None) -> None:
-    """Let a tenant use another tenant's identity."""
-    _open(settings).tenants.grant(name, identity_id)
+@exits_on_error
+def grant(name: TenantName, identity_id: IdentityId, settings: Settings = None) -> None:
+    """Allow a tenant to use an identity that another tenant owns."""
+    _open_stores(settings).tenants.grant(name, identity_id)
 
 
 @app.command()
-@told_plainly
-def revoke(name: str, identity_id: str, settings: Settings = None) -> None:
-    """Take a grant back."""
-    _open(settings).tenants.revoke(name, identity_id)
+@exits_on_error
+def revoke(name: TenantName, identity_id: IdentityId, settings: Settings = None) -> None:
+    """Revoke a tenant's grant to use an identity."""
+    _open_stores(settings).tenants.revoke(name, identity_id)
 
 
 @app.command()
-@told_plainly
+@exits_on_error
 def audit(
     settings: Settings = None,
-    tenant: str | None = typer.Option(None, help="only what this tenant did"),
-    subject: str | None = typer.Option(None, help="only what was done to this video, identity or tenant"),
+    tenant: str | None = typer.Option(None, help="Show only the actions of this tenant."),
+    subject: str | None = typer.Option(None, help="Show only the actions on this video, identity or tenant."),
 ) -> None:
     """Print the audit log, oldest first."""
-    log, last = _open(settings).log, 0
-    while lines := log.read(tenant=tenant, subject=subject, after=last):
-        for line in lines:
-            at = datetime.fromtimestamp(line.at, UTC).isoformat(timespec="seconds")
-            detail = json.dumps(line.detail, sort_keys=True)
-            typer.echo(f"{at} {line.action} {line.subject} by {line.tenant or 'the operator'} {detail}")
-        last = lines[-1].id
+    log, last_id = _open_stores(settings).log, 0
+    while entries := log.read(tenant=tenant, subject=subject, after=last_id):
+        for entry in entries:
+            at = datetime.fromtimestamp(entry.at, UTC).isoformat(timespec="seconds")
+            detail = json.dumps(entry.detail, sort_keys=True)
+            typer.echo(f"{at} {entry.action} {entry.subject} by {entry.tenant or 'the operator'} {detail}")
+        last_id = entries[-1].id
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
-"""The graph: `serve run serve.app:app recipe=face-world adapters=runs/demo`, or a config file for `serve deploy`.
+"""The Ray Serve application. Start it with `serve run serve.app:app recipe=... adapters=...` or `serve deploy`.
 
-client ─▶ Api (FastAPI) ─▶ records (SQL) ◀─ Engine replicas: claim, denoise in one batch, write the clip
+client ─▶ Api (FastAPI) ─▶ database (SQL) ◀─ Engine replicas: claim jobs, denoise them in one batch, store the clips
                                ▲                 ▲
-                               └── Dispatcher ───┘ nudges, lapsed leases, retention, webhooks
+                               └── Dispatcher ───┘ triggers replicas; handles expired leases, retention and webhooks
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ from serve.readiness import MACHINE, MODEL, EngineStatus
 from serve.replica.deployment import EngineReplica, is_alive
 from serve.settings import API_CPUS, DISPATCHER_CPUS, ServeSettings, load
 
-NO_PLACE = "to be scheduled"  # what Ray Serve says of a replica for which no node has room
-HEALTH_S = 1.0  # a dead replica is replaced after this; Serve's own 10 s are lost time when it was the only one
+NO_PLACE = "to be scheduled"  # Part of Ray Serve's status message when no node has the resources for a replica.
+HEALTH_S = 1.0  # Seconds between health checks. With Serve's default of 10, a dead replica is replaced much later.
 
 
 @serve.ingress()
 class Api:
-    """The HTTP API. Holds no state: any number of replicas share the records."""
+    """The HTTP API deployment. It is stateless, so any number of replicas can share the database."""
 
     def __init__(self, settings: dict[str, Any], dispatcher: DeploymentHandle) -> None:
         self.settings = ServeSettings.model_validate(settings)
@@ -41,35 +41,36 @@ class Api:
 
         logs.set_up(self.settings.log_level)
         wait_for_database(self.settings)
-        return create_api(self.settings, open_parts(self.settings, engine))
+        return create_api(self.settings, open_parts(self.settings, engine_status))
 
 
-def engine() -> EngineStatus:
-    """The engine's replicas in this application: those that have loaded their model and have not been seen to die."""
-    return _engine_at(int(time.monotonic()))
+def engine_status() -> EngineStatus:
+    """Return the status of this application's engine replicas. The result is cached for up to one second."""
+    return _cached_engine_status(int(time.monotonic()))
 
 
 @functools.lru_cache(maxsize=1)
-def _engine_at(_second: int) -> EngineStatus:
-    """Asked once a second: it takes Ray Serve 60 ms of a core, and anybody may ask."""
-    name = serve.get_replica_context().app_name  # first: outside a replica `status` would look for some Ray, and wait
+def _cached_engine_status(_second: int) -> EngineStatus:
+    """Query Ray Serve, at most once per second: a query takes 60 ms of CPU, and unauthenticated routes trigger it."""
+    # This call comes first because it fails outside a replica, where `serve.status` would wait for a Ray cluster.
+    name = serve.get_replica_context().app_name
     return read_engine_status(serve.status().applications[name].deployments["Engine"])
 
 
-def read_engine_status(found: DeploymentStatusOverview) -> EngineStatus:
-    """What Ray Serve's status of the deployment means."""
-    # RECOVERING is what they are called while Serve's controller starts again.
-    alive = sum(count for state, count in found.replica_states.items() if state in ("RUNNING", "RECOVERING"))
-    trouble = ""
-    if not alive and found.status_trigger == "REPLICA_STARTUP_FAILED":
-        trouble = MODEL
-    elif not alive and NO_PLACE in found.message:
-        trouble = MACHINE
-    return EngineStatus(alive, trouble, " ".join(found.message.split()) if trouble else "")
+def read_engine_status(status: DeploymentStatusOverview) -> EngineStatus:
+    """Derive the number of live replicas, and the reason if none can start, from Ray Serve's deployment status."""
+    # Running replicas are reported as RECOVERING while Serve's controller restarts.
+    alive = sum(count for state, count in status.replica_states.items() if state in ("RUNNING", "RECOVERING"))
+    failure = ""
+    if not alive and status.status_trigger == "REPLICA_STARTUP_FAILED":
+        failure = MODEL
+    elif not alive and NO_PLACE in status.message:
+        failure = MACHINE
+    return EngineStatus(alive, failure, " ".join(status.message.split()) if failure else "")
 
 
 class DispatcherReplica:
-    """The one dispatcher. The API holds a handle to it, so that Serve starts both."""
+    """The deployment that runs the single `Dispatcher`. The API holds a handle to it so that Serve starts both."""
 
     def __init__(self, settings: dict[str, Any], replicas: DeploymentHandle) -> None:
         from serve.dispatcher import Dispatcher
@@ -88,29 +89,29 @@ class DispatcherReplica:
             open_jobs(self.settings),
             work,
             open_outbox(self.settings),
-            open_readiness_checks(self.settings, engine).log_changes,
+            open_readiness_checks(self.settings, engine_status).log_changes,
             TenantMetrics().queues,
             is_alive,
         )
         self.task = asyncio.get_running_loop().create_task(self.dispatcher.run())
 
     def check_health(self) -> None:
-        """Raises what ended the dispatcher's task; Serve then starts another."""
+        """Raise the exception that ended the dispatcher's task, if any, so that Serve replaces this replica."""
         if self.task.done():
             self.task.result()
 
 
 def app(arguments: dict[str, Any]) -> Application:
-    """The Serve application from its settings (`serve.settings.ServeSettings`); called by `serve run` and `deploy`.
+    """Build the Serve application from `ServeSettings` values. `serve run` and `serve deploy` call this function.
 
-    A Ray that this process starts afterwards has the middlewares of `serve.middleware.proxy`.
+    If this process starts Ray afterwards, Ray's HTTP proxy loads the middleware of `serve.middleware.proxy`.
 
     Raises:
-        RecipeError: an unknown or impossible setting.
+        RecipeError: A setting is unknown or invalid.
     """
     settings = load(arguments)
     os.environ[proxy.VARIABLE] = proxy.CALLBACK
-    plain = settings.model_dump(mode="json", exclude_unset=True)  # a replica keeps what was set explicitly
+    values = settings.model_dump(mode="json", exclude_unset=True)  # Replicas need to know which settings are explicit.
     replicas = serve.deployment(
         name="Engine",
         max_ongoing_requests=settings.max_batch,
@@ -136,4 +137,4 @@ def app(arguments: dict[str, Any]) -> Application:
         max_ongoing_requests=200,
         ray_actor_options={"num_cpus": API_CPUS},
     )(Api)
-    return api.bind(plain, dispatcher.bind(plain, replicas.bind(plain)))
+    return api.bind(values, dispatcher.bind(values, replicas.bind(values)))

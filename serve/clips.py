@@ -1,7 +1,7 @@
-"""Finished videos on storage: their bytes in parts, a thumbnail, a spritesheet, and their removal.
+"""Reads and removes finished videos on storage, and renders their thumbnails and spritesheets.
 
-Pictures are made from the video when they are asked for and kept nowhere, so a deleted video leaves nothing behind.
-They carry the video's own claim of where it comes from, signed again.
+Images are rendered on request and never stored, so deleting a video leaves nothing behind. Each image is signed with
+the provenance claim of its video.
 """
 
 from __future__ import annotations
@@ -23,26 +23,26 @@ from serve.schema import Job
 
 MEDIA_TYPES = {"video": "video/mp4", "thumbnail": "image/webp", "spritesheet": "image/jpeg"}
 _CHUNK = 256 << 10
-_TILES = 16  # of a spritesheet, row by row in the order of time
+_TILES = 16  # Frames in a spritesheet, arranged row by row in time order.
 _COLUMNS = 4
-_TILE_PX = 240  # longer side of a tile
+_TILE_PX = 240  # The length of a tile's longer side.
 _THUMBNAIL_PX = 640
-_DECODING = threading.BoundedSemaphore(2)  # decoders in one process: each takes a core and holds frames
+_DECODING = threading.BoundedSemaphore(2)  # Limits decoders per process; each uses a core and holds frames.
 
 
 def clip_uri(job_id: str, fence: int) -> str:
-    """Where an attempt's clip lies; two workers that both believe to hold a job never write one file."""
+    """Return the relative path of one attempt's clip. The fence keeps two workers from writing the same file."""
     return f"{job_id[-2:]}/{job_id}-{fence}.mp4"
 
 
 def remove_all(location: str, *jobs: Job) -> None:
-    """Remove what any attempt at a job has stored: one that died before it told the record left a clip no record names.
+    """Remove the clips of all attempts at these jobs, including those of a worker that died before recording its clip.
 
     Args:
-        location: of all clips.
+        location: The clips location.
 
     Raises:
-        StorageError: a file cannot be removed.
+        StorageError: A file cannot be removed.
     """
     for job in jobs:
         uris = {clip_uri(job.id, fence) for fence in range(1, job.fence + 1)}
@@ -52,26 +52,26 @@ def remove_all(location: str, *jobs: Job) -> None:
 
 
 class Clips:
-    """The videos under one location, by the URIs of their records. Raises StorageError where storage fails.
+    """Reads the videos under one location by their `Job.video_uri`. Methods raise StorageError if storage fails.
 
     Args:
-        signer: signs pictures.
+        signer: Signs the provenance claims of thumbnails and spritesheets.
     """
 
     def __init__(self, location: str, signer: Signer) -> None:
         self._location, self._signer = location, signer
 
     def size(self, uri: str) -> int:
-        """Bytes of a video."""
+        """Return the size of a video in bytes."""
         return file_size(join(self._location, uri))
 
     def read(self, uri: str, start: int, stop: int) -> Iterator[bytes]:
-        """The bytes [start, stop) in chunks. The file is opened now, so that a missing one is known before."""
+        """Return the byte range [start, stop) in chunks. A missing file raises now, not during iteration."""
         location = join(self._location, uri)
         fs, path = open_fs(location)
         try:
             file = fs.open(path, "rb")
-        except Exception as error:  # each object store has its own
+        except Exception as error:  # Each object store raises its own exception types.
             raise StorageError(
                 f"cannot read {public_name(location)}: {type(error).__name__}", "check that it exists and is readable"
             ) from error
@@ -79,56 +79,58 @@ class Clips:
         def chunks() -> Iterator[bytes]:
             with file:
                 file.seek(start)
-                left = stop - start
-                while left > 0 and (data := file.read(min(_CHUNK, left))):
-                    left -= len(data)
+                remaining = stop - start
+                while remaining > 0 and (data := file.read(min(_CHUNK, remaining))):
+                    remaining -= len(data)
                     yield data
 
         return chunks()
 
     def thumbnail(self, uri: str) -> bytes:
-        """The middle frame as WebP, at most 640 px on its longer side."""
+        """Return the middle frame as a WebP image of at most 640 px on its longer side."""
         data = read_bytes(join(self._location, uri))
-        return self._signed(_encoded(_frames(uri, data, 1, _THUMBNAIL_PX)[0], "WEBP"), data)
+        return self._sign_image(_encode_image(_sample_frames(uri, data, 1, _THUMBNAIL_PX)[0], "WEBP"), data)
 
     def spritesheet(self, uri: str) -> bytes:
-        """16 frames over the whole length, fewer where there are fewer, four in a row, as one JPEG."""
+        """Return a JPEG with up to 16 evenly spaced frames of the video, four per row."""
         data = read_bytes(join(self._location, uri))
-        tiles = _frames(uri, data, _TILES, _TILE_PX)
+        tiles = _sample_frames(uri, data, _TILES, _TILE_PX)
         width, height = tiles[0].size
         sheet = Image.new("RGB", (width * min(_COLUMNS, len(tiles)), height * math.ceil(len(tiles) / _COLUMNS)))
         for number, tile in enumerate(tiles):
             sheet.paste(tile, (width * (number % _COLUMNS), height * (number // _COLUMNS)))
-        return self._signed(_encoded(sheet, "JPEG"), data)
+        return self._sign_image(_encode_image(sheet, "JPEG"), data)
 
-    def _signed(self, picture: bytes, video: bytes) -> bytes:
-        """The picture with the video's claim; as it is where the video makes none."""
+    def _sign_image(self, image: bytes, video: bytes) -> bytes:
+        """Sign the image with the video's provenance claim. Return it unchanged if the video has no claim."""
         claim = provenance.read(video).claim
-        return picture if claim is None else provenance.sign(picture, claim, self._signer)
+        return image if claim is None else provenance.sign(image, claim, self._signer)
 
 
-def _frames(uri: str, data: bytes, wanted: int, longest_px: int) -> list[Image.Image]:
-    """Up to `wanted` frames from the middles of equal parts of the video, scaled down to `longest_px`."""
+def _sample_frames(uri: str, data: bytes, max_frames: int, longest_px: int) -> list[Image.Image]:
+    """Decode up to `max_frames` evenly spaced frames, scaled down to at most `longest_px` on the longer side."""
     try:
         with _DECODING, av.open(io.BytesIO(data), "r") as container:
             stream = container.streams.video[0]
             count = stream.frames
-            wanted = min(wanted, count)
-            chosen = {int((number + 0.5) * count / wanted) for number in range(wanted)}
+            max_frames = min(max_frames, count)
+            chosen = {int((number + 0.5) * count / max_frames) for number in range(max_frames)}
             return [
-                _scaled(frame, longest_px) for number, frame in enumerate(container.decode(stream)) if number in chosen
+                _downscale(frame, longest_px)
+                for number, frame in enumerate(container.decode(stream))
+                if number in chosen
             ]
     except (av.FFmpegError, IndexError, ZeroDivisionError) as error:
-        raise StorageError(f"the video {uri} cannot be decoded: {type(error).__name__}", "make it again") from error
+        raise StorageError(f"the video {uri} cannot be decoded: {type(error).__name__}", "generate it again") from error
 
 
-def _scaled(frame: av.VideoFrame, longest_px: int) -> Image.Image:
+def _downscale(frame: av.VideoFrame, longest_px: int) -> Image.Image:
     image = Image.fromarray(np.asarray(frame.to_ndarray(format="rgb24")))
     image.thumbnail((longest_px, longest_px), Image.Resampling.LANCZOS)
     return image
 
 
-def _encoded(image: Image.Image, kind: str) -> bytes:
+def _encode_image(image: Image.Image, image_format: str) -> bytes:
     buffer = io.BytesIO()
-    image.save(buffer, kind, quality=90)
+    image.save(buffer, image_format, quality=90)
     return buffer.getvalue()

@@ -1,6 +1,6 @@
-"""The endpoint's records: tables, transactions and migrations, on SQLite for one node and PostgreSQL for several.
+"""The server's database: tables, transactions and migrations. Use SQLite on one node and PostgreSQL on several.
 
-Nothing that must outlive a process is kept elsewhere: a replica, the API or the dispatcher may die at any time.
+All state that must outlive a process is stored here, because a replica, the API or the dispatcher may die at any time.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ from alembic.util import CommandError
 from magicid.errors import StorageError
 
 _MIGRATIONS = Path(__file__).parent / "migrations"
-_CLOCK_S = 10  # for which a process reckons the database's time by itself
-_BUSY_S = 30  # a writer of SQLite waits this long for another; transactions take milliseconds
-_alembic_lock = threading.Lock()  # alembic keeps its context in module globals
+_CLOCK_S = 10  # Seconds for which a process extrapolates the database's clock before reading it again.
+_BUSY_S = 30  # Seconds that a SQLite writer waits for another writer. Transactions take milliseconds.
+_alembic_lock = threading.Lock()  # Alembic keeps its context in module globals.
 
-# What a database says that cannot now and may soon: it is away, full, a standby, or has no connection free.
+# Errors of a temporary outage: the database is unreachable, full or a standby, or it has no free connection.
 UNAVAILABLE_ERRORS = (sa.exc.OperationalError, sa.exc.InternalError, sa.exc.InterfaceError, sa.exc.TimeoutError)
-# Without these a host that is gone holds every request for minutes.
+# Without these timeouts, an unreachable host blocks every request for minutes.
 _POSTGRES = {"connect_timeout": 10, "keepalives_idle": 10, "keepalives_interval": 5, "keepalives_count": 3}
 _POSTGRES |= {"tcp_user_timeout": 20_000}  # ms
 
@@ -45,12 +45,12 @@ jobs = sa.Table(
     sa.Column("dedupe_key", sa.String, nullable=False),
     sa.Column("target", sa.JSON, nullable=False),
     sa.Column("request", sa.JSON, nullable=False),
-    # Copies out of target and request, to search and sort by.
+    # These columns duplicate fields of `target` and `request`, for filtering and sorting.
     sa.Column("identity_id", sa.String),
     sa.Column("owner", sa.String),
     sa.Column("location", sa.String),
     sa.Column("steps", sa.Integer, nullable=False),
-    # Where the job stands in the fair order: claimed steps / weight before it, and with it.
+    # The job's position in the fair order: the tenant's steps divided by its weight, before and after this job.
     sa.Column("start_tag", sa.Double, nullable=False),
     sa.Column("finish_tag", sa.Double, nullable=False),
     sa.Column("status", sa.String, nullable=False),
@@ -70,14 +70,14 @@ jobs = sa.Table(
     sa.Column("video_sha256", sa.String),
     sa.Column("webhook_url", sa.String),
     sa.Column("takes", sa.Integer, nullable=False, server_default="1"),
-    # The adapters beside the target's, and the fence of the last claim by a version that reads them.
+    # The additional adapters, and the fence of the last claim by a version of magicid that supports them.
     sa.Column("further", sa.JSON(none_as_null=True)),
     sa.Column("further_fence", sa.Integer, nullable=False, server_default="0"),
-    # Of videos that show several people, the fence of the last claim by a version that makes them; null for all others.
+    # For videos with several people, the fence of the last claim by a version that supports them; otherwise null.
     sa.Column("people_fence", sa.Integer),
     # The same for videos with candidates, require_verified or steering, which were all released together.
     sa.Column("candidates_fence", sa.Integer),
-    # Which clip was delivered, and how much it is its people.
+    # The `GenerationResult`: which candidate was delivered, and its likeness scores.
     sa.Column("made", sa.JSON(none_as_null=True)),
     sa.CheckConstraint("status in ('queued', 'in_progress', 'completed', 'failed')", name="status_known"),
     sa.CheckConstraint("progress between 0 and 100", name="progress_in_per_cent"),
@@ -98,7 +98,7 @@ jobs = sa.Table(
     sa.Index("jobs_expires_at", "expires_at"),
 )
 
-# What each tenant has been given: tags of the furthest job that was claimed.
+# Each tenant's position in the fair order: the highest tags among its claimed jobs.
 shares = sa.Table(
     "shares",
     metadata,
@@ -118,14 +118,14 @@ tenants = sa.Table(
     sa.Column("weight", sa.Double, nullable=False),
     sa.Column("max_open", sa.Integer, nullable=False),
     sa.Column("requests_per_minute", sa.Integer, nullable=False),
-    sa.Column("gpu_seconds_per_month", sa.Double),  # null: no bound
-    # The token bucket: how many requests it held, and when.
+    sa.Column("gpu_seconds_per_month", sa.Double),  # Null means no limit.
+    # The rate limiter's token bucket: the number of tokens, and when they were counted.
     sa.Column("tokens", sa.Double, nullable=False),
     sa.Column("tokens_at", sa.Double, nullable=False),
     sa.CheckConstraint("weight > 0", name="weight_positive"),
 )
 
-# Keys that were replaced and still open their tenant for a while.
+# Additional keys of a tenant, such as rotated keys in their grace period. Each is valid until `ends_at`.
 former_keys = sa.Table(
     "former_keys",
     metadata,
@@ -165,7 +165,7 @@ audit = sa.Table(
     sa.Index("audit_of_subject", "subject", "id"),
 )
 
-# Whoever holds the connection may add lines to the audit log, and neither change nor remove one.
+# These triggers let a connection add entries to the audit log, but not change or remove them.
 _APPEND_ONLY = {
     "sqlite": [
         f"create trigger audit_no_{verb} before {verb} on audit"
@@ -195,7 +195,7 @@ usage = sa.Table(
     sa.Column("work", sa.Double, nullable=False, server_default="0"),
 )
 
-# How many finished videos of a tenant were compared with a person's photos, and how many of them were verified.
+# Per adapter version and tenant: the videos that were compared with the person's photos, and those that were verified.
 verified = sa.Table(
     "verified",
     metadata,
@@ -206,7 +206,7 @@ verified = sa.Table(
     sa.Column("verified", sa.Integer, nullable=False),
 )
 
-# What the endpoint's processes sign with, made by the first that needs it.
+# Signing secrets that the server's processes share. The first process that needs a secret creates it.
 secrets = sa.Table(
     "secrets",
     metadata,
@@ -214,7 +214,7 @@ secrets = sa.Table(
     sa.Column("value", sa.LargeBinary, nullable=False),
 )
 
-# Webhooks still to be delivered; written in the transaction that ends the job.
+# Webhooks that are not yet delivered. Each row is written in the transaction that ends its job.
 outbox = sa.Table(
     "outbox",
     metadata,
@@ -228,32 +228,32 @@ outbox = sa.Table(
 
 
 def outage_reason(error: BaseException) -> str:
-    """Why a database cannot, as itself says it: one line, which quotes nothing of a statement. Else empty."""
+    """Return the first line of the driver's message about an outage, which quotes no SQL; "" for any other error."""
     if not isinstance(error, UNAVAILABLE_ERRORS):
         return ""
-    said = str(getattr(error, "orig", None) or error).strip()
-    return said.splitlines()[0] if said else type(error).__name__
+    message = str(getattr(error, "orig", None) or error).strip()
+    return message.splitlines()[0] if message else type(error).__name__
 
 
 class Database:
-    """One database, by its SQLAlchemy URL (`sqlite:///path` or `postgresql+psycopg://...`); for threads to share.
+    """A connection pool for a SQLAlchemy URL (`sqlite:///path` or `postgresql+psycopg://...`).
 
-    A process makes its own: connections do not travel.
+    Threads can share an instance. Each process must create its own, because connections cannot be shared between them.
     """
 
     def __init__(self, url: str) -> None:
-        """Raises StorageError: not such a URL."""
+        """Create the pool without connecting. Raises StorageError if SQLAlchemy cannot open the URL."""
         try:
             parsed = sa.make_url(url)
             self.is_sqlite = parsed.get_backend_name() == "sqlite"
-            usual = {"timeout": _BUSY_S} if self.is_sqlite else _POSTGRES
-            connect = {name: value for name, value in usual.items() if name not in parsed.query}
+            defaults = {"timeout": _BUSY_S} if self.is_sqlite else _POSTGRES
+            connect = {name: value for name, value in defaults.items() if name not in parsed.query}
             options: dict[str, Any] = {"connect_args": connect}
             # Without hide_parameters an error's text would quote prompts.
             self.engine = sa.create_engine(parsed, hide_parameters=True, pool_pre_ping=not self.is_sqlite, **options)
         except (sa.exc.ArgumentError, sa.exc.NoSuchModuleError, ImportError) as error:
             raise StorageError(
-                "the database's URL is not one that SQLAlchemy can open",  # the URL itself may hold a password
+                "the database's URL is not one that SQLAlchemy can open",  # The URL may contain a password.
                 "use sqlite:///PATH or postgresql+psycopg://USER:PASSWORD@HOST/NAME",
             ) from error
         self._name = parsed.render_as_string(hide_password=True).split("?")[0]
@@ -266,15 +266,15 @@ class Database:
             sa.event.listen(self.engine, "begin", _begin_sqlite)
 
     def clock(self) -> float:
-        """Unix seconds by the database's own clock: those of the machines that share it may differ."""
+        """Return the database's time in Unix seconds. The clocks of the machines that share it may disagree."""
         if self.is_sqlite:
             return time.time()
         if math.isinf(self._clock_until):
-            with self.reading():  # which looks at it
+            with self.reading():  # Opening a transaction synchronizes the clock.
                 pass
         return time.monotonic() - self._monotonic_at_0
 
-    def _look_at_clock(self, connection: sa.Connection) -> None:
+    def _sync_clock(self, connection: sa.Connection) -> None:
         if not self.is_sqlite and time.monotonic() > self._clock_until:
             now = connection.execute(sa.select(sa.extract("epoch", sa.func.clock_timestamp()))).scalar_one()
             self._monotonic_at_0 = time.monotonic() - float(now)
@@ -282,36 +282,37 @@ class Database:
 
     @contextmanager
     def session(self) -> Iterator[sa.Connection]:
-        """A connection inside a transaction that may write: committed at the end, rolled back on an exception."""
+        """Open a read-write transaction, which is committed on exit or rolled back on an exception."""
         with self._connect() as connection, connection.begin():
-            self._look_at_clock(connection)
+            self._sync_clock(connection)
             yield connection
 
     @contextmanager
     def reading(self) -> Iterator[sa.Connection]:
-        """The same for statements that only read: waits for no writer."""
+        """Open a read-only transaction, which does not wait for writers."""
         with self._connect() as connection:
             connection = connection.execution_options(read_only=True)
             with connection.begin():
-                self._look_at_clock(connection)
+                self._sync_clock(connection)
                 yield connection
 
     def exclusively(self, connection: sa.Connection, purpose: str) -> None:
-        """Let one transaction at a time go on for this purpose, until its end."""
-        if not self.is_sqlite:  # there, a writer is alone already
+        """Take a lock named `purpose` until the transaction ends, so that such transactions run one at a time."""
+        if not self.is_sqlite:  # SQLite allows only one writer anyway.
             connection.execute(sa.select(sa.func.pg_advisory_xact_lock(sa.func.hashtext(f"magicid {purpose}"))))
 
     def check_writable(self) -> None:
-        """Write what is there once more. Raises StorageError or SQLAlchemy's error: nothing can be written."""
+        """Test the database with an update that changes nothing. Raises StorageError or a SQLAlchemy error."""
         with self.session() as connection:
             connection.exec_driver_sql("update alembic_version set version_num = version_num")
 
     def migrate(self) -> None:
-        """Make the tables, or upgrade those of an earlier version; safe when several processes do so at once.
+        """Create the tables or upgrade them from an earlier version. Several processes may call this at once.
 
-        Those of a later version are left as they are: migrations only add, so this one finds all that it uses.
+        Tables of a later version are left unchanged. Migrations only add to the schema, so this version can use them.
 
-        Raises StorageError.
+        Raises:
+            StorageError: The database is unavailable, or the tables cannot be created.
         """
         config = Config()
         config.set_main_option("script_location", str(_MIGRATIONS).replace("%", "%%"))
@@ -319,15 +320,15 @@ class Database:
             with _alembic_lock, self.session() as connection:
                 self.exclusively(connection, "migrate")
                 config.attributes["connection"] = connection
-                there = MigrationContext.configure(connection).get_current_revision()
-                if there is None:
+                revision = MigrationContext.configure(connection).get_current_revision()
+                if revision is None:
                     metadata.create_all(connection, checkfirst=False)
                     command.stamp(config, "head")
-                elif there <= str(ScriptDirectory.from_config(config).get_current_head()):
+                elif revision <= str(ScriptDirectory.from_config(config).get_current_head()):
                     command.upgrade(config, "head")
         except (sa.exc.SQLAlchemyError, CommandError) as error:
             raise StorageError(
-                f"the tables of {self._name} cannot be made: {outage_reason(error) or type(error).__name__}",
+                f"the tables of {self._name} cannot be created: {outage_reason(error) or type(error).__name__}",
                 "check that its user may create tables",
             ) from error
 
@@ -346,14 +347,14 @@ class Database:
 
 
 def _set_up_sqlite(connection: sqlite3.Connection, _record: object) -> None:
-    connection.isolation_level = None  # transactions begin where we say, not at the first write
-    with suppress(sqlite3.OperationalError):  # locked: another process is switching this very file
+    connection.isolation_level = None  # Begin transactions explicitly instead of at the first write.
+    with suppress(sqlite3.OperationalError):  # The file is locked while another process switches it to WAL.
         connection.execute("pragma journal_mode = wal")
-    connection.execute("pragma synchronous = full")  # a record that was answered for survives a power cut
+    connection.execute("pragma synchronous = full")  # An acknowledged write survives a power cut.
     connection.execute("pragma foreign_keys = on")
 
 
 def _begin_sqlite(connection: sa.Connection) -> None:
-    # A writer that began as a reader could fail half-way ("database is locked") instead of waiting its turn.
+    # A transaction that starts as a reader and then writes could fail with "database is locked" instead of waiting.
     read_only = connection.get_execution_options().get("read_only", False)
     connection.exec_driver_sql("begin" if read_only else "begin immediate")

@@ -1,9 +1,9 @@
-"""Keeps the engine replicas busy, and the records tidy: one of these runs per endpoint.
+"""Keeps the engine replicas busy and runs periodic maintenance. Each server has one dispatcher.
 
-Replicas take jobs from the database themselves. What they get from here are nudges: one `work()` call in flight for
-each video that should be denoised now. Serve scales replicas on calls in flight, so the number of nudges is the
-scaling: as many as are needed to be done within `drain_s`. If this actor dies, Serve starts it again and nothing is
-lost, because the queue is the database.
+Replicas claim jobs from the database themselves. The dispatcher only triggers them, by keeping one `work()` call in
+flight for each video that should be running. Ray Serve autoscales on calls in flight, so their number also sets the
+number of replicas: enough to empty the queue within `drain_s`. If the dispatcher dies, Serve restarts it and no job is
+lost, because the queue is in the database.
 """
 
 from __future__ import annotations
@@ -21,21 +21,22 @@ from serve.readiness import CLIPS
 from serve.records.jobs import JobStore, TenantQueue
 from serve.settings import ServeSettings
 
-HARDLY, OF_SO_MANY = 0.2, 10  # so small a share of so many videos is no bad luck: half of all are verified
+# Typically half of all videos are verified, so a rate this low over this many videos is not chance.
+LOW_VERIFIED_RATE, MIN_VIDEOS_FOR_WARNING = 0.2, 10
 
 _log = logging.getLogger("magicid.serve")
 POLL_S = 0.1
-TIDY_S = 2.0
+MAINTENANCE_S = 2.0
 
 
-def nudges_wanted(open_jobs: int, job_s: float, settings: ServeSettings) -> int:
-    """How many videos should be in progress at once.
+def target_concurrency(open_jobs: int, job_s: float, settings: ServeSettings) -> int:
+    """Return how many videos should be running at once.
 
-    With n replicas of `max_batch` rows the queue takes open_jobs * job_s / (n * max_batch) seconds; n is the least that
-    keeps this within `drain_s`, at least 1 and at most `max_replicas`.
+    With n replicas, the queue takes open_jobs * job_s / (n * max_batch) seconds. The function chooses the smallest n
+    that keeps this within `drain_s`, but at least 1 and `min_replicas`, and at most `max_replicas`.
 
     Args:
-        job_s: how long a video takes in a full batch, as lately seen; 0 while that is not known.
+        job_s: The recent duration of one video in a full batch, in seconds; 0 if it is not known yet.
     """
     if open_jobs == 0:
         return 0
@@ -45,14 +46,14 @@ def nudges_wanted(open_jobs: int, job_s: float, settings: ServeSettings) -> int:
 
 
 class Dispatcher:
-    """Nudges, lapsed leases, retention and webhooks.
+    """Triggers the replicas, requeues the jobs of lost workers, removes expired videos and sends webhooks.
 
     Args:
-        work: makes one `work()` call.
-        deliver: sends the webhooks that are due.
-        is_alive: whether a worker's process is there, by its name. Where that cannot be known, leases alone tell.
-        tell: writes to the log what keeps videos from being made, and returns it, by the names of `serve.readiness`.
-        measure: tells the queues of the tenants.
+        work: Calls `work()` on one engine replica.
+        deliver: Sends the webhooks that are due.
+        readiness_failures: Logs changes in readiness and returns the names of the failing `serve.readiness` checks.
+        record_queues: Exports the tenants' queue lengths as metrics.
+        is_alive: Returns whether the named worker's process exists. Without it, only leases reveal lost workers.
     """
 
     def __init__(
@@ -61,100 +62,112 @@ class Dispatcher:
         jobs: JobStore,
         work: Callable[[], Awaitable[None]],
         deliver: Callable[[], object],
-        tell: Callable[[], Collection[str]] = tuple,
-        measure: Callable[[Sequence[TenantQueue]], object] = lambda _: None,
+        readiness_failures: Callable[[], Collection[str]] = tuple,
+        record_queues: Callable[[Sequence[TenantQueue]], object] = lambda _: None,
         is_alive: Callable[[str], bool] = lambda _: False,
     ) -> None:
         self.settings, self.jobs, self.work, self.is_alive = settings, jobs, work, is_alive
-        self.seen: set[str] = set()  # workers with jobs that were alive
-        self.named: set[tuple[str, str]] = set()  # people who were found to be hardly ever verified
-        own = (self.learn, self.reclaim, self.expire, self.look, self.name_unlike)
-        chores = (*own, deliver, lambda: measure(jobs.waiting_by_tenant()))
-        self.chores = [functools.partial(asyncio.to_thread, chore) for chore in chores]
+        self.seen_alive: set[str] = set()  # Workers that hold jobs and were seen alive.
+        self.warned: set[tuple[str, str]] = set()  # The (identity, version) pairs that were already reported.
+        maintenance = (
+            self.update_job_duration,
+            self.reclaim,
+            self.expire,
+            self.check_readiness,
+            self.warn_of_low_likeness,
+        )
+        periodic_tasks = (*maintenance, deliver, lambda: record_queues(jobs.waiting_by_tenant()))
+        self.periodic_tasks = [functools.partial(asyncio.to_thread, task) for task in periodic_tasks]
         self.in_flight: set[asyncio.Future[None]] = set()
         self.job_s = 0.0
-        self.tell, self.holds_back = tell, False
+        self.readiness_failures, self.is_paused = readiness_failures, False
 
     async def run(self) -> None:
-        """Until cancelled. A failure is logged once, and the next round tries again."""
-        await asyncio.gather(self._rounds(self.nudge, POLL_S), *(self._rounds(each, TIDY_S) for each in self.chores))
+        """Run until cancelled. A task that fails is logged once and retried in its next round."""
+        await asyncio.gather(
+            self._repeat(self.dispatch, POLL_S), *(self._repeat(task, MAINTENANCE_S) for task in self.periodic_tasks)
+        )
 
-    async def _rounds(self, one: Callable[[], Awaitable[object]], pause_s: float) -> None:
+    async def _repeat(self, task: Callable[[], Awaitable[object]], pause_s: float) -> None:
         failed = False
         while True:
             try:
-                await one()
-            except (StorageError, *UNAVAILABLE_ERRORS):  # which `tell` tells
+                await task()
+            except (StorageError, *UNAVAILABLE_ERRORS):  # The readiness checks log outages.
                 failed = True
             except Exception:
                 if not failed:
-                    _log.exception("a round of the dispatcher failed; it goes on")
+                    _log.exception("a task of the dispatcher failed and will be retried")
                 failed = True
             else:
                 failed = False
-            await asyncio.sleep(TIDY_S if failed else pause_s)
+            await asyncio.sleep(MAINTENANCE_S if failed else pause_s)
 
-    async def nudge(self) -> None:
-        """Bring the calls in flight up to what the queue wants."""
+    async def dispatch(self) -> None:
+        """Start `work()` calls until as many are in flight as the queue needs."""
         ended = [task for task in self.in_flight if task.done()]
         self.in_flight.difference_update(ended)
-        if [task for task in ended if _lost(task)]:
+        if [task for task in ended if _replica_was_lost(task)]:
             await asyncio.to_thread(self.reclaim)
         work = await asyncio.to_thread(self.jobs.open_work)
-        wanted = nudges_wanted(work.queued + work.in_progress, self.job_s, self.settings)
-        for _ in range(0 if self.holds_back else min(wanted - len(self.in_flight), work.queued)):
+        target = target_concurrency(work.queued + work.in_progress, self.job_s, self.settings)
+        for _ in range(0 if self.is_paused else min(target - len(self.in_flight), work.queued)):
             self.in_flight.add(asyncio.ensure_future(self.work()))
 
-    def look(self) -> None:
-        """See what is in the way. Videos that could not be stored wait: made in vain, they would fail in the end."""
-        self.holds_back = CLIPS in self.tell()
+    def check_readiness(self) -> None:
+        """Pause dispatching while clips cannot be stored, because the videos would be generated only to fail."""
+        self.is_paused = CLIPS in self.readiness_failures()
 
-    def learn(self) -> None:
-        """See in the records how long videos take."""
-        self.job_s = self.jobs.pace()
+    def update_job_duration(self) -> None:
+        """Update the estimate of how long a video takes from the most recent jobs."""
+        self.job_s = self.jobs.mean_duration_s()
 
     def reclaim(self) -> None:
-        """Jobs of lost workers go back to the queue: at once where the process is gone, else when leases lapse."""
-        for job in self.jobs.reclaim(self._dead()):
-            told = {"job": job.id, "status": job.status, "attempt": job.attempt}
+        """Requeue the jobs of lost workers: at once if the process is gone, otherwise when the lease expires."""
+        for job in self.jobs.reclaim(self._dead_workers()):
+            context = {"job": job.id, "status": job.status, "attempt": job.attempt}
             _log.warning(
                 "job %s lost its worker: now %s, attempt %d",
-                *told.values(),
-                extra=told | {"request_id": job.request_id},
+                *context.values(),
+                extra=context | {"request_id": job.request_id},
             )
 
-    def name_unlike(self) -> None:
-        """Tell the operator, once, of each person whose videos hardly ever show them."""
-        for found in self.jobs.verified(None):
-            name = (found.identity_id, found.version)
-            if found.videos >= OF_SO_MANY and found.verified < HARDLY * found.videos and name not in self.named:
-                self.named.add(name)
+    def warn_of_low_likeness(self) -> None:
+        """Log one warning for each adapter version whose videos rarely pass face verification."""
+        for counts in self.jobs.verified(None):
+            name = (counts.identity_id, counts.version)
+            if (
+                counts.videos >= MIN_VIDEOS_FOR_WARNING
+                and counts.verified < LOW_VERIFIED_RATE * counts.videos
+                and name not in self.warned
+            ):
+                self.warned.add(name)
                 _log.warning(
                     "%s@%s: only %d of %d videos were verified as the person; train on more or other photos, or longer",
-                    *name, found.verified, found.videos, extra={"identity": name[0], "version": name[1]},
+                    *name, counts.verified, counts.videos, extra={"identity": name[0], "version": name[1]},
                 )  # fmt: skip
 
-    def _dead(self) -> set[str]:
-        """Workers with jobs that were alive and are not. Another cluster's, on one database, were never seen alive."""
+    def _dead_workers(self) -> set[str]:
+        """Return the job holders that were seen alive and are now gone. This excludes other clusters' workers."""
         holders = self.jobs.workers()
         alive = {worker for worker in holders if self.is_alive(worker)}
-        self.seen = alive | (self.seen & holders)
-        return self.seen - alive
+        self.seen_alive = alive | (self.seen_alive & holders)
+        return self.seen_alive - alive
 
     def expire(self) -> None:
-        """Videos past their time are removed: first the file, so that none is left that no record names."""
-        gone = []
+        """Remove expired videos. Files are removed before their rows, so that no file is orphaned."""
+        removed = []
         for job in self.jobs.expired():
             try:
                 clips.remove_all(self.settings.clips_location, job)
-                gone.append(job.id)
+                removed.append(job.id)
             except StorageError as error:
-                _log.warning("video %s is past its time and stays: %s", job.id, error)
-        self.jobs.forget(gone)
+                _log.warning("expired video %s could not be removed: %s", job.id, error)
+        self.jobs.forget(removed)
 
 
-def _lost(call: asyncio.Future[None]) -> bool:
-    """Whether a call ended because its replica was lost."""
+def _replica_was_lost(call: asyncio.Future[None]) -> bool:
+    """Return whether a call failed because its replica was lost, and log that."""
     error = None if call.cancelled() else call.exception()
     if error is not None:
         _log.warning("a replica was lost: %s", type(error).__name__)

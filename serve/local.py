@@ -1,9 +1,7 @@
-"""The endpoint on this machine, with the adapters of a run (by default the demo's) and a key to use it.
+"""Serve a run's adapters on this machine, with a web page and an API key.
 
-    magicid serve [--port 8000] [RUN] [key=value ...]
-
-The key is $MAGICID_API_KEY, or one that the first start prints: no later one replaces it. Settings are those of
-`serve.settings.ServeSettings`. As $MAGICID_WEBHOOK_SECRET the webhooks' secret is in no list of processes.
+The API key is $MAGICID_API_KEY if that is set. Otherwise the first start prints a new key, which later starts keep.
+Pass the webhook secret as $MAGICID_WEBHOOK_SECRET to keep it out of the process list.
 """
 
 from __future__ import annotations
@@ -31,28 +29,40 @@ from serve.settings import API_CPUS, DISPATCHER_CPUS, ServeSettings, load
 HOST = "127.0.0.1"
 
 
+def parser() -> argparse.ArgumentParser:
+    """Return the argument parser of `magicid serve`."""
+    arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    arguments.add_argument("--port", type=int, default=8000, help=f"Port to listen on at {HOST} (default: 8000).")
+    arguments.add_argument(
+        "settings",
+        nargs="*",
+        metavar="RUN or key=value",
+        help="The run directory to serve (default: runs/demo), and server settings such as max_batch=2. "
+        "docs/reference/server-settings.md lists them.",
+    )
+    return arguments
+
+
 def main() -> None:
-    """Start, print the address and the key, and serve until interrupted."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--port", type=int, default=8000)
-    parser.add_argument("settings", nargs="*", metavar="RUN or key=value")
-    options, unknown = parser.parse_known_intermixed_args()
-    if unknown:  # by name alone: a value may be a secret
-        parser.error(f"there is no option {unknown[0].partition('=')[0]}; settings are key=value")
+    """Start the server, print its address and API key, and serve until interrupted."""
+    arguments = parser()
+    options, unknown = arguments.parse_known_intermixed_args()
+    if unknown:  # Report only the option's name, because its value may be a secret.
+        arguments.error(f"there is no option {unknown[0].partition('=')[0]}; settings are key=value")
     try:
-        given = [text if "=" in text else f"adapters={text}" for text in options.settings]
-        values = {"min_replicas": "1", **dict(text.split("=", 1) for text in given)}
-        settings = load(as_trained(values))
+        assignments = [text if "=" in text else f"adapters={text}" for text in options.settings]
+        values = {"min_replicas": "1", **dict(text.split("=", 1) for text in assignments)}
+        settings = load(with_run_defaults(values))
         if settings.adapters in options.settings and not storage.list_folder(settings.adapters)[1]:
-            action = f"correct it, or give adapters={settings.adapters} for a run that is still to come"
+            action = f"correct it, or give adapters={settings.adapters} for a run that does not exist yet"
             raise StorageError(f"there is no run {settings.adapters}", action)
         check(settings)
-        if not ray_start.cluster_address():  # there, an endpoint that runs is replaced
+        if not ray_start.cluster_address():  # On a cluster, the new server replaces a running one.
             check_port(options.port)
-            fit_to_gpu(settings)  # rejects a GPU that is too small or too old, before Ray starts
+            fit_to_gpu(settings)  # Reject a GPU that is too small or too old before Ray starts.
         identities = adapters.list_identities(settings.adapters)
         key = set_up_access(settings, identities)
-        serve_until_interrupted(values, options.port, lambda: announce(settings, identities, key, options.port))
+        serve_until_interrupted(values, options.port, lambda: print_summary(settings, identities, key, options.port))
     except MagicIDError as error:
         print(f"error {error}", file=sys.stderr)
         sys.exit(2)
@@ -60,8 +70,8 @@ def main() -> None:
         sys.exit(130)
 
 
-def as_trained(values: dict[str, str]) -> dict[str, str]:
-    """The settings, with the video model that a run on this machine was made with where none is named."""
+def with_run_defaults(values: dict[str, str]) -> dict[str, str]:
+    """Default `recipe` and `replica_gpus` to those that a local run was trained with, unless a recipe is given."""
     recipe = Path(values.get("adapters", "")) / "recipe.toml"
     if "adapters" in values and "recipe" not in values and recipe.is_file():
         values["recipe"] = str(recipe)
@@ -71,50 +81,52 @@ def as_trained(values: dict[str, str]) -> dict[str, str]:
 
 
 def check_port(port: int) -> None:
-    """See that nobody listens there: two endpoints would share the port, and each get half of the requests.
+    """Check that the port is free. Otherwise two servers would share it, and each would get half of the requests.
 
     Raises:
-        MagicIDError: somebody does.
+        MagicIDError: The port is in use or invalid.
     """
-    with socket.socket() as free:
-        free.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    with socket.socket() as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
-            free.bind((HOST, port))
+            probe.bind((HOST, port))
         except (OSError, OverflowError) as error:
             problem = f"port {port} cannot be used: {getattr(error, 'strerror', error)}"
-            raise MagicIDError(problem, "end the endpoint that has it, or give another --port") from error
+            raise MagicIDError(problem, "stop the process that uses it, or give another --port") from error
 
 
-def check_room(settings: ServeSettings) -> None:
-    """See that the replicas fit on this machine: Ray Serve would wait for a larger one. Raises MagicIDError."""
+def check_resources(settings: ServeSettings) -> None:
+    """Raise MagicIDError if the replicas do not fit on this machine, because Ray Serve would wait forever."""
     import ray
 
-    others = API_CPUS * settings.api_replicas + DISPATCHER_CPUS
-    for name, each, taken in (("CPU", settings.replica_cpus, others), ("GPU", settings.replica_gpus, 0)):
-        setting, there = f"replica_{name.lower()}s", ray.cluster_resources().get(name, 0) - taken
-        if (wanted := settings.min_replicas * each) > there:
-            problem = f"min_replicas={settings.min_replicas} and {setting}={each:g} want {wanted:g} {name}s"
-            raise MagicIDError(f"{problem}: this machine has {there:g} for them", f"lower {setting} or min_replicas")
+    other_cpus = API_CPUS * settings.api_replicas + DISPATCHER_CPUS
+    for name, per_replica, reserved in (("CPU", settings.replica_cpus, other_cpus), ("GPU", settings.replica_gpus, 0)):
+        setting, available = f"replica_{name.lower()}s", ray.cluster_resources().get(name, 0) - reserved
+        if (needed := settings.min_replicas * per_replica) > available:
+            problem = f"min_replicas={settings.min_replicas} and {setting}={per_replica:g} need {needed:g} {name}s"
+            raise MagicIDError(
+                f"{problem}: this machine has {available:g} for them", f"lower {setting} or min_replicas"
+            )
 
 
-def tell(text: str) -> None:
-    """What is being done, beside what the endpoint prints once it is there."""
+def report_progress(text: str) -> None:
+    """Print a startup message to stderr. Stdout is reserved for the address and the key."""
     print(text, file=sys.stderr, flush=True)
 
 
-def announce(settings: ServeSettings, identities: list[str], key: str, port: int) -> None:
-    """What a user needs to begin."""
+def print_summary(settings: ServeSettings, identities: list[str], key: str, port: int) -> None:
+    """Print the server's address, its identities and the API key."""
     address = f"http://{HOST}:{port}"
-    none = "none yet, `magicid run` makes them; the base model alone is served"
+    placeholder = "none yet, `magicid run` trains them; only the base model is served"
     print(f"magicid serves {len(identities)} identities of {settings.adapters} at {address}")
-    print(f"identities  {', '.join(identities) or none}")
+    print(f"identities  {', '.join(identities) or placeholder}")
     print(f"page        {address}/")
     print(f"key         {key}")
-    print("Ctrl-C ends it; records and clips stay in " + settings.data, flush=True)
+    print("Ctrl-C ends it; the database and videos stay in " + settings.data, flush=True)
 
 
 def serve_until_interrupted(values: dict[str, str], port: int, ready: Callable[[], None]) -> None:
-    """Run the application on a Ray of its own, or on the one that RAY_ADDRESS names."""
+    """Run the application on a new local Ray instance, or on the cluster at RAY_ADDRESS, until Ctrl-C."""
     import ray
     from ray import serve
 
@@ -124,29 +136,31 @@ def serve_until_interrupted(values: dict[str, str], port: int, ready: Callable[[
     for name in ("ray", "ray.serve"):
         logging.getLogger(name).setLevel(logging.ERROR)
     ray_start.start_ray()
-    if not ray_start.cluster_address():  # other clusters may grow
-        check_room(load(values))
+    if not ray_start.cluster_address():  # An existing cluster may autoscale, so it is not checked.
+        check_resources(load(values))
     session = ray.get_runtime_context()
-    tell(f"logs of all processes are in {session.get_temp_dir()}/{session.get_session_name()}/logs")
-    tell("starting Ray Serve ...")
+    report_progress(f"logs of all processes are in {session.get_temp_dir()}/{session.get_session_name()}/logs")
+    report_progress("starting Ray Serve ...")
     variables = {
-        proxy.VARIABLE: proxy.CALLBACK,  # for a cluster's nodes
-        "RAY_SERVE_PROXY_READY_CHECK_TIMEOUT_S": "60",  # a busy machine takes longer than Ray's five seconds
+        proxy.VARIABLE: proxy.CALLBACK,  # This passes the middleware to all nodes of a cluster.
+        "RAY_SERVE_PROXY_READY_CHECK_TIMEOUT_S": "60",  # A busy machine needs more than Ray's default of 5 s.
     }
     serve.start(
         http_options={"host": HOST, "port": port},
         logging_config={"log_level": "WARNING"},
         controller_options={"runtime_env": {"env_vars": variables}},
     )
-    tell("starting the API and loading the video model ...")
+    report_progress("starting the API and loading the video model ...")
     try:
         try:
             serve.run(application, name="magicid", route_prefix="/")
-        except RuntimeError as error:  # which names the deployment alone
-            found = serve.status().applications["magicid"]
-            why = why_not([found.message, *(each.message for each in found.deployments.values())])
+        except RuntimeError as error:  # Its message names only the deployment, not the cause.
+            status = serve.status().applications["magicid"]
+            cause = startup_error(
+                [status.message, *(per_replica.message for per_replica in status.deployments.values())]
+            )
             raise MagicIDError(
-                f"the endpoint did not start: {why}", "the logs that are named above have more"
+                f"the endpoint did not start: {cause}", "see the logs in the folder named above"
             ) from error
         ready()
         while True:
@@ -155,8 +169,8 @@ def serve_until_interrupted(values: dict[str, str], port: int, ready: Callable[[
         serve.shutdown()
 
 
-def why_not(messages: Sequence[str]) -> str:
-    """The error among Ray Serve's messages, which hold tracebacks; the first message where there is none."""
+def startup_error(messages: Sequence[str]) -> str:
+    """Return the last exception message in Ray Serve's status messages, or the first message if there is none."""
     errors = re.findall(r"^[\w.]+(?:Error|Exception): (.+)", "\n".join(messages), re.MULTILINE)
     return errors[-1] if errors else messages[0]
 

@@ -23,8 +23,8 @@ def set_up_access(settings: ServeSettings, identities: list[str]) -> str:
         TenantError: $MAGICID_API_KEY is too short to be a key.
         StorageError: the run or the database cannot be read.
     """
-    given, tenants = os.environ.get(_KEY_VARIABLE) or None, open_tenants(settings)
-    holder = tenants.authenticate(given) if given else None
+    env_key, tenants = os.environ.get(_KEY_VARIABLE) or None, open_tenants(settings)
+    holder = tenants.authenticate(env_key) if env_key else None
     key_text = f"the one in {_KEY_VARIABLE}"
     if holder and holder.admin:  # an admin needs no grants
         return key_text
@@ -36,16 +36,16 @@ def set_up_access(settings: ServeSettings, identities: list[str]) -> str:
         return f"none, because tenant {name!r} was removed; to add it again: {_command('add', name, settings)}"
 
     warning = ""
-    if given and not holder and (tenants.is_retired(given) or revocations.unrecorded_keys):
-        reason = "was retired" if tenants.is_retired(given) else "may have been retired by an earlier version"
-        given, warning = None, f" (the key in {_KEY_VARIABLE} {reason} and is not accepted)"
+    if env_key and not holder and (tenants.is_retired(env_key) or revocations.unrecorded_keys):
+        reason = "was retired" if tenants.is_retired(env_key) else "may have been retired by an earlier version"
+        env_key, warning = None, f" (the key in {_KEY_VARIABLE} {reason} and is not accepted)"
     if not exists:
-        new_key = tenants.add(name, key=given)
-        key_text = key_text if given else new_key
-    elif not given:
+        new_key = tenants.add(name, key=env_key)
+        key_text = key_text if env_key else new_key
+    elif not env_key:
         key_text = f"the existing key of tenant {name!r}; for a new one: {_command('rotate', name, settings)}"
     elif not holder:
-        tenants.admit(name, given)
+        tenants.add_key(name, env_key)
 
     for identity_id in identities:
         if ids.key(identity_id) not in revocations.identities:

@@ -1,7 +1,7 @@
-"""Logs as JSON, one object a line: time, level, logger, message, and what it is about (`request_id`, `job`, `tenant`).
+"""JSON logging: one object per line with time, level, logger, message and context (`request_id`, `job`, `tenant`).
 
-No prompt, key or URL is written by the code that logs. An exception's own text may quote any of them (a database's, a
-parser's), so of one that is not ours only the type and the place are written.
+Log calls must not include prompts, keys or URLs. The message of a third-party exception, such as a database's or a
+parser's, may quote any of these, so only its type and traceback are logged.
 """
 
 from __future__ import annotations
@@ -16,36 +16,36 @@ from magicid.errors import MagicIDError
 from serve.database import outage_reason
 
 LOGGERS = ("magicid", "serve")
-_OF_EVERY_RECORD = frozenset(logging.makeLogRecord({}).__dict__) | {"message", "asctime", "taskName"}
+_STANDARD_ATTRIBUTES = frozenset(logging.makeLogRecord({}).__dict__) | {"message", "asctime", "taskName"}
 
 
 class JsonFormatter(logging.Formatter):
-    """A record as one line of JSON, with the values that were given as `extra`."""
+    """Formats a log record, including its `extra` values, as one line of JSON."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """The line."""
+        """Return the record as a JSON object on one line."""
         line: dict[str, Any] = {
             "time": datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds"),
             "level": record.levelname,
             "logger": record.name,
             "message": record.getMessage(),
         }
-        given = record.__dict__.items()  # with Ray's own, which begin with _
-        line |= {key: value for key, value in given if key not in _OF_EVERY_RECORD and not key.startswith("_")}
+        attributes = record.__dict__.items()  # Ray adds attributes that start with an underscore.
+        line |= {key: value for key, value in attributes if key not in _STANDARD_ATTRIBUTES and not key.startswith("_")}
         if record.exc_info and record.exc_info[1] is not None:
             line["error"] = describe(record.exc_info[1])
         return json.dumps(line, default=str)
 
 
 def describe(error: BaseException) -> dict[str, str]:
-    """Type and place of an error, and why, where it is one of ours or a database that is away."""
-    place = "".join(traceback.format_tb(error.__traceback__))
+    """Return an error's type and traceback, plus its message if it is a MagicIDError or a database outage."""
+    stack = "".join(traceback.format_tb(error.__traceback__))
     problem = error.problem if isinstance(error, MagicIDError) else outage_reason(error)
-    return {"type": type(error).__name__, "problem": problem, "place": place}
+    return {"type": type(error).__name__, "problem": problem, "place": stack}
 
 
 def set_up(level: str, stream: TextIO | None = None) -> None:
-    """Write this process's logs to a stream: stderr by default, which Ray keeps by process."""
+    """Send this process's logs to a stream. The default is stderr, which Ray saves in a file per process."""
     handler = logging.StreamHandler(stream)
     handler.setFormatter(JsonFormatter())
     for name in LOGGERS:

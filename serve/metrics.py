@@ -1,7 +1,7 @@
-"""Figures of the queue for Prometheus: through Ray's own exporter, and from the records at /metrics.
+"""Prometheus metrics of the queue, exported through Ray and at the server's /metrics route.
 
-No prompt, key or name of a person is a label. /metrics is for anybody who reaches the endpoint, so tenants are named in
-Ray's export only.
+Labels never contain a prompt, a key or a person's name. /metrics needs no authentication, so tenant names appear only
+in Ray's export.
 """
 
 from __future__ import annotations
@@ -17,31 +17,33 @@ MAX_TENANTS, OTHER = 50, "other"
 
 
 class TenantMetrics:
-    """The queues of single tenants, as Ray metrics of the dispatcher. Those beyond the first 50 count as one, `other`.
+    """The dispatcher's Ray metrics of each tenant's queue. Tenants after the first 50 share the label `other`.
 
-    A label once given stays given until the process ends; so their number is bounded, however tenants come and go.
+    A tenant keeps its label until the process ends, which bounds the number of labels as tenants come and go.
     """
 
     def __init__(self) -> None:
-        from ray.serve import metrics as serve_metrics  # the API needs no Ray
+        from ray.serve import metrics as serve_metrics  # The API imports this module and must work without Ray.
 
         self.waiting = serve_metrics.Gauge(
-            "magicid_tenant_waiting_jobs", description="Videos of a tenant that wait.", tag_keys=("tenant",)
+            "magicid_tenant_waiting_jobs",
+            description="Number of queued videos per tenant. Tenants after the first 50 are counted as `other`.",
+            tag_keys=("tenant",),
         )
         self.oldest_s = serve_metrics.Gauge(
             "magicid_tenant_oldest_seconds",
-            description="Age of a tenant's longest-waiting video.",
+            description="Age of each tenant's oldest queued video, in seconds.",
             tag_keys=("tenant",),
         )
-        self.named: set[str] = set()
+        self.labelled: set[str] = set()
 
-    def queues(self, found: Sequence[TenantQueue]) -> None:
-        """What waits now; a tenant that is not among them has nothing waiting."""
-        values = dict.fromkeys([*self.named, OTHER], (0, 0.0))
-        for queue in found:
-            if len(self.named) < MAX_TENANTS:
-                self.named.add(queue.tenant)
-            label = queue.tenant if queue.tenant in self.named else OTHER
+    def queues(self, queues: Sequence[TenantQueue]) -> None:
+        """Set the gauges from the current queues. Tenants that are not listed are set to zero."""
+        values = dict.fromkeys([*self.labelled, OTHER], (0, 0.0))
+        for queue in queues:
+            if len(self.labelled) < MAX_TENANTS:
+                self.labelled.add(queue.tenant)
+            label = queue.tenant if queue.tenant in self.labelled else OTHER
             waiting, oldest_s = values.get(label, (0, 0.0))
             values[label] = (waiting + queue.waiting, max(oldest_s, queue.oldest_s))
         for label, (waiting, oldest_s) in values.items():
@@ -49,28 +51,33 @@ class TenantMetrics:
             self.oldest_s.set(oldest_s, tags={"tenant": label})
 
 
-def queue_metrics(work: OpenWork | None, replicas: int, troubles: Collection[str]) -> bytes:
-    """The queue, the engine replicas alive and what is in the way, in Prometheus' text format.
+def queue_metrics(work: OpenWork | None, replicas: int, failures: Collection[str]) -> bytes:
+    """Return the queue size, the number of live replicas and the readiness failures in Prometheus text format.
 
     Args:
-        work: None while the database is away.
-        troubles: of `serve.readiness`.
+        work: The open jobs, or None while the database is unavailable.
+        failures: The names of the failing `serve.readiness` checks.
     """
     registry = CollectorRegistry()
-    found = Gauge("magicid_trouble", "1 while this keeps videos from being made.", ["reason"], registry=registry)
+    failing = Gauge(
+        "magicid_trouble",
+        "1 while the readiness check named by `reason` (database, clips, machine or model) fails, otherwise 0.",
+        ["reason"],
+        registry=registry,
+    )
     for reason in FAILURE_DESCRIPTIONS:
-        found.labels(reason).set(reason in troubles)
-    Gauge("magicid_replicas", "Replicas that are alive.", registry=registry).set(replicas)
-    figures = (
+        failing.labels(reason).set(reason in failures)
+    Gauge("magicid_replicas", "Number of engine replicas that have loaded the model.", registry=registry).set(replicas)
+    gauges = (
         ()
         if work is None
         else (
-            ("magicid_queue_jobs", work.queued, "Videos that wait."),
-            ("magicid_running_jobs", work.in_progress, "Videos in progress."),
-            ("magicid_queue_steps", work.queued_steps, "Denoising steps that wait."),
-            ("magicid_queue_oldest_seconds", work.oldest_s, "Age of the longest-waiting video."),
+            ("magicid_queue_jobs", work.queued, "Number of queued videos."),
+            ("magicid_running_jobs", work.in_progress, "Number of videos that are being generated."),
+            ("magicid_queue_steps", work.queued_steps, "Total number of denoising steps of the queued videos."),
+            ("magicid_queue_oldest_seconds", work.oldest_s, "Age of the oldest queued video, in seconds."),
         )
     )
-    for name, value, meaning in figures:
-        Gauge(name, meaning, registry=registry).set(value)
+    for name, value, description in gauges:
+        Gauge(name, description, registry=registry).set(value)
     return generate_latest(registry)

@@ -1,4 +1,4 @@
-"""The endpoint's parts, made from its settings: what the API, the dispatcher and the replicas have in common."""
+"""Factories that build the components shared by the API, the dispatcher and the replicas from the server's settings."""
 
 from __future__ import annotations
 
@@ -31,30 +31,30 @@ _log = logging.getLogger("magicid.serve")
 
 
 def check(settings: ServeSettings) -> None:
-    """Raises a MagicIDError that names the first setting with which a process of the endpoint could not start."""
-    loaded = recipe.load(settings.recipe)
-    locations.require(loaded.backbone.path)
-    Limits(loaded, settings)
+    """Raise a MagicIDError for the first setting that would keep one of the server's processes from starting."""
+    loaded_recipe = recipe.load(settings.recipe)
+    locations.require(loaded_recipe.backbone.path)
+    Limits(loaded_recipe, settings)
     check_writable(settings.clips_location)
     open_signer(settings)
     open_outbox(settings)
     if settings.compiler:
         import torch
 
-        if settings.compiler not in (known := torch.compiler.list_backends()):
-            raise RecipeError(f"endpoint setting compiler: torch has no {settings.compiler!r}", f"known: {known}")
+        if settings.compiler not in (backends := torch.compiler.list_backends()):
+            raise RecipeError(f"endpoint setting compiler: torch has no {settings.compiler!r}", f"known: {backends}")
 
 
 def wait_for_database(settings: ServeSettings) -> None:
-    """Come back when the database can be used: Ray Serve gives up a process that fails to start three times."""
-    waits = False
+    """Block until the database is available. Raising would not do, because Ray Serve gives up after three starts."""
+    has_logged = False
     while True:
         try:
             open_database(settings.database_url)
         except StorageError as error:
-            if not waits:
-                _log.error("this process starts when the database is there: %s", error.problem)
-            waits = True
+            if not has_logged:
+                _log.error("this process is waiting for the database: %s", error.problem)
+            has_logged = True
             time.sleep(_RETRY_S)
         else:
             return
@@ -62,14 +62,14 @@ def wait_for_database(settings: ServeSettings) -> None:
 
 @functools.cache
 def open_database(url: str) -> Database:
-    """The database of this process, brought up to date once."""
+    """Return this process's `Database` for a URL. The first call migrates its tables."""
     database = Database(url)
     database.migrate()
     return database
 
 
 def open_jobs(settings: ServeSettings) -> JobStore:
-    """The records of videos."""
+    """Return the store of video jobs."""
     return JobStore(
         open_database(settings.database_url),
         lease_s=settings.lease_s,
@@ -80,39 +80,39 @@ def open_jobs(settings: ServeSettings) -> JobStore:
 
 
 def open_tenants(settings: ServeSettings) -> TenantStore:
-    """Who may do what."""
+    """Return the store of tenants, their keys and their grants."""
     return TenantStore(open_database(settings.database_url))
 
 
 def open_signer(settings: ServeSettings) -> Signer:
-    """The user's certificate where the settings name one, else one made once and kept with the records."""
+    """Return a signer with the configured certificate, or with a self-signed one that is kept in `data`."""
     if settings.certificate:
         return Signer.from_files(settings.certificate, settings.private_key)
     return Signer.self_made(Path(settings.data) / "certificate")
 
 
 def open_outbox(settings: ServeSettings) -> Callable[[], object]:
-    """What sends the webhooks that are due; nothing without a secret to sign them."""
+    """Return a function that starts sending the due webhooks. It does nothing if no webhook secret is set."""
     if not settings.webhook_secret:
         return lambda: 0
     database, policy = open_database(settings.database_url), webhooks.address_policy(settings)
-    return webhooks.WebhookSender(database, settings.webhook_secret, policy=policy).begin
+    return webhooks.WebhookSender(database, settings.webhook_secret, policy=policy).start_sending
 
 
 def open_readiness_checks(settings: ServeSettings, engine: Callable[[], EngineStatus]) -> ReadinessChecks:
-    """What tells why no videos are made."""
+    """Return the readiness checks of the database, the clip storage and the engine replicas."""
     return ReadinessChecks(open_database(settings.database_url), settings.clips_location, engine)
 
 
 def open_parts(settings: ServeSettings, engine: Callable[[], EngineStatus] = lambda: EngineStatus(0)) -> Parts:
-    """What the API stands on; `engine` tells of the replicas."""
-    database, loaded = open_database(settings.database_url), recipe.load(settings.recipe)
+    """Build the components that the HTTP API depends on. `engine` returns the status of the engine replicas."""
+    database, loaded_recipe = open_database(settings.database_url), recipe.load(settings.recipe)
     return Parts(
         jobs=open_jobs(settings),
         tenants=TenantStore(database),
         audit=AuditLog(database),
-        catalog=Catalog(settings.adapters, settings.base or loaded.name, backbones.base_sha256(loaded)),
-        recipe=loaded,
+        catalog=Catalog(settings.adapters, settings.base or loaded_recipe.name, backbones.base_sha256(loaded_recipe)),
+        recipe=loaded_recipe,
         signer=open_signer(settings),
         links=Links(database),
         usage=functools.partial(usage.read, database),

@@ -1,4 +1,4 @@
-"""What keeps videos from being taken or made now: for /readyz, /metrics and one line of log."""
+"""Readiness checks that explain why videos cannot be accepted or generated, for /readyz, /metrics and the log."""
 
 from __future__ import annotations
 
@@ -17,40 +17,40 @@ from magicid.storage import check_writable, open_fs
 from serve.database import UNAVAILABLE_ERRORS, Database, outage_reason
 
 DATABASE, CLIPS, MACHINE, MODEL = "database", "clips", "machine", "model"
-FAILURE_DESCRIPTIONS = {  # for everybody who reaches the endpoint: what exactly is wrong names folders and hosts
-    DATABASE: "no video is taken: the database is away, or its disk is full",
-    CLIPS: "finished videos cannot be stored: their storage is away or full",
-    MACHINE: "no machine has what a replica asks for, such as a free GPU",
-    MODEL: "no replica starts: the video model cannot be loaded",
+FAILURE_DESCRIPTIONS = {  # These texts are public. The exact cause may name folders and hosts, so it is only logged.
+    DATABASE: "videos cannot be accepted: the database is unavailable or its disk is full",
+    CLIPS: "finished videos cannot be stored: their storage is unavailable or full",
+    MACHINE: "no machine has the resources that a replica needs, such as a free GPU",
+    MODEL: "no replica can start: the video model cannot be loaded",
 }
-# Bytes that a disk must have left: for records, and for a clip. Clips fill a disk until the next one does not fit.
-_ROOM, _CLIP_ROOM = 1 << 20, 64 << 20
-_LOCAL_S, _REMOTE_S = 5.0, 60.0  # for which an answer is believed; an object store is paid by the request
+# The free disk space that the database and the clips need. A disk is full for clips once the next clip does not fit.
+_DATABASE_FREE_BYTES, _CLIP_FREE_BYTES = 1 << 20, 64 << 20
+_LOCAL_S, _REMOTE_S = 5.0, 60.0  # Seconds for which a result is cached. Object stores charge for each request.
 
 _log = logging.getLogger("magicid.serve")
 
 
 @dataclass(frozen=True)
 class EngineStatus:
-    """The replicas as Ray Serve sees them.
+    """The state of the engine replicas according to Ray Serve.
 
     Attributes:
-        alive: how many have loaded their model.
-        trouble: MACHINE or MODEL where none can start; empty: nothing is known to be wrong.
-        told: Ray Serve's own words about it.
+        alive: The number of replicas that have loaded the model.
+        failure: MACHINE or MODEL if no replica can start; empty if no problem is known.
+        message: Ray Serve's status message about the failure.
     """
 
     alive: int
-    trouble: str = ""
-    told: str = ""
+    failure: str = ""
+    message: str = ""
 
 
 class ReadinessChecks:
-    """Looks at database, clips and replicas when it is asked, each at most so often. Safe for several threads.
+    """Checks the database, the clip storage and the replicas on demand, and caches the results. Thread-safe.
 
     Args:
-        clips: where videos are stored.
-        engine: tells of the replicas.
+        clips: The location where videos are stored.
+        engine: Returns the status of the engine replicas.
     """
 
     def __init__(self, database: Database, clips: str, engine: Callable[[], EngineStatus]) -> None:
@@ -62,39 +62,39 @@ class ReadinessChecks:
             CLIPS: (_LOCAL_S if is_local else _REMOTE_S, lambda: _check_clips(clips, Path(path) if is_local else None)),
         }
         self._lock = threading.Lock()
-        self._found: dict[str, tuple[float, str]] = {}  # believed until then (monotonic), and what is wrong
-        self._told: set[str] = set()
+        self._results: dict[str, tuple[float, str]] = {}  # Per check: monotonic expiry time, and problem or "".
+        self._logged: set[str] = set()
 
     def failures(self) -> dict[str, str]:
-        """What is in the way, and why, for the operator."""
-        # A storage that is away may take minutes to say so. Meanwhile what was known is good enough: whoever waits here
-        # holds one of the API's threads.
-        if self._lock.acquire(blocking=not self._found):
+        """Return the cause of each failing check, by check name. Causes are for operators and may name folders."""
+        # Unavailable storage may take minutes to report an error. Other callers use the previous results meanwhile,
+        # because each caller that waits here occupies one of the API's threads.
+        if self._lock.acquire(blocking=not self._results):
             try:
-                for name, (believed_s, check) in self._checks.items():
-                    if time.monotonic() >= self._found.get(name, (0.0, ""))[0]:
-                        wrong = _wrong(check)
-                        self._found = self._found | {name: (time.monotonic() + believed_s, wrong)}
+                for name, (cache_s, check) in self._checks.items():
+                    if time.monotonic() >= self._results.get(name, (0.0, ""))[0]:
+                        problem = _run_check(check)
+                        self._results = self._results | {name: (time.monotonic() + cache_s, problem)}
             finally:
                 self._lock.release()
-        found = {name: wrong for name, (_, wrong) in self._found.items() if wrong}
+        problems = {name: problem for name, (_, problem) in self._results.items() if problem}
         engine = self._engine()
-        return found | ({engine.trouble: engine.told} if engine.trouble else {})
+        return problems | ({engine.failure: engine.message} if engine.failure else {})
 
     def log_changes(self) -> set[str]:
-        """The names of what is in the way. The log has one line when something comes there, and one when it is gone."""
-        found = self.failures()
-        for name in found.keys() - self._told:
-            told = {"trouble": name, "problem": found[name]}
-            _log.error("%s: %s", FAILURE_DESCRIPTIONS[name], found[name], extra=told)
-        for name in self._told - found.keys():
-            _log.warning("over: %s", FAILURE_DESCRIPTIONS[name], extra={"trouble": name})
-        self._told = set(found)
-        return self._told
+        """Log each check that has started or stopped failing, and return the names of the failing checks."""
+        problems = self.failures()
+        for name in problems.keys() - self._logged:
+            context = {"trouble": name, "problem": problems[name]}
+            _log.error("%s: %s", FAILURE_DESCRIPTIONS[name], problems[name], extra=context)
+        for name in self._logged - problems.keys():
+            _log.warning("resolved: %s", FAILURE_DESCRIPTIONS[name], extra={"trouble": name})
+        self._logged = set(problems)
+        return self._logged
 
 
-def _wrong(check: Callable[[], object]) -> str:
-    """What a check finds; empty: nothing."""
+def _run_check(check: Callable[[], object]) -> str:
+    """Run a check and return the problem that it finds, or "" if it passes."""
     try:
         check()
     except StorageError as error:
@@ -106,16 +106,16 @@ def _wrong(check: Callable[[], object]) -> str:
 
 def _check_database(database: Database) -> None:
     if database.file is not None:
-        _check_room(database.file.parent, _ROOM)
+        _check_free_space(database.file.parent, _DATABASE_FREE_BYTES)
     database.check_writable()
 
 
 def _check_clips(location: str, folder: Path | None) -> None:
     check_writable(location)
     if folder is not None:
-        _check_room(folder, _CLIP_ROOM)
+        _check_free_space(folder, _CLIP_FREE_BYTES)
 
 
-def _check_room(folder: Path, needed: int) -> None:
-    if (left := shutil.disk_usage(folder).free) < needed:
-        raise StorageError(f"the disk of {folder} is full: {left} bytes are left", "make room there")
+def _check_free_space(folder: Path, needed: int) -> None:
+    if (free := shutil.disk_usage(folder).free) < needed:
+        raise StorageError(f"the disk of {folder} is full: {free} bytes are left", "free some space there")

@@ -1,11 +1,10 @@
-"""Tells a client's server that a video has ended: signed, repeated until heard, and only ever sent to public addresses.
+"""Sends a signed webhook when a video ends, retries until it is acknowledged, and connects only to public addresses.
 
-Signatures follow the Standard Webhooks scheme. A message is written to the outbox in the transaction that ends its job
-(`serve.records.job_rows.announce`), and may arrive more than once, always with the same `webhook-id`.
+Signatures follow the Standard Webhooks specification. A message is written to the outbox in the transaction that ends
+its job (`serve.records.job_rows.enqueue_webhook`). It may arrive more than once, always with the same `webhook-id`.
 
-A webhook's URL is a stranger's wish about what this machine connects to. So its name is resolved here, every address it
-stands for is checked, and the connection goes to a checked address: a name that changes its meaning in between gains
-nothing. Redirects and proxies are not followed.
+A client chooses the URL, so the sender guards against server-side request forgery. It resolves the host name itself,
+checks every address, and connects to a checked address, which defeats DNS rebinding. It ignores redirects and proxies.
 """
 
 from __future__ import annotations
@@ -36,13 +35,13 @@ from serve.settings import ServeSettings
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 AddressPolicy = Callable[[Address], bool]
 
-# Waiting times between attempts, in seconds; after the last one a message is given up. The first is longer than an
-# attempt may take.
+# Seconds between attempts. A message is dropped if the attempt after the last delay fails. The first delay is longer
+# than an attempt's timeout.
 BACKOFF_S = (30.0, 300.0, 1800.0, 7200.0, 18000.0, 36000.0, 36000.0)
 _ATTEMPT_S = 10.0
-_AT_ONCE = 32  # messages of one tenant in one round
-_SHORTEST_SECRET = 24  # bytes, by the scheme
-_GONE = 410  # by the scheme: the receiver wants no more
+_MAX_PER_TENANT = 32  # The maximum number of messages per tenant in one round.
+_MIN_SECRET_BYTES = 24  # Bytes, as Standard Webhooks requires.
+_GONE = 410  # In Standard Webhooks, this status means that the receiver wants no further attempts.
 _GLOBAL_UNICAST = ipaddress.IPv6Network("2000::/3")
 _NAT64 = ipaddress.IPv6Network("64:ff9b::/96")
 _log = logging.getLogger("magicid.serve")
@@ -63,7 +62,7 @@ class _Message:
 
 
 def is_public(address: Address) -> bool:
-    """Whether an address is anybody's to call: not this machine's, not a private network's, not a cloud's own."""
+    """Return whether an address is public, which excludes loopback, private and cloud-internal addresses."""
     if isinstance(address, ipaddress.IPv6Address):
         inner = address.ipv4_mapped or address.sixtofour
         if address in _NAT64:
@@ -76,38 +75,38 @@ def is_public(address: Address) -> bool:
 
 
 def address_policy(settings: ServeSettings) -> AddressPolicy:
-    """Where an endpoint's webhooks may go: to public addresses, and to this machine where a developer says so."""
-    here = settings.webhooks_to_this_machine_for_development
-    return lambda address: is_public(address) or (here and address.is_loopback)
+    """Return the test for allowed webhook addresses: public ones, plus loopback if the development setting is on."""
+    allow_loopback = settings.webhooks_to_this_machine_for_development
+    return lambda address: is_public(address) or (allow_loopback and address.is_loopback)
 
 
 def check_url(url: str, *, policy: AddressPolicy = is_public) -> None:
-    """See whether webhooks could be sent to a URL, as far as that is known without asking a name server.
+    """Validate a webhook URL as far as that is possible without a DNS lookup.
 
     Raises:
-        WebhookError: it is not an http(s) URL, holds a password, or names an address that is not public.
+        WebhookError: The URL is not http(s), contains credentials, or names an address that the policy rejects.
     """
     host = _parse(url).host.rstrip(".").lower()
     if host == "localhost" or host.endswith(".localhost"):
-        host = "127.0.0.1"  # by the names' definition
-    try:  # all spellings of an address: 127.1, 0x7f000001, ...
-        found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+        host = "127.0.0.1"  # These names always mean the loopback address.
+    try:  # This parses every notation of an address, such as 127.1 and 0x7f000001.
+        entries = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
     except (socket.gaierror, UnicodeError):
-        return  # a name; it is looked up when a message is sent
-    _check_addresses([str(entry[4][0]) for entry in found], policy)
+        return  # The host is a name, which is resolved when a message is sent.
+    _check_addresses([str(entry[4][0]) for entry in entries], policy)
 
 
 class WebhookSender:
-    """Sends what is in the outbox.
+    """Sends the messages in the database's outbox.
 
     Args:
-        secret: signs the messages; base64 of 24 bytes or more, with or without `whsec_`.
-        policy: which addresses may be called.
-        backoff_s: waiting times between attempts; each longer than `attempt_s`.
-        attempt_s: an attempt may take this long in all.
+        secret: The signing secret: at least 24 bytes in base64, with or without the prefix `whsec_`.
+        policy: Returns whether an address may be called.
+        backoff_s: The seconds between attempts. Each must be longer than `attempt_s`.
+        attempt_s: The timeout of a whole attempt, in seconds.
 
     Raises:
-        RecipeError: the secret cannot be used.
+        RecipeError: The secret is invalid.
     """
 
     def __init__(
@@ -129,16 +128,16 @@ class WebhookSender:
         self._attempt_s = attempt_s
         self._clock = clock or database.clock
 
-    def begin(self) -> list[Future[bool]]:
-        """Begin to send the messages that are due: whether each is heard. None waits for another's receiver.
+    def start_sending(self) -> list[Future[bool]]:
+        """Start sending the due messages concurrently. Each returned future holds whether its message was acknowledged.
 
-        Several processes may do this at once.
+        Several processes may call this at once.
         """
-        return [asyncio.run_coroutine_threadsafe(self._deliver(message), self._loop) for message in self._take()]
+        return [asyncio.run_coroutine_threadsafe(self._deliver(message), self._loop) for message in self._claim_due()]
 
     def deliver(self) -> int:
-        """Send them, and return how many were heard. Takes about as long as one attempt at most."""
-        return sum(sent.result() for sent in self.begin())
+        """Send the due messages and return how many were acknowledged. Blocks for about `attempt_s` at most."""
+        return sum(sent.result() for sent in self.start_sending())
 
     @cached_property
     def _loop(self) -> asyncio.AbstractEventLoop:
@@ -146,32 +145,32 @@ class WebhookSender:
         threading.Thread(target=loop.run_forever, name="webhooks", daemon=True).start()
         return loop
 
-    def _take(self) -> list[_Message]:
+    def _claim_due(self) -> list[_Message]:
         """Return the due messages and schedule their next attempt now, so that it happens even if this process dies.
 
         The number of messages is limited per tenant, so that a slow receiver does not delay other tenants.
         """
         now = self._clock()
         oldest_first = (outbox.c.due_at, outbox.c.id)
-        whose = sa.func.coalesce(jobs.c.tenant, outbox.c.job_id)
-        place = sa.func.row_number().over(partition_by=whose, order_by=oldest_first).label("place")
+        tenant = sa.func.coalesce(jobs.c.tenant, outbox.c.job_id)
+        place = sa.func.row_number().over(partition_by=tenant, order_by=oldest_first).label("place")
         due = sa.select(outbox.c.id, place).outerjoin(jobs, jobs.c.id == outbox.c.job_id).where(outbox.c.due_at <= now)
-        first = due.subquery()
-        chosen = outbox.c.id.in_(sa.select(first.c.id).where(first.c.place <= _AT_ONCE))
-        query = sa.select(outbox, whose.label("tenant")).outerjoin(jobs, jobs.c.id == outbox.c.job_id)
+        ranked = due.subquery()
+        chosen = outbox.c.id.in_(sa.select(ranked.c.id).where(ranked.c.place <= _MAX_PER_TENANT))
+        query = sa.select(outbox, tenant.label("tenant")).outerjoin(jobs, jobs.c.id == outbox.c.job_id)
         query = query.where(chosen, outbox.c.due_at <= now).order_by(*oldest_first)
-        taken = []
+        messages = []
         with self._database.session() as connection:
             for row in connection.execute(query.with_for_update(of=outbox, skip_locked=True)).all():
                 wait = self._backoff_s[min(row.attempts, len(self._backoff_s) - 1)]
                 values = {"attempts": row.attempts + 1, "due_at": now + wait}
                 connection.execute(sa.update(outbox).where(outbox.c.id == row.id).values(values))
-                taken.append(_Message(row.id, row.job_id, row.tenant, row.url, row.body, row.attempts + 1))
-        return taken
+                messages.append(_Message(row.id, row.job_id, row.tenant, row.url, row.body, row.attempts + 1))
+        return messages
 
     async def _deliver(self, message: _Message) -> bool:
-        """Send a message, and forget it where it was heard or never will be; returns whether it was heard."""
-        # Neither redirects nor what the environment says about proxies: both would lead past the check.
+        """Send a message and return whether it was acknowledged. Remove it from the outbox unless a retry is due."""
+        # Redirects and proxies from the environment are disabled, because both would bypass the address check.
         async with httpx.AsyncClient(
             verify=self._tls, follow_redirects=False, trust_env=False, timeout=self._attempt_s
         ) as client:
@@ -180,10 +179,10 @@ class WebhookSender:
         if given_up:
             _log.warning("webhook of job %s given up after %d attempts", message.job_id, message.attempts)
         if outcome or given_up:
-            await asyncio.to_thread(self._forget, message)
+            await asyncio.to_thread(self._remove, message)
         return outcome is True
 
-    def _forget(self, message: _Message) -> None:
+    def _remove(self, message: _Message) -> None:
         try:
             with self._database.session() as connection:
                 connection.execute(sa.delete(outbox).where(outbox.c.id == message.id))
@@ -191,7 +190,7 @@ class WebhookSender:
             _log.warning("webhook of job %s may be sent again: %s", message.job_id, type(error).__name__)
 
     async def _send(self, client: httpx.AsyncClient, message: _Message) -> bool | None:
-        """True: heard; False: to be tried again; None: never."""
+        """Make one attempt. Return True if it was acknowledged, False to retry later, or None to give up."""
         try:
             async with asyncio.timeout(self._attempt_s):
                 status = await self._post(client, message)
@@ -215,7 +214,7 @@ class WebhookSender:
             "webhook-timestamp": str(int(now.timestamp())),
             "webhook-signature": self._signer.sign(message.id, now, message.body),
         }
-        sni = {"sni_hostname": url.raw_host.decode("ascii")}  # the certificate is checked against the name
+        sni = {"sni_hostname": url.raw_host.decode("ascii")}  # TLS verifies the certificate against the name.
         addresses = await self._names.addresses(message.tenant, url.host)
         _check_addresses(addresses, self._policy)
         for place, address in enumerate(addresses):
@@ -228,7 +227,7 @@ class WebhookSender:
                 if place == len(addresses) - 1:
                     raise
             else:
-                await response.aclose()  # the answer's body is of no interest
+                await response.aclose()  # The response body is not needed.
                 return response.status_code
         raise AssertionError("a name that resolves has an address")
 
@@ -236,8 +235,8 @@ class WebhookSender:
 def _parse(url: str) -> httpx.URL:
     try:
         parsed = httpx.URL(url)
-        host = parsed.host  # decoded here: a name may claim to be encoded and not be
-        parsed.raw_host.decode("ascii").encode("idna")  # refuses parts that no name can have
+        host = parsed.host  # Accessing the host decodes it, which fails for invalid punycode.
+        parsed.raw_host.decode("ascii").encode("idna")  # This rejects labels that are invalid in a host name.
     except (httpx.InvalidURL, UnicodeError) as error:
         raise WebhookError("the webhook's URL cannot be read", "use http://HOST/PATH or https://HOST/PATH") from error
     if parsed.scheme not in ("http", "https") or not host:
@@ -251,7 +250,7 @@ def _parse(url: str) -> httpx.URL:
 
 def _check_addresses(addresses: Sequence[str], policy: AddressPolicy) -> None:
     for address in addresses:
-        # An IPv6 scope (%eth0) names an interface of this machine; such addresses are local by their number, too.
+        # Strip an IPv6 scope such as %eth0. Scoped addresses are link-local, so the policy rejects them anyway.
         if not policy(ipaddress.ip_address(address.split("%")[0])):
             raise WebhookError("the webhook's URL leads to an address that is not public", "use a public server")
 
@@ -262,10 +261,10 @@ def _secret_bytes(secret: str) -> bytes:
         key = base64.b64decode(text + "=" * (-len(text) % 4), validate=True)
     except ValueError:
         key = b""
-    if len(key) < _SHORTEST_SECRET:
+    if len(key) < _MIN_SECRET_BYTES:
         raise RecipeError(
-            f"endpoint setting webhook_secret is not base64 of {_SHORTEST_SECRET} bytes or more",
-            'make one with: python -c "import base64, secrets; '
+            f"endpoint setting webhook_secret is not base64 of {_MIN_SECRET_BYTES} bytes or more",
+            'generate one with: python -c "import base64, secrets; '
             "print('whsec_' + base64.b64encode(secrets.token_bytes(32)).decode())\"",
         )
     return key

@@ -1,1 +1,1 @@
-"""Alembic migrations of the endpoint's records; run by `Database.migrate`."""
+"""Alembic migrations of the server's database. `Database.migrate` runs them."""

@@ -1,4 +1,4 @@
-"""How alembic runs here: on the connection, and inside the transaction, that `Database.migrate` hands over."""
+"""Runs the migrations on the connection, and inside the transaction, that `Database.migrate` passes to Alembic."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""What the database holds: tenants and their keys, videos and their queue, usage, the audit log."""
+"""Access to the server's database: tenants and API keys, the job queue, usage and the audit log."""

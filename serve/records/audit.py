@@ -1,4 +1,4 @@
-"""Who did what, kept for good: lines are added, and the database itself refuses to change or remove one."""
+"""The append-only audit log. The database itself rejects any change or removal of an entry."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from serve.database import Database, audit
 
 @dataclass(frozen=True)
 class AuditEntry:
-    """One line.
+    """One entry of the audit log.
 
     Attributes:
-        id: grows with time.
-        at: Unix seconds.
-        subject: what the action was done to: a video's, identity's or tenant's name.
+        id: A number that increases with each entry.
+        at: The time in Unix seconds.
+        subject: The video id, identity id or tenant name that the action applied to.
     """
 
     id: int
@@ -32,7 +32,7 @@ class AuditEntry:
 
 
 class AuditLog:
-    """The log; prompts and keys have no place in it, because a line outlives what it tells of."""
+    """Writes and reads audit entries. Never put prompts or keys into an entry, because it cannot be deleted."""
 
     def __init__(self, database: Database, clock: Callable[[], float] | None = None) -> None:
         self._database = database
@@ -48,12 +48,12 @@ class AuditLog:
         detail: dict[str, Any] | None = None,
         connection: sa.Connection | None = None,
     ) -> None:
-        """Add a line, durable when this returns, or with the transaction of `connection`.
+        """Add an entry. It is committed before this returns, or with the transaction of `connection` if that is given.
 
         Args:
-            action: such as `video.create`.
-            tenant: who did it; None: the endpoint itself.
-            detail: JSON values.
+            action: The kind of action, such as `video.create`.
+            tenant: The tenant that acted; None for the operator or the server itself.
+            detail: Further JSON-serializable values.
         """
         values = {"at": self._clock(), "action": action, "tenant": tenant, "request_id": request_id}
         with self._database.session() if connection is None else nullcontext(connection) as session:
@@ -62,11 +62,11 @@ class AuditLog:
     def read(
         self, *, tenant: str | None = None, subject: str | None = None, after: int = 0, limit: int = 1000
     ) -> list[AuditEntry]:
-        """Lines, oldest first.
+        """Return up to `limit` entries, oldest first.
 
         Args:
-            tenant, subject: only theirs.
-            after: only lines behind the one with this id.
+            tenant, subject: If given, only entries with this value are returned.
+            after: Only entries with a higher id are returned.
         """
         query = sa.select(audit).where(audit.c.id > after).order_by(audit.c.id).limit(limit)
         if tenant is not None:

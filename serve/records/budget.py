@@ -15,7 +15,7 @@ import sqlalchemy as sa
 from pydantic import BaseModel, Field, TypeAdapter
 
 from serve.database import jobs, usage
-from serve.records.job_limits import CapacityError, room_in_s
+from serve.records.job_limits import CapacityError, seconds_until_capacity
 from serve.schema import OPEN, VideoRequest
 
 _REQUEST = TypeAdapter(VideoRequest)
@@ -24,10 +24,10 @@ _REQUEST = TypeAdapter(VideoRequest)
 class TenantBudget(BaseModel):
     """The GPU time that a tenant may still use this month."""
 
-    object: Literal["budget"] = "budget"
-    tenant: str
-    gpu_seconds_per_month: float
-    gpu_seconds_left: float = Field(description="The estimated time of open videos is already subtracted.")
+    object: Literal["budget"] = Field("budget", description="The object type, always `budget`.")
+    tenant: str = Field(description="The tenant's name.")
+    gpu_seconds_per_month: float = Field(description="The tenant's budget per calendar month, in GPU-seconds.")
+    gpu_seconds_left: float = Field(description="GPU-seconds left this month, less the estimate for open videos.")
     renewed_on: date = Field(description="The first day of the next month, in UTC.")
 
 
@@ -51,7 +51,7 @@ class _Rate:
 
 @dataclass(frozen=True)
 class _Account:
-    """A tenant's current month.
+    """A tenant's used and reserved GPU time in the current month.
 
     Attributes:
         used: GPU-seconds so far, including those of running videos.
@@ -65,10 +65,10 @@ class _Account:
     rate: _Rate | None
 
 
-def look(connection: sa.Connection, tenant: str, per_month: float, now: float) -> TenantBudget:
+def read_budget(connection: sa.Connection, tenant: str, per_month: float, now: float) -> TenantBudget:
     """Return a tenant's budget at a time in Unix seconds."""
     today = datetime.fromtimestamp(now, UTC).date()
-    account = _account(connection, tenant, today)
+    account = _read_account(connection, tenant, today)
     left = max(0.0, per_month - account.used - account.reserved)
     return TenantBudget(
         tenant=tenant, gpu_seconds_per_month=per_month, gpu_seconds_left=left, renewed_on=_next_month(today)
@@ -98,7 +98,7 @@ def check_budget(
     if math.isinf(per_month):
         return
     today = datetime.fromtimestamp(now, UTC).date()
-    account = _account(connection, tenant, today)
+    account = _read_account(connection, tenant, today)
     left = per_month - account.used
     needed = sum(map(account.rate.estimate, requests)) if account.rate else 0.0
     is_single_clip = sum(request.candidates for request in requests) == 1
@@ -112,22 +112,22 @@ def check_budget(
         raise BudgetSpent(problem, datetime.combine(renewed_on, time(), UTC).timestamp() - now, action)
     if account.has_open_videos and (account.rate is None or account.reserved + needed > left):
         problem = f"{left:g} GPU-seconds are left this month, and your open videos may need them"
-        raise BudgetSpent(problem, room_in_s(connection, 1, now, longest_s))
+        raise BudgetSpent(problem, seconds_until_capacity(connection, 1, now, longest_s))
 
 
-def _account(connection: sa.Connection, tenant: str, today: date) -> _Account:
+def _read_account(connection: sa.Connection, tenant: str, today: date) -> _Account:
     this_month = (usage.c.tenant == tenant, usage.c.day >= today.replace(day=1))
     used = connection.execute(sa.select(sa.func.sum(usage.c.gpu_seconds)).where(*this_month)).scalar() or 0.0
     query = sa.select(jobs.c.request, jobs.c.progress).where(jobs.c.tenant == tenant, jobs.c.status.in_(OPEN))
     open_videos = connection.execute(query).all()
-    rate, reserved = _rate(connection, tenant), 0.0
+    rate, reserved = _measure_rate(connection, tenant), 0.0
     if rate is not None:
         for request, progress in open_videos:
             reserved += rate.estimate(_REQUEST.validate_python(request)) * (100 - progress) / 100
     return _Account(float(used), reserved, bool(open_videos), rate)
 
 
-def _rate(connection: sa.Connection, tenant: str) -> _Rate | None:
+def _measure_rate(connection: sa.Connection, tenant: str) -> _Rate | None:
     """Measure the rate on the tenant's completed videos, or on all tenants' if it has none."""
     for amount in (usage.c.work, usage.c.videos):
         totals = sa.select(sa.func.sum(usage.c.gpu_seconds), sa.func.sum(amount)).where(amount > 0)

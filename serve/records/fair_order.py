@@ -1,9 +1,9 @@
-"""Start-time fair queueing over tenants: which job comes next.
+"""Start-time fair queueing across tenants, which decides the job that is claimed next.
 
-A job's start tag is the work (denoising steps / the tenant's weight) that its tenant was given before it; the lowest
-tag is claimed first. A tenant that comes back after a pause starts at the tag being served, so nobody saves up turns.
-Tags are given when the job comes: one that a lost worker gives back is at the head again, and is not paid for twice.
-They grow only by what the tenant's other jobs took beyond their own.
+A job's start tag is the work (denoising steps divided by the tenant's weight) that its tenant received before it. The
+job with the lowest tag is claimed first. A tenant that returns after a pause starts at the tag currently being served,
+so idle time earns no credit. Tags are assigned when a job is created, so a job that is requeued after a lost worker
+returns to the front and is not charged twice. They increase only if another job of the tenant needs extra candidates.
 """
 
 from __future__ import annotations
@@ -18,51 +18,57 @@ FAIR_ORDER = (jobs.c.start_tag, jobs.c.created_at, jobs.c.id)
 
 
 def start_tag(connection: sa.Connection, tenant: str) -> tuple[float, float]:
-    """(start tag of the tenant's next job, its weight); one statement, so that a claim is seen whole or not at all."""
-    serving = sa.select(sa.func.max(shares.c.start_tag))
-    given = sa.select(shares.c.finish_tag).where(shares.c.tenant == tenant)
-    waiting = sa.select(sa.func.max(jobs.c.finish_tag)).where(jobs.c.tenant == tenant, jobs.c.status == QUEUED)
+    """Return the start tag of the tenant's next job, and its weight. One statement reads a consistent snapshot."""
+    current_tag = sa.select(sa.func.max(shares.c.start_tag))
+    tenant_tag = sa.select(shares.c.finish_tag).where(shares.c.tenant == tenant)
+    queued = sa.select(sa.func.max(jobs.c.finish_tag)).where(jobs.c.tenant == tenant, jobs.c.status == QUEUED)
     weight = sa.select(tenants.c.weight).where(tenants.c.name == tenant)
-    *tags, weighs = connection.execute(
-        sa.select(*(query.scalar_subquery() for query in (serving, given, waiting, weight)))
+    *tags, tenant_weight = connection.execute(
+        sa.select(*(query.scalar_subquery() for query in (current_tag, tenant_tag, queued, weight)))
     ).one()
-    return max(tag or 0.0 for tag in tags), weighs or 1.0
+    return max(tag or 0.0 for tag in tags), tenant_weight or 1.0
 
 
 def advance_share(connection: sa.Connection, row: sa.RowMapping) -> None:
-    """Note that a tenant was given this job; a job claimed again moves nothing."""
+    """Advance the tenant's share to the tags of a claimed job. Claiming the same job again changes nothing."""
     values = {name: row[name] for name in ("tenant", "start_tag", "finish_tag")}
     insert = postgresql.insert if connection.dialect.name == "postgresql" else sqlite.insert
-    further = {
+    highest_tags = {
         name: sa.case((shares.c[name] < row[name], row[name]), else_=shares.c[name])
         for name in ("start_tag", "finish_tag")
     }
-    connection.execute(insert(shares).values(values).on_conflict_do_update(index_elements=["tenant"], set_=further))
+    connection.execute(
+        insert(shares).values(values).on_conflict_do_update(index_elements=["tenant"], set_=highest_tags)
+    )
 
 
-def charge(connection: sa.Connection, row: sa.RowMapping, times: int) -> None:
-    """Note that a job took its steps so many times more than its tags say: all later ones of the tenant wait for it."""
+def charge_extra_work(connection: sa.Connection, row: sa.RowMapping, times: int) -> None:
+    """Charge a tenant `times` the job's steps for extra candidates, which moves its queued jobs back."""
     if not times:
         return
-    more, tags = times * (row["finish_tag"] - row["start_tag"]), ("start_tag", "finish_tag")
-    whose = shares.c.tenant == row["tenant"]
-    connection.execute(sa.update(shares).where(whose).values(finish_tag=shares.c.finish_tag + more))
-    waiting = sa.select(jobs.c.id).where(jobs.c.tenant == row["tenant"], jobs.c.status == QUEUED)
-    free = waiting.with_for_update(skip_locked=True)  # others lock several too, in an order of their own
-    connection.execute(sa.update(jobs).where(jobs.c.id.in_(free)).values({tag: jobs.c[tag] + more for tag in tags}))
+    extra, tags = times * (row["finish_tag"] - row["start_tag"]), ("start_tag", "finish_tag")
+    is_tenant = shares.c.tenant == row["tenant"]
+    connection.execute(sa.update(shares).where(is_tenant).values(finish_tag=shares.c.finish_tag + extra))
+    queued = sa.select(jobs.c.id).where(jobs.c.tenant == row["tenant"], jobs.c.status == QUEUED)
+    unlocked = queued.with_for_update(
+        skip_locked=True
+    )  # Waiting could deadlock with transactions in another lock order.
+    connection.execute(
+        sa.update(jobs).where(jobs.c.id.in_(unlocked)).values({tag: jobs.c[tag] + extra for tag in tags})
+    )
 
 
 def _count_before() -> sa.ColumnElement[int | None]:
-    """For a row of `jobs`: how many queued jobs come before it; null unless it is queued."""
+    """Return a SQL expression for the number of queued jobs ahead of a `jobs` row; null unless it is queued."""
     other = jobs.alias()
     before = sa.tuple_(other.c.start_tag, other.c.created_at, other.c.id) < sa.tuple_(*FAIR_ORDER)
     count = sa.select(sa.func.count()).select_from(other).where(other.c.status == QUEUED, before)
     return sa.case((jobs.c.status == QUEUED, count.correlate(jobs).scalar_subquery()))
 
 
-# Made once: for what is asked most often, to put a statement together takes longer than to run it.
+# These statements run on every poll and are built once, because building them takes longer than running them.
 COUNT_BEFORE = sa.select(_count_before()).where(jobs.c.id == sa.bindparam("job_id"))
-_ASKED_BY = sa.bindparam("of_tenant", type_=sa.String)  # null: whoever's it is
-RECORD_AND_PLACE = sa.select(jobs, _count_before().label("place")).where(
-    jobs.c.id == sa.bindparam("job_id"), sa.or_(_ASKED_BY.is_(None), jobs.c.tenant == _ASKED_BY)
+_TENANT_FILTER = sa.bindparam("of_tenant", type_=sa.String)  # Null matches any tenant.
+JOB_AND_POSITION = sa.select(jobs, _count_before().label("place")).where(
+    jobs.c.id == sa.bindparam("job_id"), sa.or_(_TENANT_FILTER.is_(None), jobs.c.tenant == _TENANT_FILTER)
 )

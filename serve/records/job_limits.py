@@ -1,4 +1,4 @@
-"""Whether there is room for more videos in the queue, and when to come back."""
+"""Limits on the number of open videos, and the estimate for the Retry-After header."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from magicid.errors import MagicIDError
 from serve.database import jobs
 from serve.schema import OPEN
 
-_RECENT = 16  # ends that tell how fast the queue moves
+_RECENT = 16  # The number of recently finished jobs from which the queue's speed is estimated.
 
 
 class CapacityError(MagicIDError):
-    """No more videos for now.
+    """The server cannot accept more videos right now.
 
     Attributes:
-        code: why, in one word for programs.
-        retry_after_s: when there may be room.
+        code: The machine-readable error code.
+        retry_after_s: The estimated seconds until a retry may succeed.
     """
 
     code: str
@@ -38,41 +38,43 @@ class QuotaExceeded(CapacityError):
     code = "quota_exceeded"
 
 
-def check_room(
+def check_capacity(
     connection: sa.Connection,
     tenant: str,
     limit: float,
     max_queued: int,
     *,
-    wanted: int,
+    new_jobs: int,
     now: float,
     longest_s: float,
 ) -> None:
-    """See that so many more jobs may be made: all of them or none.
+    """Check that all the new jobs fit within the server's and the tenant's limit on open jobs.
 
     Args:
-        limit: open jobs of this tenant.
-        max_queued: open jobs of all tenants.
-        wanted: how many are to be made.
-        longest_s: what is said at most about when to come back.
+        limit: The maximum number of open jobs of this tenant.
+        max_queued: The maximum number of open jobs of all tenants together.
+        new_jobs: The number of jobs to create.
+        longest_s: The upper bound of the suggested retry delay, in seconds.
 
     Raises:
-        QueueFull, QuotaExceeded: it may not.
+        QueueFull, QuotaExceeded: The jobs do not fit.
     """
     count = sa.select(sa.func.count()).select_from(jobs).where(jobs.c.status.in_(OPEN))
-    more = f" and {wanted} more do not fit" if wanted > 1 else ""
-    for found, most, whose, refused in (
+    suffix = f" and {new_jobs} more do not fit" if new_jobs > 1 else ""
+    for query, maximum, subject, error_type in (
         (count, max_queued, "videos", QueueFull),
         (count.where(jobs.c.tenant == tenant), limit, "of your videos", QuotaExceeded),
     ):
-        there = connection.execute(found).scalar_one()
-        if there + wanted > most:
-            problem = f"{there} {whose} are waiting or running{more}: {most} are allowed"
-            raise refused(problem, room_in_s(connection, there + wanted - most, now, longest_s))
+        open_jobs = connection.execute(query).scalar_one()
+        if open_jobs + new_jobs > maximum:
+            problem = f"{open_jobs} {subject} are waiting or running{suffix}: {maximum} are allowed"
+            raise error_type(
+                problem, seconds_until_capacity(connection, open_jobs + new_jobs - maximum, now, longest_s)
+            )
 
 
-def room_in_s(connection: sa.Connection, ends_needed: float, now: float, longest_s: float) -> float:
-    """A guess at when so many videos have ended: by the mean gap between recent ends, at least a second."""
+def seconds_until_capacity(connection: sa.Connection, ends_needed: float, now: float, longest_s: float) -> float:
+    """Estimate the seconds until `ends_needed` more videos finish, from the recent rate. The minimum is 1."""
     query = sa.select(jobs.c.completed_at).where(jobs.c.completed_at.is_not(None))
     ends = connection.execute(query.order_by(jobs.c.completed_at.desc()).limit(_RECENT)).scalars().all()
     gap = (now - ends[-1]) / len(ends) if ends else longest_s

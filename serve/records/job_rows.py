@@ -1,4 +1,4 @@
-"""Rows of the jobs' table: read, locked, changed, removed, their ends announced; always in a caller's transaction."""
+"""Helpers that query, lock and update rows of the `jobs` table inside the caller's transaction."""
 
 from __future__ import annotations
 
@@ -27,64 +27,67 @@ NEEDS_STEERING = sa.and_(
 )
 
 
-def announce(connection: sa.Connection, row: sa.RowMapping) -> None:
-    """Put the job's end in the outbox, in the transaction that ends it: it is told if and only if it happened."""
-    made = to_job(row).made
-    told = {"likeness": made.likeness, "verified": made.verified} if made else {}
+def enqueue_webhook(connection: sa.Connection, row: sa.RowMapping) -> None:
+    """Add a finished job's webhook to the outbox. Call it in the transaction that ends the job, to commit both."""
+    result = to_job(row).made
+    scores = {"likeness": result.likeness, "verified": result.verified} if result else {}
     event_id = f"evt_{secrets.token_hex(16)}"
     event = {
         "id": event_id,
         "object": "event",
         "type": f"video.{row['status']}",
         "created_at": int(row["completed_at"]),
-        "data": {"id": row["id"], **told},
+        "data": {"id": row["id"], **scores},
     }
     message = {"id": event_id, "job_id": row["id"], "url": row["webhook_url"], "body": json.dumps(event)}
     connection.execute(sa.insert(outbox).values(message | {"attempts": 0, "due_at": row["completed_at"]}))
 
 
-def rows(connection: sa.Connection, statement: sa.Executable) -> Sequence[sa.RowMapping]:
-    """All rows that a statement returns."""
+def fetch_rows(connection: sa.Connection, statement: sa.Executable) -> Sequence[sa.RowMapping]:
+    """Execute a statement and return all its rows as mappings."""
     return connection.execute(statement).mappings().all()
 
 
-def held(connection: sa.Connection, job_id: str, fence: int) -> sa.RowMapping | None:
-    """The job, locked, if this fence is its newest claim and still runs."""
-    holder = (jobs.c.id == job_id, jobs.c.fence == fence, jobs.c.status == IN_PROGRESS)
-    found = rows(connection, sa.select(jobs).where(*holder).with_for_update())
-    return found[0] if found else None
+def lock_claimed(connection: sa.Connection, job_id: str, fence: int) -> sa.RowMapping | None:
+    """Lock and return the job's row if it is in progress under this fence; otherwise return None."""
+    is_claimed = (jobs.c.id == job_id, jobs.c.fence == fence, jobs.c.status == IN_PROGRESS)
+    matches = fetch_rows(connection, sa.select(jobs).where(*is_claimed).with_for_update())
+    return matches[0] if matches else None
 
 
 def update(connection: sa.Connection, row: sa.RowMapping, **values: Any) -> sa.RowMapping:
-    """Change one row and return it as it is then."""
-    return rows(connection, sa.update(jobs).where(jobs.c.id == row["id"]).values(values).returning(jobs))[0]
+    """Update one job and return its new row."""
+    return fetch_rows(connection, sa.update(jobs).where(jobs.c.id == row["id"]).values(values).returning(jobs))[0]
 
 
 def has_identity(identity_id: str) -> sa.ColumnElement[bool]:
-    """Whether one of a video's adapters is this identity's."""
+    """Return a SQL condition for jobs that use an adapter of this identity."""
     return sa.or_(*(identity == identity_id for identity, _ in VIDEO_PEOPLE))
 
 
 def of_identity(identity_id: str, owner: str) -> sa.Select[Any]:
-    """The records of one owner's identity, oldest first, whichever of a video's adapters it is."""
-    same = [sa.and_(identity == identity_id, owns == owner) for identity, owns in VIDEO_PEOPLE]
-    return sa.select(jobs).where(sa.or_(*same)).order_by(*BY_AGE)
+    """Return a query for the jobs that use this owner's identity in any adapter position, oldest first."""
+    conditions = [sa.and_(identity == identity_id, owner_column == owner) for identity, owner_column in VIDEO_PEOPLE]
+    return sa.select(jobs).where(sa.or_(*conditions)).order_by(*BY_AGE)
 
 
 def owners_of(identity_id: str) -> sa.CompoundSelect[Any]:
-    """Whose identity this is by its records."""
+    """Return a query for the owners that the jobs record for this identity."""
     return sa.union(
-        *(sa.select(owns).where(identity == identity_id, owns.is_not(None)) for identity, owns in VIDEO_PEOPLE)
+        *(
+            sa.select(owner_column).where(identity == identity_id, owner_column.is_not(None))
+            for identity, owner_column in VIDEO_PEOPLE
+        )
     )
 
 
 def takes_of(job_id: str) -> sa.Select[Any]:
-    """The records that the same call made as this one, in their order. An index finds them by the key."""
-    one = jobs.alias()
-    same = [jobs.c[name] == one.c[name] for name in ("tenant", "dedupe_key", "request_id")]
-    return sa.select(jobs).join(one, sa.and_(*same)).where(one.c.id == job_id).order_by(*BY_AGE)
+    """Return a query for all jobs created by the same request as this job, in order. It uses the dedupe index."""
+    original = jobs.alias()
+    conditions = [jobs.c[name] == original.c[name] for name in ("tenant", "dedupe_key", "request_id")]
+    return sa.select(jobs).join(original, sa.and_(*conditions)).where(original.c.id == job_id).order_by(*BY_AGE)
 
 
 def to_job(row: sa.RowMapping) -> Job:
-    """A row as the record that the endpoint's parts exchange."""
+    """Convert a database row to a `Job`."""
     return _JOB.validate_python({**row, "further": row["further"] or ()})

@@ -1,4 +1,4 @@
-"""The videos' records: made once, queued fairly, claimed under a lease, and ended by whoever holds the newest claim.
+"""The job queue: each job is created once, ordered fairly, claimed under a lease and ended by its newest claim.
 
 queued --claim--> in_progress --complete, fail--> completed | failed
    ^  `--cancel--> failed         |
@@ -20,24 +20,32 @@ from magicid.errors import MagicIDError
 from serve.database import Database, jobs
 from serve.records import personal_data, usage, verified
 from serve.records.budget import check_budget
-from serve.records.fair_order import COUNT_BEFORE, FAIR_ORDER, RECORD_AND_PLACE, advance_share, charge, start_tag
-from serve.records.job_limits import check_room
+from serve.records.fair_order import (
+    COUNT_BEFORE,
+    FAIR_ORDER,
+    JOB_AND_POSITION,
+    advance_share,
+    charge_extra_work,
+    start_tag,
+)
+from serve.records.job_limits import check_capacity
 from serve.records.job_rows import (
     BY_AGE,
     NEEDS_RATING,
     NEEDS_STEERING,
-    announce,
+    enqueue_webhook,
+    fetch_rows,
     has_identity,
-    held,
+    lock_claimed,
     of_identity,
     owners_of,
-    rows,
     takes_of,
     to_job,
     update,
 )
-from serve.records.verified import Verified
+from serve.records.verified import VerificationCounts
 from serve.schema import (
+    ATTEMPTS_EXHAUSTED,
     CANCELLED,
     COMPLETED,
     FAILED,
@@ -51,22 +59,27 @@ from serve.schema import (
     VideoRequest,
 )
 
-EXHAUSTED = "attempts_exhausted"  # the error code of a job whose workers were lost again and again
-_RECENT = 16  # ends that tell how long videos take
-_TAKES_APART_S = 1e-6  # so that the takes of one call keep their order
+_RECENT = 16  # The number of recently completed jobs from which the duration of a video is estimated.
+_TAKES_APART_S = 1e-6  # Offsets the creation times of one request's takes, so that they keep their order.
 _ID = re.compile(r"video_[0-9a-f]{32}")
 
-Jobs = list[Job]  # a name of its own: inside JobStore, `list` is its method
-Note = Callable[[sa.Connection, Job], object]
+Jobs = list[Job]  # Inside JobStore, `list` names a method, so annotations use this alias.
+JobHook = Callable[[sa.Connection, Job], object]
 
 
 class NotFound(MagicIDError):
-    """No such video, or not this tenant's: the text is the same."""
+    """The video does not exist or belongs to another tenant. The message does not reveal which."""
 
 
 @dataclasses.dataclass(frozen=True)
 class OpenWork:
-    """What is not finished: jobs waiting, jobs held, steps of those waiting, age of the oldest of these in seconds."""
+    """Totals of the unfinished jobs.
+
+    Attributes:
+        queued, in_progress: The number of jobs with each status.
+        queued_steps: The denoising steps of all queued jobs.
+        oldest_s: The age of the oldest queued job, in seconds.
+    """
 
     queued: int
     in_progress: int
@@ -76,7 +89,7 @@ class OpenWork:
 
 @dataclasses.dataclass(frozen=True)
 class TenantQueue:
-    """What waits for one tenant: jobs, and the age of the oldest in seconds."""
+    """The number of a tenant's queued jobs, and the age of the oldest in seconds."""
 
     tenant: str
     waiting: int
@@ -84,14 +97,16 @@ class TenantQueue:
 
 
 class JobStore:
-    """All videos' records. Every method is one transaction: what it returns is durable, and races have one winner.
+    """Stores the video jobs. Each method is one transaction, so results are durable and a race has one winner.
+
+    A `tenant` of None means all tenants.
 
     Args:
-        lease_s: a claim lapses when it is not renewed for this long.
-        max_attempts: a job lost this many times fails.
-        retention_s: a finished record expires after this.
-        max_queued: open jobs of all tenants together.
-        clock: Unix seconds; None: the database's, by which all its users reckon leases and ends.
+        lease_s: A claim expires if it is not renewed for this many seconds.
+        max_attempts: A job fails once it has lost its worker this many times.
+        retention_s: A finished job expires after this many seconds.
+        max_queued: The maximum number of open jobs of all tenants together.
+        clock: Returns Unix seconds. The default is the database's clock, on which all processes agree.
     """
 
     def __init__(
@@ -125,40 +140,46 @@ class JobStore:
         webhook_url: str | None = None,
         limit: float = math.inf,
         gpu_seconds_per_month: float = math.inf,
-        note: Note = lambda *_: None,
+        note: JobHook = lambda *_: None,
     ) -> tuple[Job, bool]:
-        """Queue a video and its other takes, or find those that the same call has made before.
+        """Queue the videos of one request, or return the existing job if the request is a duplicate.
 
         Args:
-            dedupe_key: what makes two calls of a tenant the same call.
-            dedupe_s: how far back to look for the last one, among those that have not failed; 0 for a call that is no
-                repeated one; `math.inf` for a key that the client chose, which means one job for as long as it is kept.
-            others: further videos of this call: all are made or none. `sibling_takes` finds them.
-            further: adapters of each of them beside the target's.
-            limit: open jobs that this tenant may have.
-            gpu_seconds_per_month: this tenant's budget.
-            note: told of each new job inside the transaction that makes it: what it writes there is kept if the job is.
+            dedupe_key: Two requests of a tenant with the same key are duplicates.
+            dedupe_s: How many seconds back to look for a duplicate that has not failed; 0 disables the search. Use
+                `math.inf` for a client's idempotency key, which matches a job, even a failed one, until it is deleted.
+            others: The request's additional takes. All are created or none; `sibling_takes` finds them.
+            further: The adapters that each video uses in addition to the target's.
+            limit: The maximum number of open jobs of this tenant.
+            gpu_seconds_per_month: The tenant's budget.
+            note: Called for each new job inside the transaction, so that its writes are committed with the job.
 
         Returns:
-            The job, the first of its takes, and whether it is new.
+            The job of the first take, and whether it was newly created.
 
         Raises:
-            CapacityError: too many open jobs, or the budget is spent; a repeated call is answered all the same.
+            CapacityError: Too many jobs are open, or the budget is spent. A duplicate request still succeeds.
         """
         with self._database.session() as connection:
             self._database.exclusively(connection, "create")
             now = self._clock()
-            same = [jobs.c.tenant == tenant, jobs.c.dedupe_key == dedupe_key, jobs.c.created_at > now - dedupe_s]
-            if math.isfinite(dedupe_s):  # whoever sees it fail and asks again wants another try
-                same.append(jobs.c.status != FAILED)
-            last = sa.select(jobs).where(*same).order_by(jobs.c.created_at.desc()).limit(1)
-            if dedupe_s and (found := rows(connection, last)):
-                return to_job(rows(connection, takes_of(found[0]["id"]))[0]), False
+            is_duplicate = [
+                jobs.c.tenant == tenant,
+                jobs.c.dedupe_key == dedupe_key,
+                jobs.c.created_at > now - dedupe_s,
+            ]
+            if math.isfinite(dedupe_s):  # A client that retries after a failure wants a new attempt.
+                is_duplicate.append(jobs.c.status != FAILED)
+            last = sa.select(jobs).where(*is_duplicate).order_by(jobs.c.created_at.desc()).limit(1)
+            if dedupe_s and (rows := fetch_rows(connection, last)):
+                return to_job(fetch_rows(connection, takes_of(rows[0]["id"]))[0]), False
             takes = [request, *others]
-            check_room(connection, tenant, limit, self._max_queued, wanted=len(takes), now=now, longest_s=self._lease_s)
+            check_capacity(
+                connection, tenant, limit, self._max_queued, new_jobs=len(takes), now=now, longest_s=self._lease_s
+            )
             check_budget(connection, tenant, gpu_seconds_per_month, takes, now=now, longest_s=self._lease_s)
             start, weight = start_tag(connection, tenant)
-            made = []
+            created = []
             for number, take in enumerate(takes):
                 finish = start + take.steps / weight
                 values = {
@@ -182,31 +203,31 @@ class JobStore:
                     "cancel_requested": False,
                     "webhook_url": webhook_url,
                     "takes": len(takes),
-                    "further": [dataclasses.asdict(each) for each in further] or None,
+                    "further": [dataclasses.asdict(adapter) for adapter in further] or None,
                     "people_fence": 0 if take.people else None,
                     "candidates_fence": 0 if take.needs_rating or take.steering else None,
                 }
                 start = finish
-                made.append(to_job(rows(connection, sa.insert(jobs).values(values).returning(jobs))[0]))
-                note(connection, made[-1])
-            return made[0], True
+                created.append(to_job(fetch_rows(connection, sa.insert(jobs).values(values).returning(jobs))[0]))
+                note(connection, created[-1])
+            return created[0], True
 
     def sibling_takes(self, job: Job) -> Sequence[str]:
-        """Ids of the other videos that the same call made, in their order; those that are deleted are left out."""
+        """Return the ids of the other videos that the same request created, in order, without deleted ones."""
         if job.takes == 1:
             return []
         with self._database.reading() as connection:
-            return [row["id"] for row in rows(connection, takes_of(job.id)) if row["id"] != job.id]
+            return [row["id"] for row in fetch_rows(connection, takes_of(job.id)) if row["id"] != job.id]
 
     def get(self, job_id: str, tenant: str | None) -> Job:
-        """One record; tenant None looks at all tenants'. Raises NotFound."""
+        """Return one job. Raises NotFound if it does not exist or belongs to another tenant."""
         return self.get_with_position(job_id, tenant)[0]
 
     def get_with_position(self, job_id: str, tenant: str | None) -> tuple[Job, int | None]:
-        """`get` and `queue_position` at one moment, by one statement. Raises NotFound."""
-        asked = {"job_id": job_id, "of_tenant": tenant}
+        """Return the results of `get` and `queue_position` from one consistent query. Raises NotFound."""
+        parameters = {"job_id": job_id, "of_tenant": tenant}
         with self._database.reading() as connection:
-            row = connection.execute(RECORD_AND_PLACE, asked).mappings().first() if _ID.fullmatch(job_id) else None
+            row = connection.execute(JOB_AND_POSITION, parameters).mappings().first() if _ID.fullmatch(job_id) else None
         if row is None:
             raise _not_found(job_id)
         return to_job(row), row["place"]
@@ -214,41 +235,41 @@ class JobStore:
     def list(
         self, tenant: str | None, *, limit: int = 20, after: str | None = None, order: str = "desc"
     ) -> tuple[Jobs, bool]:
-        """A page of records by (created_at, id), and whether there are more behind it.
+        """Return a page of jobs sorted by (created_at, id), and whether more pages follow.
 
         Args:
-            after: id of the last record of the page before.
+            after: The id of the last job on the previous page.
             order: `asc` or `desc`.
 
         Raises:
-            NotFound: no record `after`.
+            NotFound: The job `after` does not exist.
         """
         with self._database.reading() as connection:
             query = sa.select(jobs)
             if tenant is not None:
                 query = query.where(jobs.c.tenant == tenant)
-            place = sa.tuple_(*BY_AGE)
+            sort_key = sa.tuple_(*BY_AGE)
             if after is not None:
-                last = _one(connection, after, tenant)
-                mark = sa.tuple_(sa.literal(last["created_at"]), sa.literal(last["id"]))
-                query = query.where(place > mark if order == "asc" else place < mark)
+                last = _find_row(connection, after, tenant)
+                cursor = sa.tuple_(sa.literal(last["created_at"]), sa.literal(last["id"]))
+                query = query.where(sort_key > cursor if order == "asc" else sort_key < cursor)
             query = query.order_by(*(column.asc() if order == "asc" else column.desc() for column in BY_AGE))
-            found = [to_job(row) for row in rows(connection, query.limit(limit + 1))]
-            return found[:limit], len(found) > limit
+            rows = [to_job(row) for row in fetch_rows(connection, query.limit(limit + 1))]
+            return rows[:limit], len(rows) > limit
 
     def queue_position(self, job: Job) -> int | None:
-        """How many jobs come before it in the fair order; None unless it is (still) queued."""
+        """Return the number of jobs ahead of this job in the fair order, or None if it is no longer queued."""
         with self._database.reading() as connection:
             return connection.execute(COUNT_BEFORE, {"job_id": job.id}).scalar()
 
     def claim(
         self, worker: str, *, resident: Collection[str] = (), can_rate: bool = True, can_steer: bool = True
     ) -> Job | None:
-        """Take the next job in the fair order, which is given to one worker only; None: nothing waits.
+        """Claim the next job in the fair order for this worker alone. Return None if no suitable job is queued.
 
         Args:
-            resident: adapter locations that the worker holds; a job with one of these passes those less than its own
-                steps before it, so that nobody waits for ever.
+            resident: The locations of the adapters in the worker's cache. A job that uses one of them may move ahead
+                in the order, but only by its own number of steps, so that no job starves.
             can_rate: if false, jobs with `VideoRequest.needs_rating` are left for other workers.
             can_steer: if false, jobs with steering are left for other workers.
         """
@@ -261,33 +282,33 @@ class JobStore:
         if not can_steer:
             query = query.where(~NEEDS_STEERING)
         with self._database.session() as connection:
-            found = rows(connection, query.with_for_update(skip_locked=True))
-            if not found:
+            rows = fetch_rows(connection, query.with_for_update(skip_locked=True))
+            if not rows:
                 return None
-            advance_share(connection, found[0])
-            fence = found[0]["fence"] + 1
+            advance_share(connection, rows[0])
+            fence = rows[0]["fence"] + 1
             values = {"status": IN_PROGRESS, "worker": worker, "started_at": now, "lease_until": now + self._lease_s}
-            kept = [name for name in ("people_fence", "candidates_fence") if found[0][name] is not None]
-            values |= dict.fromkeys(kept, fence)
-            return to_job(update(connection, found[0], fence=fence, further_fence=fence, **values))
+            fence_columns = [name for name in ("people_fence", "candidates_fence") if rows[0][name] is not None]
+            values |= dict.fromkeys(fence_columns, fence)
+            return to_job(update(connection, rows[0], fence=fence, further_fence=fence, **values))
 
     def heartbeat(self, worker: str, progress: dict[str, tuple[int, int]]) -> set[str]:
-        """Renew the worker's claims and note how far it is.
+        """Renew the worker's leases and record its progress.
 
         Args:
-            progress: job id -> (fence, per cent of its steps done); a lower number than before changes nothing.
+            progress: The (fence, percentage of steps done) by job id. Recorded progress never decreases.
 
         Returns:
-            Ids that the worker must stop at once: cancelled, deleted, or another's by now.
+            The ids of the jobs that the worker must stop, because they were cancelled, deleted or reassigned.
         """
         stop = set()
         with self._database.session() as connection:
             lease = self._clock() + self._lease_s
-            for job_id, (fence, per_cent) in sorted(progress.items()):
-                mine = (jobs.c.id == job_id, jobs.c.worker == worker, jobs.c.fence == fence)
-                going = (jobs.c.status == IN_PROGRESS, jobs.c.cancel_requested.is_(False))
-                highest = sa.case((jobs.c.progress < per_cent, per_cent), else_=jobs.c.progress)
-                renewal = sa.update(jobs).where(*mine, *going).values(lease_until=lease, progress=highest)
+            for job_id, (fence, percent) in sorted(progress.items()):
+                is_own_claim = (jobs.c.id == job_id, jobs.c.worker == worker, jobs.c.fence == fence)
+                is_running = (jobs.c.status == IN_PROGRESS, jobs.c.cancel_requested.is_(False))
+                highest = sa.case((jobs.c.progress < percent, percent), else_=jobs.c.progress)
+                renewal = sa.update(jobs).where(*is_own_claim, *is_running).values(lease_until=lease, progress=highest)
                 if connection.execute(renewal).rowcount == 0:
                     stop.add(job_id)
         return stop
@@ -304,7 +325,7 @@ class JobStore:
             current = {row.id: row.tenant for row in connection.execute(query)}
             charges = [(current.get(job_id, tenant), used) for (job_id, tenant), used in seconds.items()]
             for tenant, used in sorted(charges):  # all workers lock the rows in the same order
-                usage.note(connection, tenant, self._clock(), gpu_seconds=used)
+                usage.add(connection, tenant, self._clock(), gpu_seconds=used)
 
     def complete(
         self,
@@ -316,62 +337,62 @@ class JobStore:
         made: GenerationResult | None = None,
         gpu_seconds: float = 0.0,
     ) -> bool:
-        """End a job with its video. False: the claim is old or the job was cancelled, and the video is not wanted.
+        """Mark a job as completed. Return False if the claim is stale or the job was cancelled.
 
         Args:
             gpu_seconds: GPU time of this attempt that was not passed to `record_gpu_time`.
         """
         values = {"progress": 100, "video_uri": video_uri, "video_sha256": video_sha256}
-        return self._end_held(job_id, fence, gpu_seconds, COMPLETED, made, **values) == COMPLETED
+        return self._end_claimed(job_id, fence, gpu_seconds, COMPLETED, made, **values) == COMPLETED
 
     def fail(
         self, job_id: str, fence: int, code: str, *, made: GenerationResult | None = None, gpu_seconds: float = 0.0
     ) -> bool:
-        """End a job without a video; one that was to be cancelled ends as such. False: the claim is old.
+        """Mark a job as failed, or as cancelled if that was requested. Return False if the claim is stale.
 
         Args:
-            gpu_seconds: as of `complete`.
+            gpu_seconds: See `complete`.
         """
-        return self._end_held(job_id, fence, gpu_seconds, FAILED, made, error_code=code) == FAILED
+        return self._end_claimed(job_id, fence, gpu_seconds, FAILED, made, error_code=code) == FAILED
 
     def release(self, job_id: str, fence: int, *, broken: bool = False) -> bool:
-        """Give a job back unfinished; it starts again from nothing. False: the claim is old.
+        """Return an unfinished job to the queue, to start from the beginning. Return False if the claim is stale.
 
         Args:
-            broken: the worker broke, perhaps over this job: as after a lapsed lease, it fails when that was too often.
+            broken: The worker failed, possibly because of this job. The job then fails if it has used `max_attempts`.
         """
         with self._database.session() as connection:
-            row = held(connection, job_id, fence)
+            row = lock_claimed(connection, job_id, fence)
             if row is not None:
-                self._give_back(connection, row, broken=broken)
+                self._requeue(connection, row, broken=broken)
             return row is not None
 
     def workers(self) -> set[str]:
-        """Who holds jobs now."""
+        """Return the names of the workers that currently hold jobs."""
         with self._database.reading() as connection:
             holders = sa.select(jobs.c.worker).where(jobs.c.status == IN_PROGRESS).distinct()
             return set(connection.execute(holders).scalars())
 
     def reclaim(self, dead: Collection[str] = ()) -> Jobs:
-        """Take back the jobs whose lease has lapsed: queued again, or failed when they were lost too often.
+        """Requeue and return the jobs whose lease has expired. A job that has used `max_attempts` fails instead.
 
         Args:
-            dead: workers whose leases count as lapsed. Should one be alive after all, its fence is old from the next
-                claim on and its job is not its own before: it can deliver nothing.
+            dead: Workers whose leases count as expired. If such a worker is alive after all, the job's new status and
+                fence keep it from delivering a result.
         """
         lapsed = sa.or_(jobs.c.lease_until < self._clock(), jobs.c.worker.in_(dead))
         with self._database.session() as connection:
             query = sa.select(jobs).where(jobs.c.status == IN_PROGRESS, lapsed).order_by(jobs.c.id)
             query = query.with_for_update(skip_locked=True)
-            return [to_job(self._give_back(connection, row, broken=True)) for row in rows(connection, query)]
+            return [to_job(self._requeue(connection, row, broken=True)) for row in fetch_rows(connection, query)]
 
     def cancel(self, job_id: str, tenant: str | None) -> Job:
-        """Stop a job: one that waits fails at once, one that runs is flagged for its worker, a finished one stays.
+        """Cancel a job. A queued job fails at once, a running job is flagged for its worker, a finished job is kept.
 
         Raises NotFound.
         """
         with self._database.session() as connection:
-            return to_job(self._cancel(connection, _one(connection, job_id, tenant, lock=True)))
+            return to_job(self._cancel(connection, _find_row(connection, job_id, tenant, lock=True)))
 
     def cancel_open(
         self,
@@ -380,14 +401,14 @@ class JobStore:
         ids: Collection[str] | None = None,
         status: str | None = None,
         identity_id: str | None = None,
-        note: Note = lambda *_: None,
+        note: JobHook = lambda *_: None,
     ) -> int:
-        """Stop open jobs as `cancel` does, and return how many there were.
+        """Cancel open jobs as `cancel` does, and return their number.
 
         Args:
-            tenant: whose; None: everybody's.
-            ids, status, identity_id: only these, only in this state, only with this identity's adapter.
-            note: told of each job as that of `create` is.
+            tenant: The tenant whose jobs are cancelled; None for all tenants.
+            ids, status, identity_id: If given, only jobs with these ids, this status or this identity are cancelled.
+            note: Called for each job inside the transaction, as in `create`.
         """
         query = sa.select(jobs).where(jobs.c.status.in_(OPEN), jobs.c.cancel_requested.is_(False))
         if tenant is not None:
@@ -399,31 +420,31 @@ class JobStore:
         if identity_id is not None:
             query = query.where(has_identity(identity_id))
         with self._database.session() as connection:
-            found = rows(connection, query.order_by(jobs.c.id).with_for_update())  # as heartbeats lock them
-            for row in found:
+            rows = fetch_rows(connection, query.order_by(jobs.c.id).with_for_update())  # The lock order of `heartbeat`.
+            for row in rows:
                 note(connection, to_job(self._cancel(connection, row)))
-            return len(found)
+            return len(rows)
 
     def delete(self, job_id: str, tenant: str | None) -> Job:
-        """Remove a record and return it as it was; its file is the caller's to remove. Raises NotFound."""
+        """Delete a job and return it. The caller must remove its file. Raises NotFound."""
         with self._database.session() as connection:
-            row = _one(connection, job_id, tenant, lock=True)
+            row = _find_row(connection, job_id, tenant, lock=True)
             personal_data.remove_videos(connection, [row["id"]])
             return to_job(row)
 
     def expired(self, limit: int = 100) -> Jobs:
-        """Finished records whose time is over. Remove their files, then `forget` them: none is left behind."""
+        """Return finished jobs whose retention time is over. Remove their files first, then call `forget`."""
         with self._database.reading() as connection:
             query = sa.select(jobs).where(jobs.c.expires_at < self._clock()).order_by(jobs.c.expires_at).limit(limit)
-            return [to_job(row) for row in rows(connection, query)]
+            return [to_job(row) for row in fetch_rows(connection, query)]
 
     def forget(self, ids: Collection[str]) -> None:
-        """Remove finished records whose files are gone."""
+        """Delete the rows of finished jobs whose files were removed."""
         with self._database.session() as connection:
             personal_data.remove_videos(connection, list(ids))
 
     def open_work(self) -> OpenWork:
-        """How much is not finished."""
+        """Return the totals of the queued and running jobs."""
         waiting = jobs.c.status == QUEUED
         query = sa.select(
             sa.func.count().filter(waiting),
@@ -436,52 +457,52 @@ class JobStore:
         age = 0.0 if oldest is None else max(0.0, self._clock() - oldest)
         return OpenWork(queued, in_progress, int(steps), age)
 
-    def pace(self) -> float:
-        """Seconds that a video takes once it is claimed: the mean of the last ones, or how long the first one runs."""
-        lately = sa.select(jobs.c.started_at, jobs.c.completed_at).where(jobs.c.status == COMPLETED)
+    def mean_duration_s(self) -> float:
+        """Return the mean run time of recent videos in seconds. If there are none, use the oldest running job."""
+        recent = sa.select(jobs.c.started_at, jobs.c.completed_at).where(jobs.c.status == COMPLETED)
         running = sa.select(sa.func.min(jobs.c.started_at)).where(jobs.c.status == IN_PROGRESS)
         with self._database.reading() as connection:
-            ended = connection.execute(lately.order_by(jobs.c.completed_at.desc()).limit(_RECENT)).all()
+            ended = connection.execute(recent.order_by(jobs.c.completed_at.desc()).limit(_RECENT)).all()
             if ended:
                 return sum(end - start for start, end in ended) / len(ended)
             first = connection.execute(running).scalar()
         return 0.0 if first is None else max(0.0, self._clock() - first)
 
     def waiting_by_tenant(self) -> Sequence[TenantQueue]:
-        """The queues of all tenants that have one, the longest first."""
+        """Return the queue of each tenant that has queued jobs, longest first."""
         waiting = sa.func.count().label("waiting")
         query = sa.select(jobs.c.tenant, waiting, sa.func.min(jobs.c.created_at)).where(jobs.c.status == QUEUED)
         query = query.group_by(jobs.c.tenant).order_by(waiting.desc(), jobs.c.tenant)
         with self._database.reading() as connection:
-            found = connection.execute(query).all()
-        return [TenantQueue(tenant, count, max(0.0, self._clock() - oldest)) for tenant, count, oldest in found]
+            rows = connection.execute(query).all()
+        return [TenantQueue(tenant, count, max(0.0, self._clock() - oldest)) for tenant, count, oldest in rows]
 
     def of_identity(self, identity_id: str, owner: str) -> Jobs:
-        """All records of one owner's identity, whoever asked for them, oldest first."""
+        """Return all tenants' jobs that use this owner's identity, oldest first."""
         with self._database.reading() as connection:
-            return [to_job(row) for row in rows(connection, of_identity(identity_id, owner))]
+            return [to_job(row) for row in fetch_rows(connection, of_identity(identity_id, owner))]
 
     def owners_of(self, identity_id: str) -> set[str]:
-        """Whose identity this is by its records."""
+        """Return the owners that the jobs record for this identity."""
         with self._database.reading() as connection:
             return set(connection.execute(owners_of(identity_id)).scalars())
 
     def purge_identity(self, identity_id: str, owner: str) -> Jobs:
-        """Remove all records of one owner's identity, oldest first; their files are the caller's to remove."""
+        """Delete and return all jobs of an owner's identity, oldest first. The caller must remove their files."""
         with self._database.session() as connection:
-            by_id = of_identity(identity_id, owner).order_by(None).order_by(jobs.c.id)  # as heartbeats lock them
-            found = rows(connection, by_id.with_for_update())
-            personal_data.remove_videos(connection, [row["id"] for row in found])
+            by_id = of_identity(identity_id, owner).order_by(None).order_by(jobs.c.id)  # The lock order of `heartbeat`.
+            rows = fetch_rows(connection, by_id.with_for_update())
+            personal_data.remove_videos(connection, [row["id"] for row in rows])
             personal_data.remove_person(connection, identity_id)
-            return [to_job(row) for row in sorted(found, key=lambda row: row["created_at"])]
+            return [to_job(row) for row in sorted(rows, key=lambda row: row["created_at"])]
 
     def stored_ids(self, identity_id: str) -> set[str]:
         """Return every spelling of a person's id that the database still holds, outside the audit log."""
         with self._database.reading() as connection:
             return personal_data.stored_ids(connection, identity_id)
 
-    def verified(self, tenant: str | None) -> Sequence[Verified]:
-        """How many of a tenant's videos were verified as their people; None: of everybody's."""
+    def verified(self, tenant: str | None) -> Sequence[VerificationCounts]:
+        """Return the face verification counts of a tenant's videos, per adapter version."""
         with self._database.reading() as connection:
             return verified.read(connection, tenant)
 
@@ -490,53 +511,53 @@ class JobStore:
             row = update(connection, row, cancel_requested=True)
         return self._end(connection, row, FAILED) if row["status"] == QUEUED else row
 
-    def _end_held(
+    def _end_claimed(
         self, job_id: str, fence: int, gpu_seconds: float, status: str, made: GenerationResult | None, **values: Any
     ) -> str | None:
-        """End a job for its worker, and note what it took; returns how it ended, None where the claim is old."""
+        """End a claimed job and record its usage. Return its final status, or None if the claim is stale."""
         with self._database.session() as connection:
-            row = held(connection, job_id, fence)
+            row = lock_claimed(connection, job_id, fence)
             if row is None:
                 return None
             values["made"] = dataclasses.asdict(made) if made else None
             job = to_job(self._end(connection, row, status, **values))
             videos = 1 if job.status == COMPLETED else 0
             work = videos * job.request.work * (job.made.candidates if job.made else 1)
-            usage.note(connection, job.tenant, self._clock(), gpu_seconds=gpu_seconds, videos=videos, work=work)
+            usage.add(connection, job.tenant, self._clock(), gpu_seconds=gpu_seconds, videos=videos, work=work)
             if job.made:
-                verified.note(connection, job)
-                charge(connection, row, job.made.candidates - 1)
+                verified.add(connection, job)
+                charge_extra_work(connection, row, job.made.candidates - 1)
             return job.status
 
     def _end(self, connection: sa.Connection, row: sa.RowMapping, status: str, **values: Any) -> sa.RowMapping:
-        """End a job; one that was to be cancelled ends as such, whatever else became of it."""
+        """Set a job's final status and queue its webhook. A requested cancellation overrides any other outcome."""
         if row["cancel_requested"]:
             status, values = FAILED, {"error_code": CANCELLED, "error_message": "the video was cancelled"}
         now = self._clock()
         ended = {"completed_at": now, "expires_at": now + self._retention_s, "worker": None, "lease_until": None}
         row = update(connection, row, status=status, **ended, **values)
         if row["webhook_url"]:
-            announce(connection, row)
+            enqueue_webhook(connection, row)
         return row
 
-    def _give_back(self, connection: sa.Connection, row: sa.RowMapping, *, broken: bool) -> sa.RowMapping:
-        """Queue a job again, unless it was to be cancelled or its workers broke too often."""
+    def _requeue(self, connection: sa.Connection, row: sa.RowMapping, *, broken: bool) -> sa.RowMapping:
+        """Requeue a job, unless its cancellation was requested or it has used all its attempts."""
         if row["cancel_requested"] or (broken and row["attempt"] >= self._max_attempts):
-            message = f"the workers that made this video were lost {row['attempt']} times: ask again"
-            return self._end(connection, row, FAILED, error_code=EXHAUSTED, error_message=message)
+            message = f"this video was interrupted {row['attempt']} times: request it again"
+            return self._end(connection, row, FAILED, error_code=ATTEMPTS_EXHAUSTED, error_message=message)
         cleared = dict.fromkeys(("worker", "lease_until", "started_at"))
         return update(connection, row, status=QUEUED, attempt=row["attempt"] + 1, progress=0, **cleared)
 
 
-def _one(connection: sa.Connection, job_id: str, tenant: str | None, *, lock: bool = False) -> sa.RowMapping:
+def _find_row(connection: sa.Connection, job_id: str, tenant: str | None, *, lock: bool = False) -> sa.RowMapping:
     query = sa.select(jobs).where(jobs.c.id == job_id)
     if tenant is not None:
         query = query.where(jobs.c.tenant == tenant)
-    # An id that we did not make is not looked up: PostgreSQL refuses some texts.
-    found = rows(connection, query.with_for_update() if lock else query) if _ID.fullmatch(job_id) else []
-    if not found:
+    # A malformed id is not looked up, because PostgreSQL rejects some characters.
+    rows = fetch_rows(connection, query.with_for_update() if lock else query) if _ID.fullmatch(job_id) else []
+    if not rows:
         raise _not_found(job_id)
-    return found[0]
+    return rows[0]
 
 
 def _not_found(job_id: str) -> NotFound:

@@ -43,8 +43,8 @@ def retire(connection: sa.Connection, tenant: str) -> None:
     names = retired_keys.c.keys()
     for table, owner in ((tenants, tenants.c.name), (former_keys, former_keys.c.tenant)):
         is_new = table.c.key_hash.not_in(sa.select(retired_keys.c.key_hash))
-        found = sa.select(*(table.c[name] for name in names)).where(owner == tenant, is_new)
-        connection.execute(sa.insert(retired_keys).from_select(names, found))
+        query = sa.select(*(table.c[name] for name in names)).where(owner == tenant, is_new)
+        connection.execute(sa.insert(retired_keys).from_select(names, query))
 
 
 def is_retired(connection: sa.Connection, key: str) -> bool:

@@ -18,10 +18,10 @@ VIDEO_PEOPLE: list[tuple[sa.ColumnElement[Any], sa.ColumnElement[Any]]] = [
     (jobs.c.identity_id, jobs.c.owner),
     *(
         (
-            jobs.c.further[(place, "target", "identity_id")].as_string(),
-            jobs.c.further[(place, "target", "owner")].as_string(),
+            jobs.c.further[(position, "target", "identity_id")].as_string(),
+            jobs.c.further[(position, "target", "owner")].as_string(),
         )
-        for place in range(MAX_ADAPTERS - 1)
+        for position in range(MAX_ADAPTERS - 1)
     ),
 ]
 """The identity id and the owner of each adapter that a video can use."""
@@ -67,7 +67,7 @@ TABLES: dict[str, TablePeople] = {
 def stored_ids(connection: sa.Connection, identity_id: str) -> set[str]:
     """Return every spelling of a person's id in the rows that deletion removes; empty if there are no such rows."""
     columns = [column for people in TABLES.values() if not people.retained for column in people.columns]
-    query = sa.union(*(sa.select(column).where(_names(column, identity_id)) for column in columns))
+    query = sa.union(*(sa.select(column).where(_matches_id(column, identity_id)) for column in columns))
     return set(connection.execute(query).scalars())
 
 
@@ -82,9 +82,9 @@ def remove_person(connection: sa.Connection, identity_id: str) -> None:
     """Remove a person's rows from the tables that do not belong to a video, in the caller's transaction."""
     for name, people in TABLES.items():
         if people.columns and people.video is None and not people.retained:
-            theirs = sa.or_(*(_names(column, identity_id) for column in people.columns))
-            connection.execute(sa.delete(metadata.tables[name]).where(theirs))
+            is_person = sa.or_(*(_matches_id(column, identity_id) for column in people.columns))
+            connection.execute(sa.delete(metadata.tables[name]).where(is_person))
 
 
-def _names(column: sa.ColumnElement[Any], identity_id: str) -> sa.ColumnElement[bool]:
+def _matches_id(column: sa.ColumnElement[Any], identity_id: str) -> sa.ColumnElement[bool]:
     return sa.func.lower(column) == ids.key(identity_id)

@@ -1,4 +1,4 @@
-"""Who may use the endpoint: tenants, their keys, their share and limits, and the identities granted to them."""
+"""Tenants of the server: their API keys, queue weights, limits and grants to use other tenants' identities."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from serve.records.audit import AuditLog
 from serve.records.budget import TenantBudget
 
 ALL_TENANTS = "*"  # the owner of adapters that every tenant may use, such as styles
-_SHORTEST_KEY = 32
+_MIN_KEY_LENGTH = 32
 _KEYS_RETIRED = {"keys_retired": True}  # marks the audit entries of versions that record retired keys
-BELIEVED_S = 1.0  # what a process knows of a key; a removed one works this long in others than the remover's
+KEY_CACHE_S = 1.0  # Seconds that a process caches a key. A removed key works this long in other processes.
 
-# The tenants once for each key that opens them at a time `now`, as if it were their only one.
+# One tenant row for each key that is valid at the time `now`, with that key in the row's key columns.
 _BY_KEY = sa.union_all(
     sa.select(tenants),
     sa.select(*(former_keys.c.get(column.name, column) for column in tenants.c)).where(
@@ -40,15 +40,15 @@ class TenantError(MagicIDError):
 
 @dataclass(frozen=True)
 class Tenant:
-    """One user of the endpoint.
+    """A client of the server, with its own API key, videos and limits.
 
     Attributes:
-        admin: may see and use everything.
-        weight: share of the work while others wait too, relative to theirs.
-        max_open: videos that may wait or run at once.
-        grants: ids of others' identities that this tenant may use.
-        gpu_seconds_per_month: of finished videos and failed ones; infinity: no bound.
-        key_hash: changes with the tenant's key, which cannot be told from it.
+        admin: Whether the tenant may see and use all videos and identities.
+        weight: The tenant's relative share of the denoising steps while several tenants have queued videos.
+        max_open: The maximum number of its videos that may be queued or running at once.
+        grants: The ids of other tenants' identities that it may use.
+        gpu_seconds_per_month: The budget for all its videos, including failed ones; infinity means no limit.
+        key_hash: The salted hash of its key, which does not reveal the key. Download links are bound to it.
     """
 
     name: str
@@ -77,22 +77,22 @@ class Revocations:
 
 
 def may_use(tenant: Tenant, identity_id: str, owner: str | None) -> bool:
-    """Whether a tenant may make videos of an identity."""
+    """Return whether a tenant may generate videos of an identity."""
     granted = ids.known_as(identity_id, tenant.grants) in tenant.grants
     return tenant.admin or owner in (tenant.name, ALL_TENANTS) or granted
 
 
 class TenantStore:
-    """All tenants. Each change is one transaction that includes its entry in the audit log."""
+    """Stores the tenants. Each change is one transaction that includes its entry in the audit log."""
 
     def __init__(self, database: Database, clock: Callable[[], float] | None = None) -> None:
         self._database = database
         self._clock = clock or database.clock
         self._log = AuditLog(database, clock)
         self._lock = threading.Lock()
-        self._known: dict[bytes, tuple[float, Tenant]] = {}  # by hash of the key: believed until then (monotonic)
-        self._paid: dict[str, int] = {}  # requests that the bucket has been charged for and that have not come
-        self._left: dict[str, tuple[float, float]] = {}  # what was in the bucket then, and when that was
+        self._key_cache: dict[bytes, tuple[float, Tenant]] = {}  # By key digest: monotonic expiry time and tenant.
+        self._prepaid: dict[str, int] = {}  # By tenant: tokens taken from the bucket and not yet used.
+        self._bucket_levels: dict[str, tuple[float, float]] = {}  # By tenant: the bucket's last seen level and time.
 
     def add(
         self,
@@ -108,79 +108,82 @@ class TenantStore:
     ) -> str:
         """Add a tenant and return its key, which cannot be read again.
 
-        What an earlier tenant of this name has left, videos and usage, is not the new one's: admins find it under
+        If an earlier tenant had this name, its videos and usage are not inherited. Admins find them under the name
         `NAME~TIME`.
 
         Args:
-            key: a random key made elsewhere, of 32 characters or more; None makes one.
+            key: An existing random key of at least 32 characters. If None, a key is generated.
 
         Raises:
-            TenantError: the name is taken, or a value cannot be.
+            TenantError: The name is taken, or a value is invalid.
         """
         if not name or name == ALL_TENANTS or not name.isprintable():
             raise TenantError(f"{name!r} cannot be a tenant's name", "use a few printable characters")
-        limits = _checked(
+        limits = _validate_limits(
             name,
             weight=weight,
             max_open=max_open,
             requests_per_minute=requests_per_minute,
             gpu_seconds_per_month=gpu_seconds_per_month,
         )
-        key, hashed = _hashed(name, key)
+        key, key_columns = _prepare_key(name, key)
         now = self._clock()
         values = {"name": name, "admin": admin, "tokens": float(requests_per_minute), "tokens_at": now}
         try:
             with self._database.session() as connection:
-                connection.execute(sa.insert(tenants).values(values | limits | hashed))
-                _set_aside(connection, name, now)
+                connection.execute(sa.insert(tenants).values(values | limits | key_columns))
+                _rename_former_tenant(connection, name, now)
                 for identity_id in set(grants):
                     _grant(connection, name, identity_id)
                 self._log.write("tenant.add", subject=name, connection=connection)
         except sa.exc.IntegrityError as error:
-            raise TenantError(f"there is a tenant {name!r} already", "`rotate` gives it a new key") from error
+            raise TenantError(
+                f"there is a tenant {name!r} already",
+                "choose another name, or give it a new key with `magicid admin rotate`",
+            ) from error
         return key
 
     def rotate(self, name: str, *, key: str | None = None, keep_s: float = 0.0) -> str:
-        """Give a tenant another key and return it. Everything else of the tenant stays.
+        """Replace a tenant's key and return the new key. Nothing else about the tenant changes.
 
         Args:
-            key: as of `add`.
-            keep_s: for so long the keys before it work beside it.
+            key: See `add`.
+            keep_s: The seconds for which the previous keys stay valid.
 
         Raises:
-            TenantError: no such tenant, or the key cannot be one.
+            TenantError: The tenant does not exist, or the key is invalid.
         """
-        key, hashed = _hashed(name, key)
-        now, its = self._clock(), former_keys.c.tenant == name
+        key, key_columns = _prepare_key(name, key)
+        now, is_tenant = self._clock(), former_keys.c.tenant == name
         ends_at = now + keep_s
         with self._database.session() as connection:
-            _require(connection, name)
+            _lock_tenant(connection, name)
             keys.retire(connection, name)
-            columns = ["tenant", *hashed, "ends_at"]
-            current = sa.select(tenants.c.name, *(tenants.c[column] for column in hashed), sa.literal(ends_at))
+            columns = ["tenant", *key_columns, "ends_at"]
+            current = sa.select(tenants.c.name, *(tenants.c[column] for column in key_columns), sa.literal(ends_at))
             connection.execute(sa.insert(former_keys).from_select(columns, current.where(tenants.c.name == name)))
             connection.execute(
-                sa.update(former_keys).where(its, former_keys.c.ends_at > ends_at).values(ends_at=ends_at)
+                sa.update(former_keys).where(is_tenant, former_keys.c.ends_at > ends_at).values(ends_at=ends_at)
             )
-            connection.execute(sa.delete(former_keys).where(its, former_keys.c.ends_at <= now))
-            connection.execute(sa.update(tenants).where(tenants.c.name == name).values(hashed))
+            connection.execute(sa.delete(former_keys).where(is_tenant, former_keys.c.ends_at <= now))
+            connection.execute(sa.update(tenants).where(tenants.c.name == name).values(key_columns))
             until = {"old_key_until": datetime.fromtimestamp(ends_at, UTC).isoformat(timespec="seconds")}
             self._log.write("tenant.rotate", subject=name, detail=until | _KEYS_RETIRED, connection=connection)
-        self._forget()
+        self._clear_key_cache()
         return key
 
-    def admit(self, name: str, key: str) -> None:
-        """Let one more key open a tenant, beside those that do, until it is rotated.
+    def add_key(self, name: str, key: str) -> None:
+        """Accept an additional key for a tenant until the next rotation. Its existing keys stay valid.
 
         Raises:
-            TenantError: no such tenant, or the key cannot be one.
+            TenantError: The tenant does not exist, or the key is invalid.
         """
-        _, hashed = _hashed(name, key)
+        _, key_columns = _prepare_key(name, key)
         with self._database.session() as connection:
-            _require(connection, name)
-            connection.execute(sa.insert(former_keys).values(tenant=name, ends_at=math.inf, **hashed))
+            _lock_tenant(connection, name)
+            connection.execute(sa.insert(former_keys).values(tenant=name, ends_at=math.inf, **key_columns))
             self._log.write("tenant.admit", subject=name, connection=connection)
-        self._forget()
+        self._clear_key_cache()
 
     def change(
         self,
@@ -192,12 +195,12 @@ class TenantStore:
         requests_per_minute: int | None = None,
         gpu_seconds_per_month: float | None = None,
     ) -> dict[str, float | None]:
-        """Change what is given of a tenant, and return it as it is kept: without a bound is None.
+        """Update the values that are not None and return them as stored, where an unlimited budget is None.
 
         Raises:
-            TenantError: no such tenant, nothing is given, or a value cannot be.
+            TenantError: The tenant does not exist, no value is given, or a value is invalid.
         """
-        values = _checked(
+        values = _validate_limits(
             name,
             weight=weight,
             max_open=max_open,
@@ -207,71 +210,71 @@ class TenantStore:
         if admin is not None:
             values["admin"] = admin
         if not values:
-            raise TenantError(f"nothing is given to change of tenant {name!r}", "give a value, such as weight")
+            raise TenantError(f"no change was given for tenant {name!r}", "give a value, such as weight")
         with self._database.session() as connection:
-            _require(connection, name)
+            _lock_tenant(connection, name)
             connection.execute(sa.update(tenants).where(tenants.c.name == name).values(values))
             self._log.write("tenant.set", subject=name, detail=values, connection=connection)
-        self._forget()
+        self._clear_key_cache()
         return values
 
     def authenticate(self, key: str) -> Tenant | None:
-        """The tenant whose key this is, as it was at most a second ago; None: nobody's."""
-        if not _is_plain(key):
+        """Return the tenant that an API key belongs to, or None. The result may be up to one second old."""
+        if not _is_printable_ascii(key):
             return None
-        name, now = keys.digest(key), time.monotonic()
-        until, known = self._known.get(name, (0.0, None))
-        if known is not None and now < until:
-            return known
+        digest, now = keys.digest(key), time.monotonic()
+        until, cached = self._key_cache.get(digest, (0.0, None))
+        if cached is not None and now < until:
+            return cached
         with self._database.reading() as connection:
             query = sa.select(_BY_KEY).where(_BY_KEY.c.key_prefix == keys.prefix(key))
             for row in connection.execute(query, {"now": self._clock()}).mappings().all():
                 if keys.matches(key, row):
-                    found = _tenant(row, _granted(connection, row["name"]))
+                    matched = _to_tenant(row, _read_grants(connection, row["name"]))
                     with self._lock:
-                        self._known = {k: v for k, v in self._known.items() if v[0] > now}
-                        self._known[name] = (now + BELIEVED_S, found)
-                    return found
+                        self._key_cache = {k: v for k, v in self._key_cache.items() if v[0] > now}
+                        self._key_cache[digest] = (now + KEY_CACHE_S, matched)
+                    return matched
         return None
 
     def grant(self, name: str, identity_id: str) -> None:
-        """Let a tenant use another's identity. Raises TenantError: no such tenant."""
+        """Allow a tenant to use another tenant's identity. Raises TenantError if the tenant does not exist."""
         with self._database.session() as connection:
-            _require(connection, name)
-            if identity_id not in _granted(connection, name):
+            _lock_tenant(connection, name)
+            if identity_id not in _read_grants(connection, name):
                 _grant(connection, name, identity_id)
                 detail = {"identity": identity_id}
                 self._log.write("tenant.grant", subject=name, detail=detail, connection=connection)
-        self._forget()
+        self._clear_key_cache()
 
     def revoke(self, name: str, identity_id: str) -> None:
-        """Take a grant back, if there is one. Raises TenantError: no such tenant."""
+        """Revoke a grant if it exists. Raises TenantError if the tenant does not exist."""
         with self._database.session() as connection:
-            _require(connection, name)
+            _lock_tenant(connection, name)
             where = (grants.c.tenant == name, sa.func.lower(grants.c.identity_id) == ids.key(identity_id))
             if connection.execute(sa.delete(grants).where(*where)).rowcount:
                 detail = {"identity": identity_id}
                 self._log.write("tenant.revoke", subject=name, detail=detail, connection=connection)
-        self._forget()
+        self._clear_key_cache()
 
     def remove(self, name: str, *, queue: str | None = None) -> None:
-        """Remove a tenant: its key stops working, its videos stay until they expire. Raises TenantError.
+        """Remove a tenant. Its keys stop working, and its videos stay until they expire. Raises TenantError.
 
         Args:
-            queue: what becomes of its videos that wait, for the audit log.
+            queue: What the operator chose to do with its queued videos. It is only recorded in the audit log.
         """
         with self._database.session() as connection:
-            _require(connection, name)
+            _lock_tenant(connection, name)
             keys.retire(connection, name)
             connection.execute(sa.delete(tenants).where(tenants.c.name == name))
             detail = ({"queue": queue} if queue else {}) | _KEYS_RETIRED
             self._log.write("tenant.remove", subject=name, detail=detail, connection=connection)
-        self._forget()
+        self._clear_key_cache()
 
     def is_retired(self, key: str) -> bool:
         """Return whether an operator has rotated this key or removed its tenant."""
         with self._database.reading() as connection:
-            return _is_plain(key) and keys.is_retired(connection, key)
+            return _is_printable_ascii(key) and keys.is_retired(connection, key)
 
     def revocations(self, name: str) -> Revocations:
         """Read from the audit log which access operators have taken from a tenant name."""
@@ -287,118 +290,122 @@ class TenantStore:
             unrecorded_keys=not all(_KEYS_RETIRED.keys() <= detail.keys() for detail in key_changes),
         )
 
-    def _forget(self) -> None:
+    def _clear_key_cache(self) -> None:
         with self._lock:
-            self._known = {}
+            self._key_cache = {}
 
     def list(self) -> list[Tenant]:
-        """All tenants, by name."""
+        """Return all tenants, sorted by name."""
         with self._database.reading() as connection:
             rows = connection.execute(sa.select(tenants).order_by(tenants.c.name)).mappings().all()
-            return [_tenant(row, _granted(connection, row["name"])) for row in rows]
+            return [_to_tenant(row, _read_grants(connection, row["name"])) for row in rows]
 
     def viewers_of(self, name: str) -> Sequence[Tenant]:
-        """Those who see a tenant's videos, once for each of their keys: it, if it is still there, and admins."""
+        """Return the tenants that may see this tenant's videos (itself and the admins), once per valid key."""
         query = sa.select(_BY_KEY).where(sa.or_(_BY_KEY.c.name == name, _BY_KEY.c.admin))
         with self._database.reading() as connection:
-            found = connection.execute(query, {"now": self._clock()}).mappings().all()
-            return [_tenant(row, frozenset()) for row in found]
+            matched = connection.execute(query, {"now": self._clock()}).mappings().all()
+            return [_to_tenant(row, frozenset()) for row in matched]
 
     def budgets(self, name: str | None) -> Sequence[TenantBudget]:
-        """What a tenant may still have this month, if that is bounded; None: all whose is, by name."""
+        """Return this month's budget of the named tenant, or of all tenants for None. Unlimited tenants are omitted."""
         query = sa.select(tenants.c.name, tenants.c.gpu_seconds_per_month).order_by(tenants.c.name)
         query = query.where(tenants.c.gpu_seconds_per_month.is_not(None))
         if name is not None:
             query = query.where(tenants.c.name == name)
         with self._database.reading() as connection:
-            return [budget.look(connection, *row, self._clock()) for row in connection.execute(query).all()]
+            return [budget.read_budget(connection, *row, self._clock()) for row in connection.execute(query).all()]
 
     def count_request(self, tenant: Tenant) -> float:
-        """Count one request of a tenant against its rate, over all the endpoint's processes.
+        """Count one request against the tenant's rate limit, which all the server's processes share.
 
-        The bucket in the database is charged for a second's worth at a time, so that not every poll writes there.
+        The token bucket holds one minute of requests. A process takes one second's tokens from the database at a time,
+        so that not every poll causes a write.
 
         Returns:
-            0.0: go on; else the seconds until there is room for one more. A minute's worth may come at once.
+            0.0 if the request is allowed; otherwise the seconds until the next request will be.
         """
         with self._lock:
-            if self._paid.get(tenant.name):
-                self._paid[tenant.name] -= 1
+            if self._prepaid.get(tenant.name):
+                self._prepaid[tenant.name] -= 1
                 return 0.0
         rate = tenant.requests_per_minute / 60
         with self._database.session() as connection:
             query = sa.select(tenants.c.tokens, tenants.c.tokens_at).where(tenants.c.name == tenant.name)
             row = connection.execute(query.with_for_update()).first()
             if row is None:
-                return 0.0  # removed since it was authenticated: its next request is refused
-            now = max(self._clock(), row.tokens_at)  # clocks of several machines differ a little
+                return 0.0  # The tenant was removed after authentication, so its next request is rejected.
+            now = max(self._clock(), row.tokens_at)  # The clocks of different machines disagree slightly.
             tokens = min(float(tenant.requests_per_minute), row.tokens + (now - row.tokens_at) * rate)
             charged = min(int(tokens), max(1, int(rate)))
-            self._left[tenant.name] = (tokens - charged, now)
+            self._bucket_levels[tenant.name] = (tokens - charged, now)
             if tokens < 1:
                 return (1 - tokens) / rate
             update = sa.update(tenants).where(tenants.c.name == tenant.name)
             connection.execute(update.values(tokens=tokens - charged, tokens_at=now))
         with self._lock:
-            self._paid[tenant.name] = self._paid.get(tenant.name, 0) + charged - 1
+            self._prepaid[tenant.name] = self._prepaid.get(tenant.name, 0) + charged - 1
         return 0.0
 
     def remaining(self, tenant: Tenant) -> int:
-        """How many requests a tenant may send at once, as far as this process knows."""
-        most = tenant.requests_per_minute
+        """Estimate from this process's last reading how many requests a tenant may still send at once."""
+        limit = tenant.requests_per_minute
         with self._lock:
-            paid, (tokens, at) = self._paid.get(tenant.name, 0), self._left.get(tenant.name, (most, 0.0))
-        return min(most, int(paid + tokens + max(0.0, self._clock() - at) * most / 60))
+            prepaid, (tokens, at) = (
+                self._prepaid.get(tenant.name, 0),
+                self._bucket_levels.get(tenant.name, (limit, 0.0)),
+            )
+        return min(limit, int(prepaid + tokens + max(0.0, self._clock() - at) * limit / 60))
 
 
-def _checked(name: str, **limits: float | None) -> dict[str, float | None]:
-    """Those of a tenant's limits that are given, as they are kept."""
+def _validate_limits(name: str, **limits: float | None) -> dict[str, float | None]:
+    """Validate the limits that are not None and return them as stored, with None in place of infinity."""
     given = {limit: value for limit, value in limits.items() if value is not None}
     for limit, value in given.items():
         if not (value > 0 and (value < math.inf or limit == "gpu_seconds_per_month")):
-            raise TenantError(f"tenant {name!r}: {limit} must be a number above 0", "remove it to shut it out")
+            raise TenantError(f"tenant {name!r}: {limit} must be a number above 0", "to block the tenant, remove it")
     return {limit: None if value == math.inf else value for limit, value in given.items()}
 
 
-def _hashed(name: str, key: str | None) -> tuple[str, dict[str, Any]]:
-    """A key, made unless it is given, and what is kept of it."""
-    if key is not None and not (len(key) >= _SHORTEST_KEY and _is_plain(key)):
+def _prepare_key(name: str, key: str | None) -> tuple[str, dict[str, Any]]:
+    """Validate the key, or generate one if it is None. Return it with the column values that store it."""
+    if key is not None and not (len(key) >= _MIN_KEY_LENGTH and _is_printable_ascii(key)):
         raise TenantError(
-            f"the key of tenant {name!r} is not {_SHORTEST_KEY} or more printable ASCII characters",
-            "leave it out to have one made",
+            f"the key of tenant {name!r} is not {_MIN_KEY_LENGTH} or more printable ASCII characters",
+            "omit it to have a key generated",
         )
     key = key or f"mid_{secrets.token_urlsafe(32)}"
     return key, keys.to_columns(key)
 
 
-def _set_aside(connection: sa.Connection, name: str, now: float) -> None:
-    """Give what an earlier tenant of this name has left a name of its own."""
-    left = sa.select(jobs.c.id).where(jobs.c.tenant == name).order_by(jobs.c.id)  # as heartbeats lock them
-    connection.execute(left.with_for_update())
+def _rename_former_tenant(connection: sa.Connection, name: str, now: float) -> None:
+    """Move the jobs and usage of a removed tenant with this name to the name `NAME~TIME`."""
+    former_jobs = sa.select(jobs.c.id).where(jobs.c.tenant == name).order_by(jobs.c.id)  # The lock order of heartbeats.
+    connection.execute(former_jobs.with_for_update())
     former = f"{name}~{datetime.fromtimestamp(now, UTC):%Y%m%dT%H%M%S%f}"
     for table in (jobs, shares, usage, verified):
         connection.execute(sa.update(table).where(table.c.tenant == name).values(tenant=former))
 
 
-def _is_plain(key: str) -> bool:
+def _is_printable_ascii(key: str) -> bool:
     return key.isascii() and key.isprintable()
 
 
-def _require(connection: sa.Connection, name: str) -> None:
-    # The lock keeps a tenant there until the end of the transaction.
+def _lock_tenant(connection: sa.Connection, name: str) -> None:
+    # The row lock keeps the tenant from being removed until the transaction ends.
     if connection.execute(sa.select(tenants.c.name).where(tenants.c.name == name).with_for_update()).first() is None:
-        raise TenantError(f"no tenant {name!r}", "list the tenants for their names")
+        raise TenantError(f"no tenant {name!r}", "`magicid admin tenants` lists the names")
 
 
 def _grant(connection: sa.Connection, name: str, identity_id: str) -> None:
     connection.execute(sa.insert(grants).values(tenant=name, identity_id=identity_id))
 
 
-def _granted(connection: sa.Connection, name: str) -> frozenset[str]:
+def _read_grants(connection: sa.Connection, name: str) -> frozenset[str]:
     return frozenset(connection.execute(sa.select(grants.c.identity_id).where(grants.c.tenant == name)).scalars())
 
 
-def _tenant(row: sa.RowMapping, granted: frozenset[str]) -> Tenant:
+def _to_tenant(row: sa.RowMapping, granted: frozenset[str]) -> Tenant:
     limits = (row["weight"], row["max_open"], row["requests_per_minute"])
     per_month = math.inf if row["gpu_seconds_per_month"] is None else row["gpu_seconds_per_month"]
     return Tenant(row["name"], row["admin"], *limits, granted, per_month, row["key_hash"])

@@ -13,17 +13,17 @@ from serve.database import Database, usage
 
 
 class TenantUsage(BaseModel):
-    """A tenant's totals."""
+    """A tenant's completed videos and GPU time over a range of days."""
 
-    object: Literal["usage"] = "usage"
-    tenant: str
+    object: Literal["usage"] = Field("usage", description="The object type, always `usage`.")
+    tenant: str = Field(description="The tenant's name.")
     videos: int = Field(description="Completed videos, including those that were deleted since.")
     gpu_seconds: float = Field(
         description="GPU time of all attempts, however they ended. Videos in one batch share its time."
     )
 
 
-def note(
+def add(
     connection: sa.Connection, tenant: str, at: float, *, gpu_seconds: float, videos: int = 0, work: float = 0.0
 ) -> None:
     """Add to a tenant's totals of one UTC day.
@@ -44,11 +44,11 @@ def note(
 
 
 def read(database: Database, first: date, last: date, tenant: str | None) -> list[TenantUsage]:
-    """The sums over some days, both included, by name of the tenant; None: of all tenants that had any."""
+    """Return the totals from day `first` to `last` inclusive, of one tenant or, for None, of all that have any."""
     videos, gpu_seconds = sa.func.sum(usage.c.videos), sa.func.sum(usage.c.gpu_seconds)
     query = sa.select(usage.c.tenant, videos, gpu_seconds).where(usage.c.day.between(first, last))
     if tenant is not None:
         query = query.where(usage.c.tenant == tenant)
     with database.reading() as connection:
-        found = connection.execute(query.group_by(usage.c.tenant).order_by(usage.c.tenant)).all()
-    return [TenantUsage(tenant=name, videos=videos, gpu_seconds=seconds) for name, videos, seconds in found]
+        rows = connection.execute(query.group_by(usage.c.tenant).order_by(usage.c.tenant)).all()
+    return [TenantUsage(tenant=name, videos=videos, gpu_seconds=seconds) for name, videos, seconds in rows]

@@ -1,4 +1,4 @@
-"""How many videos of each person a second recogniser took for them. It stays when the videos are gone."""
+"""Counts how many of each person's videos passed face verification. The counts remain after the videos expire."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from serve.schema import Job
 
 
 @dataclass(frozen=True)
-class Verified:
-    """Of one version of a person's adapter: videos that were compared with the photos, and those that were verified."""
+class VerificationCounts:
+    """For one adapter version, the number of videos compared with the person's photos, and how many passed."""
 
     identity_id: str
     version: str
@@ -21,25 +21,29 @@ class Verified:
     verified: int
 
 
-def note(connection: sa.Connection, job: Job) -> None:
-    """Add a finished video, in the transaction that ends it; a blend of several people says nothing of one of them."""
+def add(connection: sa.Connection, job: Job) -> None:
+    """Count a finished video in the transaction that ends it. A blend of several people is not counted."""
     if job.made is None or (len(list(filter(None, job.made.people))) > 1 and not job.request.people):
         return
     insert = postgresql.insert if connection.dialect.name == "postgresql" else sqlite.insert
-    for each, found in zip(job.adapters, job.made.people):
-        if found is None or found.verified is None:
+    for adapter, likeness in zip(job.adapters, job.made.people):
+        if likeness is None or likeness.verified is None:
             continue
-        whose = {"identity_id": each.target.identity_id, "version": each.target.version, "tenant": job.tenant}
-        added = {"videos": 1, "verified": int(found.verified)}
+        key_columns = {
+            "identity_id": adapter.target.identity_id,
+            "version": adapter.target.version,
+            "tenant": job.tenant,
+        }
+        added = {"videos": 1, "verified": int(likeness.verified)}
         sums = {name: verified.c[name] + value for name, value in added.items()}
-        statement = insert(verified).values(whose | added)
-        connection.execute(statement.on_conflict_do_update(index_elements=list(whose), set_=sums))
+        statement = insert(verified).values(key_columns | added)
+        connection.execute(statement.on_conflict_do_update(index_elements=list(key_columns), set_=sums))
 
 
-def read(connection: sa.Connection, tenant: str | None) -> list[Verified]:
-    """The sums of a tenant's videos; None: of everybody's."""
-    whose, sums = (verified.c.identity_id, verified.c.version), (verified.c.videos, verified.c.verified)
-    query = sa.select(*whose, *map(sa.func.sum, sums)).group_by(*whose).order_by(*whose)
+def read(connection: sa.Connection, tenant: str | None) -> list[VerificationCounts]:
+    """Return the counts per adapter version of one tenant's videos, or of all tenants' videos for None."""
+    key_columns, sums = (verified.c.identity_id, verified.c.version), (verified.c.videos, verified.c.verified)
+    query = sa.select(*key_columns, *map(sa.func.sum, sums)).group_by(*key_columns).order_by(*key_columns)
     if tenant is not None:
         query = query.where(verified.c.tenant == tenant)
-    return [Verified(*row) for row in connection.execute(query).all()]
+    return [VerificationCounts(*row) for row in connection.execute(query).all()]

@@ -1,1 +1,1 @@
-"""What makes videos: one base model in memory, many adapters, and the batch that denoises them together."""
+"""An engine replica, which generates videos with one base model, a cache of adapters and a continuous batch."""

@@ -1,4 +1,4 @@
-"""Adapters in memory: loaded once for many, bounded in bytes, never taken away from a video that uses them."""
+"""A size-limited in-memory cache of adapters. Concurrent requests share a load; adapters in use are not evicted."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ from magicid.storage import join, read_bytes, sha256_bytes
 
 
 class CacheFull(AdapterError):
-    """All room is taken by adapters in use; it passes when a video ends."""
+    """Adapters in use fill the whole cache. Space becomes free when a video ends."""
 
 
 @dataclass(frozen=True)
 class CacheStats:
-    """Counts since the start, and what is held now.
+    """The cache's counters since it was created, and its current size.
 
     Attributes:
-        hits: acquisitions that needed no load of their own (those that waited for another's load included).
-        misses: loads begun.
-        bytes: of the adapters held.
+        hits: Acquisitions that started no load, including those that waited for another thread's load.
+        misses: Loads that were started.
+        bytes: The total size of the cached adapters.
     """
 
     hits: int
@@ -47,11 +47,11 @@ class _Entry:
 
 
 class AdapterCache:
-    """Least recently used adapters leave first; those in use stay. Safe for several threads.
+    """A thread-safe LRU cache of adapters that never evicts an adapter in use.
 
     Args:
-        load: makes an adapter from its location; called without a lock held, once for all who wait.
-        max_bytes: bound on the adapters held. Those of a single video may be larger.
+        load: Loads the adapter at a location. It is called without the lock, once for all threads that wait for it.
+        max_bytes: The size limit. The adapters of a single video may exceed it.
     """
 
     def __init__(self, load: Callable[[str], LoraWeights], max_bytes: int) -> None:
@@ -61,33 +61,33 @@ class AdapterCache:
         self._hits = self._misses = self._evictions = 0
 
     def acquire_all(self, locations: Sequence[str]) -> list[LoraWeights]:
-        """`acquire` for one video that needs all of these: while they are all that is in use, any size is taken.
+        """Acquire all adapters of one video. They may exceed `max_bytes` if no other adapter is in use.
 
-        Raises as `acquire`, and then none is held: two videos never wait for what the other one has.
+        Raises the errors of `acquire`, after releasing what it has acquired, so that two videos cannot deadlock.
         """
-        found: list[LoraWeights] = []
+        loras: list[LoraWeights] = []
         try:
             for location in locations:
-                found.append(self.acquire(location, beside=locations))
+                loras.append(self.acquire(location, same_video=locations))
         except BaseException:
-            for location in locations[: len(found)]:
+            for location in locations[: len(loras)]:
                 self.release(location)
             raise
-        return found
+        return loras
 
-    def acquire(self, location: str, *, beside: Collection[str] = ()) -> LoraWeights:
-        """The adapter at a location, which stays in memory until `release`. Blocks while it is loaded.
+    def acquire(self, location: str, *, same_video: Collection[str] = ()) -> LoraWeights:
+        """Return the adapter at a location and pin it in memory until `release`. Blocks while it is loaded.
 
         Args:
-            beside: what the same video uses too.
+            same_video: The locations of the other adapters that the same video uses.
 
         Raises:
-            CacheFull: with those in use by others it would exceed `max_bytes`.
-            Exception: what `load` raised; all who wait get it, and the next call tries again.
+            CacheFull: Together with the adapters that other videos use, it would exceed `max_bytes`.
+            Exception: The error of `load`. All waiting threads receive it, and the next call loads again.
         """
         with self._lock:
             entry = self._entries.get(location)
-            mine = entry is None
+            must_load = entry is None
             if entry is None:
                 entry = self._entries[location] = _Entry()
                 self._misses += 1
@@ -95,15 +95,15 @@ class AdapterCache:
                 self._hits += 1
             entry.users += 1
             self._entries.move_to_end(location)
-        if mine:
-            self._fill(location, entry, beside)
+        if must_load:
+            self._fill(location, entry, same_video)
         return entry.loaded.result()
 
-    def _fill(self, location: str, entry: _Entry, beside: Collection[str]) -> None:
+    def _fill(self, location: str, entry: _Entry, same_video: Collection[str]) -> None:
         try:
             lora = self._load(location)
             with self._lock:
-                self._make_room(location, lora.nbytes, beside)
+                self._make_room(location, lora.nbytes, same_video)
                 entry.nbytes = lora.nbytes
         except BaseException as error:
             with self._lock:
@@ -112,11 +112,11 @@ class AdapterCache:
         else:
             entry.loaded.set_result(lora)
 
-    def _make_room(self, location: str, nbytes: int, beside: Collection[str]) -> None:
-        """Evict what is not in use until `nbytes` more fit."""
+    def _make_room(self, location: str, nbytes: int, same_video: Collection[str]) -> None:
+        """Evict unused adapters, least recently used first, until `nbytes` more bytes fit."""
         held = {name: entry for name, entry in self._entries.items() if entry.nbytes}
         in_use = sum(entry.nbytes for entry in held.values() if entry.users)
-        others = [name for name, entry in held.items() if entry.users and name not in beside]
+        others = [name for name, entry in held.items() if entry.users and name not in same_video]
         if others and in_use + nbytes > self._max_bytes:
             raise CacheFull(
                 f"adapter {location} needs {nbytes} bytes, and {in_use} of {self._max_bytes} are in use",
@@ -132,7 +132,7 @@ class AdapterCache:
                 total -= entry.nbytes
 
     def release(self, location: str) -> None:
-        """Give back what one `acquire` gave. Raises ValueError when nobody holds it."""
+        """Undo one `acquire`. Raises ValueError if the adapter is not in use."""
         with self._lock:
             entry = self._entries.get(location)
             if entry is None or not entry.users:
@@ -140,24 +140,24 @@ class AdapterCache:
             entry.users -= 1
 
     def resident(self) -> set[str]:
-        """Locations of the adapters in memory."""
+        """Return the locations of the adapters in memory."""
         with self._lock:
             return {location for location, entry in self._entries.items() if entry.nbytes}
 
     @property
     def stats(self) -> CacheStats:
-        """Counts and bytes now."""
+        """The current counters and size."""
         with self._lock:
             held = sum(entry.nbytes for entry in self._entries.values())
             return CacheStats(self._hits, self._misses, self._evictions, held)
 
 
 def load_adapter(location: str, base_sha256: str, transformer: nn.Module) -> LoraWeights:
-    """Read a published adapter, `.../<identity>/<version>`, for a transformer; only what its manifest vouches for.
+    """Load the published adapter at `.../<identity>/<version>` for a transformer, verifying it against its manifest.
 
     Raises:
-        AdapterError: a file is missing, truncated, corrupt or not safetensors, it was made for another base model, it
-            is another identity's or version's, or its tensors do not fit the transformer.
+        AdapterError: A file is missing, truncated, corrupt or not safetensors. Or the adapter was trained for another
+            base model, belongs to another identity or version, or has tensors that do not fit the transformer.
     """
     manifest = adapters.verify(location, base_sha256)
     folder, version = posixpath.split(location.rstrip("/"))

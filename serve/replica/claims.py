@@ -1,6 +1,6 @@
-"""The jobs that a replica holds, and the ways in which a claim ends.
+"""Tracks the jobs that a replica has claimed, and implements the ways in which a claim ends.
 
-The database decides who holds a job: every write carries the fence of its claim, and has no effect if that is outdated.
+The database decides which worker holds a job: each write carries its claim's fence, and a stale fence has no effect.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _LAST_PERCENT = 99  # all steps are done, but the clip is not stored yet
 _log = logging.getLogger("magicid.serve")
 
 
-class Ending(Future[str]):
+class ClaimOutcome(Future[str]):
     """The outcome of a claim: `completed`, an error code, or `lost`.
 
     Attributes:
@@ -65,7 +65,7 @@ class Claim:
     loras: list[LoraWeights] = field(default_factory=list)
     steering_targets: SteeringTargets = field(default_factory=SteeringTargets)
     steering: Steering | None = None
-    ending: Ending = field(default_factory=Ending)
+    ending: ClaimOutcome = field(default_factory=ClaimOutcome)
     started: float = field(default_factory=time.monotonic)
     percent: int = 0
     candidates: int = 0

@@ -1,4 +1,4 @@
-"""Frames of a finished job -> an MP4 that says what made it, on storage."""
+"""Encodes a finished job's frames as an MP4 with signed provenance metadata, and stores it."""
 
 from __future__ import annotations
 
@@ -24,29 +24,29 @@ class ClipWriter:
         self.location, self.base_sha256, self.signer = location, base_sha256, signer
 
     def write(self, job: Job, frames: np.ndarray) -> tuple[str, str]:
-        """Store the clip of a job; returns its URI relative to the clips' location and its SHA-256.
+        """Store uint8 frames (F, H, W, 3) as a job's clip. Return its URI relative to the location, and its SHA-256.
 
         Raises:
-            StorageError: it cannot be written.
+            StorageError: The file cannot be written.
         """
         claim = Claim(
             base=job.target.model.split(":")[0],
             base_sha256=self.base_sha256,
-            adapter_version="+".join(str(each.target.version) for each in job.adapters) or None,
+            adapter_version="+".join(str(adapter.target.version) for adapter in job.adapters) or None,
             created=datetime.now(UTC).isoformat(timespec="seconds"),
         )
-        video = sign(index_first(encode_mp4(frames, job.request.fps)), claim, self.signer)
+        video = sign(move_index_to_front(encode_mp4(frames, job.request.fps)), claim, self.signer)
         uri = clip_uri(job.id, job.fence)
         return uri, storage.write_bytes(storage.join(self.location, uri), video)
 
     def remove(self, uri: str) -> None:
-        """Remove a clip that nobody wants any more. Raises StorageError."""
+        """Remove a clip that is no longer needed. Raises StorageError."""
         storage.remove(storage.join(self.location, uri))
 
 
-def index_first(video: bytes) -> bytes:
-    """The same MP4 with its index before the pictures, so that players begin while it is still being loaded."""
-    with tempfile.NamedTemporaryFile(suffix=".mp4") as file:  # the muxer reads again what it wrote, by name
+def move_index_to_front(video: bytes) -> bytes:
+    """Remux an MP4 with its index first (faststart), so that playback can start during the download."""
+    with tempfile.NamedTemporaryFile(suffix=".mp4") as file:  # The muxer reopens its output by name.
         with (
             av.open(io.BytesIO(video), "r") as source,
             av.open(file.name, "w", format="mp4", options={"movflags": "faststart"}) as target,
@@ -54,7 +54,7 @@ def index_first(video: bytes) -> bytes:
             stream = source.streams.video[0]
             copy = target.add_stream_from_template(stream)
             for packet in source.demux(stream):
-                if packet.size:  # the last one is empty and says only that there are no more
+                if packet.size:  # The last packet is an empty end-of-stream marker.
                     packet.stream = copy
                     target.mux(packet)
         return Path(file.name).read_bytes()

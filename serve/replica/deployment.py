@@ -1,4 +1,4 @@
-"""The deployment that denoises: a base model in memory, and one `work()` call for each video in progress."""
+"""The Ray Serve deployment that generates videos. It holds the base model and runs one video per `work()` call."""
 
 from __future__ import annotations
 
@@ -24,36 +24,36 @@ if TYPE_CHECKING:
     from magicid.clips.steering import Steerer
 
 _log = logging.getLogger("magicid.serve")
-_NAMESPACE = "serve"  # in which Ray Serve names the actors of its replicas
+_NAMESPACE = "serve"  # The Ray namespace of Serve's replica actors.
 
 
-def own_device() -> str:
-    """`cuda` where Ray gave this process a GPU, else `cpu`.
+def assigned_device() -> str:
+    """Return `cuda` if Ray assigned a GPU to this process, and otherwise `cpu`.
 
-    Torch alone cannot tell: Ray hides no GPU from a process that asked for none.
+    Asking PyTorch is not enough, because Ray does not hide GPUs from a process that requested none.
 
     Raises:
-        MagicIDError: torch cannot use the GPU. On the CPU a video that others make in minutes would take hours.
+        MagicIDError: PyTorch cannot use the assigned GPU. Falling back to the CPU would turn minutes into hours.
     """
     import torch
 
-    given = ray.get_runtime_context().get_accelerator_ids().get("GPU", [])
-    if given and not torch.cuda.is_available():
+    gpu_ids = ray.get_runtime_context().get_accelerator_ids().get("GPU", [])
+    if gpu_ids and not torch.cuda.is_available():
         raise MagicIDError(
-            f"Ray gave a replica on {socket.gethostname()} GPU {given[0]}, but torch cannot use CUDA",
-            "see whether `nvidia-smi` works there; replica_gpus=0 makes videos on the CPU",
+            f"Ray gave a replica on {socket.gethostname()} GPU {gpu_ids[0]}, but torch cannot use CUDA",
+            "see whether `nvidia-smi` works there; replica_gpus=0 generates videos on the CPU",
         )
-    return "cuda" if given else "cpu"
+    return "cuda" if gpu_ids else "cpu"
 
 
-def own_name() -> str:
-    """A name for this process that no other has, by which `is_alive` finds it: its actor's, and where it runs."""
+def worker_name() -> str:
+    """Return a unique worker name, `ACTOR@HOST-PID-RANDOM`, from which `is_alive` can find the Ray actor."""
     actor = ray.get_runtime_context().get_actor_name()
     return f"{actor}@{socket.gethostname()}-{os.getpid()}-{uuid.uuid4().hex[:8]}"
 
 
 def is_alive(name: str) -> bool:
-    """Whether Ray knows the replica of this name and has not seen it die."""
+    """Return whether the Ray actor of the worker with this name is still alive."""
     try:
         ray.get_actor(name.partition("@")[0] or name, namespace=_NAMESPACE)
     except ValueError:
@@ -87,7 +87,7 @@ class EngineReplica:
     """
 
     def __init__(self, settings: dict[str, Any]) -> None:
-        began = time.monotonic()
+        started = time.monotonic()
         import torch
 
         from magicid.backbones import load_backbone
@@ -106,21 +106,21 @@ class EngineReplica:
         if self.settings.threads:
             torch.set_num_threads(self.settings.threads)
         wait_for_database(self.settings)
-        device = own_device()
-        loaded, cache_bytes = fit_to_gpu(self.settings)
+        device = assigned_device()
+        recipe, cache_bytes = fit_to_gpu(self.settings)
         metrics = EngineMetrics()
-        with explained("generation", loaded):
-            backbone = load_backbone(loaded, device=device, only_clips=True)
+        with explained("generation", recipe):
+            backbone = load_backbone(recipe, device=device, only_clips=True)
         sampler = BatchSampler(backbone, max_batch=self.settings.max_batch, compiler=self.settings.compiler)
         load = functools.partial(load_adapter, base_sha256=backbone.base_sha256, transformer=backbone.transformer)
         run = absolute(self.settings.adapters)
-        judge = OptionalModel("recogniser for likeness", functools.partial(Judge.of_recipe, loaded, run))
+        judge = OptionalModel("recogniser for likeness", functools.partial(Judge.from_recipe, recipe, run))
         judge.preload()
         steerer = OptionalModel("recogniser for steering", functools.partial(_load_steerer, backbone))
-        if loaded.sampling.steering:  # otherwise most replicas never need it
+        if recipe.sampling.steering:  # otherwise most replicas never need it
             steerer.preload()
         self.worker = Worker(
-            own_name(),
+            worker_name(),
             sampler,
             AdapterCache(load, cache_bytes),
             open_jobs(self.settings),
@@ -133,16 +133,16 @@ class EngineReplica:
             steerer=steerer,
         )
         self.worker.start()
-        _log.info("the model was loaded in %.1f s", time.monotonic() - began)
+        _log.info("the model was loaded in %.1f s", time.monotonic() - started)
 
     async def work(self) -> None:
-        """Make one video, if one waits; returns when the next may take its place, perhaps before its clip is stored."""
+        """Generate one queued video, if any. Return once its batch slot is free, possibly before its clip is stored."""
         ending = await asyncio.to_thread(self.worker.take)
         if ending is not None:
             await asyncio.wrap_future(ending.slot_freed)
 
     def check_health(self) -> None:
-        """Raises what broke the sampler; Serve then replaces this replica."""
+        """Raise the error that broke the sampler, if any, so that Ray Serve replaces this replica."""
         if self.worker.failure is not None:
             raise self.worker.failure
 

@@ -34,14 +34,14 @@ def fit_to_gpu(settings: ServeSettings) -> tuple[Recipe, int]:
     if not gpu_gib:
         _log.warning("The GPU's memory is unknown, so no memory-saving setting was chosen. Set memory.gpu_gib.")
         return recipe, settings.cache_bytes
-    found = fitting.require_fit(
+    fit = fitting.require_fit(
         recipe,
         sizes(recipe),
         gpu_gib * min(1.0, settings.replica_gpus),  # replicas that share a GPU also share its memory
         explicit={*recipes.explicit_keys(settings.recipe), *settings.model_fields_set},
         replica=Replica(settings.max_batch, settings.cache_bytes),
     )
-    _log.info("%s", found.summary())
-    for warning in found.warnings():
+    _log.info("%s", fit.summary())
+    for warning in fit.warnings():
         _log.warning("%s", warning)
-    return found.recipe, found.chosen.get(fitting.CACHE_BYTES, settings.cache_bytes)
+    return fit.recipe, fit.chosen.get(fitting.CACHE_BYTES, settings.cache_bytes)

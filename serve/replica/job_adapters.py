@@ -30,7 +30,7 @@ class JobAdapters:
 
     def locations(self, job: Job) -> list[str]:
         """Return the folders of the job's adapters. The run may have moved since the job was accepted."""
-        targets = [each.target for each in job.adapters]
+        targets = [adapter.target for adapter in job.adapters]
         return [join(self._run, "adapters", str(target.identity_id), str(target.version)) for target in targets]
 
     def check_permission(self, job: Job) -> None:
@@ -66,7 +66,7 @@ class JobAdapters:
             else:
                 self._metrics.cache(self._cache)
                 further = zip(loras[1:], job.further, strict=True)  # the sampler scales the first adapter
-                return [loras[0], *(lora.scaled(each.scale) for lora, each in further)]
+                return [loras[0], *(lora.scaled(adapter.scale) for lora, adapter in further)]
 
     def release(self, job: Job) -> None:
         """Allow the cache to evict the adapters that `acquire` returned for this job."""

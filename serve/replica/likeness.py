@@ -29,7 +29,7 @@ from serve.schema import Job, Likeness, SteeringStatus, Target
 if TYPE_CHECKING:
     from magicid.clips.steering import Steering
 
-_FRAMES = 16  # of a clip, as for the metric face_sim
+_FRAMES = 16  # Frames rated per clip, as for the metric face_sim.
 _log = logging.getLogger("magicid.serve")
 
 Embeddings = list[list[float]]
@@ -58,13 +58,13 @@ class SteeringTargets:
         return "applied" if moved else "no_face", moved
 
 
-def person_of(run: str, target: Target) -> Identity | None:
+def load_identity(run: str, target: Target) -> Identity | None:
     """Return the run's record of an adapter's person, with their photos and the embeddings of these (`references`).
 
     Returns None for an imported adapter and for a deleted person. Raises StorageError.
     """
-    found, identity_id = Run(run), str(target.identity_id)
-    return found.identity(identity_id) if found.has(identity_uri(identity_id)) else None
+    directory, identity_id = Run(run), str(target.identity_id)
+    return directory.identity(identity_id) if directory.has(identity_uri(identity_id)) else None
 
 
 def steered_toward(run: str, job: Job, recogniser: str) -> SteeringTargets:
@@ -82,7 +82,7 @@ def steered_toward(run: str, job: Job, recogniser: str) -> SteeringTargets:
     side_by_side = job.request.people
     embeddings = {}
     for position, adapter in enumerate(job.adapters[: side_by_side or None]):
-        person = person_of(run, adapter.target) if adapter.scale else None
+        person = load_identity(run, adapter.target) if adapter.scale else None
         if person is not None and person.references:
             embeddings[position] = person.references
     if len(embeddings) < (side_by_side or 1):
@@ -95,14 +95,14 @@ def steered_toward(run: str, job: Job, recogniser: str) -> SteeringTargets:
 def _embeds_with(run: str, recogniser: str) -> bool:
     """Return whether the run's `references` come from this recogniser, judging by the folder name."""
     try:
-        theirs = Run(run).recipe().rewards.identity
+        run_recogniser = Run(run).recipe().rewards.identity
     except RecipeError:
         return False
     except StorageError as error:
         if not storage.is_missing(error):
             raise
         return False
-    return theirs.rstrip("/").rpartition("/")[2] == recogniser.rstrip("/").rpartition("/")[2]
+    return run_recogniser.rstrip("/").rpartition("/")[2] == recogniser.rstrip("/").rpartition("/")[2]
 
 
 class Judge:
@@ -117,19 +117,21 @@ class Judge:
         self.faces, self.same_person, self.run = faces, same_person, run
 
     @classmethod
-    def of_recipe(cls, recipe: Recipe, run: str) -> Judge | None:
+    def from_recipe(cls, recipe: Recipe, run: str) -> Judge | None:
         """Load the recogniser `evaluation.identity` on the CPU. If it is missing or unusable, log why and return None.
 
         Raises:
             StorageError: its storage did not respond, so a later call may succeed.
         """
-        wanted = recipe.evaluation
+        evaluation = recipe.evaluation
         try:
-            if wanted.identity in ("", recipe.rewards.identity):
-                raise MagicIDError("evaluation.identity names no recogniser of its own", "name one in the recipe")
+            if evaluation.identity in ("", recipe.rewards.identity):
+                raise MagicIDError(
+                    "evaluation.identity is empty or the training recogniser", "set a separate one in the recipe"
+                )
             faces = IdentityReward.from_pretrained(
-                resolve(wanted.identity),
-                detection_size=wanted.detection_size or recipe.rewards.detection_size,
+                resolve(evaluation.identity),
+                detection_size=evaluation.detection_size or recipe.rewards.detection_size,
                 detection_threshold=recipe.identities.detection_threshold,
             )
         except StorageError:
@@ -137,37 +139,37 @@ class Judge:
         except MagicIDError as error:
             _log.warning("videos are generated without a likeness rating: %s", error)
             return None
-        return cls(faces, wanted.same_person, run)
+        return cls(faces, evaluation.same_person, run)
 
     def rate(self, job: Job, frames: NDArray[np.uint8]) -> tuple[Likeness | None, ...]:
-        """How much a clip (F, H, W, 3) is the person of each of its adapters; None for those without photos.
+        """Return the likeness of a clip (F, H, W, 3) to each adapter's person; None for an adapter without photos.
 
-        People who stand side by side are each compared with their own face, as fits best.
+        In a video with several people, each person is compared with one face, using the best assignment of faces.
 
         Raises:
-            MagicIDError: photos that cannot be read, or the recogniser fails.
+            MagicIDError: A photo cannot be read, or the recogniser fails.
         """
-        photos = [self._photos(each.target) for each in job.adapters]
-        shown, people = frames[evenly_spaced(len(frames), _FRAMES)], job.request.people
+        photos = [self._photos(adapter.target) for adapter in job.adapters]
+        sampled, people = frames[evenly_spaced(len(frames), _FRAMES)], job.request.people
         cosines: list[float | None] = [None] * len(photos)
         if people:
-            known = [each for each in photos[:people] if each is not None]
-            if len(known) == people:  # else nobody can say whose face is whose
-                cosines[:people] = self._apart(shown, known)
-        elif any(each is not None for each in photos):
-            faces = self.faces.embed(shown)
-            cosines = [None if each is None else identity_reward(faces, each) or 0.0 for each in photos]
+            known = [person for person in photos[:people] if person is not None]
+            if len(known) == people:  # Otherwise the faces cannot be assigned to the people.
+                cosines[:people] = self._rate_side_by_side(sampled, known)
+        elif any(person is not None for person in photos):
+            faces = self.faces.embed(sampled)
+            cosines = [None if person is None else identity_reward(faces, person) or 0.0 for person in photos]
         return tuple(None if cosine is None else self._likeness(cosine) for cosine in cosines)
 
     def _photos(self, target: Target) -> FloatArray | None:
-        person = person_of(self.run, target)
+        person = load_identity(self.run, target)
         if person is None:
             return None
         return references_of([read_image(Run(self.run).path(uri)) for uri in person.photos], self.faces)
 
-    def _apart(self, frames: NDArray[np.uint8], photos: Sequence[FloatArray]) -> list[float]:
-        found = likenesses([self.faces.detect(frame) for frame in frames], photos)
-        return [0.0] * len(photos) if found is None else found.right.tolist()
+    def _rate_side_by_side(self, frames: NDArray[np.uint8], photos: Sequence[FloatArray]) -> list[float]:
+        scores = likenesses([self.faces.detect(frame) for frame in frames], photos)
+        return [0.0] * len(photos) if scores is None else scores.right.tolist()
 
     def _likeness(self, cosine: float) -> Likeness:
         return Likeness(round(cosine, 3), None if self.same_person is None else cosine >= self.same_person)

@@ -1,4 +1,4 @@
-"""A replica's figures for Prometheus, through Ray's own exporter. No prompt, key or name of a person is a label."""
+"""A replica's Prometheus metrics, exported through Ray. Labels never contain a prompt, a key or a person's name."""
 
 from __future__ import annotations
 
@@ -11,41 +11,59 @@ _COUNTS: list[float] = [1, 2, 3, 4, 6, 8, 12, 16, 32]
 
 
 class EngineMetrics:
-    """What `serve.replica.worker.Worker` reports, as Ray metrics of this replica."""
+    """Records the measurements of `serve.replica.worker.Worker` as Ray metrics of this replica."""
 
     def __init__(self) -> None:
         self.step_s = serve_metrics.Histogram(
-            "magicid_step_seconds", description="One denoising step of the batch.", boundaries=_SECONDS
+            "magicid_step_seconds",
+            description="Duration of one denoising step of the whole batch, in seconds.",
+            boundaries=_SECONDS,
         )
         self.rows = serve_metrics.Histogram(
-            "magicid_batch_rows", description="Videos in one denoising step.", boundaries=_COUNTS
+            "magicid_batch_rows",
+            description="Number of videos in the batch at each denoising step.",
+            boundaries=_COUNTS,
         )
         self.identities = serve_metrics.Histogram(
-            "magicid_batch_identities", description="Identities in one denoising step.", boundaries=_COUNTS
+            "magicid_batch_identities",
+            description="Number of distinct adapter combinations in the batch at each denoising step.",
+            boundaries=_COUNTS,
         )
-        self.swaps = serve_metrics.Counter("magicid_swaps", description="Rows of the batch that got another adapter.")
+        self.swaps = serve_metrics.Counter(
+            "magicid_swaps", description="Number of times that a row of the batch switched to other adapters."
+        )
         self.outcomes = serve_metrics.Counter(
-            "magicid_videos", description="Videos that left a replica.", tag_keys=("outcome",)
+            "magicid_videos",
+            description="Attempts that ended on a replica, by `outcome`: `completed`, an error code, or `lost`.",
+            tag_keys=("outcome",),
         )
         self.wait_s = serve_metrics.Histogram(
-            "magicid_wait_seconds", description="From the request to the first step.", boundaries=_SECONDS
+            "magicid_wait_seconds",
+            description="Time from a video's request until a replica claimed it, in seconds.",
+            boundaries=_SECONDS,
         )
         self.run_s = serve_metrics.Histogram(
-            "magicid_run_seconds", description="From the claim to the end.", boundaries=_SECONDS
+            "magicid_run_seconds",
+            description="Time from a video's claim to the end of that attempt, in seconds.",
+            boundaries=_SECONDS,
         )
         self.verdicts = serve_metrics.Counter(
             "magicid_compared_videos",
-            description="Finished videos that were compared with the person's photos.",
+            description="Finished videos compared with the person's photos, by `verified` (true or false).",
             tag_keys=("verified",),
         )
-        self.cache_bytes = serve_metrics.Gauge("magicid_cache_bytes", description="Adapters in memory.")
+        self.cache_bytes = serve_metrics.Gauge(
+            "magicid_cache_bytes", description="Total size of the adapters in the replica's cache, in bytes."
+        )
         self.cache_events = {
-            name: serve_metrics.Gauge(f"magicid_cache_{name}", description=f"{name} of the adapter cache so far.")
+            name: serve_metrics.Gauge(
+                f"magicid_cache_{name}", description=f"Number of adapter cache {name} since the replica started."
+            )
             for name in ("hits", "misses", "evictions")
         }
 
     def step(self, seconds: float, rows: int, identities: int, swaps: int) -> None:
-        """One denoising step of the batch, before which `swaps` rows got another adapter."""
+        """Record one denoising step of the batch, before which `swaps` rows switched to other adapters."""
         self.step_s.observe(seconds)
         self.rows.observe(rows)
         self.identities.observe(identities)
@@ -53,17 +71,17 @@ class EngineMetrics:
             self.swaps.inc(swaps)
 
     def ended(self, outcome: str, wait_s: float, run_s: float) -> None:
-        """One job left: `completed`, an error code, or `lost`."""
+        """Record the end of one attempt. The outcome is `completed`, an error code, or `lost`."""
         self.outcomes.inc(tags={"outcome": outcome})
         self.wait_s.observe(wait_s)
         self.run_s.observe(run_s)
 
     def verified(self, verified: bool) -> None:
-        """One video was compared with its people's photos."""
+        """Record whether a finished video passed face verification."""
         self.verdicts.inc(tags={"verified": str(verified).lower()})
 
     def cache(self, cache: AdapterCache) -> None:
-        """The adapter cache after a change."""
+        """Export the adapter cache's current size and counters."""
         stats = cache.stats
         self.cache_bytes.set(stats.bytes)
         for name, gauge in self.cache_events.items():

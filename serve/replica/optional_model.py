@@ -38,7 +38,7 @@ class OptionalModel(Generic[Model]):
         self._is_loaded = self._is_retrying = False
 
     @classmethod
-    def of(cls, model: OptionalModel[Model] | Model | None) -> OptionalModel[Model]:
+    def wrap(cls, model: OptionalModel[Model] | Model | None) -> OptionalModel[Model]:
         """Wrap a model that is already loaded, or None. Return an `OptionalModel` unchanged."""
         return model if isinstance(model, OptionalModel) else cls(type(model).__name__, lambda: model)
 

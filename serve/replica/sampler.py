@@ -1,10 +1,10 @@
-"""The continuous batch: videos that come and go while all of them are denoised together.
+"""Continuous batching: videos join and leave a batch whose rows are denoised together, one step at a time.
 
-Each row has its own prompt, adapters, guidance, seed, number of steps and progress. Rows whose latents have one shape
-share a forward of the transformer, with two experts those on one side of their boundary; what a row becomes does not
-depend on the others. Every row equals the clip that `PipelineBackbone.sample` makes: the same noise, the same
-scheduler, the same true classifier-free guidance. Videos of several people are rows like all others; the linear layers
-see the whole batch, and only attention takes more calls for them.
+Each row has its own prompt, adapters, guidance, seed, step count and progress. Rows with the same latent shape share a
+forward pass of the transformer; in a two-expert model, they must also need the same expert. A row's result does not
+depend on the other rows. It equals that of `PipelineBackbone.sample`, with the same noise, scheduler and true
+classifier-free guidance. A video with several people is an ordinary row: the linear layers still process the whole
+batch, and only attention needs extra calls.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ from magicid.errors import GenerationError, GpuMemoryError, MagicIDError
 from magicid.out_of_memory import explained
 from serve.schema import VideoRequest
 
-_NEGATIVE = "negative_"  # prefix of the negative prompt's embeddings, as `encode_prompts` gives them
+_NEGATIVE = "negative_"  # `encode_prompts` gives the negative prompt's embeddings this prefix.
 
 
 @dataclass(frozen=True)
 class Sample:
-    """A row that left the batch: its latents float32 (1, C, F, H, W), or why there are none."""
+    """The result of a row that left the batch: its float32 latents (1, C, F, H, W), or its error."""
 
     key: str
     latents: Tensor | None = None
@@ -42,41 +42,41 @@ class Sample:
 
 @dataclass
 class _Row:
-    """One video on its way."""
+    """The denoising state of one video in the batch."""
 
     key: str
-    loras: tuple[LoraWeights, ...]  # what they add to the base model is summed
+    loras: tuple[LoraWeights, ...]  # Their updates to the base model are summed.
     text: TextEmbeddings
     negative: TextEmbeddings  # empty without true classifier-free guidance
     guidance_scale: float
-    true_guidance: list[float]  # of each step
-    above: list[bool]  # whether the step's noise is above the boundary between two experts
+    true_guidance: list[float]  # The classifier-free guidance scale of each step.
+    is_high_noise: list[bool]  # For each step, whether its noise level is above the boundary between two experts.
     scheduler: Any
     latents: Tensor  # float32 (1, C, F, H, W)
     steps: int
-    people: People | None = None  # of a video that shows several
+    people: People | None = None  # Set for a video with several people.
     steering: Steers | None = None
     done: int = 0
 
 
 class BatchFull(GenerationError):
-    """The batch has no row left; it passes when a video leaves."""
+    """The batch has no free row. One becomes free when a video finishes."""
 
 
 class BatchSampler:
     """Denoises up to `max_batch` videos together, one step of each at a time.
 
-    `step` is for one thread. `admit`, `drop` and `progress`, and decoding in one other, may go on meanwhile.
+    Call `step` from one thread only. `admit`, `drop`, `progress` and one decoding thread may run concurrently with it.
 
     Args:
-        backbone: with all its parts loaded. It must not be used otherwise, and carries no adapter of its own.
-        compiler: backend of torch.compile for the transformer; empty: not compiled. Another identity compiles nothing
-            anew; another number of rows, another shape or a higher rank than any before does, once.
+        backbone: A backbone with all components loaded and no adapter. The sampler must be its only user.
+        compiler: The `torch.compile` backend for the transformer; empty disables compilation. Switching identities
+            does not recompile. A new batch size, a new shape or a higher rank than before recompiles once.
     """
 
     def __init__(self, backbone: PipelineBackbone, *, max_batch: int, compiler: str = "") -> None:
         self._backbone, self.max_batch = backbone, max_batch
-        # Any linear layer: adapters from elsewhere have more of them than the recipe's.
+        # Wrap every linear layer, because imported adapters target more layers than the recipe does.
         self._lora = MixedLora(
             backbone.transformer,
             ".*",
@@ -86,8 +86,8 @@ class BatchSampler:
         if compiler:
             backbone.transformer.compile(backend=compiler)
         self._rows: dict[str, _Row] = {}
-        self._admitting = threading.Lock()  # tokenizers are not safe for several threads
-        self._decoding = threading.Lock()  # nor is the autoencoder
+        self._admitting = threading.Lock()  # Tokenizers are not thread-safe.
+        self._decoding = threading.Lock()  # The autoencoder is not thread-safe either.
 
     def admit(
         self,
@@ -97,22 +97,23 @@ class BatchSampler:
         *further: LoraWeights,
         steering: Steers | None = None,
     ) -> None:
-        """Encode the prompt and put a video into the batch; it moves with the next `step`.
+        """Encode the prompt and add a video to the batch. Denoising starts with the next `step`.
 
-        As in the pipeline, a negative prompt acts only where true classifier-free guidance is on: with Wan above
-        guidance 1, with HunyuanVideo above the recipe's true_cfg_scale 1. Without one the recipe's is taken.
+        As in the diffusers pipeline, a negative prompt applies only with true classifier-free guidance: for Wan when
+        the guidance scale exceeds 1, and for HunyuanVideo when the recipe's `true_cfg_scale` does. If the request has
+        no negative prompt, the recipe's is used.
 
         Args:
-            lora: acts at `request.lora_scale` times its own scale; None: the base model.
-            further: are added to it, each at its own scale. With `request.people` the first adapters are a person each.
-            steering: moves the clip while it is made.
+            lora: The first adapter, whose scale is multiplied by `request.lora_scale`; None for the base model.
+            further: More adapters, each at its own scale. The first `request.people` adapters render one person each.
+            steering: Steers the clip toward its people's faces during denoising.
 
         Raises:
-            BatchFull: there is no row left.
-            GenerationError: the key is in the batch.
-            BackboneError: frames, height or width do not fit the model.
-            AdapterError: an adapter has modules that are not adapted here.
-            GpuMemoryError: the prompt could not be encoded; the batch is unchanged.
+            BatchFull: The batch has no free row.
+            GenerationError: The key is already in the batch.
+            BackboneError: The model does not support the frame count, height or width.
+            AdapterError: An adapter targets modules that this transformer does not adapt.
+            GpuMemoryError: The prompt could not be encoded. The batch is unchanged.
         """
         with self._admitting:
             if key in self._rows:
@@ -121,27 +122,29 @@ class BatchSampler:
                 problem = f"video {key} cannot join: the batch of {self.max_batch} is full"
                 raise BatchFull(problem, "admit it when another has left")
             loras = (*([] if lora is None else [lora.scaled(request.lora_scale)]), *further)
-            if request.people:  # the mean of them all, until it is known who stands where
+            if request.people:  # Average the people's adapters until their positions are known.
                 loras = (
-                    *(each.scaled(1 / request.people) for each in loras[: request.people]),
+                    *(adapter.scaled(1 / request.people) for adapter in loras[: request.people]),
                     *loras[request.people :],
                 )
-            for each in loras:
-                self._lora.check(each)
+            for adapter in loras:
+                self._lora.check(adapter)
             with explained("text encoding", self._backbone.recipe):
                 self._rows[key] = replace(self._make_row(key, request, loras), steering=steering)
 
     @torch.inference_mode()
     def _make_row(self, key: str, request: VideoRequest, loras: tuple[LoraWeights, ...]) -> _Row:
-        backbone = self._backbone.with_sampling(**_sampling(request))  # it keeps no prompts: there is no end of them
+        backbone = self._backbone.with_sampling(
+            **_sampling(request)
+        )  # A copy, so that prompts are not cached without bound.
         text = backbone.encode_prompts([request.prompt])
         text = {name: tensor.to(backbone.device, backbone.transformer.dtype) for name, tensor in text.items()}
         generator = torch.Generator().manual_seed(request.seed)
         noise = torch.randn((1, *backbone.latent_shape()), generator=generator)
-        scheduler = backbone.new_scheduler()  # the row's own, set as the pipeline sets it
+        scheduler = backbone.new_scheduler()  # Each row has its own scheduler, set up as in the pipeline.
         backbone.model.set_steps(scheduler, request.steps)
         scheduler.set_begin_index(0)
-        above = [float(step) >= 1000 * backbone.boundary for step in scheduler.timesteps]
+        is_high_noise = [float(step) >= 1000 * backbone.boundary for step in scheduler.timesteps]
         sampling, model = backbone.recipe.sampling, backbone.model
         return _Row(
             key,
@@ -149,8 +152,8 @@ class BatchSampler:
             {name: tensor for name, tensor in text.items() if not name.startswith(_NEGATIVE)},
             {name.removeprefix(_NEGATIVE): tensor for name, tensor in text.items() if name.startswith(_NEGATIVE)},
             request.guidance_scale,
-            [model.true_guidance(sampling, 0 if first else 1) for first in above],
-            above,
+            [model.true_guidance(sampling, 0 if is_first_expert else 1) for is_first_expert in is_high_noise],
+            is_high_noise,
             scheduler,
             noise.to(backbone.device),
             request.steps,
@@ -159,14 +162,14 @@ class BatchSampler:
 
     @torch.inference_mode()
     def step(self) -> list[Sample]:
-        """One denoising step of every row; those that are done leave, and those that failed, with their error.
+        """Run one denoising step of every row. Remove and return the rows that finished or failed.
 
-        Rows with true classifier-free guidance take a second forward under their negative prompts. When a forward
-        runs out of memory its rows are tried one by one.
+        Rows with true classifier-free guidance need a second forward pass with their negative prompts. If a forward
+        pass runs out of memory, its rows are retried one at a time.
         """
         groups: dict[tuple[int, ...], list[_Row]] = defaultdict(list)
         for row in list(self._rows.values()):
-            groups[(*row.latents.shape, row.above[row.done])].append(row)
+            groups[(*row.latents.shape, row.is_high_noise[row.done])].append(row)
         return [sample for rows in groups.values() for sample in self._step(rows)]
 
     def _step(self, rows: list[_Row]) -> list[Sample]:
@@ -177,7 +180,11 @@ class BatchSampler:
             if len(rows) == 1:
                 return self._fail(rows[0], error)
         else:
-            return [sample for row, own in zip(rows, velocity.split(1)) for sample in self._advance(row, own)]
+            return [
+                sample
+                for row, row_velocity in zip(rows, velocity.split(1))
+                for sample in self._advance(row, row_velocity)
+            ]
         # Each row may fit alone. The retry comes after the `except` block, whose exception refers to the failed batch.
         return [sample for row in rows for sample in self._step([row])]
 
@@ -193,12 +200,12 @@ class BatchSampler:
                 timestep = row.scheduler.timesteps[row.done]
                 row.latents = row.scheduler.step(velocity, timestep, row.latents, return_dict=False)[0]
                 row.done += 1
-                self._look(row, velocity)
+                self._locate_and_steer(row, velocity)
         except MagicIDError as error:
             return self._fail(row, error)
-        return self._leave(row, Sample(row.key, row.latents)) if row.done == row.steps else []
+        return self._remove_row(row, Sample(row.key, row.latents)) if row.done == row.steps else []
 
-    def _look(self, row: _Row, velocity: Tensor) -> None:
+    def _locate_and_steer(self, row: _Row, velocity: Tensor) -> None:
         """Locate the people in the clip that the model predicts, and steer the clip, if either is due.
 
         Raises:
@@ -217,7 +224,7 @@ class BatchSampler:
                 row.latents = row.steering.move(row.latents, clean, sigma)
 
     def _fail(self, row: _Row, error: MagicIDError) -> list[Sample]:
-        """Take a row out with its error. The error loses its traceback, whose frames would keep tensors alive."""
+        """Remove a failed row. Drop the error's traceback, whose frames would keep tensors alive."""
         if isinstance(error, GpuMemoryError):
             smaller = "request a smaller video" + (" or steering 0" if row.steering else "")
             error = GpuMemoryError(
@@ -225,17 +232,17 @@ class BatchSampler:
                 f"{smaller}, or on the server {error.action}",
             )
         error.__traceback__ = error.__context__ = error.__cause__ = None
-        return self._leave(row, Sample(row.key, error=error))
+        return self._remove_row(row, Sample(row.key, error=error))
 
-    def _leave(self, row: _Row, sample: Sample) -> list[Sample]:
-        """Take a row out; no sample of it when it was dropped meanwhile."""
+    def _remove_row(self, row: _Row, sample: Sample) -> list[Sample]:
+        """Remove a row and return its sample in a list. The list is empty if the row was dropped in the meantime."""
         if self._rows.get(row.key) is not row:
             return []
         self.drop(row.key)
         return [sample]
 
     def _guided_velocity(self, rows: Sequence[_Row]) -> Tensor:
-        """Velocity float32 (B, C, F, H, W) of rows of one shape, with true classifier-free guidance where it is on."""
+        """Return the float32 velocity (B, C, F, H, W) of rows of one shape, with true guidance where it is enabled."""
         velocity = self._velocity(rows, [row.text for row in rows])
         guided = [number for number, row in enumerate(rows) if row.negative]
         if guided:
@@ -247,9 +254,9 @@ class BatchSampler:
         return velocity
 
     def _velocity(self, rows: Sequence[_Row], texts: Sequence[TextEmbeddings]) -> Tensor:
-        """One forward under these texts."""
+        """Run one forward pass of the transformer, conditioning each row on its entry in `texts`."""
         apart = [None if row.people is None else row.people.apart for row in rows]
-        shares = [None if one is None else one.shares_of(len(row.loras)) for one, row in zip(apart, rows)]
+        shares = [None if layout is None else layout.shares_of(len(row.loras)) for layout, row in zip(apart, rows)]
         self._lora.set_rows([row.loras for row in rows], shares)
         with attending(self._backbone.transformer, apart) if any(apart) else nullcontext():
             return self._backbone.predict_velocity(
@@ -260,22 +267,23 @@ class BatchSampler:
             )
 
     def drop(self, key: str) -> None:
-        """Take a video out of the batch, if it is there; its computing ends with the step under way."""
+        """Remove a video from the batch if it is there. A step that is already running still computes it."""
         self._rows.pop(key, None)
 
     def progress(self) -> dict[str, int]:
-        """Denoising steps done of each video in the batch, in per cent, 0..99."""
+        """Return the percentage of denoising steps done, from 0 to 99, for each video in the batch."""
         return {row.key: 100 * row.done // row.steps for row in list(self._rows.values())}
 
     @property
     def swaps(self) -> int:
-        """How often a row of the batch got other adapters, since the start."""
+        """The total number of times that a row of the batch switched to other adapters."""
         return self._lora.swaps
 
     def decode_all(self, finished: Sequence[tuple[Tensor, VideoRequest]]) -> list[np.ndarray]:
-        """Finished videos, uint8 RGB (F, H, W, 3); on a CPU those of one shape together, which takes half the time.
+        """Decode finished latents into uint8 RGB videos (F, H, W, 3).
 
-        On a GPU one after another: little would be gained, and memory is what limits the size of a batch.
+        On a CPU, videos of one shape are decoded together, which halves the time. On a GPU they are decoded one at a
+        time, because batching would gain little and memory limits the batch size.
 
         Raises:
             GenerationError: a video is not finite or does not have the requested size.
@@ -297,7 +305,7 @@ class BatchSampler:
 
 
 def _sampling(request: VideoRequest) -> dict[str, Any]:
-    """The request's sampling settings, in the recipe's names."""
+    """Return the request's sampling parameters under the names of the recipe's `sampling` keys."""
     names = ("frames", "height", "width", "fps", "steps", "guidance_scale")
     changes = {name: getattr(request, name) for name in names}
     if request.negative_prompt is not None:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from magicid.errors import MagicIDError, RewardError
 from serve.records.jobs import JobStore
 from serve.replica.adapter_cache import AdapterCache, CacheFull
-from serve.replica.claims import Claim, Claims, Ending
+from serve.replica.claims import Claim, ClaimOutcome, Claims
 from serve.replica.denoising_loop import DenoisingLoop
 from serve.replica.finisher import OUT_OF_MEMORY, Finisher
 from serve.replica.gpu_time import GpuTime
@@ -67,8 +67,8 @@ class Worker:
         self.name, self.sampler, self.cache = name, sampler, cache
         self.failure: Exception | None = None
         self._jobs, self._run, self._lease_s = jobs, run, lease_s
-        self._judge: OptionalModel[Judge] = OptionalModel.of(judge)
-        self._steerer: OptionalModel[Steerer] = OptionalModel.of(steerer)
+        self._judge: OptionalModel[Judge] = OptionalModel.wrap(judge)
+        self._steerer: OptionalModel[Steerer] = OptionalModel.wrap(steerer)
         self._gpu_time = GpuTime(jobs, gpus)
         self._adapters = JobAdapters(run, cache, metrics, wait_s=lease_s)
         self._claims = Claims(name, jobs, sampler, self._adapters, self._gpu_time, metrics)
@@ -114,7 +114,7 @@ class Worker:
         self._claims.requeue_all()
         self._gpu_time.save()
 
-    def take(self) -> Ending | None:
+    def take(self) -> ClaimOutcome | None:
         """Claim the next job, load its adapters and queue it for the batch. Blocks while adapters are loaded.
 
         Returns:

@@ -1,4 +1,4 @@
-"""What tests ask of the API by plain HTTP."""
+"""Helpers that call the API over plain HTTP."""
 
 from __future__ import annotations
 
@@ -15,22 +15,22 @@ def as_tenant(server: Server, endpoint: Endpoint, name: str) -> httpx.Client:
     return httpx.Client(base_url=server.address, headers=headers, trust_env=False, timeout=20)
 
 
-def error_of(answer: httpx.Response, status: int) -> dict[str, Any]:
-    """The error of an answer, which has the one form of all errors."""
-    assert answer.status_code == status, answer.text
-    assert list(answer.json()) == ["error"]
-    error = answer.json()["error"]
+def error_of(response: httpx.Response, status: int) -> dict[str, Any]:
+    """Check a response's status and the common error format, and return its error object."""
+    assert response.status_code == status, response.text
+    assert list(response.json()) == ["error"]
+    error = response.json()["error"]
     assert set(error) == {"message", "type", "param", "code"}
-    assert answer.headers["x-request-id"].startswith("req_")
+    assert response.headers["x-request-id"].startswith("req_")
     if 400 <= status < 500 and status not in (408, 429):
-        assert answer.headers["x-should-retry"] == "false"
+        assert response.headers["x-should-retry"] == "false"
     return dict(error)
 
 
 def post(client: httpx.Client, **fields: Any) -> dict[str, Any]:
-    answer = client.post("/v1/videos", json={"prompt": "a person nods", **fields})
-    assert answer.status_code == 200, answer.text
-    return dict(answer.json())
+    response = client.post("/v1/videos", json={"prompt": "a person nods", **fields})
+    assert response.status_code == 200, response.text
+    return dict(response.json())
 
 
 def finished_job(endpoint: Endpoint, client: httpx.Client, **fields: Any) -> Job:

@@ -1,4 +1,4 @@
-"""Fixtures for all tests of the endpoint."""
+"""Fixtures shared by the server's tests."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ def server(endpoint: Endpoint) -> Iterator[Server]:
 
 @pytest.fixture
 def client(endpoint: Endpoint, server: Server) -> Iterator[httpx.Client]:
-    with as_tenant(server, endpoint, "team-a") as made:
-        yield made
+    with as_tenant(server, endpoint, "team-a") as tenant_client:
+        yield tenant_client
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""The HTTP API in a thread, over real records and adapters, with a stand-in for the replicas."""
+"""Runs the HTTP API in a thread, with a real database and real adapters but simulated replicas."""
 
 from __future__ import annotations
 
@@ -42,14 +42,14 @@ FRAMES, SIDE, FPS = 13, 48, 8
 
 
 def publish(run: str, identity_id: str, owner: str, value: float = 1.0) -> AdapterRef:
-    """A tiny adapter; another `value` is another version."""
+    """Publish a tiny adapter. A different `value` gives a different version."""
     tensors = {f"transformer.proj.lora_{side}.weight": torch.full((1, 2), value) for side in "AB"}
     manifest = AdapterManifest(BASE_SHA256, "r" * 64, rank=1, alpha=1.0, owner=owner, consent=f"form of {identity_id}")
     return adapters.publish(run, identity_id, adapters.to_bytes(tensors, 1, 1.0), manifest)
 
 
 def store_identity(run: str, name: str, photos: Iterable[np.ndarray] = ()) -> None:
-    """What a run keeps of a person: photos (H, W, 3) and a record."""
+    """Write a person's photos (H, W, 3) and identity record into a run, as training does."""
     uris = []
     for number, pixels in enumerate(photos):
         file = io.BytesIO()
@@ -59,8 +59,8 @@ def store_identity(run: str, name: str, photos: Iterable[np.ndarray] = ()) -> No
     Run(run).write(identity_uri(name), [Identity(name, "team-a", uris)], Identity)
 
 
-def picture(seed: int) -> bytes:
-    """A clip of moving colours that differs with the seed."""
+def colour_clip(seed: int) -> bytes:
+    """Return an MP4 clip of moving colours that depends on the seed."""
     x, y, t = np.meshgrid(np.arange(SIDE), np.arange(SIDE), np.arange(FRAMES), indexing="xy")
     channels = [128 + 90 * np.sin((x * a + y * b) / 9 + t / 2 + seed) for a, b in ((1, 0), (0, 1), (1, 1))]
     frames = np.stack(channels, axis=-1).transpose(2, 0, 1, 3)
@@ -68,10 +68,10 @@ def picture(seed: int) -> bytes:
 
 
 class Endpoint:
-    """Everything behind one API, and the API's app.
+    """The API's ASGI app and all the components behind it.
 
     Attributes:
-        keys: by tenant: `team-a` owns ada, `team-b` owns bruno, `root` is an admin.
+        keys: The API key of each tenant: `team-a` owns ada, `team-b` owns bruno, and `root` is an admin.
     """
 
     def __init__(self, folder: Path, **values: Any) -> None:
@@ -110,11 +110,11 @@ class Endpoint:
         self.app = create_api(self.settings, parts)
 
     def file(self, job: Job) -> str:
-        """Where a finished job's video lies."""
+        """Return the path of a finished job's video."""
         return storage.join(self.settings.clips_location, str(job.video_uri))
 
     def claim(self) -> Job:
-        """The next job, as a replica takes it."""
+        """Claim the next job, as a replica does."""
         job = self.jobs.claim("worker")
         assert job is not None
         return job
@@ -123,14 +123,14 @@ class Endpoint:
         """Write a clip for a claimed job and complete it."""
         uri = f"{job.id[-2:]}/{job.id}-{job.fence}.mp4"
         claim = Claim(BASE, BASE_SHA256, job.target.version, "2030-01-01T00:00:00+00:00")
-        video = sign(picture(job.request.seed), claim, self.signer)
+        video = sign(colour_clip(job.request.seed), claim, self.signer)
         digest = storage.write_bytes(storage.join(self.settings.clips_location, uri), video)
         assert self.jobs.complete(job.id, job.fence, video_uri=uri, video_sha256=digest, made=made)
         return self.jobs.get(job.id, None)
 
     @contextlib.contextmanager
     def replica(self) -> Iterator[None]:
-        """Take and finish jobs in a thread, half-way steps included."""
+        """Simulate a replica: claim jobs in a thread, report 50% progress and complete them."""
         stop = threading.Event()
 
         def work() -> None:
@@ -149,7 +149,7 @@ class Endpoint:
 
 
 class Server(uvicorn.Server):
-    """uvicorn in a thread; `address` is there once it is entered."""
+    """A context manager that runs uvicorn in a thread and serves at `address`."""
 
     def __init__(self, app: ASGIApp) -> None:
         super().__init__(uvicorn.Config(app, log_level="critical", lifespan="off", timeout_graceful_shutdown=1))
@@ -160,7 +160,7 @@ class Server(uvicorn.Server):
         self._thread = threading.Thread(target=self.run, kwargs={"sockets": [self._socket]})
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
-        """As uvicorn does, and say so."""
+        """Start the server and signal that it accepts connections."""
         await super().startup(sockets)
         self._up.set()
 

@@ -1,4 +1,4 @@
-"""What tests of the videos' records begin with: a request, a clock, a store, one video made or claimed."""
+"""Helpers for tests of the job store: a sample request, a fake clock, and functions to create and claim a job."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Published adapters of the face world's real base model, with random weights: cheap, and no two alike."""
+"""Publishes adapters with random weights for the face world's base model. They are cheap to create and all differ."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ ALPHA = recipe.load(RECIPE).lora.alpha  # `load_adapter` takes the recipe's
 
 @functools.cache
 def backbone() -> PipelineBackbone:
-    """The base model in this process, to say what an endpoint should have answered."""
+    """Load the base model in this process, to compute the videos that the server should return."""
     loaded = load_backbone(recipe.load(RECIPE), parts=("transformer", "vae", "text"), device="cpu")
     assert isinstance(loaded, PipelineBackbone)
     return loaded
@@ -27,12 +27,12 @@ def backbone() -> PipelineBackbone:
 
 @functools.cache
 def base_sha256() -> str:
-    """Hash of the base model."""
+    """Return the hash of the base model."""
     return backbones.base_sha256(recipe.load(RECIPE))
 
 
 def random_lora(seed: int, rank: int = 4) -> dict[str, torch.Tensor]:
-    """LoRA tensors on the first blocks, strong enough that every person's clips are their own."""
+    """Return random LoRA tensors for the first blocks, strong enough that each seed gives distinct clips."""
     generator = torch.Generator().manual_seed(seed)
     state = {}
     for name, module in backbone().transformer.named_modules():
@@ -44,16 +44,16 @@ def random_lora(seed: int, rank: int = 4) -> dict[str, torch.Tensor]:
 
 
 def publish(run: str, identity_id: str, seed: int, owner: str, rank: int = 4, base: str = "") -> AdapterRef:
-    """Publish a random adapter; another seed is another version. `base` is the hash of the same model elsewhere."""
+    """Publish a random adapter; each seed is a new version. `base` overrides the base model's hash."""
     manifest = AdapterManifest(
         base or base_sha256(), "0" * 64, rank=rank, alpha=ALPHA, owner=owner, consent=f"form of {identity_id}"
     )
     return adapters.publish(run, identity_id, adapters.to_bytes(random_lora(seed, rank), rank, ALPHA), manifest)
 
 
-def publish_sum(run: str, one: AdapterRef, other: AdapterRef, scales: tuple[float, float]) -> AdapterRef:
-    """One adapter that does what two do together: their ranks lie behind each other."""
-    states = [adapters.load(ref.weights) for ref in (one, other)]
+def publish_sum(run: str, first: AdapterRef, second: AdapterRef, scales: tuple[float, float]) -> AdapterRef:
+    """Publish one adapter that equals the scaled sum of two, by concatenating them along the rank dimension."""
+    states = [adapters.load(ref.weights) for ref in (first, second)]
     ranks = [len(next(tensor for key, tensor in state.items() if ".lora_A." in key)) for state in states]
     state = {}
     for key in states[0]:
@@ -65,7 +65,7 @@ def publish_sum(run: str, one: AdapterRef, other: AdapterRef, scales: tuple[floa
 
 
 def expected(ref: AdapterRef | None, prompt: str, seed: int, steps: int) -> np.ndarray:
-    """The frames uint8 (F, H, W, 3) that plain diffusers makes: this adapter alone, this prompt, this seed."""
+    """Return the uint8 frames (F, H, W, 3) that plain diffusers generates with this adapter, prompt and seed."""
     model = backbone()
     model.recipe = recipe.load(RECIPE, {"sampling.steps": steps})
     model.load_adapter(None if ref is None else adapters.load(ref.weights))

@@ -1,4 +1,4 @@
--- The records' tables as the first release made them, for PostgreSQL; without the triggers of the audit log.
+-- The PostgreSQL schema of the first release, without the audit log's triggers.
 create table jobs (
     id varchar not null primary key, tenant varchar not null, request_id varchar not null, dedupe_key varchar not null,
     target json not null, request json not null, identity_id varchar, owner varchar, location varchar,

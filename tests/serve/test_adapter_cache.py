@@ -1,4 +1,4 @@
-"""The adapter cache under many threads, and what is refused as an adapter."""
+"""Tests of the adapter cache under concurrency, and of the validation of published adapters."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ from serve.replica.adapter_cache import AdapterCache, CacheFull, CacheStats, loa
 from tests.backbones.test_adapters import trained_lora
 from tests.tiny_models import tiny_recipe, tiny_wan_folder
 
-SIZE = 64  # bytes of every adapter that `make` gives, but "big"
+SIZE = 64  # The size in bytes of every adapter from `fake_adapter`, except "big".
 
 
-def make(location: str) -> LoraWeights:
+def fake_adapter(location: str) -> LoraWeights:
     numbers = 16 if location == "big" else 4
     return LoraWeights({location: (torch.zeros(numbers, 2), torch.zeros(2, numbers))}, 1.0)
 
@@ -39,7 +39,7 @@ def use(cache: AdapterCache, *locations: str) -> None:
 
 
 def until_waiting(cache: AdapterCache, count: int) -> None:
-    """Return when `count` threads wait for another's load: their coming is a hit, and nothing else tells of it."""
+    """Block until `count` threads wait for another thread's load, which shows only as cache hits."""
     deadline = time.monotonic() + 20
     while cache.stats.hits < count:
         assert time.monotonic() < deadline
@@ -48,22 +48,22 @@ def until_waiting(cache: AdapterCache, count: int) -> None:
 
 def test_sixteen_waiters_cause_one_load() -> None:
     loads: Counter[str] = Counter()
-    go = threading.Event()
+    proceed = threading.Event()
 
     def load(location: str) -> LoraWeights:
         loads[location] += 1
-        assert go.wait(20)
-        return make(location)
+        assert proceed.wait(20)
+        return fake_adapter(location)
 
     cache = AdapterCache(load, 10 * SIZE)
     with ThreadPoolExecutor(16) as pool:
         futures = [pool.submit(cache.acquire, "a") for _ in range(16)]
         until_waiting(cache, 15)
         assert not any(future.done() for future in futures)
-        go.set()
-        found = [future.result(20) for future in futures]
+        proceed.set()
+        loras = [future.result(20) for future in futures]
     assert loads == {"a": 1}
-    assert all(lora is found[0] for lora in found)
+    assert all(lora is loras[0] for lora in loras)
     assert cache.stats == CacheStats(hits=15, misses=1, evictions=0, bytes=SIZE)
     for _ in range(16):
         cache.release("a")
@@ -71,8 +71,8 @@ def test_sixteen_waiters_cause_one_load() -> None:
         cache.release("a")
 
 
-def test_those_of_one_video_are_held_together_or_not_at_all() -> None:
-    cache = AdapterCache(make, 2 * SIZE)
+def test_the_adapters_of_one_video_are_acquired_together_or_not_at_all() -> None:
+    cache = AdapterCache(fake_adapter, 2 * SIZE)
     assert [set(lora.tensors) for lora in cache.acquire_all(["a", "b", "c"])] == [{"a"}, {"b"}, {"c"}]
     with pytest.raises(CacheFull):
         cache.acquire_all(["a", "d"])
@@ -92,7 +92,7 @@ def test_loads_of_different_adapters_do_not_wait_for_each_other() -> None:
 
     def load(location: str) -> LoraWeights:
         together.wait(20)  # passes when three loads run at once
-        return make(location)
+        return fake_adapter(location)
 
     cache = AdapterCache(load, 10 * SIZE)
     with ThreadPoolExecutor(3) as pool:
@@ -100,8 +100,8 @@ def test_loads_of_different_adapters_do_not_wait_for_each_other() -> None:
     assert cache.resident() == {"a", "b", "c"}
 
 
-def test_the_least_recently_used_leaves_first() -> None:
-    cache = AdapterCache(make, 3 * SIZE)
+def test_the_least_recently_used_adapter_is_evicted_first() -> None:
+    cache = AdapterCache(fake_adapter, 3 * SIZE)
     use(cache, "a", "b", "c", "a", "d")
     assert cache.resident() == {"a", "c", "d"}
     assert cache.stats == CacheStats(hits=1, misses=4, evictions=1, bytes=3 * SIZE)
@@ -109,8 +109,8 @@ def test_the_least_recently_used_leaves_first() -> None:
     assert cache.resident() == {"a", "d", "b"}
 
 
-def test_what_is_in_use_stays_and_what_has_no_room_is_refused() -> None:
-    cache = AdapterCache(make, 3 * SIZE)
+def test_adapters_in_use_are_not_evicted_and_a_full_cache_rejects_more() -> None:
+    cache = AdapterCache(fake_adapter, 3 * SIZE)
     for location in ("a", "b", "a"):
         cache.acquire(location)
     use(cache, "c", "d")
@@ -128,8 +128,8 @@ def test_what_is_in_use_stays_and_what_has_no_room_is_refused() -> None:
     assert cache.stats.bytes == 3 * SIZE
 
 
-def test_one_that_is_larger_than_the_bound_is_served_alone() -> None:
-    cache = AdapterCache(make, 3 * SIZE)
+def test_an_adapter_larger_than_the_cache_is_served_alone() -> None:
+    cache = AdapterCache(fake_adapter, 3 * SIZE)
     use(cache, "a", "b")
     assert cache.acquire("big").nbytes == 4 * SIZE
     assert cache.resident() == {"big"}
@@ -140,29 +140,29 @@ def test_one_that_is_larger_than_the_bound_is_served_alone() -> None:
     assert cache.resident() == {"a"}
 
 
-def test_a_failed_load_is_raised_to_all_and_tried_again() -> None:
-    tries: Counter[str] = Counter()
-    go = threading.Event()
+def test_a_failed_load_is_raised_to_all_waiters_and_retried() -> None:
+    attempts: Counter[str] = Counter()
+    proceed = threading.Event()
 
     def load(location: str) -> LoraWeights:
-        tries[location] += 1
-        assert go.wait(20)
-        if tries == {"a": 1}:
+        attempts[location] += 1
+        assert proceed.wait(20)
+        if attempts == {"a": 1}:
             raise AdapterError("adapter a is broken", "publish it again")
-        return make(location)
+        return fake_adapter(location)
 
     cache = AdapterCache(load, SIZE)
     with ThreadPoolExecutor(8) as pool:
         futures = [pool.submit(cache.acquire, "a") for _ in range(8)]
         until_waiting(cache, 7)
-        go.set()
+        proceed.set()
         errors = [future.exception(20) for future in futures]
     assert all(isinstance(error, AdapterError) for error in errors)
     assert cache.resident() == set()
-    assert tries == {"a": 1}
+    assert attempts == {"a": 1}
     assert cache.acquire("a").nbytes == SIZE
-    assert tries == {"a": 2}
-    cache.release("a")  # those that failed count as no users
+    assert attempts == {"a": 2}
+    cache.release("a")  # The failed calls hold no reference.
     use(cache, "b")
     assert cache.resident() == {"b"}
 
@@ -175,20 +175,20 @@ def test_the_bounds_hold_under_many_threads() -> None:
         loading[location] += 1
         if loading[location] > 1:
             problems.append(f"{location} is loaded twice at once")
-        lora = make(location)
+        lora = fake_adapter(location)
         loading[location] -= 1
         return lora
 
     cache = AdapterCache(load, 4 * SIZE)
 
     def work(seed: int) -> int:
-        draw, refused = random.Random(seed), 0
+        draw, rejected = random.Random(seed), 0
         for _ in range(300):
             location = draw.choice("abcdefgh")
             try:
                 lora = cache.acquire(location)
             except CacheFull:
-                refused += 1
+                rejected += 1
                 continue
             if list(lora.tensors) != [location]:
                 problems.append("another adapter")
@@ -197,7 +197,7 @@ def test_the_bounds_hold_under_many_threads() -> None:
             if cache.stats.bytes > 4 * SIZE:
                 problems.append("too many bytes")
             cache.release(location)
-        return refused
+        return rejected
 
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(work, range(8)))
@@ -210,7 +210,7 @@ def test_the_bounds_hold_under_many_threads() -> None:
 
 @pytest.fixture(scope="module")
 def published(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, str, torch.nn.Module]:
-    """A run with two versions of ada and one of bruno, the base's hash, and the transformer."""
+    """Return a run with two versions of ada and one of bruno, the base model's hash, and the transformer."""
     root = tmp_path_factory.mktemp("published")
     recipe = tiny_recipe("wan-480p", tiny_wan_folder(root / "wan"))
     for identity, seed in (("ada", 1), ("ada", 2), ("bruno", 3)):
@@ -225,7 +225,7 @@ def folders_of(run: Path, identity: str) -> list[Path]:
     return sorted(path.parent for path in (run / "adapters" / identity).rglob(MANIFEST_NAME))
 
 
-def test_a_published_adapter_is_read_whole(published: tuple[Path, str, torch.nn.Module]) -> None:
+def test_a_published_adapter_is_loaded_unchanged(published: tuple[Path, str, torch.nn.Module]) -> None:
     run, base, transformer = published
     folder = folders_of(run, "bruno")[0]
     lora = load_adapter(str(folder), base, transformer)
@@ -240,7 +240,7 @@ def test_a_published_adapter_is_read_whole(published: tuple[Path, str, torch.nn.
 @pytest.mark.parametrize(
     "damage", ["absent", "corrupt", "truncated", "pickle", "another base", "another version", "another identity"]
 )
-def test_what_is_not_the_adapter_is_refused(
+def test_a_damaged_or_mismatched_adapter_is_rejected(
     published: tuple[Path, str, torch.nn.Module], tmp_path: Path, damage: str
 ) -> None:
     run, base, transformer = published
@@ -275,7 +275,7 @@ def test_what_is_not_the_adapter_is_refused(
         load_adapter(str(first), base, transformer)
 
 
-def test_weights_swapped_with_their_hash_are_refused(
+def test_weights_swapped_together_with_their_hash_are_rejected(
     published: tuple[Path, str, torch.nn.Module], tmp_path: Path
 ) -> None:
     run, base, transformer = published

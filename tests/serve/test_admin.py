@@ -1,4 +1,4 @@
-"""The operator's commands act on the records that the endpoint uses."""
+"""The `magicid admin` commands change the database that the server uses."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ def test_a_tenant_is_added_used_granted_and_removed(tmp_path: Path) -> None:
     assert added.exit_code == 0, added.output
     key = added.stdout.strip()
 
-    def seen() -> Tenant | None:  # by a process that has believed nothing yet
+    def authenticate() -> Tenant | None:  # Authenticates with an empty key cache.
         return open_tenants(ServeSettings(data=str(tmp_path))).authenticate(key)
 
-    tenant = seen()
+    tenant = authenticate()
     assert tenant is not None
     assert (tenant.name, tenant.weight, tenant.max_open, tenant.admin) == ("team-a", 2.0, 7, False)
 
     assert run(app, ["grant", "team-a", "bruno", setting]).exit_code == 0
-    granted = seen()
+    granted = authenticate()
     assert granted is not None
     assert granted.grants == {"bruno"}
     listed = run(app, ["tenants", setting]).output
@@ -44,13 +44,18 @@ def test_a_tenant_is_added_used_granted_and_removed(tmp_path: Path) -> None:
 
     assert run(app, ["revoke", "team-a", "bruno", setting]).exit_code == 0
     assert run(app, ["remove", "team-a", setting]).exit_code == 0
-    assert seen() is None
-    told = run(app, ["audit", setting, "--subject", "team-a"]).output.splitlines()
-    assert [line.split()[1] for line in told] == ["tenant.add", "tenant.grant", "tenant.revoke", "tenant.remove"]
-    assert key not in "".join(told)
+    assert authenticate() is None
+    audit_output = run(app, ["audit", setting, "--subject", "team-a"]).output.splitlines()
+    assert [line.split()[1] for line in audit_output] == [
+        "tenant.add",
+        "tenant.grant",
+        "tenant.revoke",
+        "tenant.remove",
+    ]
+    assert key not in "".join(audit_output)
 
 
-def test_a_new_key_is_printed_alone_and_its_tenant_keeps_the_rest(tmp_path: Path) -> None:
+def test_rotate_prints_only_the_new_key_and_keeps_the_tenants_settings(tmp_path: Path) -> None:
     setting, run = f"data={tmp_path}", CliRunner().invoke
     old = run(app, ["add", "team-a", setting, "--weight", "2"]).stdout.strip()
     assert run(app, ["set", "team-a", setting, "--max-open", "7", "--gpu-seconds-per-month", "inf"]).exit_code == 0
@@ -61,67 +66,73 @@ def test_a_new_key_is_printed_alone_and_its_tenant_keeps_the_rest(tmp_path: Path
     assert [tenants.authenticate(key) for key in (old, kept.stdout.strip())] == [tenant, tenant]
     assert "works until" in kept.stderr
     ended = run(app, ["rotate", "team-a", setting])
-    assert "has ended" in ended.stderr
-    told = run(app, ["audit", setting, "--subject", "team-a"]).output
-    assert [line.split()[1] for line in told.splitlines()][1:] == ["tenant.set", "tenant.rotate", "tenant.rotate"]
-    assert '{"gpu_seconds_per_month": null, "max_open": 7}' in told
+    assert "no longer works" in ended.stderr
+    audit_output = run(app, ["audit", setting, "--subject", "team-a"]).output
+    assert [line.split()[1] for line in audit_output.splitlines()][1:] == [
+        "tenant.set",
+        "tenant.rotate",
+        "tenant.rotate",
+    ]
+    assert '{"gpu_seconds_per_month": null, "max_open": 7}' in audit_output
     wrong = run(app, ["rotate", "team-a", setting, "--keep", "a week"])
     assert (wrong.exit_code, wrong.stdout) == (2, "")
     assert "such as 7d" in wrong.stderr
 
 
-def test_who_removes_a_tenant_says_what_becomes_of_its_queue(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_remove_finishes_or_cancels_the_tenants_queue_as_chosen(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     setting, run = f"data={tmp_path}", CliRunner().invoke
     jobs = open_jobs(ServeSettings(data=str(tmp_path)))
 
     def left(*arguments: str, **options: Any) -> tuple[int, str]:
-        """Exit code of a removal, and what its tenant's two videos are then: one had begun, one waits."""
+        """Remove a tenant with one running and one queued video. Return the exit code and the videos' states."""
         run(app, ["add", "team-a", setting])
         running, waiting = make_job(jobs, "team-a"), make_job(jobs, "team-a")
         claim(jobs)
         done = run(app, ["remove", "team-a", setting, *arguments], **options)
-        found = [jobs.get(job.id, None) for job in (running, waiting)]
+        videos = [jobs.get(job.id, None) for job in (running, waiting)]
         run(app, ["remove", "team-a", setting, "--queue", "finish"])
-        jobs.forget([job.id for job in found])
-        return done.exit_code, " ".join(f"{job.status}{' to stop' * job.cancel_requested}" for job in found)
+        jobs.forget([job.id for job in videos])
+        return done.exit_code, " ".join(f"{job.status}{' to stop' * job.cancel_requested}" for job in videos)
 
     assert left("--queue", "finish") == (0, "in_progress queued")
     assert left("--queue", "cancel") == (0, "in_progress to stop failed to stop")
-    assert left() == (0, "in_progress queued"), "a script's removal shuts the key out at once"
+    assert left() == (0, "in_progress queued"), "without a terminal, the removal does not prompt"
     monkeypatch.setattr(admin, "_is_terminal", lambda: True)
     assert left(input="what\ncancel\n") == (0, "in_progress to stop failed to stop")
 
 
-def test_a_queue_that_was_left_can_be_cancelled_later(tmp_path: Path) -> None:
+def test_the_queue_of_a_removed_tenant_can_be_cancelled_later(tmp_path: Path) -> None:
     setting, run = f"data={tmp_path}", CliRunner().invoke
     jobs = open_jobs(ServeSettings(data=str(tmp_path)))
     run(app, ["add", "team-a", setting])
     waiting = make_job(jobs, "team-a")
     left = run(app, ["remove", "team-a", setting])
-    assert "1 videos of team-a are still made; `remove team-a --queue cancel` stops them" in left.stderr
+    assert "1 videos of team-a stay queued; `remove team-a --queue cancel` cancels them" in left.stderr
     assert run(app, ["remove", "team-a", setting, "--queue", "cancel"]).exit_code == 0
     assert jobs.get(waiting.id, None).error_code == "cancelled"
 
 
-def test_a_name_that_was_anothers_is_told(tmp_path: Path) -> None:
+def test_reusing_a_removed_tenants_name_prints_a_warning(tmp_path: Path) -> None:
     setting, run = f"data={tmp_path}", CliRunner().invoke
     run(app, ["add", "team-a", setting])
-    assert run(app, ["remove", "team-a", setting]).output == "", "nothing waits: nothing is asked"
+    assert run(app, ["remove", "team-a", setting]).output == "", "an empty queue needs no prompt"
     again = run(app, ["add", "team-a", setting])
     assert "there was a tenant 'team-a' before" in again.stderr
     assert again.stdout.startswith("mid_")
 
 
-def test_a_long_audit_log_is_printed_to_its_end(tmp_path: Path) -> None:
+def test_a_long_audit_log_is_printed_completely(tmp_path: Path) -> None:
     database = open_database(ServeSettings(data=str(tmp_path)).database_url)
     line = {"at": 1.0, "action": "video.create", "subject": "v", "detail": {}}
     with database.session() as connection:
         connection.execute(sa.insert(audit), [{**line, "tenant": f"t{number}"} for number in range(2001)])
-    told = CliRunner().invoke(app, ["audit", f"data={tmp_path}"]).output.splitlines()
-    assert [text.split()[4] for text in told] == [f"t{number}" for number in range(2001)]
+    audit_output = CliRunner().invoke(app, ["audit", f"data={tmp_path}"]).output.splitlines()
+    assert [text.split()[4] for text in audit_output] == [f"t{number}" for number in range(2001)]
 
 
-def test_no_key_is_made_for_an_endpoint_that_is_elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_database_is_created_unless_add_names_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     for command in (["add", "team-a"], ["tenants"], ["tenants", "data=dta"]):
         refused = CliRunner().invoke(app, command)
@@ -133,7 +144,7 @@ def test_no_key_is_made_for_an_endpoint_that_is_elsewhere(tmp_path: Path, monkey
     assert "team-a" in CliRunner().invoke(app, ["tenants", "data=new"]).stdout
 
 
-def test_mistakes_are_one_line(tmp_path: Path) -> None:
+def test_usage_errors_exit_with_code_2_and_a_message(tmp_path: Path) -> None:
     open_database(ServeSettings(data=str(tmp_path)).database_url)
     unknown = CliRunner().invoke(app, ["remove", "nobody", f"data={tmp_path}"])
     assert unknown.exit_code == 2

@@ -1,4 +1,4 @@
-"""The endpoint on real Ray Serve: the right person in every answer, and nothing lost when processes are killed."""
+"""The server on real Ray Serve: every video shows the right person, and killed processes lose no video."""
 
 from __future__ import annotations
 
@@ -20,7 +20,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("ray")]
 
 NAMES = [f"person-{number}" for number in range(4)]
 LEASE_S = 30
-SAME = 1.0  # grey levels: 1e-5 in the latents flips roundings, which H.264 carries on (0.6 seen); others: 3 and more
+# The tolerance in grey levels. An error of 1e-5 in the latents flips roundings, which H.264 spreads (0.6 was observed).
+# Clips of different adapters differ by 3 or more.
+SAME = 1.0
 
 
 @pytest.fixture(scope="module")
@@ -42,75 +44,81 @@ def served(run: Path, published: dict[str, AdapterRef], tmp_path_factory: pytest
     endpoint.stop()
 
 
-def test_every_answer_is_the_person_and_version_asked_for(served: Served, published: dict[str, AdapterRef]) -> None:
-    asked = {}
-    for number in range(10):  # more than fit one batch; two are the base model alone
+def test_every_video_shows_the_requested_person_and_version(served: Served, published: dict[str, AdapterRef]) -> None:
+    requested = {}
+    for number in range(10):  # More than one batch. The last two use only the base model.
         name = None if number >= 8 else NAMES[number % len(NAMES)]
-        asked[served.post(name, number)["id"]] = (name, number)
-    assert len(asked) == 10
+        requested[served.post(name, number)["id"]] = (name, number)
+    assert len(requested) == 10
     wrong = published[NAMES[0]]
-    for video_id, (name, number) in asked.items():
+    for video_id, (name, number) in requested.items():
         video = served.finished(video_id)
         ref = None if name is None else published[name]
         assert video["lora_version"] == (ref.version if ref else None)
         assert video["attempt"] == 1
-        shown = served.frames(video_id)
-        assert difference(shown, people.expected(ref, prompt(number), number, 4)) < SAME
+        frames = served.frames(video_id)
+        assert difference(frames, people.expected(ref, prompt(number), number, 4)) < SAME
         if name != NAMES[0]:
-            assert difference(shown, people.expected(wrong, prompt(number), number, 4)) > 2 * SAME
+            assert difference(frames, people.expected(wrong, prompt(number), number, 4)) > 2 * SAME
     listed = served.client.get("/v1/videos", params={"limit": 100}).json()
-    assert sorted(video["id"] for video in listed["data"]) == sorted(asked), "none lost, none made twice"
+    assert sorted(video["id"] for video in listed["data"]) == sorted(requested), "no video is lost or duplicated"
 
 
 def test_two_adapters_on_one_video_are_added_up(
     served: Served, published: dict[str, AdapterRef], tmp_path: Path
 ) -> None:
-    one, other = (published[name] for name in NAMES[:2])
-    loras = [{"name": one.identity_id, "scale": 0.5}, {"name": other.identity_id, "scale": 1.5}]
+    first_ref, other = (published[name] for name in NAMES[:2])
+    loras = [{"name": first_ref.identity_id, "scale": 0.5}, {"name": other.identity_id, "scale": 1.5}]
     video = served.finished(served.post(None, 20, lora=loras)["id"])
-    assert [lora["name"] for lora in video["lora"]] == [f"{ref.identity_id}@{ref.version}" for ref in (one, other)]
-    both = people.publish_sum(str(tmp_path), one, other, (0.5, 1.5))
-    shown = served.frames(video["id"])
-    assert difference(shown, people.expected(both, prompt(20), 20, 4)) < SAME
-    assert difference(shown, people.expected(other, prompt(20), 20, 4)) > 2 * SAME
+    assert [lora["name"] for lora in video["lora"]] == [
+        f"{ref.identity_id}@{ref.version}" for ref in (first_ref, other)
+    ]
+    both = people.publish_sum(str(tmp_path), first_ref, other, (0.5, 1.5))
+    frames = served.frames(video["id"])
+    assert difference(frames, people.expected(both, prompt(20), 20, 4)) < SAME
+    assert difference(frames, people.expected(other, prompt(20), 20, 4)) > 2 * SAME
 
 
-def test_the_proxy_takes_no_giant_no_slow_body_and_no_orders(served: Served) -> None:
+def test_the_proxy_rejects_huge_and_slow_bodies_and_ignores_ray_control_headers(served: Served) -> None:
     address = (served.client.base_url.host, served.client.base_url.port or 80)
     start = "POST /v1/videos HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer no\r\nContent-Type: application/json\r\n"
     slow = socket.create_connection(address, 60)
     slow.sendall((start + "Content-Length: 100\r\n\r\n{").encode())
     before = served.memory("ProxyActor")
-    with socket.create_connection(address, 60) as giant:  # a gigabyte, were it taken
+    with socket.create_connection(address, 60) as giant:  # Up to 1 GiB, unless the proxy stops it.
         giant.sendall((start + "Transfer-Encoding: chunked\r\n\r\n").encode())
         chunk = b"%x\r\n%s\r\n" % (1 << 20, b" " * (1 << 20))
         with contextlib.suppress(ConnectionError):
             for _ in range(1024):
                 giant.sendall(chunk)
-        with contextlib.suppress(ConnectionError):  # the answer may be cut off with what nobody reads
-            answer = giant.recv(65536)
-            assert answer.startswith(b"HTTP/1.1 413") or not answer
-    told = served.client.post("/v1/videos", content=b" " * (proxy.MAX_BODY_BYTES + 1))
-    assert (told.status_code, told.json()["error"]["code"]) == (413, "body_too_large")
+        with contextlib.suppress(ConnectionError):  # Closing with unread data may reset the connection.
+            response = giant.recv(65536)
+            assert response.startswith(b"HTTP/1.1 413") or not response
+    oversized = served.client.post("/v1/videos", content=b" " * (proxy.MAX_BODY_BYTES + 1))
+    assert (oversized.status_code, oversized.json()["error"]["code"]) == (413, "body_too_large")
     assert served.memory("ProxyActor") - before < 64 << 20
-    steered = {"x-request-id": "\xff", "x-request-timeout-seconds": "0.000001", "serve_multiplexed_model_id": "\xff"}
+    control_headers = {
+        "x-request-id": "\xff",
+        "x-request-timeout-seconds": "0.000001",
+        "serve_multiplexed_model_id": "\xff",
+    }
     listed = served.client.get(
-        "/v1/models", headers=[(name, value.encode("latin-1")) for name, value in steered.items()]
+        "/v1/models", headers=[(name, value.encode("latin-1")) for name, value in control_headers.items()]
     )
     assert listed.status_code == 200
     (request_id,) = listed.headers.get_list("x-request-id")
     assert request_id.startswith("req_")
-    assert slow.recv(65536).startswith(b"HTTP/1.1 408")  # after as long as a body may take
+    assert slow.recv(65536).startswith(b"HTTP/1.1 408")  # The body timeout has passed.
     slow.close()
 
 
-def test_a_video_says_what_made_it(served: Served, published: dict[str, AdapterRef]) -> None:
+def test_a_video_carries_signed_provenance(served: Served, published: dict[str, AdapterRef]) -> None:
     video = served.finished(served.post(NAMES[1], 100)["id"])
-    found = provenance.read(served.client.get(f"/v1/videos/{video['id']}/content").content)
-    assert (found.state, found.ai_generated) == ("valid", True)
-    assert found.claim is not None
-    assert found.claim.adapter_version == published[NAMES[1]].version
-    assert found.claim.base_sha256 == people.base_sha256()
+    signature = provenance.read(served.client.get(f"/v1/videos/{video['id']}/content").content)
+    assert (signature.state, signature.ai_generated) == ("valid", True)
+    assert signature.claim is not None
+    assert signature.claim.adapter_version == published[NAMES[1]].version
+    assert signature.claim.base_sha256 == people.base_sha256()
 
 
 def test_a_new_version_and_an_alias_are_seen_without_a_restart(
@@ -122,10 +130,12 @@ def test_a_new_version_and_an_alias_are_seen_without_a_restart(
         lambda: new.version in served.client.get("/v1/models").text and "prod" in served.client.get("/v1/models").text,
         20,
     )
-    answers = [served.post(f"{NAMES[2]}{suffix}", 110 + n) for n, suffix in enumerate(("", "@prod", f"@{new.version}"))]
-    assert [answer["lora_version"] for answer in answers] == [old.version, old.version, new.version]
-    shown = served.frames(served.finished(answers[2]["id"])["id"])
-    assert difference(shown, people.expected(new, prompt(112), 112, 4)) < SAME
+    responses = [
+        served.post(f"{NAMES[2]}{suffix}", 110 + n) for n, suffix in enumerate(("", "@prod", f"@{new.version}"))
+    ]
+    assert [response["lora_version"] for response in responses] == [old.version, old.version, new.version]
+    frames = served.frames(served.finished(responses[2]["id"])["id"])
+    assert difference(frames, people.expected(new, prompt(112), 112, 4)) < SAME
 
 
 def test_a_cancelled_video_stops_computing(served: Served) -> None:
@@ -135,16 +145,16 @@ def test_a_cancelled_video_stops_computing(served: Served) -> None:
     ended = served.wait(lambda: (video := served.get(video_id)) and video["status"] == "failed" and video, 10)
     assert ended["error"]["code"] == "cancelled"
     assert ended["progress"] < 100
-    served.finished(served.post(NAMES[0], 121)["id"], 20)  # the row is free
+    served.finished(served.post(NAMES[0], 121)["id"], 20)  # The batch row was freed.
 
 
-def test_a_damaged_adapter_fails_alone(served: Served, run: Path) -> None:
+def test_a_damaged_adapter_fails_only_its_own_video(served: Served, run: Path) -> None:
     broken = people.publish(str(run), "broken", 55, "team")
     data = bytearray(Path(broken.weights).read_bytes())
     data[-1] ^= 1
     Path(broken.weights).write_bytes(data)
     served.wait(lambda: "broken" in served.client.get("/v1/models").text, 20)
-    # its tenant was given the identities of the start; this one belongs to it as their owner
+    # The tenant has no grant for this new identity, but it is the identity's owner.
     bad, good = served.post("broken", 130)["id"], served.post(NAMES[3], 131)["id"]
     assert served.finished(good)["status"] == "completed"
     ended = served.wait(lambda: (video := served.get(bad)) and video["status"] == "failed" and video, 20)
@@ -153,21 +163,21 @@ def test_a_damaged_adapter_fails_alone(served: Served, run: Path) -> None:
 
 
 def test_kills_of_replica_proxy_and_everything_lose_nothing(served: Served, published: dict[str, AdapterRef]) -> None:
-    asked = {served.post(NAMES[n % 4], 200 + n, num_inference_steps=40)["id"]: n for n in range(4)}
-    served.wait(lambda: any((served.get(video_id) or {}).get("progress", 0) > 0 for video_id in asked))
+    requested = {served.post(NAMES[n % 4], 200 + n, num_inference_steps=40)["id"]: n for n in range(4)}
+    served.wait(lambda: any((served.get(video_id) or {}).get("progress", 0) > 0 for video_id in requested))
     assert served.kill("ServeReplica:magicid:Engine") >= 1
     killed = time.monotonic()
-    served.wait(lambda: any((served.get(video_id) or {}).get("attempt") == 2 for video_id in asked))
-    assert time.monotonic() - killed < LEASE_S / 2, "its videos wait for no lease"
-    served.wait(lambda: all(served.get(video_id) for video_id in asked))
+    served.wait(lambda: any((served.get(video_id) or {}).get("attempt") == 2 for video_id in requested))
+    assert time.monotonic() - killed < LEASE_S / 2, "the videos are requeued before their leases expire"
+    served.wait(lambda: all(served.get(video_id) for video_id in requested))
     served.kill("ProxyActor")
-    first = next(iter(asked))
+    first = next(iter(requested))
     assert served.finished(first, 400)["attempt"] >= 2  # another replica has started
     served.kill_all()
     served.start()
-    for video_id, number in asked.items():
+    for video_id, number in requested.items():
         assert served.finished(video_id)["status"] == "completed"
         ref = published[NAMES[number % 4]]
-        if number % 4 != 2:  # that one has a newer version by now
-            shown = people.expected(ref, prompt(200 + number), 200 + number, 40)
-            assert difference(served.frames(video_id), shown) < SAME
+        if number % 4 != 2:  # That person has a newer version by now.
+            frames = people.expected(ref, prompt(200 + number), 200 + number, 40)
+            assert difference(served.frames(video_id), frames) < SAME

@@ -1,4 +1,4 @@
-"""GPU-seconds a month: what counts, what is refused and until when, and what a tenant is told of it."""
+"""Monthly GPU budgets: which time counts, which requests are rejected until when, and what the API reports."""
 
 from __future__ import annotations
 
@@ -26,35 +26,39 @@ def finish(store: JobStore, gpu_seconds: float) -> None:
     assert store.complete(job.id, job.fence, video_uri="v", video_sha256="0", gpu_seconds=gpu_seconds)
 
 
-def test_a_month_holds_what_is_made_and_what_waits(database: Database, store: JobStore, clock: Clock) -> None:
+def test_the_budget_counts_finished_and_open_videos_of_the_month(
+    database: Database, store: JobStore, clock: Clock
+) -> None:
     clock.now = NEW_YEARS_EVE
     tenants = TenantStore(database, clock)
     tenants.add("a", gpu_seconds_per_month=100)
     tenants.add("b")
-    mine = {"gpu_seconds_per_month": 100.0}
-    make_job(store, "a", **mine)
+    limits = {"gpu_seconds_per_month": 100.0}
+    make_job(store, "a", **limits)
     finish(store, 40)
     make_job(store, "b")
-    finish(store, 500)  # another's
-    make_job(store, "a", **mine)  # probably 40 more
+    finish(store, 500)  # Another tenant's video.
+    make_job(store, "a", **limits)  # This reserves an estimated 40 s.
     (budget,) = tenants.budgets(None)
     assert (budget.tenant, budget.gpu_seconds_left, budget.renewed_on) == ("a", pytest.approx(20), date(2030, 1, 1))
     with pytest.raises(BudgetSpent, match=r"60 GPU-seconds are left this month, and your open videos") as spent:
-        make_job(store, "a", **mine)
-    assert spent.value.retry_after_s < 60, "not until the next month: these may be cancelled, or be cheaper"
+        make_job(store, "a", **limits)
+    assert spent.value.retry_after_s < 60, "open videos may be cancelled or cost less than estimated"
     finish(store, 10)  # it was cheaper: 50 are left, and one takes 25
-    make_job(store, "a", **mine)
+    make_job(store, "a", **limits)
     assert tenants.budgets("a")[0].gpu_seconds_left == pytest.approx(25)
     clock.now += 60
     assert tenants.budgets("a")[0].gpu_seconds_left == pytest.approx(75), "a new month; one video still waits"
     assert tenants.budgets("b") == []
 
 
-def test_a_small_budget_has_its_one_video_a_month(database: Database, store: JobStore, clock: Clock) -> None:
+def test_a_budget_smaller_than_one_video_allows_one_video_a_month(
+    database: Database, store: JobStore, clock: Clock
+) -> None:
     clock.now = NEW_YEARS_EVE
     make_job(store, "b")
     finish(store, 500)
-    small = {"gpu_seconds_per_month": 100.0}  # less than a video takes, by everybody's mean
+    small = {"gpu_seconds_per_month": 100.0}  # Less than the mean cost of a video across tenants.
     make_job(store, "a", **small)
     with pytest.raises(BudgetSpent):
         make_job(store, "a", **small)
@@ -99,7 +103,7 @@ def test_the_estimate_covers_all_candidates_and_the_size_of_each_clip(store):
 
 def test_usage_from_an_earlier_version_gives_an_estimate_per_clip(database, store, clock):
     with database.session() as connection:
-        usage.note(connection, "t", clock(), videos=1, gpu_seconds=10)
+        usage.add(connection, "t", clock(), videos=1, gpu_seconds=10)
     assert [fits(store, videos, candidates=2) for videos in (5, 6)] == [True, False]
 
 
@@ -124,7 +128,7 @@ def test_gpu_time_stays_with_a_removed_tenant_when_its_name_is_reused(database, 
     assert (total.tenant[:2], total.gpu_seconds) == ("t~", 3.0)
 
 
-def test_a_tenant_sees_its_budget_and_is_told_when_it_is_spent(
+def test_the_api_reports_the_budget_and_rejects_requests_when_it_is_spent(
     endpoint: Endpoint, server: Server, client: httpx.Client
 ) -> None:
     assert client.get("/v1/usage").json()["budgets"] == []
@@ -132,14 +136,14 @@ def test_a_tenant_sees_its_budget_and_is_told_when_it_is_spent(
     endpoint.tenants.change("team-b", gpu_seconds_per_month=20)
     post(client)
     finish(endpoint.jobs, 10)
-    answer = client.post("/v1/videos", json={"prompt": "a person nods"})
-    assert error_of(answer, 429)["code"] == "budget_spent"
+    response = client.post("/v1/videos", json={"prompt": "a person nods"})
+    assert error_of(response, 429)["code"] == "budget_spent"
     (budget,) = client.get("/v1/usage").json()["budgets"]
     assert (budget["tenant"], budget["gpu_seconds_per_month"], budget["gpu_seconds_left"]) == ("team-a", 10, 0)
-    assert budget["renewed_on"] in answer.json()["error"]["message"]
+    assert budget["renewed_on"] in response.json()["error"]["message"]
     wait_s = (
         datetime.fromisoformat(budget["renewed_on"]).replace(tzinfo=UTC).timestamp() - datetime.now(UTC).timestamp()
     )
-    assert int(answer.headers["retry-after"]) == pytest.approx(wait_s, abs=5)
+    assert int(response.headers["retry-after"]) == pytest.approx(wait_s, abs=5)
     with as_tenant(server, endpoint, "root") as admin:
-        assert [each["gpu_seconds_left"] for each in admin.get("/v1/usage").json()["budgets"]] == [0, 20]
+        assert [entry["gpu_seconds_left"] for entry in admin.get("/v1/usage").json()["budgets"]] == [0, 20]

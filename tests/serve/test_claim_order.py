@@ -1,4 +1,4 @@
-"""Whose video is next: tenants share by weight, and a resident adapter may pass one other video."""
+"""The claim order: tenants share the work by weight, and a cached adapter may move a video ahead by one place."""
 
 from __future__ import annotations
 
@@ -36,10 +36,10 @@ def clear(database: Database) -> None:
 
 
 class BruteForce:
-    """The rule itself: the waiting tenant that was given the least work per weight goes next, first in first out.
+    """A reference scheduler: the waiting tenant with the least work per weight goes next, with its oldest video.
 
-    A tenant without waiting videos keeps no claim to the past: when it comes back, it counts as having been given as
-    much as the one served last.
+    An idle tenant earns no credit. When it returns, it counts as having received as much work as the tenant that was
+    served last.
     """
 
     def __init__(self) -> None:
@@ -83,38 +83,38 @@ def test_videos_are_claimed_in_the_fair_order(
 
 @once_per_test
 @given(operations=st.lists(STEPS | st.sampled_from(["claim", "release", "cancel"]), max_size=25))
-def test_the_place_in_the_queue_is_the_order_of_claims(
+def test_queue_positions_match_the_order_of_claims(
     weighted: JobStore, database: Database, operations: list[tuple[str, int] | str]
 ) -> None:
     clear(database)
-    made: list[Job] = []
+    created: list[Job] = []
     held: list[Job] = []
     for operation in operations:
         if isinstance(operation, tuple):
-            made.append(make_job(weighted, operation[0], steps=operation[1]))
+            created.append(make_job(weighted, operation[0], steps=operation[1]))
         elif operation == "claim":
             held += [job] if (job := weighted.claim("w")) else []
         elif operation == "release" and held:
             job = held.pop()
             assert weighted.release(job.id, job.fence)
-        elif operation == "cancel" and made:
-            weighted.cancel(made[len(made) // 2].id, None)
-            held = [job for job in held if job.id != made[len(made) // 2].id]
-    places = {job.id: weighted.queue_position(job) for job in made}
-    assert {job.id: weighted.get_with_position(job.id, job.tenant) for job in made} == {
-        job_id: (weighted.get(job_id, None), place) for job_id, place in places.items()
+        elif operation == "cancel" and created:
+            weighted.cancel(created[len(created) // 2].id, None)
+            held = [job for job in held if job.id != created[len(created) // 2].id]
+    positions = {job.id: weighted.queue_position(job) for job in created}
+    assert {job.id: weighted.get_with_position(job.id, job.tenant) for job in created} == {
+        job_id: (weighted.get(job_id, None), place) for job_id, place in positions.items()
     }
     waiting = sorted(
-        (job_id for job_id in places if places[job_id] is not None), key=lambda job_id: places[job_id] or 0
+        (job_id for job_id in positions if positions[job_id] is not None), key=lambda job_id: positions[job_id] or 0
     )
-    assert [places[job_id] for job_id in waiting] == list(range(len(waiting)))
-    taken: list[str] = []
+    assert [positions[job_id] for job_id in waiting] == list(range(len(waiting)))
+    claimed: list[str] = []
     while job := weighted.claim("w"):
-        taken.append(job.id)
-    assert taken == waiting
+        claimed.append(job.id)
+    assert claimed == waiting
 
 
-def test_busy_tenants_share_by_weight_and_an_idle_one_saves_up_nothing(weighted: JobStore) -> None:
+def test_busy_tenants_share_by_weight_and_idle_time_earns_no_credit(weighted: JobStore) -> None:
     for _ in range(60):
         make_job(weighted, "a")
         make_job(weighted, "b")
@@ -129,29 +129,29 @@ def test_busy_tenants_share_by_weight_and_an_idle_one_saves_up_nothing(weighted:
 def test_cancelled_videos_are_not_held_against_their_tenant(weighted: JobStore, clock: Clock) -> None:
     for job in [make_job(weighted, "a") for _ in range(20)]:
         weighted.cancel(job.id, "a")
-    mine = make_job(weighted, "a")
+    uncancelled = make_job(weighted, "a")
     clock.now += 1
     for _ in range(5):
         make_job(weighted, "b")
-    assert claim(weighted).id == mine.id
+    assert claim(weighted).id == uncancelled.id
 
 
-def test_of_equal_rights_a_resident_adapter_comes_first(store: JobStore, clock: Clock) -> None:
-    made = []
+def test_a_cached_adapter_wins_a_tie(store: JobStore, clock: Clock) -> None:
+    created = []
     for tenant, place in (("a", "far"), ("b", "near"), ("c", "near"), ("a", "near")):
-        made.append(make_job(store, tenant, target=replace(ADA, location=place)).id)
+        created.append(make_job(store, tenant, target=replace(ADA, location=place)).id)
         clock.now += 1
-    taken = [store.claim("w", resident={"near"}).id for _ in made]
-    assert taken == [made[1], made[2], made[0], made[3]]
+    claimed = [store.claim("w", resident={"near"}).id for _ in created]
+    assert claimed == [created[1], created[2], created[0], created[3]]
 
 
-def test_a_resident_adapter_passes_others_by_one_video_at_most(store: JobStore, clock: Clock) -> None:
+def test_a_cached_adapter_moves_ahead_by_at_most_one_video(store: JobStore, clock: Clock) -> None:
     far = [make_job(store, "a", target=replace(ADA, location="far")).id for _ in range(2)]
     clock.now += 1
     near = [make_job(store, "b", target=replace(ADA, location="near")).id for _ in range(3)]
-    # start tags: far 0, 10; near 0, 10, 20, of which a claim takes 10 off: -10, 0, 10; the lower tag where equal
-    taken = [store.claim("w", resident={"near"}).id for _ in range(5)]
-    assert taken == [near[0], far[0], near[1], far[1], near[2]]
+    # Start tags: far 0, 10; near 0, 10, 20. The cache bonus makes near -10, 0, 10; the lower start tag wins a tie.
+    claimed = [store.claim("w", resident={"near"}).id for _ in range(5)]
+    assert claimed == [near[0], far[0], near[1], far[1], near[2]]
 
 
 def test_the_order_holds_among_thousands_of_open_videos(tmp_path: Path) -> None:

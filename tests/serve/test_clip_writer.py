@@ -1,4 +1,4 @@
-"""What a replica stores: a signed MP4 that plays while it is being loaded."""
+"""A replica stores a signed MP4 that can be played while it is downloaded."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from serve.parts import open_signer
 from serve.replica.clip_writer import ClipWriter
 from serve.schema import Job, Target, VideoRequest
 from serve.settings import ServeSettings
-from tests.serve.endpoint import BASE, BASE_SHA256, FPS, FRAMES, SIDE, picture
+from tests.serve.endpoint import BASE, BASE_SHA256, FPS, FRAMES, SIDE, colour_clip
 
 
-def test_a_clip_has_its_index_first_and_every_picture(tmp_path: Path) -> None:
+def test_a_stored_clip_has_its_index_first_and_keeps_every_frame(tmp_path: Path) -> None:
     settings = ServeSettings(data=str(tmp_path))
     request = VideoRequest("a person nods", FRAMES, SIDE, SIDE, FPS, 4, 1.0, 7)
     job = Job("video_1", "team-a", "req_1", Target(BASE), request, "in_progress", 99, attempt=1, fence=1, created_at=0)
-    frames, _ = decode_mp4(picture(3))
+    frames, _ = decode_mp4(colour_clip(3))
     uri, digest = ClipWriter(settings.clips_location, BASE_SHA256, open_signer(settings)).write(job, frames)
     video = storage.read_bytes(storage.join(settings.clips_location, uri))
     assert storage.sha256_bytes(video) == digest
@@ -30,6 +30,6 @@ def test_a_clip_has_its_index_first_and_every_picture(tmp_path: Path) -> None:
         at += int.from_bytes(video[at : at + 4], "big")
     assert boxes.index(b"moov") < boxes.index(b"mdat")
     assert provenance.read(video).state == provenance.VALID
-    shown, fps = decode_mp4(video)
+    stored, fps = decode_mp4(video)
     assert fps == FPS
-    np.testing.assert_array_equal(shown, decode_mp4(encode_mp4(frames, FPS))[0])
+    np.testing.assert_array_equal(stored, decode_mp4(encode_mp4(frames, FPS))[0])

@@ -1,4 +1,4 @@
-"""What is shipped for clusters fits the code: the Serve config file and the dashboard."""
+"""The shipped Serve config and Grafana dashboard match the code, and invalid settings are rejected."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ def test_the_serve_config_builds_the_application() -> None:
         ({"min_replicas": "2"}, "min_replicas"),
     ],
 )
-def test_a_wrong_setting_is_named(values: dict[str, str], named: str) -> None:
+def test_the_error_names_an_invalid_setting(values: dict[str, str], named: str) -> None:
     with pytest.raises(RecipeError, match=rf"endpoint setting {named}:"):
         settings.load(values)
 
 
 @pytest.mark.parametrize(
-    ("origin", "told"),
+    ("origin", "advice"),
     [
         ("*", "name each site, such as https://app.example.com"),
         ("https://*.example.com", "name each site"),
@@ -54,19 +54,21 @@ def test_a_wrong_setting_is_named(values: dict[str, str], named: str) -> None:
         ("http://a:x", "name each site"),
     ],
 )
-def test_an_origin_that_no_browser_would_send_is_refused_at_the_start(origin: str, told: str) -> None:
-    with pytest.raises(RecipeError, match=r"endpoint setting allowed_origins: ") as refused:
+def test_an_origin_that_no_browser_would_send_is_rejected_at_startup(origin: str, advice: str) -> None:
+    with pytest.raises(RecipeError, match=r"endpoint setting allowed_origins: ") as caught:
         settings.load({"allowed_origins": f"http://localhost:3000,{origin}"})
-    assert told in refused.value.problem
+    assert advice in caught.value.problem
 
 
-def test_the_dashboard_asks_for_metrics_that_exist() -> None:
+def test_the_dashboard_queries_only_metrics_that_exist() -> None:
     board = json.loads((ROOT / "cluster/grafana/magicid.json").read_text())
-    asked = set(re.findall(r"magicid_\w+", " ".join(t["expr"] for panel in board["panels"] for t in panel["targets"])))
+    queried = set(
+        re.findall(r"magicid_\w+", " ".join(t["expr"] for panel in board["panels"] for t in panel["targets"]))
+    )
     source = "".join((ROOT / file).read_text() for file in ("serve/metrics.py", "serve/replica/metrics.py"))
     known = set(re.findall(r"\"(magicid_\w+?)\"", source)) | {
         f"magicid_cache_{n}" for n in ("hits", "misses", "evictions")
     }
-    bare = {re.sub(r"_(bucket|sum|count|total)$", "", name) for name in asked}
+    bare = {re.sub(r"_(bucket|sum|count|total)$", "", name) for name in queried}
     assert bare <= known
     assert len(bare) >= 10

@@ -1,4 +1,4 @@
-"""The records' tables: made once whoever starts first, equal to what the code says, and kept from half-way writes."""
+"""Tests of the database's migrations, transactions, error messages, audit log and clock."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ _TENANT |= {"requests_per_minute": 60, "tokens": 60.0, "tokens_at": 0.0}
 _insert_tenant = sa.text(f"insert into tenants ({', '.join(_TENANT)}) values (:{', :'.join(_TENANT)})")
 
 
-def _migrate(start: Any, place: int, url: str) -> None:
+def _migrate(start: Any, index: int, url: str) -> None:
     opened = Database(url)
     start.wait(60)
     opened.migrate()
@@ -65,20 +65,20 @@ def test_new_databases_have_the_tables_that_the_code_uses(database: Database) ->
         assert compare_metadata(MigrationContext.configure(connection), metadata) == []
 
 
-def _of_the_first_release(database_url: str) -> Database:
+def _first_release_database(database_url: str) -> Database:
     opened = Database(database_url)
     script = (Path(__file__).parent / "records_0001.sql").read_text()
     if opened.is_sqlite:
-        for ours, its in (("double precision", "double"), ("bytea", "blob"), ("serial", "integer")):
-            script = script.replace(ours, its)
+        for postgres_type, sqlite_type in (("double precision", "double"), ("bytea", "blob"), ("serial", "integer")):
+            script = script.replace(postgres_type, sqlite_type)
     with opened.session() as connection:
         for statement in script.split(";\n")[:-1]:
             connection.exec_driver_sql(statement)
     return opened
 
 
-def _of_release(database_url: str, revision: str) -> Database:
-    opened, config = _of_the_first_release(database_url), Config()
+def _database_at_revision(database_url: str, revision: str) -> Database:
+    opened, config = _first_release_database(database_url), Config()
     config.set_main_option("script_location", str(Path(migrations.__file__).parent))
     with opened.session() as connection:
         config.attributes["connection"] = connection
@@ -86,8 +86,8 @@ def _of_release(database_url: str, revision: str) -> Database:
     return opened
 
 
-def test_records_of_the_first_release_are_opened_whole(database_url: str) -> None:
-    opened = _of_the_first_release(database_url)
+def test_a_database_of_the_first_release_is_migrated_without_loss(database_url: str) -> None:
+    opened = _first_release_database(database_url)
     target = {"model": "base", "identity_id": None, "version": None, "location": None, "owner": None, "consent": None}
     request = {"prompt": "a dog", "frames": 5, "height": 48, "width": 48, "fps": 8, "steps": 4}
     request |= {"guidance_scale": 2.5, "seed": 7, "negative_prompt": None, "lora_scale": 1.0}
@@ -109,7 +109,7 @@ def test_records_of_the_first_release_are_opened_whole(database_url: str) -> Non
     with opened.reading() as connection:
         assert compare_metadata(MigrationContext.configure(connection), metadata) == []
         checks = {check["name"] for check in sa.inspect(connection).get_check_constraints("jobs")}
-        assert checks == {each.name for each in jobs.constraints if isinstance(each, sa.CheckConstraint)}
+        assert checks == {item.name for item in jobs.constraints if isinstance(item, sa.CheckConstraint)}
     store = JobStore(opened, lease_s=30, max_attempts=3, retention_s=600, max_queued=10)
     job = store.get(row["id"], "t")
     assert (job.request, job.takes) == (VideoRequest(**request), 1)
@@ -121,7 +121,7 @@ def test_records_of_the_first_release_are_opened_whole(database_url: str) -> Non
 
 @pytest.mark.parametrize("release", ["0005", "0006", "0008"])
 def test_tenants_of_the_last_releases_keep_their_keys(database_url: str, release: str) -> None:
-    opened = _of_release(database_url, release)
+    opened = _database_at_revision(database_url, release)
     with opened.session() as connection:
         connection.execute(_insert_tenant, _TENANT)
         connection.execute(sa.text("insert into usage values ('t', '2026-01-02', 3, 4.5)"))
@@ -168,7 +168,7 @@ def test_an_old_replica_cannot_claim_a_video_with_a_field_that_it_would_ignore(d
 
 
 def test_the_upgrade_keeps_steered_videos_that_are_already_open_from_old_replicas(database_url: str) -> None:
-    opened = _of_release(database_url, "0008")
+    opened = _database_at_revision(database_url, "0008")
     store = open_store(opened)
     running, steered, plain = (make_job(store) for _ in range(3))
     assert claim(store).id == running.id
@@ -183,7 +183,7 @@ def test_the_upgrade_keeps_steered_videos_that_are_already_open_from_old_replica
 
 
 def _check_tenant(database: Database) -> None:
-    """The earlier version's tenant is whole, and can have what came since."""
+    """Check that a migrated tenant kept its values and supports the features that were added later."""
     store = TenantStore(database)
     tenant = store.authenticate(_KEY)
     assert tenant == Tenant("t", False, 2.0, 3, 60, frozenset(), math.inf)
@@ -206,11 +206,11 @@ def test_an_exception_rolls_back(database: Database) -> None:
         assert connection.execute(sa.select(shares)).all() == []
         connection.execute(sa.insert(shares).values(row))
     with database.reading() as connection:
-        assert [tuple(found) for found in connection.execute(sa.select(shares))] == [("ada", 0.0, 1.0)]
+        assert [tuple(stored) for stored in connection.execute(sa.select(shares))] == [("ada", 0.0, 1.0)]
 
 
 def test_read_and_write_in_one_transaction_loses_no_update(database: Database) -> None:
-    """Eight threads count to 5 each: what one of them read, no other has changed before it writes."""
+    """Eight threads increment a counter five times each, and no increment is lost."""
     with database.session() as connection:
         connection.execute(sa.insert(shares).values(tenant="n", start_tag=0, finish_tag=0))
 
@@ -243,7 +243,7 @@ def test_errors_name_the_database_and_no_secret(tmp_path: Path) -> None:
         Database(f"sqlite:///{taken}").migrate()
 
 
-def test_a_newer_versions_tables_are_left_alone_and_used(database: Database) -> None:
+def test_the_tables_of_a_newer_version_are_used_unchanged(database: Database) -> None:
     with database.session() as connection:
         connection.execute(sa.text("UPDATE alembic_version SET version_num = '9999'"))
         connection.execute(sa.text("ALTER TABLE tenants ADD COLUMN later INTEGER"))
@@ -252,7 +252,7 @@ def test_a_newer_versions_tables_are_left_alone_and_used(database: Database) -> 
     assert TenantStore(database).authenticate(key).name == "team-a"
 
 
-def test_migrations_only_add_so_that_an_earlier_version_goes_on_beside_a_later_one() -> None:
+def test_migrations_only_add_so_that_old_and_new_versions_can_share_a_database() -> None:
     folder = Path(migrations.__file__).parent / "versions"
     used = {word for file in folder.glob("0*.py") for word in re.findall(r"\bop\.(\w+)", file.read_text())}
     assert used <= {"add_column", "create_table", "create_index", "execute"}
@@ -262,7 +262,7 @@ def test_a_failed_statement_does_not_quote_its_values(database: Database) -> Non
     row = {"tenant": "a secret prompt", "start_tag": 0.0, "finish_tag": 1.0}
     with pytest.raises(sa.exc.IntegrityError) as caught, database.session() as connection:
         connection.execute(sa.insert(shares), [row, row])
-    if database.is_sqlite:  # PostgreSQL's own message names the key of a conflict; prompts are in no key
+    if database.is_sqlite:  # PostgreSQL's message quotes the conflicting key, but no key contains a prompt.
         assert "secret prompt" not in str(caught.value)
     assert "[SQL parameters hidden" in str(caught.value)
 
@@ -289,7 +289,7 @@ def test_the_audit_log_is_read_in_order_and_cannot_be_changed(database: Database
     assert log.read() == entries
 
 
-def test_leases_and_ends_are_reckoned_by_the_databases_clock(
+def test_leases_and_expiry_times_use_the_databases_clock(
     make_postgres: Callable[[], str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     url, real = make_postgres(), time.time
@@ -309,5 +309,5 @@ def test_leases_and_ends_are_reckoned_by_the_databases_clock(
     assert known.authenticate(old).name == "t"
     link = dict(parse_qsl(query))
     assert Links(there).holder(job.id, int(link["expires"]), link["signature"], known.viewers_of("t")).name == "t"
-    for each in (here, there):
-        each.close()
+    for item in (here, there):
+        item.close()

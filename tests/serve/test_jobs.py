@@ -1,4 +1,4 @@
-"""The videos' records on both databases: made once, given to one worker, and never half-changed."""
+"""The job store on SQLite and PostgreSQL: jobs are created once, claimed by one worker and changed atomically."""
 
 from __future__ import annotations
 
@@ -17,18 +17,28 @@ import sqlalchemy as sa
 
 from serve.database import Database, jobs, outbox
 from serve.records.job_limits import QueueFull, QuotaExceeded
-from serve.records.jobs import EXHAUSTED, JobStore, NotFound, OpenWork
-from serve.schema import CANCELLED, COMPLETED, FAILED, IN_PROGRESS, QUEUED, Job, ScaledTarget, Target
+from serve.records.jobs import JobStore, NotFound, OpenWork
+from serve.schema import (
+    ATTEMPTS_EXHAUSTED,
+    CANCELLED,
+    COMPLETED,
+    FAILED,
+    IN_PROGRESS,
+    QUEUED,
+    Job,
+    ScaledTarget,
+    Target,
+)
 from tests.serve.job_records import ADA, REQUEST, Clock, claim, make_job, open_store
 from tests.serve.processes import in_processes
 
 UNKNOWN = f"video_{'0' * 32}"
 
 
-# GenerationResult exactly once
+# Creation and deduplication
 
 
-def test_a_record_comes_back_as_it_was_made(store: JobStore, clock: Clock) -> None:
+def test_a_job_is_read_back_as_it_was_created(store: JobStore, clock: Clock) -> None:
     job, new = store.create(
         "t", ADA, REQUEST, request_id="r1", dedupe_key="k", dedupe_s=60, webhook_url="https://example.com/hook"
     )
@@ -41,22 +51,28 @@ def test_a_record_comes_back_as_it_was_made(store: JobStore, clock: Clock) -> No
     assert make_job(store).id != job.id
 
 
-def test_an_unknown_video_and_anothers_are_told_apart_by_nothing(store: JobStore) -> None:
+def test_an_unknown_video_and_another_tenants_video_give_the_same_error(store: JobStore) -> None:
     job = make_job(store, "t")
-    calls = (store.get, store.look, store.cancel, store.delete, lambda video, tenant: store.list(tenant, after=video))
+    calls = (
+        store.get,
+        store.get_with_position,
+        store.cancel,
+        store.delete,
+        lambda video, tenant: store.list(tenant, after=video),
+    )
     for call in calls:
-        with pytest.raises(NotFound) as theirs:
+        with pytest.raises(NotFound) as other_owner:
             call(job.id, "other")
         with pytest.raises(NotFound) as unknown:
             call(UNKNOWN, "other")
-        assert str(theirs.value).replace(job.id, "X") == str(unknown.value).replace(UNKNOWN, "X")
+        assert str(other_owner.value).replace(job.id, "X") == str(unknown.value).replace(UNKNOWN, "X")
         for odd in ("", "video_\0", "../../etc/passwd", "\ud800"):
             with pytest.raises(NotFound):
                 call(odd, "t")
     assert store.get(job.id, "t") == job
 
 
-def test_a_repeated_call_finds_the_first_video(store: JobStore, clock: Clock) -> None:
+def test_a_duplicate_request_returns_the_first_video(store: JobStore, clock: Clock) -> None:
     first = make_job(store, dedupe_key="k")
     clock.now += 59
     assert make_job(store, dedupe_key="k") == first
@@ -66,7 +82,7 @@ def test_a_repeated_call_finds_the_first_video(store: JobStore, clock: Clock) ->
     assert make_job(store, dedupe_key="k").id != first.id
 
 
-def test_eight_threads_make_one_video(database: Database) -> None:
+def test_eight_threads_with_one_key_create_one_video(database: Database) -> None:
     store = open_store(database)
     for round_ in range(5):
         start = threading.Barrier(8)
@@ -76,56 +92,56 @@ def test_eight_threads_make_one_video(database: Database) -> None:
             return store.create("t", ADA, REQUEST, request_id="r", dedupe_key=key, dedupe_s=math.inf)
 
         with ThreadPoolExecutor(8) as pool:
-            answers = list(pool.map(call, range(8)))
-        assert len({job.id for job, _ in answers}) == 1
-        assert sorted(new for _, new in answers) == [False] * 7 + [True]
+            results = list(pool.map(call, range(8)))
+        assert len({job.id for job, _ in results}) == 1
+        assert sorted(new for _, new in results) == [False] * 7 + [True]
     assert len(store.list(None)[0]) == 5
 
 
-def _create_and_die(start: Any, place: int, url: str, folder: Path) -> None:
+def _create_and_die(start: Any, index: int, url: str, folder: Path) -> None:
     store = open_store(Database(url), max_queued=20)
     start.wait(60)
     lines = []
     for call in range(5):
         job, new = store.create("t", ADA, REQUEST, request_id="r", dedupe_key=f"same {call}", dedupe_s=math.inf)
         lines.append([job.id, new])
-    made = 0
+    created = 0
     for _ in range(10):  # 5 places are taken: 15 are left for these 80 calls
         try:
             make_job(store)
-            made += 1
+            created += 1
         except QueueFull:
             pass
-    (folder / str(place)).write_text(json.dumps([lines, made]))
-    os._exit(0)  # nothing is closed or flushed: what was answered must be in the database by now
+    (folder / str(index)).write_text(json.dumps([lines, created]))
+    os._exit(0)  # Exit without cleanup: every acknowledged job must already be in the database.
 
 
-def test_eight_processes_make_each_video_once_and_keep_the_limit(
+def test_eight_processes_create_each_video_once_and_respect_the_limit(
     database: Database, database_url: str, tmp_path: Path
 ) -> None:
     in_processes(8, _create_and_die, database_url, tmp_path)
-    answers = [json.loads((tmp_path / str(place)).read_text()) for place in range(8)]
+    results = [json.loads((tmp_path / str(index)).read_text()) for index in range(8)]
     for call in range(5):
-        assert len({lines[call][0] for lines, _ in answers}) == 1
-        assert sum(lines[call][1] for lines, _ in answers) == 1
-    assert sum(made for _, made in answers) == 15
-    found, more = open_store(database).list(None, limit=100)
-    assert (len(found), more) == (20, False)
-    assert {lines[call][0] for lines, _ in answers for call in range(5)} <= {job.id for job in found}
+        assert len({lines[call][0] for lines, _ in results}) == 1
+        assert sum(lines[call][1] for lines, _ in results) == 1
+    assert sum(created for _, created in results) == 15
+    rows, more = open_store(database).list(None, limit=100)
+    assert (len(rows), more) == (20, False)
+    assert {lines[call][0] for lines, _ in results for call in range(5)} <= {job.id for job in rows}
 
 
-def test_too_many_open_videos_are_refused_with_a_time_to_come_back(database: Database, clock: Clock) -> None:
+def test_too_many_open_videos_are_rejected_with_a_retry_delay(database: Database, clock: Clock) -> None:
     store = open_store(database, clock, max_queued=3)
     first = make_job(store, "a", limit=2)
     make_job(store, "a", limit=2, dedupe_key="k")
     with pytest.raises(QuotaExceeded) as quota:
         make_job(store, "a", limit=2)
-    assert quota.value.retry_after_s == 30  # nothing has ended yet: one lease
+    assert quota.value.retry_after_s == 30  # No video has finished yet, so the delay is one lease.
     clock.now += 1
     make_job(store, "b", limit=2)
     with pytest.raises(QueueFull):
         make_job(store, "c", limit=2)
-    assert make_job(store, "a", limit=2, dedupe_key="k").tenant == "a"  # a repeated call is no new video
+    assert make_job(store, "a", limit=2, dedupe_key="k").tenant == "a"  # A duplicate creates no video.
 
     clock.now += 10
     claimed = claim(store)
@@ -135,39 +151,39 @@ def test_too_many_open_videos_are_refused_with_a_time_to_come_back(database: Dat
     clock.now += 8
     with pytest.raises(QueueFull) as full:
         make_job(store, "c", limit=2)
-    assert full.value.retry_after_s == 8  # one end in the last 8 s
+    assert full.value.retry_after_s == 8  # One video finished in the last 8 s.
 
 
 # Claims, leases and fences
 
 
-def _claim_all(start: Any, place: int, url: str, folder: Path) -> None:
+def _claim_all(start: Any, index: int, url: str, folder: Path) -> None:
     store = open_store(Database(url))
     start.wait(60)
-    taken = []
-    while job := store.claim(f"w{place}"):
-        taken.append((job.id, job.fence, job.worker))
-    (folder / str(place)).write_text(json.dumps(taken))
+    claimed = []
+    while job := store.claim(f"w{index}"):
+        claimed.append((job.id, job.fence, job.worker))
+    (folder / str(index)).write_text(json.dumps(claimed))
 
 
 def test_four_processes_never_get_the_same_video(database: Database, database_url: str, tmp_path: Path) -> None:
     store = open_store(database)
-    made = {make_job(store, f"t{number % 5}").id for number in range(80)}
+    created = {make_job(store, f"t{number % 5}").id for number in range(80)}
     in_processes(4, _claim_all, database_url, tmp_path)
-    taken = [tuple(claim) for place in range(4) for claim in json.loads((tmp_path / str(place)).read_text())]
-    assert len(taken) == 80
-    assert {job_id for job_id, _, _ in taken} == made
-    for job_id, fence, worker in taken:
+    claimed = [tuple(claim) for index in range(4) for claim in json.loads((tmp_path / str(index)).read_text())]
+    assert len(claimed) == 80
+    assert {job_id for job_id, _, _ in claimed} == created
+    for job_id, fence, worker in claimed:
         job = store.get(job_id, None)
         assert (job.status, job.worker, job.fence) == (IN_PROGRESS, worker, fence) == (IN_PROGRESS, worker, 1)
 
 
 def test_a_claim_is_held_by_heartbeats_and_ends_with_its_video(store: JobStore, clock: Clock) -> None:
-    made = make_job(store)
+    created = make_job(store)
     clock.now = 1010
     job = claim(store, "w")
     assert job == replace(
-        made, status=IN_PROGRESS, worker="w", fence=1, started_at=1010.0, lease_until=1040.0
+        created, status=IN_PROGRESS, worker="w", fence=1, started_at=1010.0, lease_until=1040.0
     ) == store.get(job.id, None)  # fmt: skip
     clock.now = 1039
     assert store.heartbeat("w", {job.id: (1, 40)}) == set()
@@ -183,37 +199,37 @@ def test_a_claim_is_held_by_heartbeats_and_ends_with_its_video(store: JobStore, 
     )  # fmt: skip
 
 
-def test_a_lapsed_lease_goes_back_and_its_old_holder_may_write_nothing(store: JobStore, clock: Clock) -> None:
-    made = make_job(store)
+def test_an_expired_lease_requeues_the_job_and_fences_out_its_old_worker(store: JobStore, clock: Clock) -> None:
+    created = make_job(store)
     old = claim(store, "old")
     store.heartbeat("old", {old.id: (1, 70)})
     clock.now += 31
     (lost,) = store.reclaim()
-    assert lost == replace(made, attempt=2, fence=1) == store.get(made.id, None)
+    assert lost == replace(created, attempt=2, fence=1) == store.get(created.id, None)
     assert store.reclaim() == []
 
     new = claim(store, "new")
-    assert (new.id, new.fence, new.attempt, new.progress) == (made.id, 2, 2, 0)
-    before = store.get(made.id, None)
-    assert store.heartbeat("old", {made.id: (1, 90)}) == {made.id}
-    assert store.heartbeat("old", {made.id: (2, 90)}) == {made.id}  # the right fence, and not its worker
-    assert not store.complete(made.id, 1, video_uri="u", video_sha256="s")
-    assert not store.fail(made.id, 1, "boom")
-    assert not store.release(made.id, 1)
-    assert store.get(made.id, None) == before
-    assert store.complete(made.id, 2, video_uri="v", video_sha256="s")
-    assert not store.complete(made.id, 2, video_uri="w", video_sha256="s")
-    assert store.get(made.id, None).video_uri == "v"
+    assert (new.id, new.fence, new.attempt, new.progress) == (created.id, 2, 2, 0)
+    before = store.get(created.id, None)
+    assert store.heartbeat("old", {created.id: (1, 90)}) == {created.id}
+    assert store.heartbeat("old", {created.id: (2, 90)}) == {created.id}  # The fence is right, but the worker is not.
+    assert not store.complete(created.id, 1, video_uri="u", video_sha256="s")
+    assert not store.fail(created.id, 1, "boom")
+    assert not store.release(created.id, 1)
+    assert store.get(created.id, None) == before
+    assert store.complete(created.id, 2, video_uri="v", video_sha256="s")
+    assert not store.complete(created.id, 2, video_uri="w", video_sha256="s")
+    assert store.get(created.id, None).video_uri == "v"
 
 
-def test_a_video_whose_workers_are_always_lost_is_given_up(store: JobStore, clock: Clock) -> None:
+def test_a_video_fails_after_max_attempts_lost_workers(store: JobStore, clock: Clock) -> None:
     job = make_job(store)
     for attempt in (1, 2, 3):
         assert claim(store).attempt == attempt
         clock.now += 31
         (lost,) = store.reclaim()
-    assert (lost.id, lost.status, lost.error_code, lost.attempt) == (job.id, FAILED, EXHAUSTED, 3)
-    assert lost.error_message == "the workers that made this video were lost 3 times: ask again"
+    assert (lost.id, lost.status, lost.error_code, lost.attempt) == (job.id, FAILED, ATTEMPTS_EXHAUSTED, 3)
+    assert lost.error_message == "this video was interrupted 3 times: request it again"
     assert store.claim("w") is None
 
 
@@ -227,10 +243,10 @@ def test_a_released_video_is_first_in_line_again(store: JobStore) -> None:
     assert [claim(store).id, claim(store).id] == [first.id, second.id]
 
 
-# Ends
+# Cancellation, completion and expiry
 
 
-def test_cancelling_stops_what_waits_and_flags_what_runs(store: JobStore, clock: Clock) -> None:
+def test_cancelling_fails_a_queued_job_and_flags_a_running_job(store: JobStore, clock: Clock) -> None:
     running, waiting = make_job(store), make_job(store)
     held = claim(store)
     stopped = store.cancel(waiting.id, "t")
@@ -265,7 +281,7 @@ def test_a_flagged_video_ends_cancelled_whatever_its_worker_does(store: JobStore
     assert store.claim("w") is None
 
 
-def test_a_finished_video_is_moved_by_nothing(store: JobStore, clock: Clock) -> None:
+def test_a_finished_job_cannot_be_changed(store: JobStore, clock: Clock) -> None:
     for finish in (
         lambda held: store.complete(held.id, 1, video_uri="u", video_sha256="s"),
         lambda held: store.fail(held.id, 1, "boom"),
@@ -285,10 +301,10 @@ def test_a_finished_video_is_moved_by_nothing(store: JobStore, clock: Clock) -> 
 
 
 def test_cancel_and_delete_race_with_the_worker(database: Database) -> None:
-    """Whoever wins, the answers agree with what is then in the database, and no video is lost between two states."""
+    """Whichever thread wins, the return values agree with the database and every job reaches a final state."""
     store = open_store(database)
-    made = [make_job(store).id for _ in range(30)]
-    told: dict[str, str] = {}
+    created = [make_job(store).id for _ in range(30)]
+    outcomes: dict[str, str] = {}
     start = threading.Barrier(3)
 
     def work() -> None:
@@ -299,20 +315,20 @@ def test_cancel_and_delete_race_with_the_worker(database: Database) -> None:
             if job is None:
                 continue
             if store.complete(job.id, job.fence, video_uri="u", video_sha256="s"):
-                told[job.id] = COMPLETED
+                outcomes[job.id] = COMPLETED
             else:
                 store.fail(job.id, job.fence, "cancelled")
 
-    def stop(call: Callable[[str, None], Job], ids: list[str], word: str) -> None:
+    def stop(call: Callable[[str, None], Job], ids: list[str], outcome: str) -> None:
         start.wait(10)
         for job_id in ids:
             if call(job_id, None).status != COMPLETED:
-                told[job_id] = word
+                outcomes[job_id] = outcome
 
     threads = [
         threading.Thread(target=work),
-        threading.Thread(target=stop, args=(store.cancel, made[::3][::-1], CANCELLED)),
-        threading.Thread(target=stop, args=(store.delete, made[1::3][::-1], "deleted")),
+        threading.Thread(target=stop, args=(store.cancel, created[::3][::-1], CANCELLED)),
+        threading.Thread(target=stop, args=(store.delete, created[1::3][::-1], "deleted")),
     ]
     for thread in threads:
         thread.start()
@@ -320,23 +336,23 @@ def test_cancel_and_delete_race_with_the_worker(database: Database) -> None:
         thread.join(60)
     left = {job.id: job for job in store.list(None, limit=100)[0]}
     assert store.open_work() == OpenWork(0, 0, 0, 0.0)
-    for place, job_id in enumerate(made):
-        if place % 3 == 1:
+    for index, job_id in enumerate(created):
+        if index % 3 == 1:
             assert job_id not in left
-        elif told[job_id] == CANCELLED:
+        elif outcomes[job_id] == CANCELLED:
             assert (left[job_id].status, left[job_id].error_code) == (FAILED, CANCELLED)
         else:
-            assert (left[job_id].status, told[job_id]) == (COMPLETED, COMPLETED)
+            assert (left[job_id].status, outcomes[job_id]) == (COMPLETED, COMPLETED)
 
 
-def test_the_end_of_a_video_is_told_once_in_the_same_transaction(store: JobStore, database: Database) -> None:
+def test_a_finished_job_queues_one_webhook_in_the_same_transaction(store: JobStore, database: Database) -> None:
     def messages() -> list[dict[str, Any]]:
         with database.reading() as connection:
-            found = connection.execute(sa.select(outbox).order_by(outbox.c.due_at)).mappings().all()
-            return [json.loads(row["body"]) for row in found]
+            rows = connection.execute(sa.select(outbox).order_by(outbox.c.due_at)).mappings().all()
+            return [json.loads(row["body"]) for row in rows]
 
     job = make_job(store, webhook_url="https://example.com/hook")
-    make_job(store)  # without one
+    make_job(store)  # This job has no webhook.
     held = claim(store)
     store.release(held.id, held.fence)
     claim(store)
@@ -351,7 +367,7 @@ def test_the_end_of_a_video_is_told_once_in_the_same_transaction(store: JobStore
     assert messages() == []
 
 
-def test_records_expire_after_their_time(store: JobStore, clock: Clock) -> None:
+def test_finished_jobs_expire_after_the_retention_time(store: JobStore, clock: Clock) -> None:
     done, waiting = make_job(store), make_job(store)
     store.complete(claim(store).id, 1, video_uri="clips/1.mp4", video_sha256="s")
     clock.now += 600
@@ -359,31 +375,31 @@ def test_records_expire_after_their_time(store: JobStore, clock: Clock) -> None:
     clock.now += 1
     over = store.expired()
     assert [(job.id, job.video_uri) for job in over] == [(done.id, "clips/1.mp4")]
-    assert store.expired() == over  # until their files are gone
+    assert store.expired() == over  # They stay listed until `forget` is called.
     store.forget([done.id])
     assert store.expired() == []
     assert store.list(None) == ([waiting], False)
 
 
-def test_an_identity_takes_all_its_records_with_it(store: JobStore, clock: Clock) -> None:
-    theirs = replace(ADA, owner="team-b")
-    made = []
-    for tenant, target in (("t", ADA), ("u", replace(ADA, version="v2")), ("u", theirs)):
-        made.append(make_job(store, tenant, target=target))
+def test_purging_an_identity_deletes_all_its_jobs(store: JobStore, clock: Clock) -> None:
+    other_owner = replace(ADA, owner="team-b")
+    created = []
+    for tenant, target in (("t", ADA), ("u", replace(ADA, version="v2")), ("u", other_owner)):
+        created.append(make_job(store, tenant, target=target))
         clock.now += 1
     claim(store, "w")
-    assert [job.id for job in store.of_identity("ada", "team-a")] == [made[0].id, made[1].id]
+    assert [job.id for job in store.of_identity("ada", "team-a")] == [created[0].id, created[1].id]
     gone = store.purge_identity("ada", "team-a")
-    assert [(job.id, job.status) for job in gone] == [(made[0].id, IN_PROGRESS), (made[1].id, QUEUED)]
+    assert [(job.id, job.status) for job in gone] == [(created[0].id, IN_PROGRESS), (created[1].id, QUEUED)]
     assert store.of_identity("ada", "team-a") == store.purge_identity("ada", "team-a") == []
-    assert store.heartbeat("w", {made[0].id: (1, 10)}) == {made[0].id}
-    assert store.list(None) == ([made[2]], False)
+    assert store.heartbeat("w", {created[0].id: (1, 10)}) == {created[0].id}
+    assert store.list(None) == ([created[2]], False)
 
 
 # Lists, counts and order
 
 
-def test_an_identity_takes_the_records_where_it_is_one_of_several(store: JobStore) -> None:
+def test_purging_an_identity_deletes_jobs_where_it_is_one_of_several_adapters(store: JobStore) -> None:
     style, other = Target("base:oil@v1", "oil", "v1", "run/oil/v1", "team-b"), replace(ADA, owner="team-b")
     beside = [ScaledTarget(style, 0.5), ScaledTarget(replace(style, identity_id="ink"), 2.0), ScaledTarget(ADA, 1.0)]
     both = make_job(store, target=replace(ADA, identity_id="eve"), further=beside)
@@ -402,10 +418,10 @@ def test_an_identity_takes_the_records_where_it_is_one_of_several(store: JobStor
 @pytest.mark.parametrize(
     "options", [{"further": [ScaledTarget(replace(ADA, identity_id="oil"), 1.0)]}, {"candidates": 2}]
 )
-def test_a_replica_that_knows_less_claims_no_video_that_needs_more(
+def test_an_old_replica_cannot_claim_a_video_that_needs_newer_features(
     store: JobStore, database: Database, options: dict[str, Any]
 ) -> None:
-    """The statement is the first release's, whose replicas may run beside newer ones during an upgrade."""
+    """Run the first release's claim statement, because its replicas may run beside newer ones in an upgrade."""
 
     def claim_as_before(job: Job) -> None:
         values = {"status": IN_PROGRESS, "worker": "old", "lease_until": 2000.0, "fence": jobs.c.fence + 1}
@@ -436,26 +452,26 @@ def test_open_work_counts_what_is_not_finished(store: JobStore, clock: Clock) ->
     assert store.open_work() == OpenWork(queued=2, in_progress=1, queued_steps=70, oldest_s=10.0)
 
 
-def test_pages_hold_every_record_once_also_those_of_one_moment(store: JobStore, clock: Clock) -> None:
-    made = []
+def test_pages_contain_every_job_once_even_with_equal_creation_times(store: JobStore, clock: Clock) -> None:
+    created = []
     for number in range(11):
-        made.append(make_job(store, "t"))
+        created.append(make_job(store, "t"))
         make_job(store, "other")
         clock.now += number % 4 == 3  # up to four records share a time
-    expected = [job.id for job in sorted(made, key=lambda job: (job.created_at, job.id))]
-    for order, wanted in (("asc", expected), ("desc", expected[::-1])):
+    expected = [job.id for job in sorted(created, key=lambda job: (job.created_at, job.id))]
+    for order, expected_ids in (("asc", expected), ("desc", expected[::-1])):
         seen: list[str] = []
         more, after = True, None
         while more:
             page, more = store.list("t", limit=3, after=after, order=order)
             seen += [job.id for job in page]
             after = seen[-1]
-        assert seen == wanted
+        assert seen == expected_ids
     assert len(store.list(None, limit=100)[0]) == 22
     assert store.list("nobody") == ([], False)
 
 
-def test_a_failed_video_is_not_the_answer_to_asking_again(store: JobStore) -> None:
+def test_a_failed_video_is_a_duplicate_only_under_an_idempotency_key(store: JobStore) -> None:
     first = make_job(store, dedupe_key="k")
     store.cancel(first.id, "t")
     assert make_job(store, dedupe_key="k").id != first.id

@@ -1,4 +1,4 @@
-"""The API, the dispatcher, the proxies and the console load no model, so none of them may import what models need."""
+"""The API, dispatcher, proxies and admin commands load no model, so they must not import model libraries."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ SCRIPTS = {
         import asyncio
         async def work():
             dispatcher = app.DispatcherReplica(settings.model_dump(mode="json"), None).dispatcher
-            await dispatcher.nudge()
+            await dispatcher.dispatch()
             dispatcher.expire()
         asyncio.run(work())
     """,
@@ -48,7 +48,7 @@ SCRIPTS = {
 
 
 @pytest.mark.parametrize("process", SCRIPTS)
-def test_what_loads_no_model_imports_no_model_code(process: str, tmp_path: Path) -> None:
+def test_processes_without_a_model_import_no_model_libraries(process: str, tmp_path: Path) -> None:
     publish(str(tmp_path / "run"), "ada", "team-a")
     checked = f"assert not (found := {HEAVY} & {{*sys.modules}}), found"
     script = "\n".join(["import sys", "folder = sys.argv[1]", dedent(SCRIPTS[process]), checked])

@@ -1,4 +1,4 @@
-"""How much a video is the person: compared with the run's photos, chosen among candidates, and told."""
+"""Likeness scores: how they are measured, how they select among candidates, and how they are reported."""
 
 from __future__ import annotations
 
@@ -68,66 +68,64 @@ def job_of(*names: str, side_by_side: bool = False) -> Job:
 
 
 @pytest.fixture(scope="module")
-def sitters() -> list[Person]:
+def subjects() -> list[Person]:
     return people("test", 2)
 
 
 def test_a_clip_is_compared_with_the_photos_of_the_run_until_the_person_is_deleted(
-    tmp_path: Path, sitters: list[Person]
+    tmp_path: Path, subjects: list[Person]
 ) -> None:
     run, prompt = str(tmp_path), ["a person nods in the kitchen"]
-    for name, sitter in zip(("ada", "bruno"), sitters):
-        store_identity(run, name, sitter.photos)
-    judge = Judge.of_recipe(RECIPE, run)
+    for name, subject in zip(("ada", "bruno"), subjects):
+        store_identity(run, name, subject.photos)
+    judge = Judge.from_recipe(RECIPE, run)
     assert judge is not None
-    ada, bruno = (acting(sitter, prompt, [3])[0] for sitter in sitters)
+    ada, bruno = (acting(subject, prompt, [3])[0] for subject in subjects)
 
-    (own, style) = judge.rate(job_of("ada", "ink"), ada)
+    (ada_score, style) = judge.rate(job_of("ada", "ink"), ada)
     (other,) = judge.rate(job_of("bruno"), ada)
     assert style is None, "it has no photos"
-    assert own is not None
+    assert ada_score is not None
     assert other is not None
-    assert own.likeness > 0.7 > 0.4 > other.likeness
-    assert (own.verified, other.verified) == (True, False)
-    assert judge.rate(job_of("ada"), np.zeros_like(ada)) == (Likeness(0.0, False),), "nobody is there"
+    assert ada_score.likeness > 0.7 > 0.4 > other.likeness
+    assert (ada_score.verified, other.verified) == (True, False)
+    assert judge.rate(job_of("ada"), np.zeros_like(ada)) == (Likeness(0.0, False),), "the clip shows no face"
 
     both = np.concatenate([bruno, ada], axis=2)
-    found = judge.rate(job_of("ada", "bruno", side_by_side=True), both)
-    assert [each and each.verified for each in found] == [True, True], "each has their own face, wherever they stand"
+    score = judge.rate(job_of("ada", "bruno", side_by_side=True), both)
+    assert [item and item.verified for item in score] == [True, True], "each person is matched in any position"
     alone = judge.rate(job_of("ada", "bruno", side_by_side=True), ada)
-    assert [each and each.verified for each in alone] == [True, False]
+    assert [item and item.verified for item in alone] == [True, False]
     assert judge.rate(job_of("ada", "ink", side_by_side=True), both) == (None, None)
 
     erase_person(run, "ada")
     assert judge.rate(job_of("ada"), ada) == (None,)
 
 
-def test_an_endpoint_without_the_recogniser_says_so_and_serves(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_missing_recogniser_is_logged_and_is_not_an_error(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     absent = RECIPE.with_overrides({"evaluation.identity": str(tmp_path / "sface")})
     assert absent.evaluation.same_person == 0.363
-    assert Judge.of_recipe(absent, str(tmp_path)) is None
-    assert Judge.of_recipe(RECIPE.with_overrides({"evaluation.identity": "world:identity"}), str(tmp_path)) is None
+    assert Judge.from_recipe(absent, str(tmp_path)) is None
+    assert Judge.from_recipe(RECIPE.with_overrides({"evaluation.identity": "world:identity"}), str(tmp_path)) is None
     assert [f"{tmp_path}/sface" in line for line in caplog.messages] == [True, False]
 
 
 # ---- candidates ----------------------------------------------------------------------------------------------------
 
 
-class Verdicts:
-    """A judge who says what it was told to; None: there is nothing to compare with."""
+class FakeJudge:
+    """A fake `Judge` that returns the given likeness scores in turn. None means that the person has no photos."""
 
     def __init__(self, *likenesses: float | None) -> None:
         self.left = list(likenesses)
 
     def rate(self, job: Job, frames: np.ndarray) -> tuple[Likeness | None, ...]:
-        found = self.left.pop(0)
-        return (None if found is None else Likeness(found, found > 0.5),)
+        score = self.left.pop(0)
+        return (None if score is None else Likeness(score, score > 0.5),)
 
 
 @pytest.mark.parametrize(
-    ("verdicts", "asked", "delivered", "made"),
+    ("verdicts", "fields", "delivered", "made"),
     [
         ([0.3], {}, 0, 1),
         ([0.3, 0.6], {"candidates": 4}, 1, 2),
@@ -136,41 +134,41 @@ class Verdicts:
         ([0.3, 0.6], {"candidates": 2, "require_verified": True}, 1, 2),
     ],
 )
-def test_candidates_are_made_until_one_is_verified(
-    bench: Bench, verdicts: list[float | None], asked: dict[str, Any], delivered: int, made: int
+def test_candidates_are_generated_until_one_is_verified(
+    bench: Bench, verdicts: list[float | None], fields: dict[str, Any], delivered: int, made: int
 ) -> None:
-    bench.restart(judge=Verdicts(*verdicts))
-    job = bench.make(1, **asked)
+    bench.restart(judge=FakeJudge(*verdicts))
+    job = bench.create_job(1, **fields)
     assert bench.take().result(30) == "completed"
-    record = bench.record(job)
+    record = bench.job_row(job)
     seed = job.request.seed + MAX_TAKES * delivered
     assert record.made is not None
     assert (record.made.seed, record.made.candidates, record.made.likeness) == (seed, made, verdicts[delivered])
-    assert len(bench.figures.batches) == made * job.request.steps
-    again = bench.make(1, seed=seed)
+    assert len(bench.metrics.batches) == made * job.request.steps
+    again = bench.create_job(1, seed=seed)
     bench.restart()
     assert bench.take().result(30) == "completed"
-    clips = [bench.clips.kept[str(bench.record(each).video_uri)] for each in (job, again)]
-    assert np.array_equal(*clips), "the seed that is told makes the same clip"
+    clips = [bench.clips.kept[str(bench.job_row(item).video_uri)] for item in (job, again)]
+    assert np.array_equal(*clips), "the reported seed reproduces the clip"
 
 
 @pytest.mark.parametrize(("verdict", "code"), [(0.3, NOT_VERIFIED), (None, LIKENESS_UNKNOWN)])
-def test_another_face_is_not_delivered_where_only_the_person_will_do(
+def test_require_verified_fails_a_video_without_a_verified_candidate(
     bench: Bench, verdict: float | None, code: str
 ) -> None:
-    bench.restart(judge=Verdicts(verdict, verdict))
-    job = bench.make(1, candidates=2, require_verified=True)
+    bench.restart(judge=FakeJudge(verdict, verdict))
+    job = bench.create_job(1, candidates=2, require_verified=True)
     assert bench.take().result(30) == code
-    record = bench.record(job)
+    record = bench.job_row(job)
     assert (record.status, record.error_code, bench.clips.kept) == (FAILED, code, {})
     assert record.made is not None
     assert record.made.candidates == (1 if verdict is None else 2)
 
     bench.restart()
-    bench.make(1, require_verified=True)
-    steps = len(bench.figures.batches)
+    bench.create_job(1, require_verified=True)
+    steps = len(bench.metrics.batches)
     assert bench.take().result(30) == LIKENESS_UNKNOWN
-    assert len(bench.figures.batches) == steps, "what nobody could tell is not made at all"
+    assert len(bench.metrics.batches) == steps, "a video that cannot be verified is not generated"
 
 
 def test_a_candidate_without_its_people_is_followed_by_another(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -183,39 +181,41 @@ def test_a_candidate_without_its_people_is_followed_by_another(bench: Bench, mon
         ]
 
     monkeypatch.setattr(bench.sampler, "step", without_people)
-    bench.restart(judge=Verdicts(0.3))
-    job = bench.make(1, candidates=3)
+    bench.restart(judge=FakeJudge(0.3))
+    job = bench.create_job(1, candidates=3)
     assert bench.take().result(30) == "completed"
-    made = bench.record(job).made
+    made = bench.job_row(job).made
     assert made is not None
     assert (made.seed, made.candidates) == (job.request.seed + MAX_TAKES, 3)
-    nobody = bench.make(1)
+    empty_clip = bench.create_job(1)
     assert bench.take().result(30) == PEOPLE_NOT_FOUND
-    assert bench.record(nobody).made == GenerationResult(nobody.request.seed, 1, ()), "its tries are counted too"
+    assert bench.job_row(empty_clip).made == GenerationResult(empty_clip.request.seed, 1, ()), (
+        "its candidates count too"
+    )
 
 
-def test_a_lost_video_begins_with_its_first_candidate_again(bench: Bench) -> None:
-    bench.restart(judge=(judge := Verdicts(0.3, 0.6)))
-    bench.sampler.free.clear()
-    job = bench.make(1, candidates=2)
+def test_a_requeued_video_restarts_with_its_first_candidate(bench: Bench) -> None:
+    bench.restart(judge=(judge := FakeJudge(0.3, 0.6)))
+    bench.sampler.unpaused.clear()
+    job = bench.create_job(1, candidates=2)
     bench.take()
     for _ in range(job.request.steps + 1):
-        bench.sampler.leave.release()
-    until(lambda: bench.record(job).progress > 50)
-    bench.stolen(job)
-    bench.jobs.release(job.id, bench.record(job).fence)
-    bench.sampler.free.set()
+        bench.sampler.step_permits.release()
+    until(lambda: bench.job_row(job).progress > 50)
+    bench.reassign(job)
+    bench.jobs.release(job.id, bench.job_row(job).fence)
+    bench.sampler.unpaused.set()
     judge.left = [0.6]
     assert bench.take().result(30) == "completed"
-    made = bench.record(job).made
+    made = bench.job_row(job).made
     assert made is not None
     assert (made.seed, made.candidates) == (job.request.seed, 1)
 
 
-# ---- the records ---------------------------------------------------------------------------------------------------
+# ---- the database --------------------------------------------------------------------------------------------------
 
 
-def test_who_asks_for_candidates_waits_for_what_they_took(store: JobStore, database: Database) -> None:
+def test_extra_candidates_are_charged_to_the_tenants_share(store: JobStore, database: Database) -> None:
     def tag() -> float:
         with database.reading() as connection:
             return float(connection.execute(sa.select(shares.c.finish_tag)).scalar_one())
@@ -229,15 +229,15 @@ def test_who_asks_for_candidates_waits_for_what_they_took(store: JobStore, datab
     assert store.get(job.id, None).made == made
 
 
-def test_candidates_are_no_way_to_more_than_ones_share(store: JobStore, clock: Clock) -> None:
+def test_candidates_do_not_give_a_tenant_more_than_its_share(store: JobStore, clock: Clock) -> None:
     def serve(clips: int) -> dict[str, int]:
-        had = {"a": 0, "b": 0}
-        while sum(had.values()) < clips:
+        clips_by_tenant = {"a": 0, "b": 0}
+        while sum(clips_by_tenant.values()) < clips:
             job = claim(store)
-            had[job.tenant] += job.request.candidates
+            clips_by_tenant[job.tenant] += job.request.candidates
             made = GenerationResult(7, job.request.candidates, (Likeness(0.1, False),))
             store.complete(job.id, job.fence, video_uri="v", video_sha256="0", made=made)
-        return had
+        return clips_by_tenant
 
     for tenant, candidates in (("a", 4), ("a", 4), ("a", 4), ("b", 1), ("b", 1), ("b", 1), ("b", 1)):
         clock.now += 1
@@ -247,7 +247,7 @@ def test_candidates_are_no_way_to_more_than_ones_share(store: JobStore, clock: C
     for tenant in ("b",) * 8 + ("a",):
         clock.now += 1
         last = make_job(store, tenant)
-    assert store.queue_position(last) == 5, "the clips of the last video, not all that a had while nobody else asked"
+    assert store.queue_position(last) == 5, "only the last video's clips count, not earlier uncontested work"
 
 
 @pytest.mark.parametrize(("side_by_side", "counted"), [(2, ["ada", "bruno"]), (0, [])])
@@ -259,10 +259,10 @@ def test_a_blend_of_people_does_not_count_for_any_of_them(
     store.create("t", ADA, replace(REQUEST, people=side_by_side), further=[bruno], **call)
     job, made = claim(store), GenerationResult(7, 1, (Likeness(0.3, False), Likeness(0.2, False)))
     store.complete(job.id, job.fence, video_uri="v", video_sha256="0", made=made)
-    assert [each.identity_id for each in store.verified(None)] == counted
+    assert [item.identity_id for item in store.verified(None)] == counted
 
 
-def test_people_who_are_hardly_ever_verified_are_named_once(
+def test_people_who_are_rarely_verified_are_logged_once(
     endpoint: Endpoint, store: JobStore, caplog: pytest.LogCaptureFixture
 ) -> None:
     dispatcher = Dispatcher(endpoint.settings, store, lambda: None, lambda: None)
@@ -273,8 +273,8 @@ def test_people_who_are_hardly_ever_verified_are_named_once(
             made = GenerationResult(7, 1, (Likeness(0.4, number < good),))
             store.complete(job.id, job.fence, video_uri="v", video_sha256="0", made=made)
     with caplog.at_level(logging.WARNING):
-        dispatcher.name_unlike()
-        dispatcher.name_unlike()
+        dispatcher.warn_of_low_likeness()
+        dispatcher.warn_of_low_likeness()
     (line,) = caplog.messages
     assert line.startswith("ada@v1: only 1 of 10 videos")
 
@@ -288,7 +288,7 @@ def trained(endpoint: Endpoint) -> Endpoint:
     return endpoint
 
 
-def test_likeness_is_told_with_the_video_the_person_and_the_webhook(
+def test_the_api_reports_likeness_per_video_and_per_model(
     trained: Endpoint, server: Server, client: httpx.Client
 ) -> None:
     made = post(client, model=f"{BASE}:ada", candidates=3, seed=7)
@@ -299,8 +299,8 @@ def test_likeness_is_told_with_the_video_the_person_and_the_webhook(
     video = client.get(f"/v1/videos/{job.id}").json()
     name = f"ada@{trained.ada.version}"
     assert video["likenesses"] == [{"name": name, "likeness": 0.61, "verified": True}]
-    told = ("seed", "candidates", "candidates_made", "likeness", "verified")
-    assert [video[field] for field in told] == [57, 3, 2, 0.61, True]
+    reported = ("seed", "candidates", "candidates_made", "likeness", "verified")
+    assert [video[field] for field in reported] == [57, 3, 2, 0.61, True]
 
     with as_tenant(server, trained, "root") as admin, as_tenant(server, trained, "team-b") as guest:
         trained.tenants.grant("team-b", "ada")
@@ -313,7 +313,7 @@ def test_likeness_is_told_with_the_video_the_person_and_the_webhook(
         assert trained.jobs.verified(None) == []
 
 
-def test_the_webhook_says_how_much_it_is_the_person(store: JobStore, database: Database) -> None:
+def test_the_webhook_reports_the_lowest_likeness(store: JobStore, database: Database) -> None:
     make_job(store, webhook_url="https://example.com")
     job = claim(store)
     made = GenerationResult(7, 1, (Likeness(0.61, True), None, Likeness(0.5, False)))
@@ -323,7 +323,7 @@ def test_the_webhook_says_how_much_it_is_the_person(store: JobStore, database: D
     assert body["data"] == {"id": job.id, "likeness": 0.5, "verified": False}
 
 
-def test_only_who_can_be_compared_can_be_required(trained: Endpoint, client: httpx.Client) -> None:
+def test_require_verified_needs_one_person_with_photos(trained: Endpoint, client: httpx.Client) -> None:
     strict = {"prompt": "a person nods", "require_verified": True}
     assert post(client, model=f"{BASE}:ada", **strict)["require_verified"] is True
     form = {name: (None, str(value).lower()) for name, value in {"model": f"{BASE}:ada", **strict}.items()}
@@ -335,6 +335,6 @@ def test_only_who_can_be_compared_can_be_required(trained: Endpoint, client: htt
     blend = {"lora": [{"name": "ada"}, {"name": "eve"}]}
     assert "a blend" in error_of(client.post("/v1/videos", json=strict | blend), 400)["message"]
     storage.remove(Run(trained.run).path("identities", "ada"))
-    told = error_of(client.post("/v1/videos", json={"model": f"{BASE}:ada", **strict}), 400)
-    assert "trained here" in told["message"]
+    reported = error_of(client.post("/v1/videos", json={"model": f"{BASE}:ada", **strict}), 400)
+    assert "trained here" in reported["message"]
     assert trained.jobs.list(None)[0][0].status != COMPLETED

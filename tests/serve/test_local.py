@@ -1,4 +1,4 @@
-"""`make serve`: whose the key is, from the first start to those after the demo."""
+"""Tests of `magicid serve`: its API key across restarts, its arguments and its startup errors."""
 
 from __future__ import annotations
 
@@ -20,26 +20,26 @@ from serve.settings import ServeSettings, load
 from tests.serve.endpoint import publish
 
 
-def test_a_start_replaces_no_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_restart_replaces_no_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("MAGICID_API_KEY", raising=False)
     settings = ServeSettings(adapters=str(tmp_path / "run"), data=str(tmp_path / "data"))
     publish(settings.adapters, "ada", "team-a")
     first = set_up_access(settings, ["ada"])
-    given = open_tenants(settings).rotate("team-a")  # by the operator
+    rotated = open_tenants(settings).rotate("team-a")  # by the operator
     again = set_up_access(settings, ["ada"])
     assert f"magicid admin rotate team-a data={tmp_path}/data" in again
-    monkeypatch.setenv("MAGICID_API_KEY", own := "a key that the operator has of elsewhere")
+    monkeypatch.setenv("MAGICID_API_KEY", env_key := "a key that the operator has of elsewhere")
     for _ in range(2):
         assert set_up_access(settings, ["ada"]) == "the one in MAGICID_API_KEY"
-    found = [open_tenants(settings).authenticate(key) for key in (first, given, own)]
-    assert [each and each.name for each in found] == [None, "team-a", "team-a"]
+    tenants = [open_tenants(settings).authenticate(key) for key in (first, rotated, env_key)]
+    assert [tenant and tenant.name for tenant in tenants] == [None, "team-a", "team-a"]
     log = AuditLog(open_database(settings.database_url)).read(subject="team-a")
     assert [line.action for line in log] == ["tenant.add", "tenant.grant", "tenant.rotate", "tenant.admit"]
     open_tenants(settings).rotate("team-a")
-    assert open_tenants(settings).authenticate(own) is None, "an operator ends all of them"
+    assert open_tenants(settings).authenticate(env_key) is None, "a rotation ends all earlier keys"
 
 
-def test_a_key_that_was_there_before_the_demo_opens_its_identities(
+def test_a_key_from_before_the_demo_gets_access_to_its_identities(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     key = "a key that somebody has kept for long"
@@ -53,7 +53,7 @@ def test_a_key_that_was_there_before_the_demo_opens_its_identities(
         assert (tenant.name, tenant.grants) == ("local", frozenset(people))
 
 
-def test_a_run_is_served_without_its_key_and_a_port_by_one_endpoint(
+def test_a_run_is_a_positional_argument_and_a_port_in_use_is_rejected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
@@ -73,7 +73,7 @@ def test_a_run_is_served_without_its_key_and_a_port_by_one_endpoint(
     assert served == [f"{tmp_path}/run"]
 
 
-def test_settings_may_stand_anywhere_and_a_secret_is_told_nowhere(
+def test_settings_may_come_in_any_order_and_the_secret_is_never_printed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
@@ -89,27 +89,27 @@ def test_settings_may_stand_anywhere_and_a_secret_is_told_nowhere(
     monkeypatch.setattr(sys, "argv", [*command[:-1], f"--webhook-secret={secret}"])
     with pytest.raises(SystemExit):
         local.main()
-    told = capsys.readouterr()
-    assert "there is no option --webhook-secret" in told.err
-    assert secret not in told.err + told.out
+    output = capsys.readouterr()
+    assert "there is no option --webhook-secret" in output.err
+    assert secret not in output.err + output.out
     monkeypatch.setenv("MAGICID_WEBHOOK_SECRET", secret)  # which `ps` does not show
     assert load({}).webhook_secret == secret
 
 
-def test_a_run_is_served_by_the_video_model_it_was_made_with(tmp_path: Path) -> None:
+def test_a_run_is_served_with_the_recipe_it_was_trained_with(tmp_path: Path) -> None:
     Run(str(tmp_path)).open(recipe.load("wan-480p"), "b" * 64)
-    values = local.as_trained({"adapters": str(tmp_path)})
+    values = local.with_run_defaults({"adapters": str(tmp_path)})
     settings = load(values)
     assert (recipe.load(settings.recipe).name, settings.replica_gpus) == ("wan-480p", 1)
-    assert local.as_trained({"adapters": str(tmp_path), "recipe": "face-world"})["recipe"] == "face-world"
-    assert local.as_trained({"adapters": "s3://bucket/run"}) == {"adapters": "s3://bucket/run"}
+    assert local.with_run_defaults({"adapters": str(tmp_path), "recipe": "face-world"})["recipe"] == "face-world"
+    assert local.with_run_defaults({"adapters": "s3://bucket/run"}) == {"adapters": "s3://bucket/run"}
 
 
-def test_what_cannot_start_is_refused_before_anything_does(
+def test_invalid_settings_are_rejected_before_ray_starts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(local, "serve_until_interrupted", lambda *_: pytest.fail("it was started"))
-    for setting, told in {
+    for setting, output in {
         "recipe=nope": "no recipe 'nope'",
         "max_frames=1": "endpoint setting max_frames",
         "webhook_secret=short": "endpoint setting webhook_secret",
@@ -121,26 +121,26 @@ def test_what_cannot_start_is_refused_before_anything_does(
         monkeypatch.setattr(sys, "argv", ["magicid serve", "--port", "0", f"data={tmp_path}/data", setting])
         with pytest.raises(SystemExit):
             local.main()
-        assert f"error {told}" in capsys.readouterr().err
+        assert f"error {output}" in capsys.readouterr().err
 
 
-def test_replicas_that_do_not_fit_are_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replicas_that_do_not_fit_on_the_machine_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ray, "cluster_resources", lambda: {"CPU": 2.0})
-    local.check_room(ServeSettings(min_replicas=1))
-    local.check_room(ServeSettings(replica_gpus=1))  # the first video would wait, as on a cluster whose GPUs are away
+    local.check_resources(ServeSettings(min_replicas=1))
+    local.check_resources(ServeSettings(replica_gpus=1))  # With min_replicas=0, the first video waits for a GPU.
     with pytest.raises(
-        MagicIDError, match=r"replica_gpus=1 want 1 GPUs: this machine has 0 for them — lower replica_gpus"
+        MagicIDError, match=r"replica_gpus=1 need 1 GPUs: this machine has 0 for them — lower replica_gpus"
     ):
-        local.check_room(ServeSettings(min_replicas=1, replica_gpus=1))
+        local.check_resources(ServeSettings(min_replicas=1, replica_gpus=1))
 
 
-def test_an_endpoint_that_does_not_start_says_why_in_a_sentence() -> None:
-    told = """The deployment failed to start 3 times in a row. Error:
+def test_a_failed_start_is_reported_by_its_last_exception_message() -> None:
+    output = """The deployment failed to start 3 times in a row. Error:
 ray::ServeReplica:magicid:Engine.initialize_and_get_metadata() (pid=1)
     raise RuntimeError(traceback.format_exc()) from None
 RuntimeError: Traceback (most recent call last):
-  File "serve/replica/deployment.py", line 36, in own_device
+  File "serve/replica/deployment.py", line 36, in assigned_device
 magicid.errors.MagicIDError: torch cannot use CUDA — see whether `nvidia-smi` works
 """
-    assert local.why_not(["it failed", told, ""]) == "torch cannot use CUDA — see whether `nvidia-smi` works"
-    assert local.why_not(["it failed", ""]) == "it failed"
+    assert local.startup_error(["it failed", output, ""]) == "torch cannot use CUDA — see whether `nvidia-smi` works"
+    assert local.startup_error(["it failed", ""]) == "it failed"

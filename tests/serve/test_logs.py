@@ -1,4 +1,4 @@
-"""Logs are JSON with the request id, and say nothing that was confided; figures of tenants are bounded in number."""
+"""Logs are JSON with the request id and contain no secrets or prompts. Tenant metrics have a bounded label set."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ SECRET = "a very particular prompt"
 
 
 @pytest.fixture
-def written() -> Iterator[Any]:
-    """Sets logs up, gives what was written, and puts them back."""
+def read_logs() -> Iterator[Any]:
+    """Capture the JSON logs, yield a function that returns their lines, and restore the loggers afterwards."""
     loggers = [logging.getLogger(name) for name in logs.LOGGERS]
     before = [(logger.handlers, logger.propagate, logger.level) for logger in loggers]
     stream = io.StringIO()
@@ -37,18 +37,18 @@ def written() -> Iterator[Any]:
         logger.setLevel(level)
 
 
-def test_a_request_is_one_line_with_its_id(tmp_path: Path, written: Any) -> None:
+def test_a_request_is_logged_as_one_line_with_its_id(tmp_path: Path, read_logs: Any) -> None:
     endpoint = Endpoint(tmp_path)
     headers = {"Authorization": f"Bearer {endpoint.keys['team-a']}"}
     with Server(endpoint.app) as server, httpx.Client(base_url=server.address, trust_env=False) as client:
         body = {"prompt": SECRET, "model": f"{BASE}:ada"}
-        answer = client.post("/v1/videos", json=body, headers=headers)
+        response = client.post("/v1/videos", json=body, headers=headers)
         client.get("/v1/videos/video_none?key=sk-1", headers=headers)
-    first, second = written()
+    first, second = read_logs()
     assert first | {"time": "", "ms": 0} == {
         "time": "", "level": "INFO", "logger": "magicid.serve", "message": first["message"], "method": "POST",
         "route": "/v1/videos", "status": 200, "ms": 0, "tenant": "team-a",
-        "request_id": answer.headers["x-request-id"],
+        "request_id": response.headers["x-request-id"],
     }  # fmt: skip
     assert (second["route"], second["status"]) == ("/v1/videos/{video_id}", 404)
     everything = json.dumps([first, second])
@@ -57,7 +57,7 @@ def test_a_request_is_one_line_with_its_id(tmp_path: Path, written: Any) -> None
     assert "sk-1" not in everything
 
 
-def test_prompts_are_logged_only_when_asked_for(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_prompts_are_logged_only_with_log_prompts(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     for number, log_prompts in enumerate((False, True)):
         endpoint = Endpoint(tmp_path / str(number), log_prompts=log_prompts)
         caplog.clear()
@@ -67,32 +67,32 @@ def test_prompts_are_logged_only_when_asked_for(tmp_path: Path, caplog: pytest.L
         assert ("a very particular prompt" in caplog.text) == log_prompts
 
 
-def test_prompts_are_written_when_asked_for(tmp_path: Path, written: Any) -> None:
+def test_a_logged_prompt_carries_its_job_and_request_id(tmp_path: Path, read_logs: Any) -> None:
     endpoint = Endpoint(tmp_path, log_prompts=True)
     headers = {"Authorization": f"Bearer {endpoint.keys['team-a']}"}
     with Server(endpoint.app) as server, httpx.Client(base_url=server.address, trust_env=False) as client:
-        answer = client.post("/v1/videos", json={"prompt": SECRET}, headers=headers)
-    line = next(line for line in written() if "prompt" in line)
-    assert (line["prompt"], line["job"]) == (SECRET, answer.json()["id"])
-    assert line["request_id"] == answer.headers["x-request-id"]
+        response = client.post("/v1/videos", json={"prompt": SECRET}, headers=headers)
+    line = next(line for line in read_logs() if "prompt" in line)
+    assert (line["prompt"], line["job"]) == (SECRET, response.json()["id"])
+    assert line["request_id"] == response.headers["x-request-id"]
 
 
-def test_an_errors_own_text_is_written_only_when_it_is_ours(written: Any) -> None:
+def test_only_the_messages_of_magicid_errors_are_logged(read_logs: Any) -> None:
     log = logging.getLogger("magicid.serve")
-    for error in (ValueError(f"cannot parse {SECRET}"), StorageError("the bucket is away", "wait")):
+    for error in (ValueError(f"cannot parse {SECRET}"), StorageError("the bucket is unavailable", "wait")):
         try:
             raise error
         except Exception:
             log.exception("it failed")
-    foreign, ours = written()
+    foreign, ours = read_logs()
     assert (foreign["error"]["type"], foreign["error"]["problem"]) == ("ValueError", "")
     assert os.path.basename(__file__) in foreign["error"]["place"]
     assert SECRET not in json.dumps(foreign)
-    assert ours["error"]["problem"] == "the bucket is away"
+    assert ours["error"]["problem"] == "the bucket is unavailable"
 
 
 class Gauge:
-    """Takes what would be exported."""
+    """A fake Ray gauge that keeps the last value per tenant."""
 
     def __init__(self, *_: object, **__: object) -> None:
         self.values: dict[str, float] = {}
@@ -101,7 +101,7 @@ class Gauge:
         self.values[tags["tenant"]] = value
 
 
-def test_tenants_have_labels_of_their_own_up_to_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tenants_get_their_own_label_up_to_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(metrics, "Gauge", Gauge)
     exported = TenantMetrics()
     exported.queues([TenantQueue("a", 3, 7.0), TenantQueue("b", 1, 9.0)])

@@ -1,4 +1,4 @@
-"""Several people in one video: as a client asks for them, on the record, and in the batch."""
+"""Several people in one video: the API request, the stored job and the batch sampler."""
 
 from __future__ import annotations
 
@@ -41,10 +41,10 @@ def endpoint(tmp_path: Path) -> Endpoint:
     return made
 
 
-def test_people_are_on_the_record_from_left_to_right(endpoint: Endpoint, client: httpx.Client) -> None:
+def test_people_are_stored_from_left_to_right(endpoint: Endpoint, client: httpx.Client) -> None:
     made = post(client, people=["eve", "ada@latest"], lora={"name": "oil", "scale": 0.5})
     assert [name.partition("@")[0] for name in made["people"]] == ["eve", "ada"]
-    assert [(each["name"].partition("@")[0], each["scale"]) for each in made["lora"]] == [
+    assert [(lora["name"].partition("@")[0], lora["scale"]) for lora in made["lora"]] == [
         ("eve", 1.0),
         ("ada", 1.0),
         ("oil", 0.5),
@@ -62,7 +62,7 @@ def test_people_are_on_the_record_from_left_to_right(endpoint: Endpoint, client:
 
 
 @pytest.mark.parametrize(
-    ("fields", "param", "told"),
+    ("fields", "param", "message"),
     [
         ({"people": ["ada"]}, "people", "at least 2"),
         ({"people": ["ada", "eve", "oil", "bob"]}, "people", "at most 3"),
@@ -73,41 +73,41 @@ def test_people_are_on_the_record_from_left_to_right(endpoint: Endpoint, client:
         ({"people": "ada,eve"}, "people", 'must be a list such as ["ada", "bruno"]'),
     ],
 )
-def test_what_cannot_be_is_refused(
-    endpoint: Endpoint, client: httpx.Client, fields: dict[str, Any], param: str, told: str
+def test_invalid_people_are_rejected(
+    endpoint: Endpoint, client: httpx.Client, fields: dict[str, Any], param: str, message: str
 ) -> None:
     error = error_of(client.post("/v1/videos", json={"prompt": "a", **fields}), 400)
     assert error["param"] == param
-    assert told in error["message"]
+    assert message in error["message"]
     assert endpoint.jobs.open_work().queued == 0
 
 
-def test_people_are_refused_where_no_replica_could_find_them(
+def test_people_are_rejected_without_the_face_detector(
     endpoint: Endpoint, client: httpx.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def missing(folder: str) -> Path:
         raise BackboneError(f"no model folder {folder}", "fetch it")
 
     monkeypatch.setattr(locations, "resolve", missing)
-    answer = client.post("/v1/videos", json={"prompt": "a", "people": ["ada", "eve"]})
-    assert "the face detector is missing" in error_of(answer, 400)["message"]
+    response = client.post("/v1/videos", json={"prompt": "a", "people": ["ada", "eve"]})
+    assert "the face detector is missing" in error_of(response, 400)["message"]
     assert post(client, model=f"{BASE}:ada")["status"] == "queued"
 
 
-def test_only_the_own_people_may_be_shown_and_who_is_deleted_takes_the_video(
+def test_people_need_access_and_deleting_one_deletes_the_video(
     endpoint: Endpoint, server: Server, client: httpx.Client
 ) -> None:
-    told = [
+    message = [
         error_of(client.post("/v1/videos", json={"prompt": "a", "people": ["ada", name]}), 404)["message"]
         for name in ("bruno", "nobody")
     ]
-    assert told[0].replace("bruno", "nobody") == told[1]
+    assert message[0].replace("bruno", "nobody") == message[1]
     endpoint.tenants.grant("team-b", "ada")
     with as_tenant(server, endpoint, "team-b") as guest:
         theirs = finished_job(endpoint, guest, people=["bruno", "ada"])
-    ours = finished_job(endpoint, client, people=["ada", "eve"])
+    actual = finished_job(endpoint, client, people=["ada", "eve"])
     assert client.delete("/v1/identities/ada").json()["videos"] == 2
-    assert [storage.exists(endpoint.file(job)) for job in (theirs, ours)] == [False, False]
+    assert [storage.exists(endpoint.file(job)) for job in (theirs, actual)] == [False, False]
 
 
 def test_prompts_name_the_people_in_turn(endpoint: Endpoint, client: httpx.Client) -> None:
@@ -118,7 +118,7 @@ def test_prompts_name_the_people_in_turn(endpoint: Endpoint, client: httpx.Clien
     assert post(client, prompt="a {class_word} nods", people=["eve", "ada"])["prompt"] == "an old man nods"
 
 
-def test_who_is_not_found_is_told_in_words(endpoint: Endpoint, client: httpx.Client) -> None:
+def test_people_not_found_has_a_readable_message(endpoint: Endpoint, client: httpx.Client) -> None:
     made, job = post(client, people=["ada", "eve"]), endpoint.claim()
     assert endpoint.jobs.fail(job.id, job.fence, PEOPLE_NOT_FOUND)
     error = client.get(f"/v1/videos/{made['id']}").json()["error"]
@@ -127,7 +127,7 @@ def test_who_is_not_found_is_told_in_words(endpoint: Endpoint, client: httpx.Cli
 
 
 def test_a_replica_that_would_blend_the_people_claims_no_such_video(store: JobStore, database: Database) -> None:
-    """The statement is that of the version before, whose replicas may run beside newer ones during an upgrade."""
+    """Run the previous version's claim statement, because its replicas may run beside newer ones in an upgrade."""
     call: dict[str, Any] = {"request_id": "r", "dedupe_key": "k", "dedupe_s": 0.0}
     video, _ = store.create("t", ADA, replace(RECORD, people=2), **call)
     values = {"status": IN_PROGRESS, "worker": "old", "lease_until": 2e3, "fence": 1, "further_fence": 1}
@@ -140,7 +140,7 @@ def test_a_replica_that_would_blend_the_people_claims_no_such_video(store: JobSt
 
 
 class Detector:
-    """Finds as many people as it is told to, side by side."""
+    """A fake face detector that finds `count` faces side by side."""
 
     def __init__(self, count: int) -> None:
         self.count = count
@@ -160,20 +160,20 @@ def test_a_video_of_two_people_is_a_row_of_the_batch(model: Model, monkeypatch: 
     sampler = model.sampler()
     sampler.admit("both", both, model.loras[0], model.loras[1])
     sampler.admit("alone", alone, model.loras[2])
-    found = finish(sampler)
-    torch.testing.assert_close(found["alone"], model.alone(alone, model.loras[2]), atol=ROUNDING, rtol=0)
+    results = finish(sampler)
+    torch.testing.assert_close(results["alone"], model.alone(alone, model.loras[2]), atol=ROUNDING, rtol=0)
     backbone, _ = model.plain(alone, None)
     ranks = [len(next(iter(lora.tensors.values()))[0]) for lora in model.loras[:2]]
     assert ranks == [2, 4]
     expected = backbone.sample([both.prompt], [both.seed], people=model.states[:2])
-    torch.testing.assert_close(found["both"], expected, atol=ROUNDING, rtol=0)
+    torch.testing.assert_close(results["both"], expected, atol=ROUNDING, rtol=0)
 
     detector.count = 1
     sampler.admit("both", both, model.loras[0], model.loras[1])
     sampler.admit("alone", alone, model.loras[2])
     samples = {sample.key: sample for _ in range(4) for sample in sampler.step()}
     assert isinstance(samples["both"].error, PeopleNotFound)
-    torch.testing.assert_close(samples["alone"].latents, found["alone"], atol=ROUNDING, rtol=0)
+    torch.testing.assert_close(samples["alone"].latents, results["alone"], atol=ROUNDING, rtol=0)
 
     def too_large(latents: torch.Tensor) -> np.ndarray:
         raise torch.OutOfMemoryError("tried to allocate too much")
@@ -181,19 +181,19 @@ def test_a_video_of_two_people_is_a_row_of_the_batch(model: Model, monkeypatch: 
     monkeypatch.setattr(sampler._backbone, "decode", too_large)
     sampler.admit("both", both, model.loras[0], model.loras[1])
     (failed,) = [sample for _ in range(4) for sample in sampler.step()]
-    assert "video both does not fit into memory" in str(failed.error), "and not an error that ends the replica"
+    assert "video both does not fit into memory" in str(failed.error), "the replica survives"
 
 
-def test_a_compiled_model_makes_the_same(hunyuan: Model, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_compiled_model_gives_the_same_latents(hunyuan: Model, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pipeline, "_face_detector", lambda folder, size, threshold: Detector(2))
     monkeypatch.setattr(pipeline, "resolve", Path)
     monkeypatch.setattr(faster, "COMPILER", "eager")
     both = replace(REQUEST, width=96, height=64, people=2, steps=3)
     compiled = load_backbone(hunyuan.recipe.with_overrides({"backbone.compile": True}), device=DEVICE, only_clips=True)
-    found = []
+    results = []
     for sampler in (hunyuan.sampler(), BatchSampler(compiled, max_batch=2)):
         for request in (replace(both, people=0), both):
             sampler.admit("one", request, *hunyuan.loras[:2])
-            found.append(finish(sampler)["one"])
-    for plain, ours in zip(found[:2], found[2:]):
-        torch.testing.assert_close(ours, plain, atol=ROUNDING, rtol=0)
+            results.append(finish(sampler)["one"])
+    for plain, actual in zip(results[:2], results[2:]):
+        torch.testing.assert_close(actual, plain, atol=ROUNDING, rtol=0)

@@ -1,4 +1,4 @@
-"""What keeps videos from being taken or made is told where operators look, in the words of who knows."""
+"""Readiness failures appear at /readyz, at /metrics and in the log, with their original cause."""
 
 from __future__ import annotations
 
@@ -33,18 +33,18 @@ def status(message: str, trigger: str = "AUTOSCALING", **replicas: int) -> Deplo
     return DeploymentStatusOverview("UPSCALING", trigger, replicas, message)
 
 
-def test_ray_serves_status_tells_why_no_replica_is_there() -> None:
+def test_ray_serves_status_explains_why_no_replica_is_running() -> None:
     waits = f"Deployment 'Engine' has 1 replicas that have taken more than 30s {NO_PLACE}. Resources: GPU 1"
     assert read_engine_status(status("", RUNNING=2, STARTING=1)) == EngineStatus(2)
     assert read_engine_status(status("", STARTING=1)) == EngineStatus(0), "it loads its model"
     assert read_engine_status(status(waits, STARTING=1)) == EngineStatus(0, MACHINE, waits)
-    assert read_engine_status(status(waits, RUNNING=1, STARTING=1)) == EngineStatus(1), "videos are made"
+    assert read_engine_status(status(waits, RUNNING=1, STARTING=1)) == EngineStatus(1), "one replica is running"
     failed = read_engine_status(status("failed to start 3 times.\nError:\n no weights", "REPLICA_STARTUP_FAILED"))
     assert failed == EngineStatus(0, MODEL, "failed to start 3 times. Error: no weights")
-    assert NO_PLACE in inspect.getsource(deployment_state), "Ray Serve says it otherwise now"
+    assert NO_PLACE in inspect.getsource(deployment_state), "Ray Serve has changed this message"
 
 
-def _full(monkeypatch: pytest.MonkeyPatch, endpoint: Endpoint) -> None:
+def _full_disk(monkeypatch: pytest.MonkeyPatch, endpoint: Endpoint) -> None:
     monkeypatch.setattr(shutil, "disk_usage", lambda folder: SimpleNamespace(free=0))
 
 
@@ -52,7 +52,7 @@ def _full_of_clips(monkeypatch: pytest.MonkeyPatch, endpoint: Endpoint) -> None:
     monkeypatch.setattr(shutil, "disk_usage", lambda folder: SimpleNamespace(free=20 << 20))
 
 
-def _away(monkeypatch: pytest.MonkeyPatch, endpoint: Endpoint) -> None:
+def _database_outage(monkeypatch: pytest.MonkeyPatch, endpoint: Endpoint) -> None:
     def fail(*_: Any) -> None:
         raise OperationalError("update", {}, sqlite3.OperationalError("disk I/O error"))
 
@@ -61,73 +61,77 @@ def _away(monkeypatch: pytest.MonkeyPatch, endpoint: Endpoint) -> None:
 
 
 @pytest.mark.parametrize(
-    ("happens", "found", "said"),
+    ("inject_fault", "failing", "cause"),
     [
-        (_full, {DATABASE, CLIPS}, "is full"),
+        (_full_disk, {DATABASE, CLIPS}, "is full"),
         (_full_of_clips, {CLIPS}, "is full"),
-        (_away, {DATABASE}, "disk I/O error"),
+        (_database_outage, {DATABASE}, "disk I/O error"),
     ],
 )
-def test_a_database_or_disk_that_cannot_is_told_everywhere(
+def test_a_failing_database_or_disk_is_reported_everywhere(
     endpoint: Endpoint,
     client: httpx.Client,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
-    happens: Callable[..., None],
-    found: set[str],
-    said: str,
+    inject_fault: Callable[..., None],
+    failing: set[str],
+    cause: str,
 ) -> None:
     now, later = time.monotonic, [0]
     monkeypatch.setattr(readiness.time, "monotonic", lambda: now() + later[0])
-    watch = ReadinessChecks(endpoint.database, endpoint.settings.clips_location, lambda: endpoint.engine)
-    watch.log_changes()
+    checks = ReadinessChecks(endpoint.database, endpoint.settings.clips_location, lambda: endpoint.engine)
+    checks.log_changes()
     assert client.get("/readyz").status_code == 200
     assert 'magicid_trouble{reason="database"} 0.0' in client.get("/metrics").text
-    later[0] += 100  # what was believed is asked again
+    later[0] += 100  # Let the cached results expire.
     with monkeypatch.context() as patch:
-        happens(patch, endpoint)
+        inject_fault(patch, endpoint)
         error = error_of(client.get("/readyz"), 503)
-        assert error["code"] in found
+        assert error["code"] in failing
         assert endpoint.settings.data not in error["message"]
         metrics = client.get("/metrics")
         assert metrics.status_code == 200
         for name in (DATABASE, CLIPS, MACHINE, MODEL):
-            assert f'magicid_trouble{{reason="{name}"}} {float(name in found)}' in metrics.text
+            assert f'magicid_trouble{{reason="{name}"}} {float(name in failing)}' in metrics.text
         for _ in range(3):
-            watch.log_changes()
+            checks.log_changes()
     later[0] += 100
-    watch.log_changes()
+    checks.log_changes()
     lines = [record for record in caplog.records if hasattr(record, "trouble")]
-    assert {record.trouble for record in lines} == found
-    assert len(lines) == 2 * len(found), "one line when it begins, one when it is over"
-    assert all(said in record.problem for record in lines if record.levelno == logging.ERROR)
+    assert {record.trouble for record in lines} == failing
+    assert len(lines) == 2 * len(failing), "each failure is logged when it starts and when it ends"
+    assert all(cause in record.problem for record in lines if record.levelno == logging.ERROR)
 
 
-def test_nobody_waits_for_a_storage_that_does_not_answer(endpoint: Endpoint, monkeypatch: pytest.MonkeyPatch) -> None:
-    watch = ReadinessChecks(endpoint.database, endpoint.settings.clips_location, lambda: endpoint.engine)
-    asked, answers = threading.Event(), threading.Event()
+def test_other_callers_do_not_wait_for_unresponsive_storage(
+    endpoint: Endpoint, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    checks = ReadinessChecks(endpoint.database, endpoint.settings.clips_location, lambda: endpoint.engine)
+    check_started, may_respond = threading.Event(), threading.Event()
 
     def hang(location: str) -> None:
-        asked.set()
-        assert answers.wait(60)
+        check_started.set()
+        assert may_respond.wait(60)
         raise StorageError("the bucket does not answer", "wait")
 
     monkeypatch.setattr(readiness, "check_writable", hang)
     with ThreadPoolExecutor(1) as pool:
-        first = pool.submit(watch.failures)
-        assert asked.wait(60)
-        assert watch.failures() == {}
-        answers.set()
-        assert first.result(60) == watch.failures() == {CLIPS: "the bucket does not answer"}
+        first = pool.submit(checks.failures)
+        assert check_started.wait(60)
+        assert checks.failures() == {}
+        may_respond.set()
+        assert first.result(60) == checks.failures() == {CLIPS: "the bucket does not answer"}
 
 
-def test_no_replica_is_told_with_its_reason(endpoint: Endpoint, client: httpx.Client) -> None:
+def test_a_replica_that_cannot_be_scheduled_is_reported_with_its_reason(
+    endpoint: Endpoint, client: httpx.Client
+) -> None:
     endpoint.engine = EngineStatus(0, MACHINE, "1 GPU is asked for, and 0 are there")
     assert "free GPU" in error_of(client.get("/readyz"), 503)["message"]
     assert 'magicid_trouble{reason="machine"} 1.0' in client.get("/metrics").text
 
 
-def test_a_refused_request_is_logged_with_the_databases_own_word(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_failed_request_is_logged_with_the_databases_message(caplog: pytest.LogCaptureFixture) -> None:
     errors.report(OperationalError("insert", {}, sqlite3.OperationalError("database or disk is full")), "req_1")
     assert "database or disk is full" in caplog.text
 

@@ -1,4 +1,4 @@
-"""A replica computes where Ray placed it."""
+"""A replica computes on the device that Ray assigned to it."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from serve.replica import deployment
 
 
 @pytest.mark.parametrize(
-    ("given", "usable", "device"),
+    ("gpu_ids", "usable", "device"),
     [(["2"], True, "cuda"), (["2"], False, None), ([], True, "cpu"), ([], False, "cpu")],
 )
-def test_the_device_is_what_ray_gave_and_no_other(
-    given: list[str], usable: bool, device: str | None, monkeypatch: pytest.MonkeyPatch
+def test_the_device_follows_rays_gpu_assignment(
+    gpu_ids: list[str], usable: bool, device: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    context = SimpleNamespace(get_accelerator_ids=lambda: {"GPU": given})
+    context = SimpleNamespace(get_accelerator_ids=lambda: {"GPU": gpu_ids})
     monkeypatch.setattr(deployment.ray, "get_runtime_context", lambda: context)
     monkeypatch.setattr(torch.cuda, "is_available", lambda: usable)
     if device:
-        assert deployment.own_device() == device
+        assert deployment.assigned_device() == device
     else:
         with pytest.raises(MagicIDError, match="GPU 2, but torch cannot use CUDA — see whether `nvidia-smi` works"):
-            deployment.own_device()
+            deployment.assigned_device()

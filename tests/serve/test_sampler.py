@@ -1,4 +1,4 @@
-"""Videos that come and go in one batch are those that separate runs and the plain pipeline make."""
+"""Videos that join and leave a shared batch equal those from separate runs and from the plain pipeline."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def folders(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
 
 
 class Model:
-    """A backbone for engines, and three adapters of ranks 2, 4 and 8 (0, 1, 2) with their published tensors."""
+    """A tiny backbone, and three adapters of ranks 2, 4 and 8 with their published tensors."""
 
     def __init__(self, name: str, folder: Path, changes: dict[str, Any]) -> None:
         self.name, self.folder, self.changes = name, folder, changes
@@ -63,7 +63,7 @@ class Model:
         return finish(sampler)["only"]
 
     def plain(self, request: VideoRequest, state: dict[str, Tensor] | None) -> tuple[PipelineBackbone, Tensor]:
-        """`load_adapter` and `sample` under a recipe of the request's numbers."""
+        """Generate the request with the plain backbone's `load_adapter` and `sample`; return it and the latents."""
         numbers = {
             f"sampling__{key}": getattr(request, key)
             for key in ("frames", "height", "width", "steps", "guidance_scale")
@@ -89,19 +89,19 @@ def hunyuan(folders: dict[str, Path]) -> Model:
 
 
 def finish(sampler: BatchSampler) -> dict[str, Tensor]:
-    """Latents of all videos in the batch, by key, stepped to their ends."""
-    found = {}
+    """Step until the batch is empty, and return each video's latents by key."""
+    results = {}
     for _ in range(100):
         for sample in sampler.step():
             assert sample.latents is not None, sample.error
-            found[sample.key] = sample.latents
+            results[sample.key] = sample.latents
         if not sampler.progress():
-            return found
+            return results
     raise AssertionError("the batch did not empty")
 
 
 def mixture(model: Model) -> list[tuple[VideoRequest, int | None]]:
-    """Requests that differ in all, with the number of their adapter; None: the base model."""
+    """Return requests that differ in every parameter, each with its adapter's index or None for the base model."""
     return [
         (REQUEST, 0),
         (replace(REQUEST, prompt="a woman talks", steps=5, guidance_scale=2.0, seed=1, negative_prompt="beach"), 2),
@@ -117,16 +117,16 @@ def test_a_mixed_batch_equals_separate_runs_and_the_plain_pipeline(model: Model)
     sampler, cases = model.sampler(), mixture(model)
     loras = [None if number is None else model.loras[number] for _, number in cases]
     waiting = {f"video {row}": (request, loras[row]) for row, (request, _) in enumerate(cases)}
-    found: dict[str, Tensor] = {}
+    results: dict[str, Tensor] = {}
     for keys in (["video 0", "video 1"], ["video 2", "video 3"], ["video 4"], ["video 5"]):  # each one step later
         for key in keys:
             sampler.admit(key, *waiting[key])
-        found |= {sample.key: sample.latents for sample in sampler.step() if sample.latents is not None}
-    assert "video 2" in found  # two steps: it has left while the others are on their way
+        results |= {sample.key: sample.latents for sample in sampler.step() if sample.latents is not None}
+    assert "video 2" in results  # It has two steps, so it finished before the others.
     assert "video 1" in sampler.progress()
-    found |= finish(sampler)
+    results |= finish(sampler)
     for row, (request, number) in enumerate(cases):
-        latents = found[f"video {row}"]
+        latents = results[f"video {row}"]
         torch.testing.assert_close(latents, model.alone(request, loras[row]), atol=ROUNDING, rtol=0)
         _, plain = model.plain(request, None if number is None else model.states[number])
         assert latents.shape == plain.shape
@@ -134,19 +134,19 @@ def test_a_mixed_batch_equals_separate_runs_and_the_plain_pipeline(model: Model)
 
 
 @pytest.mark.gpu
-def test_a_steered_video_is_that_of_the_pipeline_and_the_others_stay(model: Model) -> None:
+def test_a_steered_video_matches_the_pipeline_and_does_not_affect_others(model: Model) -> None:
     sampler, other = model.sampler(), replace(REQUEST, seed=8)
     sampler.admit("steered", REQUEST, steering=Watches(0.5))
     sampler.admit("other", other)
-    found = finish(sampler)
+    results = finish(sampler)
     backbone, plain = model.plain(other, None)
-    torch.testing.assert_close(found["other"], plain, atol=ROUNDING, rtol=0)
+    torch.testing.assert_close(results["other"], plain, atol=ROUNDING, rtol=0)
     steered = backbone.sample([REQUEST.prompt], [REQUEST.seed], steering=[Watches(0.5)])
-    torch.testing.assert_close(found["steered"], steered, atol=ROUNDING, rtol=0)
+    torch.testing.assert_close(results["steered"], steered, atol=ROUNDING, rtol=0)
 
 
 @pytest.mark.gpu
-def test_several_adapters_on_one_video_are_what_diffusers_makes_of_them(model: Model, tmp_path: Path) -> None:
+def test_several_adapters_on_one_video_match_diffusers(model: Model, tmp_path: Path) -> None:
     pipeline, sampling = plain_pipeline(model.recipe), model.recipe.sampling
     weights = {0: 0.7, 2: 1.3, 1: 0.0}  # number of the adapter -> its strength
     for number in weights:
@@ -171,18 +171,18 @@ def test_several_adapters_on_one_video_are_what_diffusers_makes_of_them(model: M
     sampler.admit("none", requests[0], None)
     sampler.step()
     sampler.admit("both later", requests[1], model.loras[first], *added)
-    found = finish(sampler)
+    results = finish(sampler)
     expected = plain_call(pipeline, model.recipe).to(DEVICE)
-    torch.testing.assert_close(found["both"], expected[:1], atol=ROUNDING, rtol=0)
-    torch.testing.assert_close(found["both later"], expected[1:], atol=ROUNDING, rtol=0)
-    torch.testing.assert_close(found["one"], model.alone(requests[0], model.loras[first]), atol=ROUNDING, rtol=0)
-    assert (found["both"] - found["one"]).abs().max() > 1e-2
-    assert (found["one"] - found["none"]).abs().max() > 1e-2
+    torch.testing.assert_close(results["both"], expected[:1], atol=ROUNDING, rtol=0)
+    torch.testing.assert_close(results["both later"], expected[1:], atol=ROUNDING, rtol=0)
+    torch.testing.assert_close(results["one"], model.alone(requests[0], model.loras[first]), atol=ROUNDING, rtol=0)
+    assert (results["both"] - results["one"]).abs().max() > 1e-2
+    assert (results["one"] - results["none"]).abs().max() > 1e-2
 
 
 @pytest.mark.parametrize("blocks", [False, True])
-def test_another_identity_compiles_nothing_anew(hunyuan: Model, monkeypatch: pytest.MonkeyPatch, blocks: bool) -> None:
-    """Backend `eager`: what is traced and guarded is that of every backend, without waiting for a code generator."""
+def test_switching_identities_does_not_recompile(hunyuan: Model, monkeypatch: pytest.MonkeyPatch, blocks: bool) -> None:
+    """The `eager` backend traces and guards like every other backend, but needs no slow code generation."""
     torch._dynamo.reset()
     sampler = hunyuan.sampler()
     if blocks:  # the recipe's `backbone.compile`
@@ -193,14 +193,14 @@ def test_another_identity_compiles_nothing_anew(hunyuan: Model, monkeypatch: pyt
         compiled = BatchSampler(load_backbone(hunyuan.recipe, device=DEVICE), max_batch=8, compiler="eager")
     traced = []
     for key, lora in (("rank 8", hunyuan.loras[2]), ("rank 4", hunyuan.loras[1]), ("rank 2", hunyuan.loras[0])):
-        for each in (sampler, compiled):
-            each.admit(key, REQUEST, lora)
+        for variant in (sampler, compiled):
+            variant.admit(key, REQUEST, lora)
         torch.testing.assert_close(finish(compiled)[key], finish(sampler)[key], atol=ROUNDING, rtol=0)
         traced.append(torch._dynamo.utils.counters["stats"]["unique_graphs"])
     assert traced[0] > 0
     assert traced == [traced[0]] * 3
-    for each in (sampler, compiled):
-        each.admit("base", REQUEST, None)
+    for variant in (sampler, compiled):
+        variant.admit("base", REQUEST, None)
     torch.testing.assert_close(finish(compiled)["base"], finish(sampler)["base"], atol=ROUNDING, rtol=0)
     assert torch._dynamo.utils.counters["stats"]["unique_graphs"] == traced[0]
 
@@ -217,7 +217,7 @@ def test_a_finished_video_is_decoded_as_the_backbone_does(hunyuan: Model) -> Non
         sampler.decode_all([(latents, REQUEST)])
 
 
-def test_videos_decoded_together_are_those_decoded_alone(hunyuan: Model) -> None:
+def test_decoding_together_equals_decoding_separately(hunyuan: Model) -> None:
     sampler = hunyuan.sampler()
     requests = [REQUEST, LARGE, replace(REQUEST, seed=1), replace(REQUEST, seed=2)]
     for number, request in enumerate(requests):
@@ -254,10 +254,10 @@ def test_a_dropped_video_is_never_returned_and_the_others_do_not_notice(hunyuan:
     sampler.drop("b")
     sampler.drop("absent")
     assert set(sampler.progress()) == {"a", "c"}
-    found = finish(sampler)
-    assert set(found) == {"a", "c"}
+    results = finish(sampler)
+    assert set(results) == {"a", "c"}
     for key, lora in (("a", hunyuan.loras[0]), ("c", hunyuan.loras[2])):
-        torch.testing.assert_close(found[key], hunyuan.alone(REQUEST, lora), atol=ROUNDING, rtol=0)
+        torch.testing.assert_close(results[key], hunyuan.alone(REQUEST, lora), atol=ROUNDING, rtol=0)
 
 
 def test_a_video_dropped_during_its_last_step_is_not_returned(hunyuan: Model) -> None:
@@ -270,7 +270,7 @@ def test_a_video_dropped_during_its_last_step_is_not_returned(hunyuan: Model) ->
     assert sampler.progress() == {}
 
 
-def test_numbers_that_are_not_finite_fail_their_row_alone(hunyuan: Model) -> None:
+def test_non_finite_values_fail_only_their_row(hunyuan: Model) -> None:
     sampler, good = hunyuan.sampler(), hunyuan.loras[0]
     huge = LoraWeights({name: (a * 1e30, b * 1e30) for name, (a, b) in good.tensors.items()}, good.scale)
     sampler.admit("bad", REQUEST, huge)
@@ -281,12 +281,12 @@ def test_numbers_that_are_not_finite_fail_their_row_alone(hunyuan: Model) -> Non
     assert "bad became NaN or infinite at step 1 of 3" in str(failed.error)
     assert REQUEST.prompt not in str(failed.error)
     sampler.admit("later", replace(REQUEST, seed=3), None)  # takes the broken adapter's place in the buffers
-    found = finish(sampler)
-    torch.testing.assert_close(found["good"], hunyuan.alone(REQUEST, good), atol=ROUNDING, rtol=0)
-    torch.testing.assert_close(found["later"], hunyuan.alone(replace(REQUEST, seed=3), None), atol=ROUNDING, rtol=0)
+    results = finish(sampler)
+    torch.testing.assert_close(results["good"], hunyuan.alone(REQUEST, good), atol=ROUNDING, rtol=0)
+    torch.testing.assert_close(results["later"], hunyuan.alone(replace(REQUEST, seed=3), None), atol=ROUNDING, rtol=0)
 
 
-def test_a_batch_that_does_not_fit_into_memory_goes_on_row_by_row(hunyuan: Model) -> None:
+def test_a_batch_that_runs_out_of_memory_continues_row_by_row(hunyuan: Model) -> None:
     sampler = hunyuan.sampler()
     sampler.admit("a", REQUEST, hunyuan.loras[0])
     sampler.admit("b", replace(REQUEST, seed=2), hunyuan.loras[1])
@@ -300,31 +300,31 @@ def test_a_batch_that_does_not_fit_into_memory_goes_on_row_by_row(hunyuan: Model
     (failed,) = sampler.step()
     assert failed.key == "large"
     assert "large does not fit into memory" in str(failed.error)
-    found = finish(sampler)
-    torch.testing.assert_close(found["a"], hunyuan.alone(REQUEST, hunyuan.loras[0]), atol=ROUNDING, rtol=0)
+    results = finish(sampler)
+    torch.testing.assert_close(results["a"], hunyuan.alone(REQUEST, hunyuan.loras[0]), atol=ROUNDING, rtol=0)
     expected = hunyuan.alone(replace(REQUEST, seed=2), hunyuan.loras[1])
-    torch.testing.assert_close(found["b"], expected, atol=ROUNDING, rtol=0)
+    torch.testing.assert_close(results["b"], expected, atol=ROUNDING, rtol=0)
 
 
-def test_videos_join_from_other_threads_while_the_batch_moves(hunyuan: Model) -> None:
-    sampler, found = hunyuan.sampler(), {}
+def test_videos_join_from_other_threads_while_the_batch_runs(hunyuan: Model) -> None:
+    sampler, results = hunyuan.sampler(), {}
     requests = {str(number): replace(REQUEST, seed=number, prompt=f"a man jumps {number}") for number in range(8)}
     with ThreadPoolExecutor(4) as pool:
         joins = [
             pool.submit(sampler.admit, key, request, hunyuan.loras[int(key) % 3]) for key, request in requests.items()
         ]
         while not all(join.done() for join in joins):
-            found |= {sample.key: sample.latents for sample in sampler.step()}
+            results |= {sample.key: sample.latents for sample in sampler.step()}
         for join in joins:
             join.result()
-    found |= finish(sampler)
-    assert set(found) == set(requests)
+    results |= finish(sampler)
+    assert set(results) == set(requests)
     for key in ("0", "7"):
         expected = hunyuan.alone(requests[key], hunyuan.loras[int(key) % 3])
-        torch.testing.assert_close(found[key], expected, atol=ROUNDING, rtol=0)
+        torch.testing.assert_close(results[key], expected, atol=ROUNDING, rtol=0)
 
 
-def test_what_cannot_join_is_refused_and_the_batch_goes_on(hunyuan: Model) -> None:
+def test_an_invalid_video_is_rejected_and_the_batch_continues(hunyuan: Model) -> None:
     sampler = hunyuan.sampler(max_batch=2)
     sampler.admit("a", REQUEST, None)
     with pytest.raises(GenerationError, match="a is in the batch already"):
@@ -339,12 +339,12 @@ def test_what_cannot_join_is_refused_and_the_batch_goes_on(hunyuan: Model) -> No
     sampler.admit("b", REQUEST, None)
     with pytest.raises(BatchFull, match="the batch of 2 is full"):
         sampler.admit("c", REQUEST, None)
-    found = finish(sampler)
-    torch.testing.assert_close(found["a"], found["b"], atol=1e-6, rtol=0)
-    torch.testing.assert_close(found["a"], hunyuan.plain(REQUEST, None)[1], atol=ROUNDING, rtol=0)
+    results = finish(sampler)
+    torch.testing.assert_close(results["a"], results["b"], atol=1e-6, rtol=0)
+    torch.testing.assert_close(results["a"], hunyuan.plain(REQUEST, None)[1], atol=ROUNDING, rtol=0)
 
 
-def test_no_prompt_is_kept(hunyuan: Model) -> None:
+def test_prompt_embeddings_are_not_cached(hunyuan: Model) -> None:
     sampler = hunyuan.sampler()
     for number in range(3):
         sampler.admit(str(number), replace(REQUEST, prompt=f"a man {number}"), None)

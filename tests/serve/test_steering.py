@@ -1,4 +1,4 @@
-"""Toward whom a video is steered, and what it reports about that."""
+"""Which people a video is steered toward, and how the result is reported."""
 
 from dataclasses import replace
 
@@ -20,8 +20,8 @@ from serve.schema import GenerationResult, ScaledTarget, Target, VideoRequest
 from tests.serve import people
 from tests.serve.calls import post
 from tests.serve.endpoint import BASE
-from tests.serve.test_likeness import Verdicts, job_of
-from tests.serve.test_worker import Figures, bench, models
+from tests.serve.test_likeness import FakeJudge, job_of
+from tests.serve.test_worker import FakeMetrics, bench, models
 
 __all__ = ["bench", "models"]
 
@@ -105,9 +105,9 @@ def test_embeddings_of_another_recogniser_are_not_used_and_an_outage_is_not_take
 
 def test_a_video_records_the_steering_of_the_clip_that_was_delivered(bench):
     def steering_of(person, further=(), **request):
-        job = bench.make(person, further, steps=2, **request)
+        job = bench.create_job(person, further, steps=2, **request)
         assert bench.take().result(30) == "completed"
-        made = bench.record(job).made
+        made = bench.job_row(job).made
         return made.steering, made.steered
 
     enrol(bench.run, "person-1")
@@ -119,7 +119,7 @@ def test_a_video_records_the_steering_of_the_clip_that_was_delivered(bench):
     assert steerer.calls == [([PHOTOS["person-1"]], 0.1, 7)]
     assert steering_of(2, steering=0.1) == ("no_face", ())
 
-    bench.restart(steerer=Steerer(set(), {0}), judge=Verdicts(0.4, 0.2))
+    bench.restart(steerer=Steerer(set(), {0}), judge=FakeJudge(0.4, 0.2))
     assert steering_of(2, steering=0.1, candidates=2) == ("no_face", ()), "the first candidate was the better one"
 
 
@@ -130,9 +130,9 @@ def test_a_real_replica_reports_steering_only_if_the_clip_was_moved(tmp_path, mo
     references = references_of(list(laboratory_people("test", 1)[0].photos), faces).tolist()
     Run(run).write(identity_uri("ada"), [Identity("ada", "t", [], references=references)], Identity)
     storage.write_bytes(Run(run).path("recipe.toml"), face_world.to_toml().encode())
-    monkeypatch.setattr(deployment, "own_name", lambda: "replica")  # these need Ray
-    monkeypatch.setattr(deployment, "own_device", lambda: "cpu")
-    monkeypatch.setattr("serve.replica.metrics.EngineMetrics", Figures)
+    monkeypatch.setattr(deployment, "worker_name", lambda: "replica")  # these need Ray
+    monkeypatch.setattr(deployment, "assigned_device", lambda: "cpu")
+    monkeypatch.setattr("serve.replica.metrics.EngineMetrics", FakeMetrics)
     monkeypatch.setattr(deployment.logs, "set_up", lambda _: None)
     replica = deployment.EngineReplica({"adapters": run, "data": str(tmp_path / "data"), "threads": 0})
     jobs = open_jobs(replica.settings)
@@ -157,7 +157,7 @@ def test_a_real_replica_reports_steering_only_if_the_clip_was_moved(tmp_path, mo
 def test_a_video_whose_people_cannot_be_read_keeps_no_adapter_in_memory(bench):
     storage.write_bytes(Run(bench.run).path(identity_uri("person-0")), b"damaged")
     bench.restart(steerer=Steerer())
-    job = bench.make(1, steering=0.1)
+    job = bench.create_job(1, steering=0.1)
     assert bench.take().result(30) == "storage_failed"
     with pytest.raises(ValueError, match="not in use"):
         bench.worker.cache.release(str(job.target.location))

@@ -1,4 +1,4 @@
-"""Several takes of one prompt in one request: all of them or none, and the same ones for who asks again."""
+"""Several takes in one request: all are created or none, and a retry returns the same takes."""
 
 from __future__ import annotations
 
@@ -26,40 +26,40 @@ def client(endpoint: Endpoint, server: Server) -> Iterator[httpx.Client]:
         yield made
 
 
-def test_takes_are_videos_of_their_own_that_name_each_other(endpoint: Endpoint, client: httpx.Client) -> None:
+def test_takes_are_separate_videos_that_list_each_other(endpoint: Endpoint, client: httpx.Client) -> None:
     video = post(client, n=3, seed=MAX_SEED)
     ids = [video["id"], *video["other_takes"]]
-    found = [client.get(f"/v1/videos/{video_id}").json() for video_id in ids]
-    assert [take["seed"] for take in found] == [MAX_SEED, 0, 1]
-    assert [take["queue_position"] for take in found] == [0, 1, 2]
-    assert found[0] == video
-    assert found[1]["other_takes"] == [ids[0], ids[2]]
+    takes = [client.get(f"/v1/videos/{video_id}").json() for video_id in ids]
+    assert [take["seed"] for take in takes] == [MAX_SEED, 0, 1]
+    assert [take["queue_position"] for take in takes] == [0, 1, 2]
+    assert takes[0] == video
+    assert takes[1]["other_takes"] == [ids[0], ids[2]]
     assert [take["id"] for take in client.get("/v1/videos", params={"order": "asc"}).json()["data"]] == ids
     assert [len(endpoint.audit.read(subject=video_id)) for video_id in ids] == [1, 1, 1]
     client.delete(f"/v1/videos/{ids[0]}")
     assert client.get(f"/v1/videos/{ids[2]}").json()["other_takes"] == [ids[1]]
-    answer = client.post("/v1/videos", files={"prompt": (None, "a person nods"), "n": (None, "2")})
-    assert len(answer.json()["other_takes"]) == 1
+    response = client.post("/v1/videos", files={"prompt": (None, "a person nods"), "n": (None, "2")})
+    assert len(response.json()["other_takes"]) == 1
     drawn = {job.request.seed for job in endpoint.jobs.list("small")[0]}
     assert len(drawn) == 4
 
 
-def test_all_takes_find_room_or_none_is_made(endpoint: Endpoint, client: httpx.Client, server: Server) -> None:
+def test_all_takes_fit_or_none_is_created(endpoint: Endpoint, client: httpx.Client, server: Server) -> None:
     post(client, n=2)
     over = client.post("/v1/videos", json={"prompt": "a", "n": 3})
     assert error_of(over, 429)["message"].startswith("2 of your videos are waiting or running and 3 more do not fit")
-    never = error_of(client.post("/v1/videos", json={"prompt": "a", "n": 5}), 400)
-    assert (never["param"], "4 videos" in never["message"]) == ("n", True)
+    above_quota = error_of(client.post("/v1/videos", json={"prompt": "a", "n": 5}), 400)
+    assert (above_quota["param"], "4 videos" in above_quota["message"]) == ("n", True)
     assert endpoint.jobs.open_work().queued == 2
     post(client, n=2)
     with as_tenant(server, endpoint, "team-a") as other:
         assert error_of(other.post("/v1/videos", json={"prompt": "a", "n": 9}), 429)["code"] == "queue_full"
         assert len(post(other, n=8)["other_takes"]) == 7
-        told = error_of(other.post("/v1/videos", json={"prompt": "a", "n": MAX_TAKES + 1}), 400)
-        assert (told["param"], f"{MAX_TAKES}" in told["message"]) == ("n", True)
+        too_many = error_of(other.post("/v1/videos", json={"prompt": "a", "n": MAX_TAKES + 1}), 400)
+        assert (too_many["param"], f"{MAX_TAKES}" in too_many["message"]) == ("n", True)
 
 
-def test_a_repeated_call_is_answered_with_the_same_takes(endpoint: Endpoint, client: httpx.Client) -> None:
+def test_a_retried_request_returns_the_same_takes(endpoint: Endpoint, client: httpx.Client) -> None:
     def send(headers: dict[str, str], **fields: object) -> httpx.Response:
         return client.post("/v1/videos", json={"prompt": "a", "model": BASE, "n": 2, **fields}, headers=headers)
 

@@ -1,4 +1,4 @@
-"""Tenants: keys that cannot be read back, grants, and a rate that holds over all processes."""
+"""Tests of tenants: hashed API keys, grants, and a rate limit that all processes share."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def signed_in(store: TenantStore, key: str) -> Tenant:
     return tenant
 
 
-def test_a_key_opens_its_own_tenant_and_nothing_else_does(store: TenantStore) -> None:
+def test_only_the_exact_key_authenticates_its_tenant(store: TenantStore) -> None:
     ada = store.add("ada", weight=2.5, max_open=3, requests_per_minute=60, grants=["carla", "dora", "carla"])
     bob = store.add("bob", admin=True)
     expected = Tenant("ada", False, 2.5, 3, 60, frozenset({"carla", "dora"}))
@@ -53,7 +53,7 @@ def test_a_key_opens_its_own_tenant_and_nothing_else_does(store: TenantStore) ->
         assert store.authenticate(wrong) is None
 
 
-def test_two_keys_that_begin_alike_open_two_tenants(store: TenantStore) -> None:
+def test_two_keys_with_the_same_prefix_authenticate_different_tenants(store: TenantStore) -> None:
     for name in ("ada", "bob"):
         assert (
             store.add(name, key=f"the-same-beginning-of-a-long-key-{name}")
@@ -74,7 +74,7 @@ def test_a_stored_key_cannot_be_read_back(store: TenantStore, database: Database
     assert len({row["key_salt"] for row in rows}) == 2
 
 
-def test_a_tenant_that_cannot_be_is_refused(store: TenantStore) -> None:
+def test_invalid_tenants_and_changes_are_rejected(store: TenantStore) -> None:
     key = store.add("ada")
     with pytest.raises(TenantError, match="'ada' already"):
         store.add("ada")
@@ -94,7 +94,7 @@ def test_a_tenant_that_cannot_be_is_refused(store: TenantStore) -> None:
         for write in (lambda **limits: store.add("bob", **limits), lambda **limits: store.change("ada", **limits)):
             with pytest.raises(TenantError, match=f"{limit} must be a number above 0"):
                 write(**{limit: value})
-    with pytest.raises(TenantError, match="nothing is given"):
+    with pytest.raises(TenantError, match="no change was given"):
         store.change("ada")
     for name in ("", "a\nb", "a\0b"):
         with pytest.raises(TenantError, match="name"):
@@ -111,7 +111,7 @@ def test_a_tenant_that_cannot_be_is_refused(store: TenantStore) -> None:
     assert [tenant.name for tenant in store.list()] == ["ada"]
 
 
-def test_grants_are_given_and_taken_back(store: TenantStore) -> None:
+def test_grants_are_given_and_revoked(store: TenantStore) -> None:
     key = store.add("ada")
     assert not may_use(signed_in(store, key), "carla", "team-c")
     store.grant("ada", "carla")
@@ -136,11 +136,11 @@ def test_a_removed_tenant_is_gone_with_its_grants(store: TenantStore) -> None:
     ada = signed_in(store, key)
     store.remove("ada")
     assert store.authenticate(key) is None
-    assert store.count_request(ada) == 0.0  # a request that was let in before
+    assert store.count_request(ada) == 0.0  # This request was authenticated before the removal.
     assert signed_in(store, store.add("ada")).grants == frozenset()
 
 
-def test_a_new_key_changes_nothing_else_and_the_old_ones_end_in_their_time(
+def test_rotation_changes_only_the_key_and_old_keys_expire_on_time(
     store: TenantStore, database: Database, clock: Clock
 ) -> None:
     first = store.add("ada", weight=2, max_open=3, gpu_seconds_per_month=50, grants=["carla"])
@@ -148,15 +148,15 @@ def test_a_new_key_changes_nothing_else_and_the_old_ones_end_in_their_time(
     second = store.rotate("ada", keep_s=100)
     third = store.rotate("ada", keep_s=50)
 
-    def opened() -> list[bool]:
-        answers = [TenantStore(database, clock).authenticate(key) for key in (first, second, third)]
-        assert all(answer in (None, ada) for answer in answers)
-        return [answer is not None for answer in answers]
+    def validity() -> list[bool]:
+        results = [TenantStore(database, clock).authenticate(key) for key in (first, second, third)]
+        assert all(result in (None, ada) for result in results)
+        return [result is not None for result in results]
 
-    assert opened() == [True, True, True]
-    assert len({tenant.key_hash for tenant in store.viewers_of("ada")}) == 3, "links of each key hold as long as it"
+    assert validity() == [True, True, True]
+    assert len({tenant.key_hash for tenant in store.viewers_of("ada")}) == 3, "each valid key keeps its links"
     clock.now += 50
-    assert opened() == [False, False, True], "an old key ends no later than asked for last"
+    assert validity() == [False, False, True], "the last rotation limits all older keys"
     fourth = store.rotate("ada")
     assert store.authenticate(third) is None
     assert signed_in(store, fourth) == ada
@@ -167,7 +167,7 @@ def test_a_new_key_changes_nothing_else_and_the_old_ones_end_in_their_time(
     assert store.authenticate(fourth) is None
 
 
-def test_a_change_is_of_what_is_given_only(store: TenantStore) -> None:
+def test_a_change_affects_only_the_given_values(store: TenantStore) -> None:
     key = store.add("ada", weight=2, max_open=3, gpu_seconds_per_month=50, grants=["carla"])
     ada = signed_in(store, key)
     assert store.change("ada", max_open=7, admin=True) == {"max_open": 7, "admin": True}
@@ -176,7 +176,9 @@ def test_a_change_is_of_what_is_given_only(store: TenantStore) -> None:
     assert signed_in(store, key) == replace(ada, max_open=7, admin=True, gpu_seconds_per_month=math.inf)
 
 
-def test_a_name_that_comes_back_has_nothing_of_who_had_it(store: TenantStore, database: Database, clock: Clock) -> None:
+def test_a_reused_name_inherits_nothing_from_the_removed_tenant(
+    store: TenantStore, database: Database, clock: Clock
+) -> None:
     jobs = open_store(database, clock)
     store.add("ada")
     for _ in range(2):
@@ -190,14 +192,14 @@ def test_a_name_that_comes_back_has_nothing_of_who_had_it(store: TenantStore, da
         assert jobs.list("ada") == ([], False)
         former = jobs.get(made.id, None).tenant
         assert former.startswith("ada~1970")
-        assert {each.id for each in jobs.list(former)[0]} == {made.id, waiting.id}
+        assert {item.id for item in jobs.list(former)[0]} == {made.id, waiting.id}
         day = date(1970, 1, 1)
         assert usage.read(database, day, day, "ada") == []
         assert usage.read(database, day, day, former)[0].gpu_seconds == 2.5
         jobs.cancel(waiting.id, None)
 
 
-def test_other_processes_hear_of_a_change_within_a_second(
+def test_other_processes_see_a_change_within_a_second(
     store: TenantStore, database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now = [50.0]
@@ -205,7 +207,7 @@ def test_other_processes_hear_of_a_change_within_a_second(
     other, key = TenantStore(database), store.add("ada")
     assert signed_in(other, key).grants == frozenset()
     store.grant("ada", "carla")
-    assert signed_in(store, key).grants == {"carla"}, "at once where it was made"
+    assert signed_in(store, key).grants == {"carla"}, "the changing process sees it at once"
     assert signed_in(other, key).grants == frozenset()
     now[0] += 1.01
     assert signed_in(other, key).grants == {"carla"}
@@ -215,7 +217,7 @@ def test_other_processes_hear_of_a_change_within_a_second(
     assert other.authenticate(key) is None
 
 
-def test_a_seconds_worth_is_paid_at_once_and_no_more_than_the_rate(
+def test_processes_take_a_second_of_tokens_at_once_without_exceeding_the_rate(
     store: TenantStore, database: Database, clock: Clock
 ) -> None:
     ada = signed_in(store, store.add("ada", requests_per_minute=600))
@@ -223,11 +225,11 @@ def test_a_seconds_worth_is_paid_at_once_and_no_more_than_the_rate(
     assert [store.count_request(ada), other.count_request(ada)] == [0.0, 0.0]
     with database.reading() as connection:
         assert connection.execute(sa.select(tenants.c.tokens)).scalar_one() == 600 - 2 * 10
-    allowed = 2 + sum(each.count_request(ada) == 0.0 for _ in range(400) for each in (store, other))
+    allowed = 2 + sum(item.count_request(ada) == 0.0 for _ in range(400) for item in (store, other))
     assert allowed == 600
 
 
-def test_the_rate_is_a_bucket_that_fills_with_time(store: TenantStore, clock: Clock) -> None:
+def test_the_rate_limit_is_a_token_bucket_that_refills(store: TenantStore, clock: Clock) -> None:
     ada = signed_in(store, store.add("ada", requests_per_minute=30))
     bob = signed_in(store, store.add("bob", requests_per_minute=30))
     assert [store.count_request(ada) for _ in range(30)] == [0.0] * 30
@@ -245,12 +247,12 @@ def test_the_rate_is_a_bucket_that_fills_with_time(store: TenantStore, clock: Cl
     assert store.count_request(ada) > 0
 
 
-def _take(start: Any, place: int, url: str, key: str, folder: Path) -> None:
+def _take(start: Any, index: int, url: str, key: str, folder: Path) -> None:
     store = TenantStore(Database(url), lambda: 1000.0)
     ada = signed_in(store, key)
     start.wait(60)
     with ThreadPoolExecutor(4) as pool:
-        (folder / str(place)).write_text(
+        (folder / str(index)).write_text(
             str(sum(wait == 0.0 for wait in pool.map(lambda _: store.count_request(ada), range(40))))
         )
 
@@ -258,15 +260,15 @@ def _take(start: Any, place: int, url: str, key: str, folder: Path) -> None:
 def test_the_rate_holds_over_threads_and_processes(store: TenantStore, database_url: str, tmp_path: Path) -> None:
     key = store.add("ada", requests_per_minute=50)
     in_processes(2, _take, database_url, key, tmp_path)
-    assert sum(int((tmp_path / str(place)).read_text()) for place in range(2)) == 50
+    assert sum(int((tmp_path / str(index)).read_text()) for index in range(2)) == 50
 
 
-def test_one_more_key_opens_a_tenant_until_the_next_is_made(store: TenantStore, clock: Clock) -> None:
+def test_an_additional_key_works_until_the_next_rotation(store: TenantStore, clock: Clock) -> None:
     keys = [store.add("t", weight=2), "a key of the operator's own making"]
-    store.admit("t", keys[1])
+    store.add_key("t", keys[1])
     clock.now += 1e9
     assert [store.authenticate(key).weight for key in keys] == [2, 2]
     keys.append(store.rotate("t"))
     assert [store.authenticate(key) is not None for key in keys] == [False, False, True]
     with pytest.raises(TenantError):
-        store.admit("nobody", keys[0])
+        store.add_key("nobody", keys[0])

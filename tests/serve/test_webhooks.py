@@ -1,4 +1,4 @@
-"""Webhooks against a real server: signed so that a receiver can check them, repeated until heard, never sent inside."""
+"""Webhooks against a local receiver: they are signed, retried until acknowledged and never sent to private hosts."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ REQUEST = VideoRequest(prompt="p", frames=5, height=64, width=64, fps=8, steps=1
 
 
 class Clock:
-    """Starts now, because a receiver refuses old messages."""
+    """A fake clock that starts at the real time, because receivers reject old timestamps."""
 
     def __init__(self) -> None:
         self.now = time.time()
@@ -40,11 +40,11 @@ class Clock:
 
 
 class Receiver:
-    """A client's server: answers with the next of `answers`, then 200, and keeps what it was sent."""
+    """A client's server that records requests. It responds with each of `statuses` in turn, and then with 200."""
 
     def __init__(self, port: int) -> None:
         self.url = f"http://127.0.0.1:{port}/hook?room=7"
-        self.answers: list[int] = []
+        self.statuses: list[int] = []
         self.requests: list[tuple[str, dict[str, str], bytes]] = []
         self.hold = threading.Event()
         self.hold.set()
@@ -58,7 +58,7 @@ def serving() -> Iterator[Receiver]:
             headers = {name.lower(): value for name, value in self.headers.items()}
             receiver.requests.append((self.path, headers, body))
             receiver.hold.wait(30)
-            status = receiver.answers.pop(0) if receiver.answers else 200
+            status = receiver.statuses.pop(0) if receiver.statuses else 200
             self.send_response(status)
             if status in (301, 307):
                 self.send_header("location", "/elsewhere")
@@ -94,17 +94,17 @@ def clock() -> Clock:
 
 @pytest.fixture
 def finish(database: Database, clock: Clock) -> Callable[[str], str]:
-    """Makes a video whose end is told to a URL; gives its id."""
+    """Return a function that completes a job with the given webhook URL and returns the job's id."""
     store = JobStore(database, lease_s=30, max_attempts=3, retention_s=600, max_queued=100, clock=clock)
 
-    def make(url: str, tenant: str = "t") -> str:
+    def complete_job(url: str, tenant: str = "t") -> str:
         options: dict[str, Any] = {"request_id": "r", "dedupe_key": "k", "dedupe_s": 0, "webhook_url": url}
         job, _ = store.create(tenant, Target("base"), REQUEST, **options)
         store.claim("w")
         assert store.complete(job.id, 1, video_uri="u", video_sha256="s")
         return job.id
 
-    return make
+    return complete_job
 
 
 def allow_loopback(address: Address) -> bool:
@@ -121,7 +121,7 @@ def waiting(database: Database) -> int:
         return connection.execute(sa.select(sa.func.count()).select_from(outbox)).scalar_one()
 
 
-def test_a_message_arrives_once_and_its_signature_holds(
+def test_a_message_arrives_once_with_a_valid_signature(
     database: Database, clock: Clock, receiver: Receiver, finish: Callable[[str], str]
 ) -> None:
     job_id = finish(receiver.url)
@@ -145,10 +145,10 @@ def test_a_message_arrives_once_and_its_signature_holds(
         Webhook(base64.b64encode(bytes(32))).verify(body, headers)
 
 
-def test_a_message_is_repeated_with_longer_and_longer_waits_and_then_given_up(
+def test_a_message_is_retried_with_backoff_and_then_dropped(
     database: Database, clock: Clock, receiver: Receiver, finish: Callable[[str], str]
 ) -> None:
-    receiver.answers = [500, 404, 503, 200]
+    receiver.statuses = [500, 404, 503, 200]
     finish(receiver.url)
     sender = open_sender(database, clock)
     for wait, requests in ((0, 1), (29, 1), (1, 2), (299, 2), (1, 3)):
@@ -161,10 +161,10 @@ def test_a_message_is_repeated_with_longer_and_longer_waits_and_then_given_up(
     assert [stamp - stamps[0] for stamp in stamps] == [0, 30, 330]
 
 
-def test_a_server_that_recovers_hears_it(
+def test_a_receiver_that_recovers_gets_the_message(
     database: Database, clock: Clock, receiver: Receiver, finish: Callable[[str], str]
 ) -> None:
-    receiver.answers = [500]
+    receiver.statuses = [500]
     job_id = finish(receiver.url)
     assert open_sender(database, clock).deliver() == 0
     clock.now += 30
@@ -173,7 +173,7 @@ def test_a_server_that_recovers_hears_it(
     assert waiting(database) == 0
 
 
-def test_a_closed_port_and_an_unknown_name_are_tried_again(
+def test_a_closed_port_and_an_unknown_host_are_retried(
     database: Database, clock: Clock, finish: Callable[[str], str]
 ) -> None:
     with socket.socket() as unused:
@@ -184,7 +184,7 @@ def test_a_closed_port_and_an_unknown_name_are_tried_again(
     assert waiting(database) == 2
 
 
-def test_a_silent_server_holds_up_neither_the_others_nor_the_sender(
+def test_an_unresponsive_receiver_blocks_neither_other_messages_nor_the_sender(
     database: Database, clock: Clock, receiver: Receiver, finish: Callable[[str], str]
 ) -> None:
     with serving() as other:
@@ -195,20 +195,20 @@ def test_a_silent_server_holds_up_neither_the_others_nor_the_sender(
         assert (len(receiver.requests), len(other.requests), waiting(database)) == (1, 1, 1)
 
 
-def test_a_tenant_with_a_silent_server_waits_alone(
+def test_an_unresponsive_receiver_delays_only_its_own_tenant(
     database: Database, clock: Clock, receiver: Receiver, finish: Callable[..., str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(webhooks, "_AT_ONCE", 2)
+    monkeypatch.setattr(webhooks, "_MAX_PER_TENANT", 2)
     with serving() as other:
         receiver.hold.clear()
         for _ in range(5):
             finish(receiver.url, "slow")
         sender = open_sender(database, clock)
-        first = sender.begin()
+        first = sender.start_sending()
         assert len(first) == 2
         finish(other.url, "quick")
-        heard, silent = futures.wait(sender.begin(), timeout=20, return_when=futures.FIRST_COMPLETED)
-        assert [sent.result() for sent in heard] == [True], "a round waits for no other"
+        acknowledged, silent = futures.wait(sender.start_sending(), timeout=20, return_when=futures.FIRST_COMPLETED)
+        assert [sent.result() for sent in acknowledged] == [True], "a round waits for no other"
         assert len(silent) == 2
         assert [path for path, _, _ in other.requests] == ["/hook?room=7"]
 
@@ -216,16 +216,16 @@ def test_a_tenant_with_a_silent_server_waits_alone(
 def test_a_redirect_is_not_followed(
     database: Database, clock: Clock, receiver: Receiver, finish: Callable[[str], str]
 ) -> None:
-    receiver.answers = [307]
+    receiver.statuses = [307]
     finish(receiver.url)
     assert open_sender(database, clock).deliver() == 0
     assert [path for path, _, _ in receiver.requests] == ["/hook?room=7"]
 
 
-def test_a_server_that_is_gone_is_left_alone(
+def test_status_410_stops_the_retries(
     database: Database, clock: Clock, receiver: Receiver, finish: Callable[[str], str]
 ) -> None:
-    receiver.answers = [410]
+    receiver.statuses = [410]
     finish(receiver.url)
     assert open_sender(database, clock).deliver() == 0
     assert waiting(database) == 0
@@ -236,19 +236,19 @@ def test_two_senders_at_once_send_a_message_once(
 ) -> None:
     for _ in range(10):
         finish(receiver.url)
-    start, heard = threading.Barrier(2), []
+    start, acknowledged = threading.Barrier(2), []
 
     def send() -> None:
         sender = open_sender(database, clock)
         start.wait(10)
-        heard.append(sender.deliver())
+        acknowledged.append(sender.deliver())
 
     threads = [threading.Thread(target=send) for _ in range(2)]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    assert sum(heard) == len(receiver.requests) == 10
+    assert sum(acknowledged) == len(receiver.requests) == 10
 
 
 def test_nothing_is_sent_to_an_address_that_is_not_public(
@@ -259,7 +259,7 @@ def test_nothing_is_sent_to_an_address_that_is_not_public(
     finish(receiver.url.replace("127.0.0.1", "2130706433"))
     assert open_sender(database, clock, policy=is_public).deliver() == 0
     assert receiver.requests == []
-    assert waiting(database) == 0  # nor will it be
+    assert waiting(database) == 0  # The messages are not retried either.
 
 
 def test_a_name_is_looked_up_once_and_all_its_addresses_are_checked(
@@ -271,20 +271,20 @@ def test_a_name_is_looked_up_once_and_all_its_addresses_are_checked(
 ) -> None:
     """A rebinding name is harmless: the connection goes to the address that was checked, not to the name."""
     real = socket.getaddrinfo
-    answers = [["127.0.0.1"], ["127.0.0.2", "10.0.0.1"]]
-    asked: list[Any] = []
+    dns_results = [["127.0.0.1"], ["127.0.0.2", "10.0.0.1"]]
+    lookups: list[Any] = []
 
     def resolve(host: Any, port: Any, *arguments: Any, **options: Any) -> list[Any]:
         if host != "rebind.example":
             return real(host, port, *arguments, **options)
-        asked.append(host)
-        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (address, port)) for address in answers.pop(0)]
+        lookups.append(host)
+        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (address, port)) for address in dns_results.pop(0)]
 
     monkeypatch.setattr(socket, "getaddrinfo", resolve)
     finish(receiver.url.replace("127.0.0.1", "rebind.example"))
     sender = open_sender(database, clock)
     assert sender.deliver() == 1
-    assert asked == ["rebind.example"]
+    assert lookups == ["rebind.example"]
     assert receiver.requests[0][1]["host"].startswith("rebind.example:")
     finish(receiver.url.replace("127.0.0.1", "rebind.example"))
     assert sender.deliver() == 0  # one of two addresses is not allowed
@@ -307,7 +307,7 @@ def test_a_slow_name_server_delays_no_other_tenant(database, clock, receiver, fi
         finish(f"http://{number // 2}.slow.test/", "slow")
     clock.now += 0.01
     finish(receiver.url.replace("127.0.0.1", "quick.test"), "quick")
-    *slow, quick = open_sender(database, clock, attempt_s=25).begin()
+    *slow, quick = open_sender(database, clock, attempt_s=25).start_sending()
     try:
         assert quick.result(20)
         assert not any(sent.done() for sent in slow)
@@ -395,7 +395,7 @@ def test_urls_that_must_not_be_called(url: str, problem: str) -> None:
 
 
 @pytest.mark.parametrize("secret", ["", "whsec_", "not base64!", base64.b64encode(bytes(23)).decode()])
-def test_a_secret_that_cannot_sign_is_refused(database: Database, secret: str) -> None:
+def test_an_invalid_secret_is_rejected(database: Database, secret: str) -> None:
     with pytest.raises(RecipeError, match="webhook_secret") as caught:
         WebhookSender(database, secret)
     assert not secret or secret not in caught.value.problem

@@ -1,4 +1,4 @@
-"""One replica's work on a real sampler and real records: claims, leases, fences, ends, and what breaks on the way."""
+"""A replica's worker with a real sampler and database: claims, leases, fences, outcomes and failures."""
 
 from __future__ import annotations
 
@@ -24,12 +24,23 @@ from magicid.backbones.mixed_lora import LoraWeights
 from magicid.errors import StorageError
 from serve.database import Database
 from serve.records import usage
-from serve.records.jobs import EXHAUSTED, JobStore
+from serve.records.jobs import JobStore
 from serve.replica.adapter_cache import AdapterCache, load_adapter
-from serve.replica.claims import Ending
+from serve.replica.claims import ClaimOutcome
 from serve.replica.sampler import BatchSampler, Sample
 from serve.replica.worker import Worker
-from serve.schema import CANCELLED, COMPLETED, FAILED, IN_PROGRESS, QUEUED, Job, ScaledTarget, Target, VideoRequest
+from serve.schema import (
+    ATTEMPTS_EXHAUSTED,
+    CANCELLED,
+    COMPLETED,
+    FAILED,
+    IN_PROGRESS,
+    QUEUED,
+    Job,
+    ScaledTarget,
+    Target,
+    VideoRequest,
+)
 from tests.backbones.test_adapters import trained_lora
 from tests.tiny_models import tiny_hunyuan_folder, tiny_recipe
 
@@ -37,22 +48,22 @@ REQUEST = VideoRequest("a man jumps", 5, 32, 48, 8, 4, 6.0, 7)
 LEASE_S = 0.8
 
 
-class Paced(BatchSampler):
-    """A sampler whose steps wait for leave; `break_with` is raised instead of the next one.
+class PausableSampler(BatchSampler):
+    """A sampler that tests can pause. While `unpaused` is clear, each step waits for a permit from `step_permits`.
 
-    A video of the seed `undecodable` ends the decoder's call, as one does that takes all memory.
+    If `break_with` is set, the next step raises it. Decoding raises an error for a video with the seed `undecodable`.
     """
 
     undecodable: int | None = None
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
-        self.free, self.leave = threading.Event(), threading.Semaphore(0)
+        self.unpaused, self.step_permits = threading.Event(), threading.Semaphore(0)
         self.break_with: Exception | None = None
-        self.free.set()
+        self.unpaused.set()
 
     def step(self) -> list[Sample]:
-        while not self.free.is_set() and not self.leave.acquire(timeout=0.02):
+        while not self.unpaused.is_set() and not self.step_permits.acquire(timeout=0.02):
             continue
         if self.break_with is not None:
             raise self.break_with
@@ -64,19 +75,19 @@ class Paced(BatchSampler):
         return super().decode_all(finished)
 
 
-class Clips:
-    """Keeps frames in memory; `away` is raised where it is set, `gate` is waited for."""
+class FakeClipWriter:
+    """A fake `ClipWriter` that keeps frames in memory. A write waits for `gate`, and raises `outage` if set."""
 
     def __init__(self) -> None:
         self.kept: dict[str, np.ndarray] = {}
-        self.away: Exception | None = None
+        self.outage: Exception | None = None
         self.gate = threading.Event()
         self.gate.set()
 
     def write(self, job: Job, frames: np.ndarray) -> tuple[str, str]:
         self.gate.wait(20)
-        if self.away is not None:
-            raise self.away
+        if self.outage is not None:
+            raise self.outage
         uri = f"{job.id}-{job.fence}.mp4"
         self.kept[uri] = frames
         return uri, "0" * 64
@@ -85,8 +96,8 @@ class Clips:
         self.kept.pop(uri)
 
 
-class Figures:
-    """What the worker reports."""
+class FakeMetrics:
+    """A fake `EngineMetrics` that records the worker's measurements."""
 
     def __init__(self) -> None:
         self.outcomes: list[str] = []
@@ -110,7 +121,7 @@ class Figures:
 
 
 class Bench:
-    """Records, a sampler with two published adapters, and one worker on them."""
+    """A database, a sampler, two published adapters and one worker that uses them."""
 
     def __init__(self, folder: Path, models: Path) -> None:
         self.recipe = tiny_recipe("hunyuan-480p", models)
@@ -131,7 +142,11 @@ class Bench:
         self.database.migrate()
         self.later = 0.0
         self.jobs = self.store(lambda: time.time())
-        self.sampler, self.clips, self.figures = Paced(self.backbone, max_batch=4), Clips(), Figures()
+        self.sampler, self.clips, self.metrics = (
+            PausableSampler(self.backbone, max_batch=4),
+            FakeClipWriter(),
+            FakeMetrics(),
+        )
         self.worker = self.new_worker("one", self.jobs)
 
     def store(self, clock: Callable[[], float]) -> JobStore:
@@ -143,7 +158,7 @@ class Bench:
     def new_worker(self, name: str, jobs: JobStore, cache_bytes: int = 1 << 30, **models: Any) -> Worker:
         cache = AdapterCache(lambda location: self.load(location), cache_bytes)
         options = {"lease_s": LEASE_S, "run": self.run}
-        return Worker(name, self.sampler, cache, jobs, self.clips, self.figures, **options, **models)
+        return Worker(name, self.sampler, cache, jobs, self.clips, self.metrics, **options, **models)
 
     def restart(self, **models: Any) -> None:
         """Replace the worker with one that has this `judge` or `steerer`."""
@@ -151,21 +166,21 @@ class Bench:
         self.worker = self.new_worker("restarted", self.jobs, **models)
         self.worker.start()
 
-    def make(self, person: int = 0, further: Sequence[ScaledTarget] = (), **changes: Any) -> Job:
+    def create_job(self, person: int = 0, further: Sequence[ScaledTarget] = (), **changes: Any) -> Job:
         request = replace(REQUEST, **changes)
         call = {"request_id": "req", "dedupe_key": f"{person} {time.monotonic_ns()}"}
         return self.jobs.create("t", self.targets[person], request, **call, dedupe_s=1, further=further)[0]
 
-    def take(self) -> Ending:
+    def take(self) -> ClaimOutcome:
         future = self.worker.take()
         assert future is not None
         return future
 
-    def record(self, job: Job) -> Job:
+    def job_row(self, job: Job) -> Job:
         return self.jobs.get(job.id, None)
 
-    def stolen(self, job: Job) -> Job:
-        """The job as another worker's: this one was silent for too long, as a stopped process is."""
+    def reassign(self, job: Job) -> Job:
+        """Let the job's lease expire, as if this worker's process were paused, and claim it for another worker."""
         future = self.store(lambda: time.time() + 1000)
         assert [lost.id for lost in future.reclaim()] == [job.id]
         theirs = future.claim("another")
@@ -179,13 +194,13 @@ def models(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def bench(tmp_path: Path, models: Path) -> Iterator[Bench]:
-    made = Bench(tmp_path, models)
-    made.worker.start()
-    yield made
-    made.sampler.free.set()
-    made.clips.gate.set()
-    made.worker.stop()
-    made.database.close()
+    created = Bench(tmp_path, models)
+    created.worker.start()
+    yield created
+    created.sampler.unpaused.set()
+    created.clips.gate.set()
+    created.worker.stop()
+    created.database.close()
 
 
 def until(condition: Callable[[], Any]) -> None:
@@ -198,35 +213,35 @@ def until(condition: Callable[[], Any]) -> None:
 # ---- claims --------------------------------------------------------------------------------------------------------
 
 
-def test_claimed_videos_are_those_of_their_own_adapters(bench: Bench) -> None:
-    bench.sampler.free.clear()
-    made = [bench.make(person, seed=seed) for seed, person in enumerate((0, 1, 2, 1))]
-    taken = [bench.take() for _ in made]
-    assert bench.worker.take() is None, "nothing waits"
-    assert [bench.record(job).status for job in made] == [IN_PROGRESS] * 4
-    bench.sampler.free.set()
+def test_each_claimed_video_uses_its_own_adapter(bench: Bench) -> None:
+    bench.sampler.unpaused.clear()
+    created = [bench.create_job(person, seed=seed) for seed, person in enumerate((0, 1, 2, 1))]
+    taken = [bench.take() for _ in created]
+    assert bench.worker.take() is None, "the queue is empty"
+    assert [bench.job_row(job).status for job in created] == [IN_PROGRESS] * 4
+    bench.sampler.unpaused.set()
     assert [future.result(30) for future in taken] == ["completed"] * 4
     plain = BatchSampler(load_backbone(bench.recipe), max_batch=1)
-    for job in made:
-        record = bench.record(job)
+    for job in created:
+        record = bench.job_row(job)
         assert (record.status, record.progress, record.attempt, record.worker) == (COMPLETED, 100, 1, None)
         location = job.target.location
         lora = location and load_adapter(location, bench.backbone.base_sha256, bench.backbone.transformer)
         plain.admit(job.id, job.request, lora or None)
         (sample,) = [sample for _ in range(job.request.steps) for sample in plain.step()]
         assert sample.latents is not None
-        shown = bench.clips.kept[str(record.video_uri)].astype(int)
-        assert np.abs(shown - plain.decode_all([(sample.latents, job.request)])[0]).max() <= 1
-    assert max(bench.figures.batches) == (4, 3), "four videos of two people and the base in one step"
-    assert bench.figures.outcomes == ["completed"] * 4
+        stored = bench.clips.kept[str(record.video_uri)].astype(int)
+        assert np.abs(stored - plain.decode_all([(sample.latents, job.request)])[0]).max() <= 1
+    assert max(bench.metrics.batches) == (4, 3), "four videos of two people and the base in one step"
+    assert bench.metrics.outcomes == ["completed"] * 4
 
 
-def test_a_video_of_two_adapters_has_both_and_lets_go_of_both(bench: Bench) -> None:
+def test_a_video_with_two_adapters_applies_and_releases_both(bench: Bench) -> None:
     bench.worker.stop()
     bench.worker = bench.new_worker("small", bench.jobs, cache_bytes=1)  # room for what one video needs
     bench.worker.start()
     style = ScaledTarget(bench.targets[2], 1.5)
-    both, one = bench.make(1, [style], lora_scale=0.5), bench.make(1, lora_scale=0.5)
+    both, one = bench.create_job(1, [style], lora_scale=0.5), bench.create_job(1, lora_scale=0.5)
     assert [bench.take().result(30) for _ in range(2)] == ["completed"] * 2
     first, second = (bench.load(str(target.location)) for target in bench.targets[1:])
     plain = BatchSampler(load_backbone(bench.recipe), max_batch=1)
@@ -234,102 +249,102 @@ def test_a_video_of_two_adapters_has_both_and_lets_go_of_both(bench: Bench) -> N
     (sample,) = [sample for _ in range(both.request.steps) for sample in plain.step()]
     assert sample.latents is not None
     expected = plain.decode_all([(sample.latents, both.request)])[0].astype(int)
-    made, without = (bench.clips.kept[str(bench.record(job).video_uri)] for job in (both, one))
-    assert np.abs(made - expected).max() <= 1
+    created, without = (bench.clips.kept[str(bench.job_row(job).video_uri)] for job in (both, one))
+    assert np.abs(created - expected).max() <= 1
     assert np.abs(without - expected).max() > 1
     for target in bench.targets[1:]:
         with pytest.raises(ValueError, match="not in use"):
             bench.worker.cache.release(str(target.location))
     adapters.delete(bench.run, "person-1")
-    bench.make(1, [style])
+    bench.create_job(1, [style])
     assert bench.take().result(30) == "adapter_unusable", "the second one is gone"
 
 
-def test_videos_that_are_made_together_share_the_time(bench: Bench) -> None:
-    bench.sampler.free.clear()
+def test_videos_in_one_batch_share_its_gpu_time(bench: Bench) -> None:
+    bench.sampler.unpaused.clear()
     for _ in range(4):
-        bench.make()
-    taken, began = [bench.take() for _ in range(4)], time.monotonic()
-    bench.sampler.free.set()
+        bench.create_job()
+    taken, started = [bench.take() for _ in range(4)], time.monotonic()
+    bench.sampler.unpaused.set()
     assert [future.result(30) for future in taken] == ["completed"] * 4
-    (had,) = usage.read(bench.database, date.min, date.max, "t")
-    assert had.videos == 4
-    decoding = had.gpu_seconds - bench.figures.seconds
-    assert 0 < decoding < time.monotonic() - began
+    (total,) = usage.read(bench.database, date.min, date.max, "t")
+    assert total.videos == 4
+    decoding = total.gpu_seconds - bench.metrics.seconds
+    assert 0 < decoding < time.monotonic() - started
 
 
 def test_progress_is_steps_done(bench: Bench) -> None:
-    bench.sampler.free.clear()
-    job = bench.make()
+    bench.sampler.unpaused.clear()
+    job = bench.create_job()
     future = bench.take()
     for done in (25, 50, 75):
-        bench.sampler.leave.release()
-        until(lambda done=done: bench.record(job).progress == done)
+        bench.sampler.step_permits.release()
+        until(lambda done=done: bench.job_row(job).progress == done)
     bench.clips.gate.clear()
-    bench.sampler.free.set()
-    until(lambda: bench.record(job).progress == 99)
-    assert bench.record(job).status == IN_PROGRESS, "not before its clip is stored"
+    bench.sampler.unpaused.set()
+    until(lambda: bench.job_row(job).progress == 99)
+    assert bench.job_row(job).status == IN_PROGRESS, "not before its clip is stored"
     bench.clips.gate.set()
     assert future.result(30) == "completed"
 
 
 def test_leases_are_renewed_while_a_step_takes_longer_than_one(bench: Bench) -> None:
-    bench.sampler.free.clear()
-    job = bench.make()
+    bench.sampler.unpaused.clear()
+    job = bench.create_job()
     future = bench.take()
     end = time.monotonic() + 3 * LEASE_S
     while time.monotonic() < end:
         assert bench.jobs.reclaim() == []
         time.sleep(0.05)
-    bench.sampler.free.set()
+    bench.sampler.unpaused.set()
     assert future.result(30) == "completed"
-    assert bench.record(job).attempt == 1
+    assert bench.job_row(job).attempt == 1
 
 
-def test_no_more_are_claimed_than_the_batch_takes(bench: Bench) -> None:
-    bench.sampler.free.clear()
-    made = [bench.make(seed=seed) for seed in range(5)]
+def test_no_more_jobs_are_claimed_than_fit_the_batch(bench: Bench) -> None:
+    bench.sampler.unpaused.clear()
+    created = [bench.create_job(seed=seed) for seed in range(5)]
     taken = [bench.take() for _ in range(4)]
-    assert bench.worker.take() is None, "its callers may have left, its rows are taken all the same"
-    assert (bench.record(made[4]).status, bench.record(made[4]).attempt) == (QUEUED, 1)
-    bench.sampler.free.set()
+    assert bench.worker.take() is None, "the rows are in use even if the callers have disconnected"
+    assert (bench.job_row(created[4]).status, bench.job_row(created[4]).attempt) == (QUEUED, 1)
+    bench.sampler.unpaused.set()
     assert [future.result(30) for future in taken] == ["completed"] * 4
     assert bench.take().result(30) == "completed"
 
 
 def test_the_next_video_begins_while_a_clip_is_written(bench: Bench) -> None:
     bench.sampler.max_batch = 1
-    first, second = bench.make(seed=1), bench.make(seed=2)
+    first, second = bench.create_job(seed=1), bench.create_job(seed=2)
     bench.clips.gate.clear()
     written = bench.take()
     written.slot_freed.result(30)
     assert not written.done()
     waits = bench.take()
-    until(lambda: bench.record(second).progress == 99)
+    until(lambda: bench.job_row(second).progress == 99)
     assert not waits.slot_freed.done(), "it is decoded only after the first clip is stored"
     assert bench.worker.take() is None
     bench.clips.gate.set()
     assert [written.result(30), waits.result(30)] == ["completed"] * 2
-    assert bench.record(first).status == COMPLETED
+    assert bench.job_row(first).status == COMPLETED
 
 
-def test_a_video_finds_its_adapter_where_the_run_is_now(bench: Bench, tmp_path: Path) -> None:
-    job = bench.make(1, [ScaledTarget(bench.targets[2], 1.0)])
+def test_a_video_finds_its_adapter_after_the_run_has_moved(bench: Bench, tmp_path: Path) -> None:
+    job = bench.create_job(1, [ScaledTarget(bench.targets[2], 1.0)])
     bench.run = str(Path(bench.run).rename(tmp_path / "moved"))
     bench.worker.stop()
     bench.worker = bench.new_worker("after the move", bench.jobs)
     bench.worker.start()
     assert bench.take().result(30) == "completed"
-    assert bench.record(job).status == COMPLETED
+    assert bench.job_row(job).status == COMPLETED
 
 
 def test_a_video_that_finds_the_batch_full_goes_back_to_the_queue(bench: Bench) -> None:
-    bench.sampler.free.clear()
+    bench.sampler.unpaused.clear()
     for number in range(4):
         bench.sampler.admit(f"other {number}", REQUEST, None)
-    job = bench.make(1)
+    job = bench.create_job(1)
     assert bench.take().result(30) == "lost"
-    assert (bench.record(job).status, bench.record(job).attempt) == (QUEUED, 2)
+    assert (bench.job_row(job).status, bench.job_row(job).attempt) == (QUEUED, 2)
     with pytest.raises(ValueError, match="not in use"):
         bench.worker.cache.release(str(job.target.location))
 
@@ -337,48 +352,48 @@ def test_a_video_that_finds_the_batch_full_goes_back_to_the_queue(bench: Bench) 
 # ---- fences --------------------------------------------------------------------------------------------------------
 
 
-def test_a_video_that_went_to_another_is_dropped_and_its_record_left_alone(bench: Bench) -> None:
-    bench.sampler.free.clear()
-    job = bench.make(1)
+def test_a_reassigned_video_is_dropped_without_changing_its_row(bench: Bench) -> None:
+    bench.sampler.unpaused.clear()
+    job = bench.create_job(1)
     future = bench.take()
-    theirs = bench.stolen(job)
+    theirs = bench.reassign(job)
     assert future.result(30) == "lost"
     until(lambda: not bench.sampler.progress())
-    record = bench.record(job)
+    record = bench.job_row(job)
     assert (record.status, record.worker, record.attempt, record.fence) == (IN_PROGRESS, "another", 2, theirs.fence)
     assert bench.clips.kept == {}
 
 
-def test_a_clip_of_an_old_claim_is_removed(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bench.worker._claims, "renew_leases", lambda: None)  # it hears of nothing until it writes
+def test_the_clip_of_a_stale_claim_is_removed(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bench.worker._claims, "renew_leases", lambda: None)  # The worker notices only when it writes.
     bench.clips.gate.clear()
-    job = bench.make()
+    job = bench.create_job()
     future = bench.take()
     until(lambda: not bench.sampler.progress())
-    theirs = bench.stolen(job)
+    theirs = bench.reassign(job)
     bench.clips.gate.set()
     assert future.result(30) == "lost"
     assert bench.clips.kept == {}
     assert bench.jobs.complete(job.id, theirs.fence, video_uri="theirs", video_sha256="0")
-    assert bench.record(job).video_uri == "theirs"
+    assert bench.job_row(job).video_uri == "theirs"
 
 
 @pytest.mark.parametrize("until_written", [False, True])
-def test_a_lapsed_video_may_come_back_to_its_worker(
+def test_a_worker_can_reclaim_a_video_whose_lease_it_lost(
     bench: Bench, monkeypatch: pytest.MonkeyPatch, until_written: bool
 ) -> None:
-    monkeypatch.setattr(bench.worker._claims, "renew_leases", lambda: None)  # as while it was stopped
-    (bench.clips.gate if until_written else bench.sampler.free).clear()
-    job = bench.make(1)
+    monkeypatch.setattr(bench.worker._claims, "renew_leases", lambda: None)  # As if the process were paused.
+    (bench.clips.gate if until_written else bench.sampler.unpaused).clear()
+    job = bench.create_job(1)
     first = bench.take()
     until(lambda: bool(bench.sampler.progress()) != until_written)
     assert [lost.id for lost in bench.store(lambda: time.time() + 1000).reclaim()] == [job.id]
     second = bench.take()
     assert first.result(30) == "lost"
     bench.clips.gate.set()
-    bench.sampler.free.set()
+    bench.sampler.unpaused.set()
     assert second.result(30) == "completed"
-    record = bench.record(job)
+    record = bench.job_row(job)
     assert (record.status, record.attempt, record.fence) == (COMPLETED, 2, 2)
     assert list(bench.clips.kept) == [f"{job.id}-2.mp4"]
     with pytest.raises(ValueError, match="not in use"):
@@ -387,9 +402,9 @@ def test_a_lapsed_video_may_come_back_to_its_worker(
 
 def test_swaps_are_counted(bench: Bench) -> None:
     for person, swaps in ((1, 1), (1, 1), (2, 2), (0, 2), (2, 2), (1, 3)):  # the base model needs no copy
-        bench.make(person)
+        bench.create_job(person)
         assert bench.take().result(30) == "completed"
-        assert bench.figures.swaps == swaps
+        assert bench.metrics.swaps == swaps
 
 
 def test_a_video_cancelled_while_its_adapter_is_loaded_keeps_none_in_memory(
@@ -402,15 +417,15 @@ def test_a_video_cancelled_while_its_adapter_is_loaded_keeps_none_in_memory(
         return load(location)
 
     monkeypatch.setattr(bench, "load", slow)
-    job = bench.make(1)
+    job = bench.create_job(1)
     with ThreadPoolExecutor(1) as pool:
         taken = pool.submit(bench.take)
-        until(lambda: bench.record(job).status == IN_PROGRESS)
+        until(lambda: bench.job_row(job).status == IN_PROGRESS)
         bench.jobs.cancel(job.id, None)
-        until(lambda: bench.figures.outcomes == [CANCELLED])
+        until(lambda: bench.metrics.outcomes == [CANCELLED])
         go.set()
         assert taken.result(30).result(30) == CANCELLED
-    assert bench.record(job).error_code == CANCELLED
+    assert bench.job_row(job).error_code == CANCELLED
     assert bench.worker.cache.resident() == {job.target.location}
     with pytest.raises(ValueError, match="not in use"):
         bench.worker.cache.release(str(job.target.location))
@@ -418,86 +433,86 @@ def test_a_video_cancelled_while_its_adapter_is_loaded_keeps_none_in_memory(
 
 
 def test_a_cancelled_video_stops_at_the_next_step(bench: Bench) -> None:
-    bench.sampler.free.clear()
-    job = bench.make(steps=1000)
+    bench.sampler.unpaused.clear()
+    job = bench.create_job(steps=1000)
     future = bench.take()
     bench.jobs.cancel(job.id, None)
-    bench.sampler.leave.release()
+    bench.sampler.step_permits.release()
     assert future.result(30) == CANCELLED
-    assert (bench.record(job).status, bench.record(job).error_code) == (FAILED, CANCELLED)
+    assert (bench.job_row(job).status, bench.job_row(job).error_code) == (FAILED, CANCELLED)
     assert bench.sampler.progress() == {}
 
 
-def test_a_caller_who_leaves_takes_nothing_along(bench: Bench) -> None:
-    bench.sampler.free.clear()
-    job = bench.make()
+def test_a_disconnecting_caller_does_not_cancel_the_video(bench: Bench) -> None:
+    bench.sampler.unpaused.clear()
+    job = bench.create_job()
     future = bench.take()
     assert not future.cancel()  # as asyncio does when the dispatcher dies
-    bench.sampler.free.set()
+    bench.sampler.unpaused.set()
     assert future.result(30) == "completed"
-    assert bench.record(job).status == COMPLETED
+    assert bench.job_row(job).status == COMPLETED
 
 
-# ---- what breaks ---------------------------------------------------------------------------------------------------
+# ---- failures ------------------------------------------------------------------------------------------------------
 
 
-def test_an_adapter_that_is_damaged_fails_its_video_alone(bench: Bench) -> None:
+def test_a_damaged_adapter_fails_only_its_own_video(bench: Bench) -> None:
     location = str(bench.targets[1].location)
     Path(location, adapters.WEIGHTS_NAME).write_bytes(b"broken")
-    bad, good = bench.make(1), bench.make(2)
+    bad, good = bench.create_job(1), bench.create_job(2)
     outcomes = [bench.take().result(30) for _ in range(2)]
     assert outcomes == ["adapter_unusable", "completed"]
-    assert (bench.record(bad).status, bench.record(bad).error_code) == (FAILED, "adapter_unusable")
-    assert bench.record(bad).error_message is None, "what went wrong names folders"
-    assert bench.record(good).status == COMPLETED
+    assert (bench.job_row(bad).status, bench.job_row(bad).error_code) == (FAILED, "adapter_unusable")
+    assert bench.job_row(bad).error_message is None, "the cause is withheld because it names folders"
+    assert bench.job_row(good).status == COMPLETED
 
 
-def test_an_adapter_that_cannot_be_loaded_here_is_tried_again_but_not_for_ever(
+def test_an_adapter_load_that_runs_out_of_memory_is_retried_up_to_max_attempts(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def no_memory(location: str) -> LoraWeights:
         raise torch.OutOfMemoryError("the device is full")
 
-    job = bench.make(1)
+    job = bench.create_job(1)
     with monkeypatch.context() as patch:
         patch.setattr(bench, "load", no_memory)
         for attempt in (1, 2, 3):
-            assert bench.record(job).attempt == attempt
+            assert bench.job_row(job).attempt == attempt
             assert bench.take().result(30) == "lost"
-    record = bench.record(job)
-    assert (record.status, record.error_code) == (FAILED, EXHAUSTED)
+    record = bench.job_row(job)
+    assert (record.status, record.error_code) == (FAILED, ATTEMPTS_EXHAUSTED)
     assert bench.worker.failure is None
-    bench.make(1)
+    bench.create_job(1)
     assert bench.take().result(30) == "completed"
 
 
-def test_a_video_that_waits_for_memory_goes_back_when_its_worker_stops(bench: Bench) -> None:
-    bench.sampler.free.clear()
+def test_a_video_waiting_for_cache_space_is_requeued_when_its_worker_stops(bench: Bench) -> None:
+    bench.sampler.unpaused.clear()
     bench.worker.stop()
     bench.worker = bench.new_worker("small", bench.jobs, cache_bytes=1)
     bench.worker.start()
-    bench.make(1)
+    bench.create_job(1)
     held = bench.take()
     until(bench.sampler.progress)
-    waiting = bench.make(2)
+    waiting = bench.create_job(2)
     with ThreadPoolExecutor(2) as pool:
         taken = pool.submit(bench.take)
-        until(lambda: bench.record(waiting).status == IN_PROGRESS)
-        stopped = pool.submit(bench.worker.stop)  # which waits for the step under way
+        until(lambda: bench.job_row(waiting).status == IN_PROGRESS)
+        stopped = pool.submit(bench.worker.stop)  # `stop` waits for the running step.
         try:
             assert taken.result(30).result(30) == "lost"
-            assert (bench.record(waiting).status, bench.record(waiting).attempt) == (QUEUED, 2)
+            assert (bench.job_row(waiting).status, bench.job_row(waiting).attempt) == (QUEUED, 2)
         finally:
-            bench.sampler.free.set()
+            bench.sampler.unpaused.set()
         stopped.result(30)
     assert held.result(30) == "lost"
 
 
-def test_a_clip_that_cannot_be_decoded_fails_alone(bench: Bench) -> None:
+def test_a_decoding_error_fails_only_its_own_video(bench: Bench) -> None:
     bench.worker.stop()
     worker = bench.new_worker("two", bench.jobs)
-    made = [bench.make(seed=seed) for seed in (1, 2, 3)]
-    taken = [worker.take() for _ in made]  # before it starts: so they are in one batch, and end in one step
+    created = [bench.create_job(seed=seed) for seed in (1, 2, 3)]
+    taken = [worker.take() for _ in created]  # Claimed before the start, they share a batch and finish in one step.
     bench.sampler.undecodable = 2
     worker.start()
     try:
@@ -505,12 +520,12 @@ def test_a_clip_that_cannot_be_decoded_fails_alone(bench: Bench) -> None:
         assert outcomes == ["completed", "generation_failed", "completed"]
     finally:
         worker.stop()
-    assert [bench.record(job).status for job in made] == [COMPLETED, FAILED, COMPLETED]
-    assert bench.figures.batches[0] == (3, 1)
+    assert [bench.job_row(job).status for job in created] == [COMPLETED, FAILED, COMPLETED]
+    assert bench.metrics.batches[0] == (3, 1)
 
 
-def test_a_broken_sampler_gives_its_videos_back_until_they_were_lost_too_often(bench: Bench) -> None:
-    job = bench.make()
+def test_a_broken_sampler_requeues_its_videos_up_to_max_attempts(bench: Bench) -> None:
+    job = bench.create_job()
     bench.sampler.break_with = RuntimeError("a broken device")
     for attempt in (1, 2, 3):
         worker = bench.new_worker(f"number {attempt}", bench.jobs)
@@ -519,66 +534,66 @@ def test_a_broken_sampler_gives_its_videos_back_until_they_were_lost_too_often(b
         assert future is not None
         assert future.result(30) == "lost"
         assert worker.failure is bench.sampler.break_with, "so that the replica is replaced"
-        assert worker.take() is None, "a broken one takes no more"
+        assert worker.take() is None, "a broken worker claims no more jobs"
         worker.stop()
         bench.sampler.drop(job.id)
-        record = bench.record(job)
+        record = bench.job_row(job)
         assert record.status == (FAILED if attempt == 3 else QUEUED)
-    assert (record.error_code, record.attempt) == (EXHAUSTED, 3)
+    assert (record.error_code, record.attempt) == (ATTEMPTS_EXHAUSTED, 3)
 
 
-def test_a_stopped_worker_gives_back_what_is_unfinished(bench: Bench) -> None:
-    bench.sampler.free.clear()
-    job = bench.make(1)
+def test_a_stopped_worker_requeues_its_unfinished_videos(bench: Bench) -> None:
+    bench.sampler.unpaused.clear()
+    job = bench.create_job(1)
     future = bench.take()
-    bench.sampler.leave.release()
-    until(lambda: bench.record(job).progress == 25)
+    bench.sampler.step_permits.release()
+    until(lambda: bench.job_row(job).progress == 25)
     stopping = threading.Thread(target=bench.worker.stop)
     stopping.start()
     until(bench.worker._stopping.is_set)
-    bench.sampler.leave.release()  # the step under way
+    bench.sampler.step_permits.release()  # Let the running step finish.
     stopping.join(30)
     assert future.result(1) == "lost"
-    record = bench.record(job)
+    record = bench.job_row(job)
     assert (record.status, record.progress, record.attempt) == (QUEUED, 0, 2)
     assert bench.worker.take() is None
     bench.sampler.drop(job.id)
-    bench.sampler.free.set()
+    bench.sampler.unpaused.set()
     bench.worker = bench.new_worker("two", bench.jobs)
     bench.worker.start()
     assert bench.take().result(30) == "completed"
-    assert bench.record(job).attempt == 2
+    assert bench.job_row(job).attempt == 2
 
 
-def test_a_clip_that_cannot_be_stored_is_tried_again(bench: Bench) -> None:
-    bench.clips.away = StorageError("the bucket is away", "wait")
-    job, other = bench.make(seed=1), bench.make(seed=2)
+def test_a_clip_that_cannot_be_stored_is_retried(bench: Bench) -> None:
+    bench.clips.outage = StorageError("the bucket is unavailable", "wait")
+    job, other = bench.create_job(seed=1), bench.create_job(seed=2)
     assert [bench.take().result(30) for _ in range(2)] == ["storage_failed"] * 2
-    assert [bench.record(each).status for each in (job, other)] == [IN_PROGRESS] * 2, "until the leases lapse"
-    bench.clips.away = None
-    until(lambda: bench.jobs.reclaim() or bench.record(job).status == QUEUED)
-    until(lambda: bench.jobs.reclaim() or bench.record(other).status == QUEUED)
+    assert [bench.job_row(item).status for item in (job, other)] == [IN_PROGRESS] * 2, "until the leases lapse"
+    bench.clips.outage = None
+    until(lambda: bench.jobs.reclaim() or bench.job_row(job).status == QUEUED)
+    until(lambda: bench.jobs.reclaim() or bench.job_row(other).status == QUEUED)
     assert [bench.take().result(30) for _ in range(2)] == ["completed"] * 2
-    assert [bench.record(each).attempt for each in (job, other)] == [2, 2]
+    assert [bench.job_row(item).attempt for item in (job, other)] == [2, 2]
 
 
 @pytest.mark.parametrize("call", ["heartbeat", "complete", "fail"])
-def test_records_that_are_away_for_a_moment_break_nothing(
+def test_a_short_database_outage_does_not_break_the_worker(
     bench: Bench, monkeypatch: pytest.MonkeyPatch, call: str
 ) -> None:
     if call == "fail":
         Path(str(bench.targets[1].location), adapters.WEIGHTS_NAME).write_bytes(b"broken")
     with monkeypatch.context() as patch:
 
-        def away(*_: object, **__: object) -> None:
+        def outage(*_: object, **__: object) -> None:
             raise OperationalError("select", {}, Exception("server closed the connection"))
 
-        patch.setattr(bench.jobs, call, away)
-        job = bench.make(1)
+        patch.setattr(bench.jobs, call, outage)
+        job = bench.create_job(1)
         outcome = bench.take().result(30)
     expected = {"heartbeat": "completed", "complete": "storage_failed", "fail": "adapter_unusable"}
     assert outcome == expected[call]
     assert bench.worker.failure is None
     if call != "heartbeat":
-        until(lambda: bench.jobs.reclaim() or bench.record(job).status == QUEUED)
+        until(lambda: bench.jobs.reclaim() or bench.job_row(job).status == QUEUED)
         assert bench.take().result(30) == ("completed" if call == "complete" else "adapter_unusable")

@@ -29,7 +29,7 @@ from serve.replica.sampler import Sample
 from serve.replica.worker import Worker
 from serve.schema import FAILED, QUEUED, Likeness, Target
 from tests.serve.job_records import REQUEST, Clock, open_store
-from tests.serve.test_worker import Clips, Figures, until
+from tests.serve.test_worker import FakeClipWriter, FakeMetrics, until
 
 OUTAGE = StorageError("503 Slow Down", "try again")
 RECIPE = recipe.load("face-world")
@@ -77,7 +77,7 @@ class Replica:
         self.run, self.clock = str(folder), Clock()
         self.database = Database(f"sqlite:///{folder}/records.sqlite")
         self.database.migrate()
-        self.jobs, self.sampler, self.clips = open_store(self.database, self.clock), Sampler(), Clips()
+        self.jobs, self.sampler, self.clips = open_store(self.database, self.clock), Sampler(), FakeClipWriter()
         tensors = {f"transformer.proj.lora_{side}.weight": torch.ones(1, 2) for side in "AB"}
         manifest = AdapterManifest("b" * 64, "", 1, 1.0, consent="form 1")
         version = adapters.publish(self.run, "ada", adapters.to_bytes(tensors, 1, 1.0), manifest).version
@@ -95,7 +95,7 @@ class Replica:
             release=lambda _: None,
             stats=SimpleNamespace(bytes=1),
         )
-        parts = self.sampler, cache, self.jobs, self.clips, Figures()
+        parts = self.sampler, cache, self.jobs, self.clips, FakeMetrics()
         self.worker = Worker("one", *parts, lease_s=0.2, run=self.run, **models)
         endings = [self.worker.take() for _ in range(take)]
         self.worker.start()
@@ -164,9 +164,9 @@ def test_every_attempt_and_candidate_is_counted_once_even_if_the_database_fails(
     record, fail_once = replica.jobs.record_gpu_time, raising(OUTAGE)
     monkeypatch.setattr(replica.jobs, "record_gpu_time", lambda seconds: fail_once() or record(seconds))
     replica.queue(candidates=2)
-    replica.clips.away = OUTAGE
+    replica.clips.outage = OUTAGE
     assert replica.outcomes(judge=judge_of(verified=False)) == ["storage_failed"]
-    replica.clips.away = None
+    replica.clips.outage = None
     replica.lapse_leases()
     assert replica.worker.take().result(30) == "completed"
     assert replica.gpu_seconds() == 2 * 2 * 4, "attempts x candidates x (prompt, two steps and decoding)"
@@ -223,7 +223,7 @@ def test_a_replica_leaves_videos_that_need_the_recogniser_to_others_until_it_is_
     monkeypatch.setattr(likeness, "resolve", resolve)
     monkeypatch.setattr(likeness.IdentityReward, "from_pretrained", lambda *_, **__: None)
     monkeypatch.setattr(likeness.Judge, "rate", judge_of().rate)
-    judge = OptionalModel("recogniser", lambda: likeness.Judge.of_recipe(RECIPE, replica.run), retry_s=0.01)
+    judge = OptionalModel("recogniser", lambda: likeness.Judge.from_recipe(RECIPE, replica.run), retry_s=0.01)
     judge.preload()
     waiting = [replica.queue(require_verified=True), replica.queue(candidates=2)]
     replica.queue()

@@ -1,4 +1,4 @@
-"""The first tables, where databases of the first release begin; new ones are made as `serve.database` has them."""
+"""Mark the schema of the first release. New databases are created directly from the tables in `serve.database`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How many videos the request of a job made."""
+"""Add `jobs.takes`, the number of videos that the job's request created."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the endpoint's processes sign with."""
+"""Add the table of signing secrets that the server's processes share."""
 
 from __future__ import annotations
 

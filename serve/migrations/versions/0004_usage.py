@@ -1,4 +1,4 @@
-"""What each tenant has had on each day."""
+"""Add the table of each tenant's daily usage."""
 
 from __future__ import annotations
 

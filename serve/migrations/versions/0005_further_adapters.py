@@ -1,4 +1,4 @@
-"""More than one adapter on a video."""
+"""Add the columns for videos with more than one adapter."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ down_revision = "0004"
 
 def upgrade() -> None:
     op.add_column("jobs", sa.Column("further", sa.JSON))
-    # A replica of a version before this one may still run on these records. It would make the video with the first
-    # adapter alone: it does not write `further_fence`, so the check refuses its claim. In plain SQL, because alembic
-    # adds no check to a table of SQLite.
+    # A replica of an earlier version may still use this database, and would apply only the first adapter. It does not
+    # write `further_fence`, so the check constraint rejects its claim. The statement is plain SQL because Alembic
+    # cannot add a check constraint to a SQLite table.
     op.execute(
         "alter table jobs add column further_fence integer default 0 not null constraint further_adapters_read"
         " check (further is null or status <> 'in_progress' or further_fence = fence)"

@@ -1,4 +1,4 @@
-"""Keys that still work for a while after they were replaced, and GPU-seconds a month."""
+"""Add grace periods for rotated keys, and monthly GPU budgets."""
 
 from __future__ import annotations
 

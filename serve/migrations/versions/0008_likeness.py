@@ -1,4 +1,4 @@
-"""How much videos are their people, and several candidates for one video."""
+"""Add likeness scores, verification counts and several candidates per video."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ down_revision = "0007"
 
 def upgrade() -> None:
     op.add_column("jobs", sa.Column("made", sa.JSON))
-    # A replica of a version before this one would deliver whatever comes first. It does not write `candidates_fence`,
-    # so the check refuses its claim, as that of 0005 does.
+    # A replica of an earlier version would deliver the first candidate. It does not write `candidates_fence`, so the
+    # check constraint rejects its claim, as in migration 0005.
     op.execute(
         "alter table jobs add column candidates_fence integer constraint candidates_read"
         " check (candidates_fence is null or status <> 'in_progress' or candidates_fence = fence)"

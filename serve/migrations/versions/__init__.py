@@ -1,1 +1,1 @@
-"""One file for each change of the tables, oldest first."""
+"""One migration per schema change, numbered from the oldest."""

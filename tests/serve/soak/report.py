@@ -1,4 +1,4 @@
-"""The last result of each soak trial, written into runs/soak.md by the run itself: one row a trial."""
+"""Writes the latest result of each soak trial to runs/soak.md, one table row per trial."""
 
 from __future__ import annotations
 
@@ -26,24 +26,24 @@ start and at the end, other work included.
 
 @contextmanager
 def trial(name: str) -> Iterator[dict[str, object]]:
-    """Fill what it gives with figures; the row is written at the end, also of a trial that fails."""
-    figures: dict[str, object] = {}
-    began, load = time.monotonic(), os.getloadavg()[0]
+    """Yield a dict for the trial's measurements, and write its row at the end, even if the trial fails."""
+    measurements: dict[str, object] = {}
+    started, load = time.monotonic(), os.getloadavg()[0]
     try:
-        yield figures
+        yield measurements
     except BaseException as error:
-        _write(name, f"**failed**: {type(error).__name__}", figures, began, load)
+        _write(name, f"**failed**: {type(error).__name__}", measurements, started, load)
         raise
-    _write(name, "passed", figures, began, load)
+    _write(name, "passed", measurements, started, load)
 
 
-def _write(name: str, result: str, figures: dict[str, object], began: float, load: float) -> None:
-    seen = ", ".join(f"{what} {value}" for what, value in figures.items())
-    minutes = f"{(time.monotonic() - began) / 60:.1f}"
+def _write(name: str, result: str, measurements: dict[str, object], started: float, load: float) -> None:
+    summary = ", ".join(f"{label} {value}" for label, value in measurements.items())
+    minutes = f"{(time.monotonic() - started) / 60:.1f}"
     loads = f"{load:.0f} to {os.getloadavg()[0]:.0f}"
     versions = f"ray {ray.__version__}, torch {torch.__version__}"
     when = datetime.now(UTC).strftime("%Y-%m-%d %H:%M")
-    cells = [name, result, seen, minutes, loads, str(os.cpu_count()), versions, when]
+    cells = [name, result, summary, minutes, loads, str(os.cpu_count()), versions, when]
     rows = FILE.read_text().removeprefix(_HEAD).splitlines() if FILE.exists() else []
     kept = [row for row in rows if row.startswith("| ") and not row.startswith(f"| {name} |")]
     FILE.parent.mkdir(exist_ok=True)

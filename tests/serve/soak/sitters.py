@@ -1,4 +1,4 @@
-"""64 people of the face world: photos, a short SFT each, published; and the metric encoder, which says who is seen."""
+"""Trains and publishes short SFT adapters for 64 face-world people, and identifies the person in a clip."""
 
 from __future__ import annotations
 
@@ -17,25 +17,25 @@ from magicid.world.renderer import render_photos, sample_people
 
 COUNT, PHOTOS, SFT_STEPS = 64, 4, 40
 NAMES = [f"sitter-{number:02d}" for number in range(COUNT)]
-_FIRST_SEED = 9_200_000  # no network has seen people of seeds of 9 000 000 and more
+_FIRST_SEED = 9_200_000  # No model was trained on people with seeds from 9,000,000.
 
 
 def photos(number: int) -> np.ndarray:
-    """Photos uint8 (PHOTOS, 96, 96, 3) of a person."""
+    """Render a person's uint8 photos (PHOTOS, 96, 96, 3)."""
     seed = _FIRST_SEED + number
     return render_photos(sample_people(1, seed)[0], PHOTOS, seed)
 
 
 def train(run: str) -> dict[str, AdapterRef]:
-    """An adapter of everybody after SFT_STEPS steps of SFT on inflated photos, published for the tenant `team`."""
+    """Train each person's adapter for SFT_STEPS steps on still clips of their photos, and publish it for `team`."""
     settings = recipe.load("face-world", {"sft.steps": SFT_STEPS})
     backbone = load_backbone(settings, device="cpu")
     text = backbone.encode_prompts(["a person"])
     sides = (settings.sampling.frames, settings.sampling.height, settings.sampling.width)
     latents = {
         name: {
-            str(place): backbone.encode_video(np.asarray(inflate_photo(photo, *sides))[None])[0]
-            for place, photo in enumerate(photos(number))
+            str(index): backbone.encode_video(np.asarray(inflate_photo(photo, *sides))[None])[0]
+            for index, photo in enumerate(photos(number))
         }
         for number, name in enumerate(NAMES)
     }
@@ -55,8 +55,8 @@ def train(run: str) -> dict[str, AdapterRef]:
     return refs
 
 
-class Witness:
-    """Who is seen in a clip, by the metric encoder: not the one that anything was trained with."""
+class FaceIdentifier:
+    """Identifies the person in a clip with the evaluation recogniser, which was not used in training."""
 
     def __init__(self) -> None:
         self._reader = IdentityReward.from_pretrained(resolve("world:identity_metric"), detection_size=128)
@@ -68,7 +68,7 @@ class Witness:
         )
 
     def likeness(self, frames: np.ndarray) -> np.ndarray | None:
-        """Mean cosine (COUNT,) of a clip with everybody's photos; None where no face is found."""
+        """Return a clip's mean cosine similarity (COUNT,) to each person's photos, or None if no face is found."""
         embeddings = self._reader.embed(frames)
         scores = [identity_reward(embeddings, references) for references in self._references]
         return None if None in scores else np.asarray(scores, dtype=float)

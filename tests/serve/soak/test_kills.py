@@ -1,4 +1,4 @@
-"""kill -9 of replica, proxy, dispatcher and everything, mid-video: none lost, none twice, none backwards."""
+"""Kill the replica, proxy, dispatcher or whole server mid-video. No video may be lost, duplicated or regress."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from serve.schema import COMPLETED
 from tests.serve import people
 from tests.serve.served import Served, difference, prompt
 from tests.serve.soak.report import trial
-from tests.serve.soak.watch import Watch
+from tests.serve.soak.watch import VideoPoller
 from tests.serve.test_app import SAME
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(7200)]
@@ -34,8 +34,8 @@ def published(tmp_path: Path) -> dict[str, AdapterRef]:
     return {name: people.publish(str(tmp_path / "run"), name, seed, "team") for seed, name in enumerate(NAMES)}
 
 
-def strike(served: Served, victim: str) -> int:
-    """Kill; returns how many processes. What is not there at this moment is waited for."""
+def kill_victim(served: Served, victim: str) -> int:
+    """Kill the victim's processes, waiting until they exist, and return their number."""
     if victim == EVERYTHING:
         served.kill_all()
         served.start()
@@ -44,32 +44,32 @@ def strike(served: Served, victim: str) -> int:
 
 
 def kill_and_count(
-    served: Served, published: dict[str, AdapterRef], victims: list[str], figures: dict[str, object]
+    served: Served, published: dict[str, AdapterRef], victims: list[str], measurements: dict[str, object]
 ) -> None:
-    """Ask for two videos before each kill, at a moment drawn from a seed; then see that all are as they should be."""
-    drawn, asked = random.Random(SEED), {}
-    with Watch(served.get) as watch:
+    """Request two videos before each kill, kill after a seeded random delay, and then check all videos."""
+    rng, requested = random.Random(SEED), {}
+    with VideoPoller(served.get) as watch:
         for number, victim in enumerate(victims):
-            for each in (2 * number, 2 * number + 1):
-                video = served.post(NAMES[each % len(NAMES)], each, num_inference_steps=STEPS)
-                asked[video["id"]] = each
+            for request_number in (2 * number, 2 * number + 1):
+                video = served.post(NAMES[request_number % len(NAMES)], request_number, num_inference_steps=STEPS)
+                requested[video["id"]] = request_number
                 watch.add(video["id"])
-            figures["kills"] = number
-            time.sleep(drawn.uniform(0, 6))
-            assert strike(served, victim) >= 1
-        figures["kills"] = len(victims)
+            measurements["kills"] = number
+            time.sleep(rng.uniform(0, 6))
+            assert kill_victim(served, victim) >= 1
+        measurements["kills"] = len(victims)
         watch.until_done(DONE_S)
-        figures |= {"videos": len(asked), "most attempts": watch.attempts(), "polls": watch.polls}
-    assert watch.wrong == []
+        measurements |= {"videos": len(requested), "most attempts": watch.attempts(), "polls": watch.polls}
+    assert watch.regressions == []
     ended = {name: video["status"] for name, video in watch.seen.items() if video}
-    assert ended == dict.fromkeys(asked, COMPLETED)
+    assert ended == dict.fromkeys(requested, COMPLETED)
     listed = served.client.get("/v1/videos", params={"limit": 100}).json()
-    assert sorted(video["id"] for video in listed["data"]) == sorted(asked), "none lost, none twice"
-    for video_id, number in list(asked.items())[:: max(1, len(asked) // 8)]:
+    assert sorted(video["id"] for video in listed["data"]) == sorted(requested), "no video is lost or duplicated"
+    for video_id, number in list(requested.items())[:: max(1, len(requested) // 8)]:
         ref = published[NAMES[number % len(NAMES)]]
-        shown = people.expected(ref, prompt(number), number, STEPS)
-        assert difference(served.frames(video_id), shown) < SAME
-    figures["backwards"] = len(watch.wrong)
+        expected = people.expected(ref, prompt(number), number, STEPS)
+        assert difference(served.frames(video_id), expected) < SAME
+    measurements["backwards"] = len(watch.regressions)
 
 
 def test_twenty_kills_of_replica_proxy_and_everything(tmp_path: Path, published: dict[str, AdapterRef]) -> None:
@@ -78,8 +78,8 @@ def test_twenty_kills_of_replica_proxy_and_everything(tmp_path: Path, published:
     served = Served(tmp_path / "run", tmp_path, max_attempts=100)
     try:
         served.start()
-        with trial("20 kills of replica, proxy and everything") as figures:
-            kill_and_count(served, published, victims, figures)
+        with trial("20 kills of replica, proxy and everything") as measurements:
+            kill_and_count(served, published, victims, measurements)
     finally:
         served.stop()
 
@@ -88,7 +88,7 @@ def test_kills_of_the_dispatcher(tmp_path: Path, published: dict[str, AdapterRef
     served = Served(tmp_path / "run", tmp_path, max_attempts=100)
     try:
         served.start()
-        with trial("3 kills of the dispatcher") as figures:
-            kill_and_count(served, published, [DISPATCHER] * 3, figures)
+        with trial("3 kills of the dispatcher") as measurements:
+            kill_and_count(served, published, [DISPATCHER] * 3, measurements)
     finally:
         served.stop()

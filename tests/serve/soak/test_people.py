@@ -1,4 +1,4 @@
-"""64 people, requests as popularity has them, two replicas: every answer is the person and the version asked for."""
+"""With 64 people, Zipf-distributed requests and two replicas, each video shows the requested person and version."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.serve import people
 from tests.serve.served import Served, difference, prompt
 from tests.serve.soak import sitters
 from tests.serve.soak.report import trial
-from tests.serve.soak.watch import Watch
+from tests.serve.soak.watch import VideoPoller
 from tests.serve.test_app import SAME
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(14_400)]
@@ -23,72 +23,72 @@ REQUESTS, STEPS, SEED, REPLICAS = 512, 12, 64, 2
 
 
 def zipf(count: int) -> list[int]:
-    """Numbers of people, the n-th most popular with a share of 1/n; everybody at least once."""
+    """Draw person indices so that the n-th most popular has weight 1/n and every person appears at least once."""
     random = np.random.default_rng(SEED)
     share = 1 / np.arange(1, sitters.COUNT + 1)
     drawn = random.choice(sitters.COUNT, count - sitters.COUNT, p=share / share.sum())
-    asked = np.concatenate([np.arange(sitters.COUNT), drawn])
-    return [int(number) for number in random.permutation(asked)]
+    requested = np.concatenate([np.arange(sitters.COUNT), drawn])
+    return [int(number) for number in random.permutation(requested)]
 
 
-def test_everybody_gets_the_person_and_version_asked_for(tmp_path: Path) -> None:
-    began = time.monotonic()
+def test_every_video_shows_the_requested_person_and_version(tmp_path: Path) -> None:
+    started = time.monotonic()
     refs = sitters.train(str(tmp_path / "run"))
     served = Served(tmp_path / "run", tmp_path, min_replicas=REPLICAS, max_replicas=REPLICAS, max_attempts=20)
-    with trial("64 people, 2 replicas") as figures:
-        figures["minutes of SFT"] = f"{(time.monotonic() - began) / 60:.0f}"
+    with trial("64 people, 2 replicas") as measurements:
+        measurements["minutes of SFT"] = f"{(time.monotonic() - started) / 60:.0f}"
         try:
             served.start()
-            asked, watch = ask(served)
-            figures |= {"videos": len(asked), "most attempts": watch.attempts()}
-            judge(served, asked, watch, refs, figures)
+            requested, watch = request_all(served)
+            measurements |= {"videos": len(requested), "most attempts": watch.attempts()}
+            check_videos(served, requested, watch, refs, measurements)
         finally:
             served.stop()
 
 
-def ask(served: Served) -> tuple[dict[str, int], Watch]:
-    """Ask for all videos and wait for their ends: id -> the request's number."""
-    asked = {}
-    with Watch(served.get) as watch:
+def request_all(served: Served) -> tuple[dict[str, int], VideoPoller]:
+    """Request all videos and wait for them. Return each request's number by video id, and the poller."""
+    requested = {}
+    with VideoPoller(served.get) as watch:
         for number, person in enumerate(zipf(REQUESTS)):
             while len(watch.open()) > 90:  # a tenant's limit is 100
                 time.sleep(0.5)
             video = served.post(sitters.NAMES[person], number, num_inference_steps=STEPS)
-            asked[video["id"]] = number
+            requested[video["id"]] = number
             watch.add(video["id"])
         watch.until_done(7200)
-    return asked, watch
+    return requested, watch
 
 
-def judge(
-    served: Served, asked: dict[str, int], watch: Watch, refs: dict[str, Any], figures: dict[str, object]
+def check_videos(
+    served: Served, requested: dict[str, int], watch: VideoPoller, refs: dict[str, Any], measurements: dict[str, object]
 ) -> None:
-    """Versions of all, likeness of all, pixels of one of each person."""
-    wanted, witness = zipf(REQUESTS), sitters.Witness()
-    assert len(asked) == REQUESTS
-    assert watch.wrong == []
+    """Check the version and likeness of every video, and the pixels of one video per person."""
+    person_indices, identifier = zipf(REQUESTS), sitters.FaceIdentifier()
+    assert len(requested) == REQUESTS
+    assert watch.regressions == []
     ranks, margins, unseen, compared = [], [], 0, set()
-    for video_id, number in asked.items():
-        video, name = watch.seen[video_id], sitters.NAMES[wanted[number]]
+    for video_id, number in requested.items():
+        video, name = watch.seen[video_id], sitters.NAMES[person_indices[number]]
         assert video is not None
         assert (video["status"], video["lora_version"]) == (COMPLETED, refs[name].version)
         frames = served.frames(video_id)
-        likeness = witness.likeness(frames)
+        likeness = identifier.likeness(frames)
         if likeness is None:
             unseen += 1
         else:
-            person = wanted[number]
+            person = person_indices[number]
             ranks.append(int((likeness > likeness[person]).sum()))
             margins.append(likeness[person] - np.delete(likeness, person).mean())
         if name not in compared:
             compared.add(name)
             assert difference(frames, people.expected(refs[name], prompt(number), number, STEPS)) < SAME, name
     nearest = float(np.mean([rank == 0 for rank in ranks]))
-    figures["nearest of 64 is the person asked for"] = f"{100 * nearest:.0f} %"
-    figures["among the nearest 5"] = f"{100 * float(np.mean([rank < 5 for rank in ranks])):.0f} %"
-    figures["no face found in"] = unseen
-    figures["pixels of plain diffusers"] = f"{len(compared)} of {len(compared)} people compared"
+    measurements["nearest of 64 is the person asked for"] = f"{100 * nearest:.0f} %"
+    measurements["among the nearest 5"] = f"{100 * float(np.mean([rank < 5 for rank in ranks])):.0f} %"
+    measurements["no face found in"] = unseen
+    measurements["pixels of plain diffusers"] = f"{len(compared)} of {len(compared)} people compared"
     assert len(compared) == sitters.COUNT
-    figures["likeness above the others' mean"] = f"{np.mean(margins):.3f}"
-    # Forty steps make little likeness: over all clips it is beyond chance, of one clip it says little. Pixels say it.
+    measurements["likeness above the others' mean"] = f"{np.mean(margins):.3f}"
+    # Forty steps give little likeness: it exceeds chance only on average. The pixel comparison checks single clips.
     assert np.mean(margins) > 3 * np.std(margins) / len(margins) ** 0.5
