@@ -249,7 +249,7 @@ def test_a_damaged_or_mismatched_adapter_is_rejected(
     weights, manifest_file = first / WEIGHTS_NAME, first / MANIFEST_NAME
     data, manifest = weights.read_bytes(), json.loads(manifest_file.read_text())
     match = {
-        "absent": "not whole",
+        "absent": "is incomplete",
         "corrupt": "truncated or corrupt",
         "truncated": "truncated or corrupt",
         "pickle": "not a safetensors file",
