@@ -41,7 +41,10 @@ class Sft(Section):
         True, description="Train each photo with its caption from the manifest. If false, all photos use `prompt`."
     )
     moving: int = Field(
-        0, ge=0, description="Accepted for older recipes, but without effect: it added panned copies of the photos."
+        0,
+        ge=0,
+        description="Number of panned copies of each photo. Only the laboratory uses it; in a run it is without "
+        "effect.",
     )
     frames: int = Field(
         0,
