@@ -47,9 +47,8 @@ def page(title: str, *blocks: str) -> str:
 
 
 def cli_page() -> str:
-    from magicid.cli.exit_codes import EXIT_CODES
-
     from magicid.cli import app, programs
+    from magicid.cli.exit_codes import EXIT_CODES
     from serve import local
 
     blocks = []
