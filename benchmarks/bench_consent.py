@@ -4,20 +4,25 @@
 
 Each person has a manifest row, a first grant, a ledger record, a photo, two tables, four clips and an adapter, all of a
 few bytes. One person in ten has withdrawn, and one in a hundred has a tombstone. Times are CPU seconds of this process
-(user and system, all threads), so other load on the machine affects them little. The goal is a ratio no larger than the
-ratio of the sizes.
+(user and system, all threads), the fastest of nine repetitions; the proof runs once. Storage operations are counted
+too, because they do not depend on the machine's load. The goal is a ratio no larger than the ratio of the sizes.
 """
 
 from __future__ import annotations
 
 import argparse
+import gc
+import itertools
 import json
-import statistics
 import tempfile
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import fsspec
 
 from magicid import adapters, recipe, storage
 from magicid.clips.prompts import load_prompts
@@ -31,7 +36,7 @@ from magicid.schema import TRAINED_CLIP, Identity, Prompt, ScoredClip
 
 RECIPE = recipe.load("face-world")
 CLIPS_PER_PERSON = 4
-REPEATS = 5
+REPEATS = 9
 
 
 def fill(run: Run, rows: list[ManifestRow]) -> None:
@@ -65,55 +70,62 @@ def fill(run: Run, rows: list[ManifestRow]) -> None:
         tombstones.remember(run.location, f"deleted-{number}")
 
 
-def median_cpu_s(calls: Iterable[Callable[[], object]]) -> float:
-    """Make the calls, and return the median of their CPU seconds."""
-    seconds = []
-    for call in calls:
+def operations(folder: str, people: int) -> dict[str, list[Callable[[], object]]]:
+    """Fill a run with this many people, and return the repetitions of each operation on it."""
+    run, names = Run(folder), [f"person-{number}" for number in range(people)]
+    rows = [ManifestRow(name, ["photo.png"], owner="studio", consent="form 17") for name in names]
+    fill(run, rows)
+
+    def check_everyone() -> None:
+        refusals = permission.read(folder)
+        assert sum(refusals.said(name) is not None for name in names) == len(names[::10])
+
+    def delete(name: str) -> None:
+        assert len(erasure.delete(folder, name)) > CLIPS_PER_PERSON
+
+    def prove(name: str) -> None:
+        assert not same_photos.kept_with(run, name)
+        assert not scan(folder, name, erasure.traces_of(run, name)).found
+
+    permitted = names[1::10][:REPEATS]
+    return {
+        "check one person": [partial(permission.check, folder, name) for name in permitted],
+        "check everyone": [check_everyone] * REPEATS,
+        "record the manifest again": [partial(permission.note, folder, rows, RECIPE.identities)] * REPEATS,
+        "delete one person": [partial(delete, name) for name in permitted],
+        "prove one deletion": [partial(prove, permitted[0])],
+    }
+
+
+def measure(call: Callable[[], object]) -> tuple[float, int]:
+    """Make a call, and return its CPU seconds and the number of its storage operations."""
+    counter, open_filesystem = itertools.count(), fsspec.core.url_to_fs  # Each storage operation calls it once.
+
+    def counted(location: str, **options: Any) -> Any:
+        next(counter)
+        return open_filesystem(location, **options)
+
+    with patch.object(fsspec.core, "url_to_fs", counted):
         start = time.process_time()
         call()
-        seconds.append(time.process_time() - start)
-    return statistics.median(seconds)
-
-
-def measure(people: int) -> dict[str, float]:
-    """Return the CPU seconds of each operation in a run of this many people."""
-    names = [f"person-{number}" for number in range(people)]
-    rows = [ManifestRow(name, ["photo.png"], owner="studio", consent="form 17") for name in names]
-    with tempfile.TemporaryDirectory() as folder:
-        run = Run(folder)
-        fill(run, rows)
-
-        def check_everyone() -> None:
-            refusals = permission.read(folder)
-            assert sum(refusals.said(name) is not None for name in names) == len(names[::10])
-
-        def delete(name: str) -> None:
-            assert len(erasure.delete(folder, name)) > CLIPS_PER_PERSON
-
-        def prove(name: str) -> None:
-            assert not same_photos.kept_with(run, name)
-            assert not scan(folder, name, erasure.traces_of(run, name)).found
-
-        permitted = names[1::10][:100]
-        return {
-            "check one person": median_cpu_s(partial(permission.check, folder, name) for name in permitted),
-            "check everyone": median_cpu_s([check_everyone] * REPEATS),
-            "record the manifest again": median_cpu_s(
-                [partial(permission.note, folder, rows, RECIPE.identities)] * REPEATS
-            ),
-            "delete one person": median_cpu_s(partial(delete, name) for name in permitted[:REPEATS]),
-            "prove one deletion": median_cpu_s([partial(prove, permitted[0])]),
-        }
+        return time.process_time() - start, next(counter)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--people", type=int, nargs=2, default=[1_000, 10_000])
     small, large = parser.parse_args().people
-    few, many = measure(small), measure(large)
-    print(f"{'CPU ms, by people in the run':30}{small:>10,}{large:>10,}   ratio (linear: {large / small:g})")
-    for name in few:
-        print(f"{name:30}{1000 * few[name]:10.2f}{1000 * many[name]:10.2f}{many[name] / few[name]:8.1f}")
+    with tempfile.TemporaryDirectory() as folder:
+        few, many = operations(f"{folder}/small", small), operations(f"{folder}/large", large)
+        gc.freeze()  # Otherwise garbage collections also traverse the imported libraries and the setup's objects.
+        print(f"{small:,} and {large:,} people; linear growth has the ratio {large / small:g}")
+        print(f"{'':26}{'CPU ms':>20}{'ratio':>7}{'storage operations':>20}{'ratio':>7}")
+        for name in few:
+            # The two sizes alternate, so that a change of the machine's load affects both.
+            pairs = [(measure(first), measure(second)) for first, second in zip(few[name], many[name])]
+            (small_s, small_count), (large_s, large_count) = (min(results) for results in zip(*pairs))
+            times = f"{1000 * small_s:10.2f}{1000 * large_s:10.2f}{large_s / small_s:7.1f}"
+            print(f"{name:26}{times}{small_count:10}{large_count:10}{large_count / small_count:7.1f}", flush=True)
 
 
 if __name__ == "__main__":
