@@ -1,6 +1,7 @@
-"""The HTTP API: `create_api(settings, parts)` is the app. No Ray in it.
+"""The HTTP API, a FastAPI app that `create_api(settings, parts)` builds. It does not depend on Ray.
 
-A POST leaves a queued record in the database, where engine replicas find it; everything else reads records and clips.
+Creating a video inserts a queued job into the database, where the GPU replicas claim it. The other routes read jobs and
+clips.
 """
 
 from __future__ import annotations
@@ -24,23 +25,27 @@ from serve.settings import ServeSettings
 
 __all__ = ["Parts", "create_api"]
 
-_ERRORS = {"4XX": {"model": ErrorBody, "description": "What is wrong, and where"}}
-_ERRORS |= {"5XX": {"model": ErrorBody, "description": "The endpoint failed; try again"}}
-_METRICS = "text/plain; version=0.0.4; charset=utf-8"
-_SCHEMAS = "#/components/schemas/{model}"
-_START_S = 10  # about what a small model takes to load
+_ERROR_RESPONSES = {"4XX": {"model": ErrorBody, "description": "The request was rejected. `error.code` says why."}}
+_ERROR_RESPONSES |= {"5XX": {"model": ErrorBody, "description": "The endpoint failed or is unavailable. Retry later."}}
+_PROMETHEUS_MEDIA_TYPE = "text/plain; version=0.0.4; charset=utf-8"
+_REF_TEMPLATE = "#/components/schemas/{model}"
+_REPLICA_START_S = 10  # roughly the time that a small model takes to load
 
 
 def create_api(settings: ServeSettings, parts: Parts) -> FastAPI:
-    """The app with all routes, the page included. Raises RecipeError: settings that leave nothing to make."""
+    """Build the FastAPI app with all routes and the web page.
+
+    Raises:
+        RecipeError: The settings allow no valid video length.
+    """
     app = FastAPI(
         title="magicid",
-        summary="Personal videos: identities in, clips out.",
+        summary="Generate videos of specific people with per-person LoRA adapters.",
         version=__version__,
-        docs_url=None,  # these load scripts from elsewhere
+        docs_url=None,  # the built-in documentation pages load scripts from other sites
         redoc_url=None,
-        redirect_slashes=False,  # the guard takes them away
-        responses=_ERRORS,  # type: ignore[arg-type]
+        redirect_slashes=False,  # the Guard middleware strips trailing slashes instead
+        responses=_ERROR_RESPONSES,  # type: ignore[arg-type]
     )
     app.state.context = Context(settings, parts)
     app.include_router(videos.router)
@@ -54,46 +59,49 @@ def create_api(settings: ServeSettings, parts: Parts) -> FastAPI:
     errors.install(app)
     app.add_middleware(BodyBounds, max_bytes=settings.max_body_bytes, within_s=body_bounds.BODY_S)
     app.add_middleware(Guard)
-    cross_origin.install(app, settings.allowed_origins)  # outermost: browsers show no error to scripts without it
-    describe = app.openapi
-    app.openapi = lambda: app.openapi_schema or _completed(describe())  # type: ignore[method-assign]
+    cross_origin.install(app, settings.allowed_origins)  # outermost, so that error responses get CORS headers too
+    generate_openapi = app.openapi
+    app.openapi = lambda: app.openapi_schema or _complete_openapi(generate_openapi())  # type: ignore[method-assign]
     return app
 
 
 def _health(request: Request) -> Health:
-    """Whether the records can be reached."""
+    """Check that the API is running and can reach its database. Needs no API key."""
     request.app.state.context.parts.jobs.open_work()
     return Health()
 
 
 def _ready(request: Request) -> Ready:
-    """Whether videos are taken and made now. Raises ApiError (503): why they are not."""
+    """Check that videos are being accepted and generated, or return 503 with the reason. Needs no API key."""
     context: Context = request.app.state.context
-    troubles, replicas = context.parts.readiness.failures(), context.parts.engine().alive
-    for trouble in troubles:
-        raise errors.ApiError(503, trouble, FAILURE_DESCRIPTIONS[trouble], retry_after_s=_START_S)
+    failures, replicas = context.parts.readiness.failures(), context.parts.engine().alive
+    for failure in failures:
+        raise errors.ApiError(503, failure, FAILURE_DESCRIPTIONS[failure], retry_after_s=_REPLICA_START_S)
     work = context.parts.jobs.open_work()
-    waiting = work.queued + work.in_progress
+    open_videos = work.queued + work.in_progress
     if replicas:
         return Ready(replicas=replicas)
-    if context.settings.min_replicas or waiting:
-        message = f"no replica is alive, and the next one starts by itself; videos that wait: {waiting}"
-        raise errors.ApiError(503, "no_replica", message, retry_after_s=_START_S)
-    return Ready(replicas=0, detail="scaled to zero while nobody asks: the first video starts a replica")
+    if context.settings.min_replicas or open_videos:
+        message = f"no replica is running, but one will start automatically; unfinished videos: {open_videos}"
+        raise errors.ApiError(503, "no_replica", message, retry_after_s=_REPLICA_START_S)
+    return Ready(replicas=0, detail="scaled to zero while idle: the next video starts a replica")
 
 
 def _metrics(request: Request) -> Response:
-    """The queue, the replicas and what is in the way, in Prometheus' text format."""
+    """Return Prometheus metrics for the queue, the replicas and readiness failures. Needs no API key."""
     parts = request.app.state.context.parts
-    troubles = parts.readiness.failures()
-    work = None if DATABASE in troubles else parts.jobs.open_work()
-    return Response(queue_metrics(work, parts.engine().alive, troubles), media_type=_METRICS)
+    failures = parts.readiness.failures()
+    work = None if DATABASE in failures else parts.jobs.open_work()
+    return Response(queue_metrics(work, parts.engine().alive, failures), media_type=_PROMETHEUS_MEDIA_TYPE)
 
 
-def _completed(document: dict[str, Any]) -> dict[str, Any]:
-    """The OpenAPI document with what the framework does not see: the body that is read by hand, and 400 for 422."""
+def _complete_openapi(document: dict[str, Any]) -> dict[str, Any]:
+    """Add the manually parsed `CreateVideo` body to an OpenAPI document, and remove FastAPI's 422 responses.
+
+    This API reports validation errors as 400.
+    """
     schemas = document["components"]["schemas"]
-    body = CreateVideo.model_json_schema(ref_template=_SCHEMAS)
+    body = CreateVideo.model_json_schema(ref_template=_REF_TEMPLATE)
     schemas |= {"CreateVideo": body, **body.pop("$defs")}
     for name in ("HTTPValidationError", "ValidationError"):
         schemas.pop(name, None)

@@ -1,4 +1,4 @@
-"""Which adapters a new video has: the one that `model` names, and those of `lora`."""
+"""Resolve a request's `model`, `people` and `lora` fields to the adapters of a video."""
 
 from __future__ import annotations
 
@@ -11,59 +11,64 @@ from serve.catalog.class_words import CLASS_WORD
 from serve.schema import MAX_ADAPTERS, ScaledTarget
 
 
-def choose(call: Call, body: CreateVideo) -> list[ScaledTarget]:
-    """The adapters in the order of the request, that of `model` first; the base model alone is one without identity.
+def resolve_adapters(call: Call, body: CreateVideo) -> list[ScaledTarget]:
+    """Return the requested adapters in request order, starting with the one in `model`.
+
+    A request for the base model alone returns one target without an identity.
 
     Raises:
-        UnknownModel: a name stands for nothing that this key may use.
-        Refused: somebody was deleted or has not consented.
-        ApiError: 400: too many, one twice, or a strength without a name.
+        UnknownModel: A name does not exist, or this API key may not use it.
+        Refused: A person was deleted or has not consented.
+        ApiError: 400 for too many adapters, a duplicate, or a scale that applies to no adapter.
     """
     base = call.context.base
     if body.people:
-        _check_people(body.people, alone=body.model in (None, base), base=base)
-    asked = [(f"{base}:{lora.name}", lora.scale) for lora in body.loras if lora.name is not None]
-    unnamed = [lora.scale for lora in body.loras if lora.name is None]
+        _check_people(body.people, base_model_only=body.model in (None, base), base=base)
+    requested = [(f"{base}:{lora.name}", lora.scale) for lora in body.loras if lora.name is not None]
+    unnamed_scales = [lora.scale for lora in body.loras if lora.name is None]
     if body.people:
-        asked = [(f"{base}:{name}", 1.0) for name in body.people] + asked
-    elif body.model not in (None, base) or not asked:
-        asked.insert(0, (body.model or base, unnamed.pop(0) if unnamed else 1.0))
-    if len(asked) > MAX_ADAPTERS:
-        raise _refused(f"at most {MAX_ADAPTERS} adapters on one video, that of model included; these are {len(asked)}")
+        requested = [(f"{base}:{name}", 1.0) for name in body.people] + requested
+    elif body.model not in (None, base) or not requested:
+        requested.insert(0, (body.model or base, unnamed_scales.pop(0) if unnamed_scales else 1.0))
+    if len(requested) > MAX_ADAPTERS:
+        raise _lora_error(
+            f"at most {MAX_ADAPTERS} adapters on one video are allowed, including the one in model, but the request "
+            f"has {len(requested)}: remove some"
+        )
     resolve = call.context.parts.catalog.resolve
-    chosen = [ScaledTarget(resolve(name, call.tenant, draw=random.random()), scale) for name, scale in asked]
-    call.context.parts.catalog.check_permission(each.target for each in chosen)
-    if unnamed or (body.loras and chosen[0].target.identity_id is None):
-        raise _refused("a scale without a name acts on the identity in model: name one there, or in lora")
-    names = [each.target.identity_id for each in chosen]
-    twice = next((name for name in names if names.count(name) > 1), None)
-    if twice is not None:
-        raise _refused(f"{twice} is named twice: give its strength as the scale of one entry")
+    chosen = [ScaledTarget(resolve(name, call.tenant, draw=random.random()), scale) for name, scale in requested]
+    call.context.parts.catalog.check_permission(adapter.target for adapter in chosen)
+    if unnamed_scales or (body.loras and chosen[0].target.identity_id is None):
+        raise _lora_error("a scale without a name applies to the identity in model: name one there, or add a name")
+    names = [adapter.target.identity_id for adapter in chosen]
+    duplicate = next((name for name in names if names.count(name) > 1), None)
+    if duplicate is not None:
+        raise _lora_error(f"{duplicate} is named twice: list it once, with its strength as the scale")
     return chosen
 
 
-def _check_people(people: list[str], *, alone: bool, base: str) -> None:
+def _check_people(people: list[str], *, base_model_only: bool, base: str) -> None:
     names = [name.partition("@")[0] for name in people]
     if len(set(names)) < len(names):
         raise ApiError(400, "invalid_value", "people: name each person once", param="people")
-    if not alone:
+    if not base_model_only:
         raise ApiError(400, "invalid_value", f"people: leave out model, or make it {base}", param="people")
 
 
-def people_words(call: Call, people: list[ScaledTarget]) -> list[str]:
-    """What prompts call each of several people. Raises StorageError."""
-    return [class_word(call, [each]) for each in people]
+def class_words_of_people(call: Call, people: list[ScaledTarget]) -> list[str]:
+    """Return each person's class word, such as "man". Raises StorageError."""
+    return [class_word(call, [adapter]) for adapter in people]
 
 
 def class_word(call: Call, chosen: list[ScaledTarget]) -> str:
-    """What prompts call the person among these: a style has no word of its own. Raises StorageError."""
+    """Return the class word of the first person among the adapters, skipping styles. Raises StorageError."""
     words = (
-        call.context.parts.catalog.class_words.of(each.target.identity_id, each.target.version)
-        for each in chosen
-        if each.target.identity_id and each.target.version
+        call.context.parts.catalog.class_words.of(adapter.target.identity_id, adapter.target.version)
+        for adapter in chosen
+        if adapter.target.identity_id and adapter.target.version
     )
     return next((word for word in words if word != CLASS_WORD), CLASS_WORD)
 
 
-def _refused(message: str) -> ApiError:
+def _lora_error(message: str) -> ApiError:
     return ApiError(400, "invalid_value", f"lora: {message}", param="lora")

@@ -1,4 +1,4 @@
-"""What every route is given: who calls, and the parts that the API stands on."""
+"""Dependencies of the routes: the authenticated caller and the server's shared components."""
 
 from __future__ import annotations
 
@@ -28,19 +28,19 @@ from serve.records.usage import TenantUsage
 from serve.schema import COMPLETED, QUEUED, Job
 from serve.settings import ServeSettings
 
-VideoId = Annotated[str, Path(description="`id` of a video")]
+VideoId = Annotated[str, Path(description="The video's `id`.")]
 
 
 @dataclass(frozen=True)
 class Parts:
-    """What the API stands on.
+    """The server components that the API depends on.
 
     Attributes:
-        signer: signs the pictures of videos.
-        links: makes links to videos' content.
-        usage: what a tenant (None: all) has had from one day to another.
-        engine: tells of the engine's replicas.
-        readiness: tells what is in the way of videos.
+        signer: Signs thumbnails and sprite sheets with a C2PA manifest.
+        links: Creates and verifies signed download links.
+        usage: Returns the usage between two dates for one tenant, or for all tenants if the name is None.
+        engine: Returns the status of the GPU replicas.
+        readiness: Reports failures that prevent videos from being generated.
     """
 
     jobs: JobStore
@@ -56,7 +56,7 @@ class Parts:
 
 
 class Context:
-    """The parts and what is made of them once, kept as `app.state.context`."""
+    """The settings, components and derived objects that all requests share, stored as `app.state.context`."""
 
     def __init__(self, settings: ServeSettings, parts: Parts) -> None:
         self.settings, self.parts = settings, parts
@@ -70,7 +70,7 @@ class Call:
     """One authenticated request.
 
     Attributes:
-        address: of the endpoint, as the client reaches it.
+        address: The endpoint's base URL as seen by the client.
     """
 
     context: Context
@@ -80,24 +80,24 @@ class Call:
 
     @property
     def jobs(self) -> JobStore:
-        """The records."""
+        """The store of video jobs."""
         return self.context.parts.jobs
 
     @property
     def scope(self) -> str | None:
-        """Whose videos this key sees: an admin's sees everybody's."""
+        """The tenant whose videos this API key may access, or None for an admin key, which may access all."""
         return None if self.tenant.admin else self.tenant.name
 
-    def tenant_named(self, name: str) -> str:
-        """A tenant that the caller asks about. Raises ApiError (403): not the caller, who is no admin."""
+    def authorize_tenant(self, name: str) -> str:
+        """Return `name` if the caller is that tenant or an admin. Otherwise raise ApiError (403)."""
         if name != self.tenant.name and not self.tenant.admin:
             raise ApiError(
-                403, "not_an_admin", "only an admin's key may name another tenant: leave it out", param="tenant"
+                403, "not_an_admin", "only an admin key may specify another tenant: omit tenant", param="tenant"
             )
         return name
 
     def video(self, job: Job, queue_position: int | None = None) -> Video:
-        """A record as it is answered; its place in the queue is looked up where it is not given."""
+        """Build the API response for a job, looking up its queue position if it is not given."""
         if queue_position is None and job.status == QUEUED:
             queue_position = self.jobs.queue_position(job)
         link = None
@@ -105,42 +105,42 @@ class Call:
             link = f"{self.address}/v1/videos/{job.id}/content?{self.context.parts.links.query(job.id, self.tenant)}"
         tenant = job.tenant if self.tenant.admin else None
         takes = self.jobs.sibling_takes(job)
-        return Video.of(job, queue_position, other_takes=takes, content_url=link, tenant=tenant)
+        return Video.from_job(job, queue_position, other_takes=takes, content_url=link, tenant=tenant)
 
-    def note(self, action: str, subject: str, connection: sa.Connection | None = None, /, **detail: Any) -> None:
-        """Write to the audit log, in the transaction of `connection` where one is given."""
-        who = {"tenant": self.tenant.name, "request_id": self.request_id}
-        self.context.parts.audit.write(action, subject=subject, detail=detail, connection=connection, **who)
+    def audit_log(self, action: str, subject: str, connection: sa.Connection | None = None, /, **detail: Any) -> None:
+        """Write an audit log entry for this request, inside the transaction of `connection` if one is given."""
+        caller = {"tenant": self.tenant.name, "request_id": self.request_id}
+        self.context.parts.audit.write(action, subject=subject, detail=detail, connection=connection, **caller)
 
 
 Bearer = Annotated[HTTPAuthorizationCredentials | None, Depends(HTTPBearer(auto_error=False))]
 
 
-def authorize(request: Request, given: Bearer) -> Call:
-    """Who calls, within their rate. Raises ApiError: 401, 429."""
+def authorize(request: Request, bearer: Bearer) -> Call:
+    """Authenticate the request's API key and enforce its rate limit. Raises ApiError (401 or 429)."""
     context: Context = request.app.state.context
-    tenant = context.parts.tenants.authenticate(given.credentials) if given else None
+    tenant = context.parts.tenants.authenticate(bearer.credentials) if bearer else None
     if tenant is None:
-        message = "this needs a valid key: send it as `Authorization: Bearer KEY`"
+        message = "the API key is missing or invalid: send it as `Authorization: Bearer KEY`"
         raise ApiError(401, "invalid_api_key", message, headers={"WWW-Authenticate": "Bearer"})
-    count(request, tenant)
+    enforce_rate_limit(request, tenant)
     address = context.settings.public_url or str(request.base_url)
     return Call(context, tenant, request.state.request_id, address.rstrip("/"))
 
 
-def count(request: Request, tenant: Tenant) -> None:
-    """Note whose request this is, and count it against their rate. Raises ApiError (429)."""
+def enforce_rate_limit(request: Request, tenant: Tenant) -> None:
+    """Record the request's tenant, count the request and set the rate-limit headers. Raises ApiError (429)."""
     context: Context = request.app.state.context
     request.state.tenant = tenant.name
     wait_s = context.parts.tenants.count_request(tenant)
-    most, left = tenant.requests_per_minute, context.parts.tenants.remaining(tenant)
-    request.state.headers = {  # as the `openai` client's own service tells them
-        "x-ratelimit-limit-requests": f"{most}",
-        "x-ratelimit-remaining-requests": f"{left}",
-        "x-ratelimit-reset-requests": f"{math.ceil(60 * (most - left) / most)}s",
+    limit, remaining = tenant.requests_per_minute, context.parts.tenants.remaining(tenant)
+    request.state.headers = {  # the same headers as OpenAI's API
+        "x-ratelimit-limit-requests": f"{limit}",
+        "x-ratelimit-remaining-requests": f"{remaining}",
+        "x-ratelimit-reset-requests": f"{math.ceil(60 * (limit - remaining) / limit)}s",
     }
     if wait_s > 0:
-        message = f"more than {tenant.requests_per_minute} requests per minute with this key"
+        message = f"this key exceeded its limit of {limit} requests per minute: retry later"
         raise ApiError(429, "rate_limit_exceeded", message, retry_after_s=wait_s)
 
 

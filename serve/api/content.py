@@ -1,4 +1,4 @@
-"""The bytes of finished videos, for whoever has the key or a link: whole, in parts, or as pictures."""
+"""The route that downloads a completed video or its preview images, with an API key or a signed link."""
 
 from __future__ import annotations
 
@@ -7,43 +7,48 @@ from typing import Annotated, Literal
 from fastapi import APIRouter, Depends, Header, Query, Request, Response
 from starlette.responses import StreamingResponse
 
-from serve.api.call import Bearer, Context, VideoId, authorize, count
+from serve.api.call import Bearer, Context, VideoId, authorize, enforce_rate_limit
 from serve.api.errors import ApiError
 from serve.clips import MEDIA_TYPES
 from serve.records.jobs import NotFound
 from serve.schema import FAILED, Job
 
-_BYTES = {"schema": {"type": "string", "format": "binary"}}
+_BINARY_SCHEMA = {"schema": {"type": "string", "format": "binary"}}
 
 router = APIRouter(tags=["videos"])
 
 
-def find(
+def authorized_job(
     request: Request,
-    given: Bearer,
+    bearer: Bearer,
     video_id: VideoId,
-    expires: Annotated[int | None, Query(description="of the video's `content_url`")] = None,
-    signature: Annotated[str | None, Query(max_length=100, description="of the video's `content_url`")] = None,
+    expires: Annotated[
+        int | None, Query(description="The expiry time of a signed link. It is part of the video's `content_url`.")
+    ] = None,
+    signature: Annotated[
+        str | None,
+        Query(max_length=100, description="The signature of a signed link. It is part of the video's `content_url`."),
+    ] = None,
 ) -> Job:
-    """The record of the video that is asked for, by key or by link. Raises ApiError, NotFound."""
+    """Return the requested job if the API key or signed link grants access to it. Raises ApiError or NotFound."""
     if expires is None or signature is None:
-        call = authorize(request, given)
+        call = authorize(request, bearer)
         return call.jobs.get(video_id, call.scope)
     context: Context = request.app.state.context
     parts = context.parts
     try:
         job = parts.jobs.get(video_id, None)
         holder = parts.links.holder(job.id, expires, signature, parts.tenants.viewers_of(job.tenant))
-    except NotFound:  # answered as a wrong signature is: a link tells nothing of what is there
+    except NotFound:  # respond as for a wrong signature, so that a link does not reveal which videos exist
         holder = None
     if holder is None:
-        message = "this link has expired, or its video or key is gone: GET /v1/videos/{id} with a key gives a new one"
+        message = "this link has expired, or its video or key no longer exists: get a new link from GET /v1/videos/{id}"
         raise ApiError(403, "invalid_link", message, param="signature")
-    count(request, holder)
+    enforce_rate_limit(request, holder)
     return job
 
 
-Shown = Annotated[Job, Depends(find)]
+AuthorizedJob = Annotated[Job, Depends(authorized_job)]
 
 
 @router.head("/v1/videos/{video_id}/content", include_in_schema=False)
@@ -51,46 +56,55 @@ Shown = Annotated[Job, Depends(find)]
     "/v1/videos/{video_id}/content",
     response_class=Response,
     responses={
-        200: {"description": "The bytes", "content": dict.fromkeys(MEDIA_TYPES.values(), _BYTES)},
-        206: {"description": "The bytes of `Range`", "content": dict.fromkeys(MEDIA_TYPES.values(), _BYTES)},
-        304: {"description": "`If-None-Match` has it"},
+        200: {"description": "The whole file.", "content": dict.fromkeys(MEDIA_TYPES.values(), _BINARY_SCHEMA)},
+        206: {
+            "description": "The requested byte range.",
+            "content": dict.fromkeys(MEDIA_TYPES.values(), _BINARY_SCHEMA),
+        },
+        304: {"description": "The file matches the ETag in `If-None-Match`."},
     },
 )
 def download_content(
     request: Request,
-    job: Shown,
-    variant: Annotated[Literal["video", "thumbnail", "spritesheet"], Query()] = "video",
-    range_: Annotated[str | None, Header(alias="Range")] = None,
-    if_range: Annotated[str | None, Header()] = None,
-    if_none_match: Annotated[str | None, Header()] = None,
+    job: AuthorizedJob,
+    variant: Annotated[
+        Literal["video", "thumbnail", "spritesheet"],
+        Query(description="`video` (MP4), `thumbnail` (the middle frame, WebP) or `spritesheet` (16 frames, JPEG)."),
+    ] = "video",
+    range_: Annotated[
+        str | None, Header(alias="Range", description="One byte range of the video, such as `bytes=0-1023`.")
+    ] = None,
+    if_range: Annotated[str | None, Header(description="An ETag. `Range` applies only if it matches.")] = None,
+    if_none_match: Annotated[str | None, Header(description="An ETag. If it matches, the response is 304.")] = None,
 ) -> Response:
-    """The finished video (MP4), its middle frame (WebP), or 16 frames in one picture (JPEG)."""
+    """Download a completed video, its thumbnail or its sprite sheet. A signed `content_url` needs no API key."""
     if job.video_uri is None:
-        code, why = ("video_failed", "it failed") if job.status == FAILED else ("video_not_ready", "it is not finished")
-        raise ApiError(409, code, f"the video has no content: {why}", param="video_id")
-    request.app.state.context.parts.catalog.check_permission(each.target for each in job.adapters)
-    tag = f'"{job.video_sha256}-{variant}"'
-    headers = {"ETag": tag if variant == "video" else f"W/{tag}", "Cache-Control": "private, no-cache"}
-    headers["Cross-Origin-Resource-Policy"] = "cross-origin"  # who has a link may show it on a page of theirs
-    if if_none_match is not None and (if_none_match.strip() == "*" or tag in if_none_match):
+        if job.status == FAILED:
+            raise ApiError(409, "video_failed", "the video has no content: it failed", param="video_id")
+        raise ApiError(409, "video_not_ready", "the video has no content: it is not finished", param="video_id")
+    request.app.state.context.parts.catalog.check_permission(adapter.target for adapter in job.adapters)
+    etag = f'"{job.video_sha256}-{variant}"'
+    headers = {"ETag": etag if variant == "video" else f"W/{etag}", "Cache-Control": "private, no-cache"}
+    headers["Cross-Origin-Resource-Policy"] = "cross-origin"  # allows embedding a signed link in other sites
+    if if_none_match is not None and (if_none_match.strip() == "*" or etag in if_none_match):
         return Response(status_code=304, headers=headers)
     clips, uri = request.app.state.context.clips, job.video_uri
-    if variant != "video":  # small, and signed anew each time: no two are equal in all bytes, so none comes in parts
+    if variant != "video":  # images are signed per request, so their bytes vary and ranges cannot work
         return Response(getattr(clips, variant)(uri), 200, headers, MEDIA_TYPES[variant])
     headers["Accept-Ranges"] = "bytes"
     size = clips.size(uri)
     start, stop, status = 0, size, 200
-    if request.method != "GET":  # RFC 9110, 14.2: no other method has ranges
+    if request.method != "GET":  # RFC 9110, section 14.2, defines ranges only for GET
         range_ = None
     try:
-        part = _parse_range(range_, size) if range_ and if_range in (None, tag) else None
+        byte_range = _parse_range(range_, size) if range_ and if_range in (None, etag) else None
     except ValueError:
-        message = f"Range is outside the {size} bytes there are"
+        message = f"the requested range is outside the file, which has {size} bytes"
         raise ApiError(
             416, "invalid_range", message, param="range", headers={"Content-Range": f"bytes */{size}"}
         ) from None
-    if part is not None:
-        (start, stop), status = part, 206
+    if byte_range is not None:
+        (start, stop), status = byte_range, 206
         headers["Content-Range"] = f"bytes {start}-{stop - 1}/{size}"
     headers["Content-Length"] = str(stop - start)
     if request.method == "HEAD":
@@ -99,10 +113,14 @@ def download_content(
 
 
 def _parse_range(header: str, size: int) -> tuple[int, int] | None:
-    """The byte range [start, stop) that a Range header asks of `size` bytes.
+    """Parse a Range header into the interval [start, stop) for a file of `size` bytes.
 
-    None: the whole, because the header is none of `bytes`, is malformed, or asks for several ranges (RFC 9110 lets a
-    server ignore these). Raises ValueError: a range outside the file.
+    Returns:
+        None if the whole file should be sent, because the header is malformed, uses another unit than `bytes` or lists
+            several ranges. RFC 9110 allows a server to ignore such headers.
+
+    Raises:
+        ValueError: The range lies outside the file.
     """
     unit, _, value = header.partition("=")
     first, dash, last = value.strip().partition("-")

@@ -1,7 +1,7 @@
-"""Every answer that is not a success: `{"error": {message, type, param, code}}`, from whatever part it comes.
+"""Error responses, which all have the form `{"error": {message, type, param, code}}`.
 
-`type` is a word of the convention, `code` says exactly what happened, `param` names the field. Permanent errors carry
-`x-should-retry: false`; those that pass carry `Retry-After`.
+`type` is the error category of the OpenAI API, `code` is a key of `ERROR_CODES`, and `param` names the invalid field.
+Permanent errors carry the header `x-should-retry: false`, and transient errors carry `Retry-After`.
 """
 
 from __future__ import annotations
@@ -26,20 +26,69 @@ from serve.records.jobs import NotFound
 
 _log = logging.getLogger("magicid.serve")
 
-# What may succeed when it is sent again; every other status of 400 to 499 is permanent.
-_PASSING = frozenset({HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS})
-_TYPES = {401: "authentication_error", 403: "permission_error", 404: "not_found_error", 429: "rate_limit_error"}
-_CODES = {404: "not_found", 405: "method_not_allowed"}
+ERROR_CODES: dict[str, tuple[int, str]] = {
+    "invalid_value": (400, "A field, query parameter or header has an invalid value. `param` names it."),
+    "missing_required_parameter": (400, "A required field is missing. `param` names it."),
+    "invalid_json": (400, "The request body is not valid JSON in UTF-8."),
+    "invalid_request": (400, "The request is malformed, for example because its multipart body cannot be parsed."),
+    "invalid_api_key": (401, "The API key is missing, unknown or no longer valid."),
+    "invalid_link": (403, "The signed link is wrong or has expired, or its video or API key no longer exists."),
+    "not_an_admin": (403, "The request names another tenant, which requires an admin key."),
+    "not_consented": (403, "A person in the video was deleted, has not consented or has withdrawn consent."),
+    "not_the_owner": (403, "Only the identity's owner or an admin may delete it."),
+    "identity_not_found": (404, "The identity does not exist, or this API key may not use it."),
+    "model_not_found": (404, "The model or adapter version does not exist, or this API key may not use it."),
+    "video_not_found": (404, "The video does not exist, was deleted, has expired or belongs to another tenant."),
+    "not_found": (404, "No route exists at this path."),
+    "not_offered": (404, "This endpoint does not implement the edit, extend, remix and character routes."),
+    "method_not_allowed": (405, "The route does not support this HTTP method."),
+    "request_timeout": (408, "The request body did not arrive within 20 seconds."),
+    "video_failed": (409, "The video has no content because it failed or was cancelled."),
+    "video_not_ready": (409, "The video has no content yet because it is queued or in progress."),
+    "body_too_large": (413, "The request body exceeds `max_body_bytes`."),
+    "unsupported_encoding": (415, "The request has a `Content-Encoding`. Send the body uncompressed."),
+    "unsupported_media_type": (415, "The request body is neither `multipart/form-data` nor `application/json`."),
+    "invalid_range": (416, "The `Range` header lies outside the file."),
+    "idempotency_key_reused": (422, "The `Idempotency-Key` was already used for a different request."),
+    "budget_spent": (429, "The requested videos would exceed the tenant's monthly budget of GPU-seconds."),
+    "queue_full": (429, "The requested videos would exceed the endpoint's `max_queued`."),
+    "quota_exceeded": (429, "The requested videos would exceed the tenant's `max_open` unfinished videos."),
+    "rate_limit_exceeded": (429, "The tenant exceeded its requests per minute."),
+    "headers_too_large": (431, "The request has more than 100 headers, or more than 16 KiB of headers."),
+    "internal_error": (500, "The endpoint failed unexpectedly. Search its log for the response's `x-request-id`."),
+    "unavailable": (503, "The database or the storage is unavailable. Retry after `Retry-After` seconds."),
+    "starting": (503, "The endpoint is starting. Retry after `Retry-After` seconds."),
+    "interrupted": (503, "The API stopped before it responded. Check whether the request took effect before retrying."),
+    "database": (503, "From `/readyz` only: the database is unavailable or its disk is full."),
+    "clips": (503, "From `/readyz` only: the clip storage is unavailable or full."),
+    "machine": (503, "From `/readyz` only: no node has the resources that a replica needs."),
+    "model": (503, "From `/readyz` only: replicas cannot load the video model."),
+    "no_replica": (503, "From `/readyz` only: a replica is needed, but none is running yet."),
+}
+"""The HTTP status and the meaning of each error code. `serve.schema.VIDEO_ERRORS` has the codes of failed videos."""
+
+# A retry may succeed after these statuses. All other 4xx errors are permanent.
+_RETRYABLE = frozenset({HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS})
+_TYPE_BY_STATUS = {
+    401: "authentication_error",
+    403: "permission_error",
+    404: "not_found_error",
+    429: "rate_limit_error",
+}
+_CODE_BY_STATUS = {404: "not_found", 405: "method_not_allowed"}
 _BUSY_RETRY_S = 2.0
 
 
 class ApiError(Exception):
-    """An answer other than success.
+    """An error that the API returns to the client.
 
     Args:
-        message: what is wrong and what to do; it goes to the client, so it names no path and quotes no prompt.
-        param: the field that is wrong.
-        retry_after_s: seconds after which the same request may succeed.
+        status: The HTTP status.
+        code: A key of `ERROR_CODES`.
+        message: The problem and the next action. The client sees it, so it must not contain a path or a prompt.
+        param: The name of the invalid field.
+        retry_after_s: The number of seconds after which the same request may succeed.
+        headers: Additional response headers.
     """
 
     def __init__(
@@ -57,23 +106,23 @@ class ApiError(Exception):
         self.headers = dict(headers or {})
         if retry_after_s is not None:
             self.headers["Retry-After"] = str(max(1, math.ceil(retry_after_s)))
-        if 400 <= status < 500 and status not in _PASSING:
+        if 400 <= status < 500 and status not in _RETRYABLE:
             self.headers["x-should-retry"] = "false"
 
     def response(self) -> JSONResponse:
-        """The answer."""
-        kind = _TYPES.get(self.status, "server_error" if self.status >= 500 else "invalid_request_error")
+        """Build the JSON error response."""
+        kind = _TYPE_BY_STATUS.get(self.status, "server_error" if self.status >= 500 else "invalid_request_error")
         body = {"message": self.message, "type": kind, "param": self.param, "code": self.code}
         return JSONResponse({"error": body}, self.status, self.headers)
 
 
 def from_exception(error: BaseException) -> ApiError:
-    """The answer to an error of any part; what is not foreseen becomes a 500 that tells nothing of the inside."""
+    """Convert any exception to an `ApiError`. Unexpected exceptions become a 500 that reveals no internals."""
     match error:
         case ApiError():
             return error
-        case NotFound():  # the one answer for an unknown, deleted or expired video and for another tenant's
-            message = "no such video: check the id; videos that were deleted or have expired are gone"
+        case NotFound():  # the same response for unknown, deleted, expired and other tenants' videos
+            message = "no such video: check the id; the video may also have been deleted or expired"
             return ApiError(404, "video_not_found", message, param="video_id")
         case UnknownModel():
             return ApiError(404, "model_not_found", str(error), param="model")
@@ -84,41 +133,41 @@ def from_exception(error: BaseException) -> ApiError:
         case RequestValidationError():
             return field_error(error.errors()[0])
         case HTTPException():
-            return _http(error)
+            return _from_http_exception(error)
         case _ if isinstance(error, (StorageError, *UNAVAILABLE_ERRORS)):
-            return ApiError(503, "unavailable", "storage cannot be reached: try again", retry_after_s=_BUSY_RETRY_S)
+            return ApiError(503, "unavailable", "storage is unavailable: retry later", retry_after_s=_BUSY_RETRY_S)
         case _:
-            return ApiError(500, "internal_error", "the endpoint failed; its log has the reason under this request id")
+            return ApiError(500, "internal_error", "the endpoint failed: search its log for this request id")
 
 
 def report(error: BaseException, request_id: str) -> None:
-    """Log an unforeseen error by its type and place only: its message may quote a prompt or a secret."""
-    told = describe(error)
+    """Log the type and location of an unexpected error, but not its message, which may quote a prompt or secret."""
+    details = describe(error)
     text = "%s failed: %s %s\n%s"
-    _log.error(text, request_id, *told.values(), extra={"request_id": request_id, "error": told})
+    _log.error(text, request_id, *details.values(), extra={"request_id": request_id, "error": details})
 
 
 def install(app: FastAPI) -> None:
-    """Give the app these answers for all errors that its routes raise on purpose; the guard answers the others."""
+    """Register handlers for the errors that routes raise deliberately. The `Guard` middleware handles all others."""
 
-    async def answer(request: Request, error: Exception) -> JSONResponse:
+    async def handle_error(request: Request, error: Exception) -> JSONResponse:
         return from_exception(error).response()
 
     for kind in (ApiError, NotFound, UnknownModel, Refused, CapacityError, RequestValidationError, HTTPException):
-        app.add_exception_handler(kind, answer)
+        app.add_exception_handler(kind, handle_error)
 
 
-def field_error(found: Any) -> ApiError:
-    """The answer to the first problem that pydantic found, naming its field."""
-    where = [str(part) for part in found["loc"] if part not in ("body", "query", "path", "header", *FORMS)]
-    param = ".".join(where)
-    message = found["msg"].removeprefix("Value error, ")
-    code = "missing_required_parameter" if found["type"] == "missing" else "invalid_value"
+def field_error(problem: Any) -> ApiError:
+    """Convert one pydantic validation error to a 400 error that names the field."""
+    location = [str(part) for part in problem["loc"] if part not in ("body", "query", "path", "header", *FORMS)]
+    param = ".".join(location)
+    message = problem["msg"].removeprefix("Value error, ")
+    code = "missing_required_parameter" if problem["type"] == "missing" else "invalid_value"
     return ApiError(400, code, f"{param or 'the request'}: {message}", param=param or None)
 
 
-def _http(error: HTTPException) -> ApiError:
+def _from_http_exception(error: HTTPException) -> ApiError:
     status = error.status_code
-    messages = {404: "there is nothing at this address; /openapi.json lists what there is"}
+    messages = {404: "no route exists at this path: /openapi.json lists all routes"}
     message = messages.get(status, str(error.detail))
-    return ApiError(status, _CODES.get(status, "invalid_request"), message, headers=dict(error.headers or {}))
+    return ApiError(status, _CODE_BY_STATUS.get(status, "invalid_request"), message, headers=dict(error.headers or {}))

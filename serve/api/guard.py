@@ -1,4 +1,4 @@
-"""What every request passes first and every answer last: limits on headers, the request id, the log line."""
+"""Middleware that limits request headers, assigns the request id, sets security headers and logs each request."""
 
 from __future__ import annotations
 
@@ -16,76 +16,83 @@ _log = logging.getLogger("magicid.serve")
 MAX_HEADERS = 100
 MAX_HEADER_BYTES = 16 << 10
 
-_EVERYWHERE = {
+_SECURITY_HEADERS = {
     "X-Content-Type-Options": "nosniff",
     "Referrer-Policy": "no-referrer",
     "Cross-Origin-Resource-Policy": "same-origin",
 }
-_PRIVATE = "no-store"  # answers depend on the key
+_DEFAULT_CACHE_CONTROL = "no-store"  # responses depend on the API key
 
 
 class Guard:
-    """Wraps the app. `scope["state"]["request_id"]` is set for the routes; `["headers"]` of theirs go with
-    every answer, and `["tenant"]` is read for the log."""
+    """ASGI middleware that wraps every request to the API.
+
+    It shares `scope["state"]` with the routes: it sets `request_id`, adds the routes' `headers` to the response, and
+    logs their `tenant`.
+    """
 
     def __init__(self, app: ASGIApp) -> None:
         self._app = app
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Serve one connection event; anything but HTTP goes straight on."""
+        """Handle one ASGI request. Non-HTTP events pass through unchanged."""
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
-        # Made here and never taken from the client: it is what records and audit log are searched by.
+        # Never accept the id from the client, because operators search the jobs and the audit log by it.
         request_id = f"req_{uuid.uuid4().hex}"
         state = scope.setdefault("state", {})
         state["request_id"] = request_id
         started, status = time.monotonic(), 0
-        scope["path"] = scope["path"].rstrip("/") or "/"  # a redirect could not know the scheme that clients use
+        scope["path"] = scope["path"].rstrip("/") or "/"  # a redirect might use the wrong scheme behind a TLS proxy
 
-        async def answer(message: Message) -> None:
+        async def send_with_headers(message: Message) -> None:
             nonlocal status
             if message["type"] == "http.response.start":
                 status = message["status"]
                 headers = MutableHeaders(scope=message)
                 headers["x-request-id"] = request_id
                 headers.update(state.get("headers", {}))
-                for name, value in _EVERYWHERE.items():
+                for name, value in _SECURITY_HEADERS.items():
                     headers.setdefault(name, value)
-                headers.setdefault("Cache-Control", _PRIVATE)
+                headers.setdefault("Cache-Control", _DEFAULT_CACHE_CONTROL)
             await send(message)
 
         try:
             _check_headers(scope)
-            await self._app(scope, receive, answer)
+            await self._app(scope, receive, send_with_headers)
         except Exception as error:
-            answered = from_exception(error)
-            if answered.status >= 500:
+            api_error = from_exception(error)
+            if api_error.status >= 500:
                 report(error, request_id)
-            if status:  # the answer had begun: nothing true can be said but that it ends here
-                raise ConnectionError(f"{request_id} failed while it was answered") from None
-            await answered.response()(scope, receive, answer)
+            if status:  # the response has already started, so the only option is to abort it
+                raise ConnectionError(f"{request_id} failed after its response had started") from None
+            await api_error.response()(scope, receive, send_with_headers)
         finally:
-            route = getattr(scope.get("route"), "path", "-")  # the template: a path may hold anything
+            route = getattr(scope.get("route"), "path", "-")  # log the template, since the path is user input
             took_ms = 1000 * (time.monotonic() - started)
-            told = {"method": scope["method"], "route": route, "status": status, "ms": round(took_ms, 1)}
-            told |= {"tenant": state.get("tenant", "-"), "request_id": request_id}
-            _log.info("%s %s %d %.0f ms tenant=%s %s", *told.values(), extra=told)
+            log_fields = {"method": scope["method"], "route": route, "status": status, "ms": round(took_ms, 1)}
+            log_fields |= {"tenant": state.get("tenant", "-"), "request_id": request_id}
+            _log.info("%s %s %d %.0f ms tenant=%s %s", *log_fields.values(), extra=log_fields)
 
 
 def _check_headers(scope: Scope) -> None:
-    """Refuse what no client of this API sends. Raises ApiError."""
+    """Raise ApiError if the headers are too large, or if the body's encoding or length header is invalid."""
     raw = scope["headers"]
     if len(raw) > MAX_HEADERS or sum(len(name) + len(value) for name, value in raw) > MAX_HEADER_BYTES:
-        raise _last(431, "headers_too_large", f"at most {MAX_HEADERS} headers of {MAX_HEADER_BYTES} bytes in all")
+        raise _closing_error(
+            431,
+            "headers_too_large",
+            f"send at most {MAX_HEADERS} headers, with at most {MAX_HEADER_BYTES} bytes in total",
+        )
     headers = Headers(scope=scope)
     if headers.get("content-encoding", "identity").lower() != "identity":
-        raise _last(415, "unsupported_encoding", "send the body without Content-Encoding")
+        raise _closing_error(415, "unsupported_encoding", "send the body without Content-Encoding")
     length = headers.get("content-length", "0")
     if not length.isascii() or not length.isdigit():
-        raise _last(400, "invalid_value", "Content-Length must be a number of bytes")
+        raise _closing_error(400, "invalid_value", "Content-Length must be a number of bytes")
 
 
-def _last(status: int, code: str, message: str) -> ApiError:
-    """An error after which the connection is closed: the rest of the body is not read."""
+def _closing_error(status: int, code: str, message: str) -> ApiError:
+    """Build an error whose response closes the connection, because the rest of the body will not be read."""
     return ApiError(status, code, message, headers={"Connection": "close"})

@@ -26,20 +26,23 @@ router = APIRouter(tags=["identities"])
 
 @router.get("/v1/models")
 def list_models(call: Authorized) -> ModelList:
-    """The base model and the identities that this key may use, with versions and aliases."""
+    """List the base model and the identities that this API key may use, with their versions and aliases."""
     return ModelList(data=_models(call))
 
 
 @router.get("/v1/models/{model}")
-def retrieve_model(call: Authorized, model: Annotated[str, Path(description="a name that `model` takes")]) -> Model:
-    """One of them. A name with a version or an alias is answered as the identity's."""
-    meant = call.context.parts.catalog.resolve(model, call.tenant, draw=1.0).identity_id
-    return next(found for found in _models(call) if found.identity == meant)
+def retrieve_model(
+    call: Authorized,
+    model: Annotated[str, Path(description="A model name, as in the `model` field of a video request.")],
+) -> Model:
+    """Return one model. A name with a version or an alias returns the identity's model."""
+    identity_id = call.context.parts.catalog.resolve(model, call.tenant, draw=1.0).identity_id
+    return next(candidate for candidate in _models(call) if candidate.identity == identity_id)
 
 
 @router.delete("/v1/identities/{identity_id}")
 def delete_identity(
-    call: Authorized, identity_id: Annotated[str, Path(description="`identity` of a model")]
+    call: Authorized, identity_id: Annotated[str, Path(description="The `identity` field of the person's model.")]
 ) -> IdentityDeleted:
     """Delete a person: adapters, photos, embeddings, training files, grants, and every tenant's videos of them.
 
@@ -63,7 +66,7 @@ def delete_identity(
     videos += _purge(call, identity_id, owners)
     counts = {"files": len(files), "videos": videos, **({"photos_kept_with": kept} if kept else {})}
     counts |= {"pushed_to": copies} if copies else {}
-    call.note("identity.delete", identity_id, owners=sorted(owners), adapters=removed, **counts)
+    call.audit_log("identity.delete", identity_id, owners=sorted(owners), adapters=removed, **counts)
     return IdentityDeleted(
         id=identity_id,
         adapters=removed,
@@ -76,11 +79,11 @@ def delete_identity(
 
 def _models(call: Call) -> list[Model]:
     """List the models that the key may use, with the number of their videos that passed face verification."""
-    counts = {(each.identity_id, each.version): each for each in call.jobs.verified(call.scope)}
+    counts = {(row.identity_id, row.version): row for row in call.jobs.verified(call.scope)}
     models = call.context.parts.catalog.models(call.tenant)
     for model in models:
-        if found := counts.get((model.identity or "", model.usual_version or "")):
-            model.videos, model.verified = found.videos, found.verified
+        if count := counts.get((model.identity or "", model.usual_version or "")):
+            model.videos, model.verified = count.videos, count.verified
     return models
 
 
@@ -94,7 +97,7 @@ def _authorize(call: Call, requested_id: str) -> tuple[str, set[str]]:
     unknown = ApiError(
         404,
         "identity_not_found",
-        "no such identity, or this key may not use it: GET /v1/models lists those it may",
+        "the identity does not exist or this key may not use it: GET /v1/models lists the available ones",
         param="identity_id",
     )
     folders = adapters.list_folders(run)
@@ -120,8 +123,8 @@ def _authorize(call: Call, requested_id: str) -> tuple[str, set[str]]:
 
 def _recorded_owners(run: str, identity_id: str) -> set[str]:
     """Return the owner that the run's record of the person names, or an empty set if there is no record."""
-    found = Run(run)
-    return {found.identity(identity_id).owner} if found.has(identity_uri(identity_id)) else set()
+    directory = Run(run)
+    return {directory.identity(identity_id).owner} if directory.has(identity_uri(identity_id)) else set()
 
 
 def _purge(call: Call, identity_id: str, owners: set[str]) -> int:

@@ -1,4 +1,4 @@
-"""What the base model can make: a checked body becomes a VideoRequest in which nothing is left open, or a 400."""
+"""Validate a request against the limits of the video model, and fill in the recipe's defaults."""
 
 from __future__ import annotations
 
@@ -12,47 +12,53 @@ from magicid.backbones.prompt_length import prompt_length
 from magicid.errors import RecipeError
 from magicid.recipe import Recipe
 from serve.api.errors import ApiError
-from serve.api.models import MOST_BEYOND, CreateVideo, PromptLength, VideoDefaults, VideoLimits
+from serve.api.models import MAX_OVERSHOOT, CreateVideo, PromptLength, VideoDefaults, VideoLimits
 from serve.schema import MAX_ADAPTERS, MAX_CANDIDATES, MAX_PEOPLE, MAX_SEED, MAX_TAKES, VideoRequest
 from serve.settings import ServeSettings
 
-_CLIENT_SIZES = ("1280x720", "720x1280", "1792x1024", "1024x1792")  # all that the `openai` client's types know
-_NAMED = 20  # as many allowed values are listed in an error; more are described
+# the sizes in the `openai` client's type definitions
+_CLIENT_SIZES = ("1280x720", "720x1280", "1792x1024", "1024x1792")
+_MAX_LISTED_VALUES = 20  # error messages abbreviate longer lists of allowed values
 _SEEDS = 2**32
 
 
 class Limits:
-    """The recipe's sampling as defaults and upper bounds. Raises RecipeError: no length is allowed."""
+    """The defaults and upper bounds of a video request, derived from the recipe's sampling settings.
+
+    Raises:
+        RecipeError: The setting `max_frames` allows no valid video length.
+    """
 
     def __init__(self, recipe: Recipe, settings: ServeSettings) -> None:
         self._recipe, self._sampling = recipe, recipe.sampling
         self._model = video_models.get(recipe.backbone.kind)
         self._max_steps = max(settings.max_steps, recipe.sampling.steps)
-        step = self._model.frame_step  # of two latent frames at least
+        step = self._model.frame_step  # the shortest video has two latent frames
         self._frames = range(1 + step, (settings.max_frames or recipe.sampling.frames) + 1, step)
         if not self._frames:
             raise RecipeError(f"endpoint setting max_frames: {settings.max_frames}", f"use {1 + step} or more")
 
     def requests(self, body: CreateVideo, lora_scale: float = 1.0) -> list[VideoRequest]:
-        """The whole requests of a body: `n` that differ in their seed.
+        """Convert a request body to `body.n` complete video requests that differ only in their seed.
 
-        Raises ApiError (400) naming the field and what is allowed, and never quoting a text.
+        Raises:
+            ApiError: 400 with the field and its allowed values. The message never quotes a prompt.
         """
-        ours = self._sampling
-        fps = body.fps or ours.fps
-        frames = self._length(body, fps)
+        sampling = self._sampling
+        fps = body.fps or sampling.fps
+        frames = self._resolve_frames(body, fps)
         people = len(body.people or ())
-        height, width = self._size(body.size, people)
-        steps = body.num_inference_steps or ours.steps
+        height, width = self._resolve_size(body.size, people)
+        steps = body.num_inference_steps or sampling.steps
         if steps > self._max_steps:
-            _refuse("num_inference_steps", f"is at most {self._max_steps}")
-        guidance = ours.guidance_scale if body.guidance_scale is None else body.guidance_scale
-        guided = ours.model_copy(update={"guidance_scale": guidance})
+            _reject("num_inference_steps", f"must be at most {self._max_steps}")
+        guidance = sampling.guidance_scale if body.guidance_scale is None else body.guidance_scale
+        guided = sampling.model_copy(update={"guidance_scale": guidance})
         if body.negative_prompt and not self._model.uses_negative(guided):
-            _refuse("negative_prompt", "has no effect: this base model runs without classifier-free guidance")
+            _reject("negative_prompt", "has no effect: this base model runs without classifier-free guidance")
         for field, text in (("prompt", body.prompt), ("negative_prompt", body.negative_prompt or "")):
             if (length := prompt_length(self._recipe, text)).too_long:
-                _refuse(field, f"{length}: say it in fewer words")
+                _reject(field, f"{length}: shorten it")
         seeds = [secrets.randbelow(_SEEDS) for _ in range(body.n)]
         if body.seed is not None:
             seeds = [(body.seed + number) % (MAX_SEED + 1) for number in range(body.n)]
@@ -70,20 +76,20 @@ class Limits:
             people=people,
             candidates=body.candidates,
             require_verified=body.require_verified,
-            steering=ours.steering if body.steering is None else body.steering,
+            steering=sampling.steering if body.steering is None else body.steering,
         )
         return [replace(first, seed=seed) for seed in seeds]
 
-    def told(self) -> VideoLimits:
-        """The limits, for clients that offer choices."""
-        ours = self._sampling
+    def describe(self) -> VideoLimits:
+        """Return the limits and defaults that GET /v1/limits reports."""
+        sampling = self._sampling
         defaults = VideoDefaults(
-            num_frames=min(ours.frames, self._frames[-1]),
-            fps=ours.fps,
-            size=f"{ours.width}x{ours.height}",
-            num_inference_steps=ours.steps,
-            guidance_scale=ours.guidance_scale,
-            steering=ours.steering,
+            num_frames=min(sampling.frames, self._frames[-1]),
+            fps=sampling.fps,
+            size=f"{sampling.width}x{sampling.height}",
+            num_inference_steps=sampling.steps,
+            guidance_scale=sampling.guidance_scale,
+            steering=sampling.steering,
         )
         return VideoLimits(
             num_frames=list(self._frames),
@@ -92,60 +98,65 @@ class Limits:
             max_candidates=MAX_CANDIDATES,
             max_adapters=MAX_ADAPTERS,
             max_people=MAX_PEOPLE,
-            negative_prompt=self._model.uses_negative(ours),
+            negative_prompt=self._model.uses_negative(sampling),
             defaults=defaults,
         )
 
-    def length(self, text: str) -> PromptLength:
-        """How much of a text the model reads."""
-        found = prompt_length(self._recipe, text)
-        return PromptLength(tokens=found.tokens, limit=found.limit)
+    def count_tokens(self, text: str) -> PromptLength:
+        """Return the number of tokens in `text` and the text encoder's limit."""
+        measured = prompt_length(self._recipe, text)
+        return PromptLength(tokens=measured.tokens, limit=measured.limit)
 
-    def _length(self, body: CreateVideo, fps: int) -> int:
-        """Frames from `num_frames`, or the possible length that is nearest to `seconds`."""
+    def _resolve_frames(self, body: CreateVideo, fps: int) -> int:
+        """Return the frame count: `num_frames` if given, or else the supported count that is nearest to `seconds`."""
         if body.num_frames is not None and body.num_frames not in self._frames:
-            _refuse("num_frames", f"must be {_one_of([str(n) for n in self._frames])}")
+            _reject("num_frames", f"must be {_one_of([str(n) for n in self._frames])}")
         if body.seconds is None:
             return body.num_frames or min(self._sampling.frames, self._frames[-1])
-        asked = _number(body.seconds) * fps
-        if not 0 < asked <= MOST_BEYOND * self._frames[-1]:
+        requested_frames = _parse_seconds(body.seconds) * fps
+        if not 0 < requested_frames <= MAX_OVERSHOOT * self._frames[-1]:
             longest = f"{self._frames[-1] / fps:g} at {fps} fps"
-            _refuse(
-                "seconds", f"must be a number above 0 and at most {MOST_BEYOND} times the model's longest, {longest}"
+            _reject(
+                "seconds",
+                f"must be a number above 0 and at most {MAX_OVERSHOOT} times the model's longest clip, {longest}",
             )
-        frames = min(self._frames, key=lambda possible: abs(possible - asked))
+        frames = min(self._frames, key=lambda possible: abs(possible - requested_frames))
         if body.num_frames not in (None, frames):
-            _refuse("num_frames", f"and seconds differ: {body.seconds} s at {fps} fps are {frames} frames")
+            _reject(
+                "num_frames",
+                f"and seconds differ: {body.seconds} s at {fps} fps is {frames} frames; send only one of them",
+            )
         return frames
 
-    def _size(self, size: str | None, people: int = 0) -> tuple[int, int]:
-        """Height and width in px: the possible ones that are nearest to `size`, in shape as in area.
+    def _resolve_size(self, size: str | None, people: int = 0) -> tuple[int, int]:
+        """Return the supported (height, width) in pixels that is nearest to `size` in both aspect ratio and area.
 
-        Where the model knows pictures of one person, a clip of several is as wide as they need, whatever was asked.
+        If the recipe sets `backbone.person_width`, a clip of several people ignores `size` and uses that width per
+        person.
         """
-        own, step = self._sampling, self._model.pixel_step
+        sampling, step = self._sampling, self._model.pixel_step
         if people and self._recipe.backbone.person_width:
-            return own.height, self._recipe.width_for(people)
+            return sampling.height, self._recipe.width_for(people)
         if size is None:
-            return own.height, own.width
+            return sampling.height, sampling.width
         width, height = (int(side) for side in size.split("x"))
-        most = own.height * own.width  # px of a frame
-        longest = MOST_BEYOND * max(own.height, own.width)
+        max_pixels = sampling.height * sampling.width  # per frame
+        longest = MAX_OVERSHOOT * max(sampling.height, sampling.width)
         if not width * height or (max(width, height) > longest and size not in _CLIENT_SIZES):
-            _refuse(
+            _reject(
                 "size",
-                f"must be WIDTHxHEIGHT, no side above {longest}, {MOST_BEYOND} times the longer one of the model's",
+                f"must be WIDTHxHEIGHT, with no side above {longest} ({MAX_OVERSHOOT} times the model's longer side)",
             )
         rounded = [max(step, step * round(side / step)) for side in (height, width)]
         possible = [
-            (min(rounded[0], most // (step * wide) * step), wide)
-            for wide in range(step, min(rounded[1], most // step) + 1, step)
+            (min(rounded[0], max_pixels // (step * candidate_width) * step), candidate_width)
+            for candidate_width in range(step, min(rounded[1], max_pixels // step) + 1, step)
         ]
         return min(possible, key=lambda sides: math.log(sides[0] / height) ** 2 + math.log(sides[1] / width) ** 2)
 
 
-def _number(seconds: str) -> float:
-    """What is no number is none of the allowed ones."""
+def _parse_seconds(seconds: str) -> float:
+    """Parse a number, returning NaN for invalid text so that the range check rejects it."""
     try:
         return float(seconds)
     except ValueError:
@@ -153,10 +164,10 @@ def _number(seconds: str) -> float:
 
 
 def _one_of(values: list[str]) -> str:
-    if len(values) > _NAMED:
+    if len(values) > _MAX_LISTED_VALUES:
         return f"one of {', '.join(values[:3])}, ... {values[-1]}"
     return f"one of {', '.join(values)}" if len(values) > 1 else values[0]
 
 
-def _refuse(field: str, message: str) -> NoReturn:
+def _reject(field: str, message: str) -> NoReturn:
     raise ApiError(400, "invalid_value", f"{field} {message}", param=field)

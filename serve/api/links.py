@@ -1,7 +1,7 @@
-"""Links to a video's content that need no key, for players such as `<video src>`: signed, and short-lived.
+"""Short-lived signed links that download a video without an API key, for players such as `<video src>`.
 
-A link is bound to the video, to the key that it was shown to, and to its end. Nothing is kept of it: it ends with the
-video, with the key, or by itself.
+The signature covers the video id, the API key that obtained the link, and the expiry time. Links are not stored. A link
+stops working when it expires, when its video is deleted, or when its API key becomes invalid.
 """
 
 from __future__ import annotations
@@ -16,26 +16,26 @@ from urllib.parse import urlencode
 import sqlalchemy as sa
 
 from serve.database import Database
-from serve.database import secrets as kept
+from serve.database import secrets as secrets_table
 from serve.records.tenants import Tenant
 
-_NAME = "links"
-_SAME_S = 1800  # for as long a video's link stays the same, so that a page that polls need not load it again
+_SECRET_NAME = "links"
+_STABLE_S = 1800  # a link stays the same for this long, so that a polling page does not reload the video
 
 
 class Links:
-    """Makes and checks links. The secret that signs them is made once, and kept in the database for all processes."""
+    """Creates and verifies signed links. The signing secret is generated once and shared through the database."""
 
     def __init__(self, database: Database, clock: Callable[[], float] | None = None) -> None:
         self._database, self._clock = database, clock or database.clock
 
     def query(self, video_id: str, tenant: Tenant) -> str:
-        """What makes a link of the address of a video's content; it holds for half an hour to an hour."""
-        expires = (int(self._clock()) // _SAME_S + 2) * _SAME_S
+        """Return the query string of a signed link to a video, valid for 30 to 60 minutes."""
+        expires = (int(self._clock()) // _STABLE_S + 2) * _STABLE_S
         return urlencode({"expires": expires, "signature": self._signature(video_id, tenant, expires)})
 
     def holder(self, video_id: str, expires: int, signature: str, tenants: Iterable[Tenant]) -> Tenant | None:
-        """Whose link this is, among these tenants; None: nobody's, or its time is over."""
+        """Return the tenant among `tenants` for which the link was signed, or None if it is invalid or has expired."""
         if expires <= self._clock():
             return None
         for tenant in tenants:
@@ -44,15 +44,17 @@ class Links:
         return None
 
     def _signature(self, video_id: str, tenant: Tenant, expires: int) -> str:
-        about = f"{video_id} {expires} ".encode() + tenant.key_hash  # another key of the same tenant has another seal
-        return hmac.new(self._secret, about, hashlib.sha256).hexdigest()
+        payload = f"{video_id} {expires} ".encode() + tenant.key_hash  # rotating the key invalidates the link
+        return hmac.new(self._secret, payload, hashlib.sha256).hexdigest()
 
     @cached_property
     def _secret(self) -> bytes:
         with self._database.session() as connection:
             self._database.exclusively(connection, "secrets")
-            found = connection.execute(sa.select(kept.c.value).where(kept.c.name == _NAME)).scalar()
-            if found is None:
-                found = secrets.token_bytes(32)
-                connection.execute(sa.insert(kept).values(name=_NAME, value=found))
-            return bytes(found)
+            secret = connection.execute(
+                sa.select(secrets_table.c.value).where(secrets_table.c.name == _SECRET_NAME)
+            ).scalar()
+            if secret is None:
+                secret = secrets.token_bytes(32)
+                connection.execute(sa.insert(secrets_table).values(name=_SECRET_NAME, value=secret))
+            return bytes(secret)

@@ -1,4 +1,4 @@
-"""The field `lora` of a video: one adapter with its strength, or a list of them."""
+"""The `lora` field of a video request, which holds one adapter with its strength, or a list of them."""
 
 from __future__ import annotations
 
@@ -9,38 +9,38 @@ from pydantic import BaseModel, ConfigDict, Discriminator, Field, Tag, model_val
 
 from serve.api.texts import Name, from_json
 
-_ONE, _SEVERAL = FORMS = ("one lora", "several loras")  # pydantic names them where it says what is wrong
+_ONE, _SEVERAL = FORMS = ("one lora", "several loras")  # union tags, which pydantic includes in error locations
 _PATH = re.compile(r"[/\\]|\.safetensors$", re.IGNORECASE)
 
 
 class Lora(BaseModel):
-    """An identity or a style, and how strongly its adapter acts."""
+    """The adapter of a person or a style, and its strength."""
 
     model_config = ConfigDict(extra="forbid", allow_inf_nan=False)
 
     name: Name | None = Field(
         None,
-        description="`<identity>` or `<identity>@<version or alias>` of GET /v1/models, never a path; without one the "
-        "scale is that of the identity in `model`",
+        description="`<identity>` or `<identity>@<version or alias>` from GET /v1/models. File paths are not "
+        "accepted. If the name is omitted, `scale` applies to the identity in `model`.",
     )
-    scale: float = Field(1.0, ge=0, le=2, description="factor on the adapter; 1 is as trained")
+    scale: float = Field(1.0, ge=0, le=2, description="The adapter's strength. 1 is the strength it was trained at.")
 
     @model_validator(mode="before")
     @classmethod
-    def _by_name_only(cls, value: Any) -> Any:
+    def _reject_paths(cls, value: Any) -> Any:
         if not isinstance(value, dict):
             raise ValueError('must be an object such as {"name": "ada", "scale": 0.8}')
         name = value.get("name")
         if set(value) - set(cls.model_fields) or (isinstance(name, str) and _PATH.search(name)):
-            raise ValueError("takes `name` (an identity of GET /v1/models, not a path) and `scale`, nothing else")
-        return {field: given for field, given in value.items() if given is not None}
+            raise ValueError("accepts only `name` (an identity from GET /v1/models, not a path) and `scale`")
+        return {field: item for field, item in value.items() if item is not None}
 
 
 class UsedLora(BaseModel):
-    """An adapter of a video; `lora` of a new video takes it as it is."""
+    """An adapter that a video uses. It can be sent unchanged in the `lora` field of a new request."""
 
-    name: str = Field(description="`<identity>@<version>`")
-    scale: float
+    name: str = Field(description="The adapter, as `<identity>@<version>`.")
+    scale: float = Field(description="The adapter's strength.")
 
 
 Loras = Annotated[
@@ -50,7 +50,7 @@ Loras = Annotated[
 ]
 
 
-def in_one_list(schema: dict[str, Any]) -> None:
-    """Put the forms of `Loras | None` side by side, where generators of clients look for them."""
+def flatten_any_of(schema: dict[str, Any]) -> None:
+    """Flatten the JSON schema of `Loras | None` into a single `anyOf`, which client generators expect."""
     forms, null = schema["anyOf"]
     schema["anyOf"] = [*forms["oneOf"], null]

@@ -1,4 +1,4 @@
-"""The bodies of the HTTP API, as typed models: what a client may send, and what it is answered."""
+"""Pydantic models of the API's request and response bodies."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validator
 
-from serve.api.lora import Lora, Loras, UsedLora, in_one_list
+from serve.api.lora import Lora, Loras, UsedLora, flatten_any_of
 from serve.api.texts import Name, Text, from_json
 from serve.catalog import Model
 from serve.records.budget import TenantBudget
@@ -27,142 +27,162 @@ from serve.schema import (
     SteeringStatus,
 )
 
-MAX_PROMPT = 4000  # characters; text encoders read a few hundred tokens
-MOST_BEYOND = 4  # times the model's longest clip, and its longer side, may be asked for; the nearest is made
+MAX_PROMPT = 4000  # in characters; text encoders accept only a few hundred tokens
+MAX_OVERSHOOT = 4  # a request may exceed the model's length or size by this factor and gets the nearest supported value
 
 
 def _not_blank(text: str) -> str:
     if not text.strip():
-        raise ValueError("must say something")
+        raise ValueError("must not be blank")
     return text
+
+
+def _constant(value: str | bool) -> Any:
+    """Declare a response field that always has the same value."""
+    return Field(value, description=f"Always `{str(value).lower()}`.")
 
 
 People = Annotated[list[Name], Field(min_length=2, max_length=MAX_PEOPLE), from_json('a list such as ["ada", "bruno"]')]
 
 
 class CreateVideo(BaseModel):
-    """The body of POST /v1/videos. What is left out takes the base model's own setting."""
+    """The body of POST /v1/videos. Omitted fields take the defaults that GET /v1/limits reports."""
 
     model_config = ConfigDict(extra="forbid", allow_inf_nan=False)
 
     prompt: Annotated[Text, AfterValidator(_not_blank)] = Field(
         max_length=MAX_PROMPT,
-        description="what happens. `{class_word}` stands for the model's `class_word`; `<lora:NAME:STRENGTH>` is read "
-        "as an entry of `lora`",
+        description="A description of the video. `{class_word}` is replaced with the model's `class_word`. A tag "
+        "`<lora:NAME:STRENGTH>` is removed from the text and treated as an entry of `lora`.",
     )
     model: Name | None = Field(
-        None, description="`<base>`, `<base>:<identity>` or `<base>:<identity>@<version or alias>` of GET /v1/models"
+        None,
+        description="A model from GET /v1/models: `<base>`, `<base>:<identity>` or "
+        "`<base>:<identity>@<version or alias>`. The default is the base model.",
     )
     seconds: Annotated[str, Field(max_length=20, coerce_numbers_to_str=True)] | None = Field(
         None,
-        description="length of the clip. The nearest that the model makes at `fps` is made and answered; more than "
-        f"{MOST_BEYOND} times its longest is refused",
+        description="The video's duration in seconds. The nearest supported duration at `fps` is used. Values above "
+        f"{MAX_OVERSHOOT} times the model's longest duration are rejected.",
     )
     size: Annotated[str, Field(pattern=r"^[0-9]{1,5}x[0-9]{1,5}$")] | None = Field(
         None,
-        description="WIDTHxHEIGHT in px. The nearest that the model makes is made and answered; more than "
-        f"{MOST_BEYOND} times its longer side is refused, but for 1280x720, 720x1280, 1792x1024 and 1024x1792",
+        description="The frame size in pixels, as `WIDTHxHEIGHT`. The nearest supported size is used. Sides above "
+        f"{MAX_OVERSHOOT} times the model's longer side are rejected, except in 1280x720, 720x1280, 1792x1024 and "
+        "1024x1792.",
     )
-    num_frames: int | None = Field(None, ge=1, le=100_000, description="4k+1; an alternative to `seconds`")
-    fps: int | None = Field(None, ge=1, le=60, description="frames shown per second")
-    num_inference_steps: int | None = Field(None, ge=1, le=100_000, description="denoising steps")
-    guidance_scale: float | None = Field(None, ge=1, le=30)
-    seed: int | None = Field(None, ge=0, le=MAX_SEED, description="of the initial noise; drawn when left out")
+    num_frames: int | None = Field(
+        None, ge=1, le=100_000, description="The number of frames, of the form 4k+1. An alternative to `seconds`."
+    )
+    fps: int | None = Field(None, ge=1, le=60, description="The playback rate in frames per second.")
+    num_inference_steps: int | None = Field(None, ge=1, le=100_000, description="The number of denoising steps.")
+    guidance_scale: float | None = Field(
+        None, ge=1, le=30, description="The guidance scale. Higher values follow the prompt more closely."
+    )
+    seed: int | None = Field(None, ge=0, le=MAX_SEED, description="The seed of the initial noise. Random if omitted.")
     n: int = Field(
-        1, ge=1, le=MAX_TAKES, description="takes: videos that differ in their seed, which counts up from `seed`"
+        1, ge=1, le=MAX_TAKES, description="The number of videos to create. Their seeds count up from `seed`."
     )
     candidates: int = Field(
         1,
         ge=1,
         le=MAX_CANDIDATES,
-        description="so many clips are made at most for one video, until one is verified as the person; the likest is "
-        "delivered. Each takes its time",
+        description="The maximum number of clips to generate for each video. Generation stops at the first clip that "
+        "passes face verification, and the clip with the highest likeness is delivered. Every clip uses GPU time.",
     )
-    require_verified: bool = Field(False, description="fail with `not_verified` rather than deliver another face")
+    require_verified: bool = Field(
+        False, description="If true, the video fails with `not_verified` unless a clip passes face verification."
+    )
     steering: float | None = Field(
         None,
         ge=0,
         le=1,
-        description="how far the clip is moved toward the person while it is made; 0: not at all",
+        description="How strongly the clip is moved toward the person's face during denoising. 0 disables steering.",
     )
     negative_prompt: Annotated[Text, Field(max_length=MAX_PROMPT)] | None = Field(
-        None, description="what to keep away from; only where the base model runs with classifier-free guidance"
+        None, description="Content to avoid. Accepted only if the video model uses classifier-free guidance."
     )
     lora: Loras | None = Field(
         None,
-        description="an adapter, or a list of several that are added to that of `model`: at most "
-        f"{MAX_ADAPTERS} on one video. In multipart the JSON text, or the fields `lora[name]` and `lora[scale]`",
-        json_schema_extra=in_one_list,
+        description="One adapter or a list of adapters, applied in addition to the one in `model`. A video may use "
+        f"at most {MAX_ADAPTERS}. In a multipart body, send JSON text or the fields `lora[name]` and `lora[scale]`.",
+        json_schema_extra=flatten_any_of,
     )
     people: People | None = Field(
         None,
-        description="who is in the clip, from left to right, each as in `model` without the base's name: `ada` or "
-        "`ada@<version or alias>`. In place of a person in `model`; styles stay in `lora`",
+        description="The people to show side by side, from left to right, each as `<identity>` or "
+        "`<identity>@<version or alias>`. Use this instead of naming a person in `model`. Styles still go in `lora`.",
     )
     webhook_url: Annotated[Text, Field(min_length=1, max_length=2000)] | None = Field(
-        None, description="told, signed, when the video is done"
+        None, description="A URL that receives a signed webhook when the video completes or fails."
     )
 
     @property
     def loras(self) -> list[Lora]:
-        """`lora` as a list."""
+        """The `lora` field, normalized to a list."""
         return self.lora if isinstance(self.lora, list) else [self.lora] if self.lora else []
 
     @model_validator(mode="before")
     @classmethod
     def _known_fields(cls, value: Any) -> Any:
-        """Clearer words than pydantic's for what clients get wrong most."""
+        """Report the most common mistakes more clearly than pydantic does, and drop null fields."""
         if not isinstance(value, dict):
             raise ValueError("must be a JSON object")
-        for name, given in value.items():
+        for name, item in value.items():
             if name not in cls.model_fields:
-                raise ValueError(f"unknown field {str(name)[:60]!r}; known are {', '.join(cls.model_fields)}")
-            if isinstance(given, bool) and name != "require_verified":  # pydantic would read true as 1
-                raise ValueError(f"{name} must not be {str(given).lower()}")
-        return {name: given for name, given in value.items() if given is not None}  # null is what was left out
+                raise ValueError(f"unknown field {str(name)[:60]!r}; valid fields are {', '.join(cls.model_fields)}")
+            if isinstance(item, bool) and name != "require_verified":  # pydantic would read true as 1
+                raise ValueError(f"{name} must not be {str(item).lower()}")
+        # null is the same as omitting the field
+        return {name: item for name, item in value.items() if item is not None}
 
 
 class VideoError(BaseModel):
-    """Why a video failed; `cancelled` when its owner stopped it."""
+    """The reason why a video failed."""
 
-    code: str
-    message: str
+    code: str = Field(description="A machine-readable code, such as `generation_failed` or `cancelled`.")
+    message: str = Field(description="A description of the problem and the next action.")
 
 
 class PersonLikeness(BaseModel):
-    """How much a video is one person."""
+    """How closely a video resembles one person."""
 
-    name: str = Field(description="`<identity>@<version>`")
-    likeness: float | None
-    verified: bool | None
+    name: str = Field(description="The person's adapter, as `<identity>@<version>`.")
+    likeness: float | None = Field(description="The cosine similarity to the person's photos, or null without photos.")
+    verified: bool | None = Field(description="Whether the person passed face verification, or null if unknown.")
 
 
 class Video(BaseModel):
-    """One video, in whatever state. Times are Unix seconds."""
+    """A video in any status. Times are Unix seconds."""
 
-    id: str
-    object: Literal["video"] = "video"
-    model: str = Field(description="with the version that made it: `<base>:<identity>@<version>`")
-    status: Literal["queued", "in_progress", "completed", "failed"]
-    progress: int = Field(ge=0, le=100, description="denoising steps done, in per cent")
-    created_at: int
-    completed_at: int | None = None
-    expires_at: int | None = None
-    error: VideoError | None = None
-    prompt: str
-    seconds: str
-    size: str
+    id: str = Field(description="The video's unique id.")
+    object: Literal["video"] = _constant("video")
+    model: str = Field(description="The model with its resolved version, as `<base>:<identity>@<version>`.")
+    status: Literal["queued", "in_progress", "completed", "failed"] = Field(
+        description="The video's status. A cancelled video is `failed` with the error code `cancelled`."
+    )
+    progress: int = Field(ge=0, le=100, description="The percentage of denoising steps that are done.")
+    created_at: int = Field(description="When the request was accepted, in Unix seconds.")
+    completed_at: int | None = Field(None, description="When the video completed or failed, in Unix seconds.")
+    expires_at: int | None = Field(None, description="When the video will be deleted, in Unix seconds.")
+    error: VideoError | None = Field(None, description="The reason for the failure, or null unless the video failed.")
+    prompt: str = Field(description="The prompt, with `{class_word}` replaced and `<lora:...>` tags removed.")
+    seconds: str = Field(description="The video's duration in seconds.")
+    size: str = Field(description="The frame size in pixels, as `WIDTHxHEIGHT`.")
     likeness: float | None = Field(
         None,
-        description="of a finished video: mean cosine of its faces and the person's photos, by a recogniser that no "
-        "adapter was trained with; of several people the least. Null where there are no photos to compare with",
+        description="The mean cosine similarity between the finished video's faces and the person's photos, measured "
+        "by a face recognition model that was not used in training. For several people, this is the lowest value. "
+        "Null if there are no photos to compare with.",
     )
-    verified: bool | None = Field(None, description="whether that recogniser takes it for the person, or all people")
-    likenesses: list[PersonLikeness] = Field([], description="the same for each adapter of `lora`")
-    seed: int = Field(description="of the clip that was delivered")
-    candidates: int = Field(1, description="as asked for")
-    candidates_made: int | None = Field(None, description="clips that were made for this video")
-    require_verified: bool = False
+    verified: bool | None = Field(
+        None, description="Whether every person in the video passed face verification, or null if unknown."
+    )
+    likenesses: list[PersonLikeness] = Field([], description="The likeness and verification of each entry of `lora`.")
+    seed: int = Field(description="The seed of the delivered clip. Until there is one, the requested seed.")
+    candidates: int = Field(1, description="The maximum number of candidate clips that was requested.")
+    candidates_made: int | None = Field(None, description="The number of candidate clips that were generated.")
+    require_verified: bool = Field(False, description="Whether the request required face verification.")
     steering: float = Field(
         0.0,
         description="The strength that was applied to the clip, which is 0 if steering did not move it. While "
@@ -178,28 +198,33 @@ class Video(BaseModel):
         "version generated.",
     )
     steered_toward: list[str] = Field([], description="The entries of `lora` toward whose people the clip was moved.")
-    num_frames: int
-    fps: int
-    num_inference_steps: int
-    guidance_scale: float
-    negative_prompt: str | None = None
-    lora: list[UsedLora] = Field([], description="all adapters, that of `model` first; empty for the base model alone")
-    people: list[str] = Field([], description="who was asked for, from left to right, where there are several")
-    lora_scale: float | None = Field(None, description="of the first adapter; null for the base model alone")
-    lora_version: str | None = Field(None, description="of the first adapter")
-    attempt: int = Field(ge=1, description="one more each time a lost worker's video went back to the queue")
-    queue_position: int | None = Field(None, description="how many are before it; null unless queued")
-    other_takes: list[str] = Field([], description="ids of the other videos that the same POST made, with `n`")
+    num_frames: int = Field(description="The number of frames.")
+    fps: int = Field(description="The playback rate in frames per second.")
+    num_inference_steps: int = Field(description="The number of denoising steps.")
+    guidance_scale: float = Field(description="The guidance scale.")
+    negative_prompt: str | None = Field(None, description="The negative prompt, if there is one.")
+    lora: list[UsedLora] = Field(
+        [], description="All adapters of the video, starting with the one in `model`. Empty for the base model."
+    )
+    people: list[str] = Field([], description="The people from left to right, if the request used `people`.")
+    lora_scale: float | None = Field(None, description="The first adapter's strength, or null for the base model.")
+    lora_version: str | None = Field(None, description="The first adapter's version, or null for the base model.")
+    attempt: int = Field(ge=1, description="Starts at 1 and increases each time the video returns to the queue.")
+    queue_position: int | None = Field(None, description="The number of videos ahead of this one. Null unless queued.")
+    other_takes: list[str] = Field(
+        [], description="The ids of the other videos that the same request created with `n`."
+    )
     content_url: str | None = Field(
         None,
-        description="the finished clip for players that send no key, such as `<video src>`: whoever has this link sees "
-        "the clip, for half an hour or more. Ask again for a new one; `&variant=thumbnail` makes it a picture",
+        description="A signed link to the completed video, for players that cannot send an API key, such as "
+        "`<video src>`. Anyone with the link can download the video for 30 to 60 minutes. Retrieve the video again "
+        "for a new link. Append `&variant=thumbnail` to get an image.",
     )
-    tenant: str | None = Field(None, description="whose it is; for admins' keys, null for others")
-    remixed_from_video_id: None = Field(None, description="of the convention: no video is made from another here")
+    tenant: str | None = Field(None, description="The tenant that owns the video. Null except for admin keys.")
+    remixed_from_video_id: None = Field(None, description="Always null. It exists for the `openai` client.")
 
     @classmethod
-    def of(
+    def from_job(
         cls,
         job: Job,
         queue_position: int | None,
@@ -208,13 +233,13 @@ class Video(BaseModel):
         content_url: str | None,
         tenant: str | None,
     ) -> Video:
-        """The public view of a record."""
+        """Build the public representation of a job."""
         error = None
         if job.status == FAILED:
             code = job.error_code or "internal_error"
-            error = VideoError(code=code, message=job.error_message or REASONS.get(code, "the video failed"))
-        made, names = job.made, [f"{each.target.identity_id}@{each.target.version}" for each in job.adapters]
-        steering_status = made.steering if made else None
+            error = VideoError(code=code, message=job.error_message or FAILURE_MESSAGES.get(code, "the video failed"))
+        result, names = job.made, [f"{adapter.target.identity_id}@{adapter.target.version}" for adapter in job.adapters]
+        steering_status = result.steering if result else None
         return cls.model_validate(
             {
                 "id": job.id,
@@ -228,26 +253,26 @@ class Video(BaseModel):
                 "prompt": job.request.prompt,
                 "seconds": job.request.seconds,
                 "size": job.request.size,
-                "likeness": made and made.likeness,
-                "verified": made and made.verified,
+                "likeness": result and result.likeness,
+                "verified": result and result.verified,
                 "likenesses": [
-                    {"name": name, "likeness": found and found.likeness, "verified": found and found.verified}
-                    for name, found in zip(names, made.people if made else ())
+                    {"name": name, "likeness": score and score.likeness, "verified": score and score.verified}
+                    for name, score in zip(names, result.people if result else ())
                 ],
-                "seed": made.seed if made else job.request.seed,
+                "seed": result.seed if result else job.request.seed,
                 "candidates": job.request.candidates,
-                "candidates_made": made and made.candidates,
+                "candidates_made": result and result.candidates,
                 "require_verified": job.request.require_verified,
                 "steering": job.request.steering if steering_status in (None, "applied") else 0.0,
                 "steering_requested": job.request.steering,
                 "steering_status": steering_status,
-                "steered_toward": [names[position] for position in (made.steered if made else ())],
+                "steered_toward": [names[position] for position in (result.steered if result else ())],
                 "num_frames": job.request.frames,
                 "fps": job.request.fps,
                 "num_inference_steps": job.request.steps,
                 "guidance_scale": job.request.guidance_scale,
                 "negative_prompt": job.request.negative_prompt,
-                "lora": [{"name": name, "scale": each.scale} for name, each in zip(names, job.adapters)],
+                "lora": [{"name": name, "scale": adapter.scale} for name, adapter in zip(names, job.adapters)],
                 "people": names[: job.request.people],
                 "lora_scale": job.request.lora_scale if job.target.identity_id else None,
                 "lora_version": job.target.version,
@@ -260,156 +285,159 @@ class Video(BaseModel):
         )
 
 
-REASONS = {
-    "adapter_unusable": "the adapter's version that the video was to be made with was deleted or is damaged: ask again "
-    "without a version, or with another one that GET /v1/models lists",
-    "not_consented": "somebody in the video was deleted or has not consented, or no longer",
-    "generation_failed": "the video could not be made: ask again, with fewer frames, steering 0 or another lora.scale",
-    PEOPLE_NOT_FOUND: "the clip did not show as many people as were asked for: name each of them in the prompt, as in "
-    "'a woman and a man', or try another seed",
-    NOT_VERIFIED: "no clip was verified as the person who was asked for: ask for more candidates, take another "
-    "prompt, or go without require_verified. More photos help for good",
-    LIKENESS_UNKNOWN: "nobody can say here whether a clip shows the person: go without require_verified",
-    "storage_failed": "the finished video could not be stored: ask again later",
+FAILURE_MESSAGES = {
+    "adapter_unusable": "an adapter version of this video was deleted or is damaged: retry without a version, or with "
+    "another version from GET /v1/models",
+    "not_consented": "a person in the video was deleted, has not consented or has withdrawn consent",
+    "generation_failed": "the video could not be generated: retry with fewer frames, steering 0 or another lora.scale",
+    PEOPLE_NOT_FOUND: "the clip did not show as many people as were asked for: mention each of them in the prompt, as "
+    "in 'a woman and a man', or try another seed",
+    NOT_VERIFIED: "no clip passed face verification: request more candidates, change the prompt, or omit "
+    "require_verified. Training on more photos helps in the long run",
+    LIKENESS_UNKNOWN: "this server cannot verify faces for this video: omit require_verified",
+    "storage_failed": "the finished video could not be stored: retry later",
 }
 
 
 class VideoDefaults(BaseModel):
-    """What is taken for what a POST leaves out."""
+    """The values that POST /v1/videos uses for omitted fields."""
 
-    num_frames: int
-    fps: int
-    size: str
-    num_inference_steps: int
-    guidance_scale: float
-    candidates: int = 1
-    steering: float = 0.0
+    num_frames: int = Field(description="The default number of frames.")
+    fps: int = Field(description="The default playback rate in frames per second.")
+    size: str = Field(description="The default frame size in pixels, as `WIDTHxHEIGHT`.")
+    num_inference_steps: int = Field(description="The default number of denoising steps.")
+    guidance_scale: float = Field(description="The default guidance scale.")
+    candidates: int = Field(1, description="The default number of candidate clips.")
+    steering: float = Field(0.0, description="The default steering strength.")
 
 
 class VideoLimits(BaseModel):
-    """What POST /v1/videos takes here."""
+    """The values that POST /v1/videos accepts on this endpoint."""
 
-    object: Literal["video.limits"] = "video.limits"
-    num_frames: list[int]
-    max_inference_steps: int
-    max_takes: int = Field(description="of `n`; also no more than the key may have open")
-    max_candidates: int
-    max_adapters: int = Field(description="on one video, that of `model` included")
-    max_people: int = Field(description="of `people`")
-    negative_prompt: bool = Field(description="whether one has an effect without further settings")
-    defaults: VideoDefaults
+    object: Literal["video.limits"] = _constant("video.limits")
+    num_frames: list[int] = Field(description="All supported values of `num_frames`.")
+    max_inference_steps: int = Field(description="The maximum of `num_inference_steps`.")
+    max_takes: int = Field(description="The maximum of `n`. The tenant's limit on unfinished videos also applies.")
+    max_candidates: int = Field(description="The maximum of `candidates`.")
+    max_adapters: int = Field(description="The maximum number of adapters per video, including the one in `model`.")
+    max_people: int = Field(description="The maximum length of `people`.")
+    negative_prompt: bool = Field(description="Whether `negative_prompt` has an effect at the default guidance scale.")
+    defaults: VideoDefaults = Field(description="The values used for omitted fields.")
 
 
 class Prompt(BaseModel):
-    """A text whose length is asked for."""
+    """The body of POST /v1/prompts/length."""
 
     model_config = ConfigDict(extra="forbid")
 
-    prompt: Annotated[Text, Field(max_length=MAX_PROMPT)]
+    prompt: Annotated[Text, Field(max_length=MAX_PROMPT, description="The text whose tokens are counted.")]
 
 
 class PromptLength(BaseModel):
-    """How long a text is for the video model. One that is longer than the limit is refused by POST /v1/videos."""
+    """The length of a prompt in tokens. POST /v1/videos rejects a prompt that exceeds the limit."""
 
-    object: Literal["prompt.length"] = "prompt.length"
-    tokens: int
-    limit: int
+    object: Literal["prompt.length"] = _constant("prompt.length")
+    tokens: int = Field(description="The number of tokens in the prompt.")
+    limit: int = Field(description="The maximum number of tokens that the video model accepts.")
 
 
 class VideoList(BaseModel):
     """One page of videos."""
 
-    object: Literal["list"] = "list"
-    data: list[Video]
-    first_id: str | None
-    last_id: str | None = Field(description="the next page's `after`")
-    has_more: bool
+    object: Literal["list"] = _constant("list")
+    data: list[Video] = Field(description="The videos on this page.")
+    first_id: str | None = Field(description="The id of the first video, or null if the page is empty.")
+    last_id: str | None = Field(description="The id of the last video. Pass it as `after` to get the next page.")
+    has_more: bool = Field(description="Whether another page follows.")
 
 
 class CancelVideos(BaseModel):
-    """Which open videos to stop: those that fit all that is given."""
+    """Filters for the unfinished videos to cancel. A video must match all given filters."""
 
     model_config = ConfigDict(extra="forbid")
 
-    ids: list[Name] | None = Field(None, description="those of them that are open")
-    status: Literal["queued", "in_progress"] | None = None
-    identity: Name | None = Field(None, description="`identity` of a model: videos with its adapter")
-    tenant: Name | None = Field(None, description="for an admin's key: whose; without it, the key's own")
+    ids: list[Name] | None = Field(None, description="Cancel only videos with these ids.")
+    status: Literal["queued", "in_progress"] | None = Field(None, description="Cancel only videos with this status.")
+    identity: Name | None = Field(None, description="Cancel only videos that use this identity's adapter.")
+    tenant: Name | None = Field(
+        None, description="Cancel this tenant's videos instead of your own. This requires an admin key."
+    )
 
 
 class VideosCancelled(BaseModel):
-    """Videos that were stopped together."""
+    """The result of cancelling several videos."""
 
-    object: Literal["videos.cancelled"] = "videos.cancelled"
-    cancelled: int = Field(description="how many")
+    object: Literal["videos.cancelled"] = _constant("videos.cancelled")
+    cancelled: int = Field(description="The number of videos that were cancelled.")
 
 
 class VideoDeleted(BaseModel):
-    """A video whose record and files are gone."""
+    """Confirmation that a video's database row and files were deleted."""
 
-    id: str
-    object: Literal["video.deleted"] = "video.deleted"
-    deleted: Literal[True] = True
+    id: str = Field(description="The id of the deleted video.")
+    object: Literal["video.deleted"] = _constant("video.deleted")
+    deleted: Literal[True] = _constant(True)
 
 
 class IdentityDeleted(BaseModel):
-    """A person of whom nothing is left, and what there was."""
+    """Confirmation that a person was deleted, with a summary of the removed data."""
 
-    id: str
-    object: Literal["identity.deleted"] = "identity.deleted"
-    deleted: Literal[True] = True
-    adapters: list[str] = Field(description="versions")
-    files: int = Field(description="photos, embeddings, training files and clips removed from the run")
-    videos: int
+    id: str = Field(description="The id of the deleted identity.")
+    object: Literal["identity.deleted"] = _constant("identity.deleted")
+    deleted: Literal[True] = _constant(True)
+    adapters: list[str] = Field(description="The adapter versions that were deleted.")
+    files: int = Field(description="The number of photos, embeddings, training files and clips removed from the run.")
+    videos: int = Field(description="The number of videos that were deleted, across all tenants.")
     photos_elsewhere: bool = Field(
-        description="whether another person was trained on the same photos, which stay; the audit log names the person"
+        description="Whether another identity was trained on the same photos. Its copies remain, and the audit log "
+        "names that identity."
     )
-    pushed_to: list[str] = Field(description="where copies of the adapters were pushed to: delete them there")
+    pushed_to: list[str] = Field(description="The locations that the adapters were pushed to. Delete those copies too.")
 
 
 class ModelList(BaseModel):
-    """What this key may use."""
+    """The models that an API key may use."""
 
-    object: Literal["list"] = "list"
-    data: list[Model]
+    object: Literal["list"] = _constant("list")
+    data: list[Model] = Field(description="The base model, followed by one model for each identity.")
 
 
 class UsageList(BaseModel):
-    """What this key's tenant has had on some days of UTC, both included; for an admin's key, all tenants."""
+    """The usage of the caller's tenant over a range of days, or of all tenants for an admin key."""
 
-    object: Literal["list"] = "list"
-    start_date: date
-    end_date: date
-    data: list[TenantUsage]
+    object: Literal["list"] = _constant("list")
+    start_date: date = Field(description="The first day of the range in UTC, inclusive.")
+    end_date: date = Field(description="The last day of the range in UTC, inclusive.")
+    data: list[TenantUsage] = Field(description="The totals of each tenant over the range.")
     budgets: list[TenantBudget] = Field(
-        description="of this month, whichever days are asked for; only where one is set"
+        description="The current month's budget of each tenant that has one, regardless of the requested range."
     )
 
 
 class Health(BaseModel):
-    """The endpoint takes requests."""
+    """Confirmation that the API accepts requests."""
 
-    status: Literal["ok"] = "ok"
+    status: Literal["ok"] = _constant("ok")
 
 
 class Ready(BaseModel):
-    """Videos are made, or would be if somebody asked for one."""
+    """Confirmation that the endpoint generates videos, or will start a replica when one is requested."""
 
-    status: Literal["ready"] = "ready"
-    replicas: int = Field(description="engine replicas that are alive")
-    detail: str | None = Field(None, description="why it is ready without any")
+    status: Literal["ready"] = _constant("ready")
+    replicas: int = Field(description="The number of running GPU replicas.")
+    detail: str | None = Field(None, description="An explanation if the endpoint is ready without any replica.")
 
 
 class ErrorDetail(BaseModel):
-    """What is wrong and what to do."""
+    """The details of a rejected or failed request."""
 
-    message: str
-    type: str
-    param: str | None
-    code: str | None
+    message: str = Field(description="A description of the problem and the next action.")
+    type: str = Field(description="The error category of the OpenAI API, such as `invalid_request_error`.")
+    param: str | None = Field(description="The field or parameter that caused the error, if any.")
+    code: str | None = Field(description="A machine-readable code, such as `model_not_found`.")
 
 
 class ErrorBody(BaseModel):
-    """Every answer that is not a success."""
+    """The body of every error response."""
 
-    error: ErrorDetail
+    error: ErrorDetail = Field(description="The details of the error.")

@@ -1,4 +1,4 @@
-"""Texts out of requests that every part of the endpoint can keep."""
+"""Validated string types and parsers for request fields."""
 
 from __future__ import annotations
 
@@ -9,25 +9,25 @@ from pydantic import AfterValidator, BeforeValidator, Field
 
 
 def _storable(text: str) -> str:
-    """Text that databases and logs take. Lone surrogates never come so far: pydantic refuses them."""
+    """Reject NUL characters, which databases cannot store. Pydantic already rejects lone surrogates."""
     if "\x00" in text:
         raise ValueError("must not contain the character U+0000")
     return text
 
 
 Text = Annotated[str, AfterValidator(_storable)]
-Name = Annotated[Text, Field(min_length=1, max_length=300)]  # of a model
+Name = Annotated[Text, Field(min_length=1, max_length=300)]  # a model, identity or tenant name, or an id
 
 
-def from_json(wanted: str) -> BeforeValidator:
-    """For a field that multipart sends as its JSON text; `wanted` says what it must be."""
+def from_json(expected: str) -> BeforeValidator:
+    """Return a validator that parses a field sent as JSON text. `expected` describes the value in error messages."""
 
-    def read(value: Any) -> Any:
+    def parse(value: Any) -> Any:
         if not isinstance(value, str):
             return value
         try:
             return json.loads(value)
         except (ValueError, RecursionError):
-            raise ValueError(f"must be {wanted}") from None
+            raise ValueError(f"must be {expected}") from None
 
-    return BeforeValidator(read)
+    return BeforeValidator(parse)

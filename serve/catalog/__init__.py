@@ -1,4 +1,4 @@
-"""The models that there are, for whoever asks: the base model, and people's adapters on it."""
+"""The catalog of models that the endpoint serves: the base model and each identity's adapters."""
 
 from serve.catalog.models import Alias, Catalog, Model, Refused, UnknownModel, absolute
 

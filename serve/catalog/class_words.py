@@ -1,4 +1,4 @@
-"""What prompts call each person: the word that the adapter was trained with."""
+"""Look up each person's class word: the noun, such as "man", that their adapter's training prompts used."""
 
 from __future__ import annotations
 
@@ -11,48 +11,50 @@ from magicid.errors import AdapterError, StorageError
 from magicid.runs.directory import Run, identity_uri
 from serve.catalog.published import READERS
 
-CLASS_WORD = "person"  # of the base model, and of people whom the run has no record of
+CLASS_WORD = "person"  # for the base model, and for identities that the run has no record of
 
 _log = logging.getLogger(__name__)
 
 
 class ClassWords:
-    """The class words of a run's people; each is read once. Safe for several threads.
+    """A thread-safe cache of the class words of a run's people.
 
     Args:
-        run: run directory, a path or URL.
+        run: The run directory, as a path or URL.
     """
 
     def __init__(self, run: str) -> None:
         self._run = Run(run)
-        self._known: dict[tuple[str, str], str] = {}  # by version too: a new one may come of a person entered anew
+        self._cache: dict[tuple[str, str], str] = {}  # keyed by version too, since re-enrolment may change the word
 
     def of(self, identity_id: str, version: str) -> str:
-        """The word for a person and a version of their adapter. Raises AdapterError, StorageError."""
+        """Return the class word for an adapter version. Raises AdapterError or StorageError."""
         key = (identity_id, version)
-        if key not in self._known:
-            self._known[key] = self._read(identity_id, version)
-        return self._known[key]
+        if key not in self._cache:
+            self._cache[key] = self._read(identity_id, version)
+        return self._cache[key]
 
     def _read(self, identity_id: str, version: str) -> str:
-        """From the run's record of the person; an adapter that came from elsewhere brings the word along."""
+        """Read the word from the run's record of the person, or from the manifest of an imported adapter."""
         if self._run.has(identity_uri(identity_id)):
             return self._run.identity(identity_id).class_word
         manifest = adapters.read_manifest(self._run.path("adapters", identity_id, version))
         return str(manifest.get("class_word") or CLASS_WORD)
 
     def of_all(self, versions: Iterable[tuple[str, str]]) -> dict[str, str]:
-        """`of` for a version each of many identities; whose record cannot be read is warned of, and is a `person`."""
+        """Return the class word by identity for (identity, version) pairs. Unreadable ones log a warning and get
+        "person".
+        """
 
-        def read(one: tuple[str, str]) -> str:
+        def read(key: tuple[str, str]) -> str:
             try:
-                return self.of(*one)
+                return self.of(*key)
             except (AdapterError, StorageError) as error:
-                _log.warning("the class word of %s is not known: %s", one[0], error)
+                _log.warning("cannot read the class word of %s: %s", key[0], error)
                 return CLASS_WORD
 
-        asked = list(versions)
-        new = [one for one in asked if one not in self._known]
-        with ThreadPoolExecutor(READERS) as pool:  # which starts no thread where nothing is new
-            found = self._known | dict(zip(new, pool.map(read, new)))
-        return {one[0]: found[one] for one in asked}
+        keys = list(versions)
+        missing = [key for key in keys if key not in self._cache]
+        with ThreadPoolExecutor(READERS) as pool:  # starts no thread if everything is cached
+            words = self._cache | dict(zip(missing, pool.map(read, missing)))
+        return {key[0]: words[key] for key in keys}

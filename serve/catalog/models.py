@@ -1,4 +1,4 @@
-"""Model names -> adapters: `<base>`, `<base>:<identity>`, `<base>:<identity>@<version or alias>`."""
+"""Resolve model names to adapters. A name is `<base>`, `<base>:<identity>` or that plus `@<version or alias>`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from magicid.errors import MagicIDError
 from magicid.people import permission
 from serve.catalog.class_words import CLASS_WORD, ClassWords
 from serve.catalog.near_names import nearest
-from serve.catalog.published import DEFAULT_ALIAS, Person, PublishedAdapters
+from serve.catalog.published import DEFAULT_ALIAS, PublishedAdapters, PublishedIdentity
 from serve.records.tenants import Tenant
 from serve.schema import Target
 
@@ -25,59 +25,59 @@ _log = logging.getLogger(__name__)
 
 
 class UnknownModel(MagicIDError):
-    """A name that stands for nothing this tenant may use; whether it stands for another's is not said."""
+    """The model does not exist or the tenant may not use it. The message does not reveal which."""
 
 
 class Refused(MagicIDError):
-    """A person who was deleted or has not consented, or no longer."""
+    """The person was deleted, has not consented or has withdrawn consent."""
 
 
 class Alias(BaseModel):
-    """A name that stands for a version; a canary takes its share of the requests."""
+    """A named pointer to an adapter version, optionally with a canary version that gets a share of the requests."""
 
-    version: str
-    canary_version: str | None = None
-    canary_share: float = 0.0
+    version: str = Field(description="The version that the alias points to.")
+    canary_version: str | None = Field(None, description="The canary version, or null if there is none.")
+    canary_share: float = Field(0.0, description="The fraction of requests that use the canary version, from 0 to 1.")
 
 
 class Model(BaseModel):
-    """The base model, or one identity on it."""
+    """The base model, or the base model with one identity's adapter."""
 
-    id: str = Field(description="what `model` takes")
-    object: Literal["model"] = "model"
-    created: int
-    owned_by: str
-    identity: str | None = None
-    class_word: str = Field(description="what prompts call the person, such as `man`: the adapter was trained with it")
-    versions: list[str] = []
-    aliases: dict[str, Alias] = {}
+    id: str = Field(description="The name to send in the `model` field of a video request.")
+    object: Literal["model"] = Field("model", description="Always `model`.")
+    created: int = Field(description="When the newest version was published, in Unix seconds. 0 for the base model.")
+    owned_by: str = Field(description="The tenant that owns the identity, or `magicid` for the base model.")
+    identity: str | None = Field(None, description="The identity's id, or null for the base model.")
+    class_word: str = Field(description="The word for the person in the adapter's training prompts, such as `man`.")
+    versions: list[str] = Field([], description="The adapter's versions, from oldest to newest.")
+    aliases: dict[str, Alias] = Field({}, description="The adapter's aliases by name.")
     videos: int = Field(
         0,
-        description="this key's finished videos by the version that `id` means, as far as they were compared with "
-        "the person's photos; for an admin's key, everybody's",
+        description="The number of your tenant's finished videos that used the default version and were compared "
+        "with the person's photos. For an admin key, this counts the videos of all tenants.",
     )
-    verified: int = Field(0, description="those of them that were verified as the person")
+    verified: int = Field(0, description="How many of those videos passed face verification.")
     warning: str | None = Field(
-        None, description="that the person has not consented or was deleted, and how to remove what is there"
+        None, description="Set if the person has not consented or was deleted. It explains how to remove their data."
     )
 
     @property
     def usual_version(self) -> str | None:
-        """The version that `id` means, but for canaries."""
+        """The version that `id` resolves to, ignoring canaries."""
         prod = self.aliases.get(DEFAULT_ALIAS)
         return prod.version if prod else next(reversed(self.versions), None)
 
 
 class Catalog:
-    """The models of one base and one run directory. Safe for several threads; its calls read storage.
+    """The models that one run directory offers for one base model. It is thread-safe, and its methods read storage.
 
     Args:
-        run: run directory, a path or URL.
-        base: the base model's name.
-        base_sha256, refresh_s, clock: as of `PublishedAdapters`.
+        run: The run directory, as a path or URL.
+        base: The base model's name.
+        base_sha256, refresh_s, clock: See `PublishedAdapters`.
 
     Attributes:
-        class_words: what prompts call the people.
+        class_words: The class word of each person, such as "man".
     """
 
     def __init__(
@@ -97,13 +97,13 @@ class Catalog:
         self._warned: set[str] = set()
 
     def models(self, tenant: Tenant) -> list[Model]:
-        """The base model and the identities this tenant may use, by id. Raises StorageError."""
+        """Return the base model and the identities that the tenant may use, sorted by id. Raises StorageError."""
         people, refusals = self.published.people(tenant), self._permission.now(self.published.refresh_s)
-        class_words = self.class_words.of_all((each.identity_id, each.versions[-1].version) for each in people)
-        found = [Model(id=self._base, created=0, owned_by=_BASE_OWNER, class_word=CLASS_WORD)]
+        class_words = self.class_words.of_all((entry.identity_id, entry.versions[-1].version) for entry in people)
+        models = [Model(id=self._base, created=0, owned_by=_BASE_OWNER, class_word=CLASS_WORD)]
         for person in people:
             newest = person.versions[-1]
-            found.append(
+            models.append(
                 Model(
                     id=f"{self._base}:{person.identity_id}",
                     created=_unix_seconds(newest.created),
@@ -115,89 +115,92 @@ class Catalog:
                     warning=self._warning(person, refusals),
                 )
             )
-        return found
+        return models
 
     def resolve(self, name: str, tenant: Tenant, *, draw: float) -> Target:
-        """What a model name means now.
+        """Resolve a model name to a specific adapter version.
 
-        Without `@` an identity means its alias `prod` where that is set, else its newest version, as `@latest` does.
+        A name without `@` resolves to the alias `prod` if it exists, and otherwise to the newest version.
 
         Args:
-            draw: uniform in [0, 1); below an alias's canary share it means the canary.
+            draw: A uniform random number in [0, 1). A value below the alias's canary share selects the canary.
 
         Raises:
-            UnknownModel: there is no such model, or not for this tenant: the text is the same.
-            StorageError: the run directory cannot be listed.
+            UnknownModel: The model does not exist or the tenant may not use it. The message is the same for both.
+            StorageError: The run directory cannot be listed.
         """
         if name == self._base:
             return Target(self._base)
         prefix = f"{self._base}:"
         identity_id, at, reference = name.removeprefix(prefix).partition("@")
-        person = self.published.person(identity_id, tenant) if name.startswith(prefix) else Person("")
-        found = person.choose(reference if at else None, draw)
-        if found is None:
-            meant = nearest(name, self._base, (each.identity_id for each in self.published.people(tenant)))
+        person = self.published.person(identity_id, tenant) if name.startswith(prefix) else PublishedIdentity("")
+        version = person.choose(reference if at else None, draw)
+        if version is None:
+            suggestion = nearest(name, self._base, (entry.identity_id for entry in self.published.people(tenant)))
             raise UnknownModel(
                 f"the model {name[:200]!r} does not exist or this key may not use it",
-                (f"did you mean {meant}? " if meant not in (None, name) else "")
-                + "GET /v1/models lists what it may use",
+                (f"did you mean {suggestion}? " if suggestion not in (None, name) else "")
+                + "GET /v1/models lists the available models",
             )
         return Target(
-            model=f"{self._base}:{identity_id}@{found.version}",
+            model=f"{self._base}:{identity_id}@{version.version}",
             identity_id=identity_id,
-            version=found.version,
-            location=found.location,
-            owner=found.owner,
-            consent=found.consent,
+            version=version.version,
+            location=version.location,
+            owner=version.owner,
+            consent=version.consent,
         )
 
     def check_permission(self, targets: Iterable[Target]) -> None:
-        """See that videos of these people may be made and shown.
+        """Check that videos of these people may be generated and downloaded.
 
         Raises:
-            Refused: one of them was deleted or has not consented.
-            StorageError: that cannot be known.
+            Refused: One of the people was deleted or has not consented.
+            StorageError: The consent record cannot be read.
         """
         refusals = self._permission.now(self.published.refresh_s)
         for target in targets:
             if target.identity_id and not refusals.may_be_served(target.identity_id, target.consent or ""):
-                said = refusals.said(target.identity_id, target.consent or "")
-                raise Refused(*_told(target.identity_id, str(said)))
+                reason = refusals.denial_reason(target.identity_id, target.consent or "")
+                raise Refused(*_denial_message(target.identity_id, str(reason)))
 
-    def _warning(self, person: Person, refusals: permission.Refusals) -> str | None:
-        """What is the matter with an identity that may not be used; the log has it once, with the list's words."""
+    def _warning(self, person: PublishedIdentity, refusals: permission.Refusals) -> str | None:
+        """Return a warning if the person may not be used, and log the detailed reason once per person."""
         consents = (version.consent or "" for version in person.versions)
-        said = next((no for text in consents if (no := refusals.said(person.identity_id, text)) is not None), None)
-        if said is None:
+        reason = next(
+            (denial for text in consents if (denial := refusals.denial_reason(person.identity_id, text)) is not None),
+            None,
+        )
+        if reason is None:
             return None
-        problem, action = _told(person.identity_id, said)
+        problem, action = _denial_message(person.identity_id, reason)
         if person.identity_id not in self._warned:
             self._warned.add(person.identity_id)
-            _log.warning("%s: %s; %s", problem, permission.told(said), action)
+            _log.warning("%s: %s; %s", problem, permission.format_denial_reason(reason), action)
         return f"{problem}: {action}"
 
 
-def _told(identity_id: str, said: str) -> tuple[str, str]:
-    """The problem and the action, as they may be answered to a client."""
-    problem = f"{identity_id} {said}" if said == permission.DELETED else f"{identity_id} has not consented"
-    return problem, f"DELETE /v1/identities/{identity_id} removes everything made of the person"
+def _denial_message(identity_id: str, reason: str) -> tuple[str, str]:
+    """Return the problem and the next action for a denied person, without private details of their consent."""
+    problem = f"{identity_id} {reason}" if reason == permission.DELETED else f"{identity_id} has not consented"
+    return problem, f"DELETE /v1/identities/{identity_id} removes all of the person's data"
 
 
 def absolute(run: str) -> str:
-    """A run directory as every process of the endpoint names it, whatever its working directory."""
+    """Return the run directory as an absolute path or URL, so that it is valid in any working directory."""
     fs, path = storage.open_fs(run)
     return path if isinstance(fs, LocalFileSystem) else run
 
 
-def _offered_aliases(person: Person) -> dict[str, Alias]:
-    """The aliases whose version is offered, without a canary that is not."""
+def _offered_aliases(person: PublishedIdentity) -> dict[str, Alias]:
+    """Return the aliases whose version the tenant may use, dropping canary versions that it may not use."""
     offered = {version.version for version in person.versions}
-    found = {}
+    aliases = {}
     for name, alias in sorted((person.aliases or {}).items()):
         if alias.version in offered:
             canary = (alias.canary_version, alias.canary_share) if alias.canary_version in offered else (None, 0.0)
-            found[name] = Alias(version=alias.version, canary_version=canary[0], canary_share=canary[1])
-    return found
+            aliases[name] = Alias(version=alias.version, canary_version=canary[0], canary_share=canary[1])
+    return aliases
 
 
 def _unix_seconds(created: str) -> int:

@@ -1,4 +1,4 @@
-"""Which model somebody may have meant who wrote a name that there is not."""
+"""Suggest the model that a client probably meant when a name does not exist."""
 
 from __future__ import annotations
 
@@ -6,20 +6,22 @@ import difflib
 import re
 from collections.abc import Iterable
 
-_COMPARED = 10_000  # identities; among more only the very name is looked for, since each comparison takes a while
-_LONGEST = 64  # characters of a name that are compared
+_MAX_FUZZY_CANDIDATES = 10_000  # fuzzy matching is slow, so larger catalogs get only exact matches
+_MAX_COMPARED_CHARS = 64  # longer names are truncated for fuzzy matching
 
 
-def nearest(asked: str, base: str, identities: Iterable[str]) -> str | None:
-    """The name of the base model or of one of its identities that is most like a wrong one; None: none is like it.
+def nearest(requested: str, base: str, identities: Iterable[str]) -> str | None:
+    """Return the model name that is most similar to `requested`, or None if no name is similar.
 
-    `ada`, `Face-World:Ada`, `face-world/ada` and `face-world:adda` all mean `face-world:ada`.
+    For example, `ada`, `Face-World:Ada`, `face-world/ada` and `face-world:adda` all return `face-world:ada`.
     """
     known = {identity.casefold(): f"{base}:{identity}" for identity in identities}
-    *before, name = re.split("[:/]", asked.partition("@")[0].casefold())
-    if not before:
+    *prefix, name = re.split("[:/]", requested.partition("@")[0].casefold())
+    if not prefix:
         known[base.casefold()] = base
     if name in known:
         return known[name]
-    near = difflib.get_close_matches(name[:_LONGEST], known, 1) if len(known) <= _COMPARED else []
-    return known[near[0]] if near else None
+    matches = (
+        difflib.get_close_matches(name[:_MAX_COMPARED_CHARS], known, 1) if len(known) <= _MAX_FUZZY_CANDIDATES else []
+    )
+    return known[matches[0]] if matches else None

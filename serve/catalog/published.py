@@ -1,9 +1,10 @@
-"""What is published under a run's `adapters/` now, listed rarely and read once.
+"""A cached view of the adapters that are published in a run's `adapters/` folder.
 
-Adapters and aliases are published and changed while the endpoint runs, perhaps on an object store: a look at it is one
-listing of one identity (of all, for `people`; of names alone, for one not seen before), at most once in `refresh_s`. A
-file is opened only when it is asked for and the listing says that it is new or changed. Names out of a request are
-looked up in listings and never become part of a path.
+Adapters and aliases change while the endpoint runs, and may be on an object store, so listings are refreshed at most
+once per `refresh_s`. A lookup lists a single identity, `people` lists all of them, and an unknown name lists only the
+folder names. A file is read only when it is needed and the listing shows that it is new or changed.
+
+Names from requests are only looked up in listings. They never become part of a path.
 """
 
 from __future__ import annotations
@@ -21,17 +22,17 @@ from magicid.adapters import ALIASES_NAME, LATEST, MANIFEST_NAME, Alias
 from magicid.errors import AdapterError, StorageError
 from serve.records.tenants import Tenant, may_use
 
-DEFAULT_ALIAS = "prod"  # what a name without @ means, where it is set
-_EVERYBODY, _NAMES = "*", "/"  # what is listed beside single identities, none of which has such a name
-_OLD_S = 30  # so long a list of all people may be out of date where a newer one is on its way
-READERS = 16  # small files read at once: an object store answers each after tens of milliseconds
+DEFAULT_ALIAS = "prod"  # used for a model name without @, if the identity has this alias
+_ALL, _NAMES = "*", "/"  # cache keys of the full listing and the name listing; neither is a valid identity id
+_MAX_STALE_S = 30  # how stale the full listing may be while another thread refreshes it
+READERS = 16  # concurrent reads of small files, each of which takes tens of milliseconds on an object store
 
 _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
 class Version:
-    """A published adapter."""
+    """One published version of an adapter."""
 
     version: str
     location: str
@@ -41,25 +42,28 @@ class Version:
 
 
 @dataclass(frozen=True)
-class Person:
-    """What a tenant may use of an identity: versions oldest first; aliases None where their file cannot be read."""
+class PublishedIdentity:
+    """The versions (oldest first) and aliases of an identity that a tenant may use.
+
+    `aliases` is None if the aliases file cannot be read.
+    """
 
     identity_id: str
     versions: tuple[Version, ...] = ()
     aliases: dict[str, Alias] | None = field(default_factory=dict)
 
     def choose(self, reference: str | None, draw: float) -> Version | None:
-        """The version that a version, an alias, `latest` or (None) no reference means.
+        """Return the version for a version name, an alias, `latest` or None (the default), or None if there is none.
 
         Args:
-            draw: uniform in [0, 1); below an alias's canary share it means the canary.
+            draw: A uniform random number in [0, 1). A value below the alias's canary share selects the canary.
         """
         known = {version.version: version for version in self.versions}
         if not known or reference == LATEST:
             return self.versions[-1] if known else None
         if reference in known:
             return known[reference]
-        if self.aliases is None:  # which version its owner chose cannot be known: none is better than the wrong one
+        if self.aliases is None:  # the owner's choice is unknown, so fail instead of serving the wrong version
             return None
         alias = self.aliases.get(DEFAULT_ALIAS if reference is None else reference)
         if alias is None:
@@ -70,13 +74,13 @@ class Person:
 
 
 class PublishedAdapters:
-    """The adapters of one base model in one run directory. Safe for several threads; its calls read storage.
+    """The adapters that one run directory has for one base model. It is thread-safe, and its methods read storage.
 
     Args:
-        run: run directory, a path or URL.
-        base_sha256: the base's hash; adapters of another one are not there.
-        refresh_s: for how long a listing is believed.
-        clock: monotonic seconds.
+        run: The run directory, as a path or URL.
+        base_sha256: The base model's hash. Adapters for other base models are ignored.
+        refresh_s: How long a listing is cached, in seconds.
+        clock: Returns monotonic time in seconds.
     """
 
     def __init__(
@@ -84,80 +88,80 @@ class PublishedAdapters:
     ) -> None:
         self._run, self._folder, self._base_sha256 = run, storage.join(run, "adapters"), base_sha256
         self.refresh_s, self._clock = refresh_s, clock
-        self._lock = threading.Lock()  # of the listings; nobody reads storage while holding it
-        self._turns: dict[str, threading.Lock] = {}  # whoever asks for the same waits for one reading of it
-        self._listed: dict[str, dict[str, str]] = {}  # identity -> file below its folder -> fingerprint
-        self._listed_at: dict[str, float] = {}  # by identity, and `_EVERYBODY`, `_NAMES`
-        self._files: dict[str, tuple[str, Any]] = {}  # location -> fingerprint in the listing, content
+        self._lock = threading.Lock()  # guards the listings, and is never held while reading storage
+        self._refresh_locks: dict[str, threading.Lock] = {}  # concurrent lookups of one key share a single refresh
+        self._listed: dict[str, dict[str, str]] = {}  # identity -> relative file path -> fingerprint
+        self._listed_at: dict[str, float] = {}  # keyed by identity id, `_ALL` or `_NAMES`
+        self._files: dict[str, tuple[str, Any]] = {}  # location -> (fingerprint, parsed content)
         self._warned: set[str] = set()
 
-    def people(self, tenant: Tenant) -> list[Person]:
-        """The identities of which this tenant may use a version, by id. Raises StorageError."""
-        # While another lists them all, which may take seconds, what was known until now is good enough.
-        turn = self._turn(_EVERYBODY)
-        if turn.acquire(blocking=self._age(_EVERYBODY) > _OLD_S):
+    def people(self, tenant: Tenant) -> list[PublishedIdentity]:
+        """Return the identities with a version that the tenant may use, sorted by id. Raises StorageError."""
+        # A full listing may take seconds. If another thread is already refreshing it, use the cached one.
+        lock = self._refresh_lock(_ALL)
+        if lock.acquire(blocking=self._age(_ALL) > _MAX_STALE_S):
             try:
-                if self._age(_EVERYBODY) >= self.refresh_s:
-                    self._list_everybody()
+                if self._age(_ALL) >= self.refresh_s:
+                    self._list_all()
                 self._read_changed(dict(self._listed))
             finally:
-                turn.release()
+                lock.release()
         with self._lock:
             listed = sorted(self._listed.items())
-        found = [self._person(identity_id, files, tenant) for identity_id, files in listed]
-        return [person for person in found if person.versions]
+        people = [self._person(identity_id, files, tenant) for identity_id, files in listed]
+        return [person for person in people if person.versions]
 
-    def person(self, identity_id: str, tenant: Tenant) -> Person:
-        """One identity; without versions where there is none of this name, or not for this tenant."""
+    def person(self, identity_id: str, tenant: Tenant) -> PublishedIdentity:
+        """Return one identity. It has no versions if it does not exist or the tenant may not use it."""
         if identity_id not in self._listed:
-            with self._turn(_NAMES):
+            with self._refresh_lock(_NAMES):
                 self._list_names()
             if identity_id not in self._listed:
-                return Person(identity_id)
-        with self._turn(identity_id):
-            if min(self._age(identity_id), self._age(_EVERYBODY)) >= self.refresh_s:
-                now, found = self._clock(), adapters.listing(self._run, identity_id)
-                with self._lock:  # others may look meanwhile: who is there is never missing for a moment
-                    self._listed |= found
+                return PublishedIdentity(identity_id)
+        with self._refresh_lock(identity_id):
+            if min(self._age(identity_id), self._age(_ALL)) >= self.refresh_s:
+                now, listing = self._clock(), adapters.listing(self._run, identity_id)
+                with self._lock:  # update in place, so that concurrent readers never miss an existing identity
+                    self._listed |= listing
                     self._listed_at[identity_id] = now
-                    if identity_id not in found:
+                    if identity_id not in listing:
                         self._listed.pop(identity_id, None)
             files = self._listed.get(identity_id, {})
             self._read_changed({identity_id: files})
         return self._person(identity_id, files, tenant)
 
-    def _turn(self, what: str) -> threading.Lock:
-        return self._turns.setdefault(what, threading.Lock())
+    def _refresh_lock(self, key: str) -> threading.Lock:
+        return self._refresh_locks.setdefault(key, threading.Lock())
 
-    def _age(self, what: str) -> float:
-        """Seconds since this was listed."""
-        return self._clock() - self._listed_at.get(what, float("-inf"))
+    def _age(self, key: str) -> float:
+        """Return the number of seconds since `key` was last listed."""
+        return self._clock() - self._listed_at.get(key, float("-inf"))
 
     def _list_names(self) -> None:
-        """Note identities that are new, unless that was done less than `refresh_s` ago."""
-        if min(self._age(_NAMES), self._age(_EVERYBODY)) >= self.refresh_s:
+        """Add new identity names to the cache, unless the names were listed within the last `refresh_s` seconds."""
+        if min(self._age(_NAMES), self._age(_ALL)) >= self.refresh_s:
             now, names = self._clock(), adapters.list_folders(self._run)
             with self._lock:
                 self._listed = {name: {} for name in names} | self._listed
                 self._listed_at[_NAMES] = now
 
-    def _list_everybody(self) -> None:
-        """List all identities; what was listed of one meanwhile is newer, and stays."""
-        now, found = self._clock(), adapters.listing(self._run)
+    def _list_all(self) -> None:
+        """List all identities, keeping any single-identity listing that was made in the meantime."""
+        now, listing = self._clock(), adapters.listing(self._run)
         with self._lock:
-            newer = {what: at for what, at in self._listed_at.items() if at > now}
-            found = {name: files for name, files in found.items() if name not in newer}
-            self._listed = found | {name: files for name, files in self._listed.items() if name in newer}
-            self._listed_at = {_EVERYBODY: now} | newer
-            wanted = {self._location(person, name) for person, files in self._listed.items() for name in files}
-            for location in set(self._files) - wanted:  # in place: others add to them
+            newer = {key: listed_at for key, listed_at in self._listed_at.items() if listed_at > now}
+            listing = {name: files for name, files in listing.items() if name not in newer}
+            self._listed = listing | {name: files for name, files in self._listed.items() if name in newer}
+            self._listed_at = {_ALL: now} | newer
+            current = {self._location(person, name) for person, files in self._listed.items() for name in files}
+            for location in set(self._files) - current:  # prune in place, because other threads add entries
                 self._files.pop(location, None)
 
     def _location(self, identity_id: str, name: str) -> str:
         return f"{self._folder}/{identity_id}/{name}"
 
     def _read_changed(self, listed: dict[str, dict[str, str]]) -> None:
-        """Read those of these identities' files that are new or changed."""
+        """Read the listed manifests and alias files that are new or changed."""
         changed = {}
         for identity_id, files in listed.items():
             manifests = [f"{version}/{MANIFEST_NAME}" for version in adapters.whole_versions(files)]
@@ -170,7 +174,7 @@ class PublishedAdapters:
                 list(pool.map(self._read_file, changed, changed.values()))
 
     def _read_file(self, location: str, fingerprint: str) -> None:
-        """Content None where a file is damaged; one that cannot be read now keeps what it held and is tried again."""
+        """Read and cache a file. A corrupt file is cached as None; after a storage error, the old content is kept."""
         parse: Callable[[bytes, str], Any] = (
             adapters.parse_aliases if location.endswith(ALIASES_NAME) else adapters.parse_manifest
         )
@@ -180,11 +184,11 @@ class PublishedAdapters:
         except (AdapterError, StorageError) as error:
             if isinstance(error, AdapterError):
                 self._files[location] = (fingerprint, None)
-            if location not in self._warned:  # once until it is whole again
+            if location not in self._warned:  # warn once until the file is readable again
                 self._warned.add(location)
-                _log.warning("not offered: %s", error)
+                _log.warning("skipping an adapter file that cannot be read: %s", error)
 
-    def _person(self, identity_id: str, listed: dict[str, str], tenant: Tenant) -> Person:
+    def _person(self, identity_id: str, listed: dict[str, str], tenant: Tenant) -> PublishedIdentity:
         def content(name: str) -> Any:
             return self._files.get(self._location(identity_id, name), ("", None))[1]
 
@@ -201,4 +205,4 @@ class PublishedAdapters:
                     version, location, owner, consent, created
                 )
         oldest_first = tuple(versions[order] for order in sorted(versions))
-        return Person(identity_id, oldest_first, content(ALIASES_NAME) if ALIASES_NAME in listed else {})
+        return PublishedIdentity(identity_id, oldest_first, content(ALIASES_NAME) if ALIASES_NAME in listed else {})

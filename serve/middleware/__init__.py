@@ -1,1 +1,1 @@
-"""ASGI middlewares around the API and in Ray Serve's proxy."""
+"""ASGI middleware for the API and for the Ray Serve proxy."""

@@ -1,6 +1,6 @@
-"""Bodies that are too long or too slow, refused before anything holds them: an ASGI middleware.
+"""ASGI middleware that rejects request bodies that are too large or too slow, before the app buffers them.
 
-Used by the API and, with wider bounds, in Ray Serve's HTTP proxy; nothing heavy may be imported here.
+Both the API and the Ray Serve proxy use it, the proxy with a higher size limit. Keep its imports light.
 """
 
 from __future__ import annotations
@@ -9,24 +9,24 @@ import asyncio
 
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from serve.middleware.refusal import refuse
+from serve.middleware.refusal import send_error
 
-BODY_S = 20.0  # a whole body must have arrived after this; a prompt needs one packet
+BODY_S = 20.0  # timeout for the whole body, which usually fits in one packet
 
 
 class BodyBounds:
-    """Reads each request's body, and answers 413 to one that is too long and 408 to one that is too slow.
+    """Reads each request's body, and returns 413 if it is too large or 408 if it arrives too slowly.
 
     Args:
-        max_bytes: longest body. Of a longer one no more is read; the connection is closed.
-        within_s: seconds from the headers to the body's end.
+        max_bytes: The maximum body size. Reading stops at this limit, and the connection is closed.
+        within_s: The maximum number of seconds from the headers to the end of the body.
     """
 
     def __init__(self, app: ASGIApp, max_bytes: int, within_s: float) -> None:
         self._app, self._max_bytes, self._within_s = app, max_bytes, within_s
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Serve one connection event; anything but HTTP goes straight on."""
+        """Handle one ASGI request. Non-HTTP events pass through unchanged."""
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
@@ -34,48 +34,48 @@ class BodyBounds:
             self._check_length(scope)
             async with asyncio.timeout(self._within_s):
                 body = await self._read(receive)
-        except _TooLong:
+        except _TooLarge:
             message = f"the body is larger than {self._max_bytes} bytes: shorten the prompt, and send no files"
-            await refuse(send, 413, "body_too_large", message)
+            await send_error(send, 413, "body_too_large", message)
         except TimeoutError:
-            await refuse(send, 408, "request_timeout", f"the body did not arrive within {self._within_s:g} s")
+            await send_error(send, 408, "request_timeout", f"the body did not arrive within {self._within_s:g} s")
         else:
-            if body is not None:  # else the client has left
+            if body is not None:  # None means that the client disconnected
                 await self._app(scope, _replay(body, receive), send)
 
     def _check_length(self, scope: Scope) -> None:
         for name, value in scope["headers"]:
             if name == b"content-length" and value.isdigit() and int(value[:20]) > self._max_bytes:
-                raise _TooLong
+                raise _TooLarge
 
     async def _read(self, receive: Receive) -> bytes | None:
-        parts, size, more = [], 0, True
-        while more:
+        chunks, size, more_body = [], 0, True
+        while more_body:
             message = await receive()
             if message["type"] != "http.request":
                 return None
-            part = message.get("body", b"")
-            size += len(part)
+            chunk = message.get("body", b"")
+            size += len(chunk)
             if size > self._max_bytes:
-                raise _TooLong
-            parts.append(part)
-            more = message.get("more_body", False)
-        return b"".join(parts)
+                raise _TooLarge
+            chunks.append(chunk)
+            more_body = message.get("more_body", False)
+        return b"".join(chunks)
 
 
-class _TooLong(Exception):
+class _TooLarge(Exception):
     pass
 
 
 def _replay(body: bytes, receive: Receive) -> Receive:
-    """A `receive` that gives the whole body, and then what the server has to say: that the client left."""
-    given = False
+    """Return a `receive` callable that yields the buffered body once, then forwards events such as a disconnect."""
+    delivered = False
 
     async def replayed() -> Message:
-        nonlocal given
-        if given:
+        nonlocal delivered
+        if delivered:
             return await receive()
-        given = True
+        delivered = True
         return {"type": "http.request", "body": body, "more_body": False}
 
     return replayed

@@ -1,4 +1,4 @@
-"""Which other sites' pages may call the endpoint (CORS): those that the settings name, and none by default."""
+"""CORS support. Only the origins in the `allowed_origins` setting may call the endpoint from a browser."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from starlette.middleware.cors import CORSMiddleware
 from starlette.responses import Response
 
 _HOST = re.compile(r"[a-z0-9_-]+(\.[a-z0-9_-]+)*|[0-9a-f:.]+")
-_PORTS = {"http": 80, "https": 443}
-_BELIEVED_S = 600  # for which a browser need not ask again
-_READABLE = [  # headers of answers that scripts may read, beside those that they always may
+_DEFAULT_PORTS = {"http": 80, "https": 443}
+_PREFLIGHT_MAX_AGE_S = 600  # how long a browser may cache a preflight response
+_EXPOSED_HEADERS = [  # response headers that scripts may read, in addition to the CORS-safelisted ones
     "Accept-Ranges",
     "Content-Length",
     "Content-Range",
@@ -28,43 +28,44 @@ _READABLE = [  # headers of answers that scripts may read, beside those that the
 ]
 
 
-class _Preflights(CORSMiddleware):
-    """Answers a browser's question before anything else does, so with the header that all answers of the API have."""
+class _MarkedCORSMiddleware(CORSMiddleware):
+    """CORS middleware whose preflight responses, which bypass `Guard`, carry the header that marks API responses."""
 
     def preflight_response(self, request_headers: Headers) -> Response:
-        """Yes (200) or no (400)."""
-        answer = super().preflight_response(request_headers)
-        answer.headers["X-Content-Type-Options"] = "nosniff"  # by which `serve.middleware.opening` knows them
-        return answer
+        """Return 200 if the cross-origin request is allowed, and 400 otherwise."""
+        response = super().preflight_response(request_headers)
+        response.headers["X-Content-Type-Options"] = "nosniff"  # `serve.middleware.opening` looks for this header
+        return response
 
 
 def install(app: FastAPI, origins: str) -> None:
-    """Answer browsers that ask for these origins, with commas between; without any, nothing is added.
+    """Enable CORS for a comma-separated list of origins. Do nothing if the list is empty.
 
-    Keys come in a header that scripts set. Cookies and other credentials of the browser's own are not allowed for.
+    Browser credentials such as cookies are not allowed, because scripts send the API key in a header.
     """
     if origins:
         app.add_middleware(
-            _Preflights,
+            _MarkedCORSMiddleware,
             allow_origins=origins.split(","),
             allow_methods=["GET", "HEAD", "POST", "DELETE"],
-            allow_headers=["*"],  # those that the browser asks for: clients send many of their own
-            expose_headers=_READABLE,
-            max_age=_BELIEVED_S,
+            allow_headers=["*"],  # client libraries send many custom headers
+            expose_headers=_EXPOSED_HEADERS,
+            max_age=_PREFLIGHT_MAX_AGE_S,
         )
 
 
 def check_origin(text: str) -> str:
-    """An origin as browsers send it. Raises ValueError, saying how it is written."""
+    """Return `text` if it is an origin exactly as browsers send it. Otherwise raise ValueError with the fix."""
     try:
         parts = urlsplit(text if "://" in text else f"https://{text}")
         host, port = (parts.hostname or "").encode("idna").decode(), parts.port
     except ValueError:  # also UnicodeError
         host, port, parts = "", None, urlsplit("")
-    if parts.scheme not in _PORTS or not _HOST.fullmatch(host) or host == "null":  # which any sandboxed page sends
-        raise ValueError(f"{text!r} is no origin: name each site, such as https://app.example.com")
+    # every sandboxed page sends the origin "null"
+    if parts.scheme not in _DEFAULT_PORTS or not _HOST.fullmatch(host) or host == "null":
+        raise ValueError(f"{text!r} is not a valid origin: name each site, such as https://app.example.com")
     host = f"[{host}]" if ":" in host else host
-    written = f"{parts.scheme}://{host}" + ("" if port in (None, _PORTS[parts.scheme]) else f":{port}")
-    if text != written:
-        raise ValueError(f"browsers write {text!r} otherwise: use {written}")
+    canonical = f"{parts.scheme}://{host}" + ("" if port in (None, _DEFAULT_PORTS[parts.scheme]) else f":{port}")
+    if text != canonical:
+        raise ValueError(f"browsers do not send the origin {text!r} in this form: use {canonical}")
     return text

@@ -1,9 +1,11 @@
-"""What Ray Serve's HTTP proxy lacks in front of strangers, as middlewares that an environment variable names to it.
+"""Middleware that makes the Ray Serve HTTP proxy safe to expose to untrusted clients.
 
-`serve.app` sets it for a Ray that this process starts, `controller_options` in `serve/config.yaml` for any other. By
-itself the proxy takes bodies of any size at any speed into its memory, follows headers that are meant for its own use,
-fails at those that are not UTF-8, answers with two request ids, and says 404 while the application starts. Every node's
-proxy imports this, so it imports nothing heavy.
+By default, the proxy buffers bodies of any size and speed, obeys Ray's internal headers, fails if they are not UTF-8,
+returns two request ids, and returns 404 while the application starts.
+
+Ray Serve loads this module through an environment variable. `serve.app` sets it when it starts Ray, and
+`controller_options` in `serve/config.yaml` sets it otherwise. The proxy on every node imports this module, so keep its
+imports light.
 """
 
 from __future__ import annotations
@@ -12,13 +14,13 @@ from starlette.middleware import Middleware
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from serve.middleware.body_bounds import BODY_S, BodyBounds
-from serve.middleware.opening import Opening
+from serve.middleware.opening import StartupGate
 
 VARIABLE, CALLBACK = "RAY_SERVE_HTTP_PROXY_CALLBACK_IMPORT_PATH", "serve.middleware.proxy:middlewares"
-MAX_BODY_BYTES = 256 << 10  # the longest prompts, every character escaped, take 100 kB
+MAX_BODY_BYTES = 256 << 10  # the longest prompts take 100 kB with every character escaped
 
 _REQUEST_ID = b"x-request-id"
-_STEERING = frozenset(
+_RAY_CONTROL_HEADERS = frozenset(
     {
         _REQUEST_ID,
         b"x-session-id",
@@ -30,32 +32,36 @@ _STEERING = frozenset(
 
 
 def middlewares() -> list[Middleware]:
-    """What Ray Serve wraps its proxy's ASGI app in; the last one is outermost."""
+    """Return the middleware for Ray Serve to wrap around its proxy. The last entry is outermost."""
     bounds = Middleware(BodyBounds, max_bytes=MAX_BODY_BYTES, within_s=BODY_S)
-    return [Middleware(Opening), bounds, Middleware(PlainHeaders)]
+    return [Middleware(StartupGate), bounds, Middleware(HeaderFilter)]
 
 
-class PlainHeaders:
-    """Takes away what steers Ray Serve from requests, and the second request id from answers: the API's own stays."""
+class HeaderFilter:
+    """Removes Ray Serve's control headers from requests, and its duplicate request id from responses."""
 
     def __init__(self, app: ASGIApp) -> None:
         self._app = app
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Serve one connection event."""
+        """Handle one ASGI request."""
         if "headers" in scope:
-            kept = [(name, value) for name, value in scope["headers"] if name.replace(b"_", b"-") not in _STEERING]
+            kept = [
+                (name, value)
+                for name, value in scope["headers"]
+                if name.replace(b"_", b"-") not in _RAY_CONTROL_HEADERS
+            ]
             scope = {**scope, "headers": kept}
 
-        async def answer(message: Message) -> None:
+        async def send_with_one_id(message: Message) -> None:
             if message["type"] == "http.response.start":
                 message = {**message, "headers": _with_one_id(list(message.get("headers", [])))}
             await send(message)
 
-        await self._app(scope, receive, answer)
+        await self._app(scope, receive, send_with_one_id)
 
 
 def _with_one_id(headers: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
-    """Ray Serve adds its id behind what the application has answered; alone it stays."""
+    """Keep only the first request id. That is the API's id if there is one, because Ray Serve appends its own."""
     ids = [value for name, value in headers if name.lower() == _REQUEST_ID]
     return [(name, value) for name, value in headers if name.lower() != _REQUEST_ID or value == ids[0]]

@@ -1,4 +1,4 @@
-"""Errors from in front of the API, in the API's own shape; nothing heavy may be imported here."""
+"""Error responses for middleware, in the same format as the API's. Keep this module's imports light."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ import json
 
 from starlette.types import Send
 
-_MAY_SUCCEED_LATER = (408, 503)
+_RETRYABLE = (408, 503)
 
 
-async def refuse(send: Send, status: int, code: str, message: str, *, retry_after_s: int | None = None) -> None:
-    """An error as `serve.api.errors` shapes it, after which the connection is closed: the body's rest is not read."""
+async def send_error(send: Send, status: int, code: str, message: str, *, retry_after_s: int | None = None) -> None:
+    """Send an error in the format of `serve.api.errors`, and close the connection without reading the body."""
     kind = "server_error" if status >= 500 else "invalid_request_error"
     content = json.dumps({"error": {"message": message, "type": kind, "param": None, "code": code}}).encode()
     headers = [
@@ -21,7 +21,7 @@ async def refuse(send: Send, status: int, code: str, message: str, *, retry_afte
     ]
     if retry_after_s is not None:
         headers.append((b"retry-after", str(retry_after_s).encode()))
-    if status not in _MAY_SUCCEED_LATER:
+    if status not in _RETRYABLE:
         headers.append((b"x-should-retry", b"false"))
     await send({"type": "http.response.start", "status": status, "headers": headers})
     await send({"type": "http.response.body", "body": content})

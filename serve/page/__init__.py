@@ -1,4 +1,4 @@
-"""The page at `/`: three files of this package and nothing from elsewhere."""
+"""Routes that serve the web page at `/` from this package's static files. The page loads nothing external."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from importlib import resources
 from fastapi import APIRouter
 from starlette.responses import Response
 
-# No inline script or style, nothing of other origins; clips are fetched with the key and shown as blobs.
+# The policy forbids inline scripts and styles and all other origins. Clips are fetched with the API key and displayed
+# as blobs.
 _POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src 'self' blob:; "
     "media-src blob:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
@@ -23,14 +24,14 @@ _FILES = {
 router = APIRouter(include_in_schema=False)
 
 
-def _add(path: str, name: str, media_type: str) -> None:
+def _add_static_route(path: str, name: str, media_type: str) -> None:
     data = (resources.files(__name__) / name).read_bytes()
 
-    async def file() -> Response:
+    async def serve_file() -> Response:
         return Response(data, media_type=media_type, headers=_HEADERS)
 
-    router.add_api_route(path, file, methods=["GET"])
+    router.add_api_route(path, serve_file, methods=["GET"])
 
 
 for _path, (_name, _media_type) in _FILES.items():
-    _add(_path, _name, _media_type)
+    _add_static_route(_path, _name, _media_type)

@@ -9,7 +9,8 @@ from collections.abc import Iterable
 import yaml
 
 from magicid.runs import ledger
-from serve.schema import CANCELLED
+from serve.replica.claims import LOST
+from serve.schema import CANCELLED, COMPLETED
 from tests.cluster.manifests import CLUSTER, ROOT, container, documents, ray_clusters
 
 MONITORS = {
@@ -78,8 +79,7 @@ def test_every_metric_is_on_a_dashboard() -> None:
 def test_alerts_use_the_outcomes_and_states_defined_in_the_code() -> None:
     rules = str(_rules())
     (no_failures,) = re.findall(r'outcome!~"([a-z|]+)"', rules)
-    replica_source = "".join(file.read_text() for file in (ROOT / "serve/replica").glob("*.py"))
-    words = set(re.findall(r'"(completed|lost)"', replica_source)) | {CANCELLED}
+    words = {COMPLETED, CANCELLED, LOST}
     assert set(no_failures.split("|")) == words  # all other outcomes are error codes
     text = rules + str(_dashboards())
     assert {w for found in re.findall(r'state=~?"([a-z|]+)"', text) for w in found.split("|")} <= set(ledger.STATES)

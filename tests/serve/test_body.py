@@ -1,4 +1,4 @@
-"""The body of a request: both forms of it, and what is damaged, too long or too slow."""
+"""Tests of request bodies: multipart and JSON, and bodies that are malformed, too large or too slow."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ from tests.serve.calls import error_of
 from tests.serve.endpoint import BASE, Endpoint, Server
 
 
-def test_multipart_and_json_are_the_same_request(endpoint: Endpoint, client: httpx.Client) -> None:
+def test_multipart_and_json_bodies_are_equivalent(endpoint: Endpoint, client: httpx.Client) -> None:
     fields = {"prompt": "a dög jumps", "model": BASE, "seconds": "1.125", "fps": 8, "size": "32x64", "seed": 3}
     first = client.post("/v1/videos", json={**fields, "lora": {"name": "ada", "scale": 0.5}}).json()
     for lora in ({"lora[name]": "ada", "lora[scale]": "0.5"}, {"lora": json.dumps({"name": "ada", "scale": 0.5})}):
         parts = [(name, (None, str(value))) for name, value in {**fields, **lora}.items()]
-        again = client.post("/v1/videos", files=parts, headers={"x-stainless-retry-count": "1"})
-        assert again.json() == first
+        retried = client.post("/v1/videos", files=parts, headers={"x-stainless-retry-count": "1"})
+        assert retried.json() == first
     request = endpoint.jobs.get(first["id"], None).request
     assert (request.frames, request.width, request.height, request.lora_scale) == (9, 32, 64, 0.5)
     assert request.prompt == "a dög jumps"
 
 
-def test_a_body_that_cannot_be_read_is_refused(endpoint: Endpoint, client: httpx.Client) -> None:
+def test_malformed_body_is_rejected(endpoint: Endpoint, client: httpx.Client) -> None:
     url, as_json = "/v1/videos", {"Content-Type": "application/json"}
     assert error_of(client.post(url, content=b"{", headers=as_json), 400)["code"] == "invalid_json"
     assert error_of(client.post(url, content=b'{"prompt": "\xff"}', headers=as_json), 400)["code"] == "invalid_json"
@@ -49,39 +49,39 @@ def test_a_body_that_cannot_be_read_is_refused(endpoint: Endpoint, client: httpx
     assert endpoint.jobs.open_work().queued == 0
 
 
-def raw(server: Server, data: bytes, timeout: float = 10) -> bytes:
-    """What the server answers to these bytes until it closes the connection."""
+def send_raw(server: Server, data: bytes, timeout: float = 10) -> bytes:
+    """Send raw bytes and return everything that the server sends until it closes the connection."""
     with socket.create_connection(("127.0.0.1", server.port), timeout) as connection:
         connection.sendall(data)
-        answer = b""
+        response = b""
         while chunk := connection.recv(65536):
-            answer += chunk
-        return answer
+            response += chunk
+        return response
 
 
-def head(endpoint: Endpoint, *lines: str) -> bytes:
+def request_head(endpoint: Endpoint, *lines: str) -> bytes:
     key = endpoint.keys["team-a"]
     start = ["POST /v1/videos HTTP/1.1", "Host: x", f"Authorization: Bearer {key}", "Content-Type: application/json"]
     return "\r\n".join([*start, *lines, "", ""]).encode()
 
 
-def test_a_body_is_counted_while_it_comes(endpoint: Endpoint, server: Server, client: httpx.Client) -> None:
+def test_body_size_is_enforced_while_the_body_arrives(endpoint: Endpoint, server: Server, client: httpx.Client) -> None:
     limit = endpoint.settings.max_body_bytes
     assert error_of(client.post("/v1/videos", json={"prompt": "x" * limit}), 413)["code"] == "body_too_large"
-    # Told beforehand: refused before a byte of it is sent.
-    answer = raw(server, head(endpoint, f"Content-Length: {10 * limit}"))
-    assert answer.startswith(b"HTTP/1.1 413")
-    # In chunks without end: refused when the limit is passed, with the connection still open for more.
+    # A declared length above the limit is rejected before any of the body is sent.
+    response = send_raw(server, request_head(endpoint, f"Content-Length: {10 * limit}"))
+    assert response.startswith(b"HTTP/1.1 413")
+    # An unfinished chunked body is rejected as soon as it exceeds the limit.
     chunk = b"%x\r\n%s\r\n" % (4096, b" " * 4096)
-    answer = raw(server, head(endpoint, "Transfer-Encoding: chunked") + chunk * (limit // 4096 + 1))
-    assert answer.startswith(b"HTTP/1.1 413")
-    assert b"body_too_large" in answer
+    response = send_raw(server, request_head(endpoint, "Transfer-Encoding: chunked") + chunk * (limit // 4096 + 1))
+    assert response.startswith(b"HTTP/1.1 413")
+    assert b"body_too_large" in response
 
 
-def test_a_body_that_never_comes_is_not_waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_body_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(body_bounds, "BODY_S", 0.2)
     endpoint = Endpoint(tmp_path)
     with Server(endpoint.app) as server:
-        answer = raw(server, head(endpoint, "Content-Length: 100") + b'{"prompt"')
-    assert answer.startswith(b"HTTP/1.1 408")
-    assert b"request_timeout" in answer
+        response = send_raw(server, request_head(endpoint, "Content-Length: 100") + b'{"prompt"')
+    assert response.startswith(b"HTTP/1.1 408")
+    assert b"request_timeout" in response

@@ -1,4 +1,4 @@
-"""The catalog: what names mean, who may use them, and that what changes on storage is seen soon and cheaply."""
+"""Tests of the catalog: name resolution, access control, and caching of storage listings."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ STUDIO, RIVAL, ADMIN = tenant(), tenant("rival"), tenant("root", admin=True)
 
 
 def publish(run: str, identity_id: str, seed: int, *, owner: str = "studio", base: str = BASE, day: int = 0) -> str:
-    """One more version, published `day` days after the first of the month; returns its name."""
+    """Publish an adapter version dated on the given day of the month, and return the version."""
     tensor = torch.full((1, 2), float(seed))
     weights = adapters.to_bytes({"transformer.block.to_q.lora_A.weight": tensor}, 1, 1.0)
     manifest = AdapterManifest(base, "r" * 64, rank=1, alpha=1, owner=owner, consent="form-17")
@@ -49,7 +49,7 @@ def test_versions_are_ordered_by_sequence_after_those_of_earlier_releases(tmp_pa
     for version in old:
         file = f"{run}/adapters/ada/{version}/{adapters.MANIFEST_NAME}"
         storage.write_json(file, {key: value for key, value in storage.read_json(file).items() if key != "sequence"})
-    ahead, behind = publish(run, "ada", 3, day=20), publish(run, "ada", 4, day=10)  # the clocks of two nodes
+    ahead, behind = publish(run, "ada", 3, day=20), publish(run, "ada", 4, day=10)  # two nodes with skewed clocks
 
     def orders() -> list[list[str]]:
         return [
@@ -66,7 +66,7 @@ def test_versions_are_ordered_by_sequence_after_those_of_earlier_releases(tmp_pa
 
 @dataclass
 class Clock:
-    """Seconds that pass when a test says so."""
+    """A clock that advances only when a test changes it."""
 
     now: float = 100.0
 
@@ -79,31 +79,31 @@ def run(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     return str(tmp_path) if request.param == "folder" else f"memory://catalog-{uuid.uuid4().hex}/run"
 
 
-def means(catalog: Catalog, name: str, who: Tenant = STUDIO, draw: float = 0.5) -> str | None:
-    return catalog.resolve(name, who, draw=draw).version
+def resolved_version(catalog: Catalog, name: str, caller: Tenant = STUDIO, draw: float = 0.5) -> str | None:
+    return catalog.resolve(name, caller, draw=draw).version
 
 
-def test_what_names_mean(run: str) -> None:
-    one, two = publish(run, "ada", 2, day=1), publish(run, "ada", 1, day=2)
+def test_names_resolve_to_versions_and_aliases(run: str) -> None:
+    first, second = publish(run, "ada", 2, day=1), publish(run, "ada", 1, day=2)
     clock = Clock()
     catalog = Catalog(run, "face-world", BASE, clock=clock)
     assert catalog.resolve("face-world", STUDIO, draw=0) == Target("face-world")
-    assert catalog.resolve(f"face-world:ada@{one}", STUDIO, draw=0) == Target(
-        model=f"face-world:ada@{one}",
+    assert catalog.resolve(f"face-world:ada@{first}", STUDIO, draw=0) == Target(
+        model=f"face-world:ada@{first}",
         identity_id="ada",
-        version=one,
-        location=f"{run}/adapters/ada/{one}",
+        version=first,
+        location=f"{run}/adapters/ada/{first}",
         owner="studio",
         consent="form-17",
     )
-    assert means(catalog, "face-world:ada") == two  # the newest while prod is not set
-    adapters.set_alias(run, "ada", "prod", one)
-    adapters.set_alias(run, "ada", "beta", two)
+    assert resolved_version(catalog, "face-world:ada") == second  # without the alias prod, the newest version is used
+    adapters.set_alias(run, "ada", "prod", first)
+    adapters.set_alias(run, "ada", "beta", second)
     clock.now += 2
-    assert means(catalog, "face-world:ada") == one
-    assert means(catalog, "face-world:ada@prod") == one
-    assert means(catalog, "face-world:ada@beta") == two
-    assert means(catalog, "face-world:ada@latest") == two
+    assert resolved_version(catalog, "face-world:ada") == first
+    assert resolved_version(catalog, "face-world:ada@prod") == first
+    assert resolved_version(catalog, "face-world:ada@beta") == second
+    assert resolved_version(catalog, "face-world:ada@latest") == second
     storage.read_bytes(catalog.resolve("face-world:ada", STUDIO, draw=0).location + "/manifest.json")
 
 
@@ -116,7 +116,7 @@ def test_what_names_mean(run: str) -> None:
         "face-world:ada\n", "face-world:" + "a" * 5000,
     ],
 )  # fmt: skip
-def test_names_that_mean_nothing(tmp_path: Path, name: str) -> None:
+def test_invalid_names_are_unknown_models(tmp_path: Path, name: str) -> None:
     publish(str(tmp_path), "ada", 1)
     (tmp_path / "adapters" / "notes.txt").write_text("")
     catalog = Catalog(str(tmp_path), "face-world", BASE)
@@ -126,47 +126,47 @@ def test_names_that_mean_nothing(tmp_path: Path, name: str) -> None:
 
 
 def test_a_canary_gets_its_share(run: str) -> None:
-    one, two = publish(run, "ada", 1), publish(run, "ada", 2)
-    adapters.set_alias(run, "ada", "prod", one, canary_version=two, canary_share=0.1)
+    first, second = publish(run, "ada", 1), publish(run, "ada", 2)
+    adapters.set_alias(run, "ada", "prod", first, canary_version=second, canary_share=0.1)
     catalog = Catalog(run, "face-world", BASE)
     draws = [step / 100 for step in range(100)]
     for name in ("face-world:ada", "face-world:ada@prod"):
-        assert [means(catalog, name, draw=draw) for draw in draws] == [two] * 10 + [one] * 90
+        assert [resolved_version(catalog, name, draw=draw) for draw in draws] == [second] * 10 + [first] * 90
 
 
-def test_only_the_owner_an_admin_and_who_was_granted_it_may_use_one(run: str) -> None:
+def test_only_the_owner_admins_and_grantees_may_use_an_identity(run: str) -> None:
     version = publish(run, "ada", 1)
     publish(run, "zoe", 1, owner="rival")
     catalog = Catalog(run, "face-world", BASE)
-    for who in (STUDIO, ADMIN, tenant("rival", grants=("ada",))):
-        assert means(catalog, "face-world:ada", who) == version
-    texts = set()
-    for name in ("ada", "eve"):  # there, and not
+    for caller in (STUDIO, ADMIN, tenant("rival", grants=("ada",))):
+        assert resolved_version(catalog, "face-world:ada", caller) == version
+    messages = set()
+    for name in ("ada", "eve"):  # one exists and one does not
         for reference in ("", "@latest", f"@{version}", "@prod"):
             with pytest.raises(UnknownModel) as caught:
                 catalog.resolve(f"face-world:{name}{reference}", RIVAL, draw=0)
-            texts.add(str(caught.value).replace(f"face-world:{name}{reference}", "NAME"))
-    assert len(texts) == 1
+            messages.add(str(caught.value).replace(f"face-world:{name}{reference}", "NAME"))
+    assert len(messages) == 1
     assert [model.id for model in catalog.models(RIVAL)] == ["face-world", "face-world:zoe"]
     assert [model.id for model in catalog.models(tenant("guest"))] == ["face-world"]
     assert [model.id for model in catalog.models(ADMIN)] == ["face-world", "face-world:ada", "face-world:zoe"]
 
 
-def test_a_version_of_another_owner_is_not_shown_with_the_own_ones(run: str) -> None:
-    one, two = publish(run, "ada", 1), publish(run, "ada", 2, owner="rival")
-    adapters.set_alias(run, "ada", "prod", one, canary_version=two, canary_share=1)
-    adapters.set_alias(run, "ada", "beta", two)
+def test_versions_of_another_owner_are_hidden(run: str) -> None:
+    first, second = publish(run, "ada", 1), publish(run, "ada", 2, owner="rival")
+    adapters.set_alias(run, "ada", "prod", first, canary_version=second, canary_share=1)
+    adapters.set_alias(run, "ada", "beta", second)
     catalog = Catalog(run, "face-world", BASE)
-    assert means(catalog, "face-world:ada") == one
-    assert means(catalog, "face-world:ada@latest") == one
+    assert resolved_version(catalog, "face-world:ada") == first
+    assert resolved_version(catalog, "face-world:ada@latest") == first
     (_, model) = catalog.models(STUDIO)
-    assert (model.versions, model.aliases) == ([one], {"prod": Alias(version=one)})
+    assert (model.versions, model.aliases) == ([first], {"prod": Alias(version=first)})
 
 
-def test_models_have_versions_and_aliases_without_their_past(run: str) -> None:
-    one, two = publish(run, "ada", 2, day=1), publish(run, "ada", 1, day=2)
-    adapters.set_alias(run, "ada", "prod", two)
-    adapters.set_alias(run, "ada", "prod", one, canary_version=two, canary_share=0.1)
+def test_models_list_versions_and_current_aliases(run: str) -> None:
+    first, second = publish(run, "ada", 2, day=1), publish(run, "ada", 1, day=2)
+    adapters.set_alias(run, "ada", "prod", second)
+    adapters.set_alias(run, "ada", "prod", first, canary_version=second, canary_share=0.1)
     assert Catalog(run, "face-world", BASE).models(STUDIO) == [
         Model(id="face-world", created=0, owned_by="magicid", class_word="person"),
         Model(
@@ -175,51 +175,51 @@ def test_models_have_versions_and_aliases_without_their_past(run: str) -> None:
             owned_by="studio",
             identity="ada",
             class_word="person",
-            versions=[one, two],
-            aliases={"prod": Alias(version=one, canary_version=two, canary_share=0.1)},
+            versions=[first, second],
+            aliases={"prod": Alias(version=first, canary_version=second, canary_share=0.1)},
         ),
     ]
 
 
 def test_adapters_of_another_base_are_not_offered(run: str) -> None:
-    one, foreign = publish(run, "ada", 1), publish(run, "ada", 2, base=OTHER)
+    first, foreign = publish(run, "ada", 1), publish(run, "ada", 2, base=OTHER)
     publish(run, "zoe", 1, base=OTHER)
     adapters.set_alias(run, "ada", "beta", foreign)
     catalog = Catalog(run, "face-world", BASE)
-    assert means(catalog, "face-world:ada@latest") == one
+    assert resolved_version(catalog, "face-world:ada@latest") == first
     assert [model.id for model in catalog.models(ADMIN)] == ["face-world", "face-world:ada"]
     for name in (f"ada@{foreign}", "ada@beta", "zoe"):
         with pytest.raises(UnknownModel):
             catalog.resolve(f"face-world:{name}", ADMIN, draw=0)
-    adapters.set_alias(run, "ada", "prod", foreign)  # what was chosen is not replaced by something else
+    adapters.set_alias(run, "ada", "prod", foreign)  # an unusable alias must not fall back to another version
     with pytest.raises(UnknownModel):
         Catalog(run, "face-world", BASE).resolve("face-world:ada", ADMIN, draw=0)
 
 
-def test_changes_are_seen_after_the_refresh_time_and_not_before(run: str) -> None:
-    one, clock = publish(run, "ada", 1), Clock()
+def test_changes_appear_after_the_refresh_interval(run: str) -> None:
+    first, clock = publish(run, "ada", 1), Clock()
     catalog = Catalog(run, "face-world", BASE, refresh_s=2, clock=clock)
     assert [model.identity for model in catalog.models(STUDIO)] == [None, "ada"]
-    assert means(catalog, "face-world:ada") == one
-    two = publish(run, "ada", 2)
+    assert resolved_version(catalog, "face-world:ada") == first
+    second = publish(run, "ada", 2)
     publish(run, "zoe", 1)
     clock.now += 1.9
-    assert means(catalog, "face-world:ada") == one
+    assert resolved_version(catalog, "face-world:ada") == first
     assert [model.identity for model in catalog.models(STUDIO)] == [None, "ada"]
     with pytest.raises(UnknownModel):
         catalog.resolve("face-world:zoe", STUDIO, draw=0)
     clock.now += 0.1
-    assert means(catalog, "face-world:ada") == two
-    assert means(catalog, "face-world:zoe") is not None
-    adapters.set_alias(run, "ada", "prod", one)
+    assert resolved_version(catalog, "face-world:ada") == second
+    assert resolved_version(catalog, "face-world:zoe") is not None
+    adapters.set_alias(run, "ada", "prod", first)
     clock.now += 2
-    assert means(catalog, "face-world:ada") == one
-    adapters.set_alias(run, "ada", "prod", two)
+    assert resolved_version(catalog, "face-world:ada") == first
+    adapters.set_alias(run, "ada", "prod", second)
     clock.now += 2
-    assert means(catalog, "face-world:ada") == two
+    assert resolved_version(catalog, "face-world:ada") == second
     adapters.rollback(run, "ada", "prod")
     clock.now += 2
-    assert means(catalog, "face-world:ada") == one
+    assert resolved_version(catalog, "face-world:ada") == first
     adapters.delete(run, "ada")
     clock.now += 2
     with pytest.raises(UnknownModel):
@@ -232,95 +232,96 @@ def test_files_are_read_once(run: str, monkeypatch: pytest.MonkeyPatch) -> None:
         for seed in (1, 2):
             version = publish(run, person, seed)
         adapters.set_alias(run, person, "prod", version)
-    read, real = [], storage.read_bytes
-    monkeypatch.setattr(storage, "read_bytes", lambda location: (read.append(location), real(location))[1])
+    reads, real = [], storage.read_bytes
+    monkeypatch.setattr(storage, "read_bytes", lambda location: (reads.append(location), real(location))[1])
     clock = Clock()
     catalog = Catalog(run, "face-world", BASE, clock=clock)
-    means(catalog, "face-world:ada")
-    assert sorted(location.split("/adapters/")[1].split("/")[0] for location in read) == ["ada"] * 3  # not the others'
+    resolved_version(catalog, "face-world:ada")
+    # other identities' files are not read
+    assert sorted(location.split("/adapters/")[1].split("/")[0] for location in reads) == ["ada"] * 3
     catalog.models(STUDIO)
-    assert len(read) == len(set(read)) == 9
+    assert len(reads) == len(set(reads)) == 9
     clock.now += 10
     catalog.models(STUDIO)
-    means(catalog, "face-world:zoe")
-    assert len(read) == 9
+    resolved_version(catalog, "face-world:zoe")
+    assert len(reads) == 9
     adapters.set_alias(run, "zoe", "next", version)
     publish(run, "bea", 3)
     clock.now += 10
-    read.clear()
+    reads.clear()
     catalog.models(STUDIO)
-    names = sorted(location.split("/adapters/")[1].split("/")[0] for location in read)
+    names = sorted(location.split("/adapters/")[1].split("/")[0] for location in reads)
     assert names == ["bea", "zoe"]
 
 
-def test_nobody_waits_while_all_people_are_listed_for_another(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lookups_do_not_block_during_a_full_listing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     run, clock, real = str(tmp_path), Clock(), adapters.listing
     for person in ("ada", "zoe"):
         publish(run, person, 1)
     catalog = Catalog(run, "face-world", BASE, clock=clock)
-    begun, go = threading.Event(), threading.Event()
+    started, resume = threading.Event(), threading.Event()
 
     def slow(run: str, identity_id: str | None = None) -> dict[str, dict[str, str]]:
-        found = real(run, identity_id)
+        listing = real(run, identity_id)
         if identity_id is None:
-            begun.set()
-            assert go.wait(30)
-        return found
+            started.set()
+            assert resume.wait(30)
+        return listing
 
     monkeypatch.setattr(adapters, "listing", slow)
     with ThreadPoolExecutor(1) as pool:
         try:
             misspelled = pool.submit(catalog.resolve, "face-world:adda", RIVAL, draw=0)
-            assert begun.wait(30)
-            assert means(catalog, "face-world:ada") is not None, "the first listing of all is on its way"
+            assert started.wait(30)
+            assert resolved_version(catalog, "face-world:ada") is not None, "the first full listing is still running"
             clock.now += 1
             newer = publish(run, "zoe", 2)
-            assert means(catalog, "face-world:zoe@latest") == newer
+            assert resolved_version(catalog, "face-world:zoe@latest") == newer
         finally:
-            go.set()
+            resume.set()
         with pytest.raises(UnknownModel):
             misspelled.result(30)
-        assert means(catalog, "face-world:zoe@latest") == newer, "the listing that began before it is older"
+        assert resolved_version(catalog, "face-world:zoe@latest") == newer, "the older full listing must not win"
         clock.now += 5
-        begun.clear(), go.clear()
+        started.clear(), resume.clear()
         try:
             listed = pool.submit(catalog.models, STUDIO)
-            assert begun.wait(30)
-            assert len(catalog.models(STUDIO)) == 3, "as they were a moment ago"
+            assert started.wait(30)
+            assert len(catalog.models(STUDIO)) == 3, "the cached listing is used meanwhile"
         finally:
-            go.set()
+            resume.set()
         assert len(listed.result(30)) == 3
 
 
-def test_what_is_damaged_hides_nothing_else_and_is_said_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_corrupt_files_hide_nothing_else_and_are_logged_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     run, clock = str(tmp_path), Clock()
-    one, two = publish(run, "ada", 1), publish(run, "ada", 2)
+    first, second = publish(run, "ada", 1), publish(run, "ada", 2)
     publish(run, "bea", 1), publish(run, "zoe", 1)
     adapters.set_alias(run, "bea", "prod", publish(run, "bea", 2))
     adapters.set_alias(run, "bea", "prod", publish(run, "bea", 3))
-    (tmp_path / "adapters" / "ada" / two / "manifest.json").write_text("{")
+    (tmp_path / "adapters" / "ada" / second / "manifest.json").write_text("{")
     (tmp_path / "adapters" / "bea" / "aliases.json").write_text('{"prod": 5}')
     catalog = Catalog(run, "face-world", BASE, clock=clock)
     with caplog.at_level(logging.WARNING, "serve.catalog"):
         for _ in range(3):
             assert [model.identity for model in catalog.models(STUDIO)] == [None, "ada", "bea", "zoe"]
-            assert means(catalog, "face-world:ada") == one
-            assert means(catalog, "face-world:bea@latest") is not None
-            with pytest.raises(UnknownModel):  # which one prod was cannot be known
+            assert resolved_version(catalog, "face-world:ada") == first
+            assert resolved_version(catalog, "face-world:bea@latest") is not None
+            with pytest.raises(UnknownModel):  # the version behind prod is unknown
                 catalog.resolve("face-world:bea", STUDIO, draw=0)
             clock.now += 5
     assert len(caplog.messages) == 2
-    assert any(two in message for message in caplog.messages)
+    assert any(second in message for message in caplog.messages)
     assert any("bea/aliases.json" in message for message in caplog.messages)
     publish(run, "ada", 2)  # repairs it
     clock.now += 5
-    assert means(catalog, "face-world:ada") == two
+    assert resolved_version(catalog, "face-world:ada") == second
 
 
-def test_a_file_that_cannot_be_read_for_a_moment_is_tried_again(
+def test_temporarily_unreadable_file_is_retried(
     run: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    one, clock, real = publish(run, "ada", 1), Clock(), storage.read_bytes
+    first, clock, real = publish(run, "ada", 1), Clock(), storage.read_bytes
 
     def broken(location: str) -> bytes:
         raise StorageError("slow down", "wait")
@@ -330,15 +331,15 @@ def test_a_file_that_cannot_be_read_for_a_moment_is_tried_again(
     with pytest.raises(UnknownModel):
         catalog.resolve("face-world:ada", STUDIO, draw=0)
     monkeypatch.setattr(storage, "read_bytes", real)
-    assert means(catalog, "face-world:ada") == one
+    assert resolved_version(catalog, "face-world:ada") == first
     assert len(caplog.messages) == 1
 
 
 def test_a_half_published_adapter_is_not_offered(tmp_path: Path) -> None:
     run = str(tmp_path)
-    one, two = publish(run, "ada", 1), publish(run, "ada", 2)
-    (tmp_path / "adapters" / "ada" / two / "manifest.json").unlink()
-    assert means(Catalog(run, "face-world", BASE), "face-world:ada") == one
+    first, second = publish(run, "ada", 1), publish(run, "ada", 2)
+    (tmp_path / "adapters" / "ada" / second / "manifest.json").unlink()
+    assert resolved_version(Catalog(run, "face-world", BASE), "face-world:ada") == first
 
 
 def test_locations_do_not_depend_on_the_working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,4 +1,4 @@
-"""Pages of other sites: those that the settings name may call the endpoint, whatever it answers; no other may."""
+"""Tests of CORS: only the configured origins may call the endpoint from a browser."""
 
 from __future__ import annotations
 
@@ -8,63 +8,68 @@ from pathlib import Path
 import httpx
 from starlette.types import Receive, Scope, Send
 
-from serve.middleware.opening import Opening
+from serve.middleware.opening import StartupGate
 from tests.serve.calls import as_tenant
 from tests.serve.endpoint import Endpoint, Server
 
-OURS, SECOND, OTHER = "https://app.example.com", "http://localhost:3000", "https://evil.example"
+ALLOWED, SECOND, OTHER = "https://app.example.com", "http://localhost:3000", "https://evil.example"
 
 
-def allowed(answer: httpx.Response) -> str | None:
-    assert "access-control-allow-credentials" not in answer.headers
-    return answer.headers.get("access-control-allow-origin")
+def allowed_origin(response: httpx.Response) -> str | None:
+    assert "access-control-allow-credentials" not in response.headers
+    return response.headers.get("access-control-allow-origin")
 
 
-def test_a_page_of_a_named_site_may_call_and_read_errors(tmp_path: Path) -> None:
-    endpoint = Endpoint(tmp_path, allowed_origins=f"{OURS}, {SECOND}")
+def test_allowed_origin_may_call_the_api_and_read_errors(tmp_path: Path) -> None:
+    endpoint = Endpoint(tmp_path, allowed_origins=f"{ALLOWED}, {SECOND}")
     with Server(endpoint.app) as server, as_tenant(server, endpoint, "team-a") as client:
-        asks = {"Access-Control-Request-Method": "POST"}
-        asks["Access-Control-Request-Headers"] = "authorization,content-type,idempotency-key,x-stainless-lang"
-        for origin in (OURS, SECOND):
-            preflight = client.options("/v1/videos", headers={"Origin": origin, **asks})  # which browsers send keyless
-            assert (preflight.status_code, allowed(preflight)) == (200, origin)
-            assert preflight.headers["access-control-allow-headers"] == asks["Access-Control-Request-Headers"]
-            made = client.post("/v1/videos", json={"prompt": "a person nods"}, headers={"Origin": origin})
-            assert (made.status_code, allowed(made)) == (200, origin)
-            assert "openai-poll-after-ms" in made.headers["access-control-expose-headers"]
+        preflight_headers = {"Access-Control-Request-Method": "POST"}
+        preflight_headers["Access-Control-Request-Headers"] = (
+            "authorization,content-type,idempotency-key,x-stainless-lang"
+        )
+        for origin in (ALLOWED, SECOND):
+            # browsers send no key here
+            preflight = client.options("/v1/videos", headers={"Origin": origin, **preflight_headers})
+            assert (preflight.status_code, allowed_origin(preflight)) == (200, origin)
+            assert (
+                preflight.headers["access-control-allow-headers"] == preflight_headers["Access-Control-Request-Headers"]
+            )
+            created = client.post("/v1/videos", json={"prompt": "a person nods"}, headers={"Origin": origin})
+            assert (created.status_code, allowed_origin(created)) == (200, origin)
+            assert "openai-poll-after-ms" in created.headers["access-control-expose-headers"]
         for failed in (
-            client.post("/v1/videos", json={}, headers={"Origin": OURS}),
-            client.get("/v1/models", headers={"Origin": OURS, "Authorization": "Bearer no"}),
-            client.get("/v1/models", headers={"Origin": OURS, "X-Long": "x" * 17000}),
+            client.post("/v1/videos", json={}, headers={"Origin": ALLOWED}),
+            client.get("/v1/models", headers={"Origin": ALLOWED, "Authorization": "Bearer no"}),
+            client.get("/v1/models", headers={"Origin": ALLOWED, "X-Long": "x" * 17000}),
         ):
-            assert (failed.status_code >= 400, allowed(failed)) == (True, OURS)
-        refused = client.options("/v1/videos", headers={"Origin": OTHER, **asks})
-        assert (refused.status_code, allowed(refused)) == (400, None)
-        assert allowed(client.get("/v1/models", headers={"Origin": OTHER})) is None
+            assert (failed.status_code >= 400, allowed_origin(failed)) == (True, ALLOWED)
+        rejected = client.options("/v1/videos", headers={"Origin": OTHER, **preflight_headers})
+        assert (rejected.status_code, allowed_origin(rejected)) == (400, None)
+        assert allowed_origin(client.get("/v1/models", headers={"Origin": OTHER})) is None
 
 
-def test_a_refused_page_costs_the_others_nothing(tmp_path: Path) -> None:
-    app, methods = Endpoint(tmp_path, allowed_origins=OURS).app, []
+def test_rejected_preflight_does_not_close_the_startup_gate(tmp_path: Path) -> None:
+    app, methods = Endpoint(tmp_path, allowed_origins=ALLOWED).app, []
 
     async def counted(scope: Scope, receive: Receive, send: Send) -> None:
         methods.append(scope["method"])
         await app(scope, receive, send)
 
-    async def trial() -> None:
-        transport = httpx.ASGITransport(Opening(counted))
+    async def scenario() -> None:
+        transport = httpx.ASGITransport(StartupGate(counted))
         async with httpx.AsyncClient(transport=transport, base_url="http://endpoint") as client:
-            for origin, status in ((OURS, 200), (OTHER, 400)):
+            for origin, status in ((ALLOWED, 200), (OTHER, 400)):
                 headers = {"Origin": origin, "Access-Control-Request-Method": "POST"}
                 assert (await client.options("/v1/videos", headers=headers)).status_code == status
             assert (await client.get("/healthz")).status_code == 200
 
-    asyncio.run(trial())
-    assert methods == ["HEAD", "OPTIONS", "OPTIONS", "GET"], "the proxy asks once whether the application is there"
+    asyncio.run(scenario())
+    assert methods == ["HEAD", "OPTIONS", "OPTIONS", "GET"], "the gate probes the application only once"
 
 
-def test_by_default_no_other_site_may(tmp_path: Path) -> None:
+def test_no_origin_is_allowed_by_default(tmp_path: Path) -> None:
     endpoint = Endpoint(tmp_path)
     with Server(endpoint.app) as server, as_tenant(server, endpoint, "team-a") as client:
-        assert allowed(client.get("/v1/models", headers={"Origin": OURS})) is None
-        asked = client.options("/v1/models", headers={"Origin": OURS, "Access-Control-Request-Method": "GET"})
-        assert (asked.status_code, allowed(asked)) == (405, None)
+        assert allowed_origin(client.get("/v1/models", headers={"Origin": ALLOWED})) is None
+        preflight = client.options("/v1/models", headers={"Origin": ALLOWED, "Access-Control-Request-Method": "GET"})
+        assert (preflight.status_code, allowed_origin(preflight)) == (405, None)

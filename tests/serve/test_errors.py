@@ -1,22 +1,51 @@
-"""Answers that are not a success: one form, and nothing of the inside."""
+"""Tests of error responses: their format, their documented codes, and that they leak no internals."""
 
 from __future__ import annotations
 
+import ast
 import logging
 import sqlite3
+from itertools import pairwise
+from pathlib import Path
 
 import httpx
 import psycopg
 import pytest
 from sqlalchemy import exc
+from starlette.exceptions import HTTPException
 
+import serve
 from magicid import storage
-from serve.api.errors import from_exception
+from serve.api.errors import ERROR_CODES, field_error, from_exception
+from serve.readiness import FAILURE_DESCRIPTIONS
+from serve.records.job_limits import CapacityError
 from tests.serve.calls import error_of, finished_job
 from tests.serve.endpoint import Endpoint
 
 
-def test_every_error_has_the_one_form(client: httpx.Client) -> None:
+def status_and_code_literals() -> set[tuple[int, str]]:
+    """Find every call under serve/ that passes an HTTP error status followed by a literal code."""
+    pairs = set()
+    for file in Path(serve.__file__).parent.rglob("*.py"):
+        for call in (node for node in ast.walk(ast.parse(file.read_text())) if isinstance(node, ast.Call)):
+            values = [argument.value if isinstance(argument, ast.Constant) else None for argument in call.args]
+            for status, code in pairwise(values):
+                if isinstance(status, int) and 400 <= status < 600 and isinstance(code, str):
+                    pairs.add((status, code))
+    return pairs
+
+
+def test_error_codes_list_exactly_the_codes_and_statuses_in_the_source() -> None:
+    # These codes reach `ApiError` through variables, so the search for literals cannot find them.
+    converted = [from_exception(HTTPException(status)) for status in (400, 404, 405)]
+    converted.append(field_error({"loc": ("prompt",), "msg": "Field required", "type": "missing"}))
+    indirect = {(error.status, error.code) for error in converted}
+    indirect |= {(429, kind.code) for kind in CapacityError.__subclasses__()}
+    indirect |= {(503, failure) for failure in FAILURE_DESCRIPTIONS}
+    assert {(status, code) for code, (status, _) in ERROR_CODES.items()} == status_and_code_literals() | indirect
+
+
+def test_routing_errors_use_the_standard_format(client: httpx.Client) -> None:
     assert error_of(client.get("/nothing/here"), 404)["code"] == "not_found"
     assert error_of(client.get("/v1/videos/a/b/c"), 404)["code"] == "not_found"
     wrong = client.put("/v1/videos")
@@ -24,7 +53,7 @@ def test_every_error_has_the_one_form(client: httpx.Client) -> None:
     assert "POST" in wrong.headers["allow"]
 
 
-def test_a_failure_inside_tells_nothing_and_logs_no_prompt(
+def test_internal_error_leaks_nothing_and_logs_no_prompt(
     endpoint: Endpoint, client: httpx.Client, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     prompt = "a very particular prompt"
@@ -34,24 +63,24 @@ def test_a_failure_inside_tells_nothing_and_logs_no_prompt(
 
     monkeypatch.setattr(endpoint.jobs, "create", broken)
     with caplog.at_level(logging.INFO):
-        answer = client.post("/v1/videos", json={"prompt": prompt})
-    assert error_of(answer, 500)["code"] == "internal_error"
-    ours = "\n".join(r.getMessage() for r in caplog.records if r.name == "magicid.serve")
-    assert answer.headers["x-request-id"] in ours
-    assert "ValueError" in ours
-    assert "/v1/videos 500" in ours
-    assert prompt not in answer.text + caplog.text
+        response = client.post("/v1/videos", json={"prompt": prompt})
+    assert error_of(response, 500)["code"] == "internal_error"
+    log_text = "\n".join(r.getMessage() for r in caplog.records if r.name == "magicid.serve")
+    assert response.headers["x-request-id"] in log_text
+    assert "ValueError" in log_text
+    assert "/v1/videos 500" in log_text
+    assert prompt not in response.text + caplog.text
     assert endpoint.keys["team-a"] not in caplog.text
 
 
-def test_storage_that_is_away_is_told_as_such(endpoint: Endpoint, client: httpx.Client) -> None:
+def test_unavailable_storage_returns_503(endpoint: Endpoint, client: httpx.Client) -> None:
     job = finished_job(endpoint, client)
     storage.remove(endpoint.file(job))
     for variant in ("video", "thumbnail"):
-        answer = client.get(f"/v1/videos/{job.id}/content", params={"variant": variant})
-        assert error_of(answer, 503)["code"] == "unavailable"
-        assert int(answer.headers["retry-after"]) >= 1
-        assert endpoint.settings.data not in answer.text
+        response = client.get(f"/v1/videos/{job.id}/content", params={"variant": variant})
+        assert error_of(response, 503)["code"] == "unavailable"
+        assert int(response.headers["retry-after"]) >= 1
+        assert endpoint.settings.data not in response.text
 
 
 @pytest.mark.parametrize(
@@ -62,7 +91,7 @@ def test_storage_that_is_away_is_told_as_such(endpoint: Endpoint, client: httpx.
         exc.InternalError("insert", {}, psycopg.errors.ReadOnlySqlTransaction("cannot execute INSERT")),  # a standby
     ],
 )
-def test_a_database_that_cannot_now_may_be_asked_again(error: Exception) -> None:
-    answer = from_exception(error)
-    assert (answer.status, "Retry-After" in answer.headers) == (503, True)
+def test_transient_database_errors_return_503(error: Exception) -> None:
+    response = from_exception(error)
+    assert (response.status, "Retry-After" in response.headers) == (503, True)
     assert from_exception(exc.ProgrammingError("insert", {}, sqlite3.ProgrammingError("a bug"))).status == 500

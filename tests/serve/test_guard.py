@@ -1,4 +1,4 @@
-"""What every request passes and every answer carries, and what is open to all."""
+"""Tests of the headers and limits that apply to every request, and of the routes that need no API key."""
 
 from __future__ import annotations
 
@@ -9,38 +9,38 @@ from tests.serve.calls import error_of, post
 from tests.serve.endpoint import Endpoint, Server
 
 
-def test_ready_says_whether_videos_are_made(endpoint: Endpoint, client: httpx.Client) -> None:
+def test_readyz_reports_whether_videos_are_generated(endpoint: Endpoint, client: httpx.Client) -> None:
     assert client.get("/readyz").json() == {"status": "ready", "replicas": 1, "detail": None}
     endpoint.engine = EngineStatus(0)
     idle = client.get("/readyz").json()
     assert (idle["status"], idle["replicas"]) == ("ready", 0)
     assert "scaled to zero" in idle["detail"]
     post(client)
-    waiting = client.get("/readyz")
-    error = error_of(waiting, 503)
-    assert (error["code"], waiting.headers["retry-after"]) == ("no_replica", "10")
-    assert error["message"].endswith("videos that wait: 1")
+    not_ready = client.get("/readyz")
+    error = error_of(not_ready, 503)
+    assert (error["code"], not_ready.headers["retry-after"]) == ("no_replica", "10")
+    assert error["message"].endswith("unfinished videos: 1")
     assert "magicid_replicas 0.0\n" in client.get("/metrics").text
 
 
-def test_headers_beyond_all_use_are_refused(endpoint: Endpoint, server: Server, client: httpx.Client) -> None:
+def test_oversized_headers_are_rejected(endpoint: Endpoint, server: Server, client: httpx.Client) -> None:
     many = {f"X-Header-{n}": "1" for n in range(101)}
     assert error_of(client.get("/v1/videos", headers=many), 431)["code"] == "headers_too_large"
     assert error_of(client.get("/v1/videos", headers={"X-Long": "x" * 17000}), 431)["code"] == "headers_too_large"
 
 
-def test_every_answer_is_private_and_has_an_id_of_the_servers_own(client: httpx.Client) -> None:
-    answers = [client.get(url, headers={"x-request-id": "mine"}) for url in ("/v1/videos", "/healthz", "/x", "/")]
-    ids = [answer.headers.get_list("x-request-id") for answer in answers]
-    assert all(len(given) == 1 and given[0].startswith("req_") for given in ids)
-    assert len({given[0] for given in ids}) == len(ids)
-    assert answers[0].headers["cache-control"] == "no-store"
-    for answer in answers:
-        assert answer.headers["x-content-type-options"] == "nosniff"
-        assert not [name for name in answer.headers if name.startswith("access-control")]
+def test_every_response_has_security_headers_and_a_server_generated_id(client: httpx.Client) -> None:
+    responses = [client.get(url, headers={"x-request-id": "mine"}) for url in ("/v1/videos", "/healthz", "/x", "/")]
+    ids = [response.headers.get_list("x-request-id") for response in responses]
+    assert all(len(values) == 1 and values[0].startswith("req_") for values in ids)
+    assert len({values[0] for values in ids}) == len(ids)
+    assert responses[0].headers["cache-control"] == "no-store"
+    for response in responses:
+        assert response.headers["x-content-type-options"] == "nosniff"
+        assert not [name for name in response.headers if name.startswith("access-control")]
 
 
-def test_health_metrics_and_the_document(endpoint: Endpoint, server: Server) -> None:
+def test_health_metrics_and_openapi_need_no_key(endpoint: Endpoint, server: Server) -> None:
     with httpx.Client(base_url=server.address, trust_env=False) as client:
         assert client.get("/healthz").json() == {"status": "ok"}
         metrics = client.get("/metrics")
@@ -52,3 +52,17 @@ def test_health_metrics_and_the_document(endpoint: Endpoint, server: Server) -> 
     fields = document["components"]["schemas"]["CreateVideo"]["properties"]
     assert {"prompt", "model", "seconds", "size", "num_frames", "lora", "seed"} <= set(fields)
     assert "422" not in document["paths"]["/v1/videos"]["get"]["responses"]
+
+
+def test_every_route_parameter_and_field_has_an_openapi_description(endpoint: Endpoint) -> None:
+    document = endpoint.app.openapi()
+    described = {}
+    for path, operations in document["paths"].items():
+        for method, operation in operations.items():
+            described[f"{method} {path}"] = operation
+            described |= {f"{method} {path} {entry['name']}": entry for entry in operation.get("parameters", [])}
+    for name, schema in document["components"]["schemas"].items():
+        described[name] = schema
+        described |= {f"{name}.{field}": entry for field, entry in schema["properties"].items()}
+    assert {"post /v1/videos", "get /v1/videos limit", "Video.status"} <= set(described)
+    assert [name for name, entry in described.items() if not entry.get("description")] == []

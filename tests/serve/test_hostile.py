@@ -1,4 +1,4 @@
-"""Requests drawn from the API's own OpenAPI document, valid and not: no answer is a failure, all are as documented."""
+"""Fuzz the API with valid and invalid requests from its OpenAPI document. Every response must match it."""
 
 from __future__ import annotations
 
@@ -39,25 +39,25 @@ OPERATIONS = [
     ("GET", "/readyz"),
     ("GET", "/metrics"),
 ]
-CHECKED = [not_a_server_error, status_code_conformance, content_type_conformance, response_schema_conformance]
+CHECKS = [not_a_server_error, status_code_conformance, content_type_conformance, response_schema_conformance]
 
 
 @pytest.fixture(scope="module")
 def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Endpoint:
-    """One endpoint for all examples."""
-    made = Endpoint(tmp_path_factory.mktemp("hostile"), dedupe_s=0, max_queued=100_000)
-    made.keys["fuzz"] = made.tenants.add("fuzz", requests_per_minute=10**9, max_open=10**6, grants=["ada"])
-    return made
+    """Create one endpoint that all examples share."""
+    created = Endpoint(tmp_path_factory.mktemp("hostile"), dedupe_s=0, max_queued=100_000)
+    created.keys["fuzz"] = created.tenants.add("fuzz", requests_per_minute=10**9, max_open=10**6, grants=["ada"])
+    return created
 
 
 def finished_video(endpoint: Endpoint) -> str:
-    """The id of a finished video of the drawn requests' tenant; a new one where they have deleted it."""
+    """Return the id of a completed video of the fuzzing tenant, creating one if the fuzzer deleted the last."""
     for job in endpoint.jobs.list("fuzz", limit=100, order="asc")[0]:
         if job.video_uri is not None:
             return job.id
     request = VideoRequest("a person nods", FRAMES, SIDE, SIDE, FPS, steps=12, guidance_scale=5.0, seed=1)
-    made, _ = endpoint.jobs.create("fuzz", Target(BASE), request, request_id="r", dedupe_key="k", dedupe_s=0)
-    while (job := endpoint.claim()).id != made.id:
+    created, _ = endpoint.jobs.create("fuzz", Target(BASE), request, request_id="r", dedupe_key="k", dedupe_s=0)
+    while (job := endpoint.claim()).id != created.id:
         endpoint.jobs.cancel(job.id, None)
         endpoint.jobs.fail(job.id, job.fence, "cancelled")
     return endpoint.finish(job).id
@@ -74,23 +74,23 @@ def document(server: Server) -> BaseSchema:
     return schemathesis.openapi.from_url(f"{server.address}/openapi.json")
 
 
-def test_every_operation_of_the_document_is_drawn(document: BaseSchema) -> None:
-    found = [result.ok() for result in document.get_all_operations()]  # type: ignore[union-attr]
-    assert {(operation.method.upper(), operation.path) for operation in found} == set(OPERATIONS)
+def test_every_documented_operation_is_fuzzed(document: BaseSchema) -> None:
+    operations = [result.ok() for result in document.get_all_operations()]  # type: ignore[union-attr]
+    assert {(operation.method.upper(), operation.path) for operation in operations} == set(OPERATIONS)
 
 
 @pytest.mark.parametrize(("method", "path"), OPERATIONS)
 def test_no_request_makes_the_endpoint_fail(method: str, path: str, document: BaseSchema, endpoint: Endpoint) -> None:
     operation = document[path][method]
     headers = {"Authorization": f"Bearer {endpoint.keys['fuzz']}"}
-    as_documented = operation.as_strategy(generation_mode=GenerationMode.POSITIVE)
-    against_it = operation.as_strategy(generation_mode=GenerationMode.NEGATIVE)
+    valid = operation.as_strategy(generation_mode=GenerationMode.POSITIVE)
+    invalid = operation.as_strategy(generation_mode=GenerationMode.NEGATIVE)
 
     @hypothesis.settings(max_examples=EXAMPLES, suppress_health_check=list(hypothesis.HealthCheck))
-    @hypothesis.given(case=as_documented | against_it, of_a_video=st.booleans())
-    def ask(case: Case, of_a_video: bool) -> None:
-        if of_a_video and "video_id" in case.path_parameters:  # one drawn at random is never that of a video
+    @hypothesis.given(case=valid | invalid, use_real_video=st.booleans())
+    def send(case: Case, use_real_video: bool) -> None:
+        if use_real_video and "video_id" in case.path_parameters:  # a random id never names an existing video
             case.path_parameters["video_id"] = finished_video(endpoint)
-        case.call_and_validate(headers=headers, checks=CHECKED)
+        case.call_and_validate(headers=headers, checks=CHECKS)
 
-    ask()
+    send()

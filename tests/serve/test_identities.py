@@ -1,4 +1,4 @@
-"""The removal of a person: by whom, and that nothing is left."""
+"""Tests of DELETE /v1/identities/{id}: who may call it, and that it leaves no data behind."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from tests.serve.calls import as_tenant, error_of, finished_job, post
 from tests.serve.endpoint import BASE, Endpoint, Server, publish
 
 
-def test_a_deleted_person_leaves_nothing(tmp_path: Path) -> None:
+def test_deleting_a_person_removes_all_their_data(tmp_path: Path) -> None:
     filled = fill(str(tmp_path / "run"), ("ada", "bruno"), takes=2)
     clip_ids = [row.clip_id for row in filled.read_parts("scored", ScoredClip)]
     clip_ids += [row.clip_id for row in filled.read_parts("evaluation", MetricRow)]
     for clip_id in clip_ids:
         storage.write_bytes(filled.path(clip_uri(clip_id, ".safetensors")), b"latents")
-    storage.remove(tmp_path / "run" / "adapters")  # theirs are of another owner
+    storage.remove(tmp_path / "run" / "adapters")  # the fake run's adapters have another owner
     endpoint = Endpoint(tmp_path)
     run = tmp_path / "run"
     (run / "report.html").write_text("photos of everybody")
@@ -44,54 +44,54 @@ def test_a_deleted_person_leaves_nothing(tmp_path: Path) -> None:
         endpoint.tenants.grant("team-b", "ada")
         assert error_of(guest.delete("/v1/identities/ada"), 403)["code"] == "not_the_owner"
         done = finished_job(endpoint, owner, model=f"{BASE}:ada")
-        theirs = finished_job(endpoint, guest, model=f"{BASE}:ada")
+        guest_job = finished_job(endpoint, guest, model=f"{BASE}:ada")
         other = finished_job(endpoint, guest, model=f"{BASE}:bruno")
-        running, waiting = (post(owner, model=f"{BASE}:ada", seed=seed)["id"] for seed in (8, 9))
+        running, queued = (post(owner, model=f"{BASE}:ada", seed=seed)["id"] for seed in (8, 9))
         job = endpoint.claim()
         assert job.id == running
-        answer = owner.delete("/v1/identities/ada").json()
-        assert (answer["deleted"], answer["adapters"]) == (True, [endpoint.ada.version])
-        assert answer["videos"] == 4
-        assert answer["files"] > 40
-        assert answer["photos_elsewhere"] is False
+        response = owner.delete("/v1/identities/ada").json()
+        assert (response["deleted"], response["adapters"]) == (True, [endpoint.ada.version])
+        assert response["videos"] == 4
+        assert response["files"] > 40
+        assert response["photos_elsewhere"] is False
         assert not storage.exists(endpoint.file(done))
-        assert not storage.exists(endpoint.file(theirs))
+        assert not storage.exists(endpoint.file(guest_job))
         assert storage.exists(endpoint.file(other))
-        assert owner.get(f"/v1/videos/{waiting}").status_code == 404
+        assert owner.get(f"/v1/videos/{queued}").status_code == 404
         assert endpoint.jobs.heartbeat("worker", {running: (job.fence, 50)}) == {running}
         assert error_of(owner.post("/v1/videos", json={"prompt": "a", "model": f"{BASE}:ada"}), 404)
         assert error_of(owner.delete("/v1/identities/ada"), 404) == unknown
-        assert not any(tenant.grants for tenant in endpoint.tenants.list()), "the next ada is somebody else"
-    left = [p for p in run.rglob("*") if p.is_file()]
-    names = {part.split(".")[0] for p in left for part in p.relative_to(run).parts}
+        assert not any(tenant.grants for tenant in endpoint.tenants.list()), "a future ada must inherit no grant"
+    remaining = [p for p in run.rglob("*") if p.is_file()]
+    names = {part.split(".")[0] for p in remaining for part in p.relative_to(run).parts}
     assert names.isdisjoint({"ada", "report"})
-    assert kept_before <= {str(p.relative_to(run)) for p in left}
-    named: set[str] = set()
-    for table in left:
+    assert kept_before <= {str(p.relative_to(run)) for p in remaining}
+    referenced: set[str] = set()
+    for table in remaining:
         if table.suffix == ".parquet":
             rows = storage.read_table(table)
-            assert "ada" not in {found.get("identity_id") for found in rows}
-            for found in rows:
-                for uri in filter(None, (found.get("video_uri"), found.get("latents_uri"))):
+            assert "ada" not in {row.get("identity_id") for row in rows}
+            for row in rows:
+                for uri in filter(None, (row.get("video_uri"), row.get("latents_uri"))):
                     assert (run / uri).exists(), uri
-            named |= {clip_uri(found["clip_id"], ".safetensors") for found in rows if "clip_id" in found}
-    latents = {str(p.relative_to(run)) for p in left if p.read_bytes() == b"latents"}
+            referenced |= {clip_uri(row["clip_id"], ".safetensors") for row in rows if "clip_id" in row}
+    latents = {str(p.relative_to(run)) for p in remaining if p.read_bytes() == b"latents"}
     assert latents
-    assert latents <= named  # none is left that no row names
-    assert any(endpoint.bruno.version in str(p) for p in left)
+    assert latents <= referenced  # no orphaned latents remain
+    assert any(endpoint.bruno.version in str(p) for p in remaining)
 
 
-def test_photos_that_stay_with_another_person_are_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_response_reports_photos_that_another_person_shares(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(identities.same_photos, "kept_with", lambda run, name: {"bruno": 2})
     endpoint = Endpoint(tmp_path)
     with Server(endpoint.app) as server, as_tenant(server, endpoint, "team-a") as owner:
-        answer = owner.delete("/v1/identities/ada")
-        assert answer.json()["photos_elsewhere"] is True
-        assert "bruno" not in answer.text, "who that is may be another tenant's to know"
+        response = owner.delete("/v1/identities/ada")
+        assert response.json()["photos_elsewhere"] is True
+        assert "bruno" not in response.text, "the other person may belong to another tenant"
 
 
-def test_a_person_whose_manifests_are_all_damaged_can_be_removed_by_the_owner(tmp_path: Path) -> None:
-    fill(str(tmp_path / "run"), ("ada", "bruno"), takes=2)  # the run says that they are the studio's
+def test_owner_can_delete_a_person_whose_manifests_are_all_corrupt(tmp_path: Path) -> None:
+    fill(str(tmp_path / "run"), ("ada", "bruno"), takes=2)  # the fake run's owner is "studio"
     endpoint = Endpoint(tmp_path)
     endpoint.keys["studio"] = endpoint.tenants.add("studio")
     endpoint.tenants.grant("team-b", "ada")
@@ -101,19 +101,19 @@ def test_a_person_whose_manifests_are_all_damaged_can_be_removed_by_the_owner(tm
     with Server(endpoint.app) as server:
         with as_tenant(server, endpoint, "team-a") as other, as_tenant(server, endpoint, "team-b") as guest:
             unknown = error_of(other.delete("/v1/identities/nobody"), 404)
-            for stranger in (other, guest):  # a grant shows what is offered, and this is not
+            for stranger in (other, guest):  # a grant reveals only identities that have a readable version
                 assert error_of(stranger.delete("/v1/identities/ada"), 404) == unknown
         with as_tenant(server, endpoint, "studio") as owner:
-            answer = owner.delete("/v1/identities/ada")
-            assert answer.status_code == 200, answer.text
-            assert answer.json()["adapters"]
+            response = owner.delete("/v1/identities/ada")
+            assert response.status_code == 200, response.text
+            assert response.json()["adapters"]
             assert error_of(owner.delete("/v1/identities/ada"), 404) == unknown
     names = {part.split(".")[0] for p in run.rglob("*") if p.is_file() for part in p.relative_to(run).parts}
     assert "ada" not in names
     assert "bruno" in names
 
 
-def test_an_admin_removes_a_person_of_whom_only_records_tell(tmp_path: Path) -> None:
+def test_admin_can_delete_a_person_whose_owner_is_known_only_from_videos(tmp_path: Path) -> None:
     endpoint = Endpoint(tmp_path)
     with Server(endpoint.app) as server:
         with as_tenant(server, endpoint, "team-a") as owner:
@@ -126,7 +126,7 @@ def test_an_admin_removes_a_person_of_whom_only_records_tell(tmp_path: Path) -> 
     assert not storage.exists(endpoint.file(job))
 
 
-def test_whoever_is_deleted_from_the_run_first_is_deleted_here_afterwards(tmp_path: Path) -> None:
+def test_person_deleted_from_the_run_can_then_be_deleted_from_the_endpoint(tmp_path: Path) -> None:
     endpoint = Endpoint(tmp_path)
     with (
         Server(endpoint.app) as server,
@@ -174,38 +174,36 @@ def test_no_table_but_the_audit_log_names_a_deleted_person(tmp_path: Path) -> No
         for lora in ([{"name": "chidi"}], [{"name": "ada"}, {"name": "chidi"}], [{"name": "ada"}]):
             post(owner, model=BASE, lora=lora)
             endpoint.finish(endpoint.claim(), GenerationResult(1, 1, (Likeness(0.9, True),) * len(lora)))
-        assert tables_that_name(endpoint, "chidi") == {"jobs", "verified", "grants", "audit"}
+        assert tables_containing(endpoint, "chidi") == {"jobs", "verified", "grants", "audit"}
         assert owner.delete("/v1/identities/chidi").json()["videos"] == 2
-    assert tables_that_name(endpoint, "chidi") == {"audit"}
-    assert tables_that_name(endpoint, "adapters/ada") == {"jobs"}
+    assert tables_containing(endpoint, "chidi") == {"audit"}
+    assert tables_containing(endpoint, "adapters/ada") == {"jobs"}
 
 
-def tables_that_name(endpoint: Endpoint, text: str) -> set[str]:
-    """Search every cell of the database, without the declaration."""
+def tables_containing(endpoint: Endpoint, text: str) -> set[str]:
+    """Search every cell of the database, independently of `serve.records.personal_data`."""
     with endpoint.database.reading() as connection:
         rows = {name: connection.execute(table.select()).all() for name, table in metadata.tables.items()}
     return {name for name in rows if any(text in str(cell) for row in rows[name] for cell in row)}
 
 
-def test_a_video_accepted_by_an_api_that_has_not_seen_the_removal_goes_too(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_video_accepted_with_a_stale_catalog_is_deleted_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     endpoint = Endpoint(tmp_path)
     endpoint.catalog.published.refresh_s, late = 60.0, []
     with Server(endpoint.app) as server, as_tenant(server, endpoint, "team-a") as owner:
         assert post(owner, model=f"{BASE}:ada", seed=1)["status"] == "queued"
 
-        def while_it_waits(seconds: float) -> None:
+        def during_the_wait(seconds: float) -> None:
             assert seconds == 60.0
             assert not storage.exists(endpoint.ada.location)
             late.append(post(owner, model=f"{BASE}:ada", seed=2)["id"])
 
-        monkeypatch.setattr(identities, "sleep", while_it_waits)
+        monkeypatch.setattr(identities, "sleep", during_the_wait)
         assert owner.delete("/v1/identities/ada").json()["videos"] == 2
         error_of(owner.get(f"/v1/videos/{late[0]}"), 404)
 
 
-def test_who_withdraws_is_named_and_refused_and_so_is_what_waits(tmp_path: Path) -> None:
+def test_withdrawal_adds_a_warning_and_denies_new_and_existing_videos(tmp_path: Path) -> None:
     endpoint = Endpoint(tmp_path)
     with Server(endpoint.app) as server, as_tenant(server, endpoint, "team-a") as owner:
         job = finished_job(endpoint, owner, model=f"{BASE}:ada")
@@ -213,14 +211,14 @@ def test_who_withdraws_is_named_and_refused_and_so_is_what_waits(tmp_path: Path)
         (ada,) = [model for model in owner.get("/v1/models").json()["data"] if model["identity"] == "ada"]
         assert ada["warning"].startswith("ada has not consented: DELETE /v1/identities/ada removes")
         for fields in ({"model": f"{BASE}:ada"}, {"lora": {"name": "ada"}}):
-            answer = owner.post("/v1/videos", json={"prompt": "a person nods", **fields})
-            assert error_of(answer, 403)["code"] == "not_consented"
-            assert "3 May" not in answer.text, "the list's words are for its owner"
+            response = owner.post("/v1/videos", json={"prompt": "a person nods", **fields})
+            assert error_of(response, 403)["code"] == "not_consented"
+            assert "3 May" not in response.text, "the manifest's consent text is private"
         assert error_of(owner.get(f"/v1/videos/{job.id}/content"), 403)["code"] == "not_consented"
         assert owner.delete("/v1/identities/ADA").json()["id"] == "ada"
 
 
-def test_a_backup_brings_nobody_back(tmp_path: Path) -> None:
+def test_restored_adapters_of_a_deleted_person_are_denied(tmp_path: Path) -> None:
     endpoint = Endpoint(tmp_path)
     shutil.copytree(tmp_path / "run" / "adapters", tmp_path / "backup")
     with Server(endpoint.app) as server, as_tenant(server, endpoint, "team-a") as owner:
@@ -228,5 +226,5 @@ def test_a_backup_brings_nobody_back(tmp_path: Path) -> None:
         shutil.copytree(tmp_path / "backup", tmp_path / "run" / "adapters", dirs_exist_ok=True)
         (ada,) = [model for model in owner.get("/v1/models").json()["data"] if model["identity"] == "ada"]
         assert ada["warning"].startswith("ada was deleted from this run: DELETE /v1/identities/ada removes")
-        answer = owner.post("/v1/videos", json={"prompt": "a person nods", "model": f"{BASE}:ada"})
-        assert error_of(answer, 403)["code"] == "not_consented"
+        response = owner.post("/v1/videos", json={"prompt": "a person nods", "model": f"{BASE}:ada"})
+        assert error_of(response, 403)["code"] == "not_consented"

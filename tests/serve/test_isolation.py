@@ -1,4 +1,4 @@
-"""Tenant A on every route with every id of tenant B: answers that are those to ids which never were, to the byte."""
+"""Tests that, on every route, another tenant's ids get the same response as ids that never existed."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ import pytest
 from serve.schema import COMPLETED, FAILED, IN_PROGRESS, QUEUED
 from tests.serve.endpoint import BASE, Endpoint, Server
 
-NEVER = f"video_{'0123456789abcdef' * 2}"
-PERSON, NOBODY = "bruno", "nobod"  # of one length: an answer may quote what was asked for
-ITS_OWN = {"date", "x-request-id", "x-ratelimit-remaining-requests", "x-ratelimit-reset-requests"}
-OPEN_TO_ALL = {"/healthz", "/metrics", "/readyz", "/"}  # without any id
+MISSING_VIDEO = f"video_{'0123456789abcdef' * 2}"
+PERSON, MISSING_PERSON = "bruno", "nobod"  # equally long, because a response may quote the requested name
+VARYING_HEADERS = {"date", "x-request-id", "x-ratelimit-remaining-requests", "x-ratelimit-reset-requests"}
+PUBLIC_PATHS = {"/healthz", "/metrics", "/readyz", "/"}  # these take no id
 
 
 @pytest.fixture(scope="module")
@@ -25,23 +25,23 @@ def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Endpoint:
 @pytest.fixture(scope="module")
 def clients(endpoint: Endpoint) -> Iterator[dict[str, httpx.Client]]:
     with Server(endpoint.app) as server:
-        made = {
+        by_tenant = {
             name: httpx.Client(base_url=server.address, headers={"Authorization": f"Bearer {key}"}, trust_env=False)
             for name, key in endpoint.keys.items()
         }
-        yield made
-        for client in made.values():
+        yield by_tenant
+        for client in by_tenant.values():
             client.close()
 
 
 @pytest.fixture(scope="module")
-def theirs(endpoint: Endpoint, clients: dict[str, httpx.Client]) -> dict[str, str]:
-    """A video of team-b in each state, by state."""
-    made = {}
+def foreign_videos(endpoint: Endpoint, clients: dict[str, httpx.Client]) -> dict[str, str]:
+    """Create one video of team-b in each status, and return their ids by status."""
+    ids = {}
     for number, state in enumerate((COMPLETED, FAILED, IN_PROGRESS, QUEUED)):
         body = {"prompt": "theirs", "model": f"{BASE}:{PERSON}", "seed": number}
         video = clients["team-b"].post("/v1/videos", json=body, headers={"Idempotency-Key": f"key {number}"}).json()
-        made[state] = video["id"]
+        ids[state] = video["id"]
         if state != QUEUED:
             job = endpoint.claim()
             assert job.id == video["id"]
@@ -49,7 +49,7 @@ def theirs(endpoint: Endpoint, clients: dict[str, httpx.Client]) -> dict[str, st
                 endpoint.finish(job)
             elif state == FAILED:
                 endpoint.jobs.fail(job.id, job.fence, "generation_failed")
-    return made
+    return ids
 
 
 def operations(clients: dict[str, httpx.Client]) -> list[tuple[str, str]]:
@@ -57,41 +57,45 @@ def operations(clients: dict[str, httpx.Client]) -> list[tuple[str, str]]:
     return [(method.upper(), path) for path, methods in document["paths"].items() for method in methods]
 
 
-def seen(answer: httpx.Response, asked: str) -> tuple[int, dict[str, str], bytes]:
-    """All of an answer but what is its own and what was asked for."""
-    headers = {name: value for name, value in answer.headers.items() if name not in ITS_OWN}
-    return answer.status_code, headers, answer.content.replace(asked.encode(), b"<asked>")
+def comparable(response: httpx.Response, requested_id: str) -> tuple[int, dict[str, str], bytes]:
+    """Return a response's status, headers and body, without the per-request headers and the requested id."""
+    headers = {name: value for name, value in response.headers.items() if name not in VARYING_HEADERS}
+    return response.status_code, headers, response.content.replace(requested_id.encode(), b"<asked>")
 
 
-def test_no_route_tells_of_anothers_videos(clients: dict[str, httpx.Client], theirs: dict[str, str]) -> None:
+def test_no_route_reveals_another_tenants_videos(
+    clients: dict[str, httpx.Client], foreign_videos: dict[str, str]
+) -> None:
     tried = []
     for method, path in operations(clients):
         if "{video_id}" not in path:
             continue
         for query in ({}, {"variant": "thumbnail"}, {"variant": "spritesheet"}) if "content" in path else ({},):
-            for state, video_id in theirs.items():
-                answers = [
-                    seen(clients["team-a"].request(method, path.format(video_id=each), params=query), each)
-                    for each in (video_id, NEVER)
+            for state, video_id in foreign_videos.items():
+                responses = [
+                    comparable(
+                        clients["team-a"].request(method, path.format(video_id=requested), params=query), requested
+                    )
+                    for requested in (video_id, MISSING_VIDEO)
                 ]
-                assert answers[0][0] == 404, (method, path, state)
-                assert answers[0] == answers[1], (method, path, state)
+                assert responses[0][0] == 404, (method, path, state)
+                assert responses[0] == responses[1], (method, path, state)
                 tried.append((method, path))
     assert len(set(tried)) == 4, "retrieve, cancel, delete, content"
-    for state, video_id in theirs.items():  # and nothing happened to them
+    for state, video_id in foreign_videos.items():  # the videos are unchanged
         assert clients["team-b"].get(f"/v1/videos/{video_id}").json()["status"] == state
 
 
-def test_no_route_tells_of_anothers_identity(endpoint: Endpoint, clients: dict[str, httpx.Client]) -> None:
+def test_no_route_reveals_another_tenants_identity(endpoint: Endpoint, clients: dict[str, httpx.Client]) -> None:
     tried = 0
     for method, path in operations(clients):
         if "{identity_id}" in path:
-            answers = [
-                seen(clients["team-a"].request(method, path.format(identity_id=each)), each)
-                for each in (PERSON, NOBODY)
+            responses = [
+                comparable(clients["team-a"].request(method, path.format(identity_id=requested)), requested)
+                for requested in (PERSON, MISSING_PERSON)
             ]
-            assert answers[0][0] == 404
-            assert answers[0] == answers[1]
+            assert responses[0][0] == 404
+            assert responses[0] == responses[1]
             tried += 1
     assert tried == 1
     models = clients["team-a"].get("/v1/models").text
@@ -100,37 +104,46 @@ def test_no_route_tells_of_anothers_identity(endpoint: Endpoint, clients: dict[s
     version = endpoint.bruno.version
     for suffix in ("", f"@{version}", "@latest", "@prod"):
         for form in (lambda name: {"model": f"{BASE}:{name}"}, lambda name: {"lora": {"name": name}}):
-            answers = []
-            for name in (PERSON, NOBODY):
+            responses = []
+            for name in (PERSON, MISSING_PERSON):
                 body: dict[str, Any] = {"prompt": "p", **form(name + suffix)}
-                answers.append(seen(clients["team-a"].post("/v1/videos", json=body), name))
-            assert answers[0][0] == 404
-            assert answers[0] == answers[1]
+                responses.append(comparable(clients["team-a"].post("/v1/videos", json=body), name))
+            assert responses[0][0] == 404
+            assert responses[0] == responses[1]
 
 
-def test_lists_and_pages_hold_ones_own_only(clients: dict[str, httpx.Client], theirs: dict[str, str]) -> None:
-    own = clients["team-a"].post("/v1/videos", json={"prompt": "mine", "seed": 1}).json()
+def test_lists_contain_only_the_tenants_own_videos(
+    clients: dict[str, httpx.Client], foreign_videos: dict[str, str]
+) -> None:
+    own_video = clients["team-a"].post("/v1/videos", json={"prompt": "mine", "seed": 1}).json()
     listed = clients["team-a"].get("/v1/videos", params={"limit": 100}).json()
-    assert [video["id"] for video in listed["data"]] == [own["id"]]
-    for video_id in theirs.values():
-        pages = [seen(clients["team-a"].get("/v1/videos", params={"after": each}), each) for each in (video_id, NEVER)]
+    assert [video["id"] for video in listed["data"]] == [own_video["id"]]
+    for video_id in foreign_videos.values():
+        pages = [
+            comparable(clients["team-a"].get("/v1/videos", params={"after": requested}), requested)
+            for requested in (video_id, MISSING_VIDEO)
+        ]
         assert pages[0][0] == 404
         assert pages[0] == pages[1]
 
 
-def test_anothers_idempotency_key_is_ones_own(clients: dict[str, httpx.Client], theirs: dict[str, str]) -> None:
-    for number in range(len(theirs)):
+def test_idempotency_keys_are_scoped_to_the_tenant(
+    clients: dict[str, httpx.Client], foreign_videos: dict[str, str]
+) -> None:
+    for number in range(len(foreign_videos)):
         headers = {"Idempotency-Key": f"key {number}"}
-        answer = clients["team-a"].post("/v1/videos", json={"prompt": "mine", "seed": 100 + number}, headers=headers)
-        assert answer.status_code == 200
-        assert answer.json()["id"] not in theirs.values()
-        assert answer.json()["prompt"] == "mine"
+        response = clients["team-a"].post("/v1/videos", json={"prompt": "mine", "seed": 100 + number}, headers=headers)
+        assert response.status_code == 200
+        assert response.json()["id"] not in foreign_videos.values()
+        assert response.json()["prompt"] == "mine"
 
 
-def test_what_is_open_to_all_names_nobody(clients: dict[str, httpx.Client], theirs: dict[str, str]) -> None:
+def test_public_routes_name_no_tenant_person_or_video(
+    clients: dict[str, httpx.Client], foreign_videos: dict[str, str]
+) -> None:
     for method, path in operations(clients):
         if "{" in path or path.startswith("/v1/"):
             continue
-        assert path in OPEN_TO_ALL
+        assert path in PUBLIC_PATHS
         text = clients["team-a"].request(method, path).text
-        assert not [name for name in (PERSON, "team-b", *theirs.values()) if name in text]
+        assert not [name for name in (PERSON, "team-b", *foreign_videos.values()) if name in text]

@@ -1,4 +1,4 @@
-"""What the base model can make: bad fields are named, and the limits told beforehand."""
+"""Tests of request validation against the video model's limits, and of the routes that report those limits."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from tests.serve.endpoint import Endpoint
 
 
 @pytest.mark.parametrize(
-    ("fields", "param", "told"),
+    ("fields", "param", "message"),
     [
         ({"prompt": None}, "prompt", "required"),
-        ({"prompt": "  \n"}, "prompt", "must say something"),
+        ({"prompt": "  \n"}, "prompt", "must not be blank"),
         ({"prompt": "a\x00b"}, "prompt", "U+0000"),
         ({"prompt": "x" * 4001}, "prompt", "4000"),
-        ({"seconds": "6.6"}, "seconds", "at most 4 times the model's longest, 1.625 at 8 fps"),
+        ({"seconds": "6.6"}, "seconds", "at most 4 times the model's longest clip, 1.625 at 8 fps"),
         ({"seconds": "nan"}, "seconds", "a number above 0"),
         ({"seconds": "0"}, "seconds", "a number above 0"),
         ({"seconds": "1e999"}, "seconds", "a number above 0"),
@@ -30,7 +30,7 @@ from tests.serve.endpoint import Endpoint
         ({"num_frames": 17}, "num_frames", "one of 5, 9, 13"),
         ({"num_frames": True}, None, "num_frames must not be true"),
         ({"num_frames": 5, "seconds": "1.625"}, "num_frames", "differ"),
-        ({"size": "1280x704"}, "size", "no side above 192, 4 times the longer one"),
+        ({"size": "1280x704"}, "size", "no side above 192 (4 times the model's longer side)"),
         ({"size": "0x48"}, "size", "WIDTHxHEIGHT"),
         ({"size": "48"}, "size", "pattern"),
         ({"num_inference_steps": 101}, "num_inference_steps", "at most 100"),
@@ -50,18 +50,16 @@ from tests.serve.endpoint import Endpoint
         ({"webhook_url": "https://example.com/"}, "webhook_url", "not set up"),
     ],
 )
-def test_a_bad_field_is_named_and_nothing_is_queued(
-    endpoint: Endpoint, client: httpx.Client, fields: dict[str, Any], param: str | None, told: str
+def test_invalid_field_is_named_and_nothing_is_queued(
+    endpoint: Endpoint, client: httpx.Client, fields: dict[str, Any], param: str | None, message: str
 ) -> None:
     error = error_of(client.post("/v1/videos", json={"prompt": "a person nods", **fields}), 400)
     assert (error["type"], error["param"]) == ("invalid_request_error", param)
-    assert told in error["message"]
+    assert message in error["message"]
     assert endpoint.jobs.open_work().queued == 0
 
 
-def test_a_text_beyond_what_the_model_reads_is_refused_with_both_numbers(
-    endpoint: Endpoint, client: httpx.Client
-) -> None:
+def test_overlong_prompt_is_rejected_with_its_length_and_the_limit(endpoint: Endpoint, client: httpx.Client) -> None:
     fits = " ".join(["nods"] * 19)
     assert post(client, prompt=fits)["prompt"] == fits
     error = error_of(client.post("/v1/videos", json={"prompt": fits + " nods"}), 400)
@@ -70,23 +68,25 @@ def test_a_text_beyond_what_the_model_reads_is_refused_with_both_numbers(
     assert error["message"].startswith("prompt has 20 tokens, of which the video model reads the first 19")
 
 
-def test_limits_and_lengths_are_told_beforehand(client: httpx.Client) -> None:
+def test_limits_and_prompt_length_routes_match_validation(client: httpx.Client) -> None:
     limits = client.get("/v1/limits").json()
     assert (limits["num_frames"], limits["max_inference_steps"]) == ([5, 9, 13], 100)
-    made = post(client)
-    assert {name: made[name] for name in limits["defaults"]} == limits["defaults"]
+    video = post(client)
+    assert {name: video[name] for name in limits["defaults"]} == limits["defaults"]
     measured = client.post("/v1/prompts/length", json={"prompt": " ".join(["nods"] * 20)}).json()
     assert (measured["tokens"], measured["limit"]) == (20, 19)
     assert error_of(client.post("/v1/prompts/length", json={"prompt": "x" * 4001}), 400)["param"] == "prompt"
 
 
-def test_a_length_is_the_nearest_that_the_model_makes(endpoint: Endpoint, client: httpx.Client) -> None:
-    made = {asked: post(client, seconds=asked)["seconds"] for asked in ("0.1", "1", "1.3", "1.6", "4", "6.5")}
-    assert made == {"0.1": "0.625", "1": "1.125", "1.3": "1.125", "1.6": "1.625", "4": "1.625", "6.5": "1.625"}
+def test_seconds_round_to_the_nearest_supported_length(endpoint: Endpoint, client: httpx.Client) -> None:
+    actual = {
+        requested: post(client, seconds=requested)["seconds"] for requested in ("0.1", "1", "1.3", "1.6", "4", "6.5")
+    }
+    assert actual == {"0.1": "0.625", "1": "1.125", "1.3": "1.125", "1.6": "1.625", "4": "1.625", "6.5": "1.625"}
 
 
 @pytest.mark.parametrize(
-    ("recipe_name", "asked", "made"),
+    ("recipe_name", "requested", "expected"),
     [
         ("face-world", "24x48", "32x48"),
         ("face-world", "1x1", "16x16"),
@@ -101,7 +101,7 @@ def test_a_length_is_the_nearest_that_the_model_makes(endpoint: Endpoint, client
         ("wan22-5b", "1280x720", "1280x704"),
     ],
 )
-def test_a_size_is_the_nearest_that_the_model_makes(recipe_name: str, asked: str, made: str) -> None:
+def test_size_rounds_to_the_nearest_supported_size(recipe_name: str, requested: str, expected: str) -> None:
     model = recipe.load(recipe_name, {"backbone.path": "world:video"})
-    body = CreateVideo(prompt="a person nods", size=asked)
-    assert Limits(model, ServeSettings()).requests(body)[0].size == made
+    body = CreateVideo(prompt="a person nods", size=requested)
+    assert Limits(model, ServeSettings()).requests(body)[0].size == expected

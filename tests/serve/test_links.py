@@ -1,4 +1,4 @@
-"""Links to a finished video that need no key: for one video, for a while, and for as long as the key is known."""
+"""Tests of signed download links, which are bound to one video, one API key and an expiry time."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def link(client: httpx.Client, video_id: str) -> str:
     return str(client.get(f"/v1/videos/{video_id}").json()["content_url"])
 
 
-def test_a_player_without_a_key_gets_what_the_key_gets(endpoint: Endpoint, server: Server) -> None:
+def test_signed_link_downloads_the_video_without_a_key(endpoint: Endpoint, server: Server) -> None:
     with as_tenant(server, endpoint, "team-a") as client, httpx.Client(trust_env=False) as player:
         assert post(client)["content_url"] is None
         endpoint.finish(endpoint.claim())
@@ -31,59 +31,61 @@ def test_a_player_without_a_key_gets_what_the_key_gets(endpoint: Endpoint, serve
         assert player.get(f"{url}&variant=thumbnail").headers["content-type"] == "image/webp"
 
 
-def test_a_link_is_for_one_video_and_one_end(endpoint: Endpoint, server: Server) -> None:
+def test_tampered_link_is_rejected(endpoint: Endpoint, server: Server) -> None:
     with as_tenant(server, endpoint, "team-a") as client, httpx.Client(trust_env=False) as player:
         job, other = finished_job(endpoint, client), finished_job(endpoint, client)
         url = httpx.URL(link(client, job.id))
         assert player.get(url).status_code == 200
         later = url.copy_set_param("expires", int(url.params["expires"]) + 1)
         wrong = url.copy_set_param("signature", "0" * 64)
-        refused = [error_of(player.get(each), 403) for each in (later, wrong, url.copy_set_param("signature", "é"))]
-        refused += [
+        errors = [
+            error_of(player.get(candidate), 403) for candidate in (later, wrong, url.copy_set_param("signature", "é"))
+        ]
+        errors += [
             error_of(player.get(str(url).replace(job.id, name)), 403)
             for name in (other.id, f"video_{'0' * 32}", "video_x")
         ]
-        assert refused == [refused[0]] * len(refused)
-        assert refused[0]["code"] == "invalid_link"
+        assert errors == [errors[0]] * len(errors)
+        assert errors[0]["code"] == "invalid_link"
         assert player.get(url.copy_remove_param("expires")).status_code == 401
 
 
-def test_a_link_ends_by_itself_and_is_signed_by_the_endpoint(endpoint: Endpoint) -> None:
+def test_link_is_valid_across_processes_until_it_expires(endpoint: Endpoint) -> None:
     now = [1_800_000_100.0]
     tenant = endpoint.tenants.authenticate(endpoint.keys["team-a"])
     assert tenant is not None
-    links, elsewhere = (Links(endpoint.database, clock=lambda: now[0]) for _ in range(2))
-    given = dict(pair.split("=") for pair in links.query("video", tenant).split("&"))
-    expires, signature = int(given["expires"]), given["signature"]
+    links, other_process = (Links(endpoint.database, clock=lambda: now[0]) for _ in range(2))
+    query = dict(pair.split("=") for pair in links.query("video", tenant).split("&"))
+    expires, signature = int(query["expires"]), query["signature"]
     assert 1800 <= expires - now[0] <= 3600
-    assert elsewhere.holder("video", expires, signature, [tenant]) == tenant
+    assert other_process.holder("video", expires, signature, [tenant]) == tenant
     now[0] = expires
     assert links.holder("video", expires, signature, [tenant]) is None
 
 
-def test_a_link_ends_with_its_video_and_with_its_key(endpoint: Endpoint, server: Server) -> None:
+def test_link_stops_working_with_its_video_or_key(endpoint: Endpoint, server: Server) -> None:
     with httpx.Client(trust_env=False) as player:
         with as_tenant(server, endpoint, "team-a") as client, as_tenant(server, endpoint, "root") as admin:
             deleted, job = finished_job(endpoint, client), finished_job(endpoint, client)
-            gone, url, admins = link(client, deleted.id), link(client, job.id), link(admin, job.id)
+            deleted_url, url, admin_url = link(client, deleted.id), link(client, job.id), link(admin, job.id)
             client.delete(f"/v1/videos/{deleted.id}")
-        assert [player.get(each).status_code for each in (gone, url, admins)] == [403, 200, 200]
+        assert [player.get(candidate).status_code for candidate in (deleted_url, url, admin_url)] == [403, 200, 200]
         endpoint.tenants.remove("team-a")
-        assert [player.get(each).status_code for each in (url, admins)] == [403, 200]
+        assert [player.get(candidate).status_code for candidate in (url, admin_url)] == [403, 200]
         endpoint.tenants.add("team-a")
         assert player.get(url).status_code == 403, "the tenant has another key"
         endpoint.tenants.remove("root")
-        assert player.get(admins).status_code == 403
+        assert player.get(admin_url).status_code == 403
 
 
-def test_a_slash_at_the_end_leads_nowhere_else(client: httpx.Client) -> None:
+def test_trailing_slash_is_served_without_a_redirect(client: httpx.Client) -> None:
     for path in ("/v1/models", "/v1/videos", f"/v1/models/{BASE}"):
-        answer = client.get(f"{path}/")  # a redirect would be to http://, also where clients use https://
-        assert (answer.status_code, answer.json()) == (200, client.get(path).json())
+        response = client.get(f"{path}/")  # a redirect would use http:// even behind a TLS proxy
+        assert (response.status_code, response.json()) == (200, client.get(path).json())
     assert client.post("/v1/videos/", json={"prompt": "a person nods"}).status_code == 200
 
 
-def test_links_name_the_address_that_clients_use(tmp_path: Path) -> None:
+def test_links_use_the_public_url(tmp_path: Path) -> None:
     endpoint = Endpoint(tmp_path, public_url="https://videos.example.com/magicid/")
     with Server(endpoint.app) as server, as_tenant(server, endpoint, "team-a") as client:
         job = finished_job(endpoint, client)

@@ -1,4 +1,4 @@
-"""The client of the `openai` package, unchanged, against the API: each method that is served."""
+"""Tests that run every supported method of the unmodified `openai` client against the API."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from magicid import storage
 from tests.serve.endpoint import BASE, Endpoint, Server, publish
 
-# The resource is marked deprecated there because the service behind it ends; the shape lives on.
+# The client deprecates this resource because OpenAI's service is ending. This API still implements its interface.
 pytestmark = pytest.mark.filterwarnings("ignore:The Sora API:DeprecationWarning")
 
 
@@ -32,7 +32,7 @@ def connect(server: Server, key: str) -> OpenAI:
     return OpenAI(base_url=f"{server.address}/v1", api_key=key)
 
 
-def test_a_clip_is_made_looked_at_downloaded_and_deleted(endpoint: Endpoint, server: Server, tmp_path: Path) -> None:
+def test_video_is_created_retrieved_downloaded_and_deleted(endpoint: Endpoint, server: Server, tmp_path: Path) -> None:
     with connect(server, endpoint.keys["team-a"]) as client, endpoint.replica():
         video = client.videos.create_and_poll(prompt="a person nods", model=f"{BASE}:ada", poll_interval_ms=20)
         assert (video.object, video.status, video.progress) == ("video", "completed", 100)
@@ -52,11 +52,11 @@ def test_a_clip_is_made_looked_at_downloaded_and_deleted(endpoint: Endpoint, ser
             client.videos.retrieve(video.id)
 
 
-def test_the_list_goes_through_all_pages(endpoint: Endpoint, server: Server) -> None:
+def test_list_iterates_over_all_pages(endpoint: Endpoint, server: Server) -> None:
     with connect(server, endpoint.keys["team-a"]) as client:
-        made = [client.videos.create(prompt=f"take {n}", extra_body={"seed": n}).id for n in range(5)]
-        assert [video.id for video in client.videos.list(limit=2)] == made[::-1]
-        assert [video.id for video in client.videos.list(limit=2, order="asc")] == made
+        created = [client.videos.create(prompt=f"take {n}", extra_body={"seed": n}).id for n in range(5)]
+        assert [video.id for video in client.videos.list(limit=2)] == created[::-1]
+        assert [video.id for video in client.videos.list(limit=2, order="asc")] == created
         models = list(client.models.list())
         assert [model.id for model in models] == [BASE, f"{BASE}:ada"]
         assert [client.models.retrieve(model.id) for model in models] == models
@@ -66,7 +66,7 @@ def test_the_list_goes_through_all_pages(endpoint: Endpoint, server: Server) -> 
         assert unknown.value.code == "model_not_found"
 
 
-def test_what_is_not_offered_is_answered_as_that(endpoint: Endpoint, server: Server) -> None:
+def test_unsupported_methods_return_not_offered(endpoint: Endpoint, server: Server) -> None:
     with connect(server, endpoint.keys["team-a"]) as client:
         video = client.videos.create(prompt="a person nods")
         assert video.remixed_from_video_id is None
@@ -77,12 +77,12 @@ def test_what_is_not_offered_is_answered_as_that(endpoint: Endpoint, server: Ser
             lambda: client.videos.create_character(name="b", video=b"mp4"),
             lambda: client.videos.get_character("char_1"),
         ):
-            with pytest.raises(openai.NotFoundError, match="not offered") as refused:
+            with pytest.raises(openai.NotFoundError, match="not offered") as rejected:
                 call()
-            assert refused.value.code == "not_offered"
+            assert rejected.value.code == "not_offered"
 
 
-def test_fields_beyond_the_clients_own_go_in_extra_body(endpoint: Endpoint, server: Server) -> None:
+def test_extra_fields_go_in_extra_body(endpoint: Endpoint, server: Server) -> None:
     with connect(server, endpoint.keys["team-a"]) as client:
         extra = {"lora": {"name": "ada", "scale": 0.75}, "num_frames": 9, "num_inference_steps": 4, "seed": 11}
         video = client.videos.create(prompt="a person jumps", size="32x32", extra_body=extra)  # type: ignore[arg-type]
@@ -96,28 +96,28 @@ def test_a_person_and_a_style_go_in_extra_body(endpoint: Endpoint, server: Serve
     with connect(server, endpoint.keys["team-a"]) as client:
         loras = [{"name": "ada", "scale": 0.75}, {"name": "oil", "scale": 0}]
         video = client.videos.create(prompt="a person jumps", extra_body={"lora": loras})
-    used = [(each.target.identity_id, each.scale) for each in endpoint.jobs.get(video.id, None).adapters]
+    used = [(adapter.target.identity_id, adapter.scale) for adapter in endpoint.jobs.get(video.id, None).adapters]
     assert used == [("ada", 0.75), ("oil", 0.0)]
 
 
-def test_the_clients_shortest_clip_and_its_sizes_mean_the_nearest_there_is(endpoint: Endpoint, server: Server) -> None:
+def test_client_lengths_and_sizes_round_to_supported_values(endpoint: Endpoint, server: Server) -> None:
     with connect(server, endpoint.keys["team-a"]) as client:
         video = client.videos.create(prompt="a person jumps", seconds="4", size="1280x720")
     assert (video.seconds, video.size) == ("1.625", "48x48")
 
 
-def test_a_refusal_is_the_clients_own_error_class_and_is_not_retried(endpoint: Endpoint, server: Server) -> None:
+def test_errors_map_to_the_client_exceptions_and_are_not_retried(endpoint: Endpoint, server: Server) -> None:
     with connect(server, endpoint.keys["team-a"]) as client:
-        with pytest.raises(openai.BadRequestError) as refused:
+        with pytest.raises(openai.BadRequestError) as rejected:
             client.videos.create(prompt="a", seconds="12")
-        body = refused.value
+        body = rejected.value
         assert (body.param, body.code, body.type) == ("seconds", "invalid_value", "invalid_request_error")
-        assert "the model's longest, 1.625 at 8 fps" in body.message
-        assert str(refused.value.request_id).startswith("req_")
+        assert "the model's longest clip, 1.625 at 8 fps" in body.message
+        assert str(rejected.value.request_id).startswith("req_")
         with pytest.raises(openai.NotFoundError) as unknown:
             client.videos.create(prompt="a", model="sora-2")
         assert unknown.value.code == "model_not_found"
-        with pytest.raises(openai.ConflictError) as early:  # a status that the client would retry by itself
+        with pytest.raises(openai.ConflictError) as early:  # the client retries 409 by default
             client.videos.download_content(client.videos.create(prompt="a").id)
         assert early.value.response.headers["x-should-retry"] == "false"
         assert early.value.response.request.headers["x-stainless-retry-count"] == "0"
@@ -141,35 +141,35 @@ def test_a_failed_video_ends_the_polling(endpoint: Endpoint, server: Server) -> 
     assert ended.error.code == "cancelled"
 
 
-class Dropping:
-    """Lets the app do its work for the first POSTs, then closes the connection instead of answering."""
+class ResponseDropper:
+    """Lets the app process the first `times` POSTs, but aborts the connection before responding."""
 
     def __init__(self, app: ASGIApp, times: int) -> None:
-        self.app, self.left, self.posts = app, times, 0
+        self.app, self.remaining, self.posts = app, times, 0
         self.server: Server | None = None
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         is_post = scope["type"] == "http" and scope["method"] == "POST"
         self.posts += is_post
-        if not is_post or not self.left:
+        if not is_post or not self.remaining:
             await self.app(scope, receive, send)
             return
 
-        async def unheard(_: Message) -> None:
+        async def discard(_: Message) -> None:
             return
 
-        self.left -= 1
-        await self.app(scope, receive, unheard)
+        self.remaining -= 1
+        await self.app(scope, receive, discard)
         assert self.server is not None
         for connection in list(self.server.server_state.connections):
             connection.transport.abort()  # type: ignore[union-attr]
 
 
-def test_a_post_whose_answer_was_lost_makes_one_video(endpoint: Endpoint) -> None:
-    dropping = Dropping(endpoint.app, times=2)
-    with Server(dropping) as server, connect(server, endpoint.keys["team-a"]) as client:
-        dropping.server = server
+def test_retry_after_a_lost_response_creates_only_one_video(endpoint: Endpoint) -> None:
+    dropper = ResponseDropper(endpoint.app, times=2)
+    with Server(dropper) as server, connect(server, endpoint.keys["team-a"]) as client:
+        dropper.server = server
         video = client.videos.create(prompt="a person nods", model=f"{BASE}:ada")
-    assert dropping.posts == 3
-    found, _ = endpoint.jobs.list(None)
-    assert [job.id for job in found] == [video.id]
+    assert dropper.posts == 3
+    jobs, _ = endpoint.jobs.list(None)
+    assert [job.id for job in jobs] == [video.id]

@@ -1,4 +1,4 @@
-"""Ray Serve's proxy while nobody behind it can answer: clients come back later, and lose nothing."""
+"""Tests that the proxy middleware tells clients to retry while the API is not running."""
 
 from __future__ import annotations
 
@@ -11,16 +11,19 @@ from starlette.responses import JSONResponse, PlainTextResponse
 from starlette.types import Receive, Scope, Send
 
 from serve.middleware import opening
-from serve.middleware.opening import OURS, RETRY_S, Opening
+from serve.middleware.opening import API_MARKER_HEADER, RETRY_S, StartupGate
 
 
-class Proxy:
-    """Answers as Ray Serve's: 404 without a route; with one, requests wait for a replica, and are dropped with it."""
+class FakeProxy:
+    """Imitates the Ray Serve proxy. It returns 404 without a route, and otherwise waits for a replica.
+
+    If `drops` is set, it sends no response, as when the replica dies.
+    """
 
     def __init__(self) -> None:
         self.has_route = self.drops = False
         self.replica = asyncio.Event()
-        self.asked: list[str] = []
+        self.methods: list[str] = []
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         path = scope["path"]
@@ -30,55 +33,55 @@ class Proxy:
             await PlainTextResponse(f"Path '{path}' not found.", 404)(scope, receive, send)
         else:
             await self.replica.wait()
-            self.asked.append(scope["method"])
+            self.methods.append(scope["method"])
             if not self.drops:
                 body = await Request(scope, receive).body()
-                answer = JSONResponse(
-                    {"body": body.decode()}, 404 if path == "/gone" else 200, {OURS.decode(): "nosniff"}
+                response = JSONResponse(
+                    {"body": body.decode()}, 404 if path == "/gone" else 200, {API_MARKER_HEADER.decode(): "nosniff"}
                 )
-                await answer(scope, receive, send)
+                await response(scope, receive, send)
 
 
-def test_clients_are_told_to_wait_until_the_application_answers(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(opening, "PATIENCE_S", 0.05)
+def test_clients_get_503_until_the_application_responds(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(opening, "PROBE_WAIT_S", 0.05)
 
-    async def trial() -> None:
-        proxy = Proxy()
-        transport = httpx.ASGITransport(Opening(proxy))
+    async def scenario() -> None:
+        proxy = FakeProxy()
+        transport = httpx.ASGITransport(StartupGate(proxy))
         async with httpx.AsyncClient(transport=transport, base_url="http://endpoint") as client:
 
-            async def is_told_to_wait(code: str = "starting") -> bool:
-                answer = await client.post("/v1/videos", content="a")
-                if answer.status_code == 200:
+            async def gets_503(code: str = "starting") -> bool:
+                response = await client.post("/v1/videos", content="a")
+                if response.status_code == 200:
                     return False
-                assert (answer.status_code, answer.headers["retry-after"]) == (503, str(RETRY_S))
-                assert answer.json()["error"]["code"] == code
+                assert (response.status_code, response.headers["retry-after"]) == (503, str(RETRY_S))
+                assert response.json()["error"]["code"] == code
                 return True
 
-            assert await is_told_to_wait()
+            assert await gets_503()
             page = await client.get("/", headers={"accept": "text/html,*/*"})
             assert (page.status_code, page.headers["refresh"]) == (503, "3")
             assert "is starting" in page.text
-            assert (await client.get("/-/healthz")).status_code == 503, "the proxy's own answers pass"
+            assert (await client.get("/-/healthz")).status_code == 503, "the proxy's own routes pass through"
             proxy.has_route = True
-            assert await is_told_to_wait()
-            assert await is_told_to_wait()
+            assert await gets_503()
+            assert await gets_503()
             proxy.replica.set()
             assert (await client.post("/v1/videos", content="a")).json() == {"body": "a"}
-            assert proxy.asked == ["HEAD", "POST"], "what was refused never arrives"
-            assert (await client.get("/gone")).status_code == 404, "the application's own"
+            assert proxy.methods == ["HEAD", "POST"], "rejected requests never reach the application"
+            assert (await client.get("/gone")).status_code == 404, "the application's own 404 passes through"
 
-            proxy.has_route = False  # another application takes this one's place
-            assert await is_told_to_wait()
+            proxy.has_route = False  # the application is being replaced
+            assert await gets_503()
             proxy.has_route = True
-            assert not await is_told_to_wait()
+            assert not await gets_503()
 
             proxy.drops = True
-            assert await is_told_to_wait("interrupted"), "it may have been carried out"
+            assert await gets_503("interrupted"), "the request may have taken effect"
             proxy.replica.clear()
-            assert await is_told_to_wait()
+            assert await gets_503()
             proxy.drops = False
             proxy.replica.set()
-            assert not await is_told_to_wait()
+            assert not await gets_503()
 
-    asyncio.run(trial())
+    asyncio.run(scenario())

@@ -1,4 +1,4 @@
-"""The page in a headless browser, over a live API: from the key to a clip that plays."""
+"""Tests of the web page in a headless browser against a live API."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ import pytest
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 from magicid import adapters
-from serve.readiness import MACHINE, EngineStatus
+from serve.readiness import FAILURE_DESCRIPTIONS, MACHINE, EngineStatus
 from serve.schema import GenerationResult, Likeness, VideoRequest
 from tests.serve.calls import as_tenant, post
 from tests.serve.endpoint import BASE, Endpoint, Server, publish, store_identity
@@ -36,11 +36,11 @@ ARGUMENTS = [
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
-    found = next(filter(None, map(shutil.which, BROWSERS)), None)
-    if found is None:
-        pytest.skip(f"no browser here: none of {', '.join(BROWSERS)} is on PATH")
+    executable = next(filter(None, map(shutil.which, BROWSERS)), None)
+    if executable is None:
+        pytest.skip(f"no browser found: none of {', '.join(BROWSERS)} is on PATH")
     with sync_playwright() as playwright:
-        launched = playwright.chromium.launch(executable_path=found, args=ARGUMENTS)
+        launched = playwright.chromium.launch(executable_path=executable, args=ARGUMENTS)
         yield launched
         launched.close()
 
@@ -58,18 +58,18 @@ def server(endpoint: Endpoint) -> Iterator[Server]:
 
 @pytest.fixture
 def page(browser: Browser, server: Server) -> Iterator[Page]:
-    """A page that is not signed in; a script error, a refused resource or a request to elsewhere fails the test."""
+    """Open the page, signed out. A script error, CSP violation or external request fails the test."""
     context = browser.new_context(viewport={"width": 1280, "height": 900})
     opened = context.new_page()
     problems: list[str] = []
     opened.on("pageerror", lambda error: problems.append(str(error)))
     opened.on("console", lambda line: problems.append(line.text) if "Content Security Policy" in line.text else None)
 
-    def asked(url: str) -> None:
+    def check_request(url: str) -> None:
         if not url.startswith((server.address, f"blob:{server.address}")):
             problems.append(f"request to {url}")
 
-    opened.on("request", lambda request: asked(request.url))
+    opened.on("request", lambda request: check_request(request.url))
     opened.goto(server.address)
     yield opened
     context.close()
@@ -81,15 +81,15 @@ def sign_in(page: Page, key: str) -> None:
     page.get_by_role("button", name="Continue").click()
 
 
-def test_a_clip_from_the_prompt_to_the_picture(endpoint: Endpoint, page: Page) -> None:
+def test_video_is_generated_played_and_downloaded(endpoint: Endpoint, page: Page) -> None:
     sign_in(page, endpoint.keys["team-a"])
     expect(page.get_by_role("radio", name="ada")).to_be_checked()
     assert page.get_by_role("radio", name="bruno").count() == 0
-    page.get_by_label("What happens").fill("a person <b>nods</b>")
-    page.get_by_role("button", name="Make the clip").click()
-    expect(page.locator("#state")).to_have_text("Waiting")
+    page.get_by_label("Prompt", exact=True).fill("a person <b>nods</b>")
+    page.get_by_role("button", name="Generate video").click()
+    expect(page.locator("#state")).to_have_text("Queued")
     expect(page.locator("#state-note")).to_have_text("next in the queue")
-    expect(page.locator("#load")).to_have_text("1 waiting")
+    expect(page.locator("#load")).to_have_text("1 queued")
     job = endpoint.claim()
     assert (job.request.prompt, job.target.identity_id) == ("a person <b>nods</b>", "ada")
     endpoint.jobs.heartbeat("worker", {job.id: (job.fence, 42)})
@@ -110,36 +110,36 @@ def test_a_clip_from_the_prompt_to_the_picture(endpoint: Endpoint, page: Page) -
     with page.expect_download() as download:
         page.get_by_role("button", name="Download").click()
     assert download.value.path().read_bytes() == Path(endpoint.file(endpoint.jobs.get(job.id, None))).read_bytes()
-    photograph(page, "done")
+    screenshot(page, "done")
 
 
-def test_a_wrong_key_is_told_and_a_right_one_lives_in_the_tab_only(endpoint: Endpoint, page: Page) -> None:
+def test_invalid_key_is_reported_and_a_valid_key_stays_in_the_tab(endpoint: Endpoint, page: Page) -> None:
     sign_in(page, "mid_" + "x" * 40)
-    expect(page.get_by_role("alert")).to_have_text("That key is not known here.")
+    expect(page.get_by_role("alert")).to_have_text("This API key is not valid.")
     key = endpoint.keys["team-a"]
     sign_in(page, key)
-    expect(page.get_by_label("What happens")).to_be_visible()
+    expect(page.get_by_label("Prompt", exact=True)).to_be_visible()
     assert page.evaluate("() => Object.values(sessionStorage)") == [key]
     assert page.evaluate("() => [document.cookie, localStorage.length]") == ["", 0]
     assert key not in page.content()
     page.reload()
-    expect(page.get_by_label("What happens")).to_be_visible()
+    expect(page.get_by_label("Prompt", exact=True)).to_be_visible()
     page.get_by_role("button", name="Sign out").click()
     expect(page.get_by_label("API key")).to_be_visible()
     assert page.evaluate("() => sessionStorage.length") == 0
     assert page.locator(".card").count() == 0
 
 
-def test_the_queue_is_seen_and_a_clip_can_be_stopped_and_deleted(endpoint: Endpoint, page: Page) -> None:
+def test_queue_is_shown_and_videos_can_be_cancelled_and_deleted(endpoint: Endpoint, page: Page) -> None:
     sign_in(page, endpoint.keys["team-a"])
     for number in range(3):
-        page.get_by_label("What happens").fill(f"take {number}")
-        page.get_by_role("button", name="Make the clip").click()
+        page.get_by_label("Prompt", exact=True).fill(f"take {number}")
+        page.get_by_role("button", name="Generate video").click()
         expect(page.locator("#words")).to_have_text(f"take {number}")
-    expect(page.locator("#state-note")).to_have_text("2 before it")
+    expect(page.locator("#state-note")).to_have_text("2 ahead in the queue")
     expect(page.locator(".card")).to_have_text([re.compile(f"take {number}") for number in (2, 1, 0)])
-    expect(page.locator("#load")).to_have_text("3 waiting")
-    photograph(page, "queue")
+    expect(page.locator("#load")).to_have_text("3 queued")
+    screenshot(page, "queue")
     page.get_by_role("button", name="Cancel").click()
     expect(page.locator("#state")).to_have_text("Cancelled")
     expect(page.locator(".card .tag.cancelled")).to_have_text("Cancelled")
@@ -149,23 +149,21 @@ def test_the_queue_is_seen_and_a_clip_can_be_stopped_and_deleted(endpoint: Endpo
     assert [job.request.prompt for job in endpoint.jobs.list(None)[0]] == ["take 1", "take 0"]
 
 
-def test_versions_strength_and_a_refusal(endpoint: Endpoint, page: Page) -> None:
+def test_version_and_strength_are_sent_and_errors_are_shown(endpoint: Endpoint, page: Page) -> None:
     old, new = endpoint.ada, publish(endpoint.run, "ada", "team-a", value=2.0)
     adapters.set_alias(endpoint.run, "ada", "prod", old.version)
     sign_in(page, endpoint.keys["team-a"])
     expect(page.get_by_label("Version").locator("option").first).to_have_text(f"prod ({old.version})")
     page.get_by_label("Version").select_option(new.version)
-    page.get_by_label("What happens").fill("a person nods")
-    page.get_by_text("More", exact=True).click()
+    page.get_by_label("Prompt", exact=True).fill("a person nods")
+    page.get_by_text("Advanced settings", exact=True).click()
     page.get_by_label("Strength").fill("0.5")
     page.get_by_label("Size").fill("480x480")
-    page.get_by_role("button", name="Make the clip").click()
-    expect(page.locator("#problem")).to_contain_text(
-        "size must be WIDTHxHEIGHT, no side above 192, 4 times the longer one"
-    )
+    page.get_by_role("button", name="Generate video").click()
+    expect(page.locator("#problem")).to_contain_text("size must be WIDTHxHEIGHT, with no side above 192")
     page.get_by_label("Size").fill("")
     page.get_by_label("Steps").fill("7")
-    page.get_by_role("button", name="Make the clip").click()
+    page.get_by_role("button", name="Generate video").click()
     expect(page.locator("#words")).to_have_text("a person nods")
     job = endpoint.claim()
     assert (job.target.version, job.request.lora_scale, job.request.steps) == (new.version, 0.5, 7)
@@ -175,73 +173,73 @@ def test_use_again_restores_every_setting(endpoint: Endpoint, page: Page) -> Non
     old = endpoint.ada
     publish(endpoint.run, "ada", "team-a", value=2.0)
     target = endpoint.catalog.resolve(f"{BASE}:ada@{old.version}", endpoint.tenants.list()[1], draw=1.0)
-    asked = VideoRequest("a 'person' nods", 9, 32, 48, 6, 7, 3.5, 11, lora_scale=0.5)
-    endpoint.jobs.create("team-a", target, asked, request_id="r", dedupe_key="k", dedupe_s=0)
+    request = VideoRequest("a 'person' nods", 9, 32, 48, 6, 7, 3.5, 11, lora_scale=0.5)
+    endpoint.jobs.create("team-a", target, request, request_id="r", dedupe_key="k", dedupe_s=0)
     before = endpoint.claim()
     endpoint.finish(before)
     sign_in(page, endpoint.keys["team-a"])
     page.get_by_role("button", name="Use again").click()
-    photograph(page, "again")
-    page.get_by_role("button", name="Make the clip").click()
+    screenshot(page, "again")
+    page.get_by_role("button", name="Generate video").click()
     expect(page.locator(".card")).to_have_count(2)
     again = endpoint.claim()
     assert (again.target, again.request) == (before.target, before.request)
 
 
-def test_a_clip_says_whether_it_is_the_person(endpoint: Endpoint, page: Page) -> None:
+def test_video_shows_its_likeness_and_verification(endpoint: Endpoint, page: Page) -> None:
     store_identity(endpoint.run, "ada")
     sign_in(page, endpoint.keys["team-a"])
-    page.get_by_label("What happens").fill("a person nods")
-    page.get_by_text("More", exact=True).click()
-    page.get_by_label("Tries for each").fill("3")
-    page.get_by_label("Only if verified").check()
+    page.get_by_label("Prompt", exact=True).fill("a person nods")
+    page.get_by_text("Advanced settings", exact=True).click()
+    page.get_by_label("Candidates per video").fill("3")
+    page.get_by_label("Require face verification").check()
     page.get_by_label("Steering").fill("0.3")
-    page.get_by_role("button", name="Make the clip").click()
+    page.get_by_role("button", name="Generate video").click()
     expect(page.locator("#words")).to_have_text("a person nods")
     job = endpoint.claim()
     assert (job.request.candidates, job.request.require_verified) == (3, True)
     endpoint.finish(job, GenerationResult(57, 2, (Likeness(0.31, False),), "no_face"))
     expect(page.locator("#facts")).to_contain_text(
-        "Likenessnot verified, 0.31Steeringnot applied: no face was foundTries2"
+        "Likenessnot verified, 0.31Steeringnot applied: no face was foundCandidates2"
     )
     expect(page.locator("#state-note")).to_contain_text("may not look like the person")
     expect(page.locator(".card")).to_contain_text("not verified")
-    photograph(page, "likeness")
+    screenshot(page, "likeness")
     page.get_by_role("button", name="Use again").click()
     expect(page.get_by_label("Steering")).to_have_value("0.3")  # as requested, not as applied
     page.reload()
-    expect(page.locator("#record")).to_have_text("0 of 1 clips were verified as ada.")
+    expect(page.locator("#record")).to_have_text("0 of 1 videos were verified as ada.")
 
 
-def test_a_style_is_added_seen_and_restored(endpoint: Endpoint, page: Page) -> None:
+def test_style_is_added_shown_and_restored(endpoint: Endpoint, page: Page) -> None:
     old, new = (publish(endpoint.run, "ink", "team-a", value=value).version for value in (3.0, 4.0))
     adapters.set_alias(endpoint.run, "ink", "prod", new)
     sign_in(page, endpoint.keys["team-a"])
-    page.get_by_label("What happens").fill("a person nods")
-    page.get_by_text("More", exact=True).click()
+    page.get_by_label("Prompt", exact=True).fill("a person nods")
+    page.get_by_text("Advanced settings", exact=True).click()
     page.get_by_text("Code", exact=True).click()
     page.get_by_label("Strength").fill("0.9")
-    page.get_by_label("Together with").select_option("ink")
+    page.get_by_label("Additional adapters").select_option("ink")
     page.get_by_label("Strength of ink").fill("0.7")
     loras = [{"name": "ada", "scale": 0.9}, {"name": "ink", "scale": 0.7}]
     sent = json.loads(shlex.split(page.locator("#curl").text_content() or "")[-1])
     assert sent == {"model": BASE, "prompt": "a person nods", "lora": loras}
-    photograph(page, "beside")
-    page.get_by_role("button", name="Make the clip").click()
+    screenshot(page, "beside")
+    page.get_by_role("button", name="Generate video").click()
     expect(page.locator("#facts")).to_contain_text(f"ink@{new} (0.70)")
     expect(page.locator(".card")).to_contain_text("ada + ink")
     before = endpoint.claim()
-    assert [(each.target.identity_id, each.scale) for each in before.adapters] == [("ada", 0.9), ("ink", 0.7)]
+    assert [(adapter.target.identity_id, adapter.scale) for adapter in before.adapters] == [("ada", 0.9), ("ink", 0.7)]
     adapters.set_alias(endpoint.run, "ink", "prod", old)
     page.reload()
     page.get_by_role("button", name="Use again").click()
     expect(page.get_by_label(f"Strength of ink@{new}")).to_have_value("0.7")
-    page.get_by_role("button", name="Make the clip").click()
+    page.get_by_role("button", name="Generate video").click()
     expect(page.locator(".card")).to_have_count(2)
     again = endpoint.claim()
     assert (again.target, again.further) == (before.target, before.further)
     page.get_by_role("button", name=f"Remove ink@{new}").click()
-    page.get_by_role("button", name="Make the clip").click()
+    page.get_by_role("button", name="Generate video").click()
     expect(page.locator(".card")).to_have_count(3)
     assert endpoint.claim().further == ()
 
@@ -250,60 +248,60 @@ def test_two_people_are_chosen_from_left_to_right(endpoint: Endpoint, page: Page
     for name in ("eve", "oil"):
         publish(endpoint.run, name, "team-a")
     sign_in(page, endpoint.keys["team-a"])
-    page.get_by_label("What happens").fill("a person nods")
-    page.get_by_label("Next to them").select_option("eve")
-    page.get_by_text("More", exact=True).click()
+    page.get_by_label("Prompt", exact=True).fill("a person nods")
+    page.get_by_label("Additional people").select_option("eve")
+    page.get_by_text("Advanced settings", exact=True).click()
     expect(page.get_by_label("Strength")).to_be_hidden()
-    page.get_by_label("Together with").select_option("oil")
-    page.get_by_role("button", name="Make the clip").click()
+    page.get_by_label("Additional adapters").select_option("oil")
+    page.get_by_role("button", name="Generate video").click()
     expect(page.locator(".card")).to_contain_text("ada + eve + oil")
     expect(page.locator("#facts")).to_contain_text("oil")
     before = endpoint.claim()
     assert before.request.people == 2
-    assert [each.target.identity_id for each in before.adapters] == ["ada", "eve", "oil"]
+    assert [adapter.target.identity_id for adapter in before.adapters] == ["ada", "eve", "oil"]
     page.reload()
     page.get_by_role("button", name="Use again").click()
-    page.get_by_role("button", name="Make the clip").click()
+    page.get_by_role("button", name="Generate video").click()
     expect(page.locator(".card")).to_have_count(2)
     again = endpoint.claim()
     assert (again.target, again.further, again.request.people) == (before.target, before.further, 2)
     page.get_by_role("button", name="Remove eve").click()
-    page.get_by_role("button", name="Make the clip").click()
+    page.get_by_role("button", name="Generate video").click()
     expect(page.locator(".card")).to_have_count(3)
     assert endpoint.claim().request.people == 0
 
 
-def test_choices_are_those_of_the_model_and_the_prompt_is_counted(endpoint: Endpoint, page: Page) -> None:
+def test_choices_follow_the_model_and_prompt_tokens_are_counted(endpoint: Endpoint, page: Page) -> None:
     sign_in(page, endpoint.keys["team-a"])
-    page.get_by_text("More", exact=True).click()
+    page.get_by_text("Advanced settings", exact=True).click()
     expect(page.get_by_label("Frames", exact=True).locator("option")).to_have_text(
         ["13 (1.6 s)", "5 (0.6 s)", "9 (1.1 s)"]
     )
-    page.get_by_label("What happens").fill("a person nods")
+    page.get_by_label("Prompt", exact=True).fill("a person nods")
     expect(page.locator("#length")).to_have_text(re.compile(r"^\d of 19 tokens$"))
-    page.get_by_label("What happens").fill(" ".join(["nods"] * 20))
+    page.get_by_label("Prompt", exact=True).fill(" ".join(["nods"] * 20))
     expect(page.locator("#length.over")).to_have_text("20 of 19 tokens")
-    page.get_by_label("What happens").fill("a person nods")
-    page.get_by_label("Takes").fill("3")
-    page.get_by_role("button", name="Make the clip").click()
+    page.get_by_label("Prompt", exact=True).fill("a person nods")
+    page.get_by_label("Number of videos").fill("3")
+    page.get_by_role("button", name="Generate video").click()
     expect(page.locator(".card")).to_have_count(3)
 
 
-def test_the_code_makes_what_the_form_does_and_holds_no_key(
+def test_code_snippets_match_the_form_and_contain_no_key(
     endpoint: Endpoint, page: Page, server: Server, tmp_path: Path
 ) -> None:
     prompt, key = 'it\'s "$(a)"\n\\<i>', endpoint.keys["team-a"]
     sign_in(page, key)
     page.get_by_text("Code", exact=True).click()
-    page.get_by_label("What happens").fill(prompt)
-    page.get_by_text("More", exact=True).click()
+    page.get_by_label("Prompt", exact=True).fill(prompt)
+    page.get_by_text("Advanced settings", exact=True).click()
     page.get_by_label("Strength").fill("0.5")
     page.get_by_label("Seed").fill("7")
     expect(page.locator("#python")).to_contain_text('"seed": 7')
     for width in (1280, 390):
         page.set_viewport_size({"width": width, "height": 900})
         assert page.evaluate("() => document.documentElement.scrollWidth") <= width, "long lines stay in their box"
-    photograph(page, "code")
+    screenshot(page, "code")
     assert key not in page.content()
     python, curl = (page.locator(f"#{name}").text_content() or "" for name in ("python", "curl"))
     words = shlex.split(curl)
@@ -318,121 +316,122 @@ def test_the_code_makes_what_the_form_does_and_holds_no_key(
     assert (tmp_path / "clip.mp4").read_bytes() == Path(endpoint.file(job)).read_bytes()
 
 
-def test_a_wrong_value_in_a_closed_part_is_shown(endpoint: Endpoint, page: Page) -> None:
+def test_invalid_value_opens_its_collapsed_section(endpoint: Endpoint, page: Page) -> None:
     sign_in(page, endpoint.keys["team-a"])
-    page.get_by_label("What happens").fill("a person nods")
-    more = page.get_by_text("More", exact=True)
-    for label, wrong, right in (("Takes", "51", "1"), ("Size", "480x480", "48x48")):  # told by the browser, by the API
+    page.get_by_label("Prompt", exact=True).fill("a person nods")
+    more = page.get_by_text("Advanced settings", exact=True)
+    # rejected by the browser, then by the API
+    for label, wrong, right in (("Number of videos", "51", "1"), ("Size", "480x480", "48x48")):
         more.click()
         page.get_by_label(label).fill(wrong)
         more.click()
         expect(page.get_by_label(label)).to_be_hidden()
-        page.get_by_role("button", name="Make the clip").click()
+        page.get_by_role("button", name="Generate video").click()
         expect(page.get_by_label(label)).to_be_focused()
-        photograph(page, f"wrong-{label}")
+        screenshot(page, f"wrong-{label}")
         page.get_by_label(label).fill(right)
         more.click()
-    page.get_by_role("button", name="Make the clip").click()
+    page.get_by_role("button", name="Generate video").click()
     expect(page.locator(".card")).to_have_count(1)
 
 
 def test_many_people_can_be_searched(endpoint: Endpoint, page: Page) -> None:
     sign_in(page, endpoint.keys["team-a"])
-    search = page.get_by_label("Search for someone")
+    search = page.get_by_label("Search people")
     expect(page.get_by_role("radio")).to_have_count(2)
     expect(search).to_be_hidden()
     for number in range(10):
         publish(endpoint.run, f"person-{number}", "team-a", value=number + 2.0)
     page.reload()
     expect(page.get_by_role("radio")).to_have_count(12)
-    photograph(page, "many")
+    screenshot(page, "many")
     search.fill("ON-7")
     expect(page.get_by_role("radio")).to_have_count(1)
     page.get_by_role("radio", name="person-7").check()
     search.press("Enter")
     search.fill("zoe")
-    expect(page.get_by_text("Nobody here has such a name.")).to_be_visible()
-    page.get_by_label("What happens").fill("a person nods")
-    page.get_by_role("button", name="Make the clip").click()
+    expect(page.get_by_text("No person matches your search.")).to_be_visible()
+    page.get_by_label("Prompt", exact=True).fill("a person nods")
+    page.get_by_role("button", name="Generate video").click()
     expect(page.locator(".card")).to_contain_text("person-7")
 
 
-def test_it_says_what_it_waits_for(endpoint: Endpoint, page: Page) -> None:
+def test_page_reports_that_the_endpoint_and_model_are_starting(endpoint: Endpoint, page: Page) -> None:
     error = {"error": {"message": "starting", "type": "server_error", "param": None, "code": "starting"}}
     starting = {"status": 503, "json": error, "headers": {"Retry-After": "1"}}
     page.route(re.compile(".*/v1/models$"), lambda route: route.fulfill(**starting), times=1)
     page.route(re.compile(".*/readyz$"), lambda route: route.fulfill(**starting), times=2)
     sign_in(page, endpoint.keys["team-a"])
-    expect(page.locator("#load")).to_have_text("The endpoint is starting. This page goes on by itself.")
-    photograph(page, "starting")
-    page.get_by_label("What happens").fill("a person nods")
-    page.get_by_role("button", name="Make the clip").click()
-    expect(page.locator("#screen")).to_have_text("The model is not loaded yet. Clips are made as soon as it is.")
-    photograph(page, "loading")
+    expect(page.locator("#load")).to_have_text("The endpoint is starting. This page will continue automatically.")
+    screenshot(page, "starting")
+    page.get_by_label("Prompt", exact=True).fill("a person nods")
+    page.get_by_role("button", name="Generate video").click()
+    expect(page.locator("#screen")).to_have_text("The model is not loaded yet. Generation starts as soon as it is.")
+    screenshot(page, "loading")
     expect(page.locator("#screen")).to_have_text("")
 
 
-def test_it_says_why_clips_have_to_wait(endpoint: Endpoint, page: Page) -> None:
+def test_page_reports_why_videos_are_delayed(endpoint: Endpoint, page: Page) -> None:
     endpoint.engine = EngineStatus(0, MACHINE, "no node has a GPU")
     sign_in(page, endpoint.keys["team-a"])
-    page.get_by_label("What happens").fill("a person nods")
-    page.get_by_role("button", name="Make the clip").click()
-    expect(page.locator("#screen")).to_contain_text("Clips have to wait: no machine has what a replica asks for")
-    photograph(page, "trouble")
+    page.get_by_label("Prompt", exact=True).fill("a person nods")
+    page.get_by_role("button", name="Generate video").click()
+    expect(page.locator("#screen")).to_contain_text("Videos are delayed: " + FAILURE_DESCRIPTIONS[MACHINE])
+    screenshot(page, "trouble")
 
 
-def test_a_budget_is_seen_before_it_is_spent(endpoint: Endpoint, page: Page) -> None:
+def test_remaining_budget_is_shown(endpoint: Endpoint, page: Page) -> None:
     endpoint.tenants.change("team-a", gpu_seconds_per_month=9000)
     sign_in(page, endpoint.keys["team-a"])
     budget = page.locator("#budget")
     expect(budget).to_contain_text("team-a: 9,000 of 9,000 GPU-seconds are left until ")
-    page.get_by_label("What happens").fill("a person nods")
-    page.get_by_role("button", name="Make the clip").click()
-    expect(page.locator("#state")).to_have_text("Waiting")
+    page.get_by_label("Prompt", exact=True).fill("a person nods")
+    page.get_by_role("button", name="Generate video").click()
+    expect(page.locator("#state")).to_have_text("Queued")
     job = endpoint.claim()
     assert endpoint.jobs.fail(job.id, job.fence, "generation_failed", gpu_seconds=8500)
     expect(budget.locator(".low")).to_contain_text("500 of 9,000")
-    photograph(page, "budget")
+    screenshot(page, "budget")
 
 
-def test_an_admin_sees_whose_each_clip_is(endpoint: Endpoint, page: Page, server: Server) -> None:
+def test_admin_sees_the_tenant_of_each_video(endpoint: Endpoint, page: Page, server: Server) -> None:
     for name in ("team-a", "team-b"):
         with as_tenant(server, endpoint, name) as client:
             post(client)
     sign_in(page, endpoint.keys["root"])
-    expect(page.locator("#history-title")).to_have_text("Everybody's clips")
+    expect(page.locator("#history-title")).to_have_text("All videos")
     expect(page.locator(".card").first).to_contain_text("team-b · ")
-    expect(page.locator("#facts")).to_contain_text("Teamteam-b")
-    photograph(page, "admin")
+    expect(page.locator("#facts")).to_contain_text("Tenantteam-b")
+    screenshot(page, "admin")
     page.get_by_role("button", name="Sign out").click()
     sign_in(page, endpoint.keys["team-a"])
-    expect(page.locator("#history-title")).to_have_text("Your clips")
+    expect(page.locator("#history-title")).to_have_text("Your videos")
     assert "team-a" not in page.locator("#studio").inner_text()
 
 
-def test_a_lost_answer_does_not_make_a_second_clip(endpoint: Endpoint, page: Page) -> None:
+def test_lost_response_does_not_create_a_second_video(endpoint: Endpoint, page: Page) -> None:
     sign_in(page, endpoint.keys["team-a"])
-    expect(page.get_by_label("What happens")).to_be_visible()
+    expect(page.get_by_label("Prompt", exact=True)).to_be_visible()
     sent = []
 
-    def lose_the_first(route: object) -> None:
+    def drop_first_response(route: object) -> None:
         if route.request.method != "POST":  # type: ignore[attr-defined]
             route.continue_()  # type: ignore[attr-defined]
             return
         sent.append(route.request.headers["idempotency-key"])  # type: ignore[attr-defined]
-        answer = route.fetch()  # type: ignore[attr-defined]
-        route.abort() if len(sent) == 1 else route.fulfill(response=answer)  # type: ignore[attr-defined]
+        response = route.fetch()  # type: ignore[attr-defined]
+        route.abort() if len(sent) == 1 else route.fulfill(response=response)  # type: ignore[attr-defined]
 
-    page.route(re.compile(".*/v1/videos$"), lose_the_first)
-    page.get_by_label("What happens").fill("a person nods")
-    page.get_by_role("button", name="Make the clip").click()
+    page.route(re.compile(".*/v1/videos$"), drop_first_response)
+    page.get_by_label("Prompt", exact=True).fill("a person nods")
+    page.get_by_role("button", name="Generate video").click()
     expect(page.locator("#words")).to_have_text("a person nods")
     assert len(sent) == 2
     assert len(set(sent)) == 1
     assert len(endpoint.jobs.list(None)[0]) == 1
 
 
-def test_the_page_is_locked_down(server: Server) -> None:
+def test_page_has_a_strict_content_security_policy(server: Server) -> None:
     with httpx.Client(base_url=server.address, trust_env=False) as client:
         for url in ("/", "/page/app.js", "/page/style.css", "/page/icon.svg"):
             policy = client.get(url).headers["content-security-policy"]
@@ -446,8 +445,8 @@ def test_the_page_is_locked_down(server: Server) -> None:
             assert client.get(f"/page/{name}").status_code == 404
 
 
-def photograph(page: Page, name: str) -> None:
-    """Pictures of the page in both colour schemes and on a telephone, where $PAGE_PICTURES names a folder."""
+def screenshot(page: Page, name: str) -> None:
+    """Save screenshots in both colour schemes and at phone width, if $PAGE_PICTURES names a folder."""
     folder = os.environ.get("PAGE_PICTURES")
     if not folder:
         return

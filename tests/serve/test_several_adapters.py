@@ -1,4 +1,4 @@
-"""Several adapters on one video, as a client asks for them and as the record keeps them."""
+"""Tests of videos with several adapters: the request formats, the stored job and the response."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from tests.serve.endpoint import BASE, Endpoint, Server, publish
 
 @pytest.fixture
 def endpoint(tmp_path: Path) -> Endpoint:
-    made = Endpoint(tmp_path)
-    publish(made.run, "oil", "team-a", value=3.0)
-    return made
+    created = Endpoint(tmp_path)
+    publish(created.run, "oil", "team-a", value=3.0)
+    return created
 
 
 def newest(endpoint: Endpoint, name: str) -> str:
@@ -40,28 +40,28 @@ BOTH = [{"name": "ada", "scale": 0.8}, {"name": "oil", "scale": 1.5}]
         {"lora": [BOTH[1], {"scale": 0.8}], "model": f"{BASE}:ada@latest"},
     ],
 )
-def test_a_person_and_a_style_are_on_the_record_and_in_the_answer(
+def test_person_and_style_are_stored_and_returned(
     endpoint: Endpoint, client: httpx.Client, fields: dict[str, Any]
 ) -> None:
-    made = post(client, seed=7, **fields)
+    video = post(client, seed=7, **fields)
     ada, oil = newest(endpoint, "ada"), newest(endpoint, "oil")
-    assert made["lora"] == [{"name": ada, "scale": 0.8}, {"name": oil, "scale": 1.5}]
-    assert (made["model"], f"ada@{made['lora_version']}", made["lora_scale"]) == (f"{BASE}:{ada}", ada, 0.8)
-    assert client.get(f"/v1/videos/{made['id']}").json()["lora"] == made["lora"]
-    assert client.get("/v1/videos").json()["data"][0]["lora"] == made["lora"]
-    (entry,) = endpoint.audit.read(subject=made["id"])
+    assert video["lora"] == [{"name": ada, "scale": 0.8}, {"name": oil, "scale": 1.5}]
+    assert (video["model"], f"ada@{video['lora_version']}", video["lora_scale"]) == (f"{BASE}:{ada}", ada, 0.8)
+    assert client.get(f"/v1/videos/{video['id']}").json()["lora"] == video["lora"]
+    assert client.get("/v1/videos").json()["data"][0]["lora"] == video["lora"]
+    (entry,) = endpoint.audit.read(subject=video["id"])
     assert (entry.detail["model"], entry.detail["consent"]) == (f"{BASE}:{ada}", "form of ada")
-    told = {"model": f"{BASE}:{oil}", "owner": "team-a", "consent": "form of oil"}
-    assert entry.detail["further"] == [told]
+    audited = {"model": f"{BASE}:{oil}", "owner": "team-a", "consent": "form of oil"}
+    assert entry.detail["further"] == [audited]
     job = endpoint.claim()
-    assert [(each.target.identity_id, each.scale) for each in job.adapters] == [("ada", 0.8), ("oil", 1.5)]
-    assert [storage.exists(f"{each.target.location}/manifest.json") for each in job.adapters] == [True, True]
+    assert [(adapter.target.identity_id, adapter.scale) for adapter in job.adapters] == [("ada", 0.8), ("oil", 1.5)]
+    assert [storage.exists(f"{adapter.target.location}/manifest.json") for adapter in job.adapters] == [True, True]
 
-    again = post(client, seed=7, lora=made["lora"])
-    assert {**again, "id": 0, "created_at": 0} == {**made, "id": 0, "created_at": 0}
+    repeated = post(client, seed=7, lora=video["lora"])
+    assert {**repeated, "id": 0, "created_at": 0} == {**video, "id": 0, "created_at": 0}
 
 
-def test_one_adapter_is_asked_for_as_before(endpoint: Endpoint, client: httpx.Client) -> None:
+def test_single_adapter_formats_are_accepted(endpoint: Endpoint, client: httpx.Client) -> None:
     ada, oil = newest(endpoint, "ada"), newest(endpoint, "oil")
     cases: list[tuple[dict[str, Any], list[tuple[str, float]]]] = [
         ({}, []),
@@ -73,10 +73,10 @@ def test_one_adapter_is_asked_for_as_before(endpoint: Endpoint, client: httpx.Cl
         ({"lora": {"name": "oil", "scale": 0.5}, "model": f"{BASE}:ada"}, [(ada, 1.0), (oil, 0.5)]),
     ]
     for fields, expected in cases:
-        assert [(each["name"], each["scale"]) for each in post(client, **fields)["lora"]] == expected
+        assert [(adapter["name"], adapter["scale"]) for adapter in post(client, **fields)["lora"]] == expected
 
 
-def test_forms_send_a_list_as_json_or_in_the_openai_clients_way(endpoint: Endpoint, client: httpx.Client) -> None:
+def test_multipart_accepts_a_json_list_or_the_openai_client_format(endpoint: Endpoint, client: httpx.Client) -> None:
     def send(*fields: tuple[str, str]) -> httpx.Response:
         return client.post("/v1/videos", files=[(name, (None, value)) for name, value in (("prompt", "a"), *fields)])
 
@@ -91,7 +91,7 @@ def test_forms_send_a_list_as_json_or_in_the_openai_clients_way(endpoint: Endpoi
 
 
 @pytest.mark.parametrize(
-    ("fields", "param", "told"),
+    ("fields", "param", "message"),
     [
         ({"lora": [BOTH[0], BOTH[0]]}, "lora", "ada is named twice"),
         ({"lora": BOTH[0], "model": f"{BASE}:ada"}, "lora", "ada is named twice"),
@@ -105,12 +105,12 @@ def test_forms_send_a_list_as_json_or_in_the_openai_clients_way(endpoint: Endpoi
         ({"lora": 7}, "lora", "must be an object"),
     ],
 )
-def test_what_cannot_be_is_refused_by_its_name(
-    endpoint: Endpoint, client: httpx.Client, fields: dict[str, Any], param: str, told: str
+def test_invalid_lora_is_rejected_with_the_field_name(
+    endpoint: Endpoint, client: httpx.Client, fields: dict[str, Any], param: str, message: str
 ) -> None:
     error = error_of(client.post("/v1/videos", json={"prompt": "a", **fields}), 400)
     assert error["param"] == param
-    assert told in error["message"]
+    assert message in error["message"]
     assert endpoint.jobs.open_work().queued == 0
 
 
@@ -125,18 +125,18 @@ def test_what_cannot_be_is_refused_by_its_name(
         ("a person <lora:ada:0.8><lora:oil>nods", {}, [("ada", 0.8), ("oil", 1.0)]),
     ],
 )
-def test_a_tag_in_the_prompt_is_an_adapter_and_no_text(
+def test_prompt_tag_becomes_an_adapter_and_leaves_the_text(
     endpoint: Endpoint, client: httpx.Client, prompt: str, fields: dict[str, Any], used: list[tuple[str, float]]
 ) -> None:
-    made = post(client, prompt=prompt, **fields)
-    assert made["prompt"] == endpoint.claim().request.prompt == "a person nods"
-    assert [(lora["name"].partition("@")[0], lora["scale"]) for lora in made["lora"]] == used
+    video = post(client, prompt=prompt, **fields)
+    assert video["prompt"] == endpoint.claim().request.prompt == "a person nods"
+    assert [(lora["name"].partition("@")[0], lora["scale"]) for lora in video["lora"]] == used
     tokens = [client.post("/v1/prompts/length", json={"prompt": text}).json() for text in (prompt, "a person nods")]
     assert tokens[0] == tokens[1]
 
 
 @pytest.mark.parametrize(
-    ("prompt", "param", "told"),
+    ("prompt", "param", "message"),
     [
         (
             "a <lora:oill:0.8>",
@@ -149,32 +149,32 @@ def test_a_tag_in_the_prompt_is_an_adapter_and_no_text(
         ("a <lora:oil:much>", "prompt", "<lora:oil>: Input should be a valid number"),
         ("a <lora:oil:1:1>", "prompt", "<lora:oil>: Input should be a valid number"),
         ("a <lora:../oil.safetensors:1>", "prompt", "not a path"),
-        ("<lora:oil:1>", "prompt", "must say something beside <lora:...>"),
+        ("<lora:oil:1>", "prompt", "must contain text besides <lora:...>"),
         ("a <lora:oil> <lora:oil>", "lora", "oil is named twice"),
         ("a" + "<lora:oil>" * 5, "lora", "at most 4 adapters on one video"),
     ],
 )
-def test_a_tag_that_cannot_be_is_refused_by_its_name(
-    endpoint: Endpoint, client: httpx.Client, prompt: str, param: str, told: str
+def test_invalid_prompt_tag_is_rejected_with_its_name(
+    endpoint: Endpoint, client: httpx.Client, prompt: str, param: str, message: str
 ) -> None:
     error = error_of(client.post("/v1/videos", json={"prompt": prompt}), 400)
     assert error["param"] == param
-    assert told in error["message"]
+    assert message in error["message"]
     assert endpoint.jobs.open_work().queued == 0
 
 
-def test_anothers_style_is_answered_as_one_that_is_not(endpoint: Endpoint, client: httpx.Client) -> None:
-    def refused(name: str) -> str:
+def test_another_tenants_style_looks_like_a_missing_style(endpoint: Endpoint, client: httpx.Client) -> None:
+    def rejection_message(name: str) -> str:
         error = error_of(client.post("/v1/videos", json={"prompt": "a", "lora": [BOTH[0], {"name": name}]}), 404)
         assert (error["code"], error["param"]) == ("model_not_found", "model")
         return str(error["message"]).replace(name, "NAME")
 
-    assert refused("bruno") == refused("nobody")
+    assert rejection_message("bruno") == rejection_message("nobody")
     endpoint.tenants.grant("team-a", "bruno")
     assert len(post(client, lora=[BOTH[0], {"name": "bruno"}])["lora"]) == 2
 
 
-def test_a_style_of_everybodys_is_for_all_to_use_and_for_admins_to_remove(
+def test_shared_style_is_usable_by_all_and_deletable_only_by_admins(
     endpoint: Endpoint, server: Server, client: httpx.Client
 ) -> None:
     publish(endpoint.run, "ink", ALL_TENANTS, value=5.0)
@@ -189,26 +189,26 @@ def test_a_style_of_everybodys_is_for_all_to_use_and_for_admins_to_remove(
         endpoint.tenants.add(ALL_TENANTS)
 
 
-def test_versions_and_aliases_hold_for_each(endpoint: Endpoint, client: httpx.Client) -> None:
+def test_versions_and_aliases_resolve_for_each_adapter(endpoint: Endpoint, client: httpx.Client) -> None:
     old, new = newest(endpoint, "oil"), publish(endpoint.run, "oil", "team-a", value=4.0).version
 
-    def meant(name: str) -> str:
+    def resolved(name: str) -> str:
         return str(post(client, lora=[BOTH[0], {"name": name}])["lora"][1]["name"])
 
     adapters.set_alias(endpoint.run, "oil", "prod", old.partition("@")[2])
-    assert (meant("oil"), meant("oil@latest"), meant(f"oil@{new}")) == (old, f"oil@{new}", f"oil@{new}")
+    assert (resolved("oil"), resolved("oil@latest"), resolved(f"oil@{new}")) == (old, f"oil@{new}", f"oil@{new}")
     adapters.set_alias(endpoint.run, "oil", "prod", old.partition("@")[2], canary_version=new, canary_share=1.0)
-    assert meant("oil@prod") == f"oil@{new}"
+    assert resolved("oil@prod") == f"oil@{new}"
     adapters.delete(endpoint.run, "oil")
     assert error_of(client.post("/v1/videos", json={"prompt": "a", "lora": BOTH}), 404)["code"] == "model_not_found"
 
 
-def test_the_word_for_the_person_is_found_behind_a_style(endpoint: Endpoint, client: httpx.Client) -> None:
+def test_class_word_comes_from_the_person_even_after_a_style(endpoint: Endpoint, client: httpx.Client) -> None:
     Run(endpoint.run).write(identity_uri("ada"), [Identity("ada", "team-a", [], class_word="old woman")], Identity)
     assert post(client, prompt="a {class_word} nods", lora=BOTH[::-1])["prompt"] == "an old woman nods"
 
 
-def test_a_repeated_key_with_another_style_is_another_video(endpoint: Endpoint, client: httpx.Client) -> None:
+def test_idempotency_key_cannot_be_reused_with_other_adapters(endpoint: Endpoint, client: httpx.Client) -> None:
     def send(*loras: dict[str, Any]) -> httpx.Response:
         body = {"prompt": "a", "lora": list(loras)}
         return client.post("/v1/videos", json=body, headers={"Idempotency-Key": "k"})
@@ -220,13 +220,13 @@ def test_a_repeated_key_with_another_style_is_another_video(endpoint: Endpoint, 
 
 
 @pytest.mark.parametrize("order", [1, -1])
-def test_a_deleted_person_takes_the_videos_where_they_were_one_of_several(
+def test_deleting_a_person_deletes_videos_with_several_adapters(
     endpoint: Endpoint, server: Server, client: httpx.Client, order: int
 ) -> None:
     endpoint.tenants.grant("team-b", "ada")
     with as_tenant(server, endpoint, "team-b") as guest:
-        theirs = finished_job(endpoint, guest, lora=[{"name": "bruno"}, {"name": "ada"}][::order])
-    ours, style = finished_job(endpoint, client, lora=BOTH[::order]), finished_job(endpoint, client, lora=BOTH[1])
+        guest_job = finished_job(endpoint, guest, lora=[{"name": "bruno"}, {"name": "ada"}][::order])
+    owner_job, style = finished_job(endpoint, client, lora=BOTH[::order]), finished_job(endpoint, client, lora=BOTH[1])
     assert client.delete("/v1/identities/ada").json()["videos"] == 2
-    assert [storage.exists(endpoint.file(job)) for job in (theirs, ours, style)] == [False, False, True]
+    assert [storage.exists(endpoint.file(job)) for job in (guest_job, owner_job, style)] == [False, False, True]
     assert [video["id"] for video in client.get("/v1/videos").json()["data"]] == [style.id]

@@ -1,4 +1,4 @@
-"""What tenants have had: counted with the end of a video, kept behind it, shown to its tenant and to admins."""
+"""Tests of usage accounting: when usage is counted, that it outlives videos, and who can see it."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.serve.job_records import Clock, claim, make_job, open_store
 DAY = 86400.0
 
 
-def test_what_ends_a_video_counts_it_on_its_day(database: Database) -> None:
+def test_usage_is_counted_on_the_day_a_video_ends(database: Database) -> None:
     clock = Clock()
     store = open_store(database, clock)
     for day, tenant in ((0, "a"), (0, "a"), (1, "a"), (1, "b")):
@@ -27,12 +27,12 @@ def test_what_ends_a_video_counts_it_on_its_day(database: Database) -> None:
         assert not store.complete(job.id, job.fence, video_uri="v", video_sha256="0", gpu_seconds=2.5)
     make_job(store, "a")
     job = claim(store)
-    store.fail(job.id, job.fence, "generation_failed", gpu_seconds=1.0)  # it made no video, and took its time
+    store.fail(job.id, job.fence, "generation_failed", gpu_seconds=1.0)  # counts GPU time but no video
     make_job(store, "a")
     job = claim(store)
     store.cancel(job.id, "a")
     assert not store.complete(job.id, job.fence, video_uri="v", video_sha256="0", gpu_seconds=4.0)
-    store.cancel(make_job(store, "c").id, "c")  # had nothing
+    store.cancel(make_job(store, "c").id, "c")  # used no GPU time
     for job in store.list(None)[0]:
         store.delete(job.id, None)
     first, second = date(1970, 1, 1), date(1970, 1, 2)
@@ -44,7 +44,7 @@ def test_what_ends_a_video_counts_it_on_its_day(database: Database) -> None:
     assert usage.read(database, second, second, "b") == [TenantUsage(tenant="b", videos=1, gpu_seconds=2.5)]
 
 
-def test_a_tenant_sees_its_own_and_an_admin_all(tmp_path: Path) -> None:
+def test_tenant_sees_its_own_usage_and_an_admin_sees_all(tmp_path: Path) -> None:
     endpoint = Endpoint(tmp_path)
     endpoint.keys["=1+1"] = endpoint.tenants.add("=1+1")
     today = datetime.now(UTC).date()
@@ -54,10 +54,10 @@ def test_a_tenant_sees_its_own_and_an_admin_all(tmp_path: Path) -> None:
                 post(client)
                 endpoint.finish(endpoint.claim())
         with as_tenant(server, endpoint, "team-a") as client, as_tenant(server, endpoint, "root") as admin:
-            told = client.get("/v1/usage").json()
-            assert told["data"] == [{"object": "usage", "tenant": "team-a", "videos": 1, "gpu_seconds": 0.0}]
+            report = client.get("/v1/usage").json()
+            assert report["data"] == [{"object": "usage", "tenant": "team-a", "videos": 1, "gpu_seconds": 0.0}]
             assert (
-                date.fromisoformat(told["end_date"]) - date.fromisoformat(told["start_date"])
+                date.fromisoformat(report["end_date"]) - date.fromisoformat(report["start_date"])
                 == date(1, 1, 30) - date.min
             )
             assert [row["tenant"] for row in admin.get("/v1/usage").json()["data"]] == ["=1+1", "team-a", "team-b"]
