@@ -1,4 +1,4 @@
-"""`python -m magicid.cli` is `magicid`."""
+"""Makes `python -m magicid.cli` equivalent to the `magicid` command."""
 
 from magicid.cli import app
 

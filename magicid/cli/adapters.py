@@ -1,4 +1,4 @@
-"""`magicid adapters`: the published adapters of a run."""
+"""`magicid adapters`: commands that list, verify, alias, copy and delete a run's published adapters."""
 
 from __future__ import annotations
 
@@ -9,24 +9,24 @@ from typing import TYPE_CHECKING, Any
 import typer
 
 from magicid.cli.options import RUN
-from magicid.terminal import STATES, show, told_plainly
+from magicid.terminal import STATES, exits_on_error, show
 
 if TYPE_CHECKING:
     from magicid.adapters import Alias
 
-app = typer.Typer(no_args_is_help=True, help="The published adapters of a run.")
-_ADAPTER = typer.Argument(..., help="IDENTITY or IDENTITY@VERSION")
-_IDENTITY = typer.Argument(..., help="an identity with published adapters")
+app = typer.Typer(no_args_is_help=True, help="List, verify, alias, export, share and delete a run's adapters.")
+_ADAPTER = typer.Argument(..., help="The adapter, as IDENTITY or IDENTITY@VERSION.")
+_IDENTITY = typer.Argument(..., help="The id of an identity that has published adapters.")
 _FILES = typer.Argument(
     ...,
     metavar="FILE...",
-    help=".safetensors; of Wan 2.2 one for both experts, or one for high noise and one for low",
+    help="A .safetensors file. For Wan 2.2, give one file for both experts, or a high-noise and a low-noise file.",
 )
 
 
 @dataclass(frozen=True)
 class Adapter:
-    """An adapter folder of a run and what its manifest says; empty where it says nothing."""
+    """An adapter folder of a run, with its manifest. The manifest is empty if it cannot be read."""
 
     identity_id: str
     version: str
@@ -35,49 +35,65 @@ class Adapter:
 
     @property
     def created(self) -> str:
+        """The time of publication in ISO 8601, or "" if it is unknown."""
         return str(self.manifest.get("created", ""))
 
     @property
     def base(self) -> str:
+        """The SHA-256 of the base model, or "" if it is unknown."""
         return str(self.manifest.get("base_sha256", ""))
 
 
 @app.command("list")
-@told_plainly
+@exits_on_error
 def list_adapters(run: str = RUN) -> None:
-    """List the published adapters of a run, oldest first, with the aliases that stand for them."""
-    found = published(run)
-    named = {identity_id: alias_names(run, identity_id) for identity_id in {a.identity_id for a in found}}
+    """List a run's published adapters and their aliases, oldest first."""
+    versions = published(run)
+    aliases = {
+        identity_id: alias_names(run, identity_id) for identity_id in {adapter.identity_id for adapter in versions}
+    }
     rows = [
-        [a.identity_id, a.version, a.created, a.base[:12], ", ".join(named[a.identity_id].get(a.version, []))]
-        for a in found
+        [
+            adapter.identity_id,
+            adapter.version,
+            adapter.created,
+            adapter.base[:12],
+            ", ".join(aliases[adapter.identity_id].get(adapter.version, [])),
+        ]
+        for adapter in versions
     ]
     show(["identity", "version", "created", "base", "aliases"], rows)
 
 
 @app.command("show")
-@told_plainly
+@exits_on_error
 def show_adapter(run: str = RUN, adapter: str = _ADAPTER) -> None:
-    """Print the manifest of an adapter, the newest one where no version is named."""
+    """Print an adapter's manifest. The default version is the newest."""
     from magicid import ids
     from magicid.errors import AdapterError
 
     identity_id, _, version = adapter.partition("@")
-    everything = published(run)
-    named = ids.known_as(identity_id, {a.identity_id for a in everything})
-    found = [a for a in everything if a.identity_id == named and a.version.startswith(version)]
-    if not found:
-        known = ", ".join(f"{a.identity_id}@{a.version}" for a in everything)
-        raise AdapterError(f"run {run} has no adapter {adapter}", f"there are: {known}")
-    if version and len(found) > 1:
-        raise AdapterError(f"{adapter} may be {', '.join(a.version for a in found)}", "give more digits")
-    typer.echo(json.dumps(found[-1].manifest | {"location": found[-1].location}, indent=2, sort_keys=True))
+    versions = published(run)
+    known_id = ids.known_as(identity_id, {a.identity_id for a in versions})
+    matches = [a for a in versions if a.identity_id == known_id and a.version.startswith(version)]
+    if not matches:
+        known = ", ".join(f"{a.identity_id}@{a.version}" for a in versions)
+        raise AdapterError(f"run {run} has no adapter {adapter}", f"choose one of {known}")
+    if version and len(matches) > 1:
+        raise AdapterError(
+            f"{adapter} is ambiguous: it matches {', '.join(a.version for a in matches)}",
+            "give more digits of the version",
+        )
+    typer.echo(json.dumps(matches[-1].manifest | {"location": matches[-1].location}, indent=2, sort_keys=True))
 
 
 @app.command("verify")
-@told_plainly
+@exits_on_error
 def verify_adapters(run: str = RUN) -> None:
-    """Check every adapter of a run against its manifest; exit code 1 when one is damaged."""
+    """Check every adapter of a run against its manifest.
+
+    The exit code is 1 if an adapter is damaged.
+    """
     from magicid import adapters
     from magicid.errors import AdapterError
 
@@ -85,50 +101,56 @@ def verify_adapters(run: str = RUN) -> None:
     for adapter in published(run):
         try:
             adapters.verify(adapter.location)
-            rows.append([adapter.identity_id, adapter.version, "whole", ""])
+            rows.append([adapter.identity_id, adapter.version, "intact", ""])
         except AdapterError as error:
             damaged += 1
             rows.append([adapter.identity_id, adapter.version, "error", str(error)])
-    show(["identity", "version", "state", "why"], rows, styles=STATES)
+    show(["identity", "version", "state", "problem"], rows, styles=STATES)
     if damaged:
         raise typer.Exit(1)
 
 
 @app.command("alias")
-@told_plainly
+@exits_on_error
 def set_alias(
     run: str = RUN,
-    adapter: str = typer.Argument(..., help="IDENTITY@VERSION"),
-    alias: str = typer.Argument(..., help="a name such as prod: letters, digits, - and _"),
-    canary: str | None = typer.Option(None, help="another version, which gets --share of the requests"),
-    share: float = typer.Option(0.0, help="above 0, at most 1"),
+    adapter: str = typer.Argument(..., help="The version that the alias will point to, as IDENTITY@VERSION."),
+    alias: str = typer.Argument(..., help="The name of the alias, such as prod. Use letters, digits, - and _."),
+    canary: str | None = typer.Option(None, help="A second version, which receives --share of the alias's requests."),
+    share: float = typer.Option(0.0, help="The fraction of requests that go to the canary: above 0 and at most 1."),
 ) -> None:
-    """Let an alias stand for a version. The endpoint follows within seconds; `rollback` undoes it."""
+    """Point an alias to a version, optionally with a canary.
+
+    A running endpoint applies the change within seconds. `magicid adapters rollback` undoes it.
+    """
     from magicid import adapters
 
     identity_id, _, version = adapter.partition("@")
-    told_alias(adapters.set_alias(run, identity_id, alias, version, canary_version=canary, canary_share=share), alias)
+    print_alias(adapters.set_alias(run, identity_id, alias, version, canary_version=canary, canary_share=share), alias)
 
 
 @app.command("rollback")
-@told_plainly
-def roll_back(run: str = RUN, identity: str = _IDENTITY, alias: str = typer.Argument(...)) -> None:
-    """End the canary of an alias if one runs, else let it stand for the version before."""
+@exits_on_error
+def roll_back(
+    run: str = RUN, identity: str = _IDENTITY, alias: str = typer.Argument(..., help="The alias to roll back.")
+) -> None:
+    """End an alias's canary, or point the alias to its previous version if it has no canary."""
     from magicid import adapters
 
-    told_alias(adapters.rollback(run, identity, alias), alias)
+    print_alias(adapters.rollback(run, identity, alias), alias)
 
 
 @app.command("export")
-@told_plainly
+@exits_on_error
 def export_adapter(
     run: str = RUN,
-    adapter: str = typer.Argument(..., help="IDENTITY, IDENTITY@VERSION or IDENTITY@ALIAS"),
-    out: str = typer.Option(..., "--out", help="the .safetensors file to write, on any fsspec URL"),
+    adapter: str = typer.Argument(..., help="The adapter, as IDENTITY, IDENTITY@VERSION or IDENTITY@ALIAS."),
+    out: str = typer.Option(..., "--out", help="The .safetensors file to write, as a path or an fsspec URL."),
 ) -> None:
-    """Write an adapter as ComfyUI reads it, the newest one where no version is named. diffusers reads the run's own.
+    """Export an adapter in ComfyUI's format. The default version is the newest.
 
-    The file is a copy outside the run: `magicid identities delete` does not reach it.
+    diffusers needs no export, because it reads the run's adapter files directly. The exported file is a copy outside
+    the run, so `magicid identities delete` does not remove it.
     """
     from magicid import adapters, storage
     from magicid.adapters import comfyui
@@ -136,7 +158,7 @@ def export_adapter(
     from magicid.people import permission
 
     if not out.endswith(".safetensors"):
-        raise StorageError(f"ComfyUI would not list {out}", "let its name end with .safetensors")
+        raise StorageError(f"ComfyUI would not list {out}", "give a name that ends in .safetensors")
     ref = adapters.find(run, adapter)
     manifest = adapters.verify(ref.location)
     permission.check(run, ref.identity_id, str(manifest.get("consent") or ""))
@@ -147,86 +169,91 @@ def export_adapter(
         files.append(f"{out.removesuffix('.safetensors')}-{expert}.safetensors" if expert else out)
         data = comfyui.to_bytes(part, manifest["rank"], manifest["alpha"], ref.version, base)
         storage.write_bytes(files[-1], data)
-    typer.echo(f"{ref.identity_id}@{ref.version} is in {' and '.join(files)}")
+    typer.echo(f"{ref.identity_id}@{ref.version} was exported to {' and '.join(files)}")
     if base is None:
-        typer.echo("warning it was trained on a base model of another size than those that ComfyUI has", err=True)
+        typer.echo("warning the size of the adapter's base model matches no model that ComfyUI supports", err=True)
     else:
-        each = "each on the model of its name" if len(files) > 1 else f"on {base}"
-        typer.echo(f"put it into ComfyUI's models/loras and load it with strength 1.0 {each}")
+        target = "on the expert that each file is named after" if len(files) > 1 else f"on {base}"
+        typer.echo(f"put it into ComfyUI's models/loras and load it with strength 1.0 {target}")
 
 
 @app.command("push")
-@told_plainly
+@exits_on_error
 def push_adapter(
     run: str = RUN,
-    adapter: str = typer.Argument(..., help="IDENTITY, IDENTITY@VERSION or IDENTITY@ALIAS"),
-    to: str = typer.Argument(..., help="hf://OWNER/NAME, or a folder on any fsspec URL"),
-    public: bool = typer.Option(False, "--public", help="open a new repository of the hub to everybody"),
+    adapter: str = typer.Argument(..., help="The adapter, as IDENTITY, IDENTITY@VERSION or IDENTITY@ALIAS."),
+    to: str = typer.Argument(..., help="The destination: hf://OWNER/NAME, or a folder as a path or an fsspec URL."),
+    public: bool = typer.Option(False, "--public", help="If a new Hub repository is created, make it public."),
 ) -> None:
-    """Copy an adapter, with a model card, to where your team keeps its models. HF_TOKEN gives access to the hub.
+    """Copy an adapter and its model card to the Hugging Face Hub or to a folder.
 
-    The copy is outside the run: `magicid identities delete` names it, and you delete it there.
+    HF_TOKEN gives access to the Hub. The copy is outside the run: `magicid identities delete` reports its location, and
+    you must delete it there.
     """
     from magicid.adapters import sharing
     from magicid.storage import public_name
 
     ref = sharing.push(run, adapter, to, public=public)
-    typer.echo(f"{ref.identity_id}@{ref.version} is in {public_name(to)}")
+    typer.echo(f"{ref.identity_id}@{ref.version} was pushed to {public_name(to)}")
 
 
 @app.command("pull")
-@told_plainly
+@exits_on_error
 def pull_adapter(
-    source: str = typer.Argument(..., metavar="FROM", help="hf://OWNER/NAME, or a folder, to which it was pushed"),
-    run: str = typer.Argument(..., help="run directory, on any fsspec URL; made where there is none"),
-    name: str = typer.Option("", help="what requests call it; not given: as it was"),
-    owner: str = typer.Option("", help="the tenant that it belongs to; not given: as it was"),
+    source: str = typer.Argument(
+        ..., metavar="FROM", help="The location that it was pushed to: hf://OWNER/NAME or a folder."
+    ),
+    run: str = typer.Argument(..., help="The run directory, as a path or an fsspec URL. It is created if necessary."),
+    name: str = typer.Option("", help="The adapter's name in requests. The default is its original name."),
+    owner: str = typer.Option("", help="The tenant that owns the adapter. The default is its original owner."),
 ) -> None:
-    """Publish an adapter that was pushed, so that an endpoint of the same video model serves it."""
+    """Publish a pushed adapter in a run, so that an endpoint with the same video model can serve it."""
     from magicid.adapters import sharing
 
     ref = sharing.pull(source, run, name=name, owner=owner)
-    typer.echo(f"{ref.identity_id}@{ref.version} is in {run}")
+    typer.echo(f"{ref.identity_id}@{ref.version} was published in {run}")
 
 
 @app.command("delete")
-@told_plainly
+@exits_on_error
 def delete_adapters(
     run: str = RUN,
     adapter: str = _ADAPTER,
-    yes: bool = typer.Option(False, "--yes", help="do not ask"),
+    yes: bool = typer.Option(False, "--yes", help="Do not ask for confirmation."),
 ) -> None:
-    """Remove one version for good, or with IDENTITY alone all versions and aliases.
+    """Permanently delete one version, or all versions and aliases of an identity.
 
-    Videos that wait for it at an endpoint fail: let the queue run empty first, or ask for them again.
+    Queued videos that use a deleted adapter fail. Wait until the endpoint's queue is empty, or request them again.
     """
     from magicid import adapters
 
     identity_id, _, version = adapter.partition("@")
-    waiting = "Videos that wait for it at an endpoint fail: ask for them again."
+    warning = "Queued videos that use a deleted adapter will fail and must be requested again."
     if not yes:
-        what = adapter if version else f"all adapters of {identity_id}"
-        typer.confirm(f"Remove {what} from {run}? {waiting}", abort=True)
+        target = adapter if version else f"all adapters of {identity_id}"
+        typer.confirm(f"Remove {target} from {run}? {warning}", abort=True)
     copies = adapters.pushed_to(run, identity_id, version or None)
     for removed in adapters.delete(run, identity_id, version or None):
         typer.echo(f"removed {identity_id}@{removed}")
     if yes:
-        typer.echo(waiting, err=True)
+        typer.echo(warning, err=True)
     for place in copies:
         typer.echo(f"a copy was pushed to {place}: delete it there", err=True)
 
 
 @app.command("add")
-@told_plainly
+@exits_on_error
 def add_adapter(
-    run: str = typer.Argument(..., help="run directory, on any fsspec URL; made where there is none"),
-    name: str = typer.Argument(..., help="what requests call it: letters, digits, - and _"),
+    run: str = typer.Argument(..., help="The run directory, as a path or an fsspec URL. It is created if necessary."),
+    name: str = typer.Argument(..., help="The adapter's name in requests. Use letters, digits, - and _."),
     files: list[str] = _FILES,
-    recipe: str = typer.Option(..., "--recipe", help="the endpoint's recipe: a shipped one or a .toml file"),
-    owner: str = typer.Option("", help="the tenant that it belongs to; *: every tenant may use it; none: admins"),
-    consent: str = typer.Option("", help="reference to the consent of a person whom it shows"),
+    recipe: str = typer.Option(..., "--recipe", help="The endpoint's recipe: a shipped recipe's name or a .toml file."),
+    owner: str = typer.Option(
+        "", help="The tenant that owns the adapter, or `*` for all tenants. By default only admins may use it."
+    ),
+    consent: str = typer.Option("", help="If the adapter shows a person, a reference to their consent."),
 ) -> None:
-    """Publish a LoRA of another tool, such as a style, so that the endpoint serves it."""
+    """Publish a third-party LoRA, such as a style, so that the endpoint can serve it."""
     from magicid.adapters import lora_files
     from magicid.errors import IdentityError
     from magicid.people.lists.consent import is_refusal
@@ -238,49 +265,58 @@ def add_adapter(
             f"--consent {short(consent)} is no consent", 'give a form number, date, file or URL, such as "form 12"'
         )
     ref = lora_files.add(run, name, files, load(recipe), owner=owner, consent=consent)
-    typer.echo(f"{ref.identity_id}@{ref.version} is in {run}")
+    typer.echo(f"{ref.identity_id}@{ref.version} was published in {run}")
 
 
 def published(run: str) -> list[Adapter]:
-    """Every adapter folder of a run, damaged or not, by identity, oldest first. Raises AdapterError for none at all."""
+    """Return all adapter folders of a run, including damaged ones, sorted by identity and then by age.
+
+    Raises:
+        AdapterError: the run has no adapter.
+    """
     from magicid import adapters, storage
     from magicid.errors import AdapterError
 
-    found = []
+    versions = []
     files = storage.list_files(storage.join(run, "adapters"))
     aliases = f"/{adapters.ALIASES_NAME}"
     for location in sorted({file.rsplit("/", 1)[0] for file in files if not file.endswith(aliases)}):
         try:
             manifest = adapters.read_manifest(location)
-        except AdapterError:  # `verify` says why
+        except AdapterError:  # `magicid adapters verify` reports the cause
             manifest = {}
         identity_id, version = location.split("/")[-2:]
-        found.append(Adapter(identity_id, version, location, manifest))
-    if not found:
+        versions.append(Adapter(identity_id, version, location, manifest))
+    if not versions:
         raise AdapterError(
-            f"run {run} has no published adapter", "let the run finish; `magicid report` shows how far it came"
+            f"run {run} has no published adapter", "wait for the run to finish; `magicid status` shows its progress"
         )
-    return sorted(found, key=lambda each: (each.identity_id, adapters.version_order(each.manifest, each.version)))
+    return sorted(
+        versions, key=lambda adapter: (adapter.identity_id, adapters.version_order(adapter.manifest, adapter.version))
+    )
 
 
 def alias_names(run: str, identity_id: str) -> dict[str, list[str]]:
-    """Version -> the aliases that stand for it. A file that is damaged is said, once, and hides no adapter."""
+    """Return the aliases of each version of an identity. If the alias file is damaged, warn and return none."""
     from magicid import adapters
     from magicid.errors import AdapterError
 
-    named: dict[str, list[str]] = {}
+    by_version: dict[str, list[str]] = {}
     try:
         for name, alias in sorted(adapters.aliases(run, identity_id).items()):
-            named.setdefault(alias.version, []).append(name)
+            by_version.setdefault(alias.version, []).append(name)
             if alias.canary_version is not None:
-                named.setdefault(alias.canary_version, []).append(f"{name} canary {alias.canary_share:.0%}")
+                by_version.setdefault(alias.canary_version, []).append(f"{name} canary {alias.canary_share:.0%}")
     except AdapterError as error:
         typer.echo(f"warning {error}", err=True)
-    return named
+    return by_version
 
 
-def told_alias(alias: Alias, name: str) -> None:
-    """Print what an alias stands for now."""
+def print_alias(alias: Alias, name: str) -> None:
+    """Print the version that an alias points to, its canary and its previous version."""
     canary = f", {alias.canary_version} for {alias.canary_share:.0%} of the requests" if alias.canary_version else ""
-    past = f"; before: {alias.previous[-1]}" if alias.previous else ""
+    past = f"; previously {alias.previous[-1]}" if alias.previous else ""
     typer.echo(f"{name} is {alias.version}{canary}{past}")
+
+
+told_alias = print_alias  # its released name

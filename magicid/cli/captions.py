@@ -1,4 +1,4 @@
-"""`magicid identities caption`: a manifest with a caption for each photo."""
+"""`magicid identities caption`: writes a manifest that has a caption for each photo."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 
 import typer
 
-from magicid.cli.options import load_recipe
-from magicid.terminal import show_rejected, told_plainly
+from magicid.cli.options import RECIPE, load_recipe
+from magicid.terminal import OVERRIDES, exits_on_error, show_rejected
 
 if TYPE_CHECKING:
     from magicid.people.manifests import ManifestRow
@@ -18,21 +18,21 @@ if TYPE_CHECKING:
 
 def register(app: typer.Typer) -> None:
     """Add the command."""
-    app.command("caption", context_settings={"allow_extra_args": True, "ignore_unknown_options": True})(caption)
+    app.command("caption", context_settings=OVERRIDES)(caption)
 
 
-@told_plainly
+@exits_on_error
 def caption(
     context: typer.Context,
-    location: str = typer.Argument(..., help="a manifest or a folder of folders, on any fsspec URL"),
-    out: str = typer.Option(..., "--out", help="the JSON-lines manifest to write, on any fsspec URL"),
-    recipe_name: str = typer.Option("face-world", "--recipe", help="a shipped recipe or a .toml file"),
-    device: str = typer.Option("auto", help="of the vision-language model: auto, cpu or cuda"),
+    location: str = typer.Argument(..., help="A manifest or a folder of people, as a path or an fsspec URL."),
+    out: str = typer.Option(..., "--out", help="The JSON Lines manifest to write, as a path or an fsspec URL."),
+    recipe_name: str = RECIPE,
+    device: str = typer.Option("auto", help="The device of the vision-language model: auto, cpu or cuda."),
 ) -> None:
-    """Write a manifest in which every photo has a caption, by the recipe's vision-language model.
+    """Caption every photo with the recipe's vision-language model, and write a new manifest.
 
-    Captions that are there stay. A photo that cannot be read is named and gets none, and so do all photos of somebody
-    who has not consented. Exit code 1 if there is any.
+    Existing captions are kept. Unreadable photos and people who have not consented are reported and get no captions;
+    the exit code is then 1. Override any recipe key with --section.key=value.
     """
     from rich.console import Console
     from rich.progress import Progress
@@ -62,7 +62,7 @@ def caption(
                 check_consent(row, settings.identities)
             except IdentityError as error:
                 rejected.append(Rejected("identity", row.id, error.problem, error.action))
-                lines.append(_line(row, out))  # what it says must go on counting
+                lines.append(_line(row, out))  # keep the row, so that its denial of consent stays in effect
                 continue
             captioned, failed = caption_row(row, model, settings, lambda: progress.advance(task))
             rejected += failed
@@ -70,18 +70,18 @@ def caption(
     write_bytes(out, "".join(f"{line}\n" for line in lines).encode())
     if rejected:
         show_rejected(rejected)
-    typer.echo(f"{len(rows)} identities in {out}")
+    typer.echo(f"wrote {len(rows)} identities to {out}")
     if rejected:
         raise typer.Exit(1)
 
 
 def _line(row: ManifestRow, out: str) -> str:
-    """The row as the list at `out` has it: relative photos are relative to that."""
+    """Format a row as a JSON line of the manifest at `out`, with relative photo paths rebased to that manifest."""
     from magicid.people.captions import record
 
-    def seen(photo: str) -> str:
+    def rebased(photo: str) -> str:
         if "://" in photo or os.path.isabs(photo):
             return photo
         return os.path.abspath(photo) if "://" in out else os.path.relpath(photo, os.path.dirname(out) or ".")
 
-    return json.dumps(record(dataclasses.replace(row, photos=[seen(photo) for photo in row.photos])))
+    return json.dumps(record(dataclasses.replace(row, photos=[rebased(photo) for photo in row.photos])))

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import typer
 
-from magicid.terminal import show, told_plainly
+from magicid.terminal import exits_on_error, show
 
 _IDENTITIES = typer.Argument(..., metavar="ID...", help="The ids of one or more people.")
 _RUNS = typer.Option(..., "--run", help="A run directory, or a folder of runs. May be repeated.")
@@ -20,7 +20,7 @@ def register(app: typer.Typer) -> None:
     app.command("history")(history)
 
 
-@told_plainly
+@exits_on_error
 def withdraw(
     identities: list[str] = _IDENTITIES,
     runs: list[str] = _RUNS,
@@ -34,23 +34,23 @@ def withdraw(
     from magicid import ids
     from magicid.people import consent
 
-    found: set[str] = set()
+    known_keys: set[str] = set()
 
     def withdraw_one(run: str, name: str, is_known: bool) -> str:
         event = consent.withdraw(run, name, reference)
         if is_known or event is None:
-            found.add(ids.key(name))
+            known_keys.add(ids.key(name))
         return f"{name} was already deleted" if event is None else f"consent of {name} is withdrawn"
 
     succeeded = _for_each(runs, identities, withdraw_one)
-    unknown = [name for name in identities if ids.key(name) not in found] if succeeded else []
+    unknown = [name for name in identities if ids.key(name) not in known_keys] if succeeded else []
     for name in unknown:
         typer.echo(f"{name} is not in any of these runs yet: check the spelling of the id", err=True)
     if unknown or not succeeded:
         raise typer.Exit(1)
 
 
-@told_plainly
+@exits_on_error
 def grant(
     identities: list[str] = _IDENTITIES,
     runs: list[str] = _RUNS,
@@ -72,7 +72,7 @@ def grant(
     typer.echo("A manifest row that still denies consent will withdraw it again. To resume training, submit again.")
 
 
-@told_plainly
+@exits_on_error
 def history(
     identity: str = typer.Argument("", metavar="[ID]", help="A person's id. The default is all people."),
     runs: list[str] = _RUNS,

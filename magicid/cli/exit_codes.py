@@ -1,11 +1,14 @@
-"""The meaning of each exit code, for the reference."""
+"""The meaning of each exit code of the `magicid` commands. The CLI reference is generated from this table."""
 
 EXIT_CODES = {
-    0: "The command succeeded. For `run` and `submit`, at least one identity has an adapter.",
-    1: "The command ran, but its result is negative: no adapter was published, the submitted job failed, or a check, "
-    "verification or deletion proof found a problem.",
+    0: "The command succeeded. For `run` and `submit`, at least one identity has an adapter; "
+    "`submit --no-wait` only confirms that the job was submitted.",
+    1: "The command ran, but its result is negative: no adapter was published, the submitted job failed or was "
+    "stopped, a check, verification or deletion proof found a problem, some items could not be processed, or a "
+    "confirmation prompt was declined.",
     2: "The arguments or the input are invalid, or the command could not continue. The message names the cause.",
-    3: "`run` was interrupted, or `submit` stopped following a job that continues. Repeat the command to resume.",
+    3: "`run` was interrupted, or `submit` stopped following a job that continues. Repeat the command to resume. "
+    "For `provenance`, the file has no provenance record.",
     4: "With `--strict`: `run` or `submit` finished, but at least one identity failed or was rejected.",
-    130: "`serve` was interrupted before it was ready.",
+    130: "Ctrl-C interrupted a command other than `run` or `submit`. A `serve` that is ready exits with 0 instead.",
 }

@@ -1,4 +1,4 @@
-"""Groups of commands with one that is meant where none is named."""
+"""Command groups that sort their commands into help panels, or that have a default command."""
 
 from __future__ import annotations
 
@@ -6,13 +6,34 @@ from typing import Any
 
 import typer.core
 
+PANELS = {
+    "Prepare": ("examples", "recipes", "models", "identities", "check", "plan", "rehearse"),
+    "Train": ("run", "submit", "status", "retry", "cancel", "report"),
+    "Use adapters": ("generate", "serve", "admin", "adapters", "provenance"),
+    "Evaluate": ("evaluate", "results", "study"),
+}
+"""The titles of the panels in `magicid --help`, each with its commands in the order of display."""
+
+
+class CommandsInPanels(typer.core.TyperGroup):
+    """The top-level group, whose help lists the commands in PANELS. Other commands follow in Typer's default panel."""
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        ordered: dict[str, Any] = {}
+        for title, names in PANELS.items():
+            for name in names:
+                ordered[name] = self.commands[name]
+                ordered[name].rich_help_panel = title
+        self.commands = {**ordered, **self.commands}
+
 
 class ListByDefault(typer.core.TyperGroup):
-    """`magicid identities people.jsonl` is `magicid identities list people.jsonl`."""
+    """A group whose default command is `list`: `magicid identities FILE` runs `magicid identities list FILE`."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Put `list` before arguments that begin with no command."""
-        named = bool(args) and (args[0] in self.commands or args[0] in ctx.help_option_names)
-        if not named and (args or not self.no_args_is_help):
+        """Insert `list` if the arguments do not start with a command."""
+        has_command = bool(args) and (args[0] in self.commands or args[0] in ctx.help_option_names)
+        if not has_command and (args or not self.no_args_is_help):
             args = ["list", *args]
         return super().parse_args(ctx, args)

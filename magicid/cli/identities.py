@@ -1,4 +1,4 @@
-"""`magicid identities` and `magicid identities check`: who is in a list of people, and what their photos are worth."""
+"""`magicid identities list`, `check` and `delete`: inspect a manifest and its photos, or delete a person from runs."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from typing import TYPE_CHECKING, Any
 import typer
 
 from magicid.cli.options import RECIPE, load_recipe
-from magicid.terminal import OVERRIDES, by_reason, show, show_rejected, told_plainly
+from magicid.terminal import OVERRIDES, by_reason, exits_on_error, show, show_rejected
 
 if TYPE_CHECKING:
     from magicid.people.manifests import ManifestRow
     from magicid.recipe import Identities, Recipe
     from magicid.schema import Rejected
 
-_ROWS = 50  # on a page
-_REMARKS = 20  # on photos in common
-_PEOPLE = typer.Argument(..., help="folder of folders, or a list of people, on any fsspec URL: docs/people.md")
-_PEOPLE_OR_RUN = typer.Argument(..., help="a list of people as docs/people.md has it, or a run; on any fsspec URL")
-_RUNS = typer.Option(..., "--run", help="run directory, or a folder of them; may be given again")
+_ROWS = 50  # rows per page
+_REMARKS = 20  # the most warnings about shared photos that are printed
+_PEOPLE = typer.Argument(..., help="A manifest or a folder of people, as a path or an fsspec URL.")
+_PEOPLE_OR_RUN = typer.Argument(..., help="A manifest, folder of people or run, as a path or an fsspec URL.")
+_RUNS = typer.Option(..., "--run", help="A run directory, or a folder of runs. May be repeated.")
 
 
 def register(app: typer.Typer) -> None:
@@ -31,23 +31,25 @@ def register(app: typer.Typer) -> None:
     app.command("delete")(delete_identity)
 
 
-@told_plainly
+@exits_on_error
 def identities(
     context: typer.Context,
     location: str = _PEOPLE_OR_RUN,
     recipe_name: str = RECIPE,
-    page: int = typer.Option(1, min=1, help=f"of a long list, {_ROWS} people each"),
+    page: int = typer.Option(1, min=1, help=f"The page to show. Each page has {_ROWS} people."),
 ) -> None:
-    """Read a manifest and say what it holds; photos are not opened and no model is loaded.
+    """List the people in a manifest or run, without opening photos or loading models.
 
-    Of a run directory: whose adapters it has, and who of them had not consented or was deleted. Exit code 1 if anybody.
+    For a manifest, the exit code is 1 if no identity is usable. For a run directory, this lists the adapters, and the
+    exit code is 1 if one belongs to a person who has not consented or was deleted. Override any recipe key with
+    --section.key=value.
     """
     from magicid.runs.directory import Run
 
     if Run(location).has("run.json"):
-        return _adapters(location)
-    usable, rejected = _tried(location, load_recipe(recipe_name, context))
-    counts = f"{len(usable)} of {len(usable) + len(rejected)} identities can be tried"
+        return _list_adapters(location)
+    usable, rejected = _read_and_validate(location, load_recipe(recipe_name, context))
+    counts = f"{len(usable)} of {len(usable) + len(rejected)} identities passed the manifest checks"
     pages = -(-max(len(usable), len(rejected)) // _ROWS)
     if pages > 1:
         owners, photos = len({row.owner for row in usable}), sum(len(row.photos) for row in usable)
@@ -56,21 +58,21 @@ def identities(
     if usable[shown]:
         heads = ["identity", "owner", "photos", "class word", "consent", "priority", "overrides"]
         show(heads, [_cells(row) for row in usable[shown]])
-    _show_aside(rejected, shown)
-    _tell_same_photos({row.id: row.photos for row in usable})
+    _show_rejections(rejected, shown)
+    _warn_of_shared_photos({row.id: row.photos for row in usable})
     typer.echo(f"page {page} of {pages}; --page {page % pages + 1} shows more" if pages > 1 else counts)
     if not usable:
         raise typer.Exit(1)
 
 
-def _adapters(run: str) -> None:
-    """Print whose adapters a run has."""
+def _list_adapters(run: str) -> None:
+    """Print a run's adapters with their owner and consent. Exit with code 1 if one of them may not be used."""
     from magicid.adapters import refusals
     from magicid.cli.adapters import published
     from magicid.schema import Rejected
 
-    columns, found = ("owner", "consent"), published(run)
-    rows = [[a.identity_id, a.version, *(str(a.manifest.get(name) or "none") for name in columns)] for a in found]
+    columns, versions = ("owner", "consent"), published(run)
+    rows = [[a.identity_id, a.version, *(str(a.manifest.get(name) or "none") for name in columns)] for a in versions]
     show(["identity", "adapter", *columns], rows)
     errors = refusals.errors(run, refusals.refused(run))
     if errors:
@@ -78,17 +80,17 @@ def _adapters(run: str) -> None:
         raise typer.Exit(1)
 
 
-@told_plainly
+@exits_on_error
 def check(
     context: typer.Context,
     location: str = _PEOPLE,
     recipe_name: str = RECIPE,
-    out: str = typer.Option("people.html", "--out", help="the page to write, on any fsspec URL"),
-    workers: int = typer.Option(0, min=0, help="processes; 0: one for each core"),
+    out: str = typer.Option("people.html", "--out", help="The HTML page to write, as a path or an fsspec URL."),
+    workers: int = typer.Option(0, min=0, help="The number of worker processes. 0 uses one per core."),
 ) -> None:
-    """Open every photo as a run would, and write a page that shows what would be trained on.
+    """Check every photo as a run would, and write an HTML page of the photos that would be trained on.
 
-    Exit code 1 when somebody would be set aside.
+    The exit code is 1 if an identity would be rejected. Override any recipe key with --section.key=value.
     """
     from rich.console import Console
     from rich.progress import track
@@ -98,31 +100,31 @@ def check(
     from magicid.storage import write_bytes
 
     settings = load_recipe(recipe_name, context)
-    rows, rejected = _tried(location, settings)
+    rows, rejected = _read_and_validate(location, settings)
     workers = min(workers or os.cpu_count() or 1, len(rows) or 1)
-    looked = contact_sheet.look(rows, settings, workers)
-    people = list(track(looked, "photos", len(rows), console=Console(stderr=True), transient=True))
+    checked = contact_sheet.look(rows, settings, workers)
+    people = list(track(checked, "photos", len(rows), console=Console(stderr=True), transient=True))
     write_bytes(out, contact_sheet.page(people, rejected, settings.name).encode())
     rejected += [Rejected("identity", person.id, person.problem, person.action) for person in people if person.problem]
-    _show_aside(rejected, slice(_ROWS))
-    _tell_same_photos({person.id: person.originals for person in people})
+    _show_rejections(rejected, slice(_ROWS))
+    _warn_of_shared_photos({person.id: person.originals for person in people})
     usable = sum(not person.problem for person in people)
-    typer.echo(f"{usable} of {usable + len(rejected)} identities can be trained; their photos: {out}")
+    typer.echo(f"{usable} of {usable + len(rejected)} identities can be trained; see their photos in {out}")
     if rejected:
         raise typer.Exit(1)
 
 
-def _show_aside(rejected: list[Rejected], page: slice) -> None:
-    """Print how many cannot be used for each reason, then a page of them."""
+def _show_rejections(rejected: list[Rejected], page: slice) -> None:
+    """Print the number of rejected identities for each reason, followed by one page of them."""
     if rejected:
-        show(["people", "why they cannot be used"], by_reason((row.name, row.problem) for row in rejected))
+        show(["people", "reason for rejection"], by_reason((row.name, row.problem) for row in rejected))
         typer.echo()
     if rejected[page]:
         show_rejected(rejected[page])
 
 
-def _tell_same_photos(photos: dict[str, list[str]]) -> None:
-    """Say who has photos in common, by identity."""
+def _warn_of_shared_photos(photos: dict[str, list[str]]) -> None:
+    """Print the groups of identities that share photos. `photos` maps each identity to its photos."""
     from magicid.people import same_photos
 
     remarks = same_photos.remarks(photos)
@@ -130,8 +132,8 @@ def _tell_same_photos(photos: dict[str, list[str]]) -> None:
         typer.echo(remark)
 
 
-def _tried(location: str, settings: Recipe) -> tuple[list[ManifestRow], list[Rejected]]:
-    """Whom a run would try, and the others, by the list alone."""
+def _read_and_validate(location: str, settings: Recipe) -> tuple[list[ManifestRow], list[Rejected]]:
+    """Return a manifest's usable rows and its rejected rows, without opening any photo."""
     from magicid.errors import MagicIDError
     from magicid.people.identities import check_consent, read_manifest
     from magicid.people.photo_formats import PHOTO_ENDINGS, has_ending
@@ -141,20 +143,22 @@ def _tried(location: str, settings: Recipe) -> tuple[list[ManifestRow], list[Rej
     def limits(overrides: tuple[tuple[str, str], ...]) -> Identities:
         return settings.for_identity(dict(overrides)).identities
 
-    found, rejected = read_manifest(location)
+    rows, rejected = read_manifest(location)
     usable = []
-    for row in found:
+    for row in rows:
         try:
             check_consent(row, limits(tuple(row.overrides.items())))
         except MagicIDError as error:
             rejected.append(Rejected("identity", row.id, error.problem, error.action))
             continue
         if len(row.photos) < settings.identities.min_photos:
-            problem = f"photos: {len(row.photos)}; the recipe wants at least {settings.identities.min_photos}"
+            problem = (
+                f"too few photos: {len(row.photos)}, but the recipe needs at least {settings.identities.min_photos}"
+            )
             action = "add photos, or lower identities.min_photos"
             folder = row.photos[0]
             if not ("://" in folder or has_ending(folder, PHOTO_ENDINGS) or os.path.exists(folder)):
-                problem, action = f"there is no folder {folder}", "write its name as the disk has it"
+                problem, action = f"there is no folder {folder}", "check the spelling and case of its name"
             rejected.append(Rejected("identity", row.id, problem, action))
             continue
         usable.append(row)
@@ -167,17 +171,17 @@ def _cells(row: ManifestRow) -> list[str]:
     return [row.id, row.owner, photos, row.class_word, consent, str(row.priority), overrides]
 
 
-@told_plainly
+@exits_on_error
 def delete_identity(
-    identity: str = typer.Argument(..., help="the person's id"),
+    identity: str = typer.Argument(..., help="The id of the person to delete."),
     runs: list[str] = _RUNS,
-    yes: bool = typer.Option(False, "--yes", help="do not ask"),
-    proof: str = typer.Option("", help="write what was removed, and what the scan saw, to this JSON file"),
+    yes: bool = typer.Option(False, "--yes", help="Do not ask for confirmation."),
+    proof: str = typer.Option("", help="A JSON file to write, which lists the removed files and the scan's result."),
 ) -> None:
-    """Remove everything made of a person from runs, for good, then look at every file that is left.
+    """Permanently delete a person's data from runs, then scan the remaining files for traces.
 
-    Exit code 1 when something still names the person, or somebody else was trained on the same photos.
-    An endpoint's videos are its own: DELETE /v1/identities/ID first.
+    The exit code is 1 if a file still names the person, or if another identity was trained on the same photos. An
+    endpoint stores its videos separately, so call DELETE /v1/identities/ID on it first.
     """
     from magicid import storage
     from magicid.operations import erasure
@@ -186,61 +190,59 @@ def delete_identity(
     from magicid.runs import lease
     from magicid.runs.directory import Run
 
-    places = list(dict.fromkeys(place for run in runs for place in erasure.find_runs(run)))
-    for place in places:
-        erasure.check_spelling(place, identity)
+    locations = list(dict.fromkeys(location for run in runs for location in erasure.find_runs(run)))
+    for location in locations:
+        erasure.check_spelling(location, identity)
     if not yes:
-        typer.confirm(f"Remove everything made of {identity} from {', '.join(places)}, for good?", abort=True)
-    told: list[dict[str, Any]] = []
-    for place in places:
-        marks = erasure.traces_of(Run(place), identity)
-        kept = same_photos.kept_with(Run(place), identity)
-        copies = erasure.pushed_to(place, identity)
-        gone = erasure.delete(place, identity)
-        left = scan(place, identity, marks)
-        named = [(name, _why_kept(name, kept) or why) for name, why in left.found]
-        for name in gone:
+        typer.confirm(f"Permanently delete all data of {identity} from {', '.join(locations)}?", abort=True)
+    reports: list[dict[str, Any]] = []
+    for location in locations:
+        traces = erasure.traces_of(Run(location), identity)
+        shared_photos = same_photos.kept_with(Run(location), identity)
+        copies = erasure.pushed_to(location, identity)
+        removed = erasure.delete(location, identity)
+        remaining = scan(location, identity, traces)
+        mentions = [(name, _reason_for_keeping(name, shared_photos) or reason) for name, reason in remaining.found]
+        for name in removed:
             typer.echo(f"removed {name}")
-        for name, why in named:
-            typer.echo(f"{name} still names {identity}: {why}", err=True)
-        for other, count in kept.items():
-            common = (
-                f"{count} photos of {identity} were given for {other} too, and are left with everything made of them"
-            )
-            typer.echo(f"{common}: magicid identities delete {other} --run {storage.public_name(place)}", err=True)
+        for name, reason in mentions:
+            typer.echo(f"{name} still names {identity}: {reason}", err=True)
+        for other, count in shared_photos.items():
+            problem = f"{count} photos of {identity} were given for {other} too, so they and their derived data remain"
+            typer.echo(f"{problem}: magicid identities delete {other} --run {storage.public_name(location)}", err=True)
         for copy in copies:
             typer.echo(f"an adapter of {identity} was pushed to {copy}: delete it there", err=True)
-        looked = ", ".join(f"{count} {how}" for how, count in sorted(left.scanned.items()))
-        nothing = "" if gone else f"nothing of {identity} was there; "
-        verdict = f"{len(named)} name {identity}" if named else f"none names {identity}"
-        typer.echo(f"{storage.public_name(place)}: {nothing}looked at what is left ({looked}): {verdict}")
-        driven = lease.alive(lease.newest(Run(place)))
-        if driven:
-            typer.echo("a driver is at work there: it removes what it has in hand; run this again after it", err=True)
-        looked_at = {
-            "scanned": dict(left.scanned),
-            "named_in": named,
-            "photos_kept_with": kept,
+        file_counts = ", ".join(f"{count} {method}" for method, count in sorted(remaining.scanned.items()))
+        nothing = "" if removed else f"found no data of {identity} to delete; "
+        verdict = f"{len(mentions)} still name {identity}" if mentions else f"none names {identity}"
+        typer.echo(f"{storage.public_name(location)}: {nothing}scanned the remaining files ({file_counts}): {verdict}")
+        driver_running = lease.alive(lease.newest(Run(location)))
+        if driver_running:
+            typer.echo("a driver is running and will remove its in-flight data; repeat this after it ends", err=True)
+        details = {
+            "scanned": dict(remaining.scanned),
+            "named_in": mentions,
+            "photos_kept_with": shared_photos,
             "pushed_to": copies,
-            "driver_at_work": driven,
+            "driver_at_work": driver_running,
         }
-        told.append({"run": place, "removed": gone, **looked_at})
+        reports.append({"run": location, "removed": removed, **details})
     if proof:
         storage.write_json(
             proof,
             {
                 "identity_sha256": erasure.tombstone(identity),
                 "at": datetime.now(UTC).isoformat(timespec="seconds"),
-                "runs": told,
+                "runs": reports,
             },
         )
-    if any(run["named_in"] and not run["photos_kept_with"] for run in told):
-        typer.echo("is a driver still at work there? Run the same command again when it has let go", err=True)
-    if any(run["named_in"] or run["photos_kept_with"] for run in told):
+    if any(run["named_in"] and not run["photos_kept_with"] for run in reports):
+        typer.echo("if a driver is still running there, repeat this command after it ends", err=True)
+    if any(run["named_in"] or run["photos_kept_with"] for run in reports):
         raise typer.Exit(1)
 
 
-def _why_kept(name: str, kept: dict[str, int]) -> str | None:
-    """Why a file of a run stays that is of somebody who was given the same photos; None for other files."""
-    whose = name.partition("/")[2].split("/")[0].split(".")[0]
-    return f"it is of {whose}, who was given the same photos" if whose in kept else None
+def _reason_for_keeping(name: str, shared_photos: dict[str, int]) -> str | None:
+    """Return why a file is kept if it belongs to an identity that shares the person's photos, or else None."""
+    identity_id = name.partition("/")[2].split("/")[0].split(".")[0]
+    return f"it is of {identity_id}, who was given the same photos" if identity_id in shared_photos else None

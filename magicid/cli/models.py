@@ -1,4 +1,4 @@
-"""`magicid models` and `magicid models fetch`: the model folders that a recipe reads, and how they come there."""
+"""`magicid models list` and `fetch`: list and download the model folders that a recipe needs."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import sys
 import typer
 
 from magicid.cli.options import RECIPE, load_recipe
-from magicid.terminal import OVERRIDES, show, told_plainly
+from magicid.terminal import OVERRIDES, exits_on_error, show
 
 
 def register(app: typer.Typer) -> None:
@@ -16,9 +16,12 @@ def register(app: typer.Typer) -> None:
     app.command("fetch", context_settings=OVERRIDES)(fetch)
 
 
-@told_plainly
+@exits_on_error
 def models(context: typer.Context, recipe_name: str = RECIPE) -> None:
-    """List the model folders that a recipe reads; exit code 1 when one is not there. Recipe keys can follow."""
+    """List the model folders that a recipe needs.
+
+    The exit code is 1 if a folder is missing. Override any recipe key with --section.key=value.
+    """
     import os
 
     settings = load_recipe(recipe_name, context)
@@ -36,26 +39,28 @@ def models(context: typer.Context, recipe_name: str = RECIPE) -> None:
         except BackboneError:
             missing += 1
             rows.append([os.path.abspath(os.path.expanduser(location)), "missing"])
-    show(["model folder", ""], rows, styles={"missing": "red"})
+    show(["model folder", "state"], rows, styles={"missing": "red"})
     if missing:
         typer.echo(
-            f"{missing} missing: `magicid models fetch --recipe {recipe_name}` downloads what is published, "
-            "or name other folders, as in --backbone.path=/models/..."
+            f"{missing} missing: `magicid models fetch --recipe {recipe_name}` downloads published models; "
+            "or give other folders, as in --backbone.path=/models/..."
         )
         raise typer.Exit(1)
 
 
-@told_plainly
+@exits_on_error
 def fetch(
     context: typer.Context,
     recipe_name: str = RECIPE,
-    to: str = typer.Option("", "--to", help="another folder for all of them, or a URL such as s3://bucket/models"),
-    yes: bool = typer.Option(False, "--yes", help="accept the licences and do not ask"),
+    to: str = typer.Option(
+        "", "--to", help="Download all models to this folder or URL instead, such as s3://bucket/models."
+    ),
+    yes: bool = typer.Option(False, "--yes", help="Accept the licences without a prompt."),
 ) -> None:
-    """Download the published models that a recipe reads, to where it looks for them. Recipe keys can follow.
+    """Download the published models that a recipe needs to the folders that it names.
 
-    What is there and whole is left alone, also after an interruption. Licences and sizes are said first. Exit code 1
-    when something is still missing.
+    Licences and sizes are shown first. Complete files are not downloaded again, even after an interruption. The exit
+    code is 1 if a model is still missing. Override any recipe key with --section.key=value.
     """
     from rich.filesize import decimal
 
@@ -63,47 +68,50 @@ def fetch(
     from magicid.errors import BackboneError, MagicIDError
     from magicid.models.download import plan
 
-    wanted = plan.wanted(settings, to)
-    missing = [model for model in wanted if not model.is_there()]
-    for model in wanted:
+    required = plan.wanted(settings, to)
+    missing = [model for model in required if not model.is_there()]
+    for model in required:
         if model not in missing:
-            typer.echo(f"{model.shown} is there and whole")
+            typer.echo(f"{model.shown} is already complete")
     unknown = [model for model in missing if model.source is None and not model.own()]
     for model in unknown:
-        typer.echo(f"{model.shown}: nothing published has this name, put it there yourself", err=True)
-    failed, needs, offered, rows = len(unknown), [], [], []
+        typer.echo(f"{model.shown}: no published model has this name; copy the model there yourself", err=True)
+    failed, needs, downloadable, rows = len(unknown), [], [], []
     for model in missing:
         if model in unknown:
             continue
         try:
             need = model.need()
-        except MagicIDError as error:  # the others are fetched all the same
+        except MagicIDError as error:  # continue with the other models
             failed += 1
             typer.echo(f"error {error}", err=True)
             continue
         needs.append(need)
-        offered.append(model)
+        downloadable.append(model)
         licence = model.source.licence if model.source else "your own"
         origin = model.source.origin if model.source and not model.own() else model.location
         rows.append([model.shown, origin, decimal(need.download), licence])
-    if offered:
+    if downloadable:
         show(["model folder", "from", "to download", "licence"], rows)
-        plan.check_room(offered, sum(need.disk for need in needs))
-        needed = sum(need.download for need in needs)
-        if needed and not yes:
+        plan.check_room(downloadable, sum(need.disk for need in needs))
+        download_bytes = sum(need.download for need in needs)
+        if download_bytes and not yes:
             if not sys.stdin.isatty():
-                raise BackboneError("nobody is here to accept these licences", "read them, then add --yes")
-            typer.confirm(f"Accept these licences, and download {decimal(needed)}?", abort=True)
-    for model in offered:
+                raise BackboneError(
+                    "the licences cannot be accepted without an interactive terminal", "read them, then add --yes"
+                )
+            typer.confirm(f"Accept these licences, and download {decimal(download_bytes)}?", abort=True)
+    for model in downloadable:
         try:
             model.fetch()
-            typer.echo(f"{model.shown} is there now")
+            typer.echo(f"{model.shown} was downloaded")
         except MagicIDError as error:
             failed += 1
             typer.echo(f"error {error}", err=True)
     if to:
         typer.echo(
-            "name them to the run: " + " ".join(f"--{key}={model.target}" for model in wanted for key in model.keys)
+            "pass these options to the run: "
+            + " ".join(f"--{key}={model.target}" for model in required for key in model.keys)
         )
     if failed:
         typer.echo(f"{failed} still missing", err=True)

@@ -1,4 +1,4 @@
-"""Options and arguments that several commands have, and how a recipe is read with what follows them."""
+"""Options and arguments that several commands share, and recipe loading with command-line overrides."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ import typer
 if TYPE_CHECKING:
     from magicid.recipe import Recipe
 
-RECIPE = typer.Option("face-world", "--recipe", help="a shipped recipe or a .toml file")
-RUN = typer.Argument(..., help="run directory, on any fsspec URL")
+RECIPE = typer.Option("face-world", "--recipe", help="The name of a shipped recipe, or a .toml file.")
+RUN = typer.Argument(..., help="The run directory, as a path or an fsspec URL.")
 
 
 def load_recipe(name: str, context: typer.Context) -> Recipe:
-    """The recipe with the overrides that follow the options."""
+    """Load a recipe and apply the `--section.key=value` overrides from the command line."""
     from magicid import recipe
 
     return recipe.load(name, recipe.parse_overrides(context.args))

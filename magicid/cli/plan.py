@@ -1,4 +1,4 @@
-"""`magicid plan` and `magicid rehearse`: what a run costs, counted, and measured on the machine at hand."""
+"""`magicid plan` and `magicid rehearse`: estimate a run's cost from FLOP counts, or measure it on this machine."""
 
 from __future__ import annotations
 
@@ -11,14 +11,16 @@ import typer
 
 from magicid.cli.options import explicit_keys, load_recipe
 from magicid.planning.cards import CARDS
-from magicid.terminal import OVERRIDES, show, told_plainly
+from magicid.terminal import OVERRIDES, exits_on_error, show
 
 if TYPE_CHECKING:
     from magicid.planning.plan import Plan
     from magicid.planning.rehearsal import Row
 
-_RECIPE = typer.Option("hunyuan-480p", "--recipe", help="a shipped recipe or a .toml file")
-_PARTS = typer.Option([], "--part", help="transformer, vae, sft or hpo; may be given again; all if not")
+_RECIPE = typer.Option("hunyuan-480p", "--recipe", help="The name of a shipped recipe, or a .toml file.")
+_PARTS = typer.Option(
+    [], "--part", help="A part to run: transformer, vae, sft or hpo. May be repeated. The default is all parts."
+)
 
 
 def register(app: typer.Typer) -> None:
@@ -27,19 +29,24 @@ def register(app: typer.Typer) -> None:
         app.command(context_settings=OVERRIDES)(command)
 
 
-@told_plainly
+@exits_on_error
 def plan(
     context: typer.Context,
     recipe_name: str = _RECIPE,
-    people: int = typer.Option(1, min=1, help="how many will be customised"),
-    gpus: int = typer.Option(1, min=1, help="how many there are"),
-    gpu: str = typer.Option("h100", help=f"which they are: {', '.join(CARDS)}"),
-    share: float | None = typer.Option(None, min=0.01, max=1, help="of the GPU's peak that is reached; without it 0.4"),
-    as_json: bool = typer.Option(False, "--json", help="for scripts; the keys are in magicid.planning.plan.to_json"),
+    people: int = typer.Option(1, min=1, help="The number of people to train adapters for."),
+    gpus: int = typer.Option(1, min=1, help="The number of GPUs."),
+    gpu: str = typer.Option("h100", help=f"The GPU model: {', '.join(CARDS)}."),
+    share: float | None = typer.Option(
+        None, min=0.01, max=1, help="The fraction of the GPU's peak FLOP/s that is reached. The default is 0.4."
+    ),
+    as_json: bool = typer.Option(
+        False, "--json", help="Print JSON. `magicid.planning.plan.to_json` documents the keys."
+    ),
 ) -> None:
-    """Say what a run costs: GPU-hours of each stage, and memory. Any recipe key can follow as --section.key=value.
+    """Estimate a run's GPU-hours per stage and its memory per process.
 
-    It counts operations. No weights, GPU or cluster are needed; where the model folder is there, its sizes count.
+    The estimate is based on FLOP counts and needs no weights, GPU or cluster. If the model folder exists, the model's
+    sizes are read from it. Override any recipe key with --section.key=value.
     """
     from magicid.planning import cards
     from magicid.planning import plan as planning
@@ -53,12 +60,12 @@ def plan(
         return
     speed = f"{planned.share:.0%} of its {card.tflops:.0f} TFLOP/s"
     typer.echo(f"{settings.name}: {planned.source}. {card.title} at {speed}\n")
-    show(["stage", "amount", "GPU-hours", "with cache"], _rows(planned, people))
+    show(["stage", "amount", "GPU-hours", "with cache"], _stage_rows(planned, people))
     hours = planned.hours_on(gpus, people)
-    typer.echo(f"\n{gpus} {card.title}{'s' if gpus > 1 else ''}: {_number(hours)} hours at least")
-    typer.echo("Loading, the autoencoder and the reward models come on top.")
-    factor = f"clips take 1/{planning.CACHE_FACTOR} of the time, as published for HunyuanVideo"
-    typer.echo(f"With cache: --backbone.cache=first-block; {factor}.\n")
+    typer.echo(f"\n{gpus} {card.title}{'s' if gpus > 1 else ''}: at least {_format_hours(hours)} hours")
+    typer.echo("Model loading, the VAE and the reward models are not included.")
+    typer.echo('"with cache" means --backbone.cache=first-block. It assumes that clips are')
+    typer.echo(f"generated {planning.CACHE_FACTOR} times as fast, as published for HunyuanVideo.\n")
     _show_memory(planned, explicit)
 
 
@@ -79,18 +86,20 @@ def _show_memory(planned: Plan, explicit: set[str]) -> None:
             typer.echo(f"{title}: {fitting.rejection(fit, sizes(planned.recipe))}")
 
 
-@told_plainly
+@exits_on_error
 def rehearse(
     context: typer.Context,
     recipe_name: str = _RECIPE,
     parts: list[str] = _PARTS,
-    out: str = typer.Option("rehearsal.jsonl", help="a local file that gets a line for each part"),
+    out: str = typer.Option("rehearsal.jsonl", help="A local JSON Lines file that receives one result per part."),
 ) -> None:
-    """Run each stage once at its real size with random weights: seconds, speed, memory and kernels of this machine.
+    """Measure this machine's speed and memory by running each stage once with random weights.
 
-    No weights, Ray or network are needed. A part takes minutes; those of one file add up to hours for a person. Without
-    a GPU, one block of each kind runs on a short clip and the rest is extrapolated. Exit code 1 when a part found too
-    little memory.
+    Each part runs at its real size, takes minutes, and reports its attention kernels. It needs no weights, Ray or
+    network. The parts recorded in --out are combined into an estimate of the hours per person. Without a GPU, one block
+    of each kind runs on a short clip and the rest is extrapolated.
+
+    The exit code is 1 if a part ran out of memory. Override any recipe key with --section.key=value.
     """
     from pathlib import Path
 
@@ -100,60 +109,60 @@ def rehearse(
 
     settings, file = load_recipe(recipe_name, context), Path(out)
     if unknown := sorted(set(parts) - set(rehearsal.PARTS)):
-        raise MagicIDError(f"there is no part {unknown[0]!r}", f"give some of {', '.join(rehearsal.PARTS)}")
+        raise MagicIDError(f"there is no part {unknown[0]!r}", f"choose from {', '.join(rehearsal.PARTS)}")
     rehearsal.prepare(file)
     failed = False
     for part in parts or rehearsal.PARTS:
         row = rehearsal.rehearse(part, settings)
         rehearsal.keep(row, file)
-        typer.echo(_told(row))
+        typer.echo(_format_result(row))
         failed |= bool(row.problem)
     if hours := rehearsal.hours_of_a_person(settings, rehearsal.read(file)):
-        typer.echo(f"a person takes {_number(hours)} hours of such a device, evaluation included")
+        typer.echo(f"one person takes {_format_hours(hours)} hours on this device, including the evaluation")
         if card := cards.called(row.device):
             share = planning.plan(settings, card, 1.0).hours(planning.PERSON, planning.EVALUATION) / hours
-            typer.echo(f"that is {share:.0%} of its peak: `magicid plan --share {share:.2f}`")
+            typer.echo(f"that is {share:.0%} of its peak speed; use `magicid plan --share {share:.2f}`")
     if failed:
         raise typer.Exit(1)
 
 
-def _told(row: Row) -> str:
-    """A row for people."""
+def _format_result(row: Row) -> str:
+    """Format the result of one rehearsed part as a line of text."""
     if row.problem:
         return f"{row.part}: {row.problem}"
-    told = [f"{row.part}: {_seconds(row.seconds)}"]
+    fields = [f"{row.part}: {_format_seconds(row.seconds)}"]
     if row.ran:
-        told[0] += f", extrapolated from {_seconds(row.measured_s)} ({row.ran})"
-    told += [f"{row.tflops:.3g} TFLOP/s", f"{row.peak_gib:.1f} GiB"]
+        fields[0] += f", extrapolated from {_format_seconds(row.measured_s)} ({row.ran})"
+    fields += [f"{row.tflops:.3g} TFLOP/s", f"{row.peak_gib:.1f} GiB"]
     if row.attention:
-        told.append(f"attention by {' and '.join(row.attention)}")
-    return f"{'; '.join(told)}; on {row.device}"
+        fields.append(f"attention by {' and '.join(row.attention)}")
+    return f"{'; '.join(fields)}; on {row.device}"
 
 
-def _rows(planned: Plan, people: int) -> list[list[str]]:
-    """Stages, then sums."""
+def _stage_rows(planned: Plan, people: int) -> list[list[str]]:
+    """Return a table row for each stage and then for the totals, with GPU-hours without and with the cache."""
     from magicid.planning.plan import CLASS_WORD, EVALUATION, PERSON
 
-    both = (planned, planned.with_cache())
+    plans = (planned, planned.with_cache())
     rows = [
-        [stage.name, stage.amount, *(_number(one.hours(planned.speed)) for one in pair)]
-        for stage, *pair in zip(planned.stages, *(one.stages for one in both))
+        [stage.name, stage.amount, *(_format_hours(variant.hours(planned.speed)) for variant in pair)]
+        for stage, *pair in zip(planned.stages, *(variant.stages for variant in plans))
     ]
-    sums = {
-        "a person": [one.hours(PERSON) for one in both],
-        "a person, evaluation included": [one.hours(PERSON, EVALUATION) for one in both],
-        "once for each class word": [one.hours(CLASS_WORD) for one in both],
+    totals = {
+        "per person": [variant.hours(PERSON) for variant in plans],
+        "per person, with evaluation": [variant.hours(PERSON, EVALUATION) for variant in plans],
+        "once per class word": [variant.hours(CLASS_WORD) for variant in plans],
     }
     if people > 1:
-        sums[f"{people} people of one class word"] = [one.total(people) for one in both]
-    return [*rows, [""] * 4, *([name, "", *map(_number, hours)] for name, hours in sums.items())]
+        totals[f"{people} people of one class word"] = [variant.total(people) for variant in plans]
+    return [*rows, [""] * 4, *([name, "", *map(_format_hours, hours)] for name, hours in totals.items())]
 
 
-def _number(hours: float) -> str:
+def _format_hours(hours: float) -> str:
     if hours < 0.01:
         return "under 0.01"
     return f"{hours:,.0f}" if hours >= 100 else f"{hours:.1f}" if hours >= 1 else f"{hours:.2f}"
 
 
-def _seconds(seconds: float) -> str:
+def _format_seconds(seconds: float) -> str:
     return f"{seconds:,.0f} s" if seconds >= 100 else f"{seconds:.2g} s"

@@ -1,7 +1,7 @@
-"""`magicid run`, `submit`, `serve` and `admin`: the programs of ray_jobs and serve as commands.
+"""`magicid run`, `submit`, `serve` and `admin`: commands that start programs of the ray_jobs and serve packages.
 
-They are named here and imported when they are called: the library stands without Ray, and `--help` loads nothing heavy.
-Unlike `python -m`, a command does not look for packages in the working directory first. Ray's workers do.
+A program is imported only when its command runs, so the library works without Ray and `--help` loads nothing heavy.
+Unlike `python -m` and Ray's workers, these commands do not look for packages in the working directory first.
 """
 
 from __future__ import annotations
@@ -15,28 +15,28 @@ from collections.abc import Callable
 import typer
 
 from magicid.errors import MagicIDError
-from magicid.terminal import told_plainly
+from magicid.terminal import exits_on_error
 
 PROGRAMS = {
-    "run": ("ray_jobs.customize", "Customise people here, or on the cluster this runs in: one video adapter each."),
-    "submit": ("ray_jobs.submit", "Submit a run to a Ray cluster, or follow the one that is under way."),
-    "serve": ("serve.local", "Serve the adapters of a run on this machine, with a page to try them."),
-    "admin": ("serve.admin", "The endpoint's operator: tenants, their keys and grants, and the audit log."),
+    "run": ("ray_jobs.customize", "Train one LoRA adapter per identity, locally or inside a Ray cluster."),
+    "submit": ("ray_jobs.submit", "Submit a run to a Ray cluster, or follow its running job."),
+    "serve": ("serve.local", "Serve a run's adapters on this machine, with an HTTP API and a web page."),
+    "admin": ("serve.admin", "Manage the endpoint's tenants, API keys and grants, and read its audit log."),
 }
-"""Command -> the module that `python -m` runs as well, and what it does."""
+"""For each command, the module that implements it, which `python -m` can also run, and its help text."""
 
-# All words belong to the program, `--help` too.
-_ALL_WORDS = {"allow_extra_args": True, "ignore_unknown_options": True, "help_option_names": []}
+# Pass all arguments to the program, including `--help`.
+_PASS_THROUGH = {"allow_extra_args": True, "ignore_unknown_options": True, "help_option_names": []}
 
 
 def register(app: typer.Typer) -> None:
     """Add the commands."""
-    for name, (module, told) in PROGRAMS.items():
-        app.command(name, help=told, context_settings=_ALL_WORDS)(_program(name, module))
+    for name, (module, help_text) in PROGRAMS.items():
+        app.command(name, help=help_text, context_settings=_PASS_THROUGH)(_program(name, module))
 
 
 def _program(name: str, module: str) -> Callable[[typer.Context], None]:
-    @told_plainly
+    @exits_on_error
     def start(context: typer.Context) -> None:
         check_packages(os.getcwd())
         sys.argv = [f"{sys.argv[0]} {name}", *context.args]
@@ -47,16 +47,16 @@ def _program(name: str, module: str) -> Callable[[typer.Context], None]:
 
 
 def check_packages(folder: str) -> None:
-    """See that nothing in the folder hides a package of magicid from Ray's workers, which look there first.
+    """Check that no file in `folder` shadows a magicid package for Ray's workers, which search that folder first.
 
     Raises:
-        MagicIDError: something does, such as a `serve.py`.
+        MagicIDError: a file or folder, such as `serve.py`, shadows a package.
     """
     for name in ("magicid", "ray_jobs", "serve"):
-        found = importlib.machinery.PathFinder.find_spec(name, [folder, *sys.path])
-        own = str(importlib.import_module(name).__file__)
-        if found is not None and os.path.realpath(found.origin or folder) != os.path.realpath(own):
+        spec = importlib.machinery.PathFinder.find_spec(name, [folder, *sys.path])
+        installed_path = str(importlib.import_module(name).__file__)
+        if spec is not None and os.path.realpath(spec.origin or folder) != os.path.realpath(installed_path):
             raise MagicIDError(
-                f"{name} in {folder} hides magicid's own package {name} from Ray's workers",
-                "run this in another folder, or rename it",
+                f"{name} in {folder} shadows magicid's package {name} for Ray's workers",
+                "rename it, or run this command in another folder",
             )

@@ -1,12 +1,12 @@
-"""`magicid provenance`: what a clip or picture says of its origin."""
+"""`magicid provenance`: shows and verifies the signed record of a video's or image's origin."""
 
 from __future__ import annotations
 
 import typer
 
-from magicid.terminal import show, told_plainly
+from magicid.terminal import exits_on_error, show
 
-NOT_VALID, NO_PROVENANCE = 1, 3  # exit codes; 2 is an error
+NOT_VALID, NO_PROVENANCE = 1, 3  # exit codes; 2 means that the command itself failed
 
 
 def register(app: typer.Typer) -> None:
@@ -14,32 +14,40 @@ def register(app: typer.Typer) -> None:
     app.command()(provenance)
 
 
-@told_plainly
+@exits_on_error
 def provenance(
-    file: str = typer.Argument(..., help="an MP4, PNG or JPEG, on any fsspec URL"),
-    root: str | None = typer.Option(None, help="PEM file of the root certificate that the signer must have"),
+    file: str = typer.Argument(..., help="An MP4, PNG or JPEG file, as a path or an fsspec URL."),
+    root: str | None = typer.Option(None, help="A PEM file with the root certificate that the signer must chain to."),
 ) -> None:
-    """Say what a clip says of its origin. Exit code 0: valid, 1: changed or of another signer, 3: says nothing."""
+    """Show and verify the C2PA provenance record of a video or image.
+
+    The exit code is 0 if the record is valid, 1 if the file was modified or its signer does not chain to --root, and 3
+    if the file has no record.
+    """
     from magicid import storage
     from magicid.adapters.provenance import INVALID, NONE, read
 
-    found = read(storage.read_bytes(file), storage.read_bytes(root) if root else None)
-    foreign = root is not None and found.state != NONE and not found.trusted
-    typer.echo(found.state if found.state != INVALID else "not valid")
-    if found.state != NONE:
+    record = read(storage.read_bytes(file), storage.read_bytes(root) if root else None)
+    untrusted = root is not None and record.state != NONE and not record.trusted
+    typer.echo(record.state if record.state != INVALID else "not valid")
+    if record.state != NONE:
         trust = (
-            "trusted" if found.trusted else f"not signed under {root}" if foreign else "anybody: give --root to check"
+            "trusted"
+            if record.trusted
+            else f"not signed under {root}"
+            if untrusted
+            else "unverified: give --root to check"
         )
-        rows = [["signed by", f"{found.signed_by or 'unknown'} ({trust})"]]
-        rows += [["made by AI", "yes" if found.ai_generated else "not said"]]
-        if found.claim:
-            claim = found.claim
+        rows = [["signed by", f"{record.signed_by or 'unknown'} ({trust})"]]
+        rows += [["made by AI", "yes" if record.ai_generated else "not stated"]]
+        if record.claim:
+            claim = record.claim
             rows += [["generator", claim.generator or ""], ["base model", f"{claim.base} {claim.base_sha256}"]]
             rows += [["adapter", claim.adapter_version or "none"], ["created", claim.created]]
         show(["", ""], rows)
-    for problem in found.problems:
+    for problem in record.problems:
         typer.echo(problem)
-    if found.state == NONE:
+    if record.state == NONE:
         raise typer.Exit(NO_PROVENANCE)
-    if found.state == INVALID or foreign:
+    if record.state == INVALID or untrusted:
         raise typer.Exit(NOT_VALID)

@@ -1,4 +1,4 @@
-"""`magicid examples`, `recipes` and `check`: what there is to begin with, and what a run would lack."""
+"""`magicid examples`, `recipes` and `check`: write example data, list recipes, and check a run's prerequisites."""
 
 from __future__ import annotations
 
@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING
 import typer
 
 from magicid.cli.options import RECIPE, explicit_keys, load_recipe
-from magicid.terminal import OVERRIDES, STATES, show, told_plainly
+from magicid.terminal import OVERRIDES, STATES, exits_on_error, show
 
 if TYPE_CHECKING:
+    from magicid.operations.check import Finding
     from magicid.recipe import Recipe
     from magicid.recipe.section import Section
 
@@ -23,9 +24,9 @@ def register(app: typer.Typer) -> None:
     app.command(context_settings=OVERRIDES)(check)
 
 
-@told_plainly
-def examples(folder: str = typer.Argument(..., help="a local folder, made if it is not there")) -> None:
-    """Draw people of the face world to try things with, and write their manifests."""
+@exits_on_error
+def examples(folder: str = typer.Argument(..., help="The local folder to write. It is created if necessary.")) -> None:
+    """Write synthetic example people and their manifests for the CPU demo."""
     from pathlib import Path
 
     from magicid.world.examples import write_folder
@@ -33,34 +34,42 @@ def examples(folder: str = typer.Argument(..., help="a local folder, made if it 
     typer.echo(write_folder(Path(folder)))
 
 
-@told_plainly
-def recipes(name: str = typer.Argument("", help="a shipped recipe or a .toml file: all its keys")) -> None:
-    """List the shipped recipes; or the keys of one, with their values and meanings."""
+@exits_on_error
+def recipes(name: str = typer.Argument("", help="A shipped recipe's name or a .toml file whose keys to list.")) -> None:
+    """List the shipped recipes, or one recipe's keys with their values and descriptions."""
     from magicid import recipe
 
     if name:
-        show(["key", "value", "meaning"], list(keys(recipe.load(name))))
+        show(["key", "value", "description"], list(keys(recipe.load(name))))
         return
     rows = [[name, summary(recipe.load(name))] for name in recipe.shipped()]
-    show(["recipe", "what it is"], rows)
+    show(["recipe", "description"], rows)
 
 
-@told_plainly
+@exits_on_error
 def check(
     context: typer.Context,
     recipe_name: str = RECIPE,
-    out: str = typer.Option("", help="run directory to be written, on any fsspec URL"),
-    cpus: float | None = typer.Option(None, help="CPUs of the whole cluster; without it: of this machine"),
-    gpu_gib: float | None = typer.Option(None, help="Usable GiB of one GPU. Default: this machine's smallest GPU."),
+    out: str = typer.Option("", help="A run directory to test for write access, as a path or an fsspec URL."),
+    cpus: float | None = typer.Option(
+        None, help="The number of CPUs in the whole cluster. The default is this machine's."
+    ),
+    gpu_gib: float | None = typer.Option(
+        None, help="The usable memory of one GPU in GiB. The default is this machine's smallest GPU."
+    ),
 ) -> None:
-    """Say what a run would lack, before hours are spent. Any recipe key can follow as --section.key=value."""
-    settings = load_recipe(recipe_name, context)
-    from magicid.operations.check import check as find
+    """Check models, licences, memory, CPUs, prompts and storage before a run.
 
-    findings = find(settings, out or None, cpus=cpus, gpu_gib=gpu_gib, explicit=explicit_keys(recipe_name, context))
+    The exit code is 1 if the run would fail. Override any recipe key with --section.key=value.
+    """
+    settings = load_recipe(recipe_name, context)
+    from magicid.operations.check import check as run_checks
+
+    findings = run_checks(
+        settings, out or None, cpus=cpus, gpu_gib=gpu_gib, explicit=explicit_keys(recipe_name, context)
+    )
     if findings:
-        rows = [[finding.level, finding.subject, finding.problem, finding.action] for finding in findings]
-        show(["level", "subject", "finding", "what to do"], rows, styles=STATES)
+        show(["level", "finding"], [[finding.level, _format_finding(finding)] for finding in findings], styles=STATES)
     errors = sum(finding.level == "error" for finding in findings)
     if errors:
         typer.echo(f"{errors} {'error' if errors == 1 else 'errors'}: the run would fail")
@@ -68,8 +77,13 @@ def check(
     typer.echo(f"recipe {settings.name} is ready to run")
 
 
+def _format_finding(finding: Finding) -> str:
+    """Format a finding as one table cell, because separate columns would break paths apart in a narrow terminal."""
+    return f"{finding.subject}: {finding.problem}" + (f"\n-> {finding.action}" if finding.action else "")
+
+
 def keys(section: Section, before: str = "") -> Iterator[list[str]]:
-    """Each key of a section with its value and what it means."""
+    """Yield the dotted name, JSON value and description of each key in a section. `before` prefixes the names."""
     for name, field in type(section).model_fields.items():
         value = getattr(section, name)
         if hasattr(value, "model_fields_set"):
@@ -79,7 +93,7 @@ def keys(section: Section, before: str = "") -> Iterator[list[str]]:
 
 
 def summary(settings: Recipe) -> str:
-    """One line on a recipe."""
+    """Describe a recipe in one line: its model, clip size, prompt set and training steps."""
     video, text = settings.sampling, settings.prompts.name
     return (
         f"{settings.backbone.kind} at {settings.backbone.path}, {video.frames} frames of {video.width}x{video.height}, "

@@ -1,4 +1,4 @@
-"""`magicid status`, `retry` and `cancel`: an operator's view of a run, and what may be asked of it, through storage."""
+"""`magicid status`, `retry`, `cancel` and `report`: inspect and control a run through its run directory."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING
 import typer
 
 from magicid.cli.options import RUN
-from magicid.terminal import told_plainly
+from magicid.terminal import exits_on_error
 
 if TYPE_CHECKING:
     from magicid.operations.status import Status
     from magicid.runs.directory import Run
 
-SOME = typer.Argument(None, metavar="[ID]...")
-THESE = typer.Argument(..., metavar="ID...")
+SOME = typer.Argument(None, metavar="[ID]...", help="The ids to retry. Alternatively, give --failed or --all.")
+THESE = typer.Argument(..., metavar="ID...", help="The ids of one or more waiting or running identities.")
 
 
 def register(app: typer.Typer) -> None:
@@ -24,23 +24,26 @@ def register(app: typer.Typer) -> None:
         app.command()(command)
 
 
-@told_plainly
+@exits_on_error
 def status(
     run: str = RUN,
-    watch: bool = typer.Option(False, "--watch", help="draw again every two seconds, until the run ends"),
+    watch: bool = typer.Option(False, "--watch", help="Refresh every two seconds until the run ends."),
     as_json: bool = typer.Option(
-        False, "--json", help="for scripts; the keys are in magicid.operations.status.to_json"
+        False, "--json", help="Print JSON. `magicid.operations.status.to_json` documents the keys."
     ),
-    failed: bool = typer.Option(False, "--failed", help="only what failed: reasons, then a hundred a page"),
-    page: int = typer.Option(1, "--page", min=1, help="of what failed"),
+    failed: bool = typer.Option(False, "--failed", help="Show only failures: counts by reason, then 100 per page."),
+    page: int = typer.Option(1, "--page", min=1, help="The page of failures to show with --failed."),
 ) -> None:
-    """Say how a run stands: who drives it, tenants, stages, time left, cost, what failed and why.
+    """Show a run's driver, progress per tenant, remaining time, cost and failures.
 
-    Works with or without a cluster. A dash stands where there is nothing to estimate from.
+    This command reads only the run directory, so it needs no cluster. A dash means that there is no data yet.
 
-    A running driver has a fresh heartbeat, one that ended is done with all, one that stopped has left work, and a lost
-    one went silent. Interrupted are the people who were under way when it went. Time left is at this driver's own pace.
-    Device-seconds are those of GPUs, or of workers where there are none; clips that people share are nobody's.
+    The driver is `running` (its heartbeat is recent), `ended` (it exited with no work left), `stopped` (it exited with
+    work left) or `lost` (its heartbeat stopped). Identities that were running when the driver exited or was lost are
+    `interrupted`.
+
+    The remaining time is extrapolated from the current driver's progress. Device-seconds are GPU-seconds, or
+    worker-seconds in a run without GPUs. Clips that several identities share are not charged to any of them.
     """
     from dataclasses import replace
     from functools import partial
@@ -49,8 +52,8 @@ def status(
 
     from magicid import api
     from magicid.adapters import refusals
-    from magicid.operations import status as numbers
     from magicid.operations import status_view
+    from magicid.operations.status import to_json
 
     not_consented = refusals.refused(run)  # read once, because it is too slow for every refresh of --watch
 
@@ -58,92 +61,95 @@ def status(
         return replace(api.status(run, check_consent=False), not_consented=not_consented)
 
     if as_json:
-        typer.echo(json.dumps(numbers.to_json(read()), indent=2))
+        typer.echo(json.dumps(to_json(read()), indent=2))
         return
     console = Console(highlight=False)
     draw = partial(status_view.render_failures, page=page) if failed else status_view.render
     if watch:
         status_view.watch(read, draw, console)
         return
-    found = read()
-    if failed and not found.failed:
+    current = read()
+    if failed and not current.failed:
         typer.echo("nothing failed")
         return
-    console.print(draw(found))
+    console.print(draw(current))
 
 
-@told_plainly
+@exits_on_error
 def retry(
     run: str = RUN,
     identities: list[str] = SOME,
-    failed: bool = typer.Option(False, "--failed", help="all that failed"),
-    everything: bool = typer.Option(False, "--all", help="all that failed or were cancelled"),
+    failed: bool = typer.Option(False, "--failed", help="Retry all failed identities."),
+    everything: bool = typer.Option(False, "--all", help="Retry all failed and all cancelled identities."),
 ) -> None:
-    """Try identities again that failed or were cancelled; what they have finished is kept."""
+    """Retry failed or cancelled identities. Their finished stages are kept."""
     from magicid.errors import IdentityError
     from magicid.runs import commands, ledger
     from magicid.runs.directory import Run
 
-    place = Run(run)
-    now = _read(place)
+    directory = Run(run)
+    current = _read_status(directory)
     names = list(identities or [])
     if bool(names) + failed + everything != 1:
-        raise IdentityError("it is not clear whom to try again", "give ids, or --failed, or --all")
+        raise IdentityError("retry needs exactly one selection of identities", "give ids, or --failed, or --all")
     if not names:
         states = (ledger.FAILED,) if failed else (ledger.FAILED, ledger.CANCELLED)
-        names = [record.identity_id for record in now.records if record.state in states]
+        names = [record.identity_id for record in current.records if record.state in states]
         if not names:
             typer.echo("there is nothing to retry")
             return
-    commands.send(place, commands.RETRY, names)
-    _tell("retried", names, now)
+    commands.send(directory, commands.RETRY, names)
+    _print_confirmation("retried", names, current)
 
 
-@told_plainly
+@exits_on_error
 def cancel(run: str = RUN, identities: list[str] = THESE) -> None:
-    """Take identities out of a run; what they have finished is kept, and `retry` takes them up again."""
+    """Cancel identities of a run. Their finished stages are kept, and `magicid retry` resumes them."""
     from magicid.runs import commands
     from magicid.runs.directory import Run
 
-    place = Run(run)
-    now = _read(place)
-    commands.send(place, commands.CANCEL, identities)
-    _tell("cancelled", identities, now)
+    directory = Run(run)
+    current = _read_status(directory)
+    commands.send(directory, commands.CANCEL, identities)
+    _print_confirmation("cancelled", identities, current)
 
 
-@told_plainly
+@exits_on_error
 def report(
-    run: str = RUN, open_path: bool = typer.Option(False, "--open-path", help="open it in the browser afterwards")
+    run: str = RUN, open_path: bool = typer.Option(False, "--open-path", help="Open the report in a browser.")
 ) -> None:
-    """Build report.html of a run again."""
+    """Rebuild a run's report.html."""
     from magicid import storage
     from magicid.errors import StorageError
     from magicid.report import build_report
     from magicid.runs.directory import Run
 
-    place = Run(run)
-    if not place.has("run.json"):
+    directory = Run(run)
+    if not directory.has("run.json"):
         raise StorageError(f"{run} is not a run directory: it has no run.json", "give the --out of a run")
-    location = place.path("report.html")
-    storage.write_bytes(location, build_report(place).encode())
+    location = directory.path("report.html")
+    storage.write_bytes(location, build_report(directory).encode())
     typer.echo(location)
     if open_path:
         typer.launch(location)
 
 
-def _read(run: Run) -> Status:
-    from magicid.operations import status as numbers
+def _read_status(run: Run) -> Status:
+    from magicid.operations.status import read
 
-    return numbers.read(run)
+    return read(run)
 
 
-def _tell(done: str, names: list[str], now: Status) -> None:
+def _print_confirmation(past_tense: str, names: list[str], current: Status) -> None:
     from magicid.operations.status import DRIVING
 
     listed = ", ".join(names[:10]) + (f" and {len(names) - 10} more" if len(names) > 10 else "")
-    if now.driver.state == DRIVING:
+    if current.driver.state == DRIVING:
         typer.echo(
-            f"{listed}: will be {done} within half a minute (fleet.manifest_s) by the driver on {now.driver.host}"
+            f"{listed}: will be {past_tense} within half a minute (fleet.manifest_s) by the driver on "
+            f"{current.driver.host}"
         )
     else:
-        typer.echo(f"{listed}: will be {done} when the job is submitted again; no driver is at work ({now.driver})")
+        typer.echo(
+            f"{listed}: will be {past_tense} when the job is submitted again; no driver is running ({current.driver})"
+        )

@@ -1,4 +1,4 @@
-"""`magicid study build` and `magicid study score`."""
+"""`magicid study build` and `score`: create a user study that compares methods, and analyse its responses."""
 
 from __future__ import annotations
 
@@ -6,26 +6,32 @@ from dataclasses import asdict
 
 import typer
 
-from magicid.terminal import told_plainly
+from magicid.terminal import exits_on_error
 
 
 def register(app: typer.Typer) -> None:
     """Add the commands."""
-    study = typer.Typer(no_args_is_help=True, help="A page on which people compare methods, and its answers.")
-    study.command("build")(told_plainly(build))
-    study.command("score")(told_plainly(score))
+    study = typer.Typer(no_args_is_help=True, help="Build and score a user study that compares methods.")
+    study.command("build")(exits_on_error(build))
+    study.command("score")(exits_on_error(score))
     app.add_typer(study, name="study")
 
 
 def build(
-    run: str = typer.Argument(..., help="run directory whose people are shown"),
-    methods: str = typer.Option("base,sft,hpo", help="methods to compare, with commas between"),
-    out: str = typer.Option("study", help="folder for the page and its key"),
-    sets: int = typer.Option(20, min=1, help="sets of clips that everybody sees"),
-    seed: int = typer.Option(0, help="of the choice of sets"),
-    others: list[str] = typer.Option([], "--results", help="rows of clips from elsewhere; may be given again"),  # noqa: B008
+    run: str = typer.Argument(..., help="The run directory whose people the study shows."),
+    methods: str = typer.Option("base,sft,hpo", help="The methods to compare, separated by commas."),
+    out: str = typer.Option("study", help="The folder for the study's page and its key file."),
+    sets: int = typer.Option(20, min=1, help="The number of clip sets that each participant sees."),
+    seed: int = typer.Option(0, help="The random seed for choosing the sets."),
+    others: list[str] = typer.Option(  # noqa: B008
+        [], "--results", help="The output of `magicid evaluate` for another tool's clips. May be repeated."
+    ),
 ) -> None:
-    """Make a static page: order hidden and shuffled, four questions a set, answers saved as one file."""
+    """Build a static web page for a blind comparison of methods.
+
+    The page shuffles the clips and hides their methods. It asks four questions per set, and saves a participant's
+    responses as one file.
+    """
     from magicid.study import build as study
 
     names = [name.strip() for name in methods.split(",") if name.strip()]
@@ -36,15 +42,15 @@ def build(
 
 
 def score(
-    answers: list[str] = typer.Argument(..., help="files that the page saved"),  # noqa: B008
-    key: str = typer.Option("study/key.json", help="the study's key"),
-    out: str = typer.Option("", help="also write the figures to this JSON file"),
+    answers: list[str] = typer.Argument(..., help="The response files that the study's page saved."),  # noqa: B008
+    key: str = typer.Option("study/key.json", help="The key file that `magicid study build` wrote."),
+    out: str = typer.Option("", help="Also write the scores to this JSON file."),
 ) -> None:
-    """Preference rates and Bradley-Terry strengths with intervals."""
+    """Compute preference rates and Bradley-Terry strengths, with confidence intervals."""
     from magicid import storage
     from magicid.study import score as study
 
-    found = study.score(study.read(key, answers))
-    typer.echo(study.markdown(found), nl=False)
+    scores = study.score(study.read(key, answers))
+    typer.echo(study.markdown(scores), nl=False)
     if out:
-        storage.write_json(out, [asdict(row) for row in found])
+        storage.write_json(out, [asdict(row) for row in scores])

@@ -54,7 +54,7 @@ def on_hub(server: HubServer, home: Path, *arguments: str, fails: bool = False) 
 def test_a_team_shares_an_adapter_on_the_hub(run: Run, tmp_path: Path) -> None:
     (ref,) = adapters.list_versions(run.location, "ada")
     with hub_server(tmp_path / "hub") as server:
-        assert f"ada@{ref.version} is in hf://team/ada" in on_hub(
+        assert f"ada@{ref.version} was pushed to hf://team/ada" in on_hub(
             server, tmp_path, "push", run.location, "ada", "hf://team/ada"
         )
         assert server.private == {"team/ada": True}

@@ -1,4 +1,4 @@
-"""The command line: fast help, one-line errors with exit code 2, and what the look-at commands print."""
+"""Tests of the command line: fast and complete help, one-line errors with exit code 2, and the inspection commands."""
 
 from __future__ import annotations
 
@@ -12,11 +12,13 @@ import numpy as np
 import pytest
 import safetensors.torch
 import torch
+import typer
 from typer.testing import CliRunner
 
 from magicid import adapters, recipe, storage
 from magicid.adapters.provenance import Claim, Signer, sign
 from magicid.cli import app
+from magicid.cli.groups import PANELS
 from magicid.cli.recipes import keys
 from magicid.clips.mp4 import encode_mp4
 from magicid.errors import RecipeError
@@ -38,6 +40,21 @@ def test_help_loads_nothing_heavy() -> None:
         "assert not {'torch', 'numpy', 'pyarrow', 'pydantic', 'diffusers'} & set(sys.modules)"
     )
     subprocess.run([sys.executable, "-c", script], check=True)
+
+
+def test_help_lists_every_command_in_a_panel() -> None:
+    assert list(typer.main.get_command(app).commands) == [name for names in PANELS.values() for name in names]
+    output = cli.invoke(app, ["--help"], env=WIDE).output
+    assert re.findall(r"─ (\w[\w ]*) ─", output) == ["Options", *PANELS]
+
+
+def test_every_command_and_parameter_has_help_text() -> None:
+    pending = [typer.main.get_command(app)]
+    while pending:
+        command = pending.pop()
+        pending += getattr(command, "commands", {}).values()
+        assert command.help, command.name
+        assert [parameter.name for parameter in command.params if not parameter.help] == [], command.name
 
 
 def test_recipes_are_listed_with_a_line_each() -> None:
@@ -76,60 +93,63 @@ def test_a_damaged_adapter_is_found(tmp_path: Path) -> None:
 
 @pytest.fixture
 def versions(tmp_path: Path) -> list[str]:
-    """Three versions of ada and one of bruno in `tmp_path`; those of ada."""
+    """Publish three versions of ada and one of bruno in `tmp_path`, and return ada's versions."""
     manifest = adapters.AdapterManifest("b" * 64, "c" * 64, rank=1, alpha=1)
-    made = []
+    published = []
     for seed, person in enumerate(("ada", "ada", "ada", "bruno")):
         tensor = torch.full((1, 2), float(seed))
         weights = adapters.to_bytes({"transformer.block.to_q.lora_A.weight": tensor}, 1, 1.0)
-        made.append(adapters.publish(str(tmp_path), person, weights, manifest).version)
-    return made[:3]
+        published.append(adapters.publish(str(tmp_path), person, weights, manifest).version)
+    return published[:3]
 
 
 def test_an_alias_is_set_listed_and_rolled_back(tmp_path: Path, versions: list[str]) -> None:
-    run, (one, two, three) = str(tmp_path), versions
-    said = cli.invoke(app, ["adapters", "alias", run, f"ada@{one}", "prod"])
-    assert (said.exit_code, said.output) == (0, f"prod is {one}\n")
-    cli.invoke(app, ["adapters", "alias", run, f"ada@{two}", "prod"])
-    said = cli.invoke(app, ["adapters", "alias", run, f"ada@{two}", "prod", "--canary", three, "--share", "0.1"])
-    assert said.output == f"prod is {two}, {three} for 10% of the requests; before: {one}\n"
+    run, (first, second, third) = str(tmp_path), versions
+    result = cli.invoke(app, ["adapters", "alias", run, f"ada@{first}", "prod"])
+    assert (result.exit_code, result.output) == (0, f"prod is {first}\n")
+    cli.invoke(app, ["adapters", "alias", run, f"ada@{second}", "prod"])
+    result = cli.invoke(app, ["adapters", "alias", run, f"ada@{second}", "prod", "--canary", third, "--share", "0.1"])
+    assert result.output == f"prod is {second}, {third} for 10% of the requests; previously {first}\n"
     listed = cli.invoke(app, ["adapters", "list", run], env=WIDE).output.splitlines()
-    named = {line.split()[1]: line.split("bbbbbbbbbbbb")[1].strip() for line in listed[1:]}
-    assert len(named) == 4
-    assert (named[one], named[two], named[three]) == ("", "prod", "prod canary 10%")
-    assert cli.invoke(app, ["adapters", "rollback", run, "ada", "prod"]).output == f"prod is {two}; before: {one}\n"
-    assert cli.invoke(app, ["adapters", "rollback", run, "ada", "prod"]).output == f"prod is {one}\n"
+    aliases = {line.split()[1]: line.split("bbbbbbbbbbbb")[1].strip() for line in listed[1:]}
+    assert len(aliases) == 4
+    assert (aliases[first], aliases[second], aliases[third]) == ("", "prod", "prod canary 10%")
+    assert (
+        cli.invoke(app, ["adapters", "rollback", run, "ada", "prod"]).output
+        == f"prod is {second}; previously {first}\n"
+    )
+    assert cli.invoke(app, ["adapters", "rollback", run, "ada", "prod"]).output == f"prod is {first}\n"
     assert cli.invoke(app, ["adapters", "verify", run], env=WIDE).exit_code == 0
 
 
-def test_adapters_are_deleted_after_a_question(tmp_path: Path, versions: list[str]) -> None:
-    run, (one, two, _) = str(tmp_path), versions
-    cli.invoke(app, ["adapters", "alias", run, f"ada@{one}", "prod"])
-    refused = cli.invoke(app, ["adapters", "delete", run, f"ada@{one}", "--yes"])
-    assert refused.exit_code == 2
-    assert "in use as prod" in refused.stderr
+def test_adapters_are_deleted_after_confirmation(tmp_path: Path, versions: list[str]) -> None:
+    run, (first, second, _) = str(tmp_path), versions
+    cli.invoke(app, ["adapters", "alias", run, f"ada@{first}", "prod"])
+    rejected = cli.invoke(app, ["adapters", "delete", run, f"ada@{first}", "--yes"])
+    assert rejected.exit_code == 2
+    assert "in use as prod" in rejected.stderr
     assert cli.invoke(app, ["adapters", "delete", run, "ada"], input="n\n").exit_code == 1
     assert len(adapters.list_versions(run, "ada")) == 3
-    removed = cli.invoke(app, ["adapters", "delete", run, f"ada@{two}", "--yes"])
-    assert (removed.stdout, "Videos that wait for it" in removed.stderr) == (f"removed ada@{two}\n", True)
-    gone = cli.invoke(app, ["adapters", "delete", run, "ada"], input="y\n")
-    assert "all adapters of ada" in gone.output
-    assert gone.output.count("removed ada@") == 2
+    removed = cli.invoke(app, ["adapters", "delete", run, f"ada@{second}", "--yes"])
+    assert (removed.stdout, "Queued videos that use" in removed.stderr) == (f"removed ada@{second}\n", True)
+    removed_all = cli.invoke(app, ["adapters", "delete", run, "ada"], input="y\n")
+    assert "all adapters of ada" in removed_all.output
+    assert removed_all.output.count("removed ada@") == 2
     assert adapters.list_identities(run) == ["bruno"]
 
 
-@pytest.mark.parametrize(("width", "said"), [(3072, "strength 1.0 on HunyuanVideo"), (96, "warning ")])
-def test_an_adapter_is_exported_for_comfyui_and_names_nobody(tmp_path: Path, width: int, said: str) -> None:
+@pytest.mark.parametrize(("width", "message"), [(3072, "strength 1.0 on HunyuanVideo"), (96, "warning ")])
+def test_a_comfyui_export_contains_no_personal_metadata(tmp_path: Path, width: int, message: str) -> None:
     module = "transformer.transformer_blocks.0.attn.to_q"
     tensors = {f"{module}.lora_A.weight": torch.ones(1, width), f"{module}.lora_B.weight": torch.ones(width, 1)}
     run, out = str(tmp_path / "run"), tmp_path / "loras" / "face.safetensors"
     manifest = adapters.AdapterManifest("b" * 64, "c" * 64, rank=1, alpha=2, owner="team-a", consent="form-7")
     ref = adapters.publish(run, "zoe", adapters.to_bytes(tensors, 1, 2.0), manifest)
-    for _ in range(2):  # an export is written again like any other output
+    for _ in range(2):  # the second export overwrites the first
         result = cli.invoke(app, ["adapters", "export", run, "zoe", "--out", str(out)])
         assert result.exit_code == 0
     assert f"zoe@{ref.version}" in result.output
-    assert said in result.output
+    assert message in result.output
     data = out.read_bytes()
     layer = "diffusion_model.double_blocks.0.img_attn_qkv"
     assert float(safetensors.torch.load(data)[f"{layer}.alpha"]) == 2
@@ -137,13 +157,13 @@ def test_an_adapter_is_exported_for_comfyui_and_names_nobody(tmp_path: Path, wid
     assert not any(word in data for word in (b"zoe", b"team-a", b"form-7"))
 
 
-def test_an_export_that_comfyui_would_not_list_is_refused(tmp_path: Path, versions: list[str]) -> None:
+def test_an_export_needs_the_safetensors_suffix(tmp_path: Path, versions: list[str]) -> None:
     result = cli.invoke(app, ["adapters", "export", str(tmp_path), "ada", "--out", str(tmp_path / "loras")])
     assert result.exit_code == 2
-    assert "end with .safetensors" in result.stderr
+    assert "ends in .safetensors" in result.stderr
 
 
-def test_damaged_aliases_are_said_and_hide_no_adapter(tmp_path: Path, versions: list[str]) -> None:
+def test_a_damaged_alias_file_is_reported_and_all_adapters_are_listed(tmp_path: Path, versions: list[str]) -> None:
     (tmp_path / "adapters" / "ada" / "aliases.json").write_text("{")
     listed = cli.invoke(app, ["adapters", "list", str(tmp_path)], env=WIDE)
     assert listed.exit_code == 0
@@ -152,7 +172,7 @@ def test_damaged_aliases_are_said_and_hide_no_adapter(tmp_path: Path, versions: 
     assert "aliases.json is damaged" in listed.stderr
 
 
-def test_provenance_of_a_clip_is_told_with_an_exit_code(tmp_path: Path) -> None:
+def test_provenance_is_reported_with_an_exit_code(tmp_path: Path) -> None:
     plain, marked, changed, root = (str(tmp_path / name) for name in ("a.mp4", "b.mp4", "c.mp4", "keys/root.pem"))
     video = encode_mp4(np.random.default_rng(0).integers(0, 255, (3, 48, 48, 3), dtype=np.uint8), 8)
     claim = Claim("face-world", "b" * 64, "28ae72f7565f", "2026-11-24T10:00:00+00:00")
@@ -160,28 +180,28 @@ def test_provenance_of_a_clip_is_told_with_an_exit_code(tmp_path: Path) -> None:
     Signer.self_made(tmp_path / "others")
     Path(plain).write_bytes(video)
     Path(marked).write_bytes(signed)
-    at = signed.rindex(b"mdat") + 100
-    Path(changed).write_bytes(signed[:at] + bytes([signed[at] ^ 1]) + signed[at + 1 :])
+    offset = signed.rindex(b"mdat") + 100
+    Path(changed).write_bytes(signed[:offset] + bytes([signed[offset] ^ 1]) + signed[offset + 1 :])
 
-    def told(*arguments: str) -> tuple[int, str]:
+    def provenance(*arguments: str) -> tuple[int, str]:
         result = cli.invoke(app, ["provenance", *arguments], env=WIDE)
         return result.exit_code, result.output
 
-    code, text = told(marked, "--root", root)
+    code, text = provenance(marked, "--root", root)
     assert (code, text.splitlines()[0]) == (0, "valid")
     for part in ("magicid (trusted)", "28ae72f7565f", "face-world", "b" * 64, "2026-11-24T10:00:00+00:00"):
         assert part in text
-    code, text = told(marked)
+    code, text = provenance(marked)
     assert (code, "give --root to check" in text) == (0, True)
-    code, text = told(marked, "--root", str(tmp_path / "others" / "root.pem"))
+    code, text = provenance(marked, "--root", str(tmp_path / "others" / "root.pem"))
     assert (code, "not signed under" in text) == (1, True)
-    code, text = told(changed)
+    code, text = provenance(changed)
     assert (code, text.splitlines()[0]) == (1, "not valid")
-    assert told(plain) == (3, "none\n")
-    assert told(str(tmp_path / "nothing.mp4"))[0] == 2
+    assert provenance(plain) == (3, "none\n")
+    assert provenance(str(tmp_path / "nothing.mp4"))[0] == 2
 
 
-def test_the_report_is_built_again(run: str) -> None:
+def test_report_rebuilds_the_html_file(run: str) -> None:
     result = cli.invoke(app, ["report", run])
     assert result.output.strip() == f"{run}/report.html"
     assert storage.read_bytes(f"{run}/report.html").startswith(b"<!doctype html>")
@@ -216,14 +236,14 @@ def test_a_manifest_is_read_without_models(tmp_path: Path) -> None:
     manifest.write_text("\n".join(json.dumps(line) for line in lines))
     result = cli.invoke(app, ["identities", str(manifest)], env=WIDE)
     assert result.exit_code == 0, result.output
-    assert "1 of 4 identities can be tried" in result.output
-    for part in ("woman", "photos: 1; the recipe wants at least 3", "no/good", "cannot override 'backbone.path'"):
+    assert "1 of 4 identities passed the manifest checks" in result.output
+    for part in ("woman", "photos: 1, but the recipe needs at least 3", "no/good", "cannot override 'backbone.path'"):
         assert part in result.output
     loose = cli.invoke(app, ["identities", str(manifest), "--identities.min_photos=1"], env=WIDE)
-    assert "2 of 4 identities can be tried" in loose.output
+    assert "2 of 4 identities passed the manifest checks" in loose.output
 
 
-def test_check_names_what_is_missing_and_fails(tmp_path: Path) -> None:
+def test_check_reports_missing_prerequisites_and_fails(tmp_path: Path) -> None:
     blocked = tmp_path / "file"
     blocked.write_text("")
     options = ["--out", f"{blocked}/run", "--cpus", "64", "--gpu-gib", "80", "--rewards.motion=models/none"]
@@ -240,10 +260,10 @@ def test_check_names_what_is_missing_and_fails(tmp_path: Path) -> None:
         assert part in result.output
 
 
-def test_an_unknown_adapter_names_those_there_are(run: str) -> None:
+def test_an_unknown_adapter_error_lists_the_existing_adapters(run: str) -> None:
     result = cli.invoke(app, ["adapters", "show", run, "bruno"])
     assert result.exit_code == 2
-    assert "there are: ada@" in result.stderr
+    assert "choose one of ada@" in result.stderr
 
 
 def test_overrides_are_parsed_as_toml() -> None:
@@ -255,6 +275,6 @@ def test_overrides_are_parsed_as_toml() -> None:
 
 
 @pytest.mark.parametrize("argument", ["--hpo.beta", "hpo.beta=5", "--=5", "--hpo.=5", "5"])
-def test_a_malformed_override_is_refused(argument: str) -> None:
+def test_a_malformed_override_is_rejected(argument: str) -> None:
     with pytest.raises(RecipeError, match="cannot read the argument"):
         recipe.parse_overrides([argument])

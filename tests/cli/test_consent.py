@@ -22,11 +22,11 @@ def identities(*arguments: object):
 
 @pytest.fixture
 def runs(tmp_path: Path) -> list[str]:
-    found = [str(tmp_path / name) for name in ("one", "two")]
-    for run in found:
+    locations = [str(tmp_path / name) for name in ("one", "two")]
+    for run in locations:
         storage.write_json(f"{run}/run.json", {})
         permission.note(run, [ManifestRow(name, [], consent="form-1") for name in ("ada", "bo")], Identities())
-    return found
+    return locations
 
 
 def test_withdraw_and_grant_change_runs_and_history_lists_the_events(tmp_path: Path, runs: list[str]) -> None:

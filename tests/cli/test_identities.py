@@ -1,4 +1,4 @@
-"""The command line on lists of people: long ones by the page, and a look at every photo before a run."""
+"""Tests of `magicid identities list` and `check`: pagination, rejection reasons and the photo check before a run."""
 
 from __future__ import annotations
 
@@ -19,25 +19,25 @@ WIDE = {"COLUMNS": "300"}
 EXAMPLES = Path(__file__).parents[2] / "examples" / "identities"
 
 
-def test_a_long_list_begins_with_counts_and_has_pages(tmp_path: Path) -> None:
+def test_a_long_manifest_is_summarised_and_paginated(tmp_path: Path) -> None:
     people = tmp_path / "people.csv"
     rows = (f"p{number:03},studio-{number % 2},1.png;2.png;3.png\n" for number in range(120))
     people.write_text("id,owner,photos\n" + "".join(rows))
     first = cli.invoke(app, ["identities", str(people)], env=WIDE).output
-    assert first.startswith("120 of 120 identities can be tried: 360 photos of 2 owners\n")
+    assert first.startswith("120 of 120 identities passed the manifest checks: 360 photos of 2 owners\n")
     assert first.endswith("page 1 of 3; --page 2 shows more\n")
     last = cli.invoke(app, ["identities", str(people), "--page", "3"], env=WIDE).output
     assert re.findall(r"^p\d+", last, re.MULTILINE) == [f"p{number}" for number in range(100, 120)]
 
 
-def test_a_terminal_without_umlauts_shows_the_list(tmp_path: Path) -> None:
+def test_an_ascii_terminal_shows_escaped_names(tmp_path: Path) -> None:
     (tmp_path / "people.csv").write_text("id,owner,photos\nada,Müller,1.png;2.png;3.png\n", encoding="utf-8")
     command = [sys.executable, "-m", "magicid.cli", "identities", str(tmp_path / "people.csv")]
     shown = subprocess.run(command, env={**os.environ, "PYTHONIOENCODING": "ascii"}, capture_output=True, check=True)
     assert rb"M\xfcller" in shown.stdout
 
 
-def test_who_cannot_be_trained_is_counted_by_reason(tmp_path: Path) -> None:
+def test_rejected_identities_are_counted_by_reason(tmp_path: Path) -> None:
     people = tmp_path / "people.csv"
     rows = [f"p{number},no,a.png;b.png;c.png\n" for number in range(3)] + [
         f"p{number} x,yes,a.png\n" for number in (1, 2)
@@ -51,14 +51,14 @@ def test_who_cannot_be_trained_is_counted_by_reason(tmp_path: Path) -> None:
     ]
 
 
-def test_a_folder_that_is_not_there_is_named(tmp_path: Path) -> None:
+def test_a_missing_photo_folder_is_reported(tmp_path: Path) -> None:
     (tmp_path / "people.csv").write_text("id,photos,consent\nada,Ada/,yes\nbruno,bruno,yes\n")
     output = cli.invoke(app, ["identities", str(tmp_path / "people.csv")], env=WIDE).output
     assert f"there is no folder {tmp_path}/Ada/" in output
     assert f"there is no folder {tmp_path}/bruno" in output
 
 
-def test_photos_are_looked_at_before_a_run(tmp_path: Path) -> None:
+def test_photos_are_checked_before_a_run(tmp_path: Path) -> None:
     people = tmp_path / "people"
     shutil.copytree(EXAMPLES / "ada", people / "ada")
     shutil.copytree(EXAMPLES / "bruno", people / "bruno")
@@ -67,7 +67,7 @@ def test_photos_are_looked_at_before_a_run(tmp_path: Path) -> None:
     out = tmp_path / "people.html"
     result = cli.invoke(app, ["identities", "check", str(people), "--out", str(out), "--workers", "1"], env=WIDE)
     assert result.exit_code == 1, result.output
-    assert f"1 of 2 identities can be trained; their photos: {out}" in result.output
+    assert f"1 of 2 identities can be trained; see their photos in {out}" in result.output
     assert "bruno has 1 usable photos" in result.output
     page = out.read_text()
     assert "<b>bruno</b>" in page

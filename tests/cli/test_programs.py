@@ -1,4 +1,4 @@
-"""`magicid run`, `submit`, `serve` and `admin`: the programs of the other packages, found and started by name."""
+"""Tests of `magicid run`, `submit`, `serve` and `admin`, which start programs of the other packages."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from magicid.cli.programs import PROGRAMS, check_packages
 from magicid.errors import MagicIDError
 
 
-def test_every_program_is_there_and_listed() -> None:
-    told = CliRunner().invoke(app, ["--help"], env={"COLUMNS": "200"}).output
-    for name, (module, what) in PROGRAMS.items():
+def test_every_program_exists_and_is_listed() -> None:
+    output = CliRunner().invoke(app, ["--help"], env={"COLUMNS": "200"}).output
+    for name, (module, help_text) in PROGRAMS.items():
         assert importlib.util.find_spec(module)
-        assert f" {name} " in told
-        assert what in told
+        assert f" {name} " in output
+        assert help_text in output
 
 
-def test_all_words_belong_to_the_program(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_all_arguments_are_passed_to_the_program(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "argv", ["magicid"])
     result = CliRunner().invoke(app, ["admin", "add", "--help"], env={"COLUMNS": "200"})
     assert result.exit_code == 0
@@ -32,15 +32,15 @@ def test_all_words_belong_to_the_program(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @pytest.mark.parametrize("name", ["serve.py", "ray_jobs/__init__.py"])
-def test_what_hides_a_package_from_rays_workers_is_named(tmp_path: Path, name: str) -> None:
+def test_a_file_that_shadows_a_package_is_reported(tmp_path: Path, name: str) -> None:
     check_packages(str(tmp_path))
     (tmp_path / name).parent.mkdir(exist_ok=True)
     (tmp_path / name).touch()
-    with pytest.raises(MagicIDError, match="hides magicid's own package"):
+    with pytest.raises(MagicIDError, match="shadows magicid's package"):
         check_packages(str(tmp_path))
 
 
-def test_the_operators_commands_load_no_models() -> None:
+def test_admin_commands_import_no_model_libraries() -> None:
     script = (
         "import sys, serve.admin;"
         "heavy = {'torch', 'ray', 'diffusers', 'transformers', 'onnxruntime'} & set(sys.modules);"

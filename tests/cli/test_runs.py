@@ -1,4 +1,4 @@
-"""`magicid status`, `retry` and `cancel`, as an operator types them."""
+"""Tests of `magicid status`, `retry` and `cancel` through the command line."""
 
 from __future__ import annotations
 
@@ -26,43 +26,43 @@ WIDE = {"COLUMNS": "200", "TERMINAL_WIDTH": "200"}
 @pytest.fixture
 def run(tmp_path: Path) -> Run:
     run = Run(str(tmp_path / "run"))
-    book = Ledger(run, 1, every_s=0)
-    book.update("ada", owner="a", state=ledger.DONE, stage="publish", adapter="v", seconds={"sft": 4.0})
-    book.update("bo", owner="a", state=ledger.RUNNING, stage="sft", done=3, total=9, began=time.time())
-    book.update("cy", owner="b", state=ledger.FAILED, stage="check", problem="no face", action="other photos")
-    book.update("di", owner="b", state=ledger.CANCELLED)
-    book.close()
+    writer = Ledger(run, 1, every_s=0)
+    writer.update("ada", owner="a", state=ledger.DONE, stage="publish", adapter="v", seconds={"sft": 4.0})
+    writer.update("bo", owner="a", state=ledger.RUNNING, stage="sft", done=3, total=9, began=time.time())
+    writer.update("cy", owner="b", state=ledger.FAILED, stage="check", problem="no face", action="other photos")
+    writer.update("di", owner="b", state=ledger.CANCELLED)
+    writer.close()
     return run
 
 
-def said(*arguments: str) -> str:
+def output_of(*arguments: str) -> str:
     result = cli.invoke(app, list(arguments), env=WIDE)
     assert result.exit_code == 0, result.output
     return result.output
 
 
-def asked(run: Run) -> list[tuple[str, str]]:
+def pending_commands(run: Run) -> list[tuple[str, str]]:
     return [(command.action, command.identity_id) for command in commands.pending(run)]
 
 
-def test_status_of_a_run_that_nobody_drives(run: Run) -> None:
-    text = said("status", run.location)
+def test_status_of_a_run_without_a_driver(run: Run) -> None:
+    text = output_of("status", run.location)
     assert "never started" in text
     assert "3 of 4 identities" in text
     assert "interrupted" in text
     assert "no face" in text
-    failed = said("status", run.location, "--failed")
+    failed = output_of("status", run.location, "--failed")
     assert "other photos" in failed
     assert "ada" not in failed
 
 
-def test_status_of_a_run_that_is_driven(run: Run) -> None:
+def test_status_of_a_run_with_a_running_driver(run: Run) -> None:
     lease = Lease.take(run, 3600)
-    found = json.loads(said("status", run.location, "--json"))
-    assert found["driver"]["state"] == "running"
-    assert found["states"]["running"] == 1
+    data = json.loads(output_of("status", run.location, "--json"))
+    assert data["driver"]["state"] == "running"
+    assert data["states"]["running"] == 1
     lease.release()
-    assert json.loads(said("status", run.location, "--json"))["driver"]["state"] == "stopped"
+    assert json.loads(output_of("status", run.location, "--json"))["driver"]["state"] == "stopped"
 
 
 def test_watch_ends_with_the_run(run: Run) -> None:
@@ -71,7 +71,7 @@ def test_watch_ends_with_the_run(run: Run) -> None:
         [sys.executable, "-m", "magicid.cli", "status", run.location, "--watch"], stdout=subprocess.PIPE, text=True
     )
     with pytest.raises(subprocess.TimeoutExpired):
-        watching.wait(8)  # it would have ended by itself long ago
+        watching.wait(8)  # long enough for a command that does not watch to exit
     lease.release()
     output, _ = watching.communicate(timeout=120)
     assert watching.returncode == 0
@@ -79,22 +79,22 @@ def test_watch_ends_with_the_run(run: Run) -> None:
 
 
 def test_watch_waits_for_a_run_that_was_just_submitted(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    ended, answers = replace(status.read(run), driver=status.Driver(status.ENDED)), []
+    ended, calls = replace(status.read(run), driver=status.Driver(status.ENDED)), []
 
     def read(*_: object, **__: object) -> status.Status:
-        answers.append(1)
-        if len(answers) < 3:
+        calls.append(1)
+        if len(calls) < 3:
             raise status.NoRun("it holds no run", "wait")
         return ended
 
     monkeypatch.setattr(status, "read", read)
     monkeypatch.setattr("magicid.operations.status_view.EVERY_S", 0)
-    output = said("status", run.location, "--watch")
+    output = output_of("status", run.location, "--watch")
     assert output.count("it holds no run; waiting until it begins") == 1
     assert "ended" in output
 
 
-def test_no_run_is_an_error_in_one_line(tmp_path: Path) -> None:
+def test_a_missing_run_is_a_one_line_error(tmp_path: Path) -> None:
     for command in (["status"], ["status", "--json"], ["retry", "--all"], ["cancel", "ada"]):
         result = cli.invoke(app, [command[0], str(tmp_path), *command[1:]])
         assert result.exit_code == 2
@@ -102,21 +102,21 @@ def test_no_run_is_an_error_in_one_line(tmp_path: Path) -> None:
         assert len(result.stderr.splitlines()) == 1
 
 
-def test_cancel_and_retry_say_when_they_are_obeyed(run: Run) -> None:
-    assert "when the job is submitted again; no driver is at work" in said("cancel", run.location, "bo")
+def test_cancel_and_retry_report_when_they_take_effect(run: Run) -> None:
+    assert "when the job is submitted again; no driver is running" in output_of("cancel", run.location, "bo")
     lease = Lease.take(run, 3600)
-    assert "cy: will be retried within half a minute" in said("retry", run.location, "cy")
+    assert "cy: will be retried within half a minute" in output_of("retry", run.location, "cy")
     lease.release()
-    assert asked(run) == [("cancel", "bo"), ("retry", "cy")]
+    assert pending_commands(run) == [("cancel", "bo"), ("retry", "cy")]
 
 
-def test_retry_of_many(run: Run) -> None:
-    said("retry", run.location, "--failed")
-    assert asked(run) == [("retry", "cy")]
-    said("retry", run.location, "--all")
-    assert asked(run) == [("retry", "cy"), ("retry", "cy"), ("retry", "di")]
-    for wrong in ([], ["cy", "--all"], ["--failed", "--all"]):
-        result = cli.invoke(app, ["retry", run.location, *wrong])
+def test_retry_selects_failed_or_all_identities(run: Run) -> None:
+    output_of("retry", run.location, "--failed")
+    assert pending_commands(run) == [("retry", "cy")]
+    output_of("retry", run.location, "--all")
+    assert pending_commands(run) == [("retry", "cy"), ("retry", "cy"), ("retry", "di")]
+    for arguments in ([], ["cy", "--all"], ["--failed", "--all"]):
+        result = cli.invoke(app, ["retry", run.location, *arguments])
         assert result.exit_code == 2
         assert "give ids, or --failed, or --all" in result.stderr
 
@@ -125,4 +125,4 @@ def test_unknown_ids_are_named(run: Run) -> None:
     result = cli.invoke(app, ["cancel", run.location, "bo", "eve"])
     assert result.exit_code == 2
     assert "knows no identity eve" in result.stderr
-    assert asked(run) == []
+    assert pending_commands(run) == []

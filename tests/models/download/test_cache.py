@@ -133,7 +133,7 @@ def test_processes_of_a_node_share_one_download_from_the_hub(tmp_path: Path, cac
 def test_local_models_are_uploaded_to_an_object_store(tmp_path: Path, cache: Path) -> None:
     motion_folder(tmp_path / "models" / "mine")
     arguments = ["models", "fetch", "--to", f"{STORE}/all", "--rewards.motion=models/mine"]
-    for expected in ("mine is there now", "mine is there and whole"):
+    for expected in ("mine was downloaded", "mine is already complete"):
         result = CliRunner().invoke(app, arguments)
         assert result.exit_code == 0, result.output
         assert expected in result.output
