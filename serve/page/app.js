@@ -161,7 +161,7 @@ $("leave").addEventListener("click", () => signOut());
 
 // ---- request form ----------------------------------------------------------------------------------------------
 
-const label = (model) => model.identity ?? "Base model";
+const label = (model) => model.identity ?? "None";
 const hue = (text) => [...text].reduce((sum, letter) => sum + letter.codePointAt(0), 0) % 6;
 
 function showPeople() {

@@ -46,8 +46,6 @@ def test_the_endpoint_reports_adapters_without_consent(run: str, caplog: pytest.
     catalog = Catalog(run, "face-world", "b" * 64, refresh_s=0)
     for _ in range(2):
         warnings = {model.identity: model.warning for model in catalog.models(ADMIN) if model.warning}
-        assert warnings == {
-            "ada": "ada has not consented: DELETE /v1/identities/ada removes everything made of the person"
-        }
+        assert warnings == {"ada": "ada has not consented: DELETE /v1/identities/ada removes all of the person's data"}
     (logged,) = caplog.messages
     assert DENIAL in logged
