@@ -100,9 +100,9 @@ def test_a_run_rejects_another_recipe(tmp_path: Path) -> None:
     run, plain = Run(str(tmp_path)), recipe.load("face-world")
     run.open(plain, "base")
     run.open(plain, "base")
-    with pytest.raises(StorageError, match="begun with another recipe"):
+    with pytest.raises(StorageError, match="started with another recipe"):
         run.open(plain.with_overrides({"hpo.beta": 3}), "base")
-    with pytest.raises(StorageError, match="begun with base model"):
+    with pytest.raises(StorageError, match="started with base model"):
         run.open(plain, "other")
 
 
@@ -134,10 +134,10 @@ def test_a_run_older_than_a_key_resumes_with_its_default(tmp_path: Path) -> None
     storage.write_json(run.path("run.json"), {**storage.read_json(run.path("run.json")), "recipe_sha256": "of then"})
     run.open(plain, "base")
     assert run.recipe() == plain
-    with pytest.raises(StorageError, match="begun with another recipe"):
+    with pytest.raises(StorageError, match="started with another recipe"):
         run.open(plain.with_overrides({"hpo.beta": 3}), "base")
     (tmp_path / "recipe.toml").write_text("gone = 1")  # a key that no longer exists
-    with pytest.raises(StorageError, match="begun with another recipe"):
+    with pytest.raises(StorageError, match="started with another recipe"):
         run.open(plain, "base")
 
 
@@ -150,7 +150,7 @@ def test_a_run_resumes_with_its_stored_values_after_a_shipped_recipe_changed(tmp
     again = run.recipe_for("face-world", {**overrides, "resources.slots": 7})
     assert (again.resources.slots, again.content_sha256) == (7, begun.content_sha256)
     run.open(again, "base")
-    with pytest.raises(StorageError, match="begun with another recipe"):
+    with pytest.raises(StorageError, match="started with another recipe"):
         run.open(run.recipe_for("face-world", {"hpo.beta": 4}), "base")
     assert run.recipe_for("hunyuan-480p", {}) == recipe.load("hunyuan-480p")  # `open` rejects it
 
@@ -159,7 +159,7 @@ def test_a_run_resumes_with_its_stored_values_after_a_shipped_recipe_changed(tmp
     own.write_text("".join(line for line in lines if not line.startswith("max_photos")))
     assert run.recipe_for(str(own), {}) == begun  # a default, which it does not set
     own.write_text(begun.to_toml().replace("fps = 24", "fps = 25"))
-    with pytest.raises(StorageError, match="begun with another recipe"):
+    with pytest.raises(StorageError, match="started with another recipe"):
         run.open(run.recipe_for(str(own), {}), "base")
 
 

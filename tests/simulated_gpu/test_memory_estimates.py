@@ -19,7 +19,7 @@ CASES = {  # recipe, usable GiB of the GPU, overrides
     "wan-480p on 44 GiB": ("wan-480p", 44, {}),
     "hunyuan-480p on 44 GiB": ("hunyuan-480p", 44, {}),
     "wan22-480p on 79 GiB": ("wan22-480p", 79, {}),
-    "hunyuan-paper on 79 GiB": ("hunyuan-paper", 79, {}),
+    "hunyuan-paper on 44 GiB": ("hunyuan-paper", 44, {}),
     "wan22-5b in portrait, without savings": ("wan22-5b", 139, clip(33, 1280, 704)),
     "wan-480p in portrait, with float8": ("wan-480p", 30, clip(33, 960, 544)),
     "hunyuan-480p in small portrait, without savings": ("hunyuan-480p", 139, clip(17, 480, 272)),
