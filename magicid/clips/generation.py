@@ -24,7 +24,7 @@ from magicid.clips.framing import clip_size
 from magicid.clips.mp4 import decode_mp4, encode_mp4, inflate_photo
 from magicid.clips.shared_clips import SharedClips
 from magicid.clips.wanted import sampling_steps, text_settings_sha256
-from magicid.errors import GenerationError, MagicIDError, StorageError
+from magicid.errors import GenerationError, GpuMemoryError, MagicIDError, StorageError
 from magicid.out_of_memory import explained
 from magicid.recipe import Recipe
 from magicid.runs.attempts import Attempts
@@ -55,6 +55,7 @@ class Generator:
 
         Raises:
             StorageError: the run's storage is full or unavailable, which does not count as a clip's failure.
+            GpuMemoryError: the GPU ran out of memory, which does not use up the clip's attempts.
         """
         for clip in wanted:
             row = self._finished(clip)
@@ -85,7 +86,7 @@ class Generator:
                 text_uri=self._stored_text_uri(clip),
             )
         except Exception as error:
-            if isinstance(error, StorageError) and storage_errors.outage(error):
+            if isinstance(error, GpuMemoryError) or (isinstance(error, StorageError) and storage_errors.outage(error)):
                 raise  # The clip may be intact.
             _log.warning("clip %s will be generated again: %s", clip.clip_id, error)
             return None
@@ -101,6 +102,9 @@ class Generator:
                 return dataclasses.replace(clip, attempts=number, error=problem or str(error))
             try:
                 return dataclasses.replace(self._make(clip), attempts=attempts)
+            except GpuMemoryError:  # The clip is not at fault, and must not be left out of the pairs.
+                self.attempts.came_back(clip.clip_id)
+                raise
             except Exception as error:
                 if isinstance(error, StorageError) and storage_errors.outage(error):
                     raise
