@@ -10,5 +10,5 @@ EXIT_CODES = {
     3: "`run` was interrupted, or `submit` stopped following a job that continues. Repeat the command to resume. "
     "For `provenance`, the file has no provenance record.",
     4: "With `--strict`: `run` or `submit` finished, but at least one identity failed or was rejected.",
-    130: "Ctrl-C interrupted a command other than `run` or `submit`. A `serve` that is ready exits with 0 instead.",
+    130: "Ctrl-C interrupted a command other than `run` or `submit`. `serve` exits with 0 once Ray Serve has started.",
 }

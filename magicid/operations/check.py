@@ -1,6 +1,6 @@
-"""What a run would lack, found before hours are spent: weights, licences, memory, CPUs, storage, prompts.
+"""Checks a run's prerequisites before it starts: weights, licences, memory, CPUs, storage and prompts.
 
-Of weights only headers are read, and nothing but a small probe file is written: it answers at once, without a GPU.
+The checks are fast and need no GPU. They read only the headers of weight files and write only a small probe file.
 """
 
 from __future__ import annotations
@@ -36,7 +36,10 @@ _LOW_DISK_GIB = 1
 
 @dataclass(frozen=True)
 class Finding:
-    """One thing looked at: `error` would stop the run, `warning` needs a person's eye, `ok` is for information."""
+    """The result of one check.
+
+    The level is `error` if the run would fail, `warning` if the user should review it, and `ok` for information.
+    """
 
     level: Level
     subject: str
@@ -52,16 +55,16 @@ def check(
     gpu_gib: float | None = None,
     explicit: Collection[str] = (),
 ) -> list[Finding]:
-    """Everything that can be said about a run beforehand.
+    """Run all checks for a recipe and return their findings.
 
     Args:
-        out: the run directory, probed for writing; None: not looked at.
-        cpus: of the whole cluster; None: this machine's.
+        out: the run directory, which is tested for write access. None skips this check.
+        cpus: the number of CPUs in the whole cluster. None uses this machine's.
         gpu_gib: usable memory of one GPU. None uses `memory.gpu_gib`, or else this machine's smallest GPU.
         explicit: dotted recipe keys that the user set, which are not changed to fit the GPU.
     """
     findings = [*licences(recipe), *_weights(recipe), *_evaluation(recipe)]
-    findings += _faster(recipe)
+    findings += _speedups(recipe)
     findings += _memory(recipe, gpu_gib, explicit)
     findings += _cpus(recipe, cpus)
     findings += _prompts(recipe)
@@ -74,7 +77,7 @@ def check(
 
 
 def licences(recipe: Recipe) -> Iterator[Finding]:
-    """Whether a company may use every model as it is, and what to do about each one that it may not."""
+    """Yield a warning for each model whose licence may restrict commercial use, or one `ok` if none does."""
     free = True
     for key, location in model_locations(recipe).items():
         source = sources.find(location)
@@ -84,13 +87,13 @@ def licences(recipe: Recipe) -> Iterator[Finding]:
         free = False
         model = f"{key} ({public_name(location)}{licence and f': {licence}'})"
         if not licence:
-            problem, action = "unknown", "read its publisher's terms"
+            problem, action = "unknown licence", "read its publisher's terms"
         elif key == "backbone.path":
-            problem, action = "terms to accept", "read them, or take a recipe for Wan, such as wan-480p"
+            problem, action = "terms to accept", "read them, or use a Wan recipe, such as wan-480p"
         else:
             problem = "not for commercial use"
             action = (
-                "get a licence for it, or name a free model: models/auraface for the reward, models/sface for the table"
+                "get a licence, or use a free model: models/auraface for the reward, models/sface for the evaluation"
             )
         yield Finding("warning", "licences", f"{problem}: {model}", action)
     if free:
@@ -98,18 +101,18 @@ def licences(recipe: Recipe) -> Iterator[Finding]:
 
 
 def _weights(recipe: Recipe) -> Iterator[Finding]:
-    """What the loader of each model would stumble over: missing, damaged, incomplete or other files."""
-    shown = recipe.name if recipe.name in shipped() else "RECIPE"
+    """Check each model for missing, damaged, incomplete or wrong files that would make its loader fail."""
+    recipe_name = recipe.name if recipe.name in shipped() else "RECIPE"
     for key, location in model_locations(recipe).items():
         subject = key.removesuffix(".model")  # prompts.model belongs to the prompts
         try:
-            yield Finding("ok", subject, _looked_at(key, location, recipe.backbone.kind), "")
+            yield Finding("ok", subject, _check_location(key, location, recipe.backbone.kind), "")
         except (BackboneError, StorageError) as error:
-            yield Finding("error", subject, error.problem, error.action.replace("RECIPE", shown))
+            yield Finding("error", subject, error.problem, error.action.replace("RECIPE", recipe_name))
 
 
-def _looked_at(key: str, location: str, kind: str) -> str:
-    """Where a model was found good. Raises BackboneError or StorageError."""
+def _check_location(key: str, location: str, kind: str) -> str:
+    """Check one model and return a sentence that says where it was found. Raises BackboneError or StorageError."""
     if not is_remote(location):
         folder = resolve(location)
         check_model(key, folder, kind)
@@ -118,10 +121,10 @@ def _looked_at(key: str, location: str, kind: str) -> str:
     if copy.is_dir():
         check_model(key, copy, kind)
         return f"found {public_name(location)}, copied to {copy}"
-    if named := sources.hub_id(location):
+    if repository := sources.hub_id(location):
         from magicid.models.download import hub
 
-        hub.check_kind(key, hub.look(named), kind)
+        hub.check_kind(key, hub.look(repository), kind)
     else:
         require(location)
         check_model(key, location, kind)
@@ -129,38 +132,40 @@ def _looked_at(key: str, location: str, kind: str) -> str:
 
 
 def _evaluation(recipe: Recipe) -> Iterator[Finding]:
-    """Networks that the evaluation would refuse, and what its table will not have."""
-    wanted, rewards = recipe.evaluation, recipe.rewards
-    if not wanted.clips:
+    """Report metric networks that the evaluation would reject, and metrics that its table will lack."""
+    settings, rewards = recipe.evaluation, recipe.rewards
+    if not settings.clips:
         return
     for key in ("identity", "motion"):
-        if (location := getattr(wanted, key)) and location == getattr(rewards, key):
-            problem = f"{location} is the reward's own network, and what is optimised is not what is reported"
-            yield Finding("error", f"evaluation.{key}", problem, "name another folder")
-    if wanted.vbench:
+        if (location := getattr(settings, key)) and location == getattr(rewards, key):
+            problem = f"{location} is the reward's own network, so it cannot measure the result independently"
+            yield Finding("error", f"evaluation.{key}", problem, "use a different model")
+    if settings.vbench:
         try:
-            check_raft_file(Path(wanted.vbench))
+            check_raft_file(Path(settings.vbench))
             if importlib.util.find_spec("vbench") is None:
                 raise BackboneError("evaluation.vbench needs the vbench package", extras.VBENCH)
         except BackboneError as error:
             yield Finding("error", "evaluation.vbench", error.problem, error.action)
         else:
-            yield Finding("ok", "evaluation.vbench", f"found {wanted.vbench}", "")
-    if empty := empty_columns(wanted):
-        problem = f"the paper's table will have no {', '.join(empty)}"
-        action = f"name networks for them, if you want them: {', '.join(dict.fromkeys(empty.values()))}"
+            yield Finding("ok", "evaluation.vbench", f"found {settings.vbench}", "")
+    if empty := empty_columns(settings):
+        problem = f"the results table will have no {', '.join(empty)}"
+        action = f"to compute these metrics, set {', '.join(dict.fromkeys(empty.values()))}"
         yield Finding("warning", "evaluation", problem, action)
 
 
-def _faster(recipe: Recipe) -> Iterator[Finding]:
-    """What faster clips ask of a machine beside a GPU."""
+def _speedups(recipe: Recipe) -> Iterator[Finding]:
+    """Check the prerequisites of `backbone.compile` and of attention kernels from the Hugging Face Hub."""
     settings = recipe.backbone
     if settings.compile and not any(map(shutil.which, filter(None, (os.environ.get("CC"), "cc", "gcc", "clang")))):
-        action = "install gcc on every node, as the image has it, or leave it out"
-        yield Finding("warning", "backbone.compile", "there is no C compiler here, which Triton needs", action)
+        action = "install gcc on every node (the container image includes it), or unset backbone.compile"
+        yield Finding("warning", "backbone.compile", "this machine has no C compiler, which Triton needs", action)
     if settings.attention.endswith("_hub") and constants.HF_HUB_OFFLINE:
         problem = f"{settings.attention} is fetched from the Hugging Face hub, and HF_HUB_OFFLINE is set here"
-        yield Finding("warning", "backbone.attention", problem, "set HF_HUB_OFFLINE=0 for the run, as the image sets 1")
+        yield Finding(
+            "warning", "backbone.attention", problem, "set HF_HUB_OFFLINE=0 for the run; the image sets it to 1"
+        )
 
 
 # ---- memory and CPUs ---------------------------------------------------------------------------------------------
@@ -193,18 +198,18 @@ def _gpu_memory(recipe: Recipe, size: Sizes, gpu_gib: float, explicit: Collectio
             yield Finding("error", "GPU", error.problem, error.action)
     gpu_gib = gpu_gib or min((gpu.gib for gpu in gpus), default=0.0)
     if not gpu_gib:
-        frugal = fitting.fit(recipe, size, 0.0, explicit=explicit).peak_gib
-        problem = f"this machine has no GPU to compare with; the job needs one with at least {frugal:.1f} GiB"
+        minimum_gib = fitting.fit(recipe, size, 0.0, explicit=explicit).peak_gib
+        problem = f"this machine has no GPU to compare with; the job needs one with at least {minimum_gib:.1f} GiB"
         yield Finding("ok", "memory of the job", problem, "give the cluster's GPU size with --gpu-gib")
         return
     job, endpoint = fitting.fit_job_and_endpoint(recipe, size, gpu_gib, explicit)
-    for subject, found in (("memory of the job", job), ("memory of the endpoint", endpoint)):
-        if not found.fits:
-            rejection = fitting.rejection(found, size)
-            yield Finding("error" if found is job else "warning", subject, rejection.problem, rejection.action)
+    for subject, fit in (("memory of the job", job), ("memory of the endpoint", endpoint)):
+        if not fit.fits:
+            rejection = fitting.rejection(fit, size)
+            yield Finding("error" if fit is job else "warning", subject, rejection.problem, rejection.action)
             continue
-        yield Finding("ok", subject, found.summary(), "")
-        yield from (Finding("warning", subject, warning, "") for warning in found.warnings())
+        yield Finding("ok", subject, fit.summary(), "")
+        yield from (Finding("warning", subject, warning, "") for warning in fit.warnings())
     for name, need in job.needs.items():
         subject = f"memory of {name.removesuffix(' of clips')}"
         yield _compare(subject, need, gpu_gib, "see the memory of the job")
@@ -222,7 +227,7 @@ def _compare(subject: str, need: memory.MemoryNeed, available_gib: float, action
 
 
 def machine_gib() -> float:
-    """This machine's memory."""
+    """Return this machine's physical memory in GiB."""
     return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / memory.GIB
 
 
@@ -232,30 +237,30 @@ def smallest_gpu_gib() -> float | None:
 
 
 def _cpus(recipe: Recipe, cpus: float | None) -> Iterator[Finding]:
-    """CPUs for one process of each pool, and for one training; what there is work for besides waits for its turn."""
-    resources, here = recipe.resources, cpus is None
+    """Check that there are enough CPUs for one actor per pool, and for one training job. Further work can wait."""
+    resources, is_local = recipe.resources, cpus is None
     available = float(cpus if cpus is not None else os.cpu_count() or 1)
-    # A job for GPUs is often checked on the machine it is sent from: then what lacks here may be on the cluster.
+    # A GPU job is often checked on the submitting machine, so a shortage there is only a warning.
     wants_gpus = bool(resources.worker_gpus or resources.generator.gpus)
-    where = f"this machine's {available:g}" if here else f"{available:g}"
+    supply = f"this machine's {available:g}" if is_local else f"{available:g}"
     pools = resources.pool_cpus(rewarded(recipe)) if resources.generator.gpus else resources.generator.cpus
-    for subject, taken, keys in (
+    for subject, needed, keys in (
         ("CPUs for Ray Data", pools, "resources.*.cpus"),
         ("CPUs for training", resources.workers_per_slot * resources.worker_cpus, "resources.worker_cpus"),
     ):
-        problem = f"it takes {taken:g} of {where} CPUs"
-        if taken <= available:
+        problem = f"needs {needed:g} of {supply} CPUs"
+        if needed <= available:
             yield Finding("ok", subject, problem, "")
         else:
-            level: Level = "warning" if here and wants_gpus else "error"
-            yield Finding(level, subject, f"{problem}: it would never begin", f"lower {keys}, or use more CPUs")
+            level: Level = "warning" if is_local and wants_gpus else "error"
+            yield Finding(level, subject, f"{problem}, so it would never start", f"lower {keys}, or use more CPUs")
 
 
 # ---- prompts and storage -----------------------------------------------------------------------------------------
 
 
 def _prompts(recipe: Recipe) -> Iterator[Finding]:
-    """A shipped set that is not there or too small, or a language model that is not named."""
+    """Report a shipped prompt set that is missing or too small, and missing language-model settings."""
     settings = recipe.prompts
     if settings.source == "shipped":
         try:
@@ -271,14 +276,14 @@ def _prompts(recipe: Recipe) -> Iterator[Finding]:
 
 
 def _storage(out: str) -> Iterator[Finding]:
-    """Whether the run directory can be written and leased, and little space on a local disk."""
+    """Check that the run directory is writable and supports the lease, and warn if a local disk is almost full."""
     try:
         check_writable(out)
-        check_creates_once(out)  # the driver's lease stands on it
+        check_creates_once(out)  # the driver's lease needs exclusive file creation
     except StorageError as error:
         yield Finding("error", "storage", error.problem, error.action)
         return
-    yield Finding("ok", "storage", f"{public_name(out)} can be written", "")
+    yield Finding("ok", "storage", f"{public_name(out)} is writable", "")
     if Path(out).is_dir():
         free = shutil.disk_usage(out).free / memory.GIB
         if free < _LOW_DISK_GIB:

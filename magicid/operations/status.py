@@ -1,7 +1,7 @@
-"""A run's state as numbers, from its ledger and its lease: tenants, stages, time left, cost, what failed and why.
+"""Computes a run's status from its ledger and lease: tenants, stages, remaining time, cost and failures.
 
-Everything is read from storage, so it can be asked with or without a cluster. Costs are device-seconds: a GPU for a
-second, or a worker process where the recipe gives it none.
+Everything is read from storage, so no cluster is needed. Costs are in device-seconds: one GPU for one second, or one
+worker process for one second if the recipe gives it no GPU.
 """
 
 from __future__ import annotations
@@ -21,24 +21,26 @@ from magicid.runs import lease, ledger
 from magicid.runs.directory import Run
 from magicid.runs.ledger import Record
 
-FORMAT = 1  # of `to_json`; grows when a key changes its meaning or goes
-INTERRUPTED = "interrupted"  # running, says the ledger, but no driver is alive: the next submission goes on with it
+FORMAT = 1  # the version of `to_json`'s output; it increases when a key changes its meaning or is removed
+INTERRUPTED = "interrupted"  # running according to the ledger, but no driver is alive; the next job resumes it
 STATES = (ledger.WAITING, ledger.RUNNING, INTERRUPTED, ledger.DONE, ledger.FAILED, ledger.CANCELLED)
 NEVER, DRIVING, STOPPED, ENDED, LOST = "never started", "running", "stopped", "ended", "lost"
-GO_ON = "submit the same line again, it goes on"
-_RATE_FROM_S = 60.0  # younger runs say no time left: the start is not the pace
+GO_ON = "run the same command again to resume"
+_RATE_FROM_S = 60.0  # no remaining time is estimated earlier, because start-up would distort the rate
 
 
 class NoRun(StorageError):
-    """A location where no run has begun, or not yet."""
+    """Raised for a location where no run has started yet."""
 
 
 @dataclass(frozen=True)
 class Driver:
-    """Who drives the run, or did last.
+    """The run's current driver process, or its most recent one.
 
-    `state` is NEVER, DRIVING, STOPPED (it said goodbye with work left), ENDED (with none left) or LOST (its heartbeat
-    stopped). `heard_s`: seconds since the last heartbeat, by the two machines' own clocks.
+    Attributes:
+        state: NEVER, DRIVING, STOPPED (it exited with work left), ENDED (it exited with no work left) or LOST (its
+            heartbeat stopped).
+        heard_s: seconds since the last heartbeat. This compares the driver's clock with the reader's.
     """
 
     state: str
@@ -55,32 +57,32 @@ class Driver:
         ago = f"{duration(self.heard_s or 0.0)} ago"
         where = f"{self.host} (process {self.pid}, start {self.fence})"
         if self.state == DRIVING:
-            return f"running on {where}, heard of {ago}"
+            return f"running on {where}, last heartbeat {ago}"
         if self.state == LOST:
-            return f"lost: {where} was last heard of {ago}; {GO_ON}"
+            return f"lost: the last heartbeat of {where} was {ago}; {GO_ON}"
         return f"{self.state} {ago}" + (f"; {GO_ON}" if self.state == STOPPED else "")
 
 
 @dataclass(frozen=True)
 class Tenant:
-    """One owner's part of a run. Seconds are device-seconds."""
+    """One owner's identities in a run: counts by state and stage, device-seconds, and the longest current wait."""
 
     owner: str
     states: Counter[str]
-    stages: Counter[str]  # of what is under way
+    stages: Counter[str]  # counts only running identities
     seconds: Counter[str]
     oldest_wait_s: float | None
 
 
 @dataclass(frozen=True)
 class Status:
-    """A run at one moment.
+    """A snapshot of a run's status.
 
     Attributes:
-        left_s: about how long the rest takes at the pace of this driver; None where there is no pace yet.
-        attempts: tries of training stages, over all identities.
-        planned: what a person was to cost by counting; None for a run without GPUs.
-        not_consented: who has an adapter and may not be used, and what says so.
+        left_s: the estimated remaining seconds at the current driver's rate, or None if there is no rate yet.
+        attempts: the number of training attempts, summed over all identities and stages.
+        planned: the cost per person estimated from FLOP counts, or None for a run without GPUs.
+        not_consented: the identities whose adapters may not be used, each with the reason.
     """
 
     location: str
@@ -94,52 +96,52 @@ class Status:
     planned: Plan | None = None
     not_consented: Mapping[str, str] = field(default_factory=dict)
 
-    @cached_property  # thousands of tenants may add up
+    @cached_property  # a run may have thousands of tenants to sum over
     def states(self) -> Counter[str]:
-        """Identities by state."""
+        """The number of identities in each state."""
         return sum((tenant.states for tenant in self.tenants), Counter())
 
     @cached_property
     def stages(self) -> Counter[str]:
-        """Identities under way, by stage."""
+        """The number of running identities in each stage."""
         return sum((tenant.stages for tenant in self.tenants), Counter())
 
     @cached_property
     def seconds(self) -> Counter[str]:
-        """Device-seconds by what was kept busy."""
+        """The run's device-seconds by category, such as `sft` or `GenerateClips`."""
         return sum((tenant.seconds for tenant in self.tenants), Counter())
 
     @property
     def done(self) -> list[Record]:
-        """Those that have an adapter."""
+        """The records of the identities that have a published adapter."""
         return [record for record in self.records if record.state == ledger.DONE]
 
     @property
     def under_way(self) -> list[Record]:
-        """Those that have begun and not ended."""
+        """The records of the identities that have started and not finished."""
         return [record for record in self.records if record.state == ledger.RUNNING]
 
 
 def read(run: Run, now: float | None = None, not_consented: Mapping[str, str] | None = None) -> Status:
-    """The state of a run, from storage alone.
+    """Read a run's status from storage.
 
     Args:
-        not_consented: as `refusals.refused` found it before; None: nobody is looked for.
+        not_consented: an earlier result of `refusals.refused`. With None, consent is not reported.
 
     Raises:
-        NoRun: nothing has begun there.
-        StorageError: it cannot be read.
+        NoRun: no run has started at this location.
+        StorageError: the run cannot be read.
     """
     now = time.time() if now is None else now
-    found = lease.newest(run)
+    latest_lease = lease.newest(run)
     records = sorted(ledger.read(run).values(), key=lambda record: (record.owner, record.arrived, record.identity_id))
-    if found is None and not records and not run.has("run.json"):
+    if latest_lease is None and not records and not run.has("run.json"):
         name = storage.public_name(run.location)
         raise NoRun(
             f"{name} holds no run: it has no run.json, ledger or lease",
-            "give the --out of a run; one that was just submitted begins when its cluster has room, and --watch waits",
+            "give the --out of a run; a newly submitted run starts when the cluster has capacity; --watch waits for it",
         )
-    driver = _driver(found, records, now)
+    driver = _driver(latest_lease, records, now)
     owners: dict[str, list[Record]] = {}
     for record in records:
         owners.setdefault(record.owner, []).append(record)
@@ -147,9 +149,9 @@ def read(run: Run, now: float | None = None, not_consented: Mapping[str, str] | 
         location=run.location,
         at=now,
         driver=driver,
-        tenants=[_tenant(owner, mine, driver.state == DRIVING, now) for owner, mine in owners.items()],
+        tenants=[_tenant(owner, owned, driver.state == DRIVING, now) for owner, owned in owners.items()],
         records=records,
-        left_s=_left(records, driver.began, now) if driver.state == DRIVING else None,
+        left_s=_remaining_seconds(records, driver.began, now) if driver.state == DRIVING else None,
         attempts=int(sum(sum(record.attempts.values()) for record in records)),
         failed=[record for record in records if record.state == ledger.FAILED],
         planned=_planned(run),
@@ -160,52 +162,60 @@ def read(run: Run, now: float | None = None, not_consented: Mapping[str, str] | 
 def _planned(run: Run) -> Plan | None:
     try:
         return of_run(run.recipe())
-    except MagicIDError:  # of another version, say; the state can be told without it
+    except MagicIDError:  # for example, another version wrote the recipe; the status does not depend on it
         return None
 
 
-def _tenant(owner: str, records: list[Record], driven: bool, now: float) -> Tenant:
+def _tenant(owner: str, records: list[Record], driver_running: bool, now: float) -> Tenant:
     seconds: Counter[str] = Counter()
     for record in records:
         seconds.update(record.seconds)  # type: ignore[arg-type]  # Counter adds floats as well
     waits = [now - record.arrived for record in records if record.state == ledger.WAITING and record.arrived]
     return Tenant(
         owner,
-        Counter(INTERRUPTED if r.state == ledger.RUNNING and not driven else r.state for r in records),
+        Counter(INTERRUPTED if r.state == ledger.RUNNING and not driver_running else r.state for r in records),
         Counter(record.stage for record in records if record.state == ledger.RUNNING),
         seconds,
         max(waits, default=None),
     )
 
 
-def _driver(found: dict[str, Any] | None, records: list[Record], now: float) -> Driver:
-    if found is None:
+def _driver(latest: dict[str, Any] | None, records: list[Record], now: float) -> Driver:
+    if latest is None:
         return Driver(NEVER)
-    if lease.alive(found, now):
+    if lease.alive(latest, now):
         state = DRIVING
-    elif found["beat"].get("state") != "released":
+    elif latest["beat"].get("state") != "released":
         state = LOST
     else:
         state = STOPPED if any(r.state in (ledger.WAITING, ledger.RUNNING) for r in records) else ENDED
-    heard = max(0.0, now - found["beat"].get("at", found["began"]))
+    heartbeat_age_s = max(0.0, now - latest["beat"].get("at", latest["began"]))
     return Driver(
-        state, found["host"], found["pid"], found["fence"], found["began"], heard, found.get("submission", "")
+        state,
+        latest["host"],
+        latest["pid"],
+        latest["fence"],
+        latest["began"],
+        heartbeat_age_s,
+        latest.get("submission", ""),
     )
 
 
-def _left(records: list[Record], began: float, now: float) -> float | None:
-    """Remaining identities, parts of one counted, at the pace since the driver began; its own work makes the pace."""
+def _remaining_seconds(records: list[Record], began: float, now: float) -> float | None:
+    """Estimate the remaining time from the current driver's progress. Partly finished identities count in part."""
     elapsed = now - began
     open_records = [record for record in records if record.state in (ledger.WAITING, ledger.RUNNING)]
-    made = sum(1.0 for record in records if record.ended is not None and record.ended >= began)
-    made += sum(_share(record) for record in open_records if record.began is not None and record.began >= began)
-    if not open_records or elapsed < _RATE_FROM_S or made == 0:
+    completed = sum(1.0 for record in records if record.ended is not None and record.ended >= began)
+    completed += sum(
+        _fraction_done(record) for record in open_records if record.began is not None and record.began >= began
+    )
+    if not open_records or elapsed < _RATE_FROM_S or completed == 0:
         return None
-    return (len(open_records) - sum(_share(record) for record in open_records)) * elapsed / made
+    return (len(open_records) - sum(_fraction_done(record) for record in open_records)) * elapsed / completed
 
 
-def _share(record: Record) -> float:
-    """0..1, how much of an identity is done: stages count alike, the running one by its steps."""
+def _fraction_done(record: Record) -> float:
+    """Return an identity's progress from 0 to 1. Stages have equal weight, and the current one counts by its steps."""
     if record.stage not in ledger.STAGES:
         return 0.0
     part = record.done / record.total if record.total else 0.0
@@ -213,7 +223,7 @@ def _share(record: Record) -> float:
 
 
 def duration(seconds: float) -> str:
-    """Seconds as people say them: 45 s, 12 min, 3 h 20 min, 2 d 4 h."""
+    """Format seconds for display, such as 45 s, 12 min, 3 h 20 min or 2 d 4 h."""
     if seconds < 120:
         return f"{seconds:.0f} s"
     minutes = round(seconds / 60)
@@ -224,22 +234,22 @@ def duration(seconds: float) -> str:
 
 
 def to_json(status: Status) -> dict[str, Any]:
-    """The status as plain values, for scripts. Keys stay; new ones may come. Times are Unix seconds.
+    """Convert a status to JSON values. Existing keys are stable, and new ones may be added. Times are Unix seconds.
 
     format            1
-    run, at           the run's location; when it was read
+    run, at           the run's location, and the time at which it was read
     driver            {state, host, pid, start, began, heard_s, submission}; state: never started, running, stopped,
                       ended or lost
     states            identities by state: waiting, running, interrupted, done, failed, cancelled (all six)
-    stages            identities under way by stage (all stages)
+    stages            running identities by stage (all stages)
     tenants           [{owner, states, stages, device_seconds, oldest_wait_s or null}]
-    device_seconds    what was kept busy -> seconds; device_seconds_total is their sum
-    planned_person    what was kept busy -> GPU-seconds that one person was to take, counted for an H100; or null
-    left_s            about how long the rest takes, or null
-    attempts          tries of training stages
+    device_seconds    category -> seconds; device_seconds_total is their sum
+    planned_person    category -> GPU-seconds per person, estimated for an H100 from FLOP counts; or null
+    left_s            the estimated remaining seconds, or null
+    attempts          the number of training attempts
     under_way         [{identity, owner, stage, done, total, began}]; done and total in steps or clips
     failed            [{identity, owner, stage, problem, action, attempts, failed_clips, ended}]
-    not_consented     [{identity, problem, action}]: who has an adapter and may not be used; only if there is anybody
+    not_consented     [{identity, problem, action}]: identities whose adapters may not be used; omitted if empty
     """
     driver = status.driver
     not_consented = [

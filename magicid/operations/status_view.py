@@ -1,4 +1,4 @@
-"""A run's status for a terminal: tables that fit a screen, and a live view that ends with the run."""
+"""Renders a run's status in a terminal, as tables that fit one screen or as a live view that ends with the run."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ _COLOURS = {ledger.DONE: "green", ledger.FAILED: "red", INTERRUPTED: "yellow", l
 
 
 def render(status: Status) -> RenderableType:
-    """The whole view. Names and reasons may come from anybody: no markup is read in them."""
-    parts: list[RenderableType] = [_head(status), _tenants(status)]
+    """Render the complete status. Names and reasons are untrusted text, so Rich markup in them is not interpreted."""
+    parts: list[RenderableType] = [_header(status), _tenants(status)]
     if status.under_way:
-        parts += [Text(), _under_way(status)]
+        parts += [Text(), _running(status)]
     if status.seconds:
         parts += [Text(), _cost(status)]
     if status.planned:
@@ -39,36 +39,36 @@ def render(status: Status) -> RenderableType:
     if status.failed:
         parts += [Text(), render_failed(status, SHOWN_FAILED)]
     if status.not_consented:
-        found = refusals.errors(status.location, status.not_consented).values()
+        errors = refusals.errors(status.location, status.not_consented).values()
         rows: list[list[str | Text]] = [
-            [Text(error.problem, style="red"), error.action] for error in list(found)[:SHOWN_FAILED]
+            [Text(error.problem, style="red"), error.action] for error in list(errors)[:SHOWN_FAILED]
         ]
         command = f"magicid identities {public_name(status.location)}"
-        more = f"and {len(found) - len(rows)} more: {command}" if len(found) > len(rows) else ""
+        more = f"and {len(errors) - len(rows)} more: {command}" if len(errors) > len(rows) else ""
         parts += [Text(), _table(["adapters without consent", "what to do"], rows), Text(more)]
     return Group(*parts)
 
 
-def _head(status: Status) -> Text:
+def _header(status: Status) -> Text:
     ended = sum(status.states[state] for state in (ledger.DONE, ledger.FAILED, ledger.CANCELLED))
     left = DASH if status.left_s is None else f"about {duration(status.left_s)}"
     colour = {DRIVING: "cyan", ENDED: "green"}.get(status.driver.state, "yellow")
     return Text.assemble(
-        ("driver  ", "bold"), (str(status.driver), colour),
-        ("\nended   ", "bold"), f"{ended} of {len(status.records)} identities", ("   left ", "bold"), left, "\n",
+        ("driver    ", "bold"), (str(status.driver), colour),
+        ("\nfinished  ", "bold"), f"{ended} of {len(status.records)} identities", ("   time left ", "bold"), left, "\n",
     )  # fmt: skip
 
 
-def _table(heads: Sequence[str], rows: Sequence[Sequence[str | Text]], numbers: Sequence[str] = ()) -> Table:
-    drawn = Table(box=None, header_style="bold", pad_edge=False, padding=(0, 2, 0, 0))
-    for head in heads:
-        if head in numbers:
-            drawn.add_column(head, no_wrap=True, justify="right")
+def _table(headers: Sequence[str], rows: Sequence[Sequence[str | Text]], numeric_columns: Sequence[str] = ()) -> Table:
+    table = Table(box=None, header_style="bold", pad_edge=False, padding=(0, 2, 0, 0))
+    for header in headers:
+        if header in numeric_columns:
+            table.add_column(header, no_wrap=True, justify="right")
         else:
-            drawn.add_column(head, overflow="fold")
+            table.add_column(header, overflow="fold")
     for row in rows:
-        drawn.add_row(*(cell if isinstance(cell, Text) else Text(cell) for cell in row))
-    return drawn
+        table.add_row(*(cell if isinstance(cell, Text) else Text(cell) for cell in row))
+    return table
 
 
 def _tenants(status: Status) -> Table:
@@ -78,8 +78,8 @@ def _tenants(status: Status) -> Table:
     if len(status.tenants) > 1:
         waits = [tenant.oldest_wait_s for tenant in status.tenants if tenant.oldest_wait_s is not None]
         more = f" ({len(status.tenants)} tenants)" if len(status.tenants) > len(tenants) else ""
-        everybody = Tenant(f"all{more}", status.states, status.stages, status.seconds, max(waits, default=None))
-        tenants.append(everybody)
+        total = Tenant(f"all{more}", status.states, status.stages, status.seconds, max(waits, default=None))
+        tenants.append(total)
     rows: list[list[str | Text]] = [
         [
             tenant.owner,
@@ -89,15 +89,15 @@ def _tenants(status: Status) -> Table:
         ]
         for tenant in tenants
     ]
-    heads = ["tenant", *states, "wait", "device-s"]
-    return _table(heads, rows, heads[1:])
+    headers = ["tenant", *states, "wait", "device-s"]
+    return _table(headers, rows, headers[1:])
 
 
 def _count(number: int, state: str) -> Text:
     return Text(str(number), style=_COLOURS.get(state, "") if number else "dim")
 
 
-def _under_way(status: Status) -> RenderableType:
+def _running(status: Status) -> RenderableType:
     by_stage = ", ".join(f"{status.stages[stage]} in {stage}" for stage in ledger.STAGES if status.stages[stage])
     title = "running" if status.driver.state == DRIVING else "interrupted"
     if len(status.under_way) > SHOWN_UNDER_WAY:
@@ -106,7 +106,7 @@ def _under_way(status: Status) -> RenderableType:
         [r.identity_id, r.owner, r.stage or DASH, _progress(r), duration(status.at - r.began) if r.began else DASH]
         for r in status.under_way
     ]
-    return _table([title, "tenant", "stage", "progress", "for"], rows, ["progress", "for"])
+    return _table([title, "tenant", "stage", "progress", "elapsed"], rows, ["progress", "elapsed"])
 
 
 def _progress(record: Record) -> str:
@@ -114,37 +114,37 @@ def _progress(record: Record) -> str:
 
 
 def _cost(status: Status) -> Table:
-    """Device-seconds by stage, the dearest first."""
-    whole = sum(status.seconds.values()) or 1.0
-    rows = [[name, f"{seconds:.0f}", f"{seconds / whole:.0%}"] for name, seconds in status.seconds.most_common()]
-    return _table(["busy with", "device-seconds", "share"], rows, ["device-seconds", "share"])
+    """Return a table of device-seconds by category, with the most expensive first."""
+    total = sum(status.seconds.values()) or 1.0
+    rows = [[name, f"{seconds:.0f}", f"{seconds / total:.0%}"] for name, seconds in status.seconds.most_common()]
+    return _table(["spent on", "device-seconds", "share"], rows, ["device-seconds", "share"])
 
 
 def render_failures(status: Status, page: int = 1) -> RenderableType:
-    """Everything that failed: how many for which reason, then one page of them, the first by default."""
+    """Render the number of failures for each reason, followed by one page of failed identities."""
     pages = max(1, math.ceil(len(status.failed) / FAILED_EACH_PAGE))
     page = min(page, pages)
     counts = by_reason(((r.identity_id, r.problem or DASH) for r in status.failed), SHOWN_REASONS)
     first = (page - 1) * FAILED_EACH_PAGE
     shown = replace(status, failed=status.failed[first : first + FAILED_EACH_PAGE])
-    parts: list[RenderableType] = [_table(["failed", "why"], counts, ["failed"]), Text(), render_failed(shown)]
+    parts: list[RenderableType] = [_table(["failed", "reason"], counts, ["failed"]), Text(), render_failed(shown)]
     if pages > 1:
-        parts.append(Text(f"page {page} of {pages}: --page shows another, --json has all", style="dim"))
+        parts.append(Text(f"page {page} of {pages}: use --page for another page, or --json for all", style="dim"))
     return Group(*parts)
 
 
 def _planned(plan: Plan, done: Sequence[Record]) -> Table:
-    """GPU-hours of a person by stage: counted beforehand, and the mean of those who are done."""
+    """Return a table of GPU-hours per person by stage: the estimate, and the mean of the finished identities."""
     rows = []
     for name, seconds in plan.person_seconds().items():
         used = sum(record.seconds.get(name, 0.0) for record in done) / len(done) if done else None
         rows.append([name, f"{seconds / 3600:.2f}", DASH if used is None else f"{used / 3600:.2f}"])
-    heads = ["GPU-hours a person", f"counted for an {plan.card.title}", f"used by the {len(done)} done"]
-    return _table(heads, rows, heads[1:])
+    headers = ["GPU-hours per person", f"estimate for {plan.card.title}", f"mean of {len(done)} finished"]
+    return _table(headers, rows, headers[1:])
 
 
 def render_failed(status: Status, most: int | None = None) -> RenderableType:
-    """What failed, where, after how many tries, why, and what to do."""
+    """Render up to `most` failed identities, each with its stage, attempts, reason and next action."""
     shown = status.failed[:most]
     rows: list[list[str | Text]] = [
         [
@@ -157,32 +157,35 @@ def render_failed(status: Status, most: int | None = None) -> RenderableType:
         ]
         for r in shown
     ]
-    table = _table(["failed", "tenant", "stage", "tries", "why", "what to do"], rows, ["tries"])
+    table = _table(["failed", "tenant", "stage", "attempts", "reason", "what to do"], rows, ["attempts"])
     if len(shown) == len(status.failed):
         return table
     command = f"magicid status {public_name(status.location)} --failed"
     return Group(table, Text(f"and {len(status.failed) - len(shown)} more: {command}", style="dim"))
 
 
-def _begun(read: Callable[[], Status], console: Console) -> Status:
-    """The status as soon as there is a run: a job that was submitted waits until the cluster has room."""
-    told = False
+def _wait_for_run(read: Callable[[], Status], console: Console) -> Status:
+    """Wait until the run exists and return its status. A submitted job starts only when the cluster has capacity."""
+    announced = False
     while True:
         try:
             return read()
         except NoRun as error:
-            if not told:
-                console.print(Text(f"{error.problem}; waiting until it begins, Ctrl-C ends this"), soft_wrap=True)
-            told = True
+            if not announced:
+                console.print(Text(f"{error.problem}; waiting for it to start (Ctrl-C to exit)"), soft_wrap=True)
+            announced = True
         time.sleep(EVERY_S)
 
 
 def watch(read: Callable[[], Status], draw: Callable[[Status], RenderableType], console: Console) -> Status:
-    """Draw again and again until the driver has said goodbye; a run that waits for one, or to begin, is watched on.
+    """Redraw the status until the driver exits, and return the last status.
 
-    Raises StorageError: it cannot be read.
+    Watching continues while the run has not started or its driver is lost.
+
+    Raises:
+        StorageError: the run cannot be read.
     """
-    status = _begun(read, console)
+    status = _wait_for_run(read, console)
     with Live(draw(status), console=console, auto_refresh=False) as live:
         while status.driver.state not in (ENDED, STOPPED):
             time.sleep(EVERY_S)

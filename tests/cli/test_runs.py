@@ -90,7 +90,7 @@ def test_watch_waits_for_a_run_that_was_just_submitted(run: Run, monkeypatch: py
     monkeypatch.setattr(status, "read", read)
     monkeypatch.setattr("magicid.operations.status_view.EVERY_S", 0)
     output = output_of("status", run.location, "--watch")
-    assert output.count("it holds no run; waiting until it begins") == 1
+    assert output.count("it holds no run; waiting for it to start") == 1
     assert "ended" in output
 
 
@@ -124,5 +124,5 @@ def test_retry_selects_failed_or_all_identities(run: Run) -> None:
 def test_unknown_ids_are_named(run: Run) -> None:
     result = cli.invoke(app, ["cancel", run.location, "bo", "eve"])
     assert result.exit_code == 2
-    assert "knows no identity eve" in result.stderr
+    assert "has no identity eve" in result.stderr
     assert pending_commands(run) == []

@@ -1,4 +1,4 @@
-"""What `check` finds: on an empty machine, on complete tiny folders, and for each thing that can lack."""
+"""Tests of `check`: without models, with complete tiny model folders, and with each prerequisite missing."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from tests.tiny_models import tiny_hunyuan_folder, tiny_recipe, tiny_wan_folder
 RESEARCH = "insightface: non-commercial research only"
 
 
-def found(findings: list[Finding], subject: str) -> list[Finding]:
+def findings_for(findings: list[Finding], subject: str) -> list[Finding]:
     return [finding for finding in findings if finding.subject == subject]
 
 
 def only(findings: list[Finding], subject: str) -> Finding:
-    (finding,) = found(findings, subject)
+    (finding,) = findings_for(findings, subject)
     return finding
 
 
@@ -44,7 +44,7 @@ def folders(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
 
 
 def complete(folders: dict[str, Path], name: str, **changes: Any) -> recipe.Recipe:
-    """A recipe whose every model folder is whole."""
+    """Return a recipe whose model folders are all complete."""
     models = {
         "rewards__identity": str(folders["faces"]),
         "rewards__motion": str(folders["raft"]),
@@ -56,7 +56,7 @@ def complete(folders: dict[str, Path], name: str, **changes: Any) -> recipe.Reci
 
 
 @pytest.mark.parametrize("name", ["hunyuan-480p", "hunyuan-paper", "wan-480p"])
-def test_missing_weights_are_named_one_by_one(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_missing_model_is_reported(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     findings = check(recipe.load(name))
     errors = {finding.subject: finding.problem for finding in findings if finding.level == "error"}
@@ -67,14 +67,14 @@ def test_missing_weights_are_named_one_by_one(name: str, tmp_path: Path, monkeyp
 
 
 @pytest.mark.parametrize("name", ["face-world", "wan-480p", "wan22-480p", "wan22-5b"])
-def test_free_recipes_are_called_so_first(name: str) -> None:
+def test_recipes_with_free_models_get_one_ok_licence_finding_first(name: str) -> None:
     first, *others = check(recipe.load(name))
     assert first == Finding("ok", "licences", "every model may be used commercially", "")
-    assert found(others, "licences") == []
+    assert findings_for(others, "licences") == []
 
 
-def test_each_model_that_is_not_free_is_named_first() -> None:
-    (hunyuan,) = found(check(recipe.load("hunyuan-480p")), "licences")
+def test_each_restricted_model_gets_a_licence_warning() -> None:
+    (hunyuan,) = findings_for(check(recipe.load("hunyuan-480p")), "licences")
     assert hunyuan.problem.startswith("terms to accept: backbone.path (models/HunyuanVideo: Tencent")
     assert "South Korea" in hunyuan.problem
     assert "wan-480p" in hunyuan.action
@@ -85,7 +85,7 @@ def test_each_model_that_is_not_free_is_named_first() -> None:
     }
     assert [(finding.level, finding.problem) for finding in licences(recipe.load("wan-480p", changes))] == [
         ("warning", f"not for commercial use: rewards.identity (/data/antelopev2: {RESEARCH})"),
-        ("warning", "unknown: rewards.semantics (hf://somebody/Qwen2.5-VL-7B-Instruct)"),
+        ("warning", "unknown licence: rewards.semantics (hf://somebody/Qwen2.5-VL-7B-Instruct)"),
         ("warning", f"not for commercial use: evaluation.identity (s3://models/buffalo_s: {RESEARCH})"),
     ]
 
@@ -95,7 +95,7 @@ def test_a_complete_set_up_has_no_error(folders: dict[str, Path], name: str, tmp
     findings = check(complete(folders, name), str(tmp_path / "run"), cpus=32, gpu_gib=80)
     assert [f for f in findings if f.level == "error"] == []
     assert only(findings, "storage").level == "ok"
-    assert only(findings, "CPUs for Ray Data").problem == "it takes 6 of 32 CPUs"
+    assert only(findings, "CPUs for Ray Data").problem == "needs 6 of 32 CPUs"
 
 
 def test_an_incomplete_or_wrong_pipeline_folder_is_named(folders: dict[str, Path], tmp_path: Path) -> None:
@@ -107,15 +107,15 @@ def test_an_incomplete_or_wrong_pipeline_folder_is_named(folders: dict[str, Path
     finally:
         (tmp_path / "moved").rename(folders["wan-480p"] / "transformer")
     weights = folders["wan-480p"] / "transformer" / "diffusion_pytorch_model.safetensors"
-    whole = weights.read_bytes()
+    original = weights.read_bytes()
     weights.write_text("version https://git-lfs.github.com/spec/v1\noid sha256:0\nsize 4989319680\n")
     assert "git-lfs pointer" in only(check(complete(folders, "wan-480p")), "backbone.path").problem
-    weights.write_bytes(whole)
+    weights.write_bytes(original)
     wrong = complete(folders, "wan-480p").with_overrides({"backbone.path": str(folders["hunyuan-480p"])})
     assert "not a WanPipeline of Wan 2.1" in only(check(wrong), "backbone.path").problem
 
 
-def test_what_the_evaluation_would_lack_is_said(folders: dict[str, Path], tmp_path: Path) -> None:
+def test_missing_evaluation_networks_are_reported(folders: dict[str, Path], tmp_path: Path) -> None:
     settings = complete(folders, "wan-480p", evaluation__vbench=str(tmp_path / "raft-things.pth"))
     findings = check(settings)
     assert only(findings, "evaluation").level == "warning"
@@ -123,8 +123,8 @@ def test_what_the_evaluation_would_lack_is_said(folders: dict[str, Path], tmp_pa
     assert "raft-things.pth" in only(findings, "evaluation.vbench").problem
     assert only(findings, "evaluation.vbench").level == "error"
     same = settings.with_overrides({"evaluation.identity": settings.rewards.identity})
-    assert "reward's own" in found(check(same), "evaluation.identity")[-1].problem
-    assert found(check(recipe.load("face-world")), "evaluation") == []
+    assert "reward's own" in findings_for(check(same), "evaluation.identity")[-1].problem
+    assert findings_for(check(recipe.load("face-world")), "evaluation") == []
 
 
 def test_sizes_are_read_from_the_folder_without_loading_it(folders: dict[str, Path]) -> None:
@@ -142,7 +142,7 @@ def test_sizes_are_read_from_the_folder_without_loading_it(folders: dict[str, Pa
 
 @pytest.mark.parametrize(("height", "width", "published_gb"), [(720, 1280, 60), (544, 960, 45)])
 def test_the_estimate_is_near_the_authors_figures(height: int, width: int, published_gb: float) -> None:
-    """HunyuanVideo's own table of peak memory for sampling 129 frames."""
+    """The expected values come from HunyuanVideo's table of peak memory for sampling 129 frames."""
     changes = {"sampling.frames": 129, "sampling.height": height, "sampling.width": width}
     settings = recipe.load("hunyuan-paper", changes)
     need = memory.sampling_memory(settings, costs.sizes(settings))
@@ -174,7 +174,7 @@ def test_without_a_gpu_check_names_the_size_that_is_needed(fake_gpus) -> None:  
     assert (finding.level, levels) == ("ok", ["error", "ok"])
 
 
-def test_what_faster_clips_need_is_looked_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_prerequisites_of_compilation_and_hub_kernels_are_checked(monkeypatch: pytest.MonkeyPatch) -> None:
     faster = {"backbone.compile": True, "backbone.attention": "_flash_3_hub"}
     settings = recipe.load("hunyuan-480p", faster)
     monkeypatch.setattr(shutil, "which", lambda name: None)
@@ -187,15 +187,15 @@ def test_what_faster_clips_need_is_looked_for(monkeypatch: pytest.MonkeyPatch) -
     assert not {"backbone.compile", "backbone.attention"} & {finding.subject for finding in check(settings, gpu_gib=80)}
 
 
-def test_what_would_never_begin_for_want_of_cpus_is_an_error() -> None:
-    def levels(name: str, cpus: float, **own: object) -> list[str]:
-        settings = recipe.load(name, {f"resources.{key}": value for key, value in own.items()})
-        return [only(check(settings, cpus=cpus), f"CPUs for {what}").level for what in ("Ray Data", "training")]
+def test_too_few_cpus_to_start_is_an_error() -> None:
+    def levels(name: str, cpus: float, **resources: object) -> list[str]:
+        settings = recipe.load(name, {f"resources.{key}": value for key, value in resources.items()})
+        return [only(check(settings, cpus=cpus), f"CPUs for {stage}").level for stage in ("Ray Data", "training")]
 
-    assert levels("hunyuan-480p", 6, slots=8) == ["ok", "ok"]  # pools take 2 + 2 + 1 + 1, and trainings have turns
+    assert levels("hunyuan-480p", 6, slots=8) == ["ok", "ok"]  # pools need 2 + 2 + 1 + 1; training slots can wait
     assert levels("hunyuan-480p", 5) == ["error", "ok"]
     assert levels("hunyuan-480p", 7, workers_per_slot=8) == ["ok", "error"]
-    assert levels("face-world", 0.2) == ["ok", "ok"], "one process has all models"
+    assert levels("face-world", 0.2) == ["ok", "ok"], "on a CPU, one process holds all models"
 
 
 def test_an_unwritable_location_is_an_error(tmp_path: Path) -> None:
@@ -219,9 +219,9 @@ def test_an_unwritable_location_is_an_error(tmp_path: Path) -> None:
         {"prompts.heldout": 0},
     ],
 )
-def test_prompts_that_cannot_be_had_are_an_error(changes: dict[str, Any]) -> None:
-    assert [f.level for f in found(check(recipe.load("wan-480p", changes)), "prompts")] == ["error"]
-    assert found(check(recipe.load("wan-480p")), "prompts") == []
+def test_unavailable_prompts_are_an_error(changes: dict[str, Any]) -> None:
+    assert [f.level for f in findings_for(check(recipe.load("wan-480p", changes)), "prompts")] == ["error"]
+    assert findings_for(check(recipe.load("wan-480p")), "prompts") == []
 
 
 def test_checking_imports_no_model_code() -> None:

@@ -1,4 +1,4 @@
-"""What a status says of a run, from its files alone."""
+"""Tests of the status that is computed from a run's files, and of its rendering."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ NOW = 1_800_000_000.0
 
 
 def write_lease(run: Run, *, state: str = "driving", heard_s: float = 3.0, began_s: float = 1000.0) -> None:
-    """A lease of this very process, begun and heard of so many seconds ago."""
+    """Write a lease for this process that started `began_s` seconds ago, with a heartbeat `heard_s` seconds ago."""
     content = {
         "fence": 7,
         "host": socket.gethostname(),
@@ -37,90 +37,92 @@ def write_lease(run: Run, *, state: str = "driving", heard_s: float = 3.0, began
 
 @pytest.fixture
 def run(tmp_path: Path) -> Run:
-    """Four people of two tenants, one in each state but cancelled, and a driver that is at work."""
+    """A run with a running driver, two tenants and four people: one in each state except cancelled."""
     run = Run(str(tmp_path / "run"))
-    book = Ledger(run, 7, every_s=0)
+    writer = Ledger(run, 7, every_s=0)
     at = NOW - 900
-    book.update(
+    writer.update(
         "ada", owner="a", state=ledger.DONE, stage="publish", arrived=at, began=at, ended=NOW - 100, adapter="v"
     )
-    book.update("ada", seconds={"sft": 40.0, "hpo": 60.0, "GenerateClips": 25.0}, attempts={"sft": 1.0, "hpo": 2.0})
-    book.update("bo", owner="a", state=ledger.RUNNING, stage="hpo", done=50, total=100, arrived=at, began=NOW - 300)
-    book.update("bo", seconds={"sft": 30.0}, attempts={"sft": 1.0})
-    book.update("cy", owner="b", arrived=NOW - 600)
-    book.update(
+    writer.update("ada", seconds={"sft": 40.0, "hpo": 60.0, "GenerateClips": 25.0}, attempts={"sft": 1.0, "hpo": 2.0})
+    writer.update("bo", owner="a", state=ledger.RUNNING, stage="hpo", done=50, total=100, arrived=at, began=NOW - 300)
+    writer.update("bo", seconds={"sft": 30.0}, attempts={"sft": 1.0})
+    writer.update("cy", owner="b", arrived=NOW - 600)
+    writer.update(
         "di", owner="b", state=ledger.FAILED, stage="sft", problem="out of luck", action="toss again", ended=NOW
     )
-    book.update("di", attempts={"sft": 4.0}, failed_clips=2, arrived=at)
-    book.close()
+    writer.update("di", attempts={"sft": 4.0}, failed_clips=2, arrived=at)
+    writer.close()
     write_lease(run)
     return run
 
 
 def test_failures_are_counted_by_reason_and_shown_in_pages(run: Run) -> None:
-    book = Ledger(run, 8, every_s=0)
+    writer = Ledger(run, 8, every_s=0)
     for number in range(250):
         name = f"p{number:03}"
-        book.update(
+        writer.update(
             name, owner="c", state=ledger.FAILED, arrived=NOW + number, problem=f"{name} has no face", action="look"
         )
-    book.close()
-    found = status.read(run, NOW)
+    writer.close()
+    current = status.read(run, NOW)
 
-    def drawn(page: int) -> str:
+    def rendered(page: int) -> str:
         console = Console(file=io.StringIO(), width=200)
-        console.print(status_view.render_failures(found, page))
+        console.print(status_view.render_failures(current, page))
         return console.file.getvalue()  # type: ignore[attr-defined]
 
-    first, last = drawn(1), drawn(3)
+    first, last = rendered(1), rendered(3)
     lines = first.splitlines()
     assert [line.split() for line in lines[1:3]] == [["250", "…", "has", "no", "face"], ["1", "out", "of", "luck"]]
     assert len([line for line in lines if line.startswith("p")]) == 100  # 99 of them, and the line that names the page
     assert "page 1 of 3" in lines[-1]
     assert ("p248" in first, "p248" in last, "p000" in last) == (False, True, False)
-    assert drawn(9) == last
+    assert rendered(9) == last
 
 
 def test_counts_progress_cost_and_failures(run: Run) -> None:
-    found = status.read(run, NOW)
-    assert (found.driver.state, found.driver.host, found.driver.fence) == ("running", socket.gethostname(), 7)
-    assert "heard of 3 s ago" in str(found.driver)
-    assert found.states == {"done": 1, "running": 1, "waiting": 1, "failed": 1}
-    assert {t.owner: dict(t.states) for t in found.tenants} == {
+    current = status.read(run, NOW)
+    assert (current.driver.state, current.driver.host, current.driver.fence) == ("running", socket.gethostname(), 7)
+    assert "last heartbeat 3 s ago" in str(current.driver)
+    assert current.states == {"done": 1, "running": 1, "waiting": 1, "failed": 1}
+    assert {t.owner: dict(t.states) for t in current.tenants} == {
         "a": {"done": 1, "running": 1}, "b": {"waiting": 1, "failed": 1},
     }  # fmt: skip
-    assert found.stages == {"hpo": 1}
-    assert {t.owner: t.oldest_wait_s for t in found.tenants} == {"a": None, "b": 600.0}
-    assert found.seconds == {"sft": 70.0, "hpo": 60.0, "GenerateClips": 25.0}
-    assert found.attempts == 8
-    assert [(r.identity_id, r.problem, r.action) for r in found.failed] == [("di", "out of luck", "toss again")]
+    assert current.stages == {"hpo": 1}
+    assert {t.owner: t.oldest_wait_s for t in current.tenants} == {"a": None, "b": 600.0}
+    assert current.seconds == {"sft": 70.0, "hpo": 60.0, "GenerateClips": 25.0}
+    assert current.attempts == 8
+    assert [(r.identity_id, r.problem, r.action) for r in current.failed] == [("di", "out of luck", "toss again")]
 
 
-def test_time_left_is_the_rest_at_this_drivers_pace(run: Run) -> None:
+def test_time_left_is_extrapolated_from_the_current_drivers_rate(run: Run) -> None:
     # In 1000 s: ada and di ended, bo is at 6.5 of 10 stages. Left are cy, and 3.5 stages of bo.
     part = 6.5 / 10
     assert status.read(run, NOW).left_s == pytest.approx((2 - part) * 1000 / (2 + part))
-    write_lease(run, began_s=50)  # a driver that has just begun has no pace yet
+    write_lease(run, began_s=50)  # a driver that just started has no rate yet
     assert status.read(run, NOW).left_s is None
-    write_lease(run, began_s=90)  # what others did before it is no pace of its own: in 90 s it saw di fail
+    write_lease(run, began_s=90)  # earlier drivers' work does not count: only di ended in these 90 s
     assert status.read(run, NOW).left_s == pytest.approx((2 - part) * 90 / 1)
 
 
 @pytest.mark.parametrize(
-    ("lease", "state", "said"),
+    ("lease", "state", "message"),
     [
-        ({"heard_s": 61.0}, "lost", "submit the same line again, it goes on"),
-        ({"state": "released", "heard_s": 10.0}, "stopped", "stopped 10 s ago; submit the same line again, it goes on"),
+        ({"heard_s": 61.0}, "lost", "run the same command again to resume"),
+        ({"state": "released", "heard_s": 10.0}, "stopped", "stopped 10 s ago; run the same command again to resume"),
     ],
 )
-def test_a_driver_that_is_gone_does_not_run(run: Run, lease: dict[str, object], state: str, said: str) -> None:
+def test_a_lost_or_stopped_driver_leaves_identities_interrupted(
+    run: Run, lease: dict[str, object], state: str, message: str
+) -> None:
     write_lease(run, **lease)  # type: ignore[arg-type]
-    found = status.read(run, NOW)
-    assert found.driver.state == state
-    assert said in str(found.driver)
-    assert found.states["running"] == 0
-    assert found.states["interrupted"] == 1
-    assert found.left_s is None
+    current = status.read(run, NOW)
+    assert current.driver.state == state
+    assert message in str(current.driver)
+    assert current.states["running"] == 0
+    assert current.states["interrupted"] == 1
+    assert current.left_s is None
 
 
 def test_a_driver_whose_process_is_gone_is_lost_at_once(run: Run) -> None:
@@ -131,57 +133,57 @@ def test_a_driver_whose_process_is_gone_is_lost_at_once(run: Run) -> None:
     assert status.read(run, NOW).driver.state == "lost"
 
 
-def test_a_run_that_ended(run: Run) -> None:
-    book = Ledger(run, 7, every_s=0)
+def test_a_released_run_without_open_work_has_ended(run: Run) -> None:
+    writer = Ledger(run, 7, every_s=0)
     for name in ("bo", "cy"):
-        book.update(name, state=ledger.CANCELLED, ended=NOW)
-    book.close()
+        writer.update(name, state=ledger.CANCELLED, ended=NOW)
+    writer.close()
     write_lease(run, state="released", heard_s=5)
     assert status.read(run, NOW).driver.state == "ended"
 
 
-def test_no_run_is_an_error_and_an_empty_one_is_not(tmp_path: Path) -> None:
+def test_a_missing_run_is_an_error_and_an_empty_run_is_not(tmp_path: Path) -> None:
     with pytest.raises(StorageError, match=r"holds no run.*give the --out"):
         status.read(Run(str(tmp_path)))
     storage.write_json(str(tmp_path / "run.json"), {})
-    found = status.read(Run(str(tmp_path)))
-    assert (str(found.driver), found.records, found.left_s) == ("never started", [], None)
+    current = status.read(Run(str(tmp_path)))
+    assert (str(current.driver), current.records, current.left_s) == ("never started", [], None)
 
 
 def test_json_is_complete_and_stable(run: Run) -> None:
-    found = json.loads(json.dumps(status.to_json(status.read(run, NOW))))
-    assert list(found) == [
+    data = json.loads(json.dumps(status.to_json(status.read(run, NOW))))
+    assert list(data) == [
         "format", "run", "at", "driver", "states", "stages", "tenants", "device_seconds", "device_seconds_total",
         "planned_person", "left_s", "attempts", "under_way", "failed",
     ]  # fmt: skip
-    assert found["format"] == 1
-    assert found["driver"] == {
+    assert data["format"] == 1
+    assert data["driver"] == {
         "state": "running", "host": socket.gethostname(), "pid": os.getpid(), "start": 7, "began": NOW - 1000,
         "heard_s": 3.0, "submission": "s-1",
     }  # fmt: skip
-    assert found["states"] == {"waiting": 1, "running": 1, "interrupted": 0, "done": 1, "failed": 1, "cancelled": 0}
-    assert list(found["stages"]) == list(ledger.STAGES)
-    assert found["device_seconds_total"] == 155.0
-    assert found["under_way"] == [
+    assert data["states"] == {"waiting": 1, "running": 1, "interrupted": 0, "done": 1, "failed": 1, "cancelled": 0}
+    assert list(data["stages"]) == list(ledger.STAGES)
+    assert data["device_seconds_total"] == 155.0
+    assert data["under_way"] == [
         {"identity": "bo", "owner": "a", "stage": "hpo", "done": 50.0, "total": 100.0, "began": NOW - 300}
     ]
-    (failed,) = found["failed"]
+    (failed,) = data["failed"]
     assert failed == {
         "identity": "di", "owner": "b", "stage": "sft", "problem": "out of luck", "action": "toss again",
         "attempts": {"sft": 4.0}, "failed_clips": 2, "ended": NOW,
     }  # fmt: skip
-    (_, b) = found["tenants"]
+    (_, b) = data["tenants"]
     assert (b["owner"], b["states"]["waiting"], b["oldest_wait_s"], b["device_seconds"]) == ("b", 1, 600.0, {})
 
 
-def drawn(found: status.Status, width: int = 160) -> str:
+def rendered(current: status.Status, width: int = 160) -> str:
     console = Console(file=io.StringIO(), width=width)
-    console.print(status_view.render(found))
+    console.print(status_view.render(current))
     return console.file.getvalue()  # type: ignore[attr-defined,no-any-return]
 
 
-def test_the_view_shows_what_matters(run: Run) -> None:
-    text = drawn(status.read(run, NOW))
+def test_the_view_shows_the_driver_progress_cost_and_failures(run: Run) -> None:
+    text = rendered(status.read(run, NOW))
     for part in (
         "running on",
         "2 of 4 identities",
@@ -194,46 +196,46 @@ def test_the_view_shows_what_matters(run: Run) -> None:
     ):
         assert part in text
     (row,) = [line.split() for line in text.splitlines() if line.startswith("b ")]
-    assert row == ["b", "1", "0", "0", "1", "10", "min", "0"], "nobody is cancelled, which takes no column"
+    assert row == ["b", "1", "0", "0", "1", "10", "min", "0"], "a state without identities has no column"
     (row,) = [line.split() for line in text.splitlines() if line.startswith("sft ")]
     assert row == ["sft", "70", "45%"]
     write_lease(run, heard_s=100)
-    text = drawn(status.read(run, NOW))
+    text = rendered(status.read(run, NOW))
     assert "lost:" in text
     assert "left -" in text
     assert "interrupted" in text
 
 
 def test_names_of_tenants_can_be_read_on_80_columns(run: Run) -> None:
-    book, names = Ledger(run, 8, every_s=0), [f"marketing-{number}" for number in range(20)]
+    writer, names = Ledger(run, 8, every_s=0), [f"marketing-{number}" for number in range(20)]
     for name in names:
         for state in ledger.STATES:
-            book.update(f"{name}-{state}", owner=name, state=state, arrived=NOW - 12_000, seconds={"sft": 123_456.0})
-    book.close()
+            writer.update(f"{name}-{state}", owner=name, state=state, arrived=NOW - 12_000, seconds={"sft": 123_456.0})
+    writer.close()
     write_lease(run, state="released")
-    lines = drawn(status.read(run, NOW), width=80).splitlines()
+    lines = rendered(status.read(run, NOW), width=80).splitlines()
     shown = [line.split()[0] for line in lines if line.startswith("marketing-") and line.endswith("  3 h    617280")]
     assert sorted(shown) == sorted(names)
-    assert f"more: magicid status {run.location} --failed" in "".join(lines), "as it can be typed"
+    assert f"more: magicid status {run.location} --failed" in "".join(lines), "the command is not broken up"
 
 
-def test_what_a_person_took_stands_beside_what_was_counted(run: Run) -> None:
+def test_measured_gpu_hours_are_shown_next_to_the_estimate(run: Run) -> None:
     assert status.to_json(status.read(run, NOW))["planned_person"] is None
     storage.write_bytes(run.path("recipe.toml"), recipe.load("hunyuan-480p").to_toml().encode())
-    found = status.read(run, NOW)
-    planned = status.to_json(found)["planned_person"]
+    current = status.read(run, NOW)
+    planned = status.to_json(current)["planned_person"]
     assert list(planned) == ["sft", "hpo", "GenerateClips"]
-    rows = [line.split() for line in drawn(found).splitlines() if line.startswith("hpo ")]
+    rows = [line.split() for line in rendered(current).splitlines() if line.startswith("hpo ")]
     assert [f"{planned['hpo'] / 3600:.2f}", "0.02"] in [row[1:] for row in rows]  # ada: 60 s
 
 
 def test_markup_in_a_reason_is_text(run: Run) -> None:
-    book = Ledger(run, 7, every_s=0)
-    book.update("di", problem="[bold]x[/nope]")
-    book.close()
-    assert "[bold]x[/nope]" in drawn(status.read(run, NOW))
+    writer = Ledger(run, 7, every_s=0)
+    writer.update("di", problem="[bold]x[/nope]")
+    writer.close()
+    assert "[bold]x[/nope]" in rendered(status.read(run, NOW))
 
 
 def test_durations() -> None:
-    said = [status.duration(s) for s in (0.4, 119, 120, 7199, 7200, 12_000, 48 * 3600, 100 * 3600)]
-    assert said == ["0 s", "119 s", "2 min", "2 h 0 min", "2 h 0 min", "3 h 20 min", "2 d 0 h", "4 d 4 h"]
+    formatted = [status.duration(s) for s in (0.4, 119, 120, 7199, 7200, 12_000, 48 * 3600, 100 * 3600)]
+    assert formatted == ["0 s", "119 s", "2 min", "2 h 0 min", "2 h 0 min", "3 h 20 min", "2 d 0 h", "4 d 4 h"]
