@@ -1,6 +1,7 @@
-"""A ledger of tries, on storage: a row that kills its process is given up instead of being tried for ever.
+"""Counts attempts in storage, so that a row that crashes its worker process is not retried forever.
 
-A try is written down before it begins. Tries are counted per start of the job: an interruption costs no row its tries.
+An attempt is recorded before it starts. Each start of the job has its own counts, so an interruption uses up no row's
+attempts.
 """
 
 from __future__ import annotations
@@ -14,31 +15,37 @@ from magicid.runs.directory import Run
 
 
 class Attempts:
-    """The tries of one start of a job, at most `limit` for each key."""
+    """The attempt counters of one start of a job. Each key may be attempted at most `limit` times."""
 
     def __init__(self, run: Run, job: str, limit: int) -> None:
         self.run, self.job, self.limit = run, job, limit
 
     def begin(self, key: str) -> int:
-        """Note one more try; returns its number, from 1.
+        """Record a new attempt and return its number, starting at 1.
 
         Raises:
-            GenerationError: all tries are used up, and none came back to say why.
+            GenerationError: the limit is reached, because the process died in every earlier attempt.
         """
-        ledger = self.run.path("attempts", self.job, f"{key}.json")
-        tries = storage.read_json(ledger)["attempts"] if storage.exists(ledger) else 0
-        if tries >= self.limit:
-            raise GenerationError(f"given up after {tries} tries: the process died each time", "see its worker's log")
-        storage.write_json(ledger, {"attempts": tries + 1})
-        return int(tries) + 1
+        location = self.run.path("attempts", self.job, f"{key}.json")
+        attempts = storage.read_json(location)["attempts"] if storage.exists(location) else 0
+        if attempts >= self.limit:
+            raise GenerationError(
+                f"given up after {attempts} tries: the process died each time", "see its worker's log"
+            )
+        storage.write_json(location, {"attempts": attempts + 1})
+        return int(attempts) + 1
 
     def came_back(self, key: str) -> None:
-        """Forget the tries of a key: the process that made the last one lives."""
+        """Reset a key's counter, because the process survived its last attempt."""
         storage.remove(self.run.path("attempts", self.job, f"{key}.json"))
 
     @contextmanager
     def trying(self, key: str) -> Iterator[None]:
-        """Note a try until it is over; one that takes its process along stays noted. Raises as `begin` does."""
+        """Record an attempt for the duration of the block. If the process dies, the attempt stays counted.
+
+        Raises:
+            GenerationError: the limit is reached.
+        """
         self.begin(key)
         try:
             yield
@@ -46,5 +53,5 @@ class Attempts:
             self.came_back(key)
 
     def forget(self) -> None:
-        """Remove the ledger when the job ends."""
+        """Remove all counters when the job ends."""
         storage.remove(self.run.path("attempts", self.job))

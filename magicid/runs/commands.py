@@ -1,4 +1,4 @@
-"""What people ask of a run: cancel or retry an identity. Files that the driver takes up, now or when it next starts."""
+"""Cancel and retry commands, stored as files that the driver applies while it runs or when it next starts."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ from magicid.runs.directory import Run
 from magicid.runs.ledger import Record
 
 CANCEL, RETRY = "cancel", "retry"
-# What an identity must be for the command to mean anything.
-_FITS = {
+# The states in which an identity accepts each command.
+_VALID_STATES = {
     CANCEL: (ledger.WAITING, ledger.RUNNING),
     RETRY: (ledger.FAILED, ledger.CANCELLED),
 }
-_DONE_TO = {CANCEL: "cancelled", RETRY: "retried"}
-_NAMED = 10  # so many ids are spelled out in an error
+_PAST_TENSE = {CANCEL: "cancelled", RETRY: "retried"}
+_MAX_LISTED = 10  # the most ids that an error lists
 
 
 @dataclass(frozen=True)
 class Command:
-    """`location` is removed when it has been done."""
+    """A pending command for one identity. The driver removes the file at `location` after applying it."""
 
     action: str
     identity_id: str
@@ -34,10 +34,10 @@ class Command:
 
 
 def send(run: Run, action: str, identity_ids: Sequence[str]) -> list[Record]:
-    """Ask the driver, for all of them or for none; returns how they stand now.
+    """Store a command for each identity and return their current records. If one is invalid, store none.
 
     Raises:
-        IdentityError: the run does not know one of them, or it is in no state for this.
+        IdentityError: an id is unknown, or its state does not allow the action.
         StorageError: the run cannot be read or written.
     """
     records = ledger.read(run)
@@ -45,32 +45,32 @@ def send(run: Run, action: str, identity_ids: Sequence[str]) -> list[Record]:
     unknown = [name for name in identity_ids if name not in records]
     if unknown:
         name = storage.public_name(run.location)
-        raise IdentityError(f"{name} knows no identity {_listed(unknown)}", "see `magicid status` for those it knows")
-    found = [records[name] for name in dict.fromkeys(identity_ids)]
-    unfit = [record for record in found if record.state not in _FITS[action]]
-    if unfit:
-        states = _listed([f"{record.identity_id} ({record.state})" for record in unfit])
+        raise IdentityError(f"{name} has no identity {_format_names(unknown)}", "check the ids with `magicid status`")
+    targets = [records[name] for name in dict.fromkeys(identity_ids)]
+    ineligible = [record for record in targets if record.state not in _VALID_STATES[action]]
+    if ineligible:
+        states = _format_names([f"{record.identity_id} ({record.state})" for record in ineligible])
         raise IdentityError(
             f"there is nothing to {action}: {states}",
             "a finished adapter is removed with `magicid adapters delete`"
-            if action == CANCEL and any(record.state == ledger.DONE for record in unfit)
-            else f"only what is {' or '.join(_FITS[action])} can be {_DONE_TO[action]}",
+            if action == CANCEL and any(record.state == ledger.DONE for record in ineligible)
+            else f"only {' or '.join(_VALID_STATES[action])} identities can be {_PAST_TENSE[action]}",
         )
-    for record in found:
+    for record in targets:
         content = {"action": action, "identity_id": record.identity_id, "at": time.time()}
         storage.write_json(run.path("commands", f"{time.time_ns():020d}-{uuid.uuid4().hex[:8]}.json"), content)
-    return found
+    return targets
 
 
-def _listed(names: Sequence[str]) -> str:
-    more = f" and {len(names) - _NAMED} more" if len(names) > _NAMED else ""
-    return ", ".join(names[:_NAMED]) + more
+def _format_names(names: Sequence[str]) -> str:
+    more = f" and {len(names) - _MAX_LISTED} more" if len(names) > _MAX_LISTED else ""
+    return ", ".join(names[:_MAX_LISTED]) + more
 
 
 def pending(run: Run) -> Iterator[Command]:
-    """What was asked and not done yet, oldest first; what is no command is removed.
+    """Yield the commands that have not been applied, oldest first.
 
-    What cannot be read now is left for the next time.
+    Invalid files are removed. Files that cannot be read now are left for the next call.
 
     Raises:
         StorageError: the commands cannot be listed.
@@ -81,11 +81,11 @@ def pending(run: Run) -> Iterator[Command]:
         except StorageError:
             continue
         try:
-            found = json.loads(content)
-            command = Command(str(found["action"]), str(found["identity_id"]), location)
+            fields = json.loads(content)
+            command = Command(str(fields["action"]), str(fields["identity_id"]), location)
         except (ValueError, KeyError, TypeError):
             command = Command("", "", location)
-        if command.action in _FITS:
+        if command.action in _VALID_STATES:
             yield command
         else:
             storage.remove(location)

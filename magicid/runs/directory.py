@@ -23,7 +23,7 @@ from magicid.schema import Clip, Identity
 SENT_LIST, SENT_PHOTOS = "sent.jsonl", "sent"
 STILL_SUFFIX = "-still.safetensors"
 CLIP_SUFFIXES = (".mp4", ".safetensors", STILL_SUFFIX)
-_CHANGES = 5  # so many keys of another recipe are named
+_MAX_LISTED_CHANGES = 5  # the most differing recipe keys that an error lists
 
 T = TypeVar("T")
 
@@ -35,15 +35,17 @@ class Run:
         self.location = location.rstrip("/")
 
     def path(self, *parts: str) -> str:
-        """The full location of a relative URI."""
+        """Return the full location of a path that is relative to the run."""
         return storage.join(self.location, *parts)
 
     def open(self, recipe: Recipe, base_sha256: str) -> None:
-        """Begin or continue a run. Of several that begin it at once one decides; the others are as if they came later.
+        """Create the run, or check that it can be resumed with this recipe and base model.
+
+        If several processes create the run at once, the first write wins and the others are checked against it.
 
         Raises:
-            StorageError: another recipe or base model began it, or its clips follow garbled prompts, or it cannot be
-                written.
+            StorageError: the run was started with another recipe or base model, or by a version that tokenized prompts
+                incorrectly, or it cannot be written.
         """
         storage.check_writable(self.location)
         marker = self.path("run.json")
@@ -54,72 +56,74 @@ class Run:
             content |= {"text": "tokenizer.json", "magicid": __version__}
             storage.create_bytes(marker, (json.dumps(content, indent=2, sort_keys=True) + "\n").encode())
         self.check_recipe(recipe)
-        found = storage.read_json(marker)
-        if found["base_sha256"] != base_sha256:
+        stored = storage.read_json(marker)
+        if stored["base_sha256"] != base_sha256:
             raise StorageError(
-                f"{self.location} was begun with base model {found['base_sha256'][:12]}, now {base_sha256[:12]}",
+                f"{self.location} was started with base model {stored['base_sha256'][:12]}, now {base_sha256[:12]}",
                 "give another --out, or the base model of that run",
             )
-        if "text" not in found and class_reads_otherwise(resolve(recipe.backbone.path)):
+        if "text" not in stored and class_reads_otherwise(resolve(recipe.backbone.path)):
             raise StorageError(
-                f"{self.location} was begun by a version that split prompts into other tokens than the model's "
-                "tokenizer.json says: its clips follow garbled text",
+                f"{self.location} was started by a version that did not tokenize prompts as the model's "
+                "tokenizer.json specifies, so its clips follow garbled text",
                 "give another --out; the status, report and adapters of this run stay readable",
             )
 
     def check_recipe(self, recipe: Recipe) -> None:
-        """See that a run was begun with this recipe, if it has begun.
+        """Check that the run, if it exists, was started with this recipe.
 
         Raises:
-            StorageError: names the keys that differ; or the run cannot be read.
+            StorageError: the recipes differ, and the message lists the keys; or the run cannot be read.
         """
-        kept, marker = self.path("recipe.toml"), self.path("run.json")
-        begun = storage.read_json(marker)["recipe_sha256"] if storage.exists(marker) else ""
-        if begun == recipe.content_sha256 or not (begun or storage.exists(kept)):
+        recipe_file, marker = self.path("recipe.toml"), self.path("run.json")
+        stored_sha256 = storage.read_json(marker)["recipe_sha256"] if storage.exists(marker) else ""
+        if stored_sha256 == recipe.content_sha256 or not (stored_sha256 or storage.exists(recipe_file)):
             return
         try:
             changes = recipe.changes(self.recipe())
-        except RecipeError as error:  # of another version
+        except RecipeError as error:  # another version of magicid wrote the stored recipe
             changes = [error.problem]
         if changes:
-            more = f" and {len(changes) - _CHANGES} more" if len(changes) > _CHANGES else ""
+            more = f" and {len(changes) - _MAX_LISTED_CHANGES} more" if len(changes) > _MAX_LISTED_CHANGES else ""
             raise StorageError(
-                f"{storage.public_name(self.location)} was begun with another recipe: "
-                f"{', '.join(changes[:_CHANGES])}{more}",
-                "give another --out, or the recipe kept there as recipe.toml",
+                f"{storage.public_name(self.location)} was started with another recipe: "
+                f"{', '.join(changes[:_MAX_LISTED_CHANGES])}{more}",
+                "give another --out, or use the run's recipe.toml",
             )
 
     def recipe(self) -> Recipe:
-        """The recipe that began the run, with today's defaults for keys that came later.
+        """Return the recipe that the run was started with. Keys that were added later get their current defaults.
 
         Raises:
-            RecipeError: it holds a key or value that is known no longer.
-            StorageError: it is not there.
+            RecipeError: the stored recipe has a key or value that is no longer supported.
+            StorageError: the run has no recipe.toml.
         """
         return recipes.from_toml(storage.read_bytes(self.path("recipe.toml")).decode(), "recipe.toml of the run")
 
     def recipe_for(self, name: str, overrides: dict[str, Any]) -> Recipe:
-        """The recipe that a command means for this run: `recipe.load` of its arguments where nothing has begun.
+        """Return the recipe that a command should use for this run. For a new run, this is `recipe.load(name,
+        overrides)`.
 
-        A run that has begun keeps its values, whatever a shipped recipe has become since; only what the command or its
-        file sets itself is taken from there, and `open` refuses it where it differs. Machines are always the command's.
+        An existing run keeps its stored values, even if the shipped recipe has changed since. Only keys that the
+        command or its recipe file sets are applied, and `open` rejects them if they differ. Sections that do not affect
+        results, such as `resources`, always come from the command.
 
         Raises:
-            RecipeError: as `recipe.load` does.
+            RecipeError: the recipe or an override is invalid.
         """
-        asked = recipes.load(name, overrides)
+        requested = recipes.load(name, overrides)
         try:
-            kept = self.recipe()
-        except MagicIDError:  # not begun, or `open` says what is wrong
-            return asked
-        if kept.name != asked.name:
-            return asked
-        given = overrides if name in recipes.shipped() else asked.explicit()
-        machines = {section: getattr(asked, section) for section in NO_CONTENT}
-        return kept.model_copy(update=machines).with_overrides(given)
+            stored = self.recipe()
+        except MagicIDError:  # the run is new, or `open` will report the problem
+            return requested
+        if stored.name != requested.name:
+            return requested
+        explicit = overrides if name in recipes.shipped() else requested.explicit()
+        runtime_sections = {section: getattr(requested, section) for section in NO_CONTENT}
+        return stored.model_copy(update=runtime_sections).with_overrides(explicit)
 
     def write(self, name: str, values: Sequence[Any], cls: type) -> None:
-        """Write dataclasses as one Parquet table, `name` relative to the run."""
+        """Write dataclasses as one Parquet table. `name` is relative to the run."""
         storage.write_table(self.path(name), schema.to_rows(values), schema.arrow_schema(cls))
 
     def read(self, name: str, cls: type[T]) -> list[T]:
@@ -127,29 +131,29 @@ class Run:
         return [schema.from_row(cls, row) for row in storage.read_table(self.path(name))]
 
     def has(self, name: str) -> bool:
-        """Whether a file of the run is there."""
+        """Return whether a file exists. `name` is relative to the run."""
         return storage.exists(self.path(name))
 
     def identity(self, identity_id: str) -> Identity:
-        """One checked identity. Raises StorageError when it is not there."""
+        """Read an identity whose photos were checked. Raises StorageError if the run does not have it."""
         return self.read(identity_uri(identity_id), Identity)[0]
 
     def identity_ids(self) -> list[str]:
-        """Ids of all checked identities, in order."""
+        """Return the sorted ids of all identities whose photos were checked."""
         files = storage.list_files(self.path("identities"), "/identity.parquet")
         return sorted(file.split("/")[-2] for file in files)
 
     def append(self, folder: str, values: Iterable[Any], cls: type) -> None:
-        """Add a part to a table that grows: parts are whole or absent, never changed."""
+        """Append rows to a multi-part table as a new part. Each part is written atomically and never modified."""
         rows = list(values)
         if rows:
             self.write(f"{folder}/part-{uuid.uuid4().hex}.parquet", rows, cls)
 
     def read_parts(self, folder: str, cls: type[T], without: Collection[str] = ()) -> list[T]:
-        """All rows of a growing table; [] when it has not begun. Order is not kept.
+        """Read all rows of a multi-part table, in no particular order. Return [] if it has no parts.
 
         Args:
-            without: large columns that are not read; they have their defaults.
+            without: large columns to skip. Their fields get their default values.
         """
         files = storage.list_files(self.path(folder), ".parquet")
         columns = [field.name for field in dataclasses.fields(cls) if field.name not in without]  # type: ignore[arg-type]
@@ -157,17 +161,17 @@ class Run:
 
 
 def identity_uri(identity_id: str) -> str:
-    """Where a checked identity lies, one row, relative to the run."""
+    """Return the run-relative path of the one-row table that describes a checked identity."""
     return f"identities/{identity_id}/identity.parquet"
 
 
 def ahead_uri(identity_id: str) -> str:
-    """Where earlier versions kept what was found of an identity that had not been begun, relative to the run."""
+    """Return the run-relative path where earlier versions stored check results of an identity that was waiting."""
     return f"identities/{identity_id}/ahead.json"
 
 
 def rows_folder(clip: Clip) -> str:
-    """Where the row of a clip is kept, in parts, relative to the run."""
+    """Return the run-relative folder of the multi-part table that holds a clip's row."""
     if clip.kind == schema.BASE_CLIP:
         return "scored/_shared"
     if clip.kind == schema.CURVE_CLIP:
@@ -178,30 +182,30 @@ def rows_folder(clip: Clip) -> str:
 
 
 def clip_uri(clip_id: str, suffix: str) -> str:
-    """Where a clip's file lies, relative to the run: one of CLIP_SUFFIXES."""
+    """Return the run-relative path of a clip's file. `suffix` is one of CLIP_SUFFIXES."""
     return f"clips/{clip_id[:2]}/{clip_id}{suffix}"
 
 
 def text_uri(prompt: str, text_settings_sha256: str) -> str:
-    """Where a prompt's text embeddings lie, relative to the run."""
+    """Return the run-relative path of a prompt's text embeddings."""
     return f"text/{storage.sha256_json([prompt, text_settings_sha256])[:24]}.safetensors"
 
 
 def caption_uri(clip_id: str) -> str:
-    """Where the text embeddings of a photo's caption lie, relative to the run: under the id of its clip."""
+    """Return the run-relative path of the text embeddings of a photo's caption, named after the photo's clip."""
     return f"text/{clip_id}.safetensors"
 
 
 def faces_uri(identity_id: str) -> str:
-    """Where the clips are named in which HPO follows a person's face, relative to the run."""
+    """Return the run-relative path of the table of clips that HPO uses for a person's face-identity loss."""
     return f"pairs/{identity_id}.faces.parquet"
 
 
 def candidates_uri(identity_id: str) -> str:
-    """Where the adapters are judged of which one is published, relative to the run."""
+    """Return the run-relative path of the table that scores a person's candidate adapters for publication."""
     return training_uri(identity_id, "hpo", "candidates.parquet")
 
 
 def training_uri(identity_id: str, stage: str, name: str) -> str:
-    """Where a training stage (`sft` or `hpo`) of one identity keeps a file, relative to the run."""
+    """Return the run-relative path of a file of an identity's training stage, which is `sft` or `hpo`."""
     return f"training/{identity_id}/{stage}/{name}"

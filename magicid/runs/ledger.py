@@ -1,14 +1,14 @@
-"""How every identity of a run stands, kept on storage: what `magicid status` reads, with or without a cluster.
+"""The ledger stores the state of each identity in a run. `magicid status` reads it, with or without a cluster.
 
     ledger/snapshot-<fence>-<number>.parquet     all identities at one moment
-    ledger/events-<fence>-<number>.jsonl         the identities that changed since, newest state each
+    ledger/events-<fence>-<number>.jsonl         the latest state of each identity that changed since then
 
-A reader takes the newest snapshot and the events after it. Files are whole or absent and never changed; the order is
-(fence, number), where the fence grows with each driver of the run. The artefacts themselves are the truth about what is
-finished: a ledger that lost its last seconds costs nothing but a look at storage.
+A reader applies the later events to the newest snapshot. Files are written atomically and never modified. They are
+ordered by (fence, number), where the fence increases with each driver of the run. The artefacts in storage determine
+which work is finished, so losing the ledger's last seconds loses no work.
 
-Events are merged as a log-structured tree merges its levels: of every _MERGED files one of the next level is made. So a
-reader finds few files, and what a change costs does not grow with the run, as it would if all were written again.
+Event files are compacted as in a log-structured merge tree: every _MERGED files of one level become one file of the
+next. A reader therefore opens few files, and the cost of a change does not grow with the size of the run.
 """
 
 from __future__ import annotations
@@ -34,54 +34,54 @@ STAGES = (
 )  # fmt: skip
 
 _NAME = re.compile(r"(snapshot|events)-(\d+)-(\d+)\.(?:parquet|jsonl)$")
-_MERGED = 40  # files of events that become one of the next level
-_MANY = 1000  # changes that are worth a snapshot, where they are most of the run
+_MERGED = 40  # the number of event files that are merged into one file of the next level
+_SNAPSHOT_CHANGES = 1000  # a snapshot is written if more records than this changed, and they are over half of the run
 _EVERY_S, _EVERY_S_PER_RECORD, _EVERY_S_AT_MOST = 2.0, 0.012, 120.0  # large runs are written less often
-_READS = 10
+_READ_ATTEMPTS = 10
 
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """One identity. Times are Unix seconds."""
+    """The state, progress and cost of one identity in a run. Times are Unix seconds."""
 
     identity_id: str
     owner: str
     state: str = WAITING
     stage: str = ""
-    done: float = 0.0  # of the stage: steps or clips
+    done: float = 0.0  # progress in the current stage, in steps or clips
     total: float = 0.0
     priority: int = 0
     deadline: float | None = None
     arrived: float = 0.0
     began: float | None = None
     ended: float | None = None
-    attempts: dict[str, float] = field(default_factory=dict)  # stage -> tries of its training
-    seconds: dict[str, float] = field(default_factory=dict)  # what it kept busy -> device-seconds
+    attempts: dict[str, float] = field(default_factory=dict)  # stage -> number of training attempts
+    seconds: dict[str, float] = field(default_factory=dict)  # category -> device-seconds
     failed_clips: int = 0
-    problem: str | None = None  # why it failed, or else its last clip that did
-    action: str | None = None  # what to do
+    problem: str | None = None  # why the identity failed, or else why its last failed clip did
+    action: str | None = None  # the suggested next action
     adapter: str | None = None  # the published version
-    row_sha256: str = ""  # of the manifest row it was begun with
-    photos: str = ""  # their sizes and times then (originals.py); empty where an earlier version began it
+    row_sha256: str = ""  # the hash of the manifest row that the identity was started with
+    photos: str = ""  # the photos' sizes and times at that start (originals.py); empty in runs of earlier versions
 
     @property
     def device_seconds(self) -> float:
-        """All of `seconds`."""
+        """The identity's total device-seconds."""
         return sum(self.seconds.values())
 
 
 class Ledger:
-    """The driver's side: records in memory, written behind by a thread.
+    """The driver's ledger writer. It keeps the records in memory, and a background thread writes the changes.
 
     Args:
-        fence: number of this driver.
-        every_s: seconds between two writes; None: 2 s for small runs, up to 120 s for large ones; 0: `flush` is called
-            by somebody else.
-        may_write: raises when the run was lost to another driver.
+        fence: this driver's lease fence.
+        every_s: seconds between writes. None uses 2 s for small runs and up to 120 s for large ones. With 0, no thread
+            starts and the caller must call `flush`.
+        may_write: called before each write; it raises if another driver has taken over the run.
 
     Attributes:
-        states: how many records are in each state.
-        problem: why the last write failed; the next one may go well.
+        states: the number of records in each state.
+        problem: the error of the last background write, or None if it succeeded. Failed writes are retried.
     """
 
     def __init__(
@@ -91,7 +91,7 @@ class Ledger:
         self.records: dict[str, Record] = read(run)
         self.states: Counter[str] = Counter(record.state for record in self.records.values())
         self._changed: set[str] = set()
-        self._levels: list[list[tuple[str, set[str]]]] = []  # files of events and whom they are about, by level
+        self._levels: list[list[tuple[str, set[str]]]] = []  # per level: (event file, the ids in it)
         self._number = 0
         self._lock, self._writing, self._stop = threading.Lock(), threading.Lock(), threading.Event()
         self.problem: MagicIDError | None = None
@@ -101,26 +101,26 @@ class Ledger:
             self._thread.start()
 
     def update(self, identity_id: str, **changes: Any) -> None:
-        """Change a record; it is on storage within seconds. A new one needs `owner` among the changes."""
+        """Update a record, which the next write stores. To create a record, include `owner` in the changes."""
         with self._lock:
             known = self.records.get(identity_id)
-            if known is None and "owner" not in changes:  # forgotten meanwhile
+            if known is None and "owner" not in changes:  # the record was removed in the meantime
                 return
             if known is None or any(getattr(known, name) != value for name, value in changes.items()):
-                self._keep(known, replace(known or Record(identity_id, changes["owner"]), **changes))
+                self._store(known, replace(known or Record(identity_id, changes["owner"]), **changes))
 
     def add_seconds(self, identity_id: str, **seconds: float) -> None:
-        """Count device-seconds of an identity, by what it kept busy."""
+        """Add device-seconds to an identity's record, by category."""
         with self._lock:
             record = self.records.get(identity_id)
-            if record is None:  # forgotten meanwhile
+            if record is None:  # the record was removed in the meantime
                 return
-            counted = dict(record.seconds)
+            totals = dict(record.seconds)
             for kind, value in seconds.items():
-                counted[kind] = counted.get(kind, 0.0) + value
-            self._keep(record, replace(record, seconds=counted))
+                totals[kind] = totals.get(kind, 0.0) + value
+            self._store(record, replace(record, seconds=totals))
 
-    def _keep(self, known: Record | None, record: Record) -> None:
+    def _store(self, known: Record | None, record: Record) -> None:
         if known is not None:
             self.states[known.state] -= 1
         self.states[record.state] += 1
@@ -128,7 +128,7 @@ class Ledger:
         self._changed.add(record.identity_id)
 
     def forget(self, identity_id: str) -> None:
-        """Drop a record for good: the person was erased."""
+        """Remove a deleted person's record from memory and from storage."""
         with self._lock:
             record = self.records.pop(identity_id, None)
             self._changed.discard(identity_id)
@@ -138,56 +138,56 @@ class Ledger:
 
     @property
     def pause_s(self) -> float:
-        """Seconds between two writes now."""
+        """The current interval between background writes, in seconds."""
         every_s = min(_EVERY_S_AT_MOST, max(_EVERY_S, _EVERY_S_PER_RECORD * len(self.records)))
         return self._every_s or every_s
 
     def flush(self) -> None:
-        """Write what changed now. Raises StorageError."""
+        """Write the pending changes now. Raises StorageError."""
         self._write()
 
     def _write(self, *, whole: bool = False) -> None:
-        """Write what changed, or all records, which replace what is there."""
+        """Write the changed records. With `whole`, write a snapshot of all records that replaces the earlier files."""
         with self._writing:
             self._may_write()
             with self._lock:
                 changed, self._changed = self._changed, set()
-                # Where a manifest was taken up, a table is the smaller file.
-                whole = whole or len(changed) > max(_MANY, len(self.records) // 2)
+                # When most records changed, as after reading a manifest, a Parquet snapshot is the smaller file.
+                whole = whole or len(changed) > max(_SNAPSHOT_CHANGES, len(self.records) // 2)
             try:
                 if whole:
-                    self._snapshot()
+                    self._write_snapshot()
                 elif changed:
-                    self._merge(0, self._events(changed), changed)
+                    self._merge(0, self._write_events(changed), changed)
             except StorageError:
                 with self._lock:
                     self._changed |= changed
                 raise
 
-    def _events(self, names: set[str]) -> str:
-        """Write the newest state of some records as a file of events; returns its location."""
+    def _write_events(self, names: set[str]) -> str:
+        """Write the latest state of the given records as an event file, and return its location."""
         with self._lock:
-            found = [self.records[name] for name in sorted(names) if name in self.records]
+            records = [self.records[name] for name in sorted(names) if name in self.records]
         self._number += 1
         location = self._path("events", "jsonl")
-        lines = (json.dumps(schema.to_row(record), sort_keys=True) + "\n" for record in found)
+        lines = (json.dumps(schema.to_row(record), sort_keys=True) + "\n" for record in records)
         storage.write_bytes(location, "".join(lines).encode())
         return location
 
     def _merge(self, level: int, location: str, names: set[str]) -> None:
-        """Note a new file; one of the next level, newer than all of them, takes the place of a full level."""
+        """Add an event file to a level. If the level is then full, replace its files with one newer file a level up."""
         if level == len(self._levels):
             self._levels.append([])
         files = self._levels[level]
         files.append((location, names))
         if len(files) < _MERGED:
             return
-        together = set().union(*(about for _, about in files))
-        merged = self._events(together)
+        merged_ids = set().union(*(file_ids for _, file_ids in files))
+        merged = self._write_events(merged_ids)
         self._levels[level] = []
         for old, _ in files:
             storage.remove(old)
-        self._merge(level + 1, merged, together)
+        self._merge(level + 1, merged, merged_ids)
 
     def close(self) -> None:
         """Write the last changes and stop. Raises StorageError."""
@@ -201,14 +201,14 @@ class Ledger:
             try:
                 self.flush()
                 self.problem = None
-            except LeaseError:  # the run is another driver's now; the main thread finds out by itself
+            except LeaseError:  # another driver took over; the main thread detects this in its own check
                 return
             except StorageError as error:
                 self.problem = error
-            except Exception as error:  # whatever it is, the next records may be written
+            except Exception as error:  # keep the thread alive, because later writes may succeed
                 self.problem = MagicIDError(described(error), "report this as a defect")
 
-    def _snapshot(self) -> None:
+    def _write_snapshot(self) -> None:
         with self._lock:
             records = list(self.records.values())
         self._number += 1
@@ -223,18 +223,18 @@ class Ledger:
 
 
 def read(run: Run) -> dict[str, Record]:
-    """All records of a run, from storage; {} when it has none.
+    """Read all of a run's records from storage, by identity id. Return {} if it has none.
 
     Raises:
         StorageError: the ledger cannot be read.
     """
-    for attempt in range(_READS):
+    for attempt in range(_READ_ATTEMPTS):
         try:
             files = _files(run)
-            if files == _files(run):  # a listing is no moment: it may miss a new file and those that went for it
+            if files == _files(run):  # listings are not atomic and may miss both a merged file and its sources
                 return _read(files)
-        except StorageError:  # a file went because a newer one holds its rows: look again
-            if attempt == _READS - 1:
+        except StorageError:  # a listed file was merged and removed, so list again
+            if attempt == _READ_ATTEMPTS - 1:
                 raise
         time.sleep(0.2)
     return _read(_files(run))
@@ -257,10 +257,10 @@ def _read(files: list[str]) -> dict[str, Record]:
 
 
 def _files(run: Run) -> list[str]:
-    """Ledger files, oldest first."""
+    """Return the ledger's files, oldest first."""
     return sorted((f for f in storage.list_files(run.path("ledger")) if _NAME.search(f)), key=_order)
 
 
 def _order(location: str) -> tuple[int, int]:
-    found = _NAME.search(location)
-    return (int(found.group(2)), int(found.group(3))) if found else (-1, -1)
+    match = _NAME.search(location)
+    return (int(match.group(2)), int(match.group(3))) if match else (-1, -1)

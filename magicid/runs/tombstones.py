@@ -21,14 +21,15 @@ def tombstone(identity_id: str) -> str:
 
 
 def memory(run: str, identity_id: str) -> dict[str, Any]:
-    """What a person's tombstone holds beside a time, for whoever deletes them again; {} where there is none.
+    """Return the contents of a person's tombstone, which a repeated deletion needs, or {} if there is none.
 
-    made          hashes of what was made of the person
-    photos        SHA-256 of the photos that were given
-    pushed_to     where copies of the adapters went
+    Besides the time of deletion, the keys are:
+        made: hashes of the data that was derived from the person's photos.
+        photos: the SHA-256 of each original photo.
+        pushed_to: the locations that the person's adapters were copied to.
 
     Raises:
-        StorageError: it cannot be read.
+        StorageError: the tombstone cannot be read.
     """
     try:
         return dict(storage.read_json(storage.join(run, TOMBSTONES, f"{tombstone(identity_id)}.json")))
@@ -39,13 +40,13 @@ def memory(run: str, identity_id: str) -> dict[str, Any]:
 
 
 def remember(run: str, identity_id: str, **found: Iterable[str]) -> None:
-    """Make a person's tombstone, or add to what it holds. Raises StorageError."""
-    before = memory(run, identity_id)
-    now = {"erased": datetime.now(UTC).isoformat(timespec="seconds"), **before}
-    now |= {name: sorted({*before.get(name, []), *values}) for name, values in found.items()}
-    now = {name: value for name, value in now.items() if value}
-    if now != before:
-        storage.write_json(storage.join(run, TOMBSTONES, f"{tombstone(identity_id)}.json"), now)
+    """Create a person's tombstone, or add values to the lists in an existing one. Raises StorageError."""
+    stored = memory(run, identity_id)
+    updated = {"erased": datetime.now(UTC).isoformat(timespec="seconds"), **stored}
+    updated |= {name: sorted({*stored.get(name, []), *values}) for name, values in found.items()}
+    updated = {name: value for name, value in updated.items() if value}
+    if updated != stored:
+        storage.write_json(storage.join(run, TOMBSTONES, f"{tombstone(identity_id)}.json"), updated)
 
 
 def exists(run: str, identity_id: str) -> bool:
