@@ -1,10 +1,10 @@
-"""The main job: photos of people in, one video adapter each out.
+"""The main job, which trains one video LoRA adapter per person from their photos.
 
     python -m ray_jobs.customize --recipe face-world --identities examples/identities --out runs/demo
 
-`method.py` is the way of a wave of people, `waves.py` says who is in the next one. Two waves are under way at a time,
-so that one is trained while clips of the other are made. The same command resumes. A bad photo, clip or identity is
-reported and set aside; the exit code is not 0 only when nothing could be done.
+People are processed in groups called waves. `waves.py` chooses the next wave, and `method.py` takes it through all
+stages. Two waves run at a time, so that one trains while the other generates clips. Repeating the command resumes the
+run. A bad photo, clip or identity is reported and skipped; `magicid.cli.exit_codes` lists the exit codes.
 """
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ def customize(
     if shared := settings.fleet.shared_clips:
         settings = settings.with_overrides({"fleet.shared_clips": run_location(shared, "fleet.shared_clips")})
     loggers.check(settings.training.loggers)
-    for key, location in model_locations(settings).items():  # what is missing or of no use is said now, not after hours
+    for key, location in model_locations(settings).items():  # report missing or unusable models before any work
         require(location)
         if not is_remote(location):
             check_model(key, resolve(location), settings.backbone.kind)
@@ -102,7 +102,7 @@ def customize(
         stored, settings = fit_to_cluster(settings, run, explicit, display.say)
         run.open(stored, base_sha256(settings))
         for key in settings.without_effect():
-            display.say(f"{key} has no effect any more: leave it out", "yellow")
+            display.say(f"{key} no longer has any effect: remove it", "yellow")
         if planned := plan.of_run(settings):
             display.say(plan.sentence(planned))
         lease = Lease.take(run, settings.fleet.lease_s, display.say, submission())
@@ -113,23 +113,24 @@ def customize(
 
 
 def _drive(settings: Recipe, run: Run, people: str, display: Display, lease: Lease) -> api.TrainResult:
-    name, book = uuid.uuid4().hex[:12], Ledger(run, lease.fence, may_write=lease.check)
-    accounts = Accounts(settings, run, book, display, FleetMetrics(), Traces(run.location, provider()))
+    """Process all identities while holding the lease, then write the report and the summary."""
+    start_id, writer = uuid.uuid4().hex[:12], Ledger(run, lease.fence, may_write=lease.check)
+    accounts = Accounts(settings, run, writer, display, FleetMetrics(), Traces(run.location, provider()))
     try:
-        storage.remove(run.path("attempts"))  # those of drivers that were killed: tries count within one start
+        storage.remove(run.path("attempts"))  # left by killed drivers; attempts are counted per start
         if not run.has("prompts.parquet"):
             run.write("prompts.parquet", prompts.load_prompts(settings.prompts), Prompt)
-        every_prompt = run.read("prompts.parquet", Prompt)
-        tell_long_prompts(every_prompt, accounts)
-        arrivals = Arrivals(accounts, people, name)
-        job = Job(settings, run, base_sha256(settings), every_prompt, lease, accounts, arrivals, name)
+        all_prompts = run.read("prompts.parquet", Prompt)
+        report_long_prompts(all_prompts, accounts)
+        arrivals = Arrivals(accounts, people, start_id)
+        job = Job(settings, run, base_sha256(settings), all_prompts, lease, accounts, arrivals, start_id)
         arrivals.begin()
-        customize_everybody(job)
+        run_waves(job)
     finally:
         accounts.traces.close()
-        book.close()
+        writer.close()
     report = write_report(accounts)
-    Attempts(run, name, 0).forget()
+    Attempts(run, start_id, 0).forget()
     storage.remove(run.path("ray_train"))
     summarise(accounts, people, report)
     return _result(accounts)
@@ -147,16 +148,16 @@ def _result(accounts: Accounts) -> api.TrainResult:
     return api.TrainResult(adapters, failed)
 
 
-def customize_everybody(job: Job) -> None:
-    """Wave after wave, until nobody is left."""
+def run_waves(job: Job) -> None:
+    """Start waves as capacity allows, rereading the manifest periodically, until no identity is left."""
     arrivals, accounts, fleet = job.arrivals, job.accounts, job.recipe.fleet
     waves: dict[Future[None], list[ManifestRow]] = {}
-    threads, looked = ThreadPoolExecutor(), time.monotonic()
+    threads, last_read = ThreadPoolExecutor(), time.monotonic()
     while True:
         job.lease.check()
-        if time.monotonic() - looked > fleet.manifest_s:
+        if time.monotonic() - last_read > fleet.manifest_s:
             arrivals.look()
-            looked = time.monotonic()
+            last_read = time.monotonic()
         gpus = ray.cluster_resources().get("GPU", 0.0)
         while len(waves) < waves_at_once(gpus):
             if not (rows := arrivals.take(wave_size(job.recipe, gpus))):
@@ -164,24 +165,24 @@ def customize_everybody(job: Job) -> None:
             waves[threads.submit(method.customize, job, rows)] = rows
         if not waves:
             return
-        over, _ = wait(waves, min(_POLL_S, fleet.manifest_s), FIRST_COMPLETED)
-        for wave in over:
+        finished, _ = wait(waves, min(_POLL_S, fleet.manifest_s), FIRST_COMPLETED)
+        for wave in finished:
             arrivals.give_back(waves.pop(wave))
             wave.result()
         accounts.report()
 
 
-def tell_long_prompts(every_prompt: Sequence[Prompt], accounts: Accounts) -> None:
-    """Report the prompts that the video model reads only in part; the run goes on with them."""
-    for prompt in every_prompt:
+def report_long_prompts(all_prompts: Sequence[Prompt], accounts: Accounts) -> None:
+    """Report the prompts that exceed the video model's token limit. The run still uses them, truncated."""
+    for prompt in all_prompts:
         length = prompt_length(accounts.recipe, prompts.for_class(prompt.text, "person"))
         if length.too_long:
             accounts.set_aside(
-                "prompt", prompt.prompt_id, MagicIDError(f"it {length}", "begin a run with shorter ones")
+                "prompt", prompt.prompt_id, MagicIDError(f"it {length}", "start a new run with shorter prompts")
             )
 
 
-app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
+app = typer.Typer(add_completion=False, pretty_exceptions_enable=False, rich_markup_mode="markdown")
 
 
 @app.command(context_settings={"allow_extra_args": True, "ignore_unknown_options": True})

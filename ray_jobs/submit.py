@@ -41,16 +41,16 @@ from magicid.people import sending
 from magicid.recipe import Identities, Recipe
 from magicid.runs.directory import Run
 
-NOT_DONE, ERROR, LEFT = 1, 2, 3  # exit codes: the job failed; it could not be submitted; it goes on unwatched
-_PREFERRED = "RAY_API_SERVER_ADDRESS"
-_PATIENCE_S = 300  # a head's parts start one after the other: until its agent is there, it takes no job
-_RACES = 5
-_SAID_ROWS, _SAID_NAMES = 20, 5  # of a list that is sent
+JOB_FAILED, ERROR, DETACHED = 1, 2, 3  # exit codes: the job failed; it could not be submitted; it continues unwatched
+_ADDRESS_VARIABLE = "RAY_API_SERVER_ADDRESS"
+_AGENT_TIMEOUT_S = 300  # a starting head node accepts no job until its agent is up
+_SUBMIT_ATTEMPTS = 5  # how often to retry when another client takes the same submission id
+_LISTED_ROWS, _LISTED_IDS = 20, 5  # the most rejected rows and ids that are printed for an upload
 _LOOPBACK = "localhost,127.0.0.1,::1"
 SOME_FAILED = 4  # exit code of a strict job in which an identity failed
-_ENDS = (0, 1, 2, SOME_FAILED)  # exit codes of a job that ended by itself and has said why
+_NORMAL_EXITS = (0, 1, 2, SOME_FAILED)  # exit codes of a job that exited normally and logged the reason
 
-Say = Callable[[str], None]
+Report = Callable[[str], None]
 
 
 def submission_id(out: str) -> str:
@@ -63,12 +63,12 @@ def submission_id(out: str) -> str:
 
 
 def entrypoint(recipe_name: str, identities: str, out: str, overrides: list[str]) -> str:
-    """The job's command line, as a shell reads it."""
+    """Return the job's command line, quoted for a shell."""
     words = ["python", "-m", "ray_jobs.customize", "--recipe", recipe_name, "--identities", identities, "--out", out]
     return shlex.join([*words, *overrides])
 
 
-def submit(client: JobSubmissionClient, first_id: str, command: str, working_dir: str | None, say: Say) -> str:
+def submit(client: JobSubmissionClient, first_id: str, command: str, working_dir: str | None, report: Report) -> str:
     """Submit a job for a run unless it has a pending or running one, and return the id of the run's current job.
 
     Ray does not support reusing an id, even after its job was deleted, so later jobs are `<first_id>-2`, `-3` and so
@@ -77,16 +77,16 @@ def submit(client: JobSubmissionClient, first_id: str, command: str, working_dir
     Raises:
         MagicIDError: the cluster does not accept the job.
     """
-    for _ in range(_RACES):
+    for _ in range(_SUBMIT_ATTEMPTS):
         name = first_id
         if jobs := _jobs_of_run(client, first_id):
             latest = jobs[max(jobs)]
             if not latest.status.is_terminal():
-                say(f"{latest.submission_id} is {latest.status.value.lower()} already; following it")
+                report(f"{latest.submission_id} is {latest.status.value.lower()} already; following it")
                 if latest.entrypoint != command:
-                    say(f"it was submitted with another command, which stays in effect: {latest.entrypoint}")
+                    report(f"it was submitted with another command, which stays in effect: {latest.entrypoint}")
                 return str(latest.submission_id)
-            say(f"{latest.submission_id} has ended ({latest.status.value.lower()}); a new job resumes the run")
+            report(f"{latest.submission_id} has ended ({latest.status.value.lower()}); a new job resumes the run")
             name = f"{first_id}-{max(jobs) + 1}"
         try:
             _submit(client, name, command, working_dir)
@@ -94,7 +94,7 @@ def submit(client: JobSubmissionClient, first_id: str, command: str, working_dir
             if "already exists" not in str(error):
                 raise MagicIDError(f"the cluster rejected the job: {cause(error)}", "see its dashboard") from error
             continue  # another client submitted it in the meantime
-        say(f"submitted {name}")
+        report(f"submitted {name}")
         return name
     raise MagicIDError(f"other clients keep submitting {first_id}", "find them with `ray job list`")
 
@@ -102,7 +102,7 @@ def submit(client: JobSubmissionClient, first_id: str, command: str, working_dir
 @tenacity.retry(
     retry=tenacity.retry_if_exception(lambda error: "No available agent" in str(error)),
     wait=tenacity.wait_fixed(2),
-    stop=tenacity.stop_after_delay(_PATIENCE_S),
+    stop=tenacity.stop_after_delay(_AGENT_TIMEOUT_S),
     reraise=True,
 )
 def _submit(client: JobSubmissionClient, name: str, command: str, working_dir: str | None) -> None:
@@ -117,7 +117,7 @@ def _jobs_of_run(client: JobSubmissionClient, first_id: str) -> dict[int, JobDet
     except (RuntimeError, OSError) as error:
         raise MagicIDError(f"the cluster does not list its jobs: {cause(error)}", "see its dashboard") from error
     numbered = re.compile(rf"{re.escape(first_id)}(?:-(\d+))?")
-    return {int(found[1] or 1): job for job in jobs if (found := numbered.fullmatch(job.submission_id or ""))}
+    return {int(match[1] or 1): job for job in jobs if (match := numbered.fullmatch(job.submission_id or ""))}
 
 
 async def follow(client: JobSubmissionClient, name: str, write: Callable[[str], object]) -> JobDetails:
@@ -136,8 +136,8 @@ def connect(address: str | None) -> JobSubmissionClient:
         MagicIDError: the server does not respond, or authentication fails.
     """
     if address:
-        os.environ[_PREFERRED] = address  # Ray prefers this variable to RAY_ADDRESS and to the argument
-    url = os.environ.get(_PREFERRED) or os.environ.get("RAY_ADDRESS") or "http://127.0.0.1:8265"
+        os.environ[_ADDRESS_VARIABLE] = address  # Ray prefers this variable to RAY_ADDRESS and to the argument
+    url = os.environ.get(_ADDRESS_VARIABLE) or os.environ.get("RAY_ADDRESS") or "http://127.0.0.1:8265"
     direct = os.environ.get("no_proxy") or os.environ.get("NO_PROXY")
     if urllib.request.getproxies() and direct != "*":
         os.environ["no_proxy"] = f"{direct},{_LOOPBACK}" if direct else _LOOPBACK
@@ -161,7 +161,7 @@ def connect(address: str | None) -> JobSubmissionClient:
 
 
 def location(given: str) -> str:
-    """A run's location as the job sees it. Raises StorageError for a relative path, which may be another one there."""
+    """Return a run's location for the job. Raises StorageError for a relative path, which differs on the cluster."""
     if "://" not in given and not os.path.isabs(given):
         raise StorageError(
             f"--out {given} is relative, and a job does not run in this folder",
@@ -171,49 +171,53 @@ def location(given: str) -> str:
 
 
 def check_models(settings: Recipe) -> None:
-    """See that a job in a copy of the code finds its models. Raises BackboneError for a relative folder."""
+    """Check that a job with --working-dir can find its models. Raises BackboneError for a relative model folder."""
     for folder in model_folders(settings):
         if not (folder.startswith(("world:", "~")) or os.path.isabs(folder) or is_remote(folder)):
             raise BackboneError(
-                f"model folder {folder} is relative, and with --working-dir a job starts in a copy of the code alone",
+                f"model folder {folder} is relative, and with --working-dir the job's folder contains only the code",
                 "leave --working-dir out and install magicid on the nodes, or give a path that all nodes have",
             )
 
 
-def check_recipe(place: str, recipe_name: str, overrides: dict[str, Any]) -> None:
-    """See that a run which has begun goes on with the recipe that it keeps: told here, not in a job's log.
+def check_recipe(out: str, recipe_name: str, overrides: dict[str, Any]) -> None:
+    """Check that an existing run is resumed with its stored recipe, so that a mismatch fails before submission.
 
     Raises:
-        StorageError: names the keys that differ.
-        RecipeError: the overrides cannot be used.
+        StorageError: the recipes differ. The message lists the keys.
+        RecipeError: an override is invalid.
     """
-    run = Run(place)
+    run = Run(out)
     try:
         if not run.has("run.json"):
             return
         shipped = recipe_name in recipe.shipped()
-        asked = run.recipe_for(recipe_name, overrides) if shipped else run.recipe().with_overrides(overrides)
-    except StorageError:  # this machine may not reach it, and the job says it
+        requested = run.recipe_for(recipe_name, overrides) if shipped else run.recipe().with_overrides(overrides)
+    except StorageError:  # this machine may lack access to the run; the job checks again
         return
-    run.check_recipe(asked)
+    run.check_recipe(requested)
 
 
-def _send(people: str, run: str, limits: Identities, say: Say) -> str:
-    """Send a list of this machine; where it is then. Raises MagicIDError as `sending.send` does."""
+def _upload(people: str, run: str, limits: Identities, report: Report) -> str:
+    """Upload a local manifest and its photos to the run, and return the new manifest's location.
+
+    Raises:
+        MagicIDError: the manifest cannot be read or uploaded.
+    """
     sent = sending.send(people, run, limits)
-    for row in sent.rejected[:_SAID_ROWS]:
-        say(f"set aside {row.kind} {row.name}: {MagicIDError(row.problem, row.action)}")
-    if more := len(sent.rejected[_SAID_ROWS:]):
-        say(f"set aside {more} more rows: magicid identities {people} lists them")
-    for found, told in (
-        (sent.missing, "photos are not on this machine: correct the list, and submit it again"),
-        (sent.held_back, "people have not consented: their photos stay here"),
-        (sent.deleted, "people were deleted from this run, and are not sent"),
-        (sent.absent, "people of the list that was sent before are not in this one: who is not done yet is given up"),
+    for row in sent.rejected[:_LISTED_ROWS]:
+        report(f"skipped {row.kind} {row.name}: {MagicIDError(row.problem, row.action)}")
+    if more := len(sent.rejected[_LISTED_ROWS:]):
+        report(f"skipped {more} more rows: `magicid identities {people}` lists them")
+    for names, message in (
+        (sent.missing, "photos are not on this machine: correct the manifest and submit it again"),
+        (sent.held_back, "people have not consented, so their photos are not uploaded"),
+        (sent.deleted, "people were deleted from this run and are not uploaded"),
+        (sent.absent, "people of the previous upload are not in this manifest; those not yet finished are dropped"),
     ):
-        if found:
-            say(f"{len(found)} {told}: {', '.join(found[:_SAID_NAMES])}{' ...' * (len(found) > _SAID_NAMES)}")
-    say(f"{people} lies at {storage.public_name(sent.location)} now: {sent.people} people, {sent.photos} photos")
+        if names:
+            report(f"{len(names)} {message}: {', '.join(names[:_LISTED_IDS])}{' ...' * (len(names) > _LISTED_IDS)}")
+    report(f"uploaded {people} to {storage.public_name(sent.location)}: {sent.people} people, {sent.photos} photos")
     return sent.location
 
 
@@ -238,11 +242,11 @@ def submit_run(
         check_recipe(run, recipe_name, overrides)
     client = connect(address)
     if "://" not in identities and not os.path.isabs(identities):
-        identities = _send(identities, run, settings.identities, report)
+        identities = _upload(identities, run, settings.identities, report)
     options = [*(["--strict"] if strict else []), *recipe.format_overrides(overrides)]
     job_id = submit(client, submission_id(run), entrypoint(recipe_name, identities, run, options), working_dir, report)
 
-    ray_job = f"{_PREFERRED}={storage.public_name(address)} ray job" if address else "ray job"
+    ray_job = f"{_ADDRESS_VARIABLE}={storage.public_name(address)} ray job" if address else "ray job"
     if not wait:
         report(
             f"follow it with `{ray_job} logs {job_id} --follow`, or `magicid status {storage.public_name(run)} --watch`"
@@ -260,7 +264,7 @@ def submit_run(
         report(f"the connection is lost ({cause(error)}): {continues}")
         return api.Submission(job_id, "unfinished")
     state = ended.status.value.lower()
-    report(f"{job_id} {state}" + ("" if ended.driver_exit_code in _ENDS else f": {GO_ON}"))
+    report(f"{job_id} {state}" + ("" if ended.driver_exit_code in _NORMAL_EXITS else f": {GO_ON}"))
     return api.Submission(job_id, state, ended.driver_exit_code)
 
 
@@ -273,7 +277,7 @@ def _in_event_loop() -> bool:
     return True
 
 
-app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
+app = typer.Typer(add_completion=False, pretty_exceptions_enable=False, rich_markup_mode="markdown")
 
 
 @app.command(context_settings={"allow_extra_args": True, "ignore_unknown_options": True})
@@ -308,10 +312,10 @@ def main(
         Console(highlight=False).print(Text(f"error {error}", style="red"), soft_wrap=True)
         sys.exit(ERROR)
     except KeyboardInterrupt:
-        sys.exit(LEFT)
+        sys.exit(DETACHED)
     if job.state == "unfinished":
-        sys.exit(LEFT if wait else 0)
-    sys.exit(0 if job.state == "succeeded" else SOME_FAILED if job.exit_code == SOME_FAILED else NOT_DONE)
+        sys.exit(DETACHED if wait else 0)
+    sys.exit(0 if job.state == "succeeded" else SOME_FAILED if job.exit_code == SOME_FAILED else JOB_FAILED)
 
 
 if __name__ == "__main__":

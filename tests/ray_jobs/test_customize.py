@@ -1,4 +1,4 @@
-"""Parts of the main job that need no cluster."""
+"""Tests of the parts of the main job that need no cluster."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from magicid.runs.lease import Lease
 from magicid.runs.ledger import Ledger
 from magicid.schema import Candidate, Identity, Made, Prompt, Rejected, ScoredClip
 from ray_jobs import customize
-from ray_jobs.customize import tell_long_prompts
+from ray_jobs.customize import report_long_prompts
 from ray_jobs.monitoring.accounts import Accounts
 from ray_jobs.monitoring.progress import Display
 from ray_jobs.monitoring.tracing import Traces, provider
@@ -34,26 +34,26 @@ def screen() -> io.StringIO:
 
 @pytest.fixture
 def accounts(tmp_path: Path, screen: io.StringIO) -> Iterator[Accounts]:
-    """Those of a run that has just begun."""
+    """The bookkeeping of a run that has just started."""
     settings, run = recipe.load("face-world"), Run(str(tmp_path))
     lease = Lease.take(run, settings.fleet.lease_s)
     display, traces = Display(Console(file=screen, width=200)), Traces(run.location, provider())
-    made = Accounts(settings, run, Ledger(run, lease.fence), display, NoMetrics(), traces)
-    yield made
-    made.ledger.close()
+    accounts = Accounts(settings, run, Ledger(run, lease.fence), display, NoMetrics(), traces)
+    yield accounts
+    accounts.ledger.close()
     lease.release()
 
 
-def test_prompts_that_are_read_in_part_are_told_and_not_quoted(accounts: Accounts, screen: io.StringIO) -> None:
+def test_truncated_prompts_are_reported_without_their_text(accounts: Accounts, screen: io.StringIO) -> None:
     long = Prompt("0a1b", "a {class_word}" + " in the snow" * 8, "training")
-    tell_long_prompts([*load_prompts(accounts.recipe.prompts), long], accounts)
+    report_long_prompts([*load_prompts(accounts.recipe.prompts), long], accounts)
     problem = "it has 26 tokens, of which the video model reads the first 19"
-    assert accounts.rejected == [Rejected("prompt", "0a1b", problem, "begin a run with shorter ones")]
+    assert accounts.rejected == [Rejected("prompt", "0a1b", problem, "start a new run with shorter prompts")]
     assert problem in screen.getvalue()
     assert "snow" not in screen.getvalue()
 
 
-def test_a_defect_ends_the_driver_at_once_whatever_its_waves_do(
+def test_an_unexpected_exception_exits_without_waiting_for_waves(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     def broken(*_: object) -> None:
@@ -65,7 +65,7 @@ def test_a_defect_ends_the_driver_at_once_whatever_its_waves_do(
     assert CliRunner().invoke(customize.app, line).exit_code == 2
 
 
-def test_a_clip_that_is_everybodys_is_set_aside_once(accounts: Accounts) -> None:
+def test_a_failed_shared_clip_is_reported_once(accounts: Accounts) -> None:
     accounts.ledger.update("ada", owner="team")
     failed = [Made(name, "V_s", whose, again="it fell") for name, whose in (("a", "ada"), ("b", None), ("c", "gone"))]
     accounts.set_aside_clips(failed)
@@ -74,7 +74,7 @@ def test_a_clip_that_is_everybodys_is_set_aside_once(accounts: Accounts) -> None
     assert (record.failed_clips, record.problem) == (1, "clip a: it fell")
 
 
-def test_a_remark_sets_no_photo_aside(accounts: Accounts, screen: io.StringIO) -> None:
+def test_a_warning_does_not_exclude_a_photo(accounts: Accounts, screen: io.StringIO) -> None:
     warnings = ["3.png shows no face", "1.png is small", "2.png is turned away"]
     person = Identity("ada", "team", ["identities/ada/photo-1.png", "identities/ada/photo-2.png"], warnings=warnings)
     accounts.photos(ManifestRow("ada", ["1.png", "2.png", "3.png"]), person)
@@ -83,7 +83,7 @@ def test_a_remark_sets_no_photo_aside(accounts: Accounts, screen: io.StringIO) -
     assert "ada: 2.png is turned away" in screen.getvalue()
 
 
-def test_the_best_adapter_is_chosen_by_its_clips_and_once(tmp_path: Path) -> None:
+def test_the_best_adapter_is_chosen_by_its_clips_and_the_choice_is_kept(tmp_path: Path) -> None:
     run = Run(str(tmp_path))
     run.write(identity_uri("ada"), [Identity("ada", "team", [], references=[[1.0, 0.0]])], Identity)
 

@@ -1,4 +1,4 @@
-"""What a submission is checked for before a cluster is asked. On a real head: tests/head/test_jobs.py."""
+"""Tests of submission against a fake cluster. tests/head/test_jobs.py uses a real Ray head."""
 
 from __future__ import annotations
 
@@ -29,19 +29,19 @@ from tests.ray_jobs.job import free_ports, write_people
 def test_ids_are_safe_readable_and_one_for_each_location() -> None:
     assert submission_id("s3://bucket/run-1") == submission_id("s3://bucket/run-1/")
     locations = ["s3://bucket/run-1", "s3://other/run-1", "/data/run 1", "/data/run_1", "gs://b/" + "x" * 300, "///"]
-    ids = [submission_id(each) for each in locations]
+    ids = [submission_id(text) for text in locations]
     assert len(set(ids)) == len(ids)
     assert ids[0].startswith("run-1-")
-    assert all(set(each) <= set("abcdefghijklmnopqrstuvwxyz0123456789-_") and len(each) < 60 for each in ids)
+    assert all(set(text) <= set("abcdefghijklmnopqrstuvwxyz0123456789-_") and len(text) < 60 for text in ids)
 
 
-def test_a_relative_run_is_refused_before_anything_is_asked() -> None:
+def test_a_relative_run_location_is_rejected() -> None:
     with pytest.raises(StorageError, match="is relative"):
         location("runs/x")
     assert location("/data/x/") == "/data/x"
 
 
-def test_an_address_that_is_given_wins_over_the_environments(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_explicit_address_overrides_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     given, other = (f"http://127.0.0.1:{port}" for port in free_ports(2))
     monkeypatch.setenv("RAY_API_SERVER_ADDRESS", other)
     monkeypatch.setenv("RAY_ADDRESS", other)
@@ -66,7 +66,7 @@ def http_server(status: int) -> Iterator[str]:
 
 
 @pytest.fixture(autouse=True)
-def own_environment() -> Iterator[None]:
+def isolated_environment() -> Iterator[None]:
     """Remove proxies, restore what `connect` sets, and need no token of this machine."""
     without_proxies = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
     with (
@@ -98,12 +98,12 @@ def test_a_failed_authentication_names_the_setting_for_clusters_without_tokens()
 
 
 class Cluster:
-    """A job server that accepts each id once, as Ray does. Each job logs `words` and ends at once."""
+    """A job server that accepts each id once, as Ray does. Each job writes `log` and ends at once."""
 
     def __init__(self) -> None:
         self.logs: dict[str, str] = {}
         self.jobs: dict[str, JobDetails] = {}
-        self.words, self.exit_code = "", 0
+        self.log, self.exit_code = "", 0
 
     def submit_job(self, submission_id: str, entrypoint: str, **_: Any) -> None:
         if submission_id in self.jobs:
@@ -112,7 +112,7 @@ class Cluster:
             type=JobType.SUBMISSION, submission_id=submission_id, entrypoint=entrypoint,
             status=JobStatus.FAILED if self.exit_code else JobStatus.SUCCEEDED, driver_exit_code=self.exit_code,
         )  # fmt: skip
-        self.logs[submission_id] = self.words
+        self.logs[submission_id] = self.log
 
     def list_jobs(self) -> list[JobDetails]:
         return list(self.jobs.values())
@@ -127,19 +127,19 @@ class Cluster:
 
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
-    made = Cluster()
-    monkeypatch.setattr(submit, "connect", lambda address: made)
-    return made
+    fake = Cluster()
+    monkeypatch.setattr(submit, "connect", lambda address: fake)
+    return fake
 
 
-def test_each_start_says_its_own_words_alone(cluster: Cluster) -> None:
-    line = ["--identities", "s3://b/people.jsonl", "--out", "s3://b/run"]
-    for words, code in (("ada has no face\n", 1), ("bo is trained\n", 1), ("all are done\n", 0)):
-        cluster.words, cluster.exit_code = words, code
-        said = CliRunner().invoke(app, line)
-        assert said.exit_code == code
-        assert [each for each in ("ada", "bo", "all") if f"{each} " in said.output] == [words.split()[0]]
-        assert "submit the same line again" not in said.output, "the job has said what to do"
+def test_each_submission_prints_only_its_own_jobs_log(cluster: Cluster) -> None:
+    arguments = ["--identities", "s3://b/people.jsonl", "--out", "s3://b/run"]
+    for log, code in (("ada has no face\n", 1), ("bo is trained\n", 1), ("all are done\n", 0)):
+        cluster.log, cluster.exit_code = log, code
+        result = CliRunner().invoke(app, arguments)
+        assert result.exit_code == code
+        assert [name for name in ("ada", "bo", "all") if f"{name} " in result.output] == [log.split()[0]]
+        assert "run the same command again" not in result.output, "the job's log gives the next action"
 
 
 def test_each_start_gets_a_new_id_and_a_running_job_is_followed(cluster: Cluster) -> None:
@@ -154,7 +154,7 @@ def test_each_start_gets_a_new_id_and_a_running_job_is_followed(cluster: Cluster
     assert start() == "run-ab-4"
 
 
-def test_of_two_simultaneous_submissions_one_follows_the_other(
+def test_the_second_of_two_simultaneous_submissions_follows_the_first(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster.submit_job("run-ab", "true")
@@ -164,50 +164,50 @@ def test_of_two_simultaneous_submissions_one_follows_the_other(
     assert list(cluster.jobs) == ["run-ab"]
 
 
-def test_a_driver_that_was_killed_is_followed_by_what_to_do(cluster: Cluster) -> None:
+def test_a_killed_driver_is_reported_with_the_next_action(cluster: Cluster) -> None:
     cluster.exit_code = -9
-    said = CliRunner().invoke(app, ["--identities", "s3://b/people.jsonl", "--out", "s3://b/run"])
-    assert said.exit_code == 1
-    assert said.output.endswith("failed: submit the same line again, it goes on\n")
+    result = CliRunner().invoke(app, ["--identities", "s3://b/people.jsonl", "--out", "s3://b/run"])
+    assert result.exit_code == 1
+    assert result.output.endswith("failed: run the same command again to resume\n")
 
 
-def test_a_lost_connection_is_no_failed_job(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def breaks(name: str) -> AsyncIterator[str]:
+def test_a_lost_connection_is_not_reported_as_a_failed_job(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def disconnects(name: str) -> AsyncIterator[str]:
         yield "a line\n"
         raise RuntimeError("Server disconnected")
 
-    monkeypatch.setattr(cluster, "tail_job_logs", breaks)
-    line = ["--identities", "s3://b/people.jsonl", "--out", "s3://b/run", "--address", "http://head:8265"]
-    said = CliRunner().invoke(app, line)
-    assert said.exit_code == submit.LEFT
-    assert "the connection is lost (RuntimeError: Server disconnected): run-" in said.output
-    assert "`RAY_API_SERVER_ADDRESS=http://head:8265 ray job stop run-" in said.output
+    monkeypatch.setattr(cluster, "tail_job_logs", disconnects)
+    arguments = ["--identities", "s3://b/people.jsonl", "--out", "s3://b/run", "--address", "http://head:8265"]
+    result = CliRunner().invoke(app, arguments)
+    assert result.exit_code == submit.DETACHED
+    assert "the connection is lost (RuntimeError: Server disconnected): run-" in result.output
+    assert "`RAY_API_SERVER_ADDRESS=http://head:8265 ray job stop run-" in result.output
 
 
-def test_photos_stay_here_unless_the_command_or_a_shipped_recipe_says_otherwise(
+def test_photos_are_uploaded_without_consent_only_if_the_recipe_allows_it(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     people = write_people(tmp_path, "ada")
     row = json.loads(people.read_text())
     people.write_text(json.dumps({key: value for key, value in row.items() if key != "consent"}))
     monkeypatch.chdir(tmp_path)
-    line = ["--recipe", "mine.toml", "--identities", "people.jsonl", "--out", str(tmp_path / "run")]
-    said = CliRunner().invoke(app, line)
-    assert "1 people have not consented: their photos stay here: ada" in said.output
+    arguments = ["--recipe", "mine.toml", "--identities", "people.jsonl", "--out", str(tmp_path / "run")]
+    result = CliRunner().invoke(app, arguments)
+    assert "1 people have not consented, so their photos are not uploaded: ada" in result.output
     assert not (tmp_path / "run" / "sent").exists()
-    CliRunner().invoke(app, [*line, "--identities.require_consent=false"])
+    CliRunner().invoke(app, [*arguments, "--identities.require_consent=false"])
     assert (tmp_path / "run" / "sent" / "ada").exists()
 
 
-def test_a_relative_list_is_sent_and_the_same_line_is_the_same_job(
+def test_a_relative_manifest_is_uploaded_and_the_entrypoint_is_stable(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write_people(tmp_path, "ada")
     monkeypatch.chdir(tmp_path)
     commands = []
     for _ in range(2):
-        said = CliRunner().invoke(app, ["--identities", "people.jsonl", "--out", str(tmp_path / "run")])
-        assert f"people.jsonl lies at {tmp_path}/run/sent.jsonl now: 1 people, " in said.output
+        result = CliRunner().invoke(app, ["--identities", "people.jsonl", "--out", str(tmp_path / "run")])
+        assert f"uploaded people.jsonl to {tmp_path}/run/sent.jsonl: 1 people, " in result.output
         commands += [job.entrypoint for job in cluster.jobs.values()]
     assert commands[0] == commands[1]
     assert f"--identities {tmp_path}/run/sent.jsonl" in commands[0]
@@ -216,22 +216,20 @@ def test_a_relative_list_is_sent_and_the_same_line_is_the_same_job(
     assert "cannot read the manifest" in missing.output
 
 
-def test_another_recipe_is_told_before_anything_is_submitted(cluster: Cluster, tmp_path: Path) -> None:
+def test_a_recipe_mismatch_is_reported_before_submission(cluster: Cluster, tmp_path: Path) -> None:
     Run(str(tmp_path)).open(recipe.load("face-world", {"hpo.beta": 100}), "base")
-    line = ["--identities", "/people.jsonl", "--out", str(tmp_path), "--no-wait"]
+    arguments = ["--identities", "/people.jsonl", "--out", str(tmp_path), "--no-wait"]
     for recipe_name in ("face-world", "/of/the/cluster.toml"):
-        said = CliRunner().invoke(app, [*line, "--recipe", recipe_name, "--hpo.beta=3"])
-        assert said.exit_code == submit.ERROR
-        assert "was begun with another recipe: hpo.beta = 3.0 (was 100.0)" in said.output
+        result = CliRunner().invoke(app, [*arguments, "--recipe", recipe_name, "--hpo.beta=3"])
+        assert result.exit_code == submit.ERROR
+        assert "was started with another recipe: hpo.beta = 3.0 (was 100.0)" in result.output
     assert not cluster.jobs
-    assert CliRunner().invoke(app, [*line, "--resources.slots=2"]).exit_code == 0
+    assert CliRunner().invoke(app, [*arguments, "--resources.slots=2"]).exit_code == 0
     assert len(cluster.jobs) == 1
 
 
-def test_a_list_that_only_the_other_machine_has_is_told_with_the_way_to_send_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    check_list("/not/there.jsonl")  # no submitted job: the reader itself says so
+def test_a_manifest_missing_on_the_cluster_gets_an_upload_hint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    check_list("/not/there.jsonl")  # outside a submitted job, the manifest reader reports the error
     monkeypatch.setenv("RAY_JOB_CONFIG_JSON_ENV_VAR", '{"metadata": {"job_submission_id": "run-1"}}')
     check_list(str(tmp_path))
     check_list("s3://bucket/people.jsonl")
@@ -239,7 +237,7 @@ def test_a_list_that_only_the_other_machine_has_is_told_with_the_way_to_send_it(
         check_list("/not/there.jsonl")
 
 
-def test_a_copy_of_the_code_has_no_models() -> None:
+def test_working_dir_rejects_relative_model_folders() -> None:
     check_models(recipe.load("face-world"))
     check_models(recipe.load("face-world", {"backbone.path": "/models/HunyuanVideo"}))
     with pytest.raises(BackboneError, match=r"models/HunyuanVideo is relative.*--working-dir"):
@@ -249,7 +247,7 @@ def test_a_copy_of_the_code_has_no_models() -> None:
     check_models(recipe.load("hunyuan-480p", {"backbone.path": "hunyuanvideo-community/HunyuanVideo", **remote}))
 
 
-def test_words_with_spaces_stay_words() -> None:
+def test_arguments_with_spaces_are_quoted() -> None:
     command = entrypoint("face-world", "/my people", "/data/x", ['--prompts.name="a b"'])
     assert "'/my people'" in command
     assert """'--prompts.name="a b"'""" in command
