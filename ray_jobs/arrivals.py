@@ -1,6 +1,7 @@
-"""Track which people take part in a run, from the manifest, commands, deletions and consent.
+"""Tracks which people take part in a run, from the manifest, operator commands, deletions and consent.
 
-All of these may change during the run. New and corrected rows count from the next wave, the rest from the next stage.
+All of these may change during the run. New and corrected rows take effect with the next wave, and all other changes
+with the next stage.
 """
 
 from __future__ import annotations
@@ -26,81 +27,87 @@ from ray_jobs.monitoring.summary import is_published
 from ray_jobs.people.row_changes import another_row, content_sha256, is_as_begun
 from ray_jobs.waves import next_wave
 
-ANEW: dict[str, Any] = {"state": ledger.WAITING, "problem": None, "action": None, "ended": None, "failed_clips": 0}
-OPEN = (ledger.WAITING, ledger.RUNNING)
-PAUSE_S = 5.0  # between two questions to a storage that does not answer
-READERS = 16  # people who are done are looked at at the same time
+RESET_FIELDS: dict[str, Any] = {
+    "state": ledger.WAITING,
+    "problem": None,
+    "action": None,
+    "ended": None,
+    "failed_clips": 0,
+}
+UNFINISHED_STATES = (ledger.WAITING, ledger.RUNNING)
+PAUSE_S = 5.0  # seconds between attempts to read from unavailable storage
+READERS = 16  # threads that check manifest rows against the run directory
 
 
 class Arrivals:
-    """The people of one run, as the list and those who watch it have them. Waves may ask at the same time.
+    """Keeps the ledger in step with the manifest, operator commands and consent. Several waves may call it at once.
 
     Args:
-        people: where the list is.
-        job: name of this start of the job.
+        people: the path or URL of the identity manifest.
+        job: the id of this driver process, under which attempts are counted.
 
     Attributes:
-        rows: by id; those who were deleted have none.
-        making: ids of the clips that are being made of somebody.
+        rows: the manifest rows by identity id, without deleted identities.
+        clips_in_flight: the ids of the clips that are being generated, by identity id.
     """
 
     def __init__(self, accounts: Accounts, people: str, job: str) -> None:
         self.accounts, self.ledger, self.run = accounts, accounts.ledger, accounts.run
         self.people, self.job = people, job
         self.rows: dict[str, ManifestRow] = {}
-        self.making: dict[str, list[str]] = {}
-        self._in_hand: set[str] = set()  # of a wave that is under way
+        self.clips_in_flight: dict[str, list[str]] = {}
+        self._in_flight: set[str] = set()  # identities in a running wave
         self._fingerprint = ""
         self._deletions = permission.Refusals(self.run.location)
         self._refusals = permission.Refusals(self.run.location)
-        self._swept: set[str] = set()  # who was deleted, until no wave has them in hand
+        self._pending_erasure: set[str] = set()  # deleted identities, until their wave has ended
         self._lock = threading.RLock()
 
     def begin(self) -> None:
-        """Take up the list, and whom an earlier start left open.
+        """Read the manifest for the first time, and fail unfinished identities that it no longer contains.
 
         Raises:
-            ManifestError: it cannot be read.
+            ManifestError: the manifest cannot be read.
         """
         self.look(first=True)
-        for record in [record for record in self.ledger.records.values() if record.state in OPEN]:
-            if record.identity_id not in self.rows:  # they would be waited for, for ever
-                gone = f"no usable row of the manifest names {record.identity_id} any more"
-                self.accounts.failed(record.identity_id, MagicIDError(gone, "add the row again to go on"))
+        for record in [record for record in self.ledger.records.values() if record.state in UNFINISHED_STATES]:
+            if record.identity_id not in self.rows:  # otherwise the identity would stay unfinished forever
+                problem = f"no usable row of the manifest names {record.identity_id} any more"
+                self.accounts.failed(record.identity_id, MagicIDError(problem, "add the row again to resume"))
 
     def look(self, first: bool = False) -> None:
-        """Take up new rows, and what people asked for."""
+        """Apply manifest changes and pending commands. Read errors are raised only if `first`, and otherwise logged."""
         with self._lock:
-            for work in (self._read, self._take_commands):  # a broken list keeps nobody from being cancelled
+            for update in (self._read_manifest, self._apply_commands):  # a broken manifest must not block commands
                 try:
-                    work()
+                    update()
                 except MagicIDError as error:
                     if first:
                         raise
-                    what = "the manifest" if isinstance(error, ManifestError) else "the run"
-                    self.accounts.display.say(f"{what} cannot be read now, the job goes on: {error}", "yellow")
+                    source = "the manifest" if isinstance(error, ManifestError) else "the run"
+                    self.accounts.display.say(f"{source} cannot be read now; the job continues: {error}", "yellow")
 
     # ---- waves ------------------------------------------------------------------------------------------------
 
     def take(self, size: int) -> list[ManifestRow]:
-        """Begin the next wave, of at most so many; [] when nobody may begin."""
-        with self._lock:  # people come and go by the threads of other waves
-            if window := self.accounts.recipe.fleet.window:  # a cluster that grew has one more wave than before
-                size = min(size, window - len(self._in_hand))
-            free = [row for name, row in self.rows.items() if name not in self._in_hand]
-            wave = next_wave(free, self.ledger.records, self.accounts.recipe.fleet, size, self.accounts.clock())
+        """Start the next wave and return its rows: at most `size`, and none if no identity may start."""
+        with self._lock:  # the threads of other waves change the same state
+            if window := self.accounts.recipe.fleet.window:  # a cluster that has grown runs one more wave than before
+                size = min(size, window - len(self._in_flight))
+            candidates = [row for name, row in self.rows.items() if name not in self._in_flight]
+            wave = next_wave(candidates, self.ledger.records, self.accounts.recipe.fleet, size, self.accounts.clock())
             for row in wave:
-                self._in_hand.add(row.id)
+                self._in_flight.add(row.id)
                 self.accounts.begin(row)
             return wave
 
     def give_back(self, rows: Iterable[ManifestRow]) -> None:
-        """Their wave is over."""
+        """Release the identities of a wave that has ended, and erase the files of those that were deleted."""
         with self._lock:
             for row in rows:
-                self._in_hand.discard(row.id)
-                self.making.pop(row.id, None)
-            self._sweep()
+                self._in_flight.discard(row.id)
+                self.clips_in_flight.pop(row.id, None)
+            self._erase_leftovers()
 
     def still_wanted(self, names: Iterable[str]) -> set[str]:
         """Return the people who may start the next stage: they are not cancelled or deleted, and still consent."""
@@ -111,11 +118,11 @@ class Arrivals:
             record, row = self.ledger.records.get(name), self.rows.get(name)
             if record is None or row is None or record.state != ledger.RUNNING:
                 continue
-            if (refused := refusals.why(name)) is not None:
+            if (denial := refusals.why(name)) is not None:
                 try:  # its error also names the data that is left
                     permission.check_row(row, self.accounts.recipe.identities, self.run.location)
                 except MagicIDError as error:
-                    self.accounts.failed(name, refused if isinstance(error, StorageError) else error)
+                    self.accounts.failed(name, denial if isinstance(error, StorageError) else error)
                     continue
             wanted.add(name)
         return wanted
@@ -129,10 +136,10 @@ class Arrivals:
                 self.accounts.display.say(f"work is paused until consent can be read: {error}", "yellow")
                 time.sleep(PAUSE_S)
 
-    # ---- the list ---------------------------------------------------------------------------------------------
+    # ---- the manifest -----------------------------------------------------------------------------------------
 
-    def _read(self) -> None:
-        self._let_go(permission.read_deletions(self.run.location))
+    def _read_manifest(self) -> None:
+        self._forget_deleted(permission.read_deletions(self.run.location))
         fingerprint = manifests.fingerprint(self.people)
         if fingerprint == self._fingerprint:
             return
@@ -141,40 +148,40 @@ class Arrivals:
         self._refusals = permission.note(self.run.location, rows, self.accounts.recipe.identities)
         self.accounts.set_aside_rows([row for row in unreadable if not self._deletions.is_deleted(row.name)])
         new = [row for row in rows if self.rows.get(row.id) != row]
-        # Rows that come together keep their order, so that who began first is finished first.
+        # Distinct arrival times preserve the manifest's order among rows that are read together.
         now = self.accounts.clock()
         with ThreadPoolExecutor(READERS) as readers:
-            list(readers.map(self._arrive, new, [now + number * 1e-6 for number in range(len(new))]))
+            list(readers.map(self._register_row, new, [now + number * 1e-6 for number in range(len(new))]))
         for remark in same_photos.remarks({row.id: row.photos for row in rows}):
             self.accounts.display.say(remark, "yellow")
-        self._fingerprint = fingerprint  # last: what a broken storage cut off is done again
+        self._fingerprint = fingerprint  # set last, so that a read that a storage error interrupted is repeated
 
-    def _arrive(self, row: ManifestRow, now: float) -> None:
-        """A row of the list: somebody new, somebody known, a corrected row, or another person under a known id."""
+    def _register_row(self, row: ManifestRow, now: float) -> None:
+        """Record a new or changed manifest row in the ledger, or reject it if its identity has already started."""
         if self._deletions.is_deleted(row.id):
-            advice = "take the row out of the manifest, or give a new id"  # said, and kept nowhere
+            advice = "take the row out of the manifest, or give a new id"  # logged but never stored
             self.accounts.display.say(f"{row.id} was deleted from this run: {advice}", "yellow")
             return
-        before, known = self.rows.get(row.id), self.ledger.records.get(row.id)
-        stays = known is not None and known.state == ledger.DONE and self._stays_done(row, known.adapter)
-        self.rows[row.id] = row  # after what a broken storage cuts off: a row that is here is not looked at again
-        if stays:
+        previous_row, record = self.rows.get(row.id), self.ledger.records.get(row.id)
+        stays_done = record is not None and record.state == ledger.DONE and self._stays_done(row, record.adapter)
+        self.rows[row.id] = row  # set after the storage reads, because a stored row is not checked again
+        if stays_done:
             return
-        if known and known.state == ledger.RUNNING and row.id in self._in_hand:
-            if before and content_sha256(row) != content_sha256(before):
-                self.accounts.set_aside("identity", row.id, another_row(row, "it was begun"))
+        if record and record.state == ledger.RUNNING and row.id in self._in_flight:
+            if previous_row and content_sha256(row) != content_sha256(previous_row):
+                self.accounts.set_aside("identity", row.id, another_row(row, "it was started"))
             return
-        if before and known and known.state == ledger.FAILED:
-            self._forget_tries(row.id)
+        if previous_row and record and record.state == ledger.FAILED:
+            self._reset_attempts(row.id)
         self.ledger.update(
-            row.id, owner=row.owner, arrived=known.arrived if known else now, priority=row.priority,
-            deadline=row.deadline, **({} if known and known.state == ledger.CANCELLED else ANEW),
+            row.id, owner=row.owner, arrived=record.arrived if record else now, priority=row.priority,
+            deadline=row.deadline, **({} if record and record.state == ledger.CANCELLED else RESET_FIELDS),
         )  # fmt: skip
 
     def _stays_done(self, row: ManifestRow, adapter: str | None) -> bool:
-        """Whether there is nothing to do for somebody who has an adapter; what the row says now may be refused."""
-        if (said := self._refusals.said(row.id)) is not None:
-            self.accounts.set_aside("identity", row.id, errors(self.run.location, {row.id: said})[row.id])
+        """Return whether a finished identity needs no more work. Report its row if it changed or lacks consent."""
+        if (reason := self._refusals.denial_reason(row.id)) is not None:
+            self.accounts.set_aside("identity", row.id, errors(self.run.location, {row.id: reason})[row.id])
         elif not is_published(self.run, row.id, adapter):
             return False
         elif not is_as_begun(row, self.run, self.ledger):
@@ -183,56 +190,56 @@ class Arrivals:
 
     # ---- deletions and commands -------------------------------------------------------------------------------
 
-    def _let_go(self, deletions: permission.Refusals) -> None:
-        """Forget people who were deleted; what is under way for them ends with its stage, and is removed then."""
+    def _forget_deleted(self, deletions: permission.Refusals) -> None:
+        """Drop newly deleted identities. Their running work ends with the current stage, and its files are erased."""
         new = permission.Refusals(self.run.location, deletions.deleted - self._deletions.deleted)
         if new.deleted:  # avoids hashing every id when nothing has changed
             for name in [name for name in self.ledger.records if new.is_deleted(name)]:
-                self._swept.add(name)
+                self._pending_erasure.add(name)
                 self.rows.pop(name, None)
-                with suppress(StorageError):  # then a driver that dies in this moment leaves files without a name
-                    erasure.keep_in_hand(self.run.location, name, self.making.get(name, []))
+                with suppress(StorageError):  # at worst, a driver crash right now leaves these clips behind
+                    erasure.keep_in_hand(self.run.location, name, self.clips_in_flight.get(name, []))
                 self.accounts.forget(name)
-        self._deletions = deletions  # last: whom a broken storage cut off is let go at the next look
-        self._sweep()
+        self._deletions = deletions  # set last, so that the next refresh repeats what a storage error interrupted
+        self._erase_leftovers()
 
-    def _sweep(self) -> None:
-        """Remove what workers write of people who were deleted, each time while a wave has them in hand."""
-        for name in list(self._swept):
-            with suppress(StorageError):  # the next sweep tries again, as does who deletes them again
+    def _erase_leftovers(self) -> None:
+        """Erase the files that workers still write for deleted identities, until their wave has ended."""
+        for name in list(self._pending_erasure):
+            with suppress(StorageError):  # the next call retries, and so does a repeated deletion
                 erasure.sweep(self.run.location, name)
-                if name not in self._in_hand:
-                    self._swept.remove(name)
+                if name not in self._in_flight:
+                    self._pending_erasure.remove(name)
 
-    def _take_commands(self) -> None:
-        asked = list(commands.pending(self.run))
-        for command in asked:
-            self._obey(command)
-        if asked:
-            self.ledger.flush()  # what is removed must be kept elsewhere
-        for command in asked:
+    def _apply_commands(self) -> None:
+        pending = list(commands.pending(self.run))
+        for command in pending:
+            self._apply_command(command)
+        if pending:
+            self.ledger.flush()  # store the commands' effects before their files are removed
+        for command in pending:
             storage.remove(command.location)
 
-    def _obey(self, command: commands.Command) -> None:
+    def _apply_command(self, command: commands.Command) -> None:
         name = command.identity_id
         record = self.ledger.records.get(name)
         if record is None:
             return
-        if command.action == commands.CANCEL and record.state in OPEN:
+        if command.action == commands.CANCEL and record.state in UNFINISHED_STATES:
             self.accounts.end(name, state=ledger.CANCELLED)
             self.accounts.display.say(f"cancelled {name}", "yellow")
         if command.action == commands.RETRY and record.state in (ledger.FAILED, ledger.CANCELLED) and name in self.rows:
             # A grant by command since the manifest was read fills in empty consent cells.
             (self.rows[name],) = permission.read(self.run.location, only=[name]).resolve_rows([self.rows[name]], [name])
-            self._forget_tries(name)
-            self.ledger.update(name, **ANEW)
+            self._reset_attempts(name)
+            self.ledger.update(name, **RESET_FIELDS)
 
-    def _forget_tries(self, identity_id: str) -> None:
-        """Let the tries of what failed begin anew."""
-        with suppress(StorageError):  # then what is left of them ends it sooner
+    def _reset_attempts(self, identity_id: str) -> None:
+        """Reset the attempt counters of an identity and of its failed clips."""
+        with suppress(StorageError):  # at worst, the identity has fewer attempts left
             rows = self.run.read_parts(f"scored/{identity_id}", ScoredClip)
-            names = {clip.clip_id for clip in rows if failure(clip)}
+            failed_clip_ids = {clip.clip_id for clip in rows if failure(clip)}
             for file in storage.list_files(self.run.path("attempts", self.job), ".json"):
                 key = file.rsplit("/", 1)[-1].removesuffix(".json")  # <clip>, or <stage>-<identity>-<what>
-                if key.rsplit("-", 1)[-1] in names or f"-{identity_id}-" in key:
+                if key.rsplit("-", 1)[-1] in failed_clip_ids or f"-{identity_id}-" in key:
                     storage.remove(file)

@@ -1,4 +1,4 @@
-"""Where a job runs: the cluster it joins, and the run directory as all processes see it."""
+"""Connects a job to its Ray cluster, assigns devices, and checks that all nodes can reach the job's paths."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from magicid.errors import MagicIDError, ManifestError, StorageError
 from magicid.recipe import Recipe
 from ray_jobs.ray_start import start_ray
 
-KEPT_BYTES, MAPPED_BYTES = 1 << 28, 1 << 25  # glibc: free memory that a process keeps; larger blocks are mapped
+KEPT_BYTES, MAPPED_BYTES = 1 << 28, 1 << 25  # glibc's malloc trim and mmap thresholds
 GPU_DEVICE_FILES = "/dev/nvidia[0-9]*"
 
 WAITING_TRAINERS = threading.Lock()
@@ -33,17 +33,20 @@ def connect(settings: Recipe) -> None:
 
 
 def set_environment(recipe: Recipe) -> None:
-    """Environment of this process and of the workers it starts: threads wait asleep, few of them on a laptop, and freed
-    memory is kept for the next layer instead of going back to the kernel, which on a CPU costs a tenth of the time."""
+    """Set default environment variables for this process and the workers that it starts.
+
+    Idle OpenMP threads sleep instead of spinning, and their number follows the recipe. glibc keeps freed memory for
+    reuse, because returning it to the kernel after every layer costs a tenth of the time on a CPU.
+    """
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
     os.environ.setdefault("MALLOC_TRIM_THRESHOLD_", str(KEPT_BYTES))
     os.environ.setdefault("MALLOC_MMAP_THRESHOLD_", str(MAPPED_BYTES))
     os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
     os.environ.setdefault("RAY_CHDIR_TO_TRIAL_DIR", "0")  # recipes name models relative to where Ray was started
-    os.environ.setdefault("RAY_BACKEND_LOG_LEVEL", "fatal")  # Ray's own notes between the progress bars
-    os.environ.setdefault("LOG_NAME_UPDATE_INTERVAL_S", "10")  # nobody follows the logs of a Ray that a job started
-    os.environ.setdefault("REPORTER_UPDATE_INTERVAL_MS", "30000")  # measuring two dozen processes is dear
-    os.environ.setdefault("RAY_worker_maximum_startup_concurrency", "8")  # a dozen actors on two cores are no mistake
+    os.environ.setdefault("RAY_BACKEND_LOG_LEVEL", "fatal")  # Ray's logs would break up the progress bars
+    os.environ.setdefault("LOG_NAME_UPDATE_INTERVAL_S", "10")  # worker logs are not streamed to the driver
+    os.environ.setdefault("REPORTER_UPDATE_INTERVAL_MS", "30000")  # collecting process statistics is costly
+    os.environ.setdefault("RAY_worker_maximum_startup_concurrency", "8")  # small machines run more actors than cores
     if recipe.resources.threads:
         os.environ.setdefault("OMP_NUM_THREADS", str(recipe.resources.threads))
 
@@ -91,26 +94,26 @@ def own_device() -> str:
 
 
 def submission() -> str:
-    """The submission id of the job that this process is; empty where it was not submitted."""
-    told = json.loads(os.environ.get("RAY_JOB_CONFIG_JSON_ENV_VAR") or "{}")
-    return str(told.get("metadata", {}).get("job_submission_id", ""))
+    """Return this process's Ray job submission id, or "" if it was not submitted as a job."""
+    job_config = json.loads(os.environ.get("RAY_JOB_CONFIG_JSON_ENV_VAR") or "{}")
+    return str(job_config.get("metadata", {}).get("job_submission_id", ""))
 
 
 def check_list(people: str) -> None:
-    """See that a submitted job finds its list. Raises ManifestError: it lies on the machine that submitted the job."""
+    """Raise ManifestError if this is a submitted job and the manifest's local path does not exist on the cluster."""
     if submission() and "://" not in people and not os.path.exists(people):
         raise ManifestError(
             f"{people} is not there on the cluster",
-            "give `magicid submit` the list's relative path, which sends it with its photos, and an --out that both "
-            "machines reach; or a URL",
+            "give `magicid submit` the manifest's relative path, which uploads it with its photos, and an --out that "
+            "both machines can reach; or give a URL",
         )
 
 
 def run_location(out: str, key: str = "--out") -> str:
-    """The run directory, or another folder, as every process of the cluster sees it.
+    """Return a folder's location in a form that is valid in every process: a URL or an absolute path.
 
     Raises:
-        StorageError: they could not; `key` says where it was named.
+        StorageError: a submitted job was given a relative path. The message names the option `key`.
     """
     if "://" in out:
         return out

@@ -1,9 +1,9 @@
-"""Clips made elsewhere, measured on a cluster: `magicid evaluate` on Ray Data.
+"""Runs `magicid evaluate` on Ray Data, to measure clips that other methods generated.
 
     python -m ray_jobs.evaluate --clips DIR --identities M --name ID-Animator --out RESULTS --recipe hunyuan-480p
 
-One actor holds the networks; each clip is decoded once. Rows are written in parts as they come, and clips with a row
-are not measured again.
+Each actor holds all metric networks, so a clip is decoded only once. Rows are written as they arrive, and clips that
+already have a row are not measured again.
 """
 
 from __future__ import annotations
@@ -15,22 +15,22 @@ import ray
 import typer
 
 from magicid import recipe
-from magicid.devices import device_name
 from magicid.evaluation import folder, resumable
 from magicid.evaluation.metrics import Metrics
 from magicid.recipe import Recipe
-from magicid.terminal import OVERRIDES, told_plainly
-from ray_jobs.cluster import connect
+from magicid.terminal import OVERRIDES, exits_on_error
+from ray_jobs.clips.stages import MeasureClips
+from ray_jobs.cluster import connect, own_device
 from ray_jobs.process_limits import limit_threads
 from ray_jobs.ray_data import packed, through, unpacked
 
 
 class MeasureForeign:
-    """A part of the clips in, their MetricRows out."""
+    """A Ray Data actor that turns a block of external clips into their `MetricRow`s."""
 
     def __init__(self, settings: Recipe, people: Any, method: str) -> None:
         limit_threads(settings.resources.threads)
-        self.metrics = Metrics.from_recipe(settings, device=device_name())
+        self.metrics = Metrics.from_recipe(settings, device=own_device())
         self.people, self.method = ray.get(people), method
 
     def __call__(self, batch: pa.Table) -> pa.Table:
@@ -39,13 +39,14 @@ class MeasureForeign:
 
 
 def evaluate(settings: Recipe, clips: str, identities: str, name: str, out: str) -> int:
-    """Measure a folder on the cluster that is connected; returns how many clips were measured now."""
+    """Measure a folder of clips on the connected cluster, and return the number of newly measured clips."""
     metrics = Metrics.from_recipe(settings)
     waiting, people = resumable.prepare(settings, metrics, clips, identities, out)
     if not waiting:
         return 0
     arguments, pool = {"settings": settings, "people": ray.put(people), "method": name}, settings.resources.identity
-    for rows in through(MeasureForeign, arguments, list(resumable.parts(waiting)), pool, gpus=pool.gpus):
+    gpus = MeasureClips.gpu_share(settings)
+    for rows in through(MeasureForeign, arguments, list(resumable.parts(waiting)), pool, gpus=gpus):
         resumable.save(out, rows)
     return len(waiting)
 
@@ -54,7 +55,7 @@ app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
 
 
 @app.command(context_settings=OVERRIDES)
-@told_plainly
+@exits_on_error
 def main(
     context: typer.Context,
     clips: str = resumable.CLIPS,
@@ -63,7 +64,7 @@ def main(
     out: str = resumable.OUT,
     recipe_name: str = resumable.RECIPE,
 ) -> None:
-    """Measure clips made elsewhere. Any recipe key can follow as --section.key=value."""
+    """Measure clips that another method generated. Override any recipe key with --section.key=value."""
     settings = recipe.load(recipe_name, recipe.parse_overrides(context.args))
     connect(settings)
     done = evaluate(settings, clips, identities, name, out)

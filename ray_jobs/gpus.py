@@ -55,10 +55,10 @@ def fit_to_cluster(
     if not gpu_gib:
         report("The GPU's memory is unknown, so no memory-saving setting was chosen. Set --memory.gpu_gib to give it.")
         return recipe, recipe
-    found = fitting.require_fit(recipe, sizes(recipe), gpu_gib, explicit=explicit)
-    for line in (found.summary(), *found.warnings()):
+    fit = fitting.require_fit(recipe, sizes(recipe), gpu_gib, explicit=explicit)
+    for line in (fit.summary(), *fit.warnings()):
         report(line)
-    return recipe.with_overrides(found.lossy).model_copy(update={"memory": Memory()}), found.recipe
+    return recipe.with_overrides(fit.lossy).model_copy(update={"memory": Memory()}), fit.recipe
 
 
 def _gpus_of(nodes: list[str]) -> list[Gpu]:

@@ -1,4 +1,4 @@
-"""How a stage of the method is done for a wave of people, on the Ray cluster that is connected."""
+"""Runs one stage of the method for a wave of people on the connected Ray cluster."""
 
 from __future__ import annotations
 
@@ -33,20 +33,20 @@ from ray_jobs.training import trainers
 from ray_jobs.training.turns import Ended, Training, Turn
 
 T = TypeVar("T")
-Anybody = TypeVar("Anybody", "Person", ManifestRow)
-SHORT = 32  # short tasks at once
+MemberOrRow = TypeVar("MemberOrRow", "WaveMember", ManifestRow)
+MAX_SHORT_TASKS = 32  # threads that do per-person work at the same time
 
 
 @dataclass
-class Person:
-    """Somebody of a wave, and what there is of them so far.
+class WaveMember:
+    """One person in a wave, with the clips and adapters produced so far.
 
     Attributes:
-        recipe: with the person's own settings.
-        made: stage -> clips that went well.
-        adapters: stage of training -> what it made.
-        tried: step of HPO -> the adapter there, and the clips that it is judged by.
-        step: steps of HPO behind the adapter that is published.
+        recipe: the run's recipe with this person's overrides.
+        made: the successfully generated clips, by stage.
+        adapters: the adapter that each training stage ("sft", "hpo") produced.
+        candidates: the adapter saved at each HPO step, with its validation clips.
+        step: the HPO step of the adapter that will be published.
     """
 
     row: ManifestRow
@@ -54,7 +54,7 @@ class Person:
     recipe: Recipe
     made: dict[str, list[Made]] = field(default_factory=dict)
     adapters: dict[str, AdapterFile] = field(default_factory=dict)
-    tried: dict[int, tuple[AdapterFile, list[Clip]]] = field(default_factory=dict)
+    candidates: dict[int, tuple[AdapterFile, list[Clip]]] = field(default_factory=dict)
     step: int = 0
 
     @property
@@ -64,13 +64,13 @@ class Person:
 
 
 class Job:
-    """What all waves of a run share.
+    """Holds the state that all waves of a run share, and runs their stages.
 
     Args:
-        base_sha256: of the video model.
-        prompts: of all clips. `prompts` are those for training, `heldout` the others.
-        lease: of the run; without it nothing goes on.
-        name: of this start of the job, under which tries are counted.
+        base_sha256: the hash of the base video model.
+        prompts: all prompts. They are split into the attributes `prompts` (training) and `heldout` (evaluation).
+        lease: the driver's exclusive lease on the run, which is checked before every stage.
+        name: the id of this driver process, under which attempts are counted.
     """
 
     def __init__(
@@ -81,30 +81,30 @@ class Job:
         self.prompts = [prompt for prompt in prompts if prompt.split == "training"]
         self.heldout = [prompt for prompt in prompts if prompt.split == "heldout"]
         self.lease, self.accounts, self.arrivals = lease, accounts, arrivals
-        self._alone = Lock()
+        self._base_clips_lock = Lock()
 
-    def check(self, rows: Sequence[ManifestRow]) -> list[Person]:
-        """Look at everybody's photos, once."""
+    def check(self, rows: Sequence[ManifestRow]) -> list[WaveMember]:
+        """Check the photos that have not been checked yet, and return the people whose photos are usable."""
         problems: dict[str, MagicIDError | None] = {}
 
-        def begun(row: ManifestRow) -> ManifestRow:
+        def record_start(row: ManifestRow) -> ManifestRow:
             self.accounts.progress(row.id, "check", 0, 1)
             if self.run.has(identity_uri(row.id)):
-                same = is_as_begun(row, self.run, self.accounts.ledger)
-                problems[row.id] = None if same else another_row(row, "its photos were checked")
+                unchanged = is_as_begun(row, self.run, self.accounts.ledger)
+                problems[row.id] = None if unchanged else another_row(row, "its photos were checked")
             else:
                 photos = originals.stamp(row.photos)
                 self.accounts.ledger.update(row.id, row_sha256=content_sha256(row), photos=photos)
             return row
 
-        rows = self._do(self._wanted(rows), begun)
+        rows = self._map_isolating_failures(self._still_active(rows), record_start)
         until_done(
             lambda: [row for row in rows if row.id not in problems],
             lambda missing: problems.update(checks.check(self.recipe, self.run, self.name, missing)),
             "photos cannot be checked",
         )
 
-        def person(row: ManifestRow) -> Person:
+        def to_member(row: ManifestRow) -> WaveMember:
             if problem := problems[row.id]:
                 raise problem
             identity = self.run.identity(row.id)
@@ -114,45 +114,55 @@ class Job:
                 raise TrainingError(
                     f"sft.tokens = {recipe.sft.tokens} trains no adapter", "set it to 0; the laboratory measures them"
                 )
-            return Person(row, identity, recipe)
+            return WaveMember(row, identity, recipe)
 
-        return self._do(rows, person)
+        return self._map_isolating_failures(rows, to_member)
 
-    def make(self, stage: str, people: list[Person], wanted: Callable[[Job, Person], Sequence[Clip]]) -> list[Person]:
-        """Generate the clips that these people need, with rewards or metrics, in one pass."""
+    def make(
+        self, stage: str, people: list[WaveMember], wanted: Callable[[Job, WaveMember], Sequence[Clip]]
+    ) -> list[WaveMember]:
+        """Generate and score the clips that `wanted` lists for each person, in one pass. Return the people left."""
         # Both waves need the same clips of the base model, which only one of them should generate.
-        with self._alone if stage == "photo clips" else nullcontext():
-            needs = dict(self._do(self._wanted(people), lambda person: (person.id, list(wanted(self, person)))))
-            people = [person for person in people if person.id in needs]
-            every = {passes.key(clip): clip for own in needs.values() for clip in own}
-            made = passes.made_earlier(self.run, list(every.values()))
-            done, total = (Counter(name for name, _ in keys) for keys in (made, every))  # some are everybody's
-            for name, own in needs.items():
-                self.arrivals.making[name] = [clip.clip_id for clip in own if clip.method != "base"]
+        with self._base_clips_lock if stage == "photo clips" else nullcontext():
+            needed = dict(
+                self._map_isolating_failures(
+                    self._still_active(people), lambda person: (person.id, list(wanted(self, person)))
+                )
+            )
+            people = [person for person in people if person.id in needed]
+            all_clips = {passes.key(clip): clip for clips in needed.values() for clip in clips}
+            made = passes.made_earlier(self.run, list(all_clips.values()))
+            # shared clips count under None
+            done, total = (Counter(name for name, _ in keys) for keys in (made, all_clips))
+            for name, clips in needed.items():
+                self.arrivals.clips_in_flight[name] = [clip.clip_id for clip in clips if clip.method != "base"]
                 self.accounts.progress(name, stage, done[name], total[name])
 
             def generated(block: Sequence[Clip | Made]) -> None:
-                if (name := str(block[0].identity_id)) in needs:
+                if (name := str(block[0].identity_id)) in needed:
                     done[name] += len(block)
                     self.accounts.progress(name, stage, done[name], total[name])
 
-            missing = [clip for key, clip in every.items() if key not in made]
+            missing = [clip for key, clip in all_clips.items() if key not in made]
             made |= passes.make(self.recipe, self.run, self.name, missing, self.accounts.add_clips, generated)
         self.accounts.set_aside_clips(clip for clip in made.values() if clip.again is not None)
         for person in people:
-            found = [made[passes.key(clip)] for clip in needs[person.id]]
-            person.made[stage] = [clip for clip in found if clip.error is None]
+            results = [made[passes.key(clip)] for clip in needed[person.id]]
+            person.made[stage] = [clip for clip in results if clip.error is None]
         return people
 
     def train(
-        self, stage: str, people: list[Person], examples: Callable[[Person], Sequence[dict[str, Any]]] = lambda _: ()
-    ) -> list[Person]:
-        """Train everybody who has no adapter of this stage yet; a stage without steps is passed by.
+        self,
+        stage: str,
+        people: list[WaveMember],
+        examples: Callable[[WaveMember], Sequence[dict[str, Any]]] = lambda _: (),
+    ) -> list[WaveMember]:
+        """Train an adapter for each person who lacks one for this stage. A stage with 0 steps is skipped.
 
         Args:
-            examples: what SFT trains on; HPO reads its pairs from the run.
+            examples: returns a person's SFT examples. HPO reads its pairs from the run directory instead.
         """
-        people = self._wanted(people)
+        people = self._still_active(people)
         steps = {person.id: getattr(person.recipe, stage).steps for person in people}
         trainings = [
             Training(person.id, stage, steps[person.id], person.identity.overrides, examples(person))
@@ -160,32 +170,32 @@ class Job:
             if steps[person.id] and not self.run.has(training_uri(person.id, stage, adapters.WEIGHTS_NAME))
         ]
 
-        told: dict[str, int] = {}
+        reported_steps: dict[str, int] = {}
 
-        def show(turn: Turn) -> None:
+        def on_progress(turn: Turn) -> None:
             name = turn.training.identity_id
-            if told.get(name) != turn.step:  # it is told every second, and a step may take minutes
-                told[name] = turn.step
+            if reported_steps.get(name) != turn.step:  # this is called every second, and a step may take minutes
+                reported_steps[name] = turn.step
                 self.accounts.progress(name, stage, turn.step, turn.training.steps, turn.metrics)
-            self.accounts.trains(name, stage, trainers.TELL_S)
+            self.accounts.add_training_time(name, stage, trainers.PROGRESS_INTERVAL_S)
 
         ended: dict[str, Ended] = {}
 
-        def over(name: str, how: Ended) -> None:
-            ended[name] = how
-            self.accounts.add_training(name, stage, how.tries, how.seconds)
-            if not how.error:  # a person may wait long for the others
+        def on_end(name: str, outcome: Ended) -> None:
+            ended[name] = outcome
+            self.accounts.add_training(name, stage, outcome.tries, outcome.seconds)
+            if not outcome.error:  # show completion now, because the rest of the wave may take long
                 self.accounts.progress(name, stage, steps[name], steps[name])
 
         for training in trainings:
             self.accounts.progress(training.identity_id, stage, 0, training.steps)
         until_done(
             lambda: [training for training in trainings if training.identity_id not in ended],
-            lambda missing: trainers.train(self.recipe, self.run, missing, show, over),
-            "nobody can be trained",
+            lambda missing: trainers.train(self.recipe, self.run, missing, on_progress, on_end),
+            "training cannot continue",
         )
 
-        def trained(person: Person) -> Person:
+        def attach_adapter(person: WaveMember) -> WaveMember:
             uri = training_uri(person.id, stage, adapters.WEIGHTS_NAME)
             if steps[person.id]:
                 if not self.run.has(uri):
@@ -195,47 +205,47 @@ class Job:
                 person.adapters[stage] = self.call(short_tasks.adapter_file, self.run.location, uri)
             return person
 
-        return self._do(people, trained)
+        return self._map_isolating_failures(people, attach_adapter)
 
-    def each(self, stage: str, people: list[Person], work: Callable[[Job, Person], None]) -> list[Person]:
-        """Something short for each of them, all at the same time."""
+    def each(self, stage: str, people: list[WaveMember], work: Callable[[Job, WaveMember], None]) -> list[WaveMember]:
+        """Run `work` for all people concurrently, and return those for whom it succeeded."""
 
-        def done(person: Person) -> Person:
+        def run_for(person: WaveMember) -> WaveMember:
             self.accounts.progress(person.id, stage, 0, 1)
             work(self, person)
             return person
 
-        return self._do(self._wanted(people), done)
+        return self._map_isolating_failures(self._still_active(people), run_for)
 
     def call(self, function: Callable[..., T], *arguments: Any) -> T:
-        """The result of a function of `short_tasks.py`, as a Ray task, or what it raised."""
+        """Run a function of `short_tasks.py` as a Ray task. Return its result, or raise its original exception."""
         task: Any = ray.remote(function)
         try:
-            found: T = ray.get(task.options(num_cpus=short_tasks.CPUS).remote(*arguments))
-            return found
+            result: T = ray.get(task.options(num_cpus=short_tasks.CPUS).remote(*arguments))
+            return result
         except ray.exceptions.RayTaskError as error:
             raise (error.cause or error) from None
 
-    def _wanted(self, people: Sequence[Anybody]) -> list[Anybody]:
-        """Who of them goes on, at the begin of a stage."""
+    def _still_active(self, people: Sequence[MemberOrRow]) -> list[MemberOrRow]:
+        """Check the lease, and return the people who may start the next stage."""
         self.lease.check()
-        wanted = self.arrivals.still_wanted([each.id for each in people])
-        return [each for each in people if each.id in wanted]
+        active_ids = self.arrivals.still_wanted([person.id for person in people])
+        return [person for person in people if person.id in active_ids]
 
-    def _do(self, people: Sequence[Anybody], work: Callable[[Anybody], T]) -> list[T]:
-        """What `work` makes of each; who cannot go on is noted with the reason and left out."""
+    def _map_isolating_failures(self, people: Sequence[MemberOrRow], work: Callable[[MemberOrRow], T]) -> list[T]:
+        """Return the results of `work` for all people. A person whose call raises is marked failed and left out."""
 
-        def one(each: Anybody) -> T | None:
+        def attempt(person: MemberOrRow) -> T | None:
             try:
-                return work(each)
+                return work(person)
             except LeaseError:
                 raise
             except Exception as error:
-                record = self.accounts.ledger.records.get(each.id)
-                if record and record.state == ledger.RUNNING:  # else they were cancelled, or are to begin anew
-                    told = MagicIDError(cause(error), "submit again to try it again")
-                    self.accounts.failed(each.id, error if isinstance(error, MagicIDError) else told)
+                record = self.accounts.ledger.records.get(person.id)
+                if record and record.state == ledger.RUNNING:  # otherwise cancelled or already reset
+                    wrapped = MagicIDError(cause(error), "submit the run again to retry")
+                    self.accounts.failed(person.id, error if isinstance(error, MagicIDError) else wrapped)
             return None
 
-        with ThreadPoolExecutor(SHORT) as threads:
-            return [found for found in threads.map(one, people) if found is not None]
+        with ThreadPoolExecutor(MAX_SHORT_TASKS) as threads:
+            return [result for result in threads.map(attempt, people) if result is not None]

@@ -1,7 +1,8 @@
-"""The method, for a wave of people: photos in, one published video adapter each out.
+"""The MagicID method for one wave of people: photos go in, and one published video adapter per person comes out.
 
-Every line finds what is missing on storage, hands it to Ray Data (clips and their rewards) or Ray Train (SFT and HPO),
-and leaves files. That is all that resuming is. Who cannot go on leaves the wave with a reason, the others go on.
+Each stage finds what is missing in the run directory, hands it to Ray Data (clips and rewards) or Ray Train (SFT and
+HPO, a variant of Diffusion-DPO), and writes files. Resuming therefore needs no extra logic. A person who fails leaves
+the wave with a recorded reason, and the others continue.
 """
 
 from __future__ import annotations
@@ -25,11 +26,11 @@ from magicid.schema import (
     ScoredClip,
 )
 from ray_jobs import short_tasks
-from ray_jobs.job import Job, Person
+from ray_jobs.job import Job, WaveMember
 
 
 def customize(job: Job, rows: Sequence[ManifestRow]) -> None:
-    """From photos to published adapters."""
+    """Run all stages for one wave. Each stage returns the people who continue."""
     people = job.check(rows)
     people = job.make("photo clips", people, photo_clips)
     people = job.train("sft", people, photo_examples)
@@ -42,73 +43,74 @@ def customize(job: Job, rows: Sequence[ManifestRow]) -> None:
     job.each("publish", people, publish)
 
 
-def photo_clips(job: Job, person: Person) -> list[Clip]:
-    """V_id, the photos as clips, and all that the untouched base model makes, V_s among it: once for a class word."""
-    own, clips = person.recipe, heldout(job, person, "base")
-    if own.hpo.steps and needs_base(own.selection):
+def photo_clips(job: Job, person: WaveMember) -> list[Clip]:
+    """List the photos as static clips (V_id), and the base model's clips (including V_s), shared per class word."""
+    recipe, clips = person.recipe, heldout(job, person, "base")
+    if recipe.hpo.steps and needs_base(recipe.selection):
         clips += wanted.base_clips(job.recipe, job.base_sha256, job.prompts, person.identity.class_word)
-    return clips + wanted.static_clips(own, job.base_sha256, person.identity)
+    return clips + wanted.static_clips(recipe, job.base_sha256, person.identity)
 
 
-def photo_examples(person: Person) -> list[dict[str, Any]]:
-    """What SFT trains on: the person's own photo clips, in a fixed order."""
+def photo_examples(person: WaveMember) -> list[dict[str, Any]]:
+    """Return the SFT examples: the person's photo clips, in a fixed order."""
     return examples([clip for clip in person.made["photo clips"] if clip.kind == STATIC_CLIP])
 
 
 def examples(clips: Sequence[Made | ScoredClip]) -> list[dict[str, Any]]:
-    """Clips as a trainer is told of them."""
+    """Return the id and the tensor locations of each clip, sorted by id, for a training worker."""
     columns = ("clip_id", "latents_uri", "text_uri")
     return [{name: getattr(clip, name) for name in columns} for clip in sorted(clips, key=lambda clip: clip.clip_id)]
 
 
-def trained_clips(job: Job, person: Person) -> list[Clip]:
-    """V_t, by the adapter of SFT, for pairs."""
-    if not person.recipe.hpo.steps:  # a row of the comparison: self-reconstruction alone
+def trained_clips(job: Job, person: WaveMember) -> list[Clip]:
+    """List the clips that the SFT adapter generates for preference pairs (V_t)."""
+    if not person.recipe.hpo.steps:  # the SFT-only baseline needs no pairs
         return []
     return wanted.trained_clips(person.recipe, job.base_sha256, job.prompts, person.identity, person.adapters["sft"])
 
 
-def choose_pairs(job: Job, person: Person) -> None:
-    """Pareto selection: what is preferred to what."""
+def choose_pairs(job: Job, person: WaveMember) -> None:
+    """Select the person's preference pairs by Pareto dominance, and log how many there are of each kind."""
     if not person.recipe.hpo.steps:
         return
     clips = [*person.made["photo clips"], *person.made["trained clips"]]
-    names = [clip.clip_id for clip in clips if clip.kind != EVALUATION_CLIP]
-    found = job.call(short_tasks.choose_pairs, job.run.location, person.recipe, person.id, names)
-    job.accounts.display.say(f"pairs of {person.id}: " + ", ".join(f"{count} {kind}" for kind, count in found.items()))
+    clip_ids = [clip.clip_id for clip in clips if clip.kind != EVALUATION_CLIP]
+    counts = job.call(short_tasks.choose_pairs, job.run.location, person.recipe, person.id, clip_ids)
+    job.accounts.display.say(f"pairs of {person.id}: " + ", ".join(f"{count} {kind}" for kind, count in counts.items()))
 
 
-def candidate_clips(job: Job, person: Person) -> list[Clip]:
-    """A few clips by each adapter that HPO kept, and what the table shows of base and SFT, which is final by now."""
-    person.tried = by_candidate(job, person)
-    tried = [clip for _, clips in person.tried.values() for clip in clips]
-    return tried + heldout(job, person, "base", person.identity) + table_of(job, person, "sft", person.recipe.sft.steps)
+def candidate_clips(job: Job, person: WaveMember) -> list[Clip]:
+    """List the validation clips of each HPO candidate, and the evaluation clips of the base model and of SFT."""
+    person.candidates = hpo_candidates(job, person)
+    validation = [clip for _, clips in person.candidates.values() for clip in clips]
+    base = heldout(job, person, "base", person.identity)
+    return validation + base + stage_evaluation_clips(job, person, "sft", person.recipe.sft.steps)
 
 
-def choose_adapter(job: Job, person: Person) -> None:
-    """Of the adapters that HPO kept and the last one, the best. A person who is not learnt is named.
+def choose_adapter(job: Job, person: WaveMember) -> None:
+    """Choose the best of the adapters that HPO saved, and flag a person whose face was not learned.
 
-    They are told apart by rewards: the table's metrics must not take part in a choice on which they report.
+    The choice uses the rewards, because the evaluation metrics must not influence a result that they report on.
     """
     person.step = person.recipe.hpo.steps
-    if not person.tried:
+    if not person.candidates:
         return
     trained = [clip.clip_id for clip in person.made["trained clips"] if clip.kind == TRAINED_CLIP]
-    names = {step: [clip.clip_id for clip in clips] for step, (_, clips) in person.tried.items()}
-    best = job.call(short_tasks.choose_adapter, job.run.location, person.id, trained, names)
+    clip_ids = {step: [clip.clip_id for clip in clips] for step, (_, clips) in person.candidates.items()}
+    best = job.call(short_tasks.choose_adapter, job.run.location, person.id, trained, clip_ids)
     if problem := candidates.not_learnt(best, person.recipe.identities.outlier_similarity):
         job.accounts.set_aside("adapter", person.id, problem)
     if best:
-        person.step, person.adapters["hpo"] = best.step, person.tried[best.step][0]
+        person.step, person.adapters["hpo"] = best.step, person.candidates[best.step][0]
 
 
-def evaluation_clips(job: Job, person: Person) -> list[Clip]:
-    """The rest of the table, HPO on the same prompts and seeds."""
-    return table_of(job, person, "hpo", person.step) if "hpo" in person.adapters else []
+def evaluation_clips(job: Job, person: WaveMember) -> list[Clip]:
+    """List the evaluation clips of the chosen HPO adapter, with the same prompts and seeds as for base and SFT."""
+    return stage_evaluation_clips(job, person, "hpo", person.step) if "hpo" in person.adapters else []
 
 
-def publish(job: Job, person: Person) -> None:
-    """An adapter with a manifest that says what it was made from."""
+def publish(job: Job, person: WaveMember) -> None:
+    """Publish the person's adapter with a manifest that records its provenance and metrics."""
     clips = [*person.made["validation clips"], *person.made["evaluation"]]
     measured = [clip.clip_id for clip in clips if clip.kind == EVALUATION_CLIP]
     sft = person.adapters["sft"]
@@ -119,38 +121,43 @@ def publish(job: Job, person: Person) -> None:
     job.accounts.done(person.id, version)
 
 
-# ---- what these are made of -----------------------------------------------------------------------------------------
+# ---- helpers
+# -----------------------------------------------------------------------------------------------------------
 
 
-def by_candidate(job: Job, person: Person) -> dict[int, tuple[AdapterFile, list[Clip]]]:
-    """Step of HPO -> the adapter there, and the clips that it is judged by."""
-    own, steps = person.recipe, person.recipe.hpo.steps
-    if not (steps and own.hpo.validate_every and own.hpo.validation_clips):
+def hpo_candidates(job: Job, person: WaveMember) -> dict[int, tuple[AdapterFile, list[Clip]]]:
+    """Return the adapter saved at each validated HPO step, with its validation clips."""
+    recipe, steps = person.recipe, person.recipe.hpo.steps
+    if not (steps and recipe.hpo.validate_every and recipe.hpo.validation_clips):
         return {}
-    of = (own, job.base_sha256, job.prompts, person.identity)
-    kept = job.call(short_tasks.kept_adapters, job.run.location, person.id, "hpo", own.hpo.validate_every)
+    common = (recipe, job.base_sha256, job.prompts, person.identity)
+    kept = job.call(short_tasks.kept_adapters, job.run.location, person.id, "hpo", recipe.hpo.validate_every)
     kept[steps] = person.adapters["hpo"]
-    return {step: (file, wanted.candidate_clips(*of, file, own.sft.steps + step)) for step, file in kept.items()}
+    return {step: (file, wanted.candidate_clips(*common, file, recipe.sft.steps + step)) for step, file in kept.items()}
 
 
-def table_of(job: Job, person: Person, stage: str, step: int) -> list[Clip]:
-    """Held-out clips by a stage's adapter after so many of its steps, and by those on the way there, for curves."""
+def stage_evaluation_clips(job: Job, person: WaveMember, stage: str, step: int) -> list[Clip]:
+    """List the held-out clips of a stage's adapter at `step`, and of its other saved steps for learning curves."""
     before, every = 0 if stage == "sft" else person.recipe.sft.steps, job.recipe.evaluation.every
     clips = heldout(job, person, stage, person.identity, person.adapters[stage], before + step)
     if every:
-        for at, kept in job.call(short_tasks.kept_adapters, job.run.location, person.id, stage, every).items():
-            if at != step:  # else it is the stage's own adapter, whose clips are there already
-                clips += heldout(job, person, stage, person.identity, kept, before + at, CURVE_CLIP)
+        for saved_step, adapter in job.call(
+            short_tasks.kept_adapters, job.run.location, person.id, stage, every
+        ).items():
+            if saved_step != step:  # the stage's own adapter is already listed
+                clips += heldout(job, person, stage, person.identity, adapter, before + saved_step, CURVE_CLIP)
     return clips
 
 
 def heldout(
-    job: Job, person: Person, method: str, of: Identity | None = None, adapter: AdapterFile | None = None,
+    job: Job, person: WaveMember, method: str, identity: Identity | None = None, adapter: AdapterFile | None = None,
     step: int = 0, kind: str = EVALUATION_CLIP,
 ) -> list[Clip]:  # fmt: skip
-    """Clips of held-out prompts by one method. Without `of` they are everybody's, and measured against nobody."""
+    """List one method's clips for the held-out prompts. Without `identity`, they are shared and not measured."""
     settings = job.recipe.evaluation
     if not (settings.clips and settings.identity and job.heldout):
         return []
     word = person.identity.class_word
-    return wanted.evaluation_clips(job.recipe, job.base_sha256, job.heldout, word, method, of, adapter, step, kind)
+    return wanted.evaluation_clips(
+        job.recipe, job.base_sha256, job.heldout, word, method, identity, adapter, step, kind
+    )

@@ -1,8 +1,8 @@
-"""What a worker's process may take. Work that hangs or eats the machine's memory ends its own process, nobody else's.
+"""Limits a worker's time, memory and threads, so that runaway work affects only its own process.
 
-The process is then gone, which every caller can handle: the try counts, the task is tried again elsewhere, and is given
-up at its cap. A thread could not stop a native call; `faulthandler` watches from C, without the interpreter's lock, and
-leaves a traceback of all threads in the worker's log.
+A process that exceeds its time limit exits, which every caller already handles: the attempt is counted, and the task is
+retried in another process until its attempts are used up. A Python thread could not interrupt a native call, so the
+watchdog is `faulthandler`, which runs in C without the GIL and writes all threads' tracebacks to the worker's log.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ GIB = 2**30
 
 @contextmanager
 def time_limit(seconds: float) -> Iterator[None]:
-    """End this process when the block takes longer; 0 is no limit. Blocks cannot be nested."""
+    """Exit this process if the block takes longer than `seconds`; 0 means no limit. Blocks cannot be nested."""
     start_time_limit(seconds)
     try:
         yield
@@ -27,17 +27,17 @@ def time_limit(seconds: float) -> Iterator[None]:
 
 
 def start_time_limit(seconds: float) -> None:
-    """End this process in so many seconds, unless this is called again before (0: never)."""
+    """Exit this process after `seconds`, unless this function is called again first; 0 cancels the limit."""
     faulthandler.cancel_dump_traceback_later()
     if seconds:
         faulthandler.dump_traceback_later(seconds, exit=True, file=sys.__stderr__ or 2)
 
 
 def limit_memory(gib: float) -> None:
-    """Let this process allocate at most so many GiB of its own beyond what it has; 0 is no limit.
+    """Limit this process to `gib` GiB more than it has allocated so far; 0 means no limit.
 
-    Beyond it an allocation fails: a MemoryError in Python, which is the task's reason. Only private memory counts
-    (RLIMIT_DATA), so that shared memory of Ray's object store and reserved addresses of CUDA do not.
+    An allocation beyond the limit raises MemoryError, which becomes the task's error. Only private memory counts
+    (RLIMIT_DATA), which excludes Ray's shared object store and the address space that CUDA reserves.
     """
     if gib:
         _, hard = resource.getrlimit(resource.RLIMIT_DATA)

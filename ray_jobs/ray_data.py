@@ -1,4 +1,4 @@
-"""Ray Data for rows that take minutes, on machines that may vanish."""
+"""Configures and runs Ray Data pipelines whose rows take minutes each, on nodes that may be preempted."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from magicid.recipe import Pool
 T = TypeVar("T")
 
 
-AT_ONCE = 8  # processes of a pool for which the recipe sets no limit
+DEFAULT_POOL_SIZE = 8  # processes of a pool for which the recipe sets no limit
 PAUSE_S = 5  # after the first broken pass, and longer after each further one, so that an outage can end
 BROKEN_PASSES = 3  # consecutive passes that fail without a result before the run stops
 
@@ -54,7 +54,7 @@ def _explained(problem: str, error: Exception) -> MagicIDError:
 
 
 def dataset_of(parts: Sequence[Sequence[Any]]) -> Dataset:
-    """A block for each of some parts, whose values travel together through all stages."""
+    """Return a dataset with one block per part. The values of a part pass through all stages together."""
     configure()
     rows = [packed(part).to_pylist()[0] for part in parts]
     dataset: Dataset = ray.data.from_items(rows, override_num_blocks=len(rows))
@@ -62,12 +62,12 @@ def dataset_of(parts: Sequence[Sequence[Any]]) -> Dataset:
 
 
 def configure() -> None:
-    """Settings of Ray Data; the job draws its own progress."""
+    """Configure Ray Data for long-running rows, and turn off its progress output in favour of the job's own."""
     logging.getLogger("ray.data").setLevel(logging.ERROR)  # its import sets another level
     context = DataContext.get_current()
     context.enable_progress_bars = False
     context.print_on_execution_start = False
-    context.issue_detectors_config.detectors = []  # to wait for spot machines is no hang
+    context.issue_detectors_config.detectors = []  # waiting for spot nodes is not a hang
     context.execution_no_progress_timeout_s = 10 * 365 * 86400
     context.max_errored_blocks = 0  # stages turn failures into rows; anything else is a defect and must be seen
     context.raise_original_map_exception = True  # otherwise the driver cannot read a worker's error
@@ -111,7 +111,7 @@ def add_stage(
 
 
 def results(dataset: Dataset) -> Iterator[Any]:
-    """Run the pass; the values of each block as it is done."""
+    """Execute the dataset, and yield the values of each block as soon as it is finished."""
     for batch in dataset.iter_batches(batch_size=None, batch_format="pyarrow", prefetch_batches=0):
         yield unpacked(batch)
 
@@ -119,16 +119,16 @@ def results(dataset: Dataset) -> Iterator[Any]:
 def through(
     stage: type, arguments: dict[str, Any], parts: Sequence[Sequence[Any]], pool: Pool, *, gpus: float
 ) -> Iterator[Any]:
-    """What one stage makes of each of some parts, by as many processes as a section of the recipe allows."""
-    actors = min(len(parts), pool.max_size or AT_ONCE)
+    """Run the parts through a single stage, with an actor pool sized by `pool`, and yield each part's result."""
+    actors = min(len(parts), pool.max_size or DEFAULT_POOL_SIZE)
     return results(add_stage(dataset_of(parts), stage, arguments, actors=actors, cpus=pool.cpus, gpus=gpus))
 
 
 def packed(rows: Sequence[Any]) -> pa.Table:
-    """Values that travel together, as one row."""
+    """Pickle a list of values into a one-row table, so that Ray Data never splits them."""
     return pa.table({"rows": [pickle.dumps(rows)]})
 
 
 def unpacked(row: pa.Table) -> Any:
-    """The values that `packed` made one row of."""
+    """Return the values that `packed` stored in a one-row table."""
     return pickle.loads(row.column("rows")[0].as_py())

@@ -1,4 +1,4 @@
-"""Ray's start, with more patience than its own, and one sentence where it fails."""
+"""Starts or joins Ray, retries a slow start, and turns a failure into a one-line error."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ import ray
 from magicid.errors import MagicIDError
 
 TRIES = 4
-_WARM_S = 300  # seconds
-_TOKEN = re.compile(r"Failed to create /|authentication token|home directory")  # of Ray's errors without a type
-# What Ray's agents import. Files that were read once come from memory the next time.
+_WARM_UP_TIMEOUT_S = 300
+_TOKEN_ERROR = re.compile(r"Failed to create /|authentication token|home directory")  # they have no own type
+# The imports of Ray's agents. Running them once puts their files into the page cache.
 _IMPORTS = """
 from ray.dashboard import agent, utils
 utils.get_all_modules(utils.DashboardAgentModule)
@@ -29,13 +29,13 @@ class RayStartError(MagicIDError):
 
 
 def start_ray() -> None:
-    """Join the cluster that RAY_ADDRESS names, or start Ray on this machine; nothing where this process has one.
+    """Join the cluster at RAY_ADDRESS, or start Ray on this machine. Do nothing if Ray is already initialised.
 
-    Ray's node ends itself when its agents have not imported their code within 15 s, a number that no setting changes.
-    On a busy machine, or when the files are read for the first time, that takes longer: so it is tried `TRIES` times.
+    A Ray node exits if its agents have not imported their code within 15 s, and that limit is not configurable. The
+    imports can take longer on a busy machine or with a cold disk cache, so the start is attempted `TRIES` times.
 
     Raises:
-        RayStartError: no try succeeded, or none can, or nobody answers at RAY_ADDRESS.
+        RayStartError: all attempts failed, a retry cannot help, or the cluster at RAY_ADDRESS does not respond.
     """
     if ray.is_initialized():
         return
@@ -48,44 +48,44 @@ def start_ray() -> None:
         try:
             ray.init(address="local", log_to_driver=False, logging_level=logging.ERROR, include_dashboard=False)
             return
-        except Exception as error:  # a plain Exception is what Ray raises when its node is late
+        except Exception as error:  # Ray raises a plain Exception when its node starts too slowly
             _end_children(others)
-            if lacks := _lacks(error):
-                raise lacks from error
+            if permanent := _permanent_error(error):
+                raise permanent from error
             reason = _first_sentence(error)
         if number < TRIES:
             print(f"Ray was not up in time, trying again ({number + 1} of {TRIES}) ...", file=sys.stderr, flush=True)
-            _warm()
+            _warm_up_imports()
     raise RayStartError(
         f"Ray did not start in {TRIES} tries: {reason}",
-        f"end other programs and run the same command again; Ray's reasons are in {_folder()}/ray/session_latest/logs",
+        f"close other programs and run the same command again; see the logs in {_temp_folder()}/ray/session_latest/logs",
     )
 
 
 def cluster_address() -> str:
-    """The cluster that RAY_ADDRESS names; "" where Ray is started here."""
+    """Return the cluster address in RAY_ADDRESS, or "" if Ray should be started on this machine."""
     address = os.environ.get("RAY_ADDRESS", "")
-    return "" if address == "local" or address.startswith("http") else address  # that is meant for `ray job submit`
+    return "" if address == "local" or address.startswith("http") else address  # HTTP is for `ray job submit`
 
 
-def _lacks(error: Exception) -> RayStartError | None:
-    """What this machine does not give Ray at any try, and what to set; None where the next one may succeed."""
+def _permanent_error(error: Exception) -> RayStartError | None:
+    """Return an error with advice if a retry cannot fix this start failure, and otherwise None."""
     if "AF_UNIX" in str(error):
-        problem = f"Ray cannot start below {_folder()}: the names of its sockets would be too long"
+        problem = f"Ray cannot start below {_temp_folder()}: the names of its sockets would be too long"
         return RayStartError(problem, "set RAY_TMPDIR to a folder with a short name, such as /tmp")
     if isinstance(error, PermissionError | FileNotFoundError | NotADirectoryError) or (
         isinstance(error, OSError) and error.errno == errno.EROFS
     ):
         problem = f"Ray cannot write its files: {_first_sentence(error)}"
         return RayStartError(problem, "set RAY_TMPDIR to a folder that you can write, such as /tmp")
-    if _TOKEN.search(str(error)):
+    if _TOKEN_ERROR.search(str(error)):
         problem = f"Ray cannot keep its token in HOME={os.environ.get('HOME', '')}: {_first_sentence(error)}"
         return RayStartError(problem, "set HOME to a folder that you can write")
     return None
 
 
-def _folder() -> str:
-    """Where Ray makes its own folder."""
+def _temp_folder() -> str:
+    """Return the folder in which Ray creates its temporary directory."""
     return os.environ.get("RAY_TMPDIR") or os.environ.get("TMPDIR") or "/tmp"
 
 
@@ -103,17 +103,17 @@ def _first_sentence(error: Exception) -> str:
     return f"{str(error).strip() or type(error).__name__}".split(". ")[0].splitlines()[0].rstrip(".")
 
 
-def _warm() -> None:
-    """Let the agents' imports take the time they need, once, where no node waits for them."""
+def _warm_up_imports() -> None:
+    """Run the agents' imports once in a subprocess, so that the next start finds their files cached."""
     command = [sys.executable, "-c", _IMPORTS]
     try:
-        subprocess.run(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, timeout=_WARM_S)
+        subprocess.run(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, timeout=_WARM_UP_TIMEOUT_S)
     except subprocess.TimeoutExpired:
         return
 
 
 def _end_children(others: list[psutil.Process]) -> None:
-    """End what a failed start has left, all but `others`: Ray itself does so only when this process ends."""
+    """Kill the child processes that a failed start left, except `others`. Ray would do so only at exit."""
     ray.shutdown()
     left = [child for child in psutil.Process().children() if child not in others]
     for child in left:

@@ -1,7 +1,7 @@
-"""Steps of one identity that need neither a model nor the driver: they read and write the run, as Ray tasks.
+"""Per-identity steps that need no model. They run as Ray tasks, and read and write the run directory.
 
-They are small for one identity and too much for one process when there are thousands.
-No module of this file loads torch: a worker that runs them is ready in a second.
+Each step is cheap, but thousands of them would overload the driver. This module does not import torch, so a worker
+starts in about a second.
 """
 
 from __future__ import annotations
@@ -29,65 +29,68 @@ from magicid.runs.directory import Run, candidates_uri, faces_uri, training_uri
 from magicid.schema import Candidate, FaceClip, MetricRow, Pair, Rejected, RewardRow, ScoredClip
 from ray_jobs.clips.rows import best
 
-CPUS = 0.1  # a share beside the pools; two cores must hold all of them
+CPUS = 0.1  # small, so that these tasks fit beside the actor pools on two cores
 
 
 def choose_pairs(run: str, recipe: Recipe, identity_id: str, clip_ids: list[str]) -> Counter[str]:
-    """The pairs of one identity into `pairs/`, with the reasons for what was dropped; returns how many of each kind.
+    """Write an identity's preference pairs and rejected candidates to `pairs/`, and return the count of each kind.
 
     Args:
-        recipe: the identity's own.
-        clip_ids: its clips and V_s; their rows lie in the run.
+        recipe: the run's recipe with the identity's overrides.
+        clip_ids: the identity's clips and the base model's (V_s). Their scored rows must be in the run directory.
 
     Raises:
         SelectionError: no pair could be made.
         StorageError: rows cannot be read or written.
     """
-    where, name = Run(run), f"pairs/{identity_id}.parquet"
-    pairs = where.read(name, Pair) if where.has(name) else []
+    directory, name = Run(run), f"pairs/{identity_id}.parquet"
+    pairs = directory.read(name, Pair) if directory.has(name) else []
     if not pairs:
         rows = best(
-            [row for part in ("_shared", identity_id) for row in where.read_parts(f"scored/{part}", ScoredClip)]
+            [row for part in ("_shared", identity_id) for row in directory.read_parts(f"scored/{part}", ScoredClip)]
         )
         clips = with_stills([rows[clip_id] for clip_id in clip_ids])
-        scored = with_identity_reward(clips, where.identity(identity_id).references)
+        scored = with_identity_reward(clips, directory.identity(identity_id).references)
         selected = select_pairs(identity_id, scored, recipe.selection)
-        where.write(f"rewards/{identity_id}.parquet", reward_rows(scored, selected, recipe.rewards), RewardRow)
-        where.write(f"pairs/{identity_id}.rejected.parquet", selected.dropped, Rejected)
+        directory.write(f"rewards/{identity_id}.parquet", reward_rows(scored, selected, recipe.rewards), RewardRow)
+        directory.write(f"pairs/{identity_id}.rejected.parquet", selected.dropped, Rejected)
         if recipe.hpo.likeness and (faces := with_faces(scored)):
-            where.write(faces_uri(identity_id), faces, FaceClip)
-        where.write(name, selected.pairs, Pair)
+            directory.write(faces_uri(identity_id), faces, FaceClip)
+        directory.write(name, selected.pairs, Pair)
         pairs = selected.pairs
     if not pairs:
         raise SelectionError("no preference pair could be made", f"see pairs/{identity_id}.rejected.parquet")
-    found = Counter({STATIC_PAIR: 0, DYNAMIC_PAIR: 0})  # the paper's two kinds are told also where there are none
-    found.update(pair.kind for pair in pairs)
-    return found
+    counts = Counter({STATIC_PAIR: 0, DYNAMIC_PAIR: 0})  # always report the paper's two kinds, even if 0
+    counts.update(pair.kind for pair in pairs)
+    return counts
 
 
 def choose_adapter(run: str, identity_id: str, trained: list[str], kept: Mapping[int, list[str]]) -> Candidate | None:
-    """The best adapter that HPO kept, and a table of all of them; None where no two clips can be compared.
+    """Return the best HPO candidate, and store the scores of all. Return None if no clips can be compared.
 
     Args:
-        trained: ids of the identity's V_t.
-        kept: step of HPO -> ids of the clips by its adapter. Their rows lie in the run.
+        trained: the ids of the clips that the identity's SFT adapter generated (V_t).
+        kept: the ids of each candidate's validation clips, by HPO step. Their rows must be in the run directory.
 
     Raises:
         StorageError: rows cannot be read or written.
     """
-    where, name = Run(run), candidates_uri(identity_id)
-    if where.has(name):  # the choice stands: what was chosen may have been measured
-        return next(candidate for candidate in where.read(name, Candidate) if candidate.chosen)
-    rows, people = best(where.read_parts(f"scored/{identity_id}", ScoredClip)), where.identity(identity_id).references
+    directory, name = Run(run), candidates_uri(identity_id)
+    if directory.has(name):  # keep an earlier choice, because that adapter may already have been evaluated
+        return next(candidate for candidate in directory.read(name, Candidate) if candidate.chosen)
+    rows, references = (
+        best(directory.read_parts(f"scored/{identity_id}", ScoredClip)),
+        directory.identity(identity_id).references,
+    )
 
     def scored(names: list[str]) -> list[ScoredClip]:
-        return with_identity_reward([rows[clip_id] for clip_id in names if clip_id in rows], people)
+        return with_identity_reward([rows[clip_id] for clip_id in names if clip_id in rows], references)
 
     judged = candidates.judge(scored(trained), {step: scored(names) for step, names in kept.items()})
     if not judged:
         return None
     chosen = replace(candidates.best(judged[0], judged[1:]), chosen=True)
-    where.write(name, [chosen if c.step == chosen.step else c for c in judged], Candidate)
+    directory.write(name, [chosen if c.step == chosen.step else c for c in judged], Candidate)
     return chosen
 
 
@@ -100,18 +103,18 @@ def publish(
     hpo: AdapterFile,
     measured: list[str],
 ) -> str:
-    """Publish one identity's adapter, with a manifest that says what it was made from; returns the version.
+    """Publish an identity's adapter with a manifest that records its provenance, and return its version.
 
     Args:
-        recipe: the identity's own.
-        measured: ids of the clips its metrics are taken from.
+        recipe: the run's recipe with the identity's overrides.
+        measured: the ids of the evaluation clips from which the manifest's metrics are computed.
     """
-    where = Run(run)
+    directory = Run(run)
     name = f"pairs/{identity_id}.parquet"
-    person = where.identity(identity_id)
-    pairs = where.read(name, Pair) if recipe.hpo.steps and where.has(name) else []
-    rows = where.read_parts(f"evaluation/{identity_id}", MetricRow, without=("video_features",))
-    metrics = {row.clip_id: row for row in sorted(rows, key=lambda row: row.error is None)}  # the good ones last
+    person = directory.identity(identity_id)
+    pairs = directory.read(name, Pair) if recipe.hpo.steps and directory.has(name) else []
+    rows = directory.read_parts(f"evaluation/{identity_id}", MetricRow, without=("video_features",))
+    metrics = {row.clip_id: row for row in sorted(rows, key=lambda row: row.error is None)}  # successful rows win
     manifest = adapters.AdapterManifest(
         owner=person.owner,
         consent=person.consent or "",
@@ -126,16 +129,16 @@ def publish(
             [metrics[clip] for clip in measured if clip in metrics], identity_id, "hpo" if pairs else "sft"
         ),
     )
-    return adapters.publish(run, identity_id, storage.read_bytes(where.path(hpo.uri)), manifest).version
+    return adapters.publish(run, identity_id, storage.read_bytes(directory.path(hpo.uri)), manifest).version
 
 
 def adapter_file(run: str, uri: str) -> AdapterFile:
-    """An adapter with its hash. Raises StorageError."""
+    """Return an adapter's URI together with its SHA-256. Raises StorageError."""
     return AdapterFile(uri, storage.sha256_bytes(storage.read_bytes(storage.join(run, uri))))
 
 
 def kept_adapters(run: str, identity_id: str, stage: str, every: int) -> dict[int, AdapterFile]:
-    """What the trainer kept of a stage every so many steps, by step. Raises StorageError."""
+    """Return the adapters that a stage saved at multiples of `every` steps, by step. Raises StorageError."""
     folder, kept = training_uri(identity_id, stage, "steps"), {}
     for file in storage.list_files(storage.join(run, folder), ".safetensors"):
         name = file.rsplit("/", 1)[-1]

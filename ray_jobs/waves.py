@@ -1,4 +1,4 @@
-"""Who is next, and how many: pure functions of the list, the ledger and the recipe."""
+"""Chooses the size and the members of the next wave, as pure functions of the manifest, the ledger and the recipe."""
 
 from __future__ import annotations
 
@@ -13,99 +13,104 @@ from magicid.recipe import Fleet, Recipe
 from magicid.runs import ledger
 from magicid.runs.ledger import Record
 
-LAPTOP_WAVE = 16  # people: without GPUs, where each stage starts its processes anew, few waves cost least
+CPU_WAVE_SIZE = 16  # large, because without GPUs starting each stage's processes dominates the cost
 
 
 def waves_at_once(gpus: float) -> int:
-    """How many waves are under way: one is trained while clips of the other are made. One GPU can do one thing."""
+    """Return the number of concurrent waves. With several GPUs, one wave trains while another generates clips."""
     return 2 if gpus > 1 else 1
 
 
 def wave_size(recipe: Recipe, gpus: float) -> int:
-    """People of a wave on a cluster with so many GPUs: as many as it can train at once, and four at least.
+    """Return the number of people in a wave: as many as the cluster can train at once, and at least four.
 
-    Smaller ones load models too often, larger ones come to an end late. `fleet.window` bounds the people of all waves.
+    Smaller waves load the models too often, and larger waves deliver their adapters late. If `fleet.window` is set, it
+    is divided among the concurrent waves instead.
     """
     resources = recipe.resources
-    each = resources.workers_per_slot * (resources.worker_gpus or 1.0)
-    size = max(4, int(gpus / each)) if gpus else LAPTOP_WAVE
+    gpus_per_slot = resources.workers_per_slot * (resources.worker_gpus or 1.0)
+    size = max(4, int(gpus / gpus_per_slot)) if gpus else CPU_WAVE_SIZE
     return math.ceil(recipe.fleet.window / waves_at_once(gpus)) or size
 
 
 def next_wave(
     rows: Iterable[ManifestRow], records: Mapping[str, Record], fleet: Fleet, size: int, now: float
 ) -> list[ManifestRow]:
-    """Who begins next: at most `size` of those who are `waiting`, the first one first; [] when nobody may begin.
+    """Return up to `size` waiting identities in the order in which they should start; empty if none may start.
 
-    Who is `running` counts as under way, so mark whom this names before the next call. Whom an earlier start left open
-    is to be `waiting` again and goes first.
+    Mark the returned identities as `running` before the next call, so that they count towards the quotas. Identities
+    that an earlier driver left unfinished must be reset to `waiting`; they go first.
 
-    Owners share by weight over the whole run (start-time fair queueing, replayed from when people began): each person
-    takes their owner further by cost / weight, and the owner who is furthest behind is next. One who comes back after
-    a pause starts where the others are.
+    Owners share the cluster by weight over the whole run, using start-time fair queueing replayed from the ledger.
+    Each identity advances its owner's virtual time by cost / weight, and the owner with the lowest virtual time is
+    next. An owner that returns after a pause starts at the current virtual time, so it cannot save up credit.
 
     Args:
-        records: of these rows, and of whoever else had a part in the run.
-        now: Unix seconds.
+        records: the ledger records of all identities of the run, including those of `rows`.
+        now: the current time in Unix seconds.
     """
     waiting: defaultdict[str, list[ManifestRow]] = defaultdict(list)
     for row in rows:
         if records[row.id].state == ledger.WAITING:
             waiting[row.owner].append(row)
-    for own in waiting.values():
-        own.sort(key=lambda row: _turn(row, records[row.id], fleet, now), reverse=True)
-    under_way = Counter(record.owner for record in records.values() if record.state == ledger.RUNNING)
-    cost = _costs(records.values())
-    reached: defaultdict[str, float] = defaultdict(float)  # owner -> where its next person starts
-    began, furthest = list[float](), [0.0]  # when people began, and the furthest start until then
+    for queue in waiting.values():
+        queue.sort(key=lambda row: _order_within_owner(row, records[row.id], fleet, now), reverse=True)
+    running = Counter(record.owner for record in records.values() if record.state == ledger.RUNNING)
+    cost = _cost_estimator(records.values())
+    virtual_time: defaultdict[str, float] = defaultdict(float)  # the start tag of each owner's next identity
+    start_times, clock = list[float](), [0.0]  # real start times, and the highest start tag until each
 
-    def start(record: Record) -> float:
-        return max(reached[record.owner], furthest[bisect_left(began, record.arrived)])
+    def virtual_start(record: Record) -> float:
+        return max(virtual_time[record.owner], clock[bisect_left(start_times, record.arrived)])
 
-    def begin(record: Record) -> float:
-        at = start(record)
-        reached[record.owner] = at + cost(record) / fleet.weights.get(record.owner, 1.0)
-        return at
+    def charge(record: Record) -> float:
+        start_tag = virtual_start(record)
+        virtual_time[record.owner] = start_tag + cost(record) / fleet.weights.get(record.owner, 1.0)
+        return start_tag
 
     past = [(record.began, record) for record in records.values() if record.began and record.state != ledger.WAITING]
-    for when, record in sorted(past, key=lambda each: each[0]):
-        furthest.append(max(furthest[-1], begin(record)))
-        began.append(when)
+    for when, record in sorted(past, key=lambda entry: entry[0]):
+        clock.append(max(clock[-1], charge(record)))
+        start_times.append(when)
 
-    def turn(owner: str) -> tuple[float, float]:
+    def owner_order(owner: str) -> tuple[float, float]:
         first = records[waiting[owner][-1].id]
-        return start(first), first.arrived
+        return virtual_start(first), first.arrived
 
     wave: list[ManifestRow] = []
     while len(wave) < size:
-        ready = [name for name, own in waiting.items() if own and under_way[name] < fleet.quotas.get(name, math.inf)]
+        ready = [name for name, queue in waiting.items() if queue and running[name] < fleet.quotas.get(name, math.inf)]
         if not ready:
             break
-        owner = min(ready, key=turn)
+        owner = min(ready, key=owner_order)
         wave.append(waiting[owner].pop())
-        begin(records[wave[-1].id])
-        under_way[owner] += 1
+        charge(records[wave[-1].id])
+        running[owner] += 1
     return wave
 
 
-def _turn(row: ManifestRow, record: Record, fleet: Fleet, now: float) -> tuple[bool, float, float]:
-    """The order within an owner: who was begun, then near deadlines, then arrival, which priority makes earlier."""
+def _order_within_owner(row: ManifestRow, record: Record, fleet: Fleet, now: float) -> tuple[bool, float, float]:
+    """Return a sort key: resumed identities first, then near deadlines, then arrival time adjusted by priority."""
     deadline = math.inf if row.deadline is None else row.deadline
     near = deadline - fleet.deadline_lead_s <= now
     return record.began is None, deadline if near else math.inf, record.arrived - row.priority * fleet.ageing_s
 
 
-def _costs(records: Collection[Record]) -> Callable[[Record], float]:
-    """Device-seconds of a person: as counted once they ended, before that the mean of their owner's, or of all."""
+def _cost_estimator(records: Collection[Record]) -> Callable[[Record], float]:
+    """Return a function that gives an identity's cost in device-seconds.
+
+    An identity that has ended costs what was measured. Any other costs the mean of its owner's finished identities, or
+    the mean over all owners if its owner has none.
+    """
     done: defaultdict[str, list[float]] = defaultdict(list)
     for record in records:
         if record.state == ledger.DONE and record.device_seconds:
             done[record.owner].append(record.device_seconds)
-    usual = {owner: fmean(seconds) for owner, seconds in done.items()}
-    of_all = fmean(usual.values()) if usual else 1.0
+    owner_means = {owner: fmean(seconds) for owner, seconds in done.items()}
+    overall_mean = fmean(owner_means.values()) if owner_means else 1.0
 
     def cost(record: Record) -> float:
-        open_ = record.state in (ledger.WAITING, ledger.RUNNING)
-        return usual.get(record.owner, of_all) if open_ else record.device_seconds
+        unfinished = record.state in (ledger.WAITING, ledger.RUNNING)
+        return owner_means.get(record.owner, overall_mean) if unfinished else record.device_seconds
 
     return cost

@@ -43,7 +43,7 @@ class Phase:
     last: bool
 
     def pool_size(self, process: Process, blocks: int) -> int:
-        """Return how many processes to request for so many blocks of clips. Ray starts those that it has room for."""
+        """Return how many processes to request for `blocks` blocks of clips. Ray starts as many as fit."""
         generates = process.stages[0].pool == "generator"
         wanted = blocks if generates else math.ceil(blocks / BLOCKS_PER_SCORER)
         return max(1, min(wanted, self.recipe.resources.generator.max_size or wanted))

@@ -1,4 +1,4 @@
-"""Turns wanted clips into stored clips with rewards or metrics, in one finite pass of Ray Data actor pools.
+"""Generates, scores and stores a list of clips in one finite pass through Ray Data actor pools.
 
     missing clips ─ GenerateClips ─ ScoreMotion ─ ScoreSemantics ─ MeasureClips ─ ScoreIdentity ─▶ scored/ evaluation/
 
@@ -41,7 +41,7 @@ def make(
     """Generate and score clips. The result for a clip that failed holds the reason.
 
     Args:
-        job: name of this start of the job, under which attempts are counted.
+        job: the id of this driver process, under which attempts are counted.
         finished: called with each block of clips once its rows are stored.
         generated: called with each block of clips once it has left the first phase, which takes most of the time.
 
@@ -76,7 +76,7 @@ def _pass(phase: layout.Phase, run: Run, job: str, clips: Sequence[Clip]) -> Ite
     """Yield each block as it leaves a phase: `ScoredClip` rows, or `Made` from the last phase, which stores them."""
     recipe, parts, main = phase.recipe, blocks(clips), phase.processes[0]
     if main.gpus:
-        with WAITING_TRAINERS:  # they asked first
+        with WAITING_TRAINERS:  # block until the trainers that asked earlier have their GPUs
             pass
     dataset = dataset_of(parts)
     for process in phase.processes:
@@ -95,14 +95,14 @@ def _pass(phase: layout.Phase, run: Run, job: str, clips: Sequence[Clip]) -> Ite
 
 
 def key(clip: Clip | Made) -> Key:
-    """A clip of the base model may be measured against many people."""
+    """Return a clip's key. It includes the identity, because a base-model clip is measured against many people."""
     return clip.identity_id, clip.clip_id
 
 
 def made_earlier(run: Run, wanted: Sequence[Clip]) -> dict[Key, Made]:
-    """Those of the clips whose good row is on storage. What was given up at an earlier start is tried again."""
+    """Return the wanted clips that have a successful row in storage. Failed clips are left out, to be retried."""
 
-    def of(folder: str, clips: Sequence[Clip]) -> dict[Key, Made]:
+    def read_folder(folder: str, clips: Sequence[Clip]) -> dict[Key, Made]:
         row_class: type[ScoredClip | MetricRow] = MetricRow if is_measured(clips[0]) else ScoredClip
         rows = run.read_parts(folder, row_class, without=("embeddings", "video_features"))
         good = {name: to_row(row) for name, row in best(rows).items() if not failure(row)}
@@ -112,15 +112,17 @@ def made_earlier(run: Run, wanted: Sequence[Clip]) -> dict[Key, Made]:
 
     folders = _by_folder(wanted)
     with ThreadPoolExecutor(READERS) as readers:
-        return {name: made for done in readers.map(of, folders, folders.values()) for name, made in done.items()}
+        return {
+            name: made for done in readers.map(read_folder, folders, folders.values()) for name, made in done.items()
+        }
 
 
 def blocks(clips: Sequence[Clip]) -> list[list[Clip]]:
-    """The clips in small blocks, each of one folder of rows, in order."""
+    """Split the clips, in order, into small blocks whose rows all belong in the same folder."""
     return [
-        own[first : first + CLIPS_PER_BLOCK]
-        for own in _by_folder(clips).values()
-        for first in range(0, len(own), CLIPS_PER_BLOCK)
+        folder_clips[first : first + CLIPS_PER_BLOCK]
+        for folder_clips in _by_folder(clips).values()
+        for first in range(0, len(folder_clips), CLIPS_PER_BLOCK)
     ]
 
 

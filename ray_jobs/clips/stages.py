@@ -1,4 +1,4 @@
-"""One stage per model. Every stage takes a block of clip rows and returns the same clips with more columns.
+"""Defines one pipeline stage per model. Each takes a block of clip rows and returns them with more columns.
 
 | stage           | reads                     | adds                                                        |
 |-----------------|---------------------------|-------------------------------------------------------------|
@@ -51,7 +51,7 @@ class ClipStage:
     """Base of the stages, which return the clips of a block in the order in which they received them.
 
     Args:
-        job: name of this start of the job, under which attempts are counted.
+        job: the id of this driver process, under which attempts are counted.
         last: whether this is the last stage, which stores the rows.
     """
 
@@ -78,7 +78,7 @@ class ClipStage:
 
     @contextmanager
     def timed(self, seconds: dict[str, float]) -> Iterator[None]:
-        """Watch the work on one clip, and note how long it took under the stage's name."""
+        """Enforce the time limit for one clip, and store the elapsed time in `seconds` under the stage's name."""
         began = time.perf_counter()
         with process_limits.time_limit(self.recipe.fleet.clip_limit_s):
             yield
@@ -89,11 +89,11 @@ class ClipStage:
 
     @classmethod
     def concerns(cls, recipe: Recipe, clip: Clip) -> bool:
-        """Whether this stage looks at the clip."""
+        """Return whether this stage has work to do on the clip."""
         return True
 
     def process(self, clips: list[Any]) -> Iterator[ScoredClip]:
-        """Each clip with what this stage adds."""
+        """Yield each clip, in order, with the columns that this stage adds."""
         raise NotImplementedError(f"{self.name} must map its clips")
 
     def __call__(self, batch: pa.Table) -> pa.Table:
@@ -105,9 +105,9 @@ class ClipStage:
 
 
 class Scorer(ClipStage):
-    """A stage that looks at one clip at a time; one that fails, or kills the process, gets a reason and no value."""
+    """A stage that scores one clip at a time. A clip that fails or crashes the process gets an error, not a score."""
 
-    failure = ""  # the column of the reason
+    failure = ""  # the column that receives this stage's error message
 
     def process(self, clips: list[ScoredClip]) -> Iterator[ScoredClip]:
         attempts = Attempts(self.run, self.job, self.recipe.repository.attempts)
@@ -131,15 +131,15 @@ class Scorer(ClipStage):
         return clip.kind in rewarded(recipe).get(cls.pool, ())
 
     def score(self, clip: ScoredClip, frames: np.ndarray, fps: int) -> ScoredClip:
-        """The clip with what this stage adds, from frames uint8 (F, H, W, 3). May raise anything."""
+        """Return the clip with this stage's scores, computed from uint8 frames (F, H, W, 3). May raise any error."""
         raise NotImplementedError(f"{self.name} must score a clip")
 
-    def failed(self, clip: ScoredClip, why: str) -> ScoredClip:
-        """The clip with the reason."""
-        return dataclasses.replace(clip, **{self.failure: why})  # type: ignore[arg-type]
+    def failed(self, clip: ScoredClip, reason: str) -> ScoredClip:
+        """Return the clip with `reason` in this stage's error column."""
+        return dataclasses.replace(clip, **{self.failure: reason})  # type: ignore[arg-type]
 
     def _frames(self, clip: Clip) -> tuple[np.ndarray, int]:
-        """The clip's frames and fps, its bytes checked against the row's hash."""
+        """Read a clip, verify its SHA-256, and return its frames and frame rate."""
         if clip.error is not None or clip.video_uri is None:
             raise RewardError(f"clip {clip.clip_id} was not made: {clip.error}", "see its row")
         data = storage.read_bytes(self.run.path(clip.video_uri))
@@ -149,7 +149,7 @@ class Scorer(ClipStage):
 
 
 class GenerateClips(ClipStage):
-    """Samples the clips that are wanted, or finds the finished ones in storage."""
+    """Generates clips with the video model, and reuses those that are already in storage."""
 
     name, pool, gpu_stage = "GenerateClips", "generator", "generation"
 
@@ -167,7 +167,7 @@ class GenerateClips(ClipStage):
 
 
 class ScoreIdentity(Scorer):
-    """Face embeddings of every frame, of a photo's clip of one; R_id against any person is then a dot product."""
+    """Computes each frame's face embedding. The identity reward R_id for any person is then a dot product."""
 
     name, pool, failure = "ScoreIdentity", "identity", "identity_error"
 
@@ -177,7 +177,7 @@ class ScoreIdentity(Scorer):
         self.model = face_reader(self.recipe, self.recipe.rewards.identity, self.recipe.rewards.detection_size)
 
     def score(self, clip: ScoredClip, frames: np.ndarray, fps: int) -> ScoredClip:
-        faces = self.model.largest(frames[:1] if clip.kind == STATIC_CLIP else frames)  # a photo is one picture
+        faces = self.model.largest(frames[:1] if clip.kind == STATIC_CLIP else frames)  # its frames are all equal
         if np.isnan(faces[0]).all():
             raise RewardError("no face was found in any frame", "nothing to do: the clip is not used")
         embeddings, landmarks = map(by_frame, faces)
@@ -185,7 +185,7 @@ class ScoreIdentity(Scorer):
 
 
 class ScoreMotion(Scorer):
-    """R_dy: mean optical-flow magnitude, px per frame."""
+    """Computes the motion reward R_dy: the mean optical-flow magnitude, in pixels per frame."""
 
     name, pool, gpu_stage, failure = "ScoreMotion", "motion", "motion", "motion_error"
 
@@ -200,7 +200,7 @@ class ScoreMotion(Scorer):
 
 
 class ScoreSemantics(Scorer):
-    """R_sem, 1..10, by the vision-language model."""
+    """Computes the prompt-following reward R_sem, from 1 to 10, with a vision-language model."""
 
     name, pool, gpu_stage, failure = "ScoreSemantics", "semantics", "semantics", "semantics_error"
 
@@ -225,7 +225,7 @@ class ScoreSemantics(Scorer):
 
 
 class MeasureClips(Scorer):
-    """The table's metrics, by networks that no reward used, against the identity that the row names."""
+    """Computes the evaluation metrics against the clip's identity, with networks that no reward uses."""
 
     name, pool, gpu_stage = "MeasureClips", "identity", "evaluation"
 
@@ -247,7 +247,7 @@ class MeasureClips(Scorer):
         self.person = functools.lru_cache(maxsize=1000)(self._person)
 
     def _person(self, identity_id: str) -> tuple[np.ndarray, list[np.ndarray]]:
-        """What this person's clips are compared with: reference embeddings, and photos where a metric looks at them."""
+        """Return a person's reference embeddings and, if a metric needs them, their photos."""
         person = self.run.identity(identity_id)
         photos = [read_image(self.run.path(uri)) for uri in person.photos] if self.metrics.looks_at_photos else []
         return np.asarray(person.metric_references, np.float32), photos
@@ -257,13 +257,15 @@ class MeasureClips(Scorer):
         return is_measured(clip)
 
     def score(self, clip: ScoredClip, frames: np.ndarray, fps: int) -> MeasuredClip:
-        return self._with(clip, self.metrics.measure(frames, fps, clip.prompt, *self.person(str(clip.identity_id))))
+        return self._with_metrics(
+            clip, self.metrics.measure(frames, fps, clip.prompt, *self.person(str(clip.identity_id)))
+        )
 
-    def failed(self, clip: ScoredClip, why: str) -> MeasuredClip:
+    def failed(self, clip: ScoredClip, reason: str) -> MeasuredClip:
         sizes = {key: getattr(self.recipe.sampling, key) for key in ("fps", "frames", "height", "width")}
-        return self._with(clip, {**sizes, "error": why})
+        return self._with_metrics(clip, {**sizes, "error": reason})
 
-    def _with(self, clip: ScoredClip, values: dict[str, Any]) -> MeasuredClip:
+    def _with_metrics(self, clip: ScoredClip, values: dict[str, Any]) -> MeasuredClip:
         seed = {"sft": self.recipe.sft.seed, "hpo": self.recipe.hpo.seed}.get(clip.method, 0)
         revision = video_models.get(self.recipe.backbone.kind).revision
         made_by = {"base_sha256": self.base_sha256, "train_seed": seed, "model_revision": revision}
@@ -271,7 +273,7 @@ class MeasureClips(Scorer):
 
 
 class StageGroup(ClipStage):
-    """The actor of a pool, which runs the stages `of` one after the other."""
+    """The actor of a pool. It runs the stages given as `of` one after the other on each block."""
 
     name = "StageGroup"
 

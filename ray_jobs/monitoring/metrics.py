@@ -1,15 +1,15 @@
-"""The fleet's figures for Prometheus, through Ray's exporter on the driver's node; there `ray_` comes before a name.
+"""Exports the job's Prometheus metrics through Ray's exporter on the driver's node, which adds the prefix `ray_`.
 
-| metric                          | labels          | what                                                             |
+| metric                          | labels          | meaning                                                          |
 |---------------------------------|-----------------|------------------------------------------------------------------|
 | magicid_fleet_identities        | state           | identities: waiting, running, done, failed, cancelled            |
 | magicid_fleet_under_way         | stage           | running identities in each stage                                 |
-| magicid_fleet_queue_age_seconds | owner           | how long the identity of a tenant that waits longest has waited  |
-| magicid_fleet_attempts          | stage           | a counter: tries of clips and of training stages                 |
-| magicid_fleet_device_seconds    | stage, identity | a counter: GPU-seconds, or those of a worker without a GPU       |
+| magicid_fleet_queue_age_seconds | owner           | seconds that a tenant's oldest waiting identity has waited       |
+| magicid_fleet_attempts          | stage           | a counter: attempts at clips and at training stages              |
+| magicid_fleet_device_seconds    | stage, identity | a counter: GPU-seconds, or worker-seconds without GPUs           |
 
-Prometheus keeps a series for every value of a label, so the label `identity` is bounded: the first IDENTITIES of a run
-have their own, all later ones are `others`, clips that all share are `shared`. The ledger has the figures of everybody.
+Prometheus keeps a series for every label value, so the label `identity` is bounded. The first `IDENTITIES` identities
+of a run get their own value, later ones get `others`, and shared clips get `shared`. The ledger has all figures.
 """
 
 from __future__ import annotations
@@ -39,35 +39,50 @@ def devices(recipe: Recipe) -> dict[str, float]:
 
 
 class FleetMetrics:
-    """What the driver reports; needs a Ray cluster. Every method is quick."""
+    """The driver's Prometheus gauges and counters. It needs a Ray connection, and its methods do not block."""
 
     def __init__(self) -> None:
         self._named: set[str] = set()
         gauge, counter = ray_metrics.Gauge, ray_metrics.Counter
-        self.identities = gauge("magicid_fleet_identities", "Identities by state.", ("state",))
-        self.under_way = gauge("magicid_fleet_under_way", "Running identities by stage.", ("stage",))
-        self.ages = gauge("magicid_fleet_queue_age_seconds", "Longest wait of a tenant's identities.", ("owner",))
-        self.attempts = counter("magicid_fleet_attempts", "Tries of clips and training stages.", ("stage",))
-        self.seconds = counter("magicid_fleet_device_seconds", "Device-seconds spent.", ("stage", "identity"))
+        self.identities = gauge(
+            "magicid_fleet_identities",
+            "Number of identities in each state: waiting, running, done, failed or cancelled.",
+            ("state",),
+        )
+        self.under_way = gauge("magicid_fleet_under_way", "Number of running identities in each stage.", ("stage",))
+        self.ages = gauge(
+            "magicid_fleet_queue_age_seconds",
+            "Seconds that a tenant's oldest waiting identity has waited; 0 if none is waiting.",
+            ("owner",),
+        )
+        self.attempts = counter(
+            "magicid_fleet_attempts",
+            "Attempts to generate a clip or to run a training stage, including first attempts.",
+            ("stage",),
+        )
+        self.seconds = counter(
+            "magicid_fleet_device_seconds",
+            "GPU-seconds used, weighted by GPU share; worker-seconds in a run without GPUs.",
+            ("stage", "identity"),
+        )
 
     def spent(self, identity_id: str | None, seconds: Mapping[str, float]) -> None:
-        """Count device-seconds of an identity; None: of shared clips."""
+        """Add device-seconds per stage for an identity, or for shared clips if `identity_id` is None."""
         for stage, value in seconds.items():
             if value > 0:
                 self.seconds.inc(value, {"stage": stage, "identity": self.label(identity_id)})
 
     def tried(self, stage: str, attempts: int) -> None:
-        """Count the tries that something took."""
+        """Add to a stage's attempt counter."""
         if attempts > 0:
             self.attempts.inc(attempts, {"stage": stage})
 
     def report(self, records: Collection[Record], now: float) -> None:
-        """Set every gauge, by everybody's records at `now`, Unix seconds."""
+        """Set all gauges from the ledger records. `now` is the current time in Unix seconds."""
         states = Counter(record.state for record in records)
         stages = Counter(record.stage for record in records if record.state == ledger.RUNNING)
-        ages = dict.fromkeys(
-            {record.owner for record in records}, 0.0
-        )  # a gauge keeps its last value: nobody waits is 0
+        # A gauge keeps its last value, so an owner without waiting identities must be set to 0.
+        ages = dict.fromkeys({record.owner for record in records}, 0.0)
         for record in records:
             if record.state == ledger.WAITING:
                 ages[record.owner] = max(ages[record.owner], now - record.arrived)
@@ -79,7 +94,7 @@ class FleetMetrics:
             self.ages.set(age, {"owner": owner})
 
     def label(self, identity_id: str | None) -> str:
-        """The value of the label `identity`."""
+        """Return the value of the `identity` label: the id itself, `others` or `shared`."""
         if identity_id is None:
             return SHARED
         if len(self._named) < IDENTITIES:

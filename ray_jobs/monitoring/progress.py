@@ -1,4 +1,4 @@
-"""Live progress: a bar per stage and identity in a terminal, plain lines elsewhere (`ray job logs`, CI)."""
+"""Shows progress as bars in a terminal, and as plain lines elsewhere (`ray job logs`, CI)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LINE_EVERY_S = 10.0
 
 
 class Display:
-    """Shows which stage is at how many of how many, for which identity, and the time left."""
+    """Prints log lines and named progress bars, each with an estimate of the remaining time."""
 
     def __init__(self, console: Console | None = None) -> None:
         self.console = console or Console()
@@ -39,8 +39,8 @@ class Display:
             disable=not self._live,
         )
         self._bars: dict[str, TaskID] = {}
-        self._said: dict[str, float] = {}
-        self._lock = threading.Lock()  # waves tell it at the same time
+        self._last_printed: dict[str, float] = {}
+        self._lock = threading.Lock()  # several waves report at the same time
 
     def __enter__(self) -> Display:
         self._progress.start()
@@ -52,23 +52,23 @@ class Display:
         self._progress.stop()
 
     def say(self, text: str, style: str = "") -> None:
-        """One line above the bars, as it is: names and reasons may come from anybody, so no markup is read in them."""
+        """Print a line above the bars. Rich markup is not interpreted, because the text may come from users."""
         self.console.print(Text(text, style=style), soft_wrap=True)
 
     def show(self, name: str, done: int, total: int, note: str = "") -> None:
-        """Set the bar `name` to `done` of `total`; it is made when it is first shown."""
+        """Set the bar `name` to `done` of `total`, and create it on first use."""
         with self._lock:
             if name not in self._bars:
                 self._bars[name] = self._progress.add_task(name, total=total, note=note)
             self._progress.update(self._bars[name], completed=done, total=total, note=note)
             if not self._live:
-                self._line(name, done, total, note)
+                self._print_progress_line(name, done, total, note)
 
-    def _line(self, name: str, done: int, total: int, note: str) -> None:
-        now, last = time.monotonic(), self._said.get(name)
+    def _print_progress_line(self, name: str, done: int, total: int, note: str) -> None:
+        now, last = time.monotonic(), self._last_printed.get(name)
         if last is not None and (last == float("inf") or (done < total and now - last < LINE_EVERY_S)):
             return
-        self._said[name] = float("inf") if done >= total else now
+        self._last_printed[name] = float("inf") if done >= total else now
         left = self._progress.tasks[list(self._bars).index(name)].time_remaining
         tail = f", about {left:.0f} s left" if left and done < total else ""
         self.say(f"{name}: {done} of {total}{tail}{'  ' + note if note else ''}")

@@ -1,4 +1,4 @@
-"""The end of a job: the report, and what it prints."""
+"""Writes the HTML report and prints the summary at the end of a job."""
 
 from __future__ import annotations
 
@@ -16,12 +16,15 @@ if TYPE_CHECKING:
 
 
 def is_published(run: Run, identity_id: str, version: str | None) -> bool:
-    """Whether an adapter that the ledger names is still there."""
+    """Return whether this version of the identity's adapter exists in the run directory."""
     return version is not None and run.has(f"adapters/{identity_id}/{version}/manifest.json")
 
 
 def write_report(accounts: Accounts) -> str:
-    """One self-contained HTML file; where it cannot be made, the reason, since what was trained is not lost."""
+    """Write `rejected.parquet` and the self-contained HTML report, and return the report's location.
+
+    A failure is logged instead of raised, because the adapters are already published. The result is then a placeholder.
+    """
     from magicid.report import build_report
 
     try:
@@ -29,14 +32,14 @@ def write_report(accounts: Accounts) -> str:
         location = accounts.run.path("report.html")
         storage.write_bytes(location, build_report(accounts.run, accounts.recipe.fleet.report_identities).encode())
     except Exception as error:
-        problem = error if isinstance(error, MagicIDError) else MagicIDError(cause(error), "run again to try it again")
+        problem = error if isinstance(error, MagicIDError) else MagicIDError(cause(error), "run again to retry")
         accounts.set_aside("stage", "report", problem)
         return "none; see above"
     return location
 
 
 def _rejected(accounts: Accounts) -> list[Rejected]:
-    """What was set aside at this start and before, without what has gone well since."""
+    """Return this driver's rejections, together with the earlier ones that still apply."""
     earlier = accounts.run.read("rejected.parquet", Rejected) if accounts.run.has("rejected.parquet") else []
     done = {name for name, record in accounts.ledger.records.items() if record.state == ledger.DONE}
     kept = [
@@ -46,7 +49,7 @@ def _rejected(accounts: Accounts) -> list[Rejected]:
 
 
 def summarise(accounts: Accounts, manifest: str, report: str) -> int:
-    """The end of the job: the table, the adapters, the report. Returns how many adapters there are.
+    """Print the metrics table and the locations of the adapters and the report. Return the number of adapters.
 
     Raises:
         MagicIDError: no identity of the manifest could be used.
@@ -54,14 +57,14 @@ def summarise(accounts: Accounts, manifest: str, report: str) -> int:
     console, records = accounts.display.console, sorted(accounts.ledger.records.values(), key=lambda r: r.identity_id)
     done = [record for record in records if record.state == ledger.DONE]
     if not done and all(record.stage in ("", "check") for record in records):
-        raise MagicIDError(f"no identity of {manifest} can be used", "correct what was set aside above")
+        raise MagicIDError(f"no identity of {manifest} can be used", "correct the problems listed above")
     shown = done[: accounts.recipe.fleet.report_identities]
     measured = [row for r in shown for row in accounts.run.read_parts(f"evaluation/{r.identity_id}", MetricRow)]
     measured = results.without_superseded([row for row in measured if row.method != "validation"])
     if measured:
         console.print(table.render(measured))
     for record in shown:
-        if not record.adapter:  # of a run from before: extended tokens, measured and not published
+        if not record.adapter:  # older runs measured extended tokens without publishing an adapter
             continue
         location = accounts.run.path("adapters", record.identity_id, str(record.adapter))
         console.print(f"adapter  {storage.public_name(location)}", soft_wrap=True, highlight=False)

@@ -1,8 +1,8 @@
-"""OpenTelemetry: one trace per identity and start of the job, a span for each of its stages. Off by default.
+"""Exports OpenTelemetry traces: one per identity and driver process, with a span for each stage.
 
-On where OTEL_EXPORTER_OTLP_ENDPOINT (or OTEL_EXPORTER_OTLP_TRACES_ENDPOINT) is set, as for any instrumented program.
+Tracing is off unless OTEL_EXPORTER_OTLP_ENDPOINT or OTEL_EXPORTER_OTLP_TRACES_ENDPOINT is set.
 The exporter comes with the extra `tracing`. OTEL_EXPORTER_OTLP_HEADERS, OTEL_SERVICE_NAME,
-OTEL_RESOURCE_ATTRIBUTES and OTEL_TRACES_SAMPLER are heeded. Spans go by HTTP (protobuf).
+OTEL_RESOURCE_ATTRIBUTES and OTEL_TRACES_SAMPLER are honoured. Spans are sent as protobuf over HTTP.
 
     identity                      magicid.run, magicid.identity, magicid.owner, magicid.state, magicid.adapter
     ├── check, photo clips, sft   magicid.stage, magicid.attempts
@@ -26,10 +26,10 @@ _SWITCHES = ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"
 
 
 class Traces:
-    """The spans of the identities under way.
+    """Holds the open spans of the running identities.
 
     Args:
-        provider: where spans go.
+        provider: the tracer provider that exports the spans.
     """
 
     def __init__(self, run: str, provider: TracerProvider) -> None:
@@ -39,12 +39,12 @@ class Traces:
         self._stages: dict[str, tuple[str, Span]] = {}
 
     def begin(self, identity_id: str, owner: str) -> None:
-        """An identity begins."""
+        """Start an identity's root span."""
         attributes = {"magicid.run": self._run, "magicid.identity": identity_id, "magicid.owner": owner}
         self._roots[identity_id] = self._tracer.start_span("identity", attributes=attributes)
 
     def stage(self, identity_id: str, stage: str) -> None:
-        """It is in a stage now; called again and again, a new span begins when the stage is another."""
+        """Start a span for the identity's current stage, unless that stage's span is already open."""
         root, known = self._roots.get(identity_id), self._stages.get(identity_id)
         if root is None or (known is not None and known[0] == stage):
             return
@@ -53,13 +53,13 @@ class Traces:
         self._stages[identity_id] = (stage, span)
 
     def attempts(self, identity_id: str, stage: str, attempts: int) -> None:
-        """How often its stage was tried."""
+        """Record the number of attempts on the span of the identity's current stage."""
         name, span = self._stages.get(identity_id, ("", None))
         if span is not None and name == stage:
             span.set_attribute("magicid.attempts", attempts)
 
     def end(self, identity_id: str, state: str, problem: str | None = None, adapter: str | None = None) -> None:
-        """It ended, in the ledger's words for it; `problem` marks the stage it was in, and the whole, as an error."""
+        """End an identity's trace with its ledger state. A `problem` marks the stage and root spans as errors."""
         root = self._roots.pop(identity_id, None)
         if root is None:
             return
@@ -78,17 +78,17 @@ class Traces:
             span.end()
 
     def close(self) -> None:
-        """End what is open and send what was not sent."""
+        """End all open traces as interrupted, and flush the exporter."""
         for identity_id in list(self._roots):
             self.end(identity_id, "interrupted")
         self._provider.shutdown()
 
 
 def provider() -> TracerProvider:
-    """Where spans go, by the environment; nowhere when tracing is off.
+    """Return a tracer provider configured from the environment. It samples nothing if tracing is off.
 
     Raises:
-        MagicIDError: it is switched on and the exporter is not installed.
+        MagicIDError: tracing is on and the exporter is not installed.
     """
     if not any(os.environ.get(name) for name in _SWITCHES) or os.environ.get("OTEL_SDK_DISABLED", "").lower() == "true":
         return TracerProvider(sampler=ALWAYS_OFF)
@@ -100,7 +100,7 @@ def provider() -> TracerProvider:
             f"{switch} asks for traces, and {error.name} is not installed",
             f"{extras.install('tracing')}, or unset the variable",
         ) from error
-    named = {} if os.environ.get("OTEL_SERVICE_NAME") else {"service.name": "magicid"}
-    made = TracerProvider(resource=Resource.create(named))
-    made.add_span_processor(BatchSpanProcessor(OTLPSpanExporter()))
-    return made
+    attributes = {} if os.environ.get("OTEL_SERVICE_NAME") else {"service.name": "magicid"}
+    tracer_provider = TracerProvider(resource=Resource.create(attributes))
+    tracer_provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter()))
+    return tracer_provider

@@ -1,4 +1,4 @@
-"""Photos of people -> checked identities, by processes that load the face recognisers once for many."""
+"""Checks people's photos in Ray Data actors, each of which loads the face recognisers once for many people."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Problem = MagicIDError | None
 
 
 def face_reader(recipe: Recipe, folder: str, detection_size: int) -> IdentityReward:
-    """The face recogniser of a folder, on the device of this process."""
+    """Load the face recogniser in `folder` onto this process's device."""
     return IdentityReward.from_pretrained(
         resolve(folder),
         detection_size=detection_size,
@@ -34,20 +34,20 @@ def face_reader(recipe: Recipe, folder: str, detection_size: int) -> IdentityRew
 
 
 def check(recipe: Recipe, run: Run, job: str, rows: Sequence[ManifestRow]) -> Iterator[tuple[str, Problem]]:
-    """Check these people's photos and keep what is found; each one's id, with the reason if they cannot be used.
+    """Check these people's photos and store the results. Yield each id with its error, or with None if it passed.
 
-    No GPU: faces of a few photos are found on a CPU in seconds, and generators and trainings may have every card.
+    The actors request no GPU: a CPU checks a few photos in seconds, and generators and trainers may hold every GPU.
 
     Args:
-        job: name of this start of the job, under which tries are counted.
+        job: the id of this driver process, under which attempts are counted.
     """
     arguments = {"recipe": recipe, "run": run, "job": job}
-    for found in through(PhotoChecker, arguments, [[row] for row in rows], recipe.resources.identity, gpus=0.0):
-        yield from found
+    for outcomes in through(PhotoChecker, arguments, [[row] for row in rows], recipe.resources.identity, gpus=0.0):
+        yield from outcomes
 
 
 class PhotoChecker:
-    """One process that checks photos: one person at a time, since a photo may take the process along."""
+    """A Ray Data actor that checks one person per task, because a bad photo can crash the process."""
 
     def __init__(self, recipe: Recipe, run: Run, job: str) -> None:
         self.recipe, self.run, self.attempts = recipe, run, Attempts(run, job, recipe.repository.attempts)
@@ -63,15 +63,15 @@ class PhotoChecker:
         try:
             self.check(row)
         except Exception as error:
-            known = error if isinstance(error, MagicIDError) else IdentityError(described(error), "check its photos")
-            return packed([(row.id, known)])
+            problem = error if isinstance(error, MagicIDError) else IdentityError(described(error), "check its photos")
+            return packed([(row.id, problem)])
         return packed([(row.id, None)])
 
     def check(self, row: ManifestRow) -> None:
-        """Check one person's photos and keep what is found.
+        """Check one person's photos, and store the resulting `Identity` in the run directory.
 
         Raises:
-            MagicIDError: the person cannot be used; all reasons are named.
+            MagicIDError: the person cannot be used; the message lists all reasons.
         """
         limit = process_limits.time_limit(self.recipe.fleet.clip_limit_s)
         with self.attempts.trying(f"PhotoChecker-{row.id}-photos"), limit:

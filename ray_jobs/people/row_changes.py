@@ -1,4 +1,4 @@
-"""Whether a row of the manifest is still the one that its identity was begun with."""
+"""Detects whether a manifest row has changed since work on its identity started."""
 
 from __future__ import annotations
 
@@ -13,33 +13,33 @@ from magicid.runs.ledger import Ledger
 
 
 def content_sha256(row: ManifestRow) -> str:
-    """Hash of what decides the adapter that a row leads to."""
+    """Return a hash of the row's fields that affect the trained adapter."""
     decisive = [row.photos, row.owner, row.class_word, row.overrides]
     return storage.sha256_json([*decisive, row.captions] if any(row.captions) else decisive)
 
 
 def another_row(row: ManifestRow, since: str) -> IdentityError:
-    """Why a row is refused that is not the one it was."""
-    return IdentityError(f"{row.id} is another row now than when {since}", "give the changed row a new id")
+    """Return the error for a row that changed after the event that `since` describes."""
+    return IdentityError(f"{row.id} has changed in the manifest since {since}", "give the changed row a new id")
 
 
 def is_as_begun(row: ManifestRow, run: Run, ledger: Ledger) -> bool:
-    """Whether a row means the settings and the photos that its identity was begun with.
+    """Return whether a row has the same settings and photos as when work on its identity started.
 
-    The ledger learns where the same photos lie now, so that the next start need not read them again.
+    If the same photos have only moved, the ledger records their new location, so that a resume need not read them.
     """
-    record, named = ledger.records[row.id], content_sha256(row)
-    same = record.row_sha256 in ("", named)
-    if record.row_sha256 and not record.photos:  # begun by an earlier version
+    record, row_sha256 = ledger.records[row.id], content_sha256(row)
+    same = record.row_sha256 in ("", row_sha256)
+    if record.row_sha256 and not record.photos:  # started by an older magicid version
         return same
     photos = originals.stamp(row.photos)
     if same and photos == record.photos:
         return True
-    with suppress(StorageError):  # what cannot be read says nothing new, and the names decide
+    with suppress(StorageError):  # if the files cannot be read, the comparison of their names stands
         person = run.identity(row.id)
         if person.originals:
             unchanged = photos == record.photos
             same = originals.is_same(row, person, unchanged=unchanged)
         if same:
-            ledger.update(row.id, row_sha256=named, photos=photos)
+            ledger.update(row.id, row_sha256=row_sha256, photos=photos)
     return same

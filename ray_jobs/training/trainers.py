@@ -32,102 +32,104 @@ from magicid.runs.directory import Run
 from ray_jobs.cluster import WAITING_TRAINERS, own_device, set_environment
 from ray_jobs.training.turns import Ended, Training, Turn, Turns, View, slots_with_room
 
-TELL_S = 1.0
-CONTROLLER_BYTES = 900 << 20  # what a trainer takes beside its workers
-ALL = "all"  # the trainer that has all workers
-LEAVE_S = 120.0  # so long at most trainers take to end when everybody is trained
-NO_ROOM = 10  # minutes that it waits for room for all of them; a machine may be lost for good, and fewer begin then
+PROGRESS_INTERVAL_S = 1.0
+CONTROLLER_BYTES = 900 << 20  # memory of a Ray Train controller, in addition to its workers
+ALL = "all"  # the name of the single trainer that holds all workers in a run without GPUs
+LEAVE_S = 120.0  # the longest wait for trainers to exit after the last training has ended
+PLACEMENT_RETRIES = 10  # one-minute waits for all its workers; after a lost node, it then restarts with fewer
 
 
 def train(
     recipe: Recipe,
     run: Run,
     trainings: Sequence[Training],
-    show: Callable[[Turn], None],
-    over: Callable[[str, Ended], None],
+    on_progress: Callable[[Turn], None],
+    on_end: Callable[[str, Ended], None],
 ) -> None:
     """Train these identities through one stage.
 
     Args:
-        show: called every second with each running training.
-        over: called once for each identity id, with the outcome of its training.
+        on_progress: called every second with each running training.
+        on_end: called once for each identity id, with the outcome of its training.
 
     Raises:
         TrainingError: the trainers failed before all identities were trained.
     """
     resources = recipe.resources
-    here = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
-    turns: Any = ray.remote(Turns).options(num_cpus=0, scheduling_strategy=here).remote(  # type: ignore[attr-defined]
+    on_driver_node = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
+    turns: Any = ray.remote(Turns).options(num_cpus=0, scheduling_strategy=on_driver_node).remote(  # type: ignore[attr-defined]
         trainings, resources.max_failures + 1
     )  # fmt: skip
-    told: set[str] = set()
+    reported: set[str] = set()
 
-    def look() -> View:
+    def poll() -> View:
         view: View = ray.get(turns.view.remote())
-        for name, how in view.ended.items():
-            if name not in told:
-                told.add(name)
-                over(name, how)
+        for name, outcome in view.ended.items():
+            if name not in reported:
+                reported.add(name)
+                on_end(name, outcome)
         return view
 
-    most = at_once(resources, len(trainings), ray.cluster_resources().get("CPU", 1.0))
-    places, trainers, problem = dict[Future[Any], PlacementGroup](), set[Future[Any]](), ""
+    max_trainers = at_once(resources, len(trainings), ray.cluster_resources().get("CPU", 1.0))
+    reservations, trainers, problem = dict[Future[Any], PlacementGroup](), set[Future[Any]](), ""
     with ExitStack() as first_in_line:
         if resources.worker_gpus:
             first_in_line.enter_context(WAITING_TRAINERS)
         if resources.worker_gpus or resources.workers_per_slot > 1:
-            for _ in range(most):  # an autoscaler sees a pending group as demand, and no process has to wait for it
-                place = placement_group([_per_worker(recipe)] * resources.workers_per_slot)
-                places[place.ready().future()] = place
+            for _ in range(
+                max_trainers
+            ):  # an autoscaler sees a pending group as demand, and no process has to wait for it
+                reservation = placement_group([_per_worker(recipe)] * resources.workers_per_slot)
+                reservations[reservation.ready().future()] = reservation
         else:
-            trainers.add(ThreadPoolExecutor(1).submit(fit, recipe, run, turns, ALL, most))
-        while places or trainers:
-            news, _ = futures.wait({*places, *trainers}, TELL_S, futures.FIRST_COMPLETED)
-            view = look()
+            trainers.add(ThreadPoolExecutor(1).submit(fit, recipe, run, turns, ALL, max_trainers))
+        while reservations or trainers:
+            completed, _ = futures.wait({*reservations, *trainers}, PROGRESS_INTERVAL_S, futures.FIRST_COMPLETED)
+            view = poll()
             gpus = ray.cluster_resources().get("GPU", 0.0)
-            if not view.waiting or view.started >= slots_with_room(resources, most, gpus):
+            if not view.waiting or view.started >= slots_with_room(resources, max_trainers, gpus):
                 first_in_line.close()
             for turn in view.held.values():
-                show(turn)
-            for each in news:
-                if each in places:
-                    remove_placement_group(places.pop(each))
-                    name = f"slot-{most - len(places)}"
-                    trainers.add(elsewhere.remote(recipe, run, turns, name, resources.workers_per_slot).future())
+                on_progress(turn)
+            for future in completed:
+                if future in reservations:
+                    remove_placement_group(reservations.pop(future))
+                    name = f"slot-{max_trainers - len(reservations)}"
+                    trainers.add(remote_fit.remote(recipe, run, turns, name, resources.workers_per_slot).future())
                 else:
-                    trainers.remove(each)
-                    if error := each.exception():  # the others go on
+                    trainers.remove(future)
+                    if error := future.exception():  # the other trainers continue
                         problem = cause(error)
             if not view.waiting:
-                for place in places.values():
-                    remove_placement_group(place)
-                places.clear()
-                if not view.held:  # a trainer without room would wait for other waves, to find nobody left
+                for reservation in reservations.values():
+                    remove_placement_group(reservation)
+                reservations.clear()
+                if not view.held:  # a pending trainer would wait for other waves and then find no work
                     futures.wait(trainers, LEAVE_S)
                     break
-    view = look()
+    view = poll()
     if view.waiting or view.held:
         raise TrainingError(view.problem or problem, "see the worker's log and `magicid check`")
 
 
 def at_once(resources: Resources, people: int, cpus: float) -> int:
-    """How many of these people are trained at the same time, on a cluster with so many CPUs.
+    """Return how many of `people` identities are trained concurrently on a cluster with `cpus` CPUs.
 
-    Where one trainer has all workers, it waits until there is room for each of them.
+    A single trainer that holds all workers cannot start until all of them fit, so the CPUs limit its size.
     """
-    most = min(resources.slots or people, people)
-    apart = resources.worker_gpus or resources.workers_per_slot > 1
-    return most if apart else min(most, max(1, int(cpus / resources.worker_cpus)))
+    limit = min(resources.slots or people, people)
+    separate_trainers = resources.worker_gpus or resources.workers_per_slot > 1
+    return limit if separate_trainers else min(limit, max(1, int(cpus / resources.worker_cpus)))
 
 
 def _per_worker(recipe: Recipe) -> dict[str, float]:
-    """What one worker asks of a machine."""
+    """Return the Ray resources that one training worker requests."""
     gpus = {"GPU": recipe.resources.worker_gpus} if recipe.resources.worker_gpus else {}
     return {"CPU": recipe.resources.worker_cpus, **gpus}
 
 
 def fit(recipe: Recipe, run: Run, turns: Any, name: str, workers: int) -> None:
-    """One trainer, until nobody is left."""
+    """Run one Ray Train trainer until the queue `turns` has no more work for it."""
     set_environment(recipe)  # Ray Train reads it in this process, which need not be the driver's
     resources = recipe.resources
     filesystem, path = storage.open_fs(run.path("ray_train"))  # with the run's own credentials and endpoints
@@ -141,80 +143,87 @@ def fit(recipe: Recipe, run: Run, turns: Any, name: str, workers: int) -> None:
         ),
         run_config=RunConfig(
             name=f"{name}-{time.time_ns()}", storage_path=path, storage_filesystem=arrow,
-            # `Turns` counts tries, of people and not of trainers. Ray shows type checkers its older class.
+            # `Turns` limits the attempts per identity. Type checkers see Ray's older FailureConfig class.
             failure_config=FailureConfig(  # type: ignore[call-arg]
-                max_failures=-1, controller_failure_limit=NO_ROOM if name == ALL else -1
+                max_failures=-1, controller_failure_limit=PLACEMENT_RETRIES if name == ALL else -1
             ),
         ),
     ).fit()  # fmt: skip
 
 
-# Its own processes live where `fit` is called: on any machine with CPUs and memory for them, not on the head. They stay
-# as long as the process that called it, whose handler of signals refers to them: so that one ends with the call.
-elsewhere = ray.remote(num_cpus=0.1, memory=CONTROLLER_BYTES, max_retries=-1, max_calls=1)(fit)
+# Ray Train's controller runs where `fit` is called, so this task moves it from the head to a node with CPUs and memory.
+# The caller's signal handler keeps the controller alive, so `max_calls=1` ends the calling process after each call.
+remote_fit = ray.remote(num_cpus=0.1, memory=CONTROLLER_BYTES, max_retries=-1, max_calls=1)(fit)
 
 
 def _backend(recipe: Recipe) -> str:
-    """NCCL where workers that share a model have cards of their own; Ray names the kind of real ones alone."""
-    cards = any(name.startswith("accelerator_type:") for name in ray.cluster_resources())
-    together = recipe.resources.workers_per_slot > 1
-    return "nccl" if together and cards and recipe.resources.worker_gpus >= 1 else "gloo"
+    """Return "nccl" if workers share a model and each has a whole, real GPU, and otherwise "gloo".
+
+    Ray reports an accelerator type only for real GPUs.
+    """
+    real_gpus = any(name.startswith("accelerator_type:") for name in ray.cluster_resources())
+    distributed = recipe.resources.workers_per_slot > 1
+    return "nccl" if distributed and real_gpus and recipe.resources.worker_gpus >= 1 else "gloo"
 
 
 def take_turns(config: dict[str, Any]) -> None:
-    """The train function of one worker."""
+    """Run one Ray Train worker: load the model once, then train identities from the queue until it is empty."""
     from ray_jobs.training.worker import TrainingWorker
 
     recipe, turns, context = config["recipe"], config["turns"], ray.train.get_context()
-    rank, together = context.get_world_rank(), recipe.resources.workers_per_slot > 1
-    speaks, name = not together or rank == 0, config["name"] if together else f"{config['name']}-{rank}"
-    if not together:
-        torch.distributed.destroy_process_group()  # each trains people of its own
+    rank, distributed = context.get_world_rank(), recipe.resources.workers_per_slot > 1
+    is_leader, name = not distributed or rank == 0, config["name"] if distributed else f"{config['name']}-{rank}"
+    if not distributed:
+        torch.distributed.destroy_process_group()  # each worker trains its own identities
 
-    def asked(call: Callable[[], Any]) -> Any:
-        """What one worker of a trainer hears, all of them know."""
-        answer = call() if speaks else None
-        return ray.train.collective.broadcast_from_rank_zero(answer) if together else answer
+    def on_leader(call: Callable[[], Any]) -> Any:
+        """Run `call` on the trainer's leading worker, and return its result on all workers."""
+        result = call() if is_leader else None
+        return ray.train.collective.broadcast_from_rank_zero(result) if distributed else result
 
     def begin() -> bool:
         try:
             return bool(ray.get(turns.begin.remote(name)))
-        except ray.exceptions.RayActorError:  # it is gone, and what it knew: others do this stage anew
+        except ray.exceptions.RayActorError:  # the queue actor died, and the driver restarts the stage
             return False
 
-    if not asked(begin):
+    if not on_leader(begin):
         return
     try:
         # Ray Train alone would hand the node's first GPU to a worker that requested none.
         device = torch.device("cpu") if own_device() == "cpu" else ray.train.torch.get_device()
         worker = TrainingWorker(recipe, config["run"], device)
     except Exception as error:
-        ray.get(turns.broken.remote(described(error)))
-        if together:  # the others may wait for it
+        ray.get(turns.report_broken_worker.remote(described(error)))
+        if distributed:  # the other ranks may be waiting for this one
             raise
         return
-    told, again = 0.0, True
+    last_report, again = 0.0, True
 
-    def following() -> Training | None:
-        found: Training | None = ray.get(turns.next.remote(name, again=again))
-        return found
+    def next_training() -> Training | None:
+        assigned: Training | None = ray.get(turns.next.remote(name, again=again))
+        return assigned
 
-    def tell(step: int, metrics: dict[str, float]) -> None:
-        nonlocal told
-        if speaks and time.monotonic() - told > TELL_S:
-            told = time.monotonic()
-            turns.tell.remote(name, step, metrics)
+    def report_progress(step: int, metrics: dict[str, float]) -> None:
+        nonlocal last_report
+        if is_leader and time.monotonic() - last_report > PROGRESS_INTERVAL_S:
+            last_report = time.monotonic()
+            turns.report_progress.remote(name, step, metrics)
 
-    while training := asked(following):
+    while training := on_leader(next_training):
         again = False
         try:
-            worker.train(training, tell)
+            worker.train(training, report_progress)
         except Exception as error:
-            away = isinstance(error, StorageError) and storage_errors.outage(error)
-            again = away or not isinstance(error, MagicIDError)  # else this person stops, with the last good checkpoint
-            ray.get((turns.stumble if again else turns.end).remote(name, training.identity_id, described(error)))
-            if together:  # the others may be in the middle of a step
+            outage = isinstance(error, StorageError) and storage_errors.outage(error)
+            again = outage or not isinstance(error, MagicIDError)  # otherwise the identity fails
+            ray.get(
+                (turns.report_retryable_error if again else turns.end).remote(
+                    name, training.identity_id, described(error)
+                )
+            )
+            if distributed:  # the other ranks may be in the middle of a step
                 raise
         else:
-            if speaks:
+            if is_leader:
                 ray.get(turns.end.remote(name, training.identity_id))

@@ -1,4 +1,4 @@
-"""Who is trained next, by the workers of a stage. Without torch: its process is ready in a second."""
+"""The queue from which a stage's training workers take identities. It avoids torch, so its actor starts quickly."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from magicid.recipe import Resources
 
 @dataclass(frozen=True)
 class Training:
-    """One person in one stage, as a worker is told of it.
+    """A task for a worker: one training stage of one identity.
 
     Attributes:
         stage: "sft" or "hpo".
-        steps: of the stage.
-        overrides: the person's own recipe keys.
-        examples: what SFT trains on; HPO reads its pairs from the run.
+        steps: the stage's number of training steps.
+        overrides: the recipe keys that the person's manifest row overrides.
+        examples: the SFT examples. HPO reads its pairs from the run directory instead.
     """
 
     identity_id: str
@@ -31,20 +31,20 @@ class Training:
 
 @dataclass
 class Turn:
-    """A person in a worker's hands."""
+    """The state of a training that is assigned to a worker."""
 
     training: Training
     since: float
     tries: int = 1
     step: int = 0
-    best: int = 0  # the furthest step of earlier tries
+    best: int = 0  # the highest step that an earlier attempt reached
     metrics: Mapping[str, float] = field(default_factory=dict)
-    problem: str = "the process died each time"  # what the last try met
+    problem: str = "the process died each time"  # the error of the last attempt
 
 
 @dataclass(frozen=True)
 class Ended:
-    """How somebody's turn ended. `error` is empty where there is an adapter."""
+    """The outcome of a training. `error` is empty if the training produced an adapter."""
 
     error: str
     tries: int
@@ -70,9 +70,9 @@ class View:
 
 
 class Turns:
-    """People in their order. A worker that begins anew gets back whom it had in hand, `tries` times at most.
+    """A first-in, first-out queue of trainings. A restarted worker resumes its training, for up to `tries` attempts.
 
-    A try that came further than the one before costs nothing: that was the machine's end, not the person's fault.
+    An attempt that got further than all earlier ones is not counted, because the node probably failed, not the data.
     """
 
     def __init__(self, trainings: Sequence[Training], tries: int) -> None:
@@ -82,15 +82,15 @@ class Turns:
         self._starts: dict[str, int] = {}
 
     def begin(self, worker: str) -> bool:
-        """A worker starts, before it loads the model; False: it died at that too often, or has nobody to train."""
+        """Register a worker before it loads the model. Return False if it crashed too often or has no work."""
         self._starts[worker] = self._starts.get(worker, 0) + 1
         if self._starts[worker] > self._tries:
-            self.broken("the process died each time when it loaded the model")
+            self.report_broken_worker("the process died each time when it loaded the model")
             return False
         return bool(self._waiting or worker in self._held)
 
     def next(self, worker: str, *, again: bool) -> Training | None:
-        """Whoever is next; `again`: whom the worker had in hand, if anybody: it has just started, or tries again."""
+        """Return the worker's next training, or None. With `again`, retry its current one if attempts remain."""
         self._starts[worker] = 0
         turn = self._held.get(worker)
         if turn is not None and again:
@@ -105,30 +105,30 @@ class Turns:
         self._held[worker] = Turn(self._waiting.popleft(), time.time())
         return self._held[worker].training
 
-    def tell(self, worker: str, step: int, metrics: Mapping[str, float]) -> None:
-        """How far a worker is."""
+    def report_progress(self, worker: str, step: int, metrics: Mapping[str, float]) -> None:
+        """Record the step and the metrics of a worker's current training."""
         if turn := self._held.get(worker):
             turn.step, turn.metrics = step, metrics
 
-    # Of several workers that train a person together each may say this: one that is late, of whom they had before.
+    # Every rank may call the next two methods. A late call about an earlier identity is ignored.
 
-    def stumble(self, worker: str, identity_id: str, problem: str) -> None:
-        """A worker's person met something that another try may not meet."""
+    def report_retryable_error(self, worker: str, identity_id: str, problem: str) -> None:
+        """Record an error in the worker's current training that a retry may avoid."""
         if (turn := self._held.get(worker)) and turn.training.identity_id == identity_id:
             turn.problem = problem
 
     def end(self, worker: str, identity_id: str, error: str = "") -> None:
-        """A worker's person is done, or cannot be trained."""
+        """End the worker's current training: successfully, or with a permanent `error`."""
         if (turn := self._held.get(worker)) and turn.training.identity_id == identity_id:
             self._ended[identity_id] = Ended(error, turn.tries, time.time() - turn.since)
             del self._held[worker]
 
-    def broken(self, problem: str) -> None:
-        """A worker cannot train anybody."""
+    def report_broken_worker(self, problem: str) -> None:
+        """Record why a worker cannot train at all. Only the first such problem is kept."""
         self._problem = self._problem or problem
 
     def view(self) -> View:
-        """How the stage stands now."""
+        """Return a snapshot of the stage's state."""
         held = {turn.training.identity_id: turn for turn in self._held.values()}
         return View(held, self._ended, len(self._waiting), self._problem, len(self._starts))
 

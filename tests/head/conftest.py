@@ -19,7 +19,7 @@ from tests.published_world import published_world
 from tests.ray_jobs import job, nodes
 
 README = (job.ROOT / "README.md").read_text()
-CLUSTER = README.split("## A Ray cluster that is there already")[1].split("\n## ")[0]
+CLUSTER = README.split("## Run on a Ray cluster")[1].split("\n## ")[0]
 
 
 @pytest.fixture(scope="package")
@@ -69,7 +69,7 @@ def head(installed: Path, home: Path) -> Iterator[dict[str, str]]:
 def finished(head: dict[str, str], home: Path) -> Path:
     """A run that nobody interrupted, by the README's commands for a cluster, of people who cannot all be used."""
     assert {"RAY_AUTH_MODE", "RAY_AUTH_TOKEN"} <= {*head} & {*re.findall(r"RAY_\w+", CLUSTER)}
-    draw, submit = re.findall(r"^    (magicid (?:examples|submit) .*(?:people|first))$", CLUSTER, re.M)
+    draw, submit = re.findall(r"^(magicid (?:examples|submit) .*(?:people|first))$", CLUSTER, re.M)
     submit = submit.replace("people/", "$PWD/people/").replace("s3://bucket/first", "$PWD/runs/submitted")
     sh(draw, home, head)
     spoil(home / "people" / "demo.jsonl")

@@ -92,7 +92,7 @@ class Driver:
         adapter = wanted.AdapterFile(uri, storage.write_bytes(self.run.path(uri), weights(row.owner)))
         person = Identity(row.id, row.owner, [])
         clips = wanted.trained_clips(self.recipe, BASE_SHA256, PROMPTS, person, adapter)
-        self.arrivals.making[row.id] = [clip.clip_id for clip in clips]
+        self.arrivals.clips_in_flight[row.id] = [clip.clip_id for clip in clips]
         for clip in clips:  # The file comes before its row, so a kill in between leaves a clip that no table names.
             storage.write_bytes(self.run.path(clip_uri(clip.clip_id, ".mp4")), row.owner.encode())
         keep(self.run, [ScoredClip(**vars(replace(clip, video_uri=clip_uri(clip.clip_id, ".mp4")))) for clip in clips])

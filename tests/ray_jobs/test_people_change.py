@@ -25,7 +25,7 @@ from magicid.runs.directory import Run, training_uri
 from magicid.runs.ledger import Record
 from magicid.schema import Clip, MetricRow, ScoredClip
 from ray_jobs import customize, method
-from ray_jobs.job import Job, Person
+from ray_jobs.job import Job, WaveMember
 from ray_jobs.monitoring.accounts import Accounts
 from tests.ray_jobs.instant import manifest, person, settings, start
 
@@ -117,7 +117,7 @@ def test_a_changed_row_trains_nobody_under_the_old_ones_name(tmp_path: Path) -> 
     for name in ("ada", "cy"):
         record = found.records[name]
         assert (record.state, record.adapter) == (ledger.FAILED, None)
-        assert record.problem == f"{name} is another row now than when its photos were checked"
+        assert record.problem == f"{name} has changed in the manifest since its photos were checked"
     assert sorted(start(manifest(tmp_path, rows), out).published) == ["ada", "cy"], "as they were begun"
 
 
@@ -139,7 +139,7 @@ def test_a_correction_counts_from_the_next_wave_and_is_refused_aloud_in_this_one
     found = start(manifest(tmp_path, rows), out, settings(fleet__quotas={"a": 1}), at)
     assert sorted(found.published) == ["ada", "bo", "cy"]
     assert [(row.name, row.problem) for row in found.rejected] == [
-        ("ada", "ada is another row now than when it was begun")
+        ("ada", "ada has changed in the manifest since it was started")
     ]
     steps = {name: Run(str(out)).identity(name).overrides for name in ("ada", "cy")}
     assert steps == {"ada": {}, "cy": {"hpo.steps": "5"}}
@@ -306,10 +306,10 @@ def test_one_persons_files_end_no_wave_and_what_is_there_counts(
     people, out, seen = manifest(tmp_path, [person("ada"), person("bo")]), tmp_path / "run", list[Record]()
     trained_clips = method.trained_clips
 
-    def broken(job: Job, someone: Person) -> list[Clip]:
-        if someone.id == "ada":
+    def broken(job: Job, member: WaveMember) -> list[Clip]:
+        if member.id == "ada":
             fail(job.accounts, "ada")
-        return trained_clips(job, someone)
+        return trained_clips(job, member)
 
     monkeypatch.setattr(method, "trained_clips", broken)
     found = start(people, out)
@@ -339,7 +339,7 @@ def test_photos_are_known_by_what_they_show(tmp_path: Path, begun: str) -> None:
     (moved / "bo" / "2.png").write_text("bo 3")
     found = start(str(moved), out)
     then = "its photos were checked" if begun == "check" else "its adapter was made"
-    assert [row.problem for row in found.rejected] == [f"bo is another row now than when {then}"]
+    assert [row.problem for row in found.rejected] == [f"bo has changed in the manifest since {then}"]
     assert found.published == (["ada"] if begun == "check" else [])
     rows, _ = read_manifest(str(moved))
     assert found.records["ada"].photos == stamp(rows[0].photos), "the next start reads none of them"

@@ -98,7 +98,7 @@ def test_a_model_that_does_not_fit_stops_the_pass_with_advice_and_frees_the_gpu(
 
 def test_a_trainer_that_asked_first_gets_a_free_gpu_before_generators(grow_to, tmp_path, monkeypatch):
     grow_to(1)
-    monkeypatch.setattr(trainers, "elsewhere", probes.trainer)
+    monkeypatch.setattr(trainers, "remote_fit", probes.trainer)
     monkeypatch.setattr(stages, "STAGES", (probes.Generate,))
     settings, run = recipe.load("hunyuan-480p"), Run(str(tmp_path))
     busy = placement_group([{"GPU": 1}] * int(ray.cluster_resources()["GPU"]))

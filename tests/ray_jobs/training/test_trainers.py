@@ -100,7 +100,7 @@ def test_a_trainer_whose_room_another_wave_took_is_not_waited_for(
 
     monkeypatch.setattr(trainers, "placement_group", lambda _: SimpleNamespace(ready=lambda: there(int)))
     monkeypatch.setattr(trainers, "remove_placement_group", lambda _: None)
-    monkeypatch.setattr(trainers, "elsewhere", SimpleNamespace(remote=lambda *arguments: there(fit, *arguments)))
+    monkeypatch.setattr(trainers, "remote_fit", SimpleNamespace(remote=lambda *arguments: there(fit, *arguments)))
     monkeypatch.setattr(trainers, "LEAVE_S", 0.1)
     people = [Training(name, "sft", 4) for name in ("ada", "bo")]
     trainers.train(

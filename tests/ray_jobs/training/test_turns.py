@@ -32,7 +32,7 @@ def test_a_worker_that_comes_back_goes_on_with_its_person_until_the_tries_are_us
     turns = Turns([ADA, BO], 2)
     assert begin(turns, "1") == ADA
     for step in (5, 8):  # a machine that is lost costs no try: each came further
-        turns.tell("1", step, {})
+        turns.report_progress("1", step, {})
         assert begin(turns, "1") == ADA
         assert turns.view().held["ada"].tries == 1
     assert begin(turns, "1") == ADA
@@ -44,7 +44,7 @@ def test_a_worker_that_comes_back_goes_on_with_its_person_until_the_tries_are_us
 def test_the_reason_of_the_last_try_is_told() -> None:
     turns = Turns([ADA], 1)
     assert begin(turns, "1") == ADA
-    turns.stumble("1", "ada", "no room")
+    turns.report_retryable_error("1", "ada", "no room")
     assert turns.next("1", again=True) is None
     assert turns.view().ended["ada"].error == "given up after 1 tries: no room"
 
