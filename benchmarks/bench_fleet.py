@@ -51,15 +51,15 @@ Gpu = tuple[int, int]  # machine and index
 
 
 class Clock(asyncio.SelectorEventLoop):
-    """An event loop whose time jumps to whatever comes next."""
+    """An event loop with simulated time, which jumps straight to the next scheduled event."""
 
     def __init__(self) -> None:
         self.now = 0.0
         super().__init__(_Jumps(self))
-        self._clock_resolution = 1e-6  # of a sum of floats after weeks
+        self._clock_resolution = 1e-6  # allows for rounding errors after weeks of simulated time
 
     def time(self) -> float:
-        """Simulated seconds."""
+        """Return the simulated time in seconds."""
         return self.now
 
 
@@ -80,7 +80,7 @@ class Pool:
     """Processes that do one kind of work until none is left.
 
     Attributes:
-        share: of one GPU, for each process.
+        share: the fraction of one GPU that each process holds.
         trains: the processes are trainers. They wait behind all actors, and the work of a lost trainer waits for its
             replacement, while any actor of a pool repeats that of a lost actor.
         on_start: called whenever a process receives its GPU.
@@ -176,7 +176,7 @@ class Outcome:
 
 
 class Simulation:
-    """A run for a number of people."""
+    """A simulated run of `people` identities on `gpus` GPUs."""
 
     def __init__(self, settings: Recipe, people: int, gpus: int, seed: int = 0) -> None:
         self.recipe, self.gpus, self.cluster, self.chance = settings, gpus, Gpus(gpus), random.Random(seed)
@@ -195,7 +195,10 @@ class Simulation:
         """Run until the last person is done. A machine is lost after `spot_s` on average; 0 means never."""
         now, waves = asyncio.get_running_loop().time, set[asyncio.Task[None]]()
         machines = {machine for machine, _ in self.cluster.free} if spot_s else ()
-        changes = [asyncio.create_task(self.cluster.lose_and_replace(one, spot_s, self.chance)) for one in machines]
+        changes = [
+            asyncio.create_task(self.cluster.lose_and_replace(machine_id, spot_s, self.chance))
+            for machine_id in machines
+        ]
         while True:
             while len(waves) < waves_at_once(self.gpus):
                 size = wave_size(self.recipe, self.gpus)
@@ -207,8 +210,8 @@ class Simulation:
                 self.begun.append(now())
             if not waves:
                 break
-            over, waves = await asyncio.wait(waves, return_when=asyncio.FIRST_COMPLETED)
-            for wave in over:
+            finished, waves = await asyncio.wait(waves, return_when=asyncio.FIRST_COMPLETED)
+            for wave in finished:
                 wave.result()
         for change in changes:
             change.cancel()
@@ -219,7 +222,7 @@ class Simulation:
         )  # fmt: skip
 
     async def _wave(self, rows: list[ManifestRow], first: bool) -> None:
-        """The stages of `ray_jobs/method.py`."""
+        """Simulate the stages of `ray_jobs/method.py` for one wave."""
         now, people = asyncio.get_running_loop().time, len(rows)
         settings, table = self.recipe, self.recipe.evaluation.clips
         base = settings.repository.base_clips * needs_base(settings.selection) * first  # once for a class word
@@ -318,14 +321,14 @@ def main() -> None:
     parser.add_argument("--recipe", default="hunyuan-480p")
     options = parser.parse_args()
     table = [(800, 64, 0.0), (200, 64, 0.0), (200, 64, 12.0), *((20, gpus, 0.0) for gpus in (1, 2, 3, 4, 8))]
-    asked = [(people, gpus, options.spot) for people in options.people or () for gpus in options.gpus]
+    requested = [(people, gpus, options.spot) for people in options.people or () for gpus in options.gpus]
     settings = recipe.load(options.recipe)
-    for people, gpus, spot in asked or table:
-        found, least = simulate(settings, people, gpus, 3600 * spot), plan.plan(settings).hours_on(gpus, people)
+    for people, gpus, spot in requested or table:
+        outcome, lower_bound = simulate(settings, people, gpus, 3600 * spot), plan.plan(settings).hours_on(gpus, people)
         print(
             f"{people:4d} people on {gpus:2d} GPUs" + (f", each machine lost after {spot:g} h" if spot else "")
-            + f": {found.hours:.1f} h (magicid plan: {least:.1f} at least), GPUs busy {found.busy:.0%}, "
-            f"first adapters after {found.first:.1f} h, a wave begins every {found.between:.1f} h",
+            + f": {outcome.hours:.1f} h (magicid plan: {lower_bound:.1f} at least), GPUs busy {outcome.busy:.0%}, "
+            f"first adapters after {outcome.first:.1f} h, a wave begins every {outcome.between:.1f} h",
             flush=True,
         )  # fmt: skip
 

@@ -58,7 +58,7 @@ def start_ray() -> None:
             _warm_up_imports()
     raise RayStartError(
         f"Ray did not start in {TRIES} tries: {reason}",
-        f"close other programs and run the same command again; see the logs in {_temp_folder()}/ray/session_latest/logs",
+        f"stop other programs and run the same command again; logs: {_temp_folder()}/ray/session_latest/logs",
     )
 
 

@@ -1,4 +1,4 @@
-"""One Ray head for all that users do to one: somebody installed the wheel and started Ray where the models lie."""
+"""One shared Ray head, set up as a user would: from the installed wheel, in the folder that holds the models."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ CLUSTER = README.split("## Run on a Ray cluster")[1].split("\n## ")[0]
 
 @pytest.fixture(scope="package")
 def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The wheel's content in a folder of its own; the packages it needs are those of this environment."""
+    """Build the wheel and install it into its own folder. Its dependencies come from this environment."""
     folder = tmp_path_factory.mktemp("wheel")
-    source = folder / "source"  # a copy: building leaves files beside the code
+    source = folder / "source"  # build from a copy, because building leaves files beside the code
     source.mkdir()
     for name in ("pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(job.ROOT / name, source)
@@ -44,7 +44,7 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="package")
 def home(installed: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The folder that a user works in, with model folders in `models/`."""
+    """Return the user's working directory, with model folders in `models/`."""
     folder = tmp_path_factory.mktemp("home")
     (folder / "models").mkdir()
     for name in ("video", "motion"):
@@ -55,7 +55,7 @@ def home(installed: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="package")
 def head(installed: Path, home: Path) -> Iterator[dict[str, str]]:
-    """The environment of who works with the head; it has four GPUs, which are numbers to Ray."""
+    """Start a head with four logical GPUs, and yield the environment of a user who submits to it."""
     with ExitStack() as stack:
         with pytest.MonkeyPatch.context() as patch:
             patch.chdir(home)
@@ -67,7 +67,7 @@ def head(installed: Path, home: Path) -> Iterator[dict[str, str]]:
 
 @pytest.fixture(scope="package")
 def finished(head: dict[str, str], home: Path) -> Path:
-    """A run that nobody interrupted, by the README's commands for a cluster, of people who cannot all be used."""
+    """Complete one undisturbed run with the README's cluster commands, on a manifest with some bad rows."""
     assert {"RAY_AUTH_MODE", "RAY_AUTH_TOKEN"} <= {*head} & {*re.findall(r"RAY_\w+", CLUSTER)}
     draw, submit = re.findall(r"^(magicid (?:examples|submit) .*(?:people|first))$", CLUSTER, re.M)
     submit = submit.replace("people/", "$PWD/people/").replace("s3://bucket/first", "$PWD/runs/submitted")
@@ -79,13 +79,13 @@ def finished(head: dict[str, str], home: Path) -> Path:
 
 RUN = {
     **job.SMALL, "hpo.steps": 8, "hpo.validate_every": 8, "trainer.checkpoint_every": 2, "evaluation.every": 4,
-    "backbone.path": "models/video", "rewards.motion": "models/motion",  # found where Ray was started
+    "backbone.path": "models/video", "rewards.motion": "models/motion",  # relative to where Ray was started
 }  # fmt: skip
 SMALL = " ".join(f"--{key}={json.dumps(value)}" for key, value in RUN.items())
 
 
 def spoil(manifest: Path) -> None:
-    """Add what cannot be used to two drawn people, the second of whom is to learn from single frames alone."""
+    """Add a bad photo and bad rows to a manifest of two people. The second person gets only single-frame SFT."""
     ada, bruno = (json.loads(line) for line in manifest.read_text().splitlines())
     (manifest.parent / "99.png").write_text("this is no picture")
     (manifest.parent / "empty.png").write_bytes(b"")

@@ -1,4 +1,4 @@
-"""Lines of a shell, as the README has them."""
+"""Runs shell commands as they appear in the README."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 
 def sh(line: str, folder: Path, environment: dict[str, str] | None = None) -> str:
-    """Run a line in a folder; what it printed."""
+    """Run a bash command in `folder`, assert that it succeeds, and return its standard output."""
     done = subprocess.run(
         ["bash", "-c", line], cwd=folder, env=environment, capture_output=True, text=True, timeout=900
     )

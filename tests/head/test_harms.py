@@ -1,4 +1,4 @@
-"""Four harms to one run, which lies in a bucket: it ends as the one that was left alone, which lies on a disk."""
+"""A run in a bucket that suffers four faults produces the same results as an undisturbed run on a disk."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.ray_jobs import chaos, job
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("ray"), pytest.mark.timeout(2 * chaos.ONE_START_S)]
 
 
-def test_harms_in_turn_change_nothing(finished: Path, home: Path, tmp_path: Path) -> None:
+def test_four_faults_in_one_run_do_not_change_its_results(finished: Path, home: Path, tmp_path: Path) -> None:
     with s3_bucket(tmp_path / "s3.log") as bucket:
         for file in (home / "people").rglob("*.*"):
             storage.write_bytes(f"{bucket}/people/{file.relative_to(home / 'people').as_posix()}", file.read_bytes())
@@ -29,13 +29,13 @@ def test_harms_in_turn_change_nothing(finished: Path, home: Path, tmp_path: Path
         command += [f"--{key}={json.dumps(value)}" for key, value in settings.items()]
 
         reference = chaos.reference(chaos.Place(str(finished)))
-        outcome = chaos.harms_in_turn(reference, tmp_path, chaos.Place(out), command)
+        outcome = chaos.run_with_four_faults(reference, tmp_path, chaos.Place(out), command)
         assert outcome.problems == []
         assert outcome.adapters == len(reference.adapters) == 2
-        whole, harmed = Run(str(finished)), Run(out)
-        assert job.latents(harmed) == job.latents(whole), "a clip of the repository came out otherwise"
-        assert all(job.sft_sha256(harmed, name) == job.sft_sha256(whole, name) for name in reference.adapters)
-        assert job.pair_ids(harmed, "ada") == job.pair_ids(whole, "ada")
+        undisturbed, disturbed = Run(str(finished)), Run(out)
+        assert job.latents(disturbed) == job.latents(undisturbed), "a clip of the repository differs"
+        assert all(job.sft_sha256(disturbed, name) == job.sft_sha256(undisturbed, name) for name in reference.adapters)
+        assert job.pair_ids(disturbed, "ada") == job.pair_ids(undisturbed, "ada")
         assert storage.read_bytes(f"{out}/report.html").startswith(b"<!")
         assert not [name for name in storage.list_files(out) if "partial" in name]
         assert "test-secret" not in (tmp_path / "driver.log").read_text()

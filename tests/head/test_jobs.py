@@ -1,4 +1,4 @@
-"""One run is one job, however often it is submitted; behind a token."""
+"""Submitting to a head with token authentication: a run has one active job, however often it is submitted."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def submit(head: dict[str, str], people: Path, out: Path, *more: str) -> subproc
     )  # fmt: skip
 
 
-def test_a_double_submit_is_one_run_and_an_ended_one_goes_on(head: dict[str, str], tmp_path: Path) -> None:
+def test_a_second_submit_follows_the_running_job_or_resumes_an_ended_one(head: dict[str, str], tmp_path: Path) -> None:
     people, out = tmp_path / "people.jsonl", tmp_path / "my run"
     people.write_text(json.dumps({"id": "x", "owner": "t", "photos": ["missing.png"]}) + "\n")
     name = submission_id(str(out))
@@ -37,7 +37,7 @@ def test_a_double_submit_is_one_run_and_an_ended_one_goes_on(head: dict[str, str
     again = submit(head, people, out, "--hpo.steps=7")
     assert f"{name} is pending already" in again.stdout or f"{name} is running already" in again.stdout
     assert "another command" in again.stdout
-    assert again.returncode == 1  # there is nobody to customise, and the follower tells how it ended
+    assert again.returncode == 1  # no identity is usable, and the following command reports the job's failure
     assert "no identity of" in again.stdout
     assert f"{name} failed" in again.stdout
 
@@ -50,15 +50,15 @@ def test_a_double_submit_is_one_run_and_an_ended_one_goes_on(head: dict[str, str
     assert [file.rsplit("/", 1)[1] for file in drivers if "lease" in file] == [
         "lease-00000001.json", "lease-00000002.json",
     ]  # fmt: skip
-    found = lease.newest(Run(str(out)))
-    assert found is not None
-    assert found["submission"] == f"{name}-2"
+    newest_lease = lease.newest(Run(str(out)))
+    assert newest_lease is not None
+    assert newest_lease["submission"] == f"{name}-2"
     ray = Path(sys.executable).with_name("ray")
     listed = subprocess.run([ray, "job", "list"], env=head, capture_output=True, text=True, check=True).stdout
     assert "driver_exit_code=2" in listed, "nothing to do is an error"
 
 
-def test_a_list_of_another_machine_arrives_with_its_photos(head: dict[str, str], tmp_path: Path) -> None:
+def test_a_local_manifest_is_uploaded_with_its_photos(head: dict[str, str], tmp_path: Path) -> None:
     (tmp_path / "people.jsonl").write_text(json.dumps({"id": "x", "photos": ["1.png"]}) + "\n")
     (tmp_path / "1.png").write_text("this is no picture")
     out = tmp_path / "run"
@@ -66,25 +66,25 @@ def test_a_list_of_another_machine_arrives_with_its_photos(head: dict[str, str],
     ended = subprocess.run(command, cwd=tmp_path, env=head, capture_output=True, text=True, timeout=900)
     assert ended.returncode == 1, ended.stdout + ended.stderr
     assert f"no identity of {out}/sent.jsonl can be used" in " ".join(ended.stdout.split())
-    assert "x has 0 usable photos" in " ".join(ended.stdout.split()), "the photo was there, and is none"
+    assert "x has 0 usable photos" in " ".join(ended.stdout.split()), "the photo arrived but is not an image"
 
 
-def test_a_run_in_the_copy_of_the_code_is_refused(head: dict[str, str], tmp_path: Path) -> None:
+def test_a_run_directory_inside_the_uploaded_code_is_rejected(head: dict[str, str], tmp_path: Path) -> None:
     lost = job.submit(job.command(Path("runs/lost"), tmp_path / "people.jsonl"), head)
     assert lost.returncode != 0
     assert "would be lost" in lost.stdout
 
 
-def test_errors_are_told_in_one_line(head: dict[str, str], tmp_path: Path) -> None:
+def test_submission_errors_are_reported_with_their_cause(head: dict[str, str], tmp_path: Path) -> None:
     people, stranger = tmp_path / "people.jsonl", {**head, "RAY_AUTH_TOKEN": "0" * 32}
     assert job.submit(["true"], stranger).returncode != 0
     wrong = submit(stranger, people, tmp_path / "run")
     assert wrong.returncode == 2
     assert "RAY_AUTH_TOKEN" in wrong.stdout
     (port,) = job.free_ports(1)
-    nobody = submit(head, people, tmp_path / "run", "--address", f"http://127.0.0.1:{port}")
-    assert nobody.returncode == 2
-    assert "no Ray cluster takes jobs at" in nobody.stdout
+    unreachable = submit(head, people, tmp_path / "run", "--address", f"http://127.0.0.1:{port}")
+    assert unreachable.returncode == 2
+    assert "no Ray cluster takes jobs at" in unreachable.stdout
     key = submit(head, people, tmp_path / "run", "--hpo.stpes=7")
     assert key.returncode == 2
     assert "hpo.steps" in key.stdout

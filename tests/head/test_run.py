@@ -1,4 +1,4 @@
-"""What a whole job leaves, and what a bad input costs."""
+"""The files that a complete job produces, and how it handles bad inputs."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.runs.declared import check_declared
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("ray")]
 
 
-def test_the_good_people_are_published_and_the_bad_ones_are_named(finished: Path) -> None:
+def test_usable_people_are_published_and_bad_inputs_are_reported(finished: Path) -> None:
     run = Run(str(finished))
     assert run.identity_ids() == adapters.list_identities(str(finished)) == ["ada", "bruno"]
     reasons = {(r.kind, r.name): r.problem for r in run.read("rejected.parquet", Rejected)}
@@ -35,19 +35,21 @@ def test_the_good_people_are_published_and_the_bad_ones_are_named(finished: Path
 
 def test_every_clip_has_its_rewards_or_a_reason(finished: Path, home: Path) -> None:
     rows = Run(str(finished)).read_parts("scored", ScoredClip)
-    of = {name: Counter(row.kind for row in rows if row.identity_id == name) for name in ("ada", "bruno", None)}
-    assert of == {"ada": {"V_id": 5, "V_t": 4, "candidate": 1}, "bruno": {"V_id": 6}, None: {"V_s": 4}}
+    kinds = {name: Counter(row.kind for row in rows if row.identity_id == name) for name in ("ada", "bruno", None)}
+    assert kinds == {"ada": {"V_id": 5, "V_t": 4, "candidate": 1}, "bruno": {"V_id": 6}, None: {"V_s": 4}}
     ada = json.loads((home / "people" / "demo.jsonl").read_text().splitlines()[0])
-    told = [caption.format(class_word=ada["class_word"]) for caption in ada["captions"] if caption]
+    captions = [caption.format(class_word=ada["class_word"]) for caption in ada["captions"] if caption]
     photos = [row for row in rows if row.kind == "V_id" and row.identity_id == "ada"]
-    assert sorted(row.prompt for row in photos) == sorted(told)
+    assert sorted(row.prompt for row in photos) == sorted(captions)
     assert {row.text_uri for row in photos} == {f"text/{row.clip_id}.safetensors" for row in photos}
     for row in rows:
         assert row.error is None
         compared = row.kind in ("V_s", "V_t")
-        asked = {"GenerateClips", "ScoreIdentity", "ScoreMotion"} | ({"ScoreSemantics"} if compared else set())
-        assert set(row.seconds) == asked
-        if row.kind == "V_t":  # its first frame held still is rated too
+        expected_stages = {"GenerateClips", "ScoreIdentity", "ScoreMotion"} | (
+            {"ScoreSemantics"} if compared else set()
+        )
+        assert set(row.seconds) == expected_stages
+        if row.kind == "V_t":  # its frozen first frame is scored too
             assert storage.read_arrays(str(finished / str(row.still_uri)))["latents"].ndim == 4
             assert 1 <= (row.still_semantics or 0) <= 10
         assert storage.sha256_bytes(storage.read_bytes(finished / str(row.video_uri))) == row.video_sha256
@@ -62,12 +64,12 @@ def test_every_clip_has_its_rewards_or_a_reason(finished: Path, home: Path) -> N
 
 def test_the_table_has_every_method_on_the_same_prompts_and_seeds(finished: Path) -> None:
     rows = Run(str(finished)).read_parts("evaluation/ada", MetricRow)
-    asked = {method: {(r.prompt, r.seed) for r in rows if r.method == method} for method in ("base", "sft", "hpo")}
-    assert len(asked["base"]) == 2
-    assert asked["base"] == asked["sft"] == asked["hpo"]
+    inputs = {method: {(r.prompt, r.seed) for r in rows if r.method == method} for method in ("base", "sft", "hpo")}
+    assert len(inputs["base"]) == 2
+    assert inputs["base"] == inputs["sft"] == inputs["hpo"]
 
 
-def test_who_learns_from_single_frames_alone_is_measured_and_published(finished: Path) -> None:
+def test_a_person_with_only_single_frame_sft_is_evaluated_and_published(finished: Path) -> None:
     run = Run(str(finished))
     rows = run.read_parts("evaluation/bruno", MetricRow)
     assert {(row.method, row.step) for row in rows} == {("base", 0), ("sft", 6)}
@@ -82,7 +84,7 @@ def test_who_learns_from_single_frames_alone_is_measured_and_published(finished:
     assert all(row.temporal_flickering is not None and row.clip_i is not None for row in sft)
 
 
-def test_the_curve_has_the_adapters_on_the_way(finished: Path) -> None:
+def test_the_curve_covers_the_intermediate_adapters(finished: Path) -> None:
     rows = Run(str(finished)).read_parts("curve/ada", MetricRow)
     assert {(row.method, row.step) for row in rows} == {("sft", 4), ("hpo", 10)}
     assert len({row.adapter_sha256 for row in rows}) == 2
@@ -100,7 +102,7 @@ def test_every_file_is_declared_and_deleting_a_person_leaves_only_the_other(fini
     check_declared(finished, tmp_path, "ada", "bruno")
 
 
-def test_a_second_start_on_this_machine_alone_changes_nothing(finished: Path, home: Path, head: dict[str, str]) -> None:
+def test_resuming_the_finished_run_locally_changes_nothing(finished: Path, home: Path, head: dict[str, str]) -> None:
     before, adapter = job.clips(finished), job.adapter_sha256(finished, "ada")
     here = {name: value for name, value in head.items() if name not in ("RAY_ADDRESS", "RAY_AUTH_MODE")}
     command = f"magicid run --identities people/demo.jsonl --out runs/submitted --strict {SMALL}"

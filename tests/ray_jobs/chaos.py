@@ -1,10 +1,10 @@
-"""Runs that lose a part of what they stand on at a random moment, and must end as one that nothing happened to.
+"""Fault injection: a run that suffers a fault at a random moment must produce the same results as an undisturbed run.
 
-    python -m tests.ray_jobs.chaos runs/chaos.md     # each trial of TRIALS that the table does not have yet
+    python -m tests.ray_jobs.chaos runs/chaos.md     # runs the trials that the table does not have yet
 
-A trial: a Ray cluster of a head and two workers (`nodes.py`), the smallest face-world run of two people, and a harm
-when a seeded share of its files is there. Where the driver ends before the work is done, the same command is given
-again. The end is compared with a run that was left alone.
+A trial starts a Ray cluster with a head and two workers (`nodes.py`), and the smallest face-world run of two people.
+It injects one fault once a seeded fraction of the run's files exists. If the driver exits before the work is done, the
+trial submits the same command again. Finally it compares the results with those of an undisturbed run.
 """
 
 from __future__ import annotations
@@ -39,25 +39,25 @@ SMALLEST: dict[str, object] = {
     "trainer.log_every": 1, "evaluation.clips": 0, "resources.slots": 1,
     "resources.generator.max_size": 1, "fleet.manifest_s": 2,
 }  # fmt: skip
-SUBMISSIONS = 5  # a run that needs more is lost
-ONE_START_S = 1800  # nor may one start of the job take longer
-# What a run makes and never changes again; the others are the driver's own notes.
+SUBMISSIONS = 5  # a run that needs more submissions fails the trial
+ONE_START_S = 1800  # time limit for one submission
+# Files that a run never changes once they are written. The other files are the driver's bookkeeping.
 _MADE = re.compile(r"(identities|clips|text|scored|pairs|adapters)/|training/[^/]+/[^/]+/(lora|pytorch_lora_weights)\.")
-_NO_WORKER = re.compile("IDLE|DashboardAgent|RuntimeEnvAgent")  # a raylet goes with its agents: that is its own kind
+_NO_WORKER = re.compile("IDLE|DashboardAgent|RuntimeEnvAgent")  # killing an agent kills its raylet, a separate fault
 _UNCHANGED = re.compile(r"\.mp4$|^(pairs|adapters)/|training/.*/pytorch_lora_weights\.")
 
 
 @dataclass
 class Place:
-    """Where a run lies, and how it is seen and harmed."""
+    """The location of a run, with the means to inspect it and to inject storage faults."""
 
     out: str
     environment: dict[str, str] = field(default_factory=dict)
-    proxy: FaultProxy | None = None  # before the object store
-    mount: Path | None = None  # a file system of its own
+    proxy: FaultProxy | None = None  # in front of the object store
+    mount: Path | None = None  # a small dedicated file system
 
     def files(self) -> dict[str, str]:
-        """The run's files, and when each was written."""
+        """Return the modification time of each of the run's files, by relative path."""
         fs, path = storage.open_fs(self.out)
         if not fs.exists(path):
             return {}
@@ -69,7 +69,7 @@ class Place:
         }
 
     def made(self) -> int:
-        """How many files of the run are made."""
+        """Return how many result files the run has written."""
         with contextlib.suppress(OSError):
             return sum(bool(_MADE.match(name)) for name in self.files())
         return 0
@@ -77,9 +77,9 @@ class Place:
 
 @dataclass(frozen=True)
 class Reference:
-    """What an undisturbed run made."""
+    """The results of an undisturbed run."""
 
-    adapters: dict[str, str]  # id -> hash of the one version's weights
+    adapters: dict[str, str]  # the hash of each identity's only published adapter
     clips: frozenset[str]
     files: int
     seconds: float
@@ -88,7 +88,7 @@ class Reference:
 
 @dataclass
 class Outcome:
-    """One trial. `problems` is empty where it held."""
+    """The result of one trial. `problems` is empty if the trial passed."""
 
     kind: str
     seed: int
@@ -103,14 +103,14 @@ class Outcome:
 
 
 def smallest(out: str) -> list[str]:
-    """The command line of a trial's run."""
+    """Return the command line of a trial's run."""
     arguments = job.command(Path("OUT"), PEOPLE, **{k.replace(".", "__"): v for k, v in SMALLEST.items()})
     arguments[arguments.index("OUT")] = out
     return arguments
 
 
 class Trial:
-    """One run on a cluster of its own, and the hand that harms it."""
+    """One run on its own cluster, into which faults can be injected."""
 
     def __init__(self, kind: str, seed: int, folder: Path, place: Place, arguments: Sequence[str] = ()) -> None:
         self.folder, self.place = folder, place
@@ -122,7 +122,7 @@ class Trial:
         self.log = folder / "driver.log"
 
     def submit(self) -> None:
-        """Start the driver, with the cluster there."""
+        """Start any missing nodes, and then the driver."""
         self.cluster.start()
         environment = {**self.cluster.environment, "PYTHONUNBUFFERED": "1", "COLUMNS": "200"}
         with self.log.open("ab") as output:
@@ -134,15 +134,15 @@ class Trial:
 
     @property
     def running(self) -> bool:
-        """Whether the driver's process is there."""
+        """Whether the driver process is alive."""
         return self.driver is not None and self.driver.poll() is None
 
     def wait_for(self, files: int) -> None:
-        """Return when so many files are made."""
+        """Wait until the run has written `files` result files."""
         self.wait_until(lambda: self.place.made() >= files)
 
     def wait_until(self, condition: Callable[[], bool]) -> None:
-        """Return when the condition holds, which must be before the job's end."""
+        """Wait until the condition holds. Fail if the job ends first."""
         end = time.monotonic() + ONE_START_S
         while not condition():
             assert self.running, f"the job ended early:\n{self.log.read_text()[-3000:]}"
@@ -150,7 +150,7 @@ class Trial:
             time.sleep(0.5 if self.place.proxy else 0.1)
 
     def to_the_end(self) -> None:
-        """Wait for the driver, and submit again until everybody is done."""
+        """Wait for the driver, and resubmit until all identities are done."""
         while True:
             assert self.driver is not None
             try:
@@ -169,22 +169,22 @@ class Trial:
             self.submit()
 
     def kill_driver(self) -> None:
-        """kill -9 of the driver alone."""
+        """Send SIGKILL to the driver process only."""
         assert self.driver is not None
         self.driver.kill()
         self.driver.wait()
 
     def workers(self) -> list[int]:
-        """Processes of actors and tasks on all nodes, oldest first."""
+        """Return the process ids of the actors and tasks on all nodes, in ascending order."""
         found = [item for node in self.cluster.nodes() for item in node.processes().items()]
         return sorted(pid for pid, line in found if line.startswith("ray::") and not _NO_WORKER.search(line))
 
 
-# ---- harms: each does one thing and says what ---------------------------------------------------------------------
+# ---- faults: each function injects one and returns its description ------------------------------------------------
 
 
 def kill_worker(trial: Trial) -> str:
-    """A pool's actor, a trainer's worker or controller, or one of those that Ray keeps for them."""
+    """Kill a random Ray worker: a pool's actor, a trainer's worker or controller, or one of Ray's helper actors."""
     pids = trial.workers()
     pid = trial.random.choice(pids)
     line = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")[0].decode(errors="replace")
@@ -193,14 +193,14 @@ def kill_worker(trial: Trial) -> str:
 
 
 def kill_trainer(trial: Trial) -> str:
-    """The process that trains."""
+    """Kill a Ray Train worker."""
     found = [item for node in trial.cluster.nodes() for item in node.processes().items()]
     os.kill(next(pid for pid, line in found if "RayTrainWorker" in line), signal.SIGKILL)
     return "the process that trains"
 
 
 def kill_raylet(trial: Trial) -> str:
-    """A worker node's raylet; its workers go with it."""
+    """Kill a worker node's raylet, which also ends that node's workers."""
     number = trial.random.randrange(len(trial.cluster.workers))
     for pid, line in trial.cluster.workers[number].processes().items():
         if "/raylet/raylet" in line.split(" ")[0]:
@@ -214,14 +214,14 @@ def kill_driver(trial: Trial) -> str:
 
 
 def kill_head(trial: Trial) -> str:
-    """The head's machine, with the GCS. The driver is a process of its own: it must notice."""
+    """Kill the head node, including the GCS. The driver survives and must notice the loss."""
     assert trial.cluster.head is not None
     trial.cluster.head.kill()
     return "GCS and all of the head"
 
 
 def kill_cluster(trial: Trial) -> str:
-    """Every machine at once, the driver's too."""
+    """Kill all nodes and the driver at once."""
     assert trial.driver is not None
     with contextlib.suppress(ProcessLookupError):
         os.killpg(trial.driver.pid, signal.SIGKILL)
@@ -231,7 +231,7 @@ def kill_cluster(trial: Trial) -> str:
 
 
 def cut_off(trial: Trial) -> str:
-    """A worker node that nobody hears for longer than the cluster waits, and that then goes on as if nothing was."""
+    """Freeze a worker node for longer than the health check allows, and then let it continue."""
     number = trial.random.randrange(len(trial.cluster.workers))
     node, seconds = trial.cluster.workers[number], nodes.HEALTH_CHECK_S + trial.random.randrange(20)
     stopped = list(node.processes())
@@ -244,7 +244,7 @@ def cut_off(trial: Trial) -> str:
 
 
 def fill_disk(trial: Trial) -> str:
-    """Not a byte is left on the run's disk, for a while."""
+    """Fill the run's disk completely for a while."""
     assert trial.place.mount is not None
     seconds = 5 + trial.random.randrange(25)
     filler = trial.place.mount / "filler"
@@ -257,7 +257,7 @@ def fill_disk(trial: Trial) -> str:
 
 
 def store_errors(trial: Trial) -> str:
-    """Some or all requests get an error, or no answer, for a while."""
+    """Make some or all object store requests fail or reset for a while."""
     assert trial.place.proxy is not None
     seconds, share = 10 + trial.random.randrange(40), trial.random.choice([0.2, 0.5, 1.0])
     dice = random.Random(trial.outcome.seed)
@@ -272,12 +272,12 @@ def store_errors(trial: Trial) -> str:
     return f"{share:.0%} of the requests for {seconds} s"
 
 
-HARMS: dict[str, Callable[[Trial], str]] = {
+FAULTS: dict[str, Callable[[Trial], str]] = {
     "worker": kill_worker, "raylet": kill_raylet, "driver": kill_driver, "head": kill_head, "cluster": kill_cluster,
     "cut off": cut_off, "disk full": fill_disk, "store": store_errors,
 }  # fmt: skip
 TRIALS = [
-    *(("worker", seed) for seed in range(1, 6)), *((kind, seed) for seed in range(1, 4) for kind in HARMS
+    *(("worker", seed) for seed in range(1, 6)), *((kind, seed) for seed in range(1, 4) for kind in FAULTS
     if kind != "worker"), *(("store", seed) for seed in range(4, 5)),
 ]  # fmt: skip
 
@@ -287,7 +287,7 @@ TRIALS = [
 
 @contextlib.contextmanager
 def place_for(kind: str, folder: Path) -> Iterator[Place]:
-    """A run's location: a disk, a small disk of its own, or a bucket behind a proxy that can make faults."""
+    """Yield a run location that suits the fault: a folder, a small tmpfs, or a bucket behind a fault proxy."""
     if kind == "disk full":
         mount = folder / "disk"
         mount.mkdir()
@@ -299,7 +299,7 @@ def place_for(kind: str, folder: Path) -> Iterator[Place]:
     elif kind == "store":
         with s3_server(folder / "s3.log") as environment, fault_proxy(environment["AWS_ENDPOINT_URL"]) as proxy:
             whole, before = {**environment, "AWS_ENDPOINT_URL": proxy.url}, dict(os.environ)
-            os.environ.update(environment)  # this process looks past the proxy
+            os.environ.update(environment)  # this process bypasses the proxy
             try:
                 with forgotten("s3"):
                     yield Place(f"s3://{BUCKET}/run", whole, proxy)
@@ -312,7 +312,7 @@ def place_for(kind: str, folder: Path) -> Iterator[Place]:
 
 
 def can_mount() -> bool:
-    """Whether this process may mount a small disk."""
+    """Return whether this process may mount a tmpfs."""
     with tempfile.TemporaryDirectory() as folder:
         tried = subprocess.run(["mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", folder], capture_output=True)
         if tried.returncode == 0:
@@ -321,7 +321,7 @@ def can_mount() -> bool:
 
 
 def undisturbed(folder: Path) -> Reference:
-    """The run that nothing happens to."""
+    """Run the job without faults, and return its results."""
     folder.mkdir(parents=True, exist_ok=True)
     began = time.monotonic()
     trial = Trial("none", 0, folder, Place(str(folder / "run")))
@@ -336,7 +336,7 @@ def undisturbed(folder: Path) -> Reference:
 
 
 def reference(place: Place, seconds: float = 0.0) -> Reference:
-    """What a run made that nothing happened to."""
+    """Read the results of an undisturbed run."""
     found = published(place)
     assert all(len(hashes) == 1 for hashes in found.values())
     first = {name: hashes[0] for name, hashes in found.items()}
@@ -344,7 +344,7 @@ def reference(place: Place, seconds: float = 0.0) -> Reference:
 
 
 def run_trial(kind: str, seed: int, reference: Reference, folder: Path) -> Outcome:
-    """One trial from an empty folder to its verdict."""
+    """Run one trial in an empty folder, and return its outcome."""
     folder.mkdir(parents=True, exist_ok=True)
     began = time.monotonic()
     with place_for(kind, folder) as place:
@@ -352,7 +352,7 @@ def run_trial(kind: str, seed: int, reference: Reference, folder: Path) -> Outco
         try:
             trial.submit()
             trial.wait_for(round(trial.outcome.share * reference.files))
-            trial.outcome.what = HARMS[kind](trial)
+            trial.outcome.what = FAULTS[kind](trial)
             before = place.files()
             trial.outcome.in_flight = in_flight(before)
             trial.to_the_end()
@@ -365,13 +365,13 @@ def run_trial(kind: str, seed: int, reference: Reference, folder: Path) -> Outco
     return trial.outcome
 
 
-def harms_in_turn(reference: Reference, folder: Path, place: Place, arguments: Sequence[str]) -> Outcome:
-    """One run that loses its driver while it generates, a worker node, HPO's worker, and its driver in HPO."""
+def run_with_four_faults(reference: Reference, folder: Path, place: Place, arguments: Sequence[str]) -> Outcome:
+    """In one run, kill the driver during generation, a worker node, the HPO worker, and the driver during HPO."""
     trial = Trial("in turn", 1, folder, place, arguments)
     before: dict[str, str] = {}
 
-    def harm(how: Callable[[Trial], str]) -> None:
-        trial.outcome.what += f"{how(trial)}; "
+    def inject(fault: Callable[[Trial], str]) -> None:
+        trial.outcome.what += f"{fault(trial)}; "
         files = trial.place.files()
         before.update({name: at for name, at in files.items() if name not in before and whole(name, files)})
 
@@ -381,16 +381,16 @@ def harms_in_turn(reference: Reference, folder: Path, place: Place, arguments: S
     try:
         trial.submit()
         trial.wait_until(lambda: len(clip_names(trial.place)) >= 4)
-        harm(kill_driver)
+        inject(kill_driver)
         assert not any(name.startswith("pairs/") for name in before)
         trial.submit()
         trial.wait_until(lambda: any("/sft/pytorch_lora_weights." in name for name in trial.place.files()))
-        harm(kill_raylet)
+        inject(kill_raylet)
         trial.wait_until(lambda: bool(checkpoints()))
-        harm(kill_trainer)
+        inject(kill_trainer)
         seen = checkpoints()
         trial.wait_until(lambda: bool(checkpoints() - seen))
-        harm(kill_driver)
+        inject(kill_driver)
         trial.to_the_end()
         judge(trial, reference, before)
     finally:
@@ -401,7 +401,7 @@ def harms_in_turn(reference: Reference, folder: Path, place: Place, arguments: S
 
 
 def judge(trial: Trial, reference: Reference, before: dict[str, str]) -> None:
-    """Write down what is not as in the undisturbed run."""
+    """Record in the trial's outcome every difference from the undisturbed run."""
     place, outcome = trial.place, trial.outcome
     found = published(place)
     outcome.adapters = sum(len(hashes) for hashes in found.values())
@@ -418,13 +418,13 @@ def judge(trial: Trial, reference: Reference, before: dict[str, str]) -> None:
 
 
 def whole(name: str, files: dict[str, str]) -> bool:
-    """Whether a file was finished: an adapter's are when its manifest is there, which comes last."""
+    """Return whether a file is final. An adapter's files are final once its manifest, written last, exists."""
     folder = name.rsplit("/", 1)[0]
     return not name.startswith("adapters/") or f"{folder}/manifest.json" in files
 
 
 def published(place: Place) -> dict[str, list[str]]:
-    """Every version of everybody: hashes of weights that were looked at."""
+    """Return the hashes of the weights of all published versions, by identity id."""
     people = sorted({name.split("/")[1] for name in place.files() if name.startswith("adapters/")})
     found: dict[str, list[str]] = {}
     for person in people:
@@ -434,18 +434,18 @@ def published(place: Place) -> dict[str, list[str]]:
 
 
 def clip_names(place: Place) -> frozenset[str]:
-    """The finished clips."""
+    """Return the file names of the finished clips."""
     return frozenset(name.rsplit("/", 1)[1] for name in place.files() if name.endswith(".mp4"))
 
 
 def in_flight(files: dict[str, str]) -> int:
-    """Clips that were begun and not finished: a try is noted before it begins."""
+    """Return the number of clips that have a recorded attempt but no video yet."""
     begun = {m.group(1) for name in files if (m := re.match(r"attempts/[^/]+/([0-9a-f]{20,})\.json$", name))}
     return len(begun - {name.rsplit("/", 1)[1].removesuffix(".mp4") for name in files if name.endswith(".mp4")})
 
 
 def unreadable(place: Place, files: dict[str, str]) -> list[str]:
-    """Files that are not whole, by reading each as what it is."""
+    """Parse each file according to its format, and return a message for each one that is corrupt."""
     readers: dict[str, Callable[[str], Any]] = {
         ".parquet": storage.read_table, ".json": storage.read_json, ".safetensors": storage.read_arrays,
         ".mp4": lambda location: clips.decode_mp4(storage.read_bytes(location)),
@@ -468,7 +468,7 @@ HEAD = """\
 
 
 def as_row(outcome: Outcome) -> str:
-    """A line of the table."""
+    """Format an outcome as a row of the Markdown table."""
     held = "yes" if not outcome.problems else "**no**: " + "; ".join(outcome.problems).replace("|", "/")[:300]
     cells = [
         outcome.kind, outcome.seed, f"{outcome.share:.0%}", outcome.what, outcome.submissions, outcome.adapters,
@@ -478,23 +478,23 @@ def as_row(outcome: Outcome) -> str:
 
 
 def known(text: str) -> set[tuple[str, int]]:
-    """The trials that a table has."""
+    """Return the (kind, seed) of each trial that a table already contains."""
     return {(kind, int(seed)) for kind, seed in re.findall(r"^\| ([a-z ]+?) \| (\d+) \|", text, re.M)}
 
 
 def main(table: Path, kinds: list[str]) -> None:
-    """Run what the table lacks, of the given kinds or of all, and append a line for each."""
+    """Run the trials that the table lacks, optionally only those of `kinds`, and append a row for each."""
     if not table.exists():
         table.parent.mkdir(parents=True, exist_ok=True)
         table.write_text(f"# Chaos\n\n{HEAD}")
-    todo = [trial for trial in TRIALS if trial not in known(table.read_text()) and trial[0] in (kinds or HARMS)]
+    todo = [trial for trial in TRIALS if trial not in known(table.read_text()) and trial[0] in (kinds or FAULTS)]
     with tempfile.TemporaryDirectory(prefix="magicid-chaos-") as folder:
         reference = undisturbed(Path(folder, "undisturbed"))
         print(f"undisturbed: {reference.files} files, {reference.seconds:.0f} s", flush=True)
         for kind, seed in todo:
             try:
                 outcome = run_trial(kind, seed, reference, Path(folder, f"{kind}-{seed}".replace(" ", "-")))
-            except Exception as error:  # the trial itself could not be made: it is no row, and comes again
+            except Exception as error:  # the trial could not be set up; it gets no row, so it is repeated next time
                 print(f"{kind} {seed}: no trial: {type(error).__name__}: {error}", flush=True)
                 continue
             print(as_row(outcome), end="", flush=True)

@@ -1,4 +1,4 @@
-"""Machines that Ray's own autoscaler only asks for, and work that needs them. See test_growing_cluster.py."""
+"""A fake node provider that records the autoscaler's requests, and a workload for it. See test_growing_cluster.py."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ PEOPLE, CLIPS, SETTLED_S = 6, 16, 10.0
 
 
 class Asked(NodeProvider):
-    """Notes how many machines were asked for, after each time; none ever comes."""
+    """Appends the total number of requested nodes to a file after each request. No node ever starts."""
 
     def __init__(self, provider_config: dict[str, Any], cluster_name: str) -> None:
         super().__init__(provider_config, cluster_name)
@@ -49,7 +49,7 @@ class Asked(NodeProvider):
 
 
 def main(folder: str, asked: str) -> None:
-    """Clips of one wave and the trainings of another: each time all machines that there is work for."""
+    """Start one wave's clips and then another wave's trainings, and print the number of requested nodes after each."""
     import ray
 
     from magicid import recipe
@@ -64,7 +64,7 @@ def main(folder: str, asked: str) -> None:
     clips = [Clip(f"{number}", TRAINED_CLIP, "ada", "sft", "", "", 0) for number in range(CLIPS)]
     people = [Training(f"p{number}", "sft", 1) for number in range(PEOPLE)]
 
-    def told(work: Any, *arguments: Any) -> str:
+    def nodes_requested_after(work: Any, *arguments: Any) -> str:
         threading.Thread(target=work, args=arguments, daemon=True).start()
         before = now = Path(asked).read_text()
         changed = time.monotonic()
@@ -74,8 +74,8 @@ def main(folder: str, asked: str) -> None:
                 now, changed = after, time.monotonic()
         return now.split()[-1]
 
-    print(told(passes.make, settings, run, "job", clips, print), flush=True)
-    print(told(trainers.train, settings, run, people, print, print), flush=True)
+    print(nodes_requested_after(passes.make, settings, run, "job", clips, print), flush=True)
+    print(nodes_requested_after(trainers.train, settings, run, people, print, print), flush=True)
 
 
 if __name__ == "__main__":
@@ -83,4 +83,4 @@ if __name__ == "__main__":
     sys.stdout.flush()
     import os
 
-    os._exit(0)  # threads wait for machines
+    os._exit(0)  # the threads would wait for nodes forever

@@ -1,4 +1,4 @@
-"""A run whose cluster takes no time: the driver's own code and files; clips, adapters and versions are stand-ins."""
+"""Runs the real driver code without Ray. Photo checks, clips, training and publishing are replaced by instant stubs."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ SMALL: dict[str, Any] = {"repository.trained_clips": 2, "evaluation.clips": 1, "
 
 
 class NoMetrics:
-    """Ray's exporter is not there."""
+    """A stub for `FleetMetrics` that ignores every call."""
 
     def __getattr__(self, name: str) -> Callable[..., None]:
         return lambda *_: None
@@ -45,7 +45,7 @@ class NoMetrics:
 
 @dataclass
 class Outcome:
-    """What a run did and left. `trained` are `<id>/<stage>`."""
+    """The work that a run did, and its final records. The entries of `trained` have the form `<id>/<stage>`."""
 
     records: Mapping[str, Record] = field(default_factory=dict)
     rejected: list[Rejected] = field(default_factory=list)
@@ -74,33 +74,33 @@ def settings(**overrides: object) -> Recipe:
 def start(
     people: str,
     out: Path,
-    made: Recipe | None = None,
+    run_recipe: Recipe | None = None,
     at: Mapping[str, Callable[[Accounts, str], None]] | None = None,
     gpus: int = 0,
 ) -> Outcome:
-    """Start a run, or go on with it.
+    """Start or resume a run.
 
     Args:
-        at: what happens when somebody is at the begin of a stage, by `<stage>` or `<id>/<stage>`.
-        gpus: of the cluster, which decide how large a wave is.
+        at: callbacks that each run once, when a stage starts. The keys are `<stage>` or `<id>/<stage>`.
+        gpus: the cluster's number of GPUs, which determines the wave size.
     """
-    made, run, outcome, at = made or settings(), Run(str(out)), Outcome(), dict(at or {})
+    run_recipe, run, outcome, at = run_recipe or settings(), Run(str(out)), Outcome(), dict(at or {})
     progress = Accounts.progress
 
-    def told(accounts: Accounts, name: str, stage: str, *rest: Any) -> None:
+    def hooked(accounts: Accounts, name: str, stage: str, *rest: Any) -> None:
         progress(accounts, name, stage, *rest)
         for moment in (stage, f"{name}/{stage}"):
-            if happens := at.pop(moment, None):
-                happens(accounts, name)
+            if hook := at.pop(moment, None):
+                hook(accounts, name)
 
     def check(_: Recipe, run: Run, job: str, rows: Sequence[Any]) -> Iterator[tuple[str, None]]:
         for row in rows:
             digests = [storage.sha256_bytes(storage.read_bytes(p)) if Path(p).exists() else "" for p in row.photos]
-            found = Identity(
+            identity = Identity(
                 row.id, row.owner, [f"identities/{row.id}/photo-1.png"], row.class_word or "person",
                 overrides=row.overrides, originals=digests if all(digests) else [], row_sha256=settings_sha256(row),
             )  # fmt: skip
-            run.write(identity_uri(row.id), [found], Identity)
+            run.write(identity_uri(row.id), [identity], Identity)
             yield row.id, None
 
     def clips(_: Recipe, run: Run, job: str, wanted: Sequence[Any]) -> Iterator[list[Any]]:
@@ -109,12 +109,16 @@ def start(
             rows = [replace(clip, video_uri="v", latents_uri="l") for clip in block]
             yield keep(run, [MeasuredClip(**vars(row), metrics=metric_row(row, {})) for row in rows])
 
-    def train(_: Recipe, run: Run, trainings: Sequence[Any], show: object, over: Callable[[str, Ended], None]) -> None:
-        for each in trainings:
-            weights = {"lora": np.frombuffer(f"{each.identity_id}/{each.stage}".encode(), np.uint8)}
-            storage.write_arrays(run.path(training_uri(each.identity_id, each.stage, adapters.WEIGHTS_NAME)), weights)
-            outcome.trained.append(f"{each.identity_id}/{each.stage}")
-            over(each.identity_id, Ended("", 1, 2.0))
+    def train(
+        _: Recipe, run: Run, trainings: Sequence[Any], on_progress: object, on_end: Callable[[str, Ended], None]
+    ) -> None:
+        for training in trainings:
+            weights = {"lora": np.frombuffer(f"{training.identity_id}/{training.stage}".encode(), np.uint8)}
+            storage.write_arrays(
+                run.path(training_uri(training.identity_id, training.stage, adapters.WEIGHTS_NAME)), weights
+            )
+            outcome.trained.append(f"{training.identity_id}/{training.stage}")
+            on_end(training.identity_id, Ended("", 1, 2.0))
 
     def call(job: Job, function: Callable[..., Any], *arguments: Any) -> Any:
         if function is short_tasks.choose_pairs:
@@ -132,17 +136,17 @@ def start(
         return 0
 
     lease = Lease.take(run, 60)
-    run.open(made, "base")
+    run.open(run_recipe, "base")
     try:
         with ExitStack() as stack:
             for owner, name, stand_in in (
-                (Accounts, "progress", told), (checks, "check", check), (passes, "_pass", clips), (Job, "call", call),
+                (Accounts, "progress", hooked), (checks, "check", check), (passes, "_pass", clips), (Job, "call", call),
                 (trainers, "train", train), (customize, "FleetMetrics", NoMetrics), (customize, "summarise", end),
                 (customize, "write_report", lambda _: ""), (customize, "base_sha256", lambda _: "base"),
                 (customize.ray, "cluster_resources", lambda: {"CPU": 2.0, "GPU": float(gpus)}),
             ):  # fmt: skip
                 stack.enter_context(patch.object(owner, name, stand_in))
-            customize._drive(made, run, people, Display(Console(file=io.StringIO())), lease)
+            customize._drive(run_recipe, run, people, Display(Console(file=io.StringIO())), lease)
     finally:
         lease.release()
         outcome.records = ledger.read(run)

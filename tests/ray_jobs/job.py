@@ -1,4 +1,4 @@
-"""Runs the real job as a real process, small, for the tests of this folder."""
+"""Helpers that run a small version of the real job as a subprocess, and inspect its results."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from magicid.runs.directory import Run, training_uri
 from magicid.schema import Pair, ScoredClip
 
 ROOT = Path(__file__).parent.parent.parent
-PAIRS = {"selection.static_pairs": 20, "selection.dynamic_pairs": 40}  # the paper's too, which need V_s
+PAIRS = {"selection.static_pairs": 20, "selection.dynamic_pairs": 40}  # also select the paper's pairs, which need V_s
 SMALL = {
     **PAIRS,
     "repository.trained_clips": 4,
@@ -35,8 +35,8 @@ SMALL = {
     "resources.generator.max_size": 1,
     "evaluation.clips": 2,
 }
-NOT_AHEAD = {"RAY_prestart_worker_first_driver": "0"}  # Ray's idle workers, one for each of a node's supposed CPUs
-# A production recipe with its own shares of GPUs, on a small model.
+NOT_AHEAD = {"RAY_prestart_worker_first_driver": "0"}  # otherwise Ray prestarts an idle worker for each logical CPU
+# Overrides that run a production recipe on a small model while keeping its GPU shares.
 ON_GPUS = {
     **PAIRS,
     "backbone.dtype": "float32", "sampling.steps": 2, "identities.min_photos": 2, "identities.min_face_px": 20,
@@ -48,7 +48,7 @@ ON_GPUS = {
 
 
 def command(out: Path, identities: Path, **overrides: object) -> list[str]:
-    """The job's command line."""
+    """Return the job's command line. In the names of `overrides`, `__` stands for a dot."""
     settings = {**SMALL, **{key.replace("__", "."): value for key, value in overrides.items()}}
     options = [f"--{key}={json.dumps(value)}" for key, value in settings.items()]
     return [
@@ -58,14 +58,14 @@ def command(out: Path, identities: Path, **overrides: object) -> list[str]:
 
 
 def on_gpus(name: str, people: Path, out: Path, model: Path, **sizes: object) -> list[str]:
-    """The job's arguments for the production recipe `name`."""
+    """Return the job's arguments for the production recipe `name`."""
     settings = {**ON_GPUS, "backbone.path": str(model), **{key.replace("__", "."): v for key, v in sizes.items()}}
     overrides = [f"--{key}={json.dumps(value)}" for key, value in settings.items()]
     return ["--recipe", name, "--identities", str(people), "--out", str(out), *overrides]
 
 
 def write_people(folder: Path, *names: str) -> Path:
-    """A manifest of some of the demo's people, by the full paths of their photos."""
+    """Write a manifest of the named demo people, with absolute photo paths, and return its path."""
     rows = [json.loads(line) for line in (ROOT / "examples" / "demo.jsonl").read_text().splitlines()]
     for row in rows:
         row["photos"] = [str(ROOT / "examples" / photo) for photo in row["photos"]]
@@ -75,7 +75,7 @@ def write_people(folder: Path, *names: str) -> Path:
 
 
 def start(arguments: list[str], log: Path) -> subprocess.Popen[bytes]:
-    """Start a job in a session of its own, its output in a file."""
+    """Start a job in a new process session, with its output appended to `log`."""
     environment = {**os.environ, "PYTHONUNBUFFERED": "1", "COLUMNS": "200"}
     environment.pop("RAY_ADDRESS", None)
     with log.open("ab") as output:
@@ -85,7 +85,7 @@ def start(arguments: list[str], log: Path) -> subprocess.Popen[bytes]:
 
 
 def finish(arguments: list[str], log: Path, timeout_s: float = 900) -> int:
-    """Run a job to its end; its exit code."""
+    """Run a job to completion and return its exit code."""
     process = start(arguments, log)
     try:
         return process.wait(timeout_s)
@@ -106,7 +106,7 @@ def wait_for(
 
 
 def session_processes(leader: subprocess.Popen[bytes]) -> dict[int, str]:
-    """Processes that the job started, by id, with their command lines (Linux: read from /proc)."""
+    """Return the command lines of the job's descendant processes, by process id (Linux only)."""
     parents, names = {}, {}
     for entry in Path("/proc").iterdir():
         if not entry.name.isdigit():
@@ -116,7 +116,7 @@ def session_processes(leader: subprocess.Popen[bytes]) -> dict[int, str]:
             names[int(entry.name)] = (entry / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
             parents[int(entry.name)] = int(fields[1])
         except (OSError, IndexError):
-            continue  # it ended while we looked
+            continue  # the process exited in the meantime
 
     def belongs(pid: int) -> bool:
         while pid in parents:
@@ -129,7 +129,7 @@ def session_processes(leader: subprocess.Popen[bytes]) -> dict[int, str]:
 
 
 def kill_all(leader: subprocess.Popen[bytes]) -> None:
-    """kill -9 of a process and all that it started."""
+    """Send SIGKILL to a process and all its descendants."""
     for pid in [leader.pid, *session_processes(leader)]:
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
@@ -137,53 +137,53 @@ def kill_all(leader: subprocess.Popen[bytes]) -> None:
 
 
 def clips(out: Path) -> dict[str, int]:
-    """Finished clips and when each file was written (ns)."""
+    """Return the modification time in nanoseconds of each finished clip, by file name."""
     return {file.name: file.stat().st_mtime_ns for file in (out / "clips").rglob("*.mp4")}
 
 
 def latents(run: Run) -> dict[str, str]:
-    """Hashes of the latents of the preference repository, by clip id."""
+    """Return the hashes of the latents of all scored clips, by clip id."""
     rows = run.read_parts("scored", ScoredClip)
     return {row.clip_id: storage.sha256_bytes(storage.read_bytes(run.path(str(row.latents_uri)))) for row in rows}
 
 
 def sft_sha256(run: Run, identity_id: str) -> str:
-    """Hash of the SFT adapter, which is HPO's reference."""
+    """Return the hash of the SFT adapter, which is HPO's reference model."""
     return storage.sha256_bytes(storage.read_bytes(run.path(training_uri(identity_id, "sft", adapters.WEIGHTS_NAME))))
 
 
 def pair_ids(run: Run, identity_id: str) -> list[str]:
-    """The pairs of an identity, in order."""
+    """Return the ids of an identity's preference pairs, in order."""
     return [pair.pair_id for pair in run.read(f"pairs/{identity_id}.parquet", Pair)]
 
 
 def adapter_sha256(out: Path, identity_id: str) -> str:
-    """Hash of the one published adapter."""
+    """Return the verified hash of an identity's only published adapter."""
     (published,) = adapters.list_versions(str(out), identity_id)
     assert storage.sha256_bytes(storage.read_bytes(published.weights)) == published.sha256
     return published.sha256
 
 
 def submit(arguments: list[str], environment: dict[str, str]) -> subprocess.CompletedProcess[str]:
-    """`ray job submit --working-dir . -- ...` from the checkout; waits for the job's end."""
+    """Run `ray job submit --working-dir . -- ...` from the checkout, and wait for the job to end."""
     ray, end = Path(sys.executable).parent / "ray", time.monotonic() + 120
     while True:
         done = subprocess.run(
             [str(ray), "job", "submit", "--working-dir", ".", "--", *arguments],
             cwd=ROOT, env=environment, capture_output=True, text=True, timeout=900,
         )  # fmt: skip
-        if "No available agent" not in done.stderr or time.monotonic() > end:  # the head starts its parts in turn
+        if "No available agent" not in done.stderr or time.monotonic() > end:  # its agent may start late
             return done
         time.sleep(2)
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports of this machine that nobody listens on."""
+    """Return `count` unused local TCP ports."""
     sockets = [socket.socket() for _ in range(count)]
     try:
-        for each in sockets:
-            each.bind(("127.0.0.1", 0))
-        return [each.getsockname()[1] for each in sockets]
+        for listener in sockets:
+            listener.bind(("127.0.0.1", 0))
+        return [listener.getsockname()[1] for listener in sockets]
     finally:
-        for each in sockets:
-            each.close()
+        for listener in sockets:
+            listener.close()

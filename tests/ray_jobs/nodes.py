@@ -1,6 +1,6 @@
-"""A Ray cluster of processes of its own on loopback, of which every process can be found, stopped and killed.
+"""A multi-node Ray cluster on loopback, in which tests can find, freeze and kill every process.
 
-Nodes are started with `ray start`, as on machines: a head without CPUs, and workers. A node is a session of processes.
+The workers and a head without CPUs are started with `ray start`, as on real machines. Each node is one process session.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from pathlib import Path
 
 from tests.ray_jobs.job import NOT_AHEAD, free_ports
 
-START_S = 240  # a busy machine
-# Deaths are seen within seconds: defaults are for networks, and a trial would only wait for them.
+START_S = 240  # generous, for a busy machine
+# Detect dead nodes within seconds. Ray's defaults suit real networks and would only slow the tests down.
 QUICK = {
     **NOT_AHEAD,
     "RAY_health_check_initial_delay_ms": "2000",
@@ -30,11 +30,11 @@ QUICK = {
     "RAY_gcs_rpc_server_reconnect_timeout_s": "10",
     "RAY_gcs_server_request_timeout_seconds": "10",
 }
-HEALTH_CHECK_S = 20  # a node that is silent for longer is dead to the cluster
+HEALTH_CHECK_S = 20  # the cluster declares a node dead after this long without a response
 
 
 class Node:
-    """One `ray start --block` and all that comes of it."""
+    """One `ray start --block` process and its descendants."""
 
     def __init__(self, arguments: list[str], environment: dict[str, str], log: Path) -> None:
         self.log = log
@@ -50,7 +50,7 @@ class Node:
             )  # fmt: skip
 
     def wait_until_up(self) -> None:
-        """Return when it has joined. Ray gives a node 30 s to start, which a busy machine may miss: then again."""
+        """Wait until the node has joined. Restart it if it misses Ray's 30 s start limit, as on a busy machine."""
         end = time.monotonic() + START_S
         while "Ray runtime started" not in self.log.read_text():
             assert time.monotonic() < end, f"a node does not start: {self.log.read_text()[-3000:]}"
@@ -65,7 +65,7 @@ class Node:
         return self.process.poll() is None
 
     def processes(self) -> dict[int, str]:
-        """Its processes with their command lines."""
+        """Return the command lines of the node's processes, by process id."""
         return session(self.process.pid)
 
     def signal(self, number: int) -> None:
@@ -74,7 +74,7 @@ class Node:
             send(pid, number)
 
     def kill(self) -> None:
-        """kill -9 of all its processes, as a machine that loses power."""
+        """Send SIGKILL to all of the node's processes, as if the machine lost power."""
         end = time.monotonic() + 60
         while self.processes() and time.monotonic() < end:
             self.signal(signal.SIGKILL)
@@ -84,12 +84,12 @@ class Node:
 
 
 class Cluster:
-    """A head and workers. `environment` is what a driver needs to join.
+    """A head node and worker nodes. `environment` holds the variables that a driver needs to join them.
 
     Args:
-        more: environment of every process besides, such as the credentials of a store.
-        dashboard: also start what takes `ray job submit`, at `dashboard_url`.
-        gpus, cpus: of each worker, as numbers: Ray looks for none.
+        more: extra environment variables for every process, such as an object store's credentials.
+        dashboard: also start the job server for `ray job submit`, at `dashboard_url`.
+        gpus, cpus: the logical resources of each worker. No real GPU is needed.
     """
 
     def __init__(
@@ -111,10 +111,10 @@ class Cluster:
         self.environment: dict[str, str] = {}
 
     def start(self) -> None:
-        """Start what is not there: workers where the head lives, everything where it does not."""
+        """Replace dead workers if the head is alive, and otherwise start the whole cluster."""
         if self.head is None or not self.head.alive:
             self.stop()
-            self._temporary = tempfile.mkdtemp(prefix="mc-")  # short: sockets lie in it
+            self._temporary = tempfile.mkdtemp(prefix="mc-")  # short, because socket paths are limited in length
             port, client, dashboard = free_ports(3)
             token = {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": uuid.uuid4().hex}
             self.environment = {**os.environ, **self._more, **QUICK, **token, "RAY_ADDRESS": f"127.0.0.1:{port}"}
@@ -142,16 +142,16 @@ class Cluster:
         (port,) = free_ports(1)
         self._starts += 1
         common = ["--node-ip-address=127.0.0.1", f"--dashboard-agent-listen-port={port}"]
-        memory = ["--object-store-memory=100000000", "--memory=8000000000"]  # else what is free at this moment
-        # RAY_ADDRESS too: Ray Train's cleaner looks for a cluster by itself, and finds any that is on this machine.
+        memory = ["--object-store-memory=100000000", "--memory=8000000000"]  # default: what is free right now
+        # Nodes get RAY_ADDRESS too; otherwise Ray Train's cleanup process could find another cluster on this machine.
         return Node([*options, *common, *memory], self.environment, self.folder / f"node-{self._starts}.log")
 
     def nodes(self) -> list[Node]:
-        """All nodes, the head first."""
+        """Return all nodes, with the head first."""
         return [*([self.head] if self.head else []), *self.workers]
 
     def stop(self) -> None:
-        """kill -9 of everything."""
+        """Kill all nodes and remove their temporary folder."""
         for node in reversed(self.nodes()):
             node.kill()
         self.head, self.workers = None, []
@@ -161,14 +161,13 @@ class Cluster:
 
 @contextlib.contextmanager
 def alone(folder: Path, *more: str) -> Iterator[dict[str, str]]:
-    """A Ray head that takes jobs, as `ray start --head` makes it, with token authentication; yields the submitter's
-    environment.
+    """Start a single Ray head with token authentication, and yield the environment for submitting jobs to it.
 
-    `more` are options of `ray start`.
+    `more` holds extra options for `ray start`.
     """
     gcs, dashboard, agent = free_ports(3)
     environment = {**os.environ, **NOT_AHEAD, "RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": uuid.uuid4().hex}
-    # A job's `python` is looked for on the head's PATH: this one, whether its environment is activated or not.
+    # A job finds `python` on the head's PATH, so put this interpreter first even if its environment is not activated.
     environment["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{environment.get('PATH', '')}"
     environment.pop("RAY_ADDRESS", None)
     options = ["--head", "--num-cpus=2", "--dashboard-host=127.0.0.1", "--node-ip-address=127.0.0.1"]
@@ -184,26 +183,26 @@ def alone(folder: Path, *more: str) -> Iterator[dict[str, str]]:
             time.sleep(1)
         yield submitter
     finally:
-        head.kill()  # asked to end, it takes half a minute
+        head.kill()  # a graceful shutdown takes half a minute
 
 
 def session(leader: int) -> dict[int, str]:
-    """The processes of a session, with their command lines (Linux: read from /proc)."""
-    found = {}
+    """Return the command lines of a session's processes, by process id (Linux only)."""
+    processes = {}
     for entry in Path("/proc").iterdir():
         if not entry.name.isdigit():
             continue
         try:
-            state, _, _, of = (entry / "stat").read_text().rsplit(")", 1)[1].split()[:4]
-            if int(of) == leader and state != "Z":
+            state, _, _, session_id = (entry / "stat").read_text().rsplit(")", 1)[1].split()[:4]
+            if int(session_id) == leader and state != "Z":
                 line = (entry / "cmdline").read_bytes().replace(b"\0", b" ")
-                found[int(entry.name)] = line.decode(errors="replace").strip()
+                processes[int(entry.name)] = line.decode(errors="replace").strip()
         except (OSError, ValueError):
-            continue  # it ended while we looked
-    return found
+            continue  # the process exited in the meantime
+    return processes
 
 
 def send(pid: int, number: int) -> None:
-    """Send a signal; one that is gone gets none."""
+    """Send a signal to a process, unless it has already exited."""
     with contextlib.suppress(ProcessLookupError):
         os.kill(pid, number)

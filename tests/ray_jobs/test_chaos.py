@@ -1,4 +1,4 @@
-"""The trials of the table of chaos. `tests/head/test_harms.py` has four harms to one run."""
+"""The fault-injection trials of `chaos.py`. `tests/head/test_harms.py` injects four faults into a single run."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def reference(tmp_path_factory: pytest.TempPathFactory) -> Reference:
 
 @pytest.mark.soak
 @pytest.mark.parametrize(("kind", "seed"), chaos.TRIALS)
-def test_no_harm_changes_anything(kind: str, seed: int, reference: Reference, tmp_path: Path) -> None:
+def test_a_fault_does_not_change_the_results(kind: str, seed: int, reference: Reference, tmp_path: Path) -> None:
     if kind == "disk full" and not chaos.can_mount():
         print("skipped: a small disk cannot be mounted here")
         pytest.skip("a small disk cannot be mounted here")
@@ -29,7 +29,7 @@ def test_no_harm_changes_anything(kind: str, seed: int, reference: Reference, tm
     assert outcome.again == 0
 
 
-def test_a_trial_is_known_by_its_row() -> None:
+def test_a_trial_is_recognised_from_its_table_row() -> None:
     rows = [chaos.as_row(Outcome("cut off", 3, 0.25, "worker 1 for 20 s")), chaos.as_row(Outcome("head", 12, 0.5))]
     rows.append(chaos.as_row(Outcome("disk full", 1, 0.5, problems=["a|b"])))
     assert chaos.known(chaos.HEAD + "".join(rows)) == {("cut off", 3), ("head", 12), ("disk full", 1)}

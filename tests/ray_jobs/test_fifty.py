@@ -1,4 +1,4 @@
-"""Fifty people of three tenants through `ray job submit`, a machine lost on the way, and a status that is true."""
+"""Fifty people of three tenants run through `ray job submit`, a node is lost, and the status stays accurate."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.ray_jobs import job, nodes
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(5400)]
 
 TENANTS = {"north": 8, "south": 12, "west": 30}
-LOST_AT = 10  # identities done when the machine goes
+LOST_AT = 10  # the node is killed once this many identities are done
 PHOTOS, END_S = 4, 4800
 REDUCED = {
     "repository.trained_clips": 4, "repository.base_clips": 4, "sampling.steps": 3, "sft.steps": 8, "hpo.steps": 8,
@@ -33,7 +33,7 @@ REDUCED = {
 
 
 def write_people(folder: Path) -> Path:
-    """A manifest of everybody, their photos drawn by the face world."""
+    """Render face-world photos of all people, and write their manifest."""
     owners, rows = [name for name, count in TENANTS.items() for _ in range(count)], []
     looks = sample_people(len(owners), 4_500_000)
     for number, owner in enumerate(owners):
@@ -66,9 +66,9 @@ def test_fifty_people_survive_a_lost_machine(tmp_path: Path) -> None:
             return done.stdout + done.stderr
 
         while "submitted successfully" not in (
-            said := ray_job("submit", "--no-wait", "--submission-id", "fifty", "--", *arguments)
+            output := ray_job("submit", "--no-wait", "--submission-id", "fifty", "--", *arguments)
         ):
-            assert "No available agent" in said or "Failed to connect" in said, said
+            assert "No available agent" in output or "Failed to connect" in output, output
             time.sleep(2)
 
         def done() -> int:
@@ -99,11 +99,11 @@ def test_fifty_people_survive_a_lost_machine(tmp_path: Path) -> None:
     print(shown.stdout)
     assert shown.returncode == 0, shown.stderr
     assert "ended   50 of 50 identities" in shown.stdout
-    found = status.read(run)
-    assert dict(found.states) == {ledger.DONE: 50}
-    assert Counter(record.owner for record in found.records) == TENANTS
-    for record in found.records:  # what it says is there, one version each, under its own tenant
+    final_status = status.read(run)
+    assert dict(final_status.states) == {ledger.DONE: 50}
+    assert Counter(record.owner for record in final_status.records) == TENANTS
+    for record in final_status.records:  # each identity has exactly the version that the status reports
         (version,) = adapters.list_versions(str(out), record.identity_id)
         assert version.version == record.adapter
         assert job.adapter_sha256(out, record.identity_id)
-    assert found.driver.state == "ended"
+    assert final_status.driver.state == "ended"

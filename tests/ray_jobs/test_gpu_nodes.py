@@ -1,4 +1,4 @@
-"""The production recipes where there are GPUs. Ray takes them as numbers: a job asks for what it asks for there."""
+"""A production recipe on nodes with logical GPUs, where the job requests the same resources as on real ones."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ FACE_WORLD = {
 
 
 def submitted(cluster: nodes.Cluster, arguments: list[str], log: Path) -> subprocess.Popen[bytes]:
-    """`ray job submit` of the main job, whose code is installed on all nodes."""
+    """Start `ray job submit` for the main job, whose code is installed on all nodes."""
     environment = {**cluster.environment, "RAY_ADDRESS": cluster.dashboard_url, "COLUMNS": "300"}
     ray = Path(sys.executable).with_name("ray")
     submit, end = [str(ray), "job", "submit", "--"], time.monotonic() + 240
     while subprocess.run([*submit, "true"], cwd=log.parent, env=environment, capture_output=True).returncode:
-        assert time.monotonic() < end, "the head takes no job"  # it starts its parts in turn
+        assert time.monotonic() < end, "the head takes no job"  # its job agent may start late
     command = [*submit, sys.executable, "-m", "ray_jobs.customize", *arguments]
     with log.open("wb") as output:
         return subprocess.Popen(command, cwd=log.parent, env=environment, stdout=output, stderr=output)
@@ -37,7 +37,7 @@ def submitted(cluster: nodes.Cluster, arguments: list[str], log: Path) -> subpro
 
 @pytest.mark.timeout(1800)
 def test_two_people_on_two_gpus_of_which_one_is_lost(tmp_path: Path) -> None:
-    """Nobody brings another, and one is enough. The head has none."""
+    """The lost node is not replaced, and the head has no GPU, so the run must finish on one GPU."""
     people = job.write_people(tmp_path, "ada", "bruno")
     model, out, log = published_world(tmp_path / "HunyuanVideo"), tmp_path / "run", tmp_path / "log"
     cluster = nodes.Cluster(tmp_path, {}, workers=2, dashboard=True, gpus=1, cpus=16)

@@ -1,4 +1,4 @@
-"""What Ray's own autoscaler asks for when a run works on a cluster that may grow."""
+"""Checks how many nodes Ray's real autoscaler requests for a run."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ COMMANDS = ("initialization", "setup", "head_setup", "worker_setup", "head_start
 
 
 def config(asked: Path) -> dict[str, object]:
-    """A head without CPUs, and machines of which it may ask for fifteen."""
+    """Return an autoscaler config with a head without CPUs and up to fifteen GPU nodes."""
     kind = {"node_config": {}, "min_workers": 0}
     return {
         "cluster_name": "growing", "max_workers": 15, "upscaling_speed": 100.0, "idle_timeout_minutes": 10,
@@ -42,12 +42,12 @@ def config(asked: Path) -> dict[str, object]:
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_a_run_asks_for_all_machines_that_it_has_work_for(tmp_path: Path) -> None:
-    """Sixteen clips are four generators; six people are six trainers of another wave."""
+    """Sixteen clips need four generators, and six people in another wave need six trainers."""
     port, client, agent, metrics, autoscaler = free_ports(5)
     asked, settings = tmp_path / "asked", tmp_path / "cluster.json"
     asked.touch()
     settings.write_text(json.dumps(config(asked)))
-    with tempfile.TemporaryDirectory(prefix="mc-", ignore_cleanup_errors=True) as short:  # sockets lie in it
+    with tempfile.TemporaryDirectory(prefix="mc-", ignore_cleanup_errors=True) as short:  # holds socket paths
         environment = {
             **os.environ, **nodes.QUICK, "RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": uuid.uuid4().hex,
             "AUTOSCALER_UPDATE_INTERVAL_S": "1", "AUTOSCALER_METRIC_PORT": str(autoscaler),
@@ -68,5 +68,5 @@ def test_a_run_asks_for_all_machines_that_it_has_work_for(tmp_path: Path) -> Non
             head.kill()
     assert done.returncode == 0, done.stderr[-3000:]
     clips, both = map(int, done.stdout.split())
-    assert 4 <= clips <= 5  # Ray Data may have one to spare
+    assert 4 <= clips <= 5  # Ray Data may request one spare actor
     assert both == clips + 6

@@ -1,4 +1,4 @@
-"""Whatever people do to a list and to a run under way: everybody once, as begun, and nobody against their will."""
+"""When the manifest or consent changes during a run, each person is trained once, unchanged, and only with consent."""
 
 from __future__ import annotations
 
@@ -31,18 +31,18 @@ from tests.ray_jobs.instant import manifest, person, settings, start
 
 
 def stop(accounts: Accounts, name: str) -> None:
-    """Another driver takes the run, or this one ends."""
+    """Stop the driver, as if another driver had taken over the run."""
     raise LeaseError("the driver goes", "start again")
 
 
-def test_a_driver_that_goes_leaves_a_run_that_is_continued(tmp_path: Path) -> None:
+def test_a_run_resumes_after_its_driver_stops(tmp_path: Path) -> None:
     people, out = manifest(tmp_path, [person("ada"), person("bo", "b")]), tmp_path / "run"
     with pytest.raises(LeaseError):
         start(people, out, at={"hpo": stop})
-    found = start(people, out)
-    assert sorted(found.published) == ["ada", "bo"]
-    assert sorted(found.trained) == ["ada/hpo", "bo/hpo"]
-    assert (found.records["ada"].state, found.records["ada"].attempts) == (ledger.DONE, {"sft": 1.0, "hpo": 1.0})
+    outcome = start(people, out)
+    assert sorted(outcome.published) == ["ada", "bo"]
+    assert sorted(outcome.trained) == ["ada/hpo", "bo/hpo"]
+    assert (outcome.records["ada"].state, outcome.records["ada"].attempts) == (ledger.DONE, {"sft": 1.0, "hpo": 1.0})
     for folder, rows in (("scored", ScoredClip), ("evaluation", MetricRow), ("made", ScoredClip)):
         names = [(row.identity_id, row.clip_id) for row in Run(str(out)).read_parts(folder, rows)]  # type: ignore[attr-defined]
         assert names
@@ -51,7 +51,7 @@ def test_a_driver_that_goes_leaves_a_run_that_is_continued(tmp_path: Path) -> No
     assert (again.made, again.trained, again.published) == ([], [], [])
 
 
-def test_one_wave_trains_while_clips_of_the_other_are_made(tmp_path: Path) -> None:
+def test_one_wave_trains_while_the_other_generates_clips(tmp_path: Path) -> None:
     trains, makes = Event(), Event()
     people = manifest(tmp_path, [person("ada"), person("bo")])
 
@@ -64,33 +64,33 @@ def test_one_wave_trains_while_clips_of_the_other_are_made(tmp_path: Path) -> No
         "bo/check": lambda *_: trains.wait(20),
         "bo/photo clips": lambda *_: makes.set(),
     }
-    found = start(people, tmp_path / "run", settings(fleet__window=2), at, gpus=2)
-    assert sorted(found.published) == ["ada", "bo"]
-    assert found.rejected == []
+    outcome = start(people, tmp_path / "run", settings(fleet__window=2), at, gpus=2)
+    assert sorted(outcome.published) == ["ada", "bo"]
+    assert outcome.rejected == []
 
 
-def test_a_window_of_one_lets_nobody_begin_before_the_other_ends(tmp_path: Path) -> None:
+def test_a_window_of_one_runs_identities_one_after_the_other(tmp_path: Path) -> None:
     states, people = list[str](), manifest(tmp_path, [person("ada"), person("bo")])
     at = {"bo/check": lambda accounts, _: states.append(accounts.ledger.records["ada"].state)}
     assert len(start(people, tmp_path / "run", settings(fleet__window=1), at, gpus=2).published) == 2
     assert states == [ledger.DONE]
 
 
-def test_an_adapter_that_is_published_early_has_its_row_in_the_table_and_not_in_the_curve(tmp_path: Path) -> None:
+def test_a_published_early_checkpoint_is_evaluated_and_left_out_of_the_curve(tmp_path: Path) -> None:
     def keeps(accounts: Accounts, name: str) -> None:
         for step in (3, 6):
             place = accounts.run.path(training_uri(name, "hpo", f"steps/step-{step:06d}.safetensors"))
             storage.write_arrays(place, {"lora": np.arange(step)})
 
-    made = settings(hpo__steps=9, hpo__validate_every=3, evaluation__every=3)
-    start(manifest(tmp_path, [person("ada")]), tmp_path / "run", made, {"hpo": keeps})
-    before, run = made.sft.steps, Run(str(tmp_path / "run"))
+    run_recipe = settings(hpo__steps=9, hpo__validate_every=3, evaluation__every=3)
+    start(manifest(tmp_path, [person("ada")]), tmp_path / "run", run_recipe, {"hpo": keeps})
+    before, run = run_recipe.sft.steps, Run(str(tmp_path / "run"))
     for folder, steps in (("evaluation", {3}), ("curve", {6})):
         rows = run.read_parts(f"{folder}/ada", MetricRow)
         assert {row.step - before for row in rows if row.method == "hpo"} == steps
 
 
-def test_who_is_done_or_comes_late(tmp_path: Path) -> None:
+def test_a_resume_trains_only_new_rows_and_missing_adapters(tmp_path: Path) -> None:
     out, rows = tmp_path / "run", [person(f"p{number}") for number in range(20)]
     assert len(start(manifest(tmp_path, rows[:19]), out).published) == 19
     late = start(manifest(tmp_path, rows), out, at={"sft": lambda *_: manifest(tmp_path, [*rows, person("later")])})
@@ -99,46 +99,48 @@ def test_who_is_done_or_comes_late(tmp_path: Path) -> None:
     assert start(manifest(tmp_path, rows), out).published == ["p3"], "its adapter is gone"
 
 
-def test_who_asks_for_what_trains_no_adapter_is_left_out(tmp_path: Path) -> None:
+def test_an_identity_whose_overrides_train_no_adapter_fails_alone(tmp_path: Path) -> None:
     tokens = person("bo", overrides={"sft.tokens": 2})
-    found = start(manifest(tmp_path, [person("ada"), tokens]), tmp_path / "run")
-    assert found.published == ["ada"]
-    assert "sft.tokens = 2 trains no adapter" in found.records["bo"].problem
+    outcome = start(manifest(tmp_path, [person("ada"), tokens]), tmp_path / "run")
+    assert outcome.published == ["ada"]
+    assert "sft.tokens = 2 trains no adapter" in outcome.records["bo"].problem
 
 
-def test_a_changed_row_trains_nobody_under_the_old_ones_name(tmp_path: Path) -> None:
+def test_a_changed_row_is_not_trained_under_its_old_id(tmp_path: Path) -> None:
     out, rows = tmp_path / "run", [person(name) for name in ("ada", "bo", "cy")]
     with pytest.raises(LeaseError):
         start(manifest(tmp_path, rows), out, at={"photo clips": stop})
-    told = {"captions": ["a {class_word} in the snow"]}
-    changed = [person("ada", photos=["y.png"]), rows[1], person("cy", **told), person("new", photos=["y.png"])]
-    found = start(manifest(tmp_path, changed), out)
-    assert sorted(found.published) == ["bo", "new"]
+    captions = {"captions": ["a {class_word} in the snow"]}
+    changed = [person("ada", photos=["y.png"]), rows[1], person("cy", **captions), person("new", photos=["y.png"])]
+    outcome = start(manifest(tmp_path, changed), out)
+    assert sorted(outcome.published) == ["bo", "new"]
     for name in ("ada", "cy"):
-        record = found.records[name]
+        record = outcome.records[name]
         assert (record.state, record.adapter) == (ledger.FAILED, None)
         assert record.problem == f"{name} has changed in the manifest since its photos were checked"
-    assert sorted(start(manifest(tmp_path, rows), out).published) == ["ada", "cy"], "as they were begun"
+    assert sorted(start(manifest(tmp_path, rows), out).published) == ["ada", "cy"], (
+        "the original rows are accepted again"
+    )
 
 
-def test_a_changed_row_is_known_also_where_the_ledger_lost_its_last_seconds(tmp_path: Path) -> None:
+def test_a_changed_row_is_detected_even_if_the_ledger_is_lost(tmp_path: Path) -> None:
     out, rows = tmp_path / "run", [person("ada"), person("bo")]
     (tmp_path / "x.png").write_text("a photo")
     with pytest.raises(LeaseError):
         start(manifest(tmp_path, rows), out, at={"photo clips": stop})
     shutil.rmtree(out / "ledger")
-    found = start(manifest(tmp_path, [rows[0], person("bo", overrides={"hpo.steps": 5})]), out)
-    assert (found.published, found.records["bo"].state) == (["ada"], ledger.FAILED)
+    outcome = start(manifest(tmp_path, [rows[0], person("bo", overrides={"hpo.steps": 5})]), out)
+    assert (outcome.published, outcome.records["bo"].state) == (["ada"], ledger.FAILED)
 
 
-def test_a_correction_counts_from_the_next_wave_and_is_refused_aloud_in_this_one(tmp_path: Path) -> None:
+def test_a_corrected_row_applies_to_later_waves_and_is_rejected_in_the_running_one(tmp_path: Path) -> None:
     rows = [person("ada"), person("bo"), person("cy")]
     quick = {"overrides": {"hpo.steps": 5}}
     at = {"ada/sft": lambda *_: manifest(tmp_path, [person("ada", **quick), rows[1], person("cy", **quick)])}
     out = tmp_path / "run"
-    found = start(manifest(tmp_path, rows), out, settings(fleet__quotas={"a": 1}), at)
-    assert sorted(found.published) == ["ada", "bo", "cy"]
-    assert [(row.name, row.problem) for row in found.rejected] == [
+    outcome = start(manifest(tmp_path, rows), out, settings(fleet__quotas={"a": 1}), at)
+    assert sorted(outcome.published) == ["ada", "bo", "cy"]
+    assert [(row.name, row.problem) for row in outcome.rejected] == [
         ("ada", "ada has changed in the manifest since it was started")
     ]
     steps = {name: Run(str(out)).identity(name).overrides for name in ("ada", "cy")}
@@ -147,23 +149,23 @@ def test_a_correction_counts_from_the_next_wave_and_is_refused_aloud_in_this_one
 
 def test_consent_may_be_withdrawn_until_the_end(tmp_path: Path) -> None:
     out, rows = tmp_path / "run", [person("ada", consent="form-1"), person("bo", consent="form-1")]
-    made = settings(identities__require_consent=True)
+    run_recipe = settings(identities__require_consent=True)
     at = {"sft": lambda *_: manifest(tmp_path, [person("ada"), rows[1]])}
-    found = start(manifest(tmp_path, rows), out, made, at)
-    assert (found.published, "ada/hpo" in found.trained) == (["bo"], False)
-    ada, delete = found.records["ada"], f"magicid identities delete ada --run {out}"
+    outcome = start(manifest(tmp_path, rows), out, run_recipe, at)
+    assert (outcome.published, "ada/hpo" in outcome.trained) == (["bo"], False)
+    ada, delete = outcome.records["ada"], f"magicid identities delete ada --run {out}"
     left = "photos and clips and training files"
     assert (ada.state, ada.problem) == (ledger.FAILED, f"ada has no consent reference; the run still has {left} of ada")
     assert f"remove them: {delete}; if they consent, correct the row and run" in str(ada.action)
-    stale = start(manifest(tmp_path, rows), out, made)
+    stale = start(manifest(tmp_path, rows), out, run_recipe)
     assert (stale.published, stale.records["ada"].state) == ([], ledger.FAILED)
     consent.grant(str(out), "ada", "form-2")
-    assert start(manifest(tmp_path, rows), out, made).published == ["ada"]
-    # a no after the end is told with the way to delete the adapter
-    found = start(manifest(tmp_path, [rows[0], {**rows[1], "photos": [], "consent": "no"}]), out, made)
-    (told,) = found.rejected
-    assert told.problem == "bo has an adapter and has not consented: the manifest said 'no'"
-    assert told.action == f"magicid identities delete bo --run {out}"
+    assert start(manifest(tmp_path, rows), out, run_recipe).published == ["ada"]
+    # A withdrawal after publication is reported with the command that deletes the adapter.
+    outcome = start(manifest(tmp_path, [rows[0], {**rows[1], "photos": [], "consent": "no"}]), out, run_recipe)
+    (rejection,) = outcome.rejected
+    assert rejection.problem == "bo has an adapter and has not consented: the manifest said 'no'"
+    assert rejection.action == f"magicid identities delete bo --run {out}"
 
 
 def test_a_withdrawal_by_command_stops_a_running_job_whose_manifest_still_grants(tmp_path: Path) -> None:
@@ -173,25 +175,25 @@ def test_a_withdrawal_by_command_stops_a_running_job_whose_manifest_still_grants
         consent.withdraw(str(out), "ada")
         manifest(tmp_path, [{**rows[0], "consent": "form-22"}, rows[1]])
 
-    found = start(manifest(tmp_path, rows), out, at={"sft": withdraw})
-    assert (found.published, "ada/hpo" in found.trained) == (["bo"], False)
-    assert found.records["ada"].problem == "ada has not consented: consent was withdrawn by command"
+    outcome = start(manifest(tmp_path, rows), out, at={"sft": withdraw})
+    assert (outcome.published, "ada/hpo" in outcome.trained) == (["bo"], False)
+    assert outcome.records["ada"].problem == "ada has not consented: consent was withdrawn by command"
 
 
-def test_who_left_the_list_is_not_waited_for(tmp_path: Path) -> None:
+def test_an_unfinished_identity_that_left_the_manifest_fails_on_resume(tmp_path: Path) -> None:
     out, rows = tmp_path / "run", [person("ada"), person("bo")]
     with pytest.raises(LeaseError):
         start(manifest(tmp_path, rows), out, at={"sft": stop})
-    found = start(manifest(tmp_path, rows[:1]), out)
-    assert (found.published, found.records["bo"].state) == (["ada"], ledger.FAILED)
-    assert found.records["bo"].problem == "no usable row of the manifest names bo any more"
+    outcome = start(manifest(tmp_path, rows[:1]), out)
+    assert (outcome.published, outcome.records["bo"].state) == (["ada"], ledger.FAILED)
+    assert outcome.records["bo"].problem == "no usable row of the manifest names bo any more"
     seen = status.read(Run(str(out)))
     assert (seen.driver.state, [record.identity_id for record in seen.failed]) == (status.ENDED, ["bo"])
     assert start(manifest(tmp_path, rows), out).published == ["bo"]
 
 
 @pytest.mark.parametrize("stage", ["photo clips", "sft", "trained clips", "hpo"])
-def test_nothing_is_left_of_a_person_who_was_deleted_on_the_way(tmp_path: Path, stage: str) -> None:
+def test_deleting_a_person_during_a_stage_leaves_no_data(tmp_path: Path, stage: str) -> None:
     out, marks, rows = tmp_path / "run", set[str](), [person("ada"), person("bo")]
 
     def delete(accounts: Accounts, _: str) -> None:
@@ -201,15 +203,15 @@ def test_nothing_is_left_of_a_person_who_was_deleted_on_the_way(tmp_path: Path, 
         marks.update(erasure.traces_of(accounts.run, "ada"))
         erasure.delete(accounts.run.location, "ada")
 
-    found = start(manifest(tmp_path, rows), out, at={f"ada/{stage}": delete})  # workers go on with what they have
-    assert (found.published, list(found.records)) == (["bo"], ["bo"])
-    assert [row.name for row in found.rejected] == ["bo"]
+    outcome = start(manifest(tmp_path, rows), out, at={f"ada/{stage}": delete})  # running work still finishes
+    assert (outcome.published, list(outcome.records)) == (["bo"], ["bo"])
+    assert [row.name for row in outcome.rejected] == ["bo"]
     assert scan(str(out), "ada", marks | erasure.traces_of(Run(str(out)), "ada")).found == []
     again = start(manifest(tmp_path, [person("ADA"), rows[1]]), out)
     assert (again.published, again.rejected, list(again.records)) == ([], [], ["bo"])
 
 
-def test_who_is_cancelled_goes_no_further_and_may_come_back(tmp_path: Path) -> None:
+def test_a_cancelled_identity_stops_until_it_is_retried(tmp_path: Path) -> None:
     out = tmp_path / "run"
 
     def ask(action: str) -> object:
@@ -220,22 +222,22 @@ def test_who_is_cancelled_goes_no_further_and_may_come_back(tmp_path: Path) -> N
         return asked
 
     people = manifest(tmp_path, [person("ada"), person("bo")])
-    found = start(people, out, at={"sft": ask(commands.CANCEL)})  # type: ignore[dict-item]
-    assert (found.published, found.records["ada"].state) == (["bo"], ledger.CANCELLED)
+    outcome = start(people, out, at={"sft": ask(commands.CANCEL)})  # type: ignore[dict-item]
+    assert (outcome.published, outcome.records["ada"].state) == (["bo"], ledger.CANCELLED)
     assert start(people, out).published == [], "a new start does not bring them back"
     commands.send(Run(str(out)), commands.RETRY, ["ada"])
     assert start(people, out).published == ["ada"]
     at = {"sft": ask(commands.CANCEL), "bo/hpo": ask(commands.RETRY)}
-    found = start(people, tmp_path / "other", at=at)  # type: ignore[arg-type]
-    assert found.published == ["bo", "ada"]
+    outcome = start(people, tmp_path / "other", at=at)  # type: ignore[arg-type]
+    assert outcome.published == ["bo", "ada"]
 
 
 def fail(accounts: Accounts, name: str) -> NoReturn:
-    """Somebody cannot go on."""
+    """Fail the person's current stage."""
     raise MagicIDError(f"{name} has no face", "give other photos")
 
 
-def test_who_failed_comes_again_with_a_corrected_row_and_who_was_cancelled_does_not(tmp_path: Path) -> None:
+def test_a_corrected_row_retries_a_failed_identity_but_not_a_cancelled_one(tmp_path: Path) -> None:
     rows = [person(name) for name in ("ada", "bo", "cy")]
 
     def cancelled(accounts: Accounts, name: str) -> None:
@@ -247,12 +249,12 @@ def test_who_failed_comes_again_with_a_corrected_row_and_who_was_cancelled_does_
         "ada/sft": lambda *_: manifest(tmp_path, [rows[0], person("bo", photos=["y.png"]), rows[2]]),
         "cy/pairs": cancelled,
     }
-    found = start(manifest(tmp_path, rows), tmp_path / "run", at=at)
-    assert (found.published, found.rejected) == (["ada", "bo"], [])
-    assert found.records["cy"].state == ledger.CANCELLED
+    outcome = start(manifest(tmp_path, rows), tmp_path / "run", at=at)
+    assert (outcome.published, outcome.rejected) == (["ada", "bo"], [])
+    assert outcome.records["cy"].state == ledger.CANCELLED
 
 
-def test_a_corrected_row_has_all_its_tries_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_corrected_row_resets_the_attempt_counters(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(customize, "uuid", SimpleNamespace(uuid4=lambda: SimpleNamespace(hex="start")))
     rows, left = [person("ada"), person("bo")], list[str]()
 
@@ -265,11 +267,11 @@ def test_a_corrected_row_has_all_its_tries_again(tmp_path: Path, monkeypatch: py
         "ada/sft": lambda *_: manifest(tmp_path, [rows[0], person("bo", photos=["y.png"])]),
         "bo/photo clips": lambda accounts, _: left.extend(storage.list_files(accounts.run.path("attempts"))),
     }
-    found = start(manifest(tmp_path, rows), tmp_path / "run", at=at)
-    assert (found.published, left) == (["ada", "bo"], [])
+    outcome = start(manifest(tmp_path, rows), tmp_path / "run", at=at)
+    assert (outcome.published, left) == (["ada", "bo"], [])
 
 
-def test_a_list_that_is_away_keeps_nobody_from_being_cancelled(tmp_path: Path) -> None:
+def test_cancelling_works_while_the_manifest_is_missing(tmp_path: Path) -> None:
     people = manifest(tmp_path, [person("ada"), person("bo")])
 
     def ask(accounts: Accounts, _: str) -> None:
@@ -277,11 +279,11 @@ def test_a_list_that_is_away_keeps_nobody_from_being_cancelled(tmp_path: Path) -
         accounts.ledger.flush()
         commands.send(accounts.run, commands.CANCEL, ["ada"])
 
-    found = start(people, tmp_path / "run", at={"sft": ask})
-    assert (found.published, found.records["ada"].state) == (["bo"], ledger.CANCELLED)
+    outcome = start(people, tmp_path / "run", at={"sft": ask})
+    assert (outcome.published, outcome.records["ada"].state) == (["bo"], ledger.CANCELLED)
 
 
-def test_two_are_deleted_while_the_storage_fails(tmp_path: Path) -> None:
+def test_two_deletions_survive_a_storage_error(tmp_path: Path) -> None:
     people = manifest(tmp_path, [person(name) for name in ("ada", "bo", "cy")])
 
     def delete(accounts: Accounts, _: str) -> None:
@@ -296,11 +298,11 @@ def test_two_are_deleted_while_the_storage_fails(tmp_path: Path) -> None:
         for name in ("ada", "bo"):
             erasure.delete(accounts.run.location, name)
 
-    found = start(people, tmp_path / "run", at={"sft": delete})
-    assert (found.published, list(found.records)) == (["cy"], ["cy"])
+    outcome = start(people, tmp_path / "run", at={"sft": delete})
+    assert (outcome.published, list(outcome.records)) == (["cy"], ["cy"])
 
 
-def test_one_persons_files_end_no_wave_and_what_is_there_counts(
+def test_one_failed_identity_does_not_stop_its_wave_and_keeps_its_clips(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     people, out, seen = manifest(tmp_path, [person("ada"), person("bo")]), tmp_path / "run", list[Record]()
@@ -312,8 +314,8 @@ def test_one_persons_files_end_no_wave_and_what_is_there_counts(
         return trained_clips(job, member)
 
     monkeypatch.setattr(method, "trained_clips", broken)
-    found = start(people, out)
-    assert (found.published, found.records["ada"].problem) == (["bo"], "ada has no face")
+    outcome = start(people, out)
+    assert (outcome.published, outcome.records["ada"].problem) == (["bo"], "ada has no face")
     monkeypatch.undo()
     at = {"ada/photo clips": lambda accounts, name: seen.append(accounts.ledger.records[name])}
     assert start(people, out, at=at).published == ["ada"]
@@ -321,7 +323,7 @@ def test_one_persons_files_end_no_wave_and_what_is_there_counts(
 
 
 @pytest.mark.parametrize("begun", ["check", "done"])
-def test_photos_are_known_by_what_they_show(tmp_path: Path, begun: str) -> None:
+def test_photos_are_compared_by_content_and_not_by_path(tmp_path: Path, begun: str) -> None:
     people, out = tmp_path / "people", tmp_path / "run"
     for name in ("ada", "bo"):
         (people / name).mkdir(parents=True)
@@ -334,18 +336,18 @@ def test_photos_are_known_by_what_they_show(tmp_path: Path, begun: str) -> None:
         assert sorted(start(str(people), out).published) == ["ada", "bo"]
 
     moved = tmp_path / "elsewhere"
-    shutil.copytree(people, moved, copy_function=shutil.copyfile)  # other names, other times
+    shutil.copytree(people, moved, copy_function=shutil.copyfile)  # changes the paths and modification times
     shutil.rmtree(people)
     (moved / "bo" / "2.png").write_text("bo 3")
-    found = start(str(moved), out)
+    outcome = start(str(moved), out)
     then = "its photos were checked" if begun == "check" else "its adapter was made"
-    assert [row.problem for row in found.rejected] == [f"bo has changed in the manifest since {then}"]
-    assert found.published == (["ada"] if begun == "check" else [])
+    assert [row.problem for row in outcome.rejected] == [f"bo has changed in the manifest since {then}"]
+    assert outcome.published == (["ada"] if begun == "check" else [])
     rows, _ = read_manifest(str(moved))
-    assert found.records["ada"].photos == stamp(rows[0].photos), "the next start reads none of them"
+    assert outcome.records["ada"].photos == stamp(rows[0].photos), "the next start reads none of them"
 
 
-def test_a_stamp_tells_another_photo_and_not_another_place(tmp_path: Path) -> None:
+def test_a_stamp_changes_with_the_photos_but_not_with_their_folder(tmp_path: Path) -> None:
     names = [str(tmp_path / "ada" / f"{number}.png") for number in "12"]
     (tmp_path / "ada").mkdir()
     for name in names:

@@ -1,4 +1,4 @@
-"""Rows that raise, hang, end their process or allocate without end, in each stage: stopped at the cap, others done."""
+"""In every stage, work that raises, hangs, crashes or exhausts memory fails alone after its attempts."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ from ray_jobs.clips.rows import best, failure
 from tests.ray_jobs import job
 
 WAYS = ("raise", "hang", "exit", "allocate")
-DIED = "the process died"  # nobody comes back to say more
+DIED = "the process died"  # a dead process cannot report a more specific reason
 REASONS = {"raise": "poison in {stage}", "hang": DIED, "exit": DIED, "allocate": "MemoryError"}
 CAP = 2
 
-pytestmark = pytest.mark.soak  # seventeen people, sixteen of whom hang, die or fill memory: minutes
+pytestmark = pytest.mark.soak  # takes minutes: sixteen of its seventeen people hit a fault
 
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory: pytest.TempPathFactory) -> Run:
-    """A good person, and one for each stage and way; photos are ada's, but each has a class word of her own."""
+    """Run one healthy person and one person for each stage and fault. All of them use ada's photos."""
     folder = tmp_path_factory.mktemp("poison")
     photos = [str(photo) for photo in sorted((job.ROOT / "examples/identities/ada").iterdir())]
     names = ["good", *(f"{stage}-{way}" for stage in ("generation", "reward", "photos", "training") for way in WAYS)]
@@ -54,7 +54,7 @@ def records(run: Run) -> dict[str, Record]:
 
 
 @pytest.mark.timeout(1800)
-def test_all_else_is_done(run: Run, records: dict[str, Record]) -> None:
+def test_all_other_work_finishes(run: Run, records: dict[str, Record]) -> None:
     done = {name for name, record in records.items() if record.state == ledger.DONE}
     assert done == {"good", *(f"{stage}-{way}" for stage in ("generation", "reward") for way in WAYS)}
     assert status.read(run).driver.state == "ended"

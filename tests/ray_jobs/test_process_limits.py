@@ -1,4 +1,4 @@
-"""Hanging and greedy work, in processes of its own."""
+"""Time and memory limits, each tested in a subprocess."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ def run(code: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=120)
 
 
-def test_a_native_call_that_keeps_the_interpreter_is_ended_with_a_traceback() -> None:
+def test_a_native_call_that_holds_the_gil_is_killed_with_a_traceback() -> None:
     done = run(
         "import ctypes, magicid\n"
         "from ray_jobs.process_limits import time_limit\n"
@@ -24,7 +24,7 @@ def test_a_native_call_that_keeps_the_interpreter_is_ended_with_a_traceback() ->
     assert 'File "<string>", line 4' in done.stderr
 
 
-def test_what_ends_in_time_is_left_alone() -> None:
+def test_work_that_finishes_in_time_is_not_killed() -> None:
     done = run(
         "import time\n"
         "from ray_jobs.process_limits import time_limit\n"
@@ -37,7 +37,7 @@ def test_what_ends_in_time_is_left_alone() -> None:
     assert (done.returncode, done.stdout) == (0, "came back\n")
 
 
-def test_memory_beyond_the_limit_is_an_error_and_the_process_goes_on() -> None:
+def test_exceeding_the_memory_limit_raises_and_the_process_survives() -> None:
     done = run(
         "import numpy as np\n"
         "from ray_jobs.process_limits import limit_memory\n"

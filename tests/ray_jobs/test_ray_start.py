@@ -1,4 +1,4 @@
-"""Ray's start: tried again where it is late, one sentence where it fails for good."""
+"""A slow Ray start is retried, and a permanent failure gives a one-line error."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ LATE = "The current node timed out during startup. This could happen because the
 
 
 class Ray:
-    """`ray.init` that fails at its first `late` calls, leaving a process behind as the real one does."""
+    """A fake whose `init` fails on the first `late` calls and leaves a process behind, as the real `ray.init` does."""
 
     def __init__(self, late: int, error: Exception) -> None:
         self.late, self.error = late, error
@@ -45,7 +45,7 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> Any:
     return put
 
 
-def test_a_late_start_is_tried_again_without_what_it_left(fake: Any, capfd: pytest.CaptureFixture[str]) -> None:
+def test_a_slow_start_is_cleaned_up_and_retried(fake: Any, capfd: pytest.CaptureFixture[str]) -> None:
     bystander = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(600)"])
     late = fake(1, Exception(LATE))
     start_ray()
@@ -54,8 +54,8 @@ def test_a_late_start_is_tried_again_without_what_it_left(fake: Any, capfd: pyte
     assert bystander.poll() is None
     bystander.kill()
     bystander.wait()
-    said = capfd.readouterr().err.splitlines()
-    assert said == ["starting Ray ...", f"Ray was not up in time, trying again (2 of {TRIES}) ..."]
+    lines = capfd.readouterr().err.splitlines()
+    assert lines == ["starting Ray ...", f"Ray was not up in time, trying again (2 of {TRIES}) ..."]
 
 
 def test_a_start_that_never_succeeds_is_one_sentence_with_the_next_action(fake: Any) -> None:
@@ -69,17 +69,17 @@ def test_a_start_that_never_succeeds_is_one_sentence_with_the_next_action(fake: 
 
 
 @pytest.mark.parametrize(
-    ("variable", "value", "said", "action"),
+    ("variable", "value", "problem", "action"),
     [
         ("RAY_TMPDIR", "long", "the names of its sockets would be too long", "set RAY_TMPDIR to a folder with a short"),
         ("RAY_TMPDIR", "no-folder", "Ray cannot write its files", "set RAY_TMPDIR to a folder that you can write"),
         ("HOME", "no-folder", "Ray cannot keep its token in HOME=", "set HOME to a folder that you can write"),
     ],
 )
-def test_what_no_try_can_change_is_told_at_once(
-    variable: str, value: str, said: str, action: str, tmp_path: Path
+def test_a_permanent_failure_is_reported_without_a_retry(
+    variable: str, value: str, problem: str, action: str, tmp_path: Path
 ) -> None:
-    """Ray itself says no here, before it starts a process: Slurm's long TMPDIR, `docker run --user` without a home."""
+    """Ray fails before it starts any process, as with Slurm's long TMPDIR or `docker run --user` without a home."""
     (tmp_path / "no-folder").write_text("")
     environment = {
         **os.environ,
@@ -93,19 +93,17 @@ def test_what_no_try_can_change_is_told_at_once(
     ended = subprocess.run([sys.executable, "-c", program], env=environment, capture_output=True, text=True)
     assert "trying again" not in ended.stderr
     (error,) = [line for line in ended.stderr.splitlines() if "RayStartError: " in line]
-    assert said in error
+    assert problem in error
     assert action in error
 
 
-def test_a_cluster_that_does_not_answer_is_named_and_not_asked_again(
-    fake: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_unreachable_cluster_is_reported_without_a_retry(fake: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     away = fake(TRIES, ConnectionError("Failed to connect to Ray cluster at 127.0.0.1:1"))
     monkeypatch.setenv("RAY_ADDRESS", "127.0.0.1:1")
     with pytest.raises(RayStartError, match=r"RAY_ADDRESS=127\.0\.0\.1:1 names"):
         start_ray()
     assert away.asked == ["127.0.0.1:1"]
-    monkeypatch.setenv("RAY_ADDRESS", "http://127.0.0.1:8265")  # where jobs are submitted: no cluster to join
+    monkeypatch.setenv("RAY_ADDRESS", "http://127.0.0.1:8265")  # the job server's address, not a cluster to join
     away.late = 0
     start_ray()
     assert away.asked[1:] == ["local"]

@@ -1,5 +1,6 @@
-"""A whole job on photographs, with a real face recogniser and a real vision-language model; only the video model is the
-face world's, which draws."""
+"""A complete job on photographs, with a real face recogniser and vision-language model, and the face world's video
+model.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +21,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("ray")]
 PEOPLE = {"ann": ("a1", "a2"), "bea": ("b1", "b2")}
 
 
-def test_two_people_are_told_apart_and_trained(tmp_path: Path) -> None:
+def test_two_people_are_distinguished_and_trained(tmp_path: Path) -> None:
     rows = [
         {"id": name, "consent": "form-1", "class_word": "woman", "photos": [str(PHOTOS / f"{p}.jpg") for p in photos]}
         for name, photos in PEOPLE.items()
@@ -37,7 +38,7 @@ def test_two_people_are_told_apart_and_trained(tmp_path: Path) -> None:
     run = Run(str(out))
     scored = run.read_parts("scored", ScoredClip)
     assert len({clip.semantics_reward for clip in scored if clip.semantics_reward}) > 3, "it sees the clips"
-    found = {name: np.array(run.identity(name).references) for name in PEOPLE}
-    within = [float(photos[0] @ photos[1]) for photos in found.values()]
-    assert min(within) > 0.55 > 0.35 > float((found["ann"] @ found["bea"].T).max())
+    references = {name: np.array(run.identity(name).references) for name in PEOPLE}
+    within = [float(photos[0] @ photos[1]) for photos in references.values()]
+    assert min(within) > 0.55 > 0.35 > float((references["ann"] @ references["bea"].T).max())
     assert all(job.adapter_sha256(out, name) for name in PEOPLE)

@@ -1,4 +1,4 @@
-"""Photographs of real people pass the checks and SFT whole, each in its own shape, and HPO beside clips of another."""
+"""Real photographs pass the checks, SFT and HPO with the whole head in view, each in its own aspect ratio."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from tests.tiny_models import tiny_hunyuan_folder, tiny_recipe, tiny_wan_folder
 
 
 def around_the_face(model: IdentityReward, picture: np.ndarray) -> np.ndarray:
-    """What the picture shows to the left, above, to the right and below the face, in parts of the face's size."""
+    """Return the left, top, right and bottom margins around the face, as fractions of the face's size."""
     (x1, y1, x2, y2), (height, width) = model.detect(picture)[0].box, picture.shape[:2]
     return np.array([x1, y1, width - x2, height - y2]) / [x2 - x1, y2 - y1, x2 - x1, y2 - y1]
 
@@ -44,8 +44,8 @@ def pair_of(winner: Clip, loser: Clip) -> Pair:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "together"), [("hunyuan-480p", False), ("wan-480p", True)])
-def test_real_people_are_trained_on_whole(name: str, together: bool, tmp_path: Path) -> None:
-    """One clip at a time, as where memory is short, and several `together`."""
+def test_real_photos_are_trained_on_without_cropping_the_head(name: str, together: bool, tmp_path: Path) -> None:
+    """Train on one clip at a time, as when memory is short, or on several clips `together`."""
     make = tiny_wan_folder if name.startswith("wan") else tiny_hunyuan_folder
     recipe = tiny_recipe(
         name, make(tmp_path / "video"), sampling__height=128, sampling__width=224, identities__min_photos=2,

@@ -41,7 +41,7 @@ PHOTO = Path(__file__).parent.parent.parent / "examples" / "identities" / "ada" 
 
 
 def through(stage: ClipStage, clips: list[ScoredClip] | list[Clip]) -> list[ScoredClip]:
-    """Clips through one stage, as Ray Data would pass them."""
+    """Pass clips through one stage, as Ray Data would."""
     return unpacked(stage(packed(clips)))  # type: ignore[no-any-return]
 
 
@@ -104,7 +104,7 @@ def test_a_production_recipe_runs_on_a_tiny_folder(name: str, tmp_path: Path) ->
         frames = generate.generator.backbone.decode(load_latents(run, clip))[0]
         encoded = generate.generator.backbone.encode_video(np.repeat(frames[:1], len(frames), 0)[None])
         assert np.array_equal(latents, encoded[0].float().numpy())
-        storage.remove(run.path(str(clip.still_uri)))  # a run that was begun by an earlier version has none
+        storage.remove(run.path(str(clip.still_uri)))  # older runs lack this file
         through(generate, wanted)
         again = storage.read_arrays(run.path(str(clip.still_uri)))["latents"]
         frames, _ = decode_mp4(storage.read_bytes(run.path(str(clip.video_uri))))
@@ -117,20 +117,21 @@ def test_a_production_recipe_runs_on_a_tiny_folder(name: str, tmp_path: Path) ->
         moving.clip_id, moving.kind, str(moving.latents_uri), [0.1, 1.0, 5.0],
     )  # fmt: skip
     run.write("pairs/ada.parquet", [pair], Pair)
-    face = [4.0, 4.0, 10.0, 4.0, 7.0, 7.0, 5.0, 10.0, 9.0, 10.0]  # random weights show none
+    face = [4.0, 4.0, 10.0, 4.0, 7.0, 7.0, 5.0, 10.0, 9.0, 10.0]  # random weights produce no face
     followed = FaceClip(trained[0].clip_id, str(trained[0].latents_uri), str(trained[0].text_uri), [face, None, face])
     run.write("pairs/ada.faces.parquet", [followed], FaceClip)
     run.write("identities/ada/identity.parquet", [replace(ada, references=[[1.0] * 128])], Identity)
     worker.train(Training("ada", "hpo", 2), lambda step, metrics: steps.append(step))
-    told = [0, 0, 1, 1, 2] if name == "wan22-480p" else [0, 1, 2]  # each expert has its share
-    assert steps == 2 * told
+    expected_steps = [0, 0, 1, 1, 2] if name == "wan22-480p" else [0, 1, 2]  # the experts share the step count
+    assert steps == 2 * expected_steps
     files = ("log.parquet", "log-2.parquet") if name == "wan22-480p" else ("log.parquet",)
     logs = [storage.read_table(run.path(training_uri("ada", "hpo", file))) for file in files]
     assert logs[0][-1]["step"] == 2
-    assert ["likeness" in log[-1] for log in logs][-2:] == ([False, True] if len(files) > 1 else [True])  # a face is
-    assert -1 <= logs[-1][-1]["likeness"] <= 1  # not to be told at high noise
+    # The high-noise expert has no face-identity loss, because no face is recognisable at its noise levels.
+    assert ["likeness" in log[-1] for log in logs][-2:] == ([False, True] if len(files) > 1 else [True])
+    assert -1 <= logs[-1][-1]["likeness"] <= 1
     kept = kept_adapters(run.location, ada.identity_id, "hpo", 1)
-    assert list(kept) == ([] if name == "wan22-480p" else [1])  # one of two experts alone makes no clip
+    assert list(kept) == ([] if name == "wan22-480p" else [1])  # one expert alone cannot generate a clip
     for adapter in kept.values():
         (tried,) = through(generate, candidate_clips(recipe, base, prompts, ada, adapter, 3))
         assert tried.error is None
@@ -145,12 +146,12 @@ def test_a_production_recipe_runs_on_a_tiny_folder(name: str, tmp_path: Path) ->
 
 
 def load_latents(run: Run, clip: ScoredClip) -> torch.Tensor:
-    """The kept latents of a clip, (1, C, F, H, W)."""
+    """Return the stored latents of a clip, with shape (1, C, F, H, W)."""
     return torch.from_numpy(storage.read_arrays(run.path(str(clip.latents_uri)))["latents"])[None]
 
 
 def plain_sample(recipe: Recipe, adapter: str, clip: ScoredClip) -> torch.Tensor:
-    """Latents of the clip's prompt by the pipeline class itself, the adapter loaded by its own `load_lora_weights`."""
+    """Sample the clip's prompt with the adapter loaded by diffusers' `load_lora_weights`, and return the latents."""
     backbone = load_backbone(recipe)
     untouched = backbone.sample([clip.prompt], [clip.seed])
     backbone.pipeline.load_lora_weights(adapter)

@@ -1,4 +1,4 @@
-"""Steps of one person that need no model."""
+"""The per-identity steps that need no model."""
 
 from __future__ import annotations
 

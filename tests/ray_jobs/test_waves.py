@@ -1,4 +1,4 @@
-"""Who is next: shares over a whole run, quotas, priorities, deadlines, and how large a wave is."""
+"""Wave scheduling: fair shares over a whole run, quotas, priorities, deadlines and wave sizes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ HOUR = 3600.0
 
 
 class Run:
-    """A list and a ledger; waves begin on a clock of hours, and each person costs what their owner's do."""
+    """A fake manifest and ledger. A wave starts every hour, and each person's cost depends only on their owner."""
 
     def __init__(self, cost: dict[str, float] | None = None, **fleet: object) -> None:
         self.rows: list[ManifestRow] = []
@@ -30,7 +30,7 @@ class Run:
         self.fleet, self.cost, self.now = Fleet(**fleet), cost or {}, 1000 * HOUR  # type: ignore[arg-type]
 
     def add(self, owner: str, count: int = 1, **more: object) -> list[str]:
-        """So many of an owner arrive now; their names."""
+        """Add `count` people of an owner who arrive now, and return their ids."""
         names = [f"{owner}{len(self.rows) + number}" for number in range(count)]
         for name in names:
             self.rows.append(ManifestRow(name, [], owner, **more))  # type: ignore[arg-type]
@@ -39,7 +39,7 @@ class Run:
         return names
 
     def begin(self, size: int) -> list[str]:
-        """The next wave, under way from now on."""
+        """Start the next wave, and return its ids."""
         names = [row.id for row in next_wave(self.rows, self.records, self.fleet, size, self.now)]
         for name in names:
             self.records[name] = replace(self.records[name], state=ledger.RUNNING, began=self.now)
@@ -56,7 +56,7 @@ def owners(names: list[str]) -> Counter[str]:
     return Counter(name.rstrip("0123456789") for name in names)
 
 
-def test_everybody_has_one_turn_and_then_nobody_is_left() -> None:
+def test_each_identity_is_scheduled_exactly_once() -> None:
     run = Run()
     names, seen = run.add("a", 5) + run.add("b", 2), list[str]()
     while wave := run.begin(3):
@@ -68,7 +68,7 @@ def test_everybody_has_one_turn_and_then_nobody_is_left() -> None:
 
 @pytest.mark.parametrize("at_once", [1, 2])
 def test_weights_are_kept_over_the_waves_of_a_run(at_once: int) -> None:
-    """In waves of three a share of a tenth is a person in every fourth wave, not in each and not in none."""
+    """With waves of three, a 10% share means one person in every third or fourth wave, not in all or in none."""
     run, begun, open_ = Run(weights={"a": 9.0}), list[str](), list[list[str]]()
     run.add("a", 100)
     run.add("b", 100)
@@ -80,7 +80,7 @@ def test_weights_are_kept_over_the_waves_of_a_run(at_once: int) -> None:
     assert owners(begun) == {"a": 54, "b": 6}
 
 
-def test_who_costs_more_has_no_larger_share() -> None:
+def test_a_tenant_with_costlier_identities_gets_no_more_gpu_time() -> None:
     run, begun = Run(cost={"a": 3.0, "b": 1.0}), list[str]()
     run.add("a", 100)
     run.add("b", 100)
@@ -91,7 +91,7 @@ def test_who_costs_more_has_no_larger_share() -> None:
     assert 3 * count["a"] == pytest.approx(count["b"], abs=4)
 
 
-def test_who_comes_back_after_a_pause_is_neither_ahead_nor_behind() -> None:
+def test_a_tenant_that_returns_after_a_pause_is_neither_ahead_nor_behind() -> None:
     run = Run()
     run.add("a", 100)
     run.add("b", 1)
@@ -101,7 +101,7 @@ def test_who_comes_back_after_a_pause_is_neither_ahead_nor_behind() -> None:
     assert owners(run.begin(4) + run.begin(4) + run.begin(4)) == {"a": 6, "b": 6}
 
 
-def test_a_quota_counts_who_is_under_way_and_leaves_the_places_to_others() -> None:
+def test_a_quota_limits_running_identities_and_leaves_room_for_other_tenants() -> None:
     run = Run(quotas={"a": 2})
     run.add("a", 10)
     run.add("b", 6)
@@ -113,7 +113,7 @@ def test_a_quota_counts_who_is_under_way_and_leaves_the_places_to_others() -> No
     assert owners(run.begin(4)) == {"a": 2}
 
 
-def test_priority_wins_for_a_while_and_waiting_in_the_end() -> None:
+def test_priority_wins_until_another_identity_has_waited_long_enough() -> None:
     run = Run(ageing_s=HOUR)
     (low,) = run.add("a")
     run.now += 1.5 * HOUR
@@ -123,7 +123,7 @@ def test_priority_wins_for_a_while_and_waiting_in_the_end() -> None:
     assert run.begin(3) == [high, low, late]
 
 
-def test_priority_and_deadlines_are_of_use_among_ones_own() -> None:
+def test_priority_and_deadlines_apply_only_within_a_tenant() -> None:
     run = Run()
     run.add("a", 4, priority=100, deadline=0.0)
     run.add("b", 4)
@@ -138,7 +138,7 @@ def test_a_near_deadline_goes_first() -> None:
     assert run.begin(2) == [*hurried, first[1]]
 
 
-def test_who_was_begun_by_an_earlier_start_goes_first() -> None:
+def test_identities_that_an_earlier_driver_started_go_first() -> None:
     run = Run()
     run.add("a", 6)
     run.add("b", 6)
@@ -149,7 +149,7 @@ def test_who_was_begun_by_an_earlier_start_goes_first() -> None:
     assert run.begin(4) == begun
 
 
-def test_ended_people_are_not_asked_again() -> None:
+def test_ended_identities_are_not_scheduled_again() -> None:
     run = Run()
     names = run.add("a", 4)
     for name, state in zip(names, (ledger.DONE, ledger.FAILED, ledger.CANCELLED, ledger.WAITING), strict=True):
@@ -158,24 +158,24 @@ def test_ended_people_are_not_asked_again() -> None:
 
 
 def test_a_wave_grows_with_the_cluster() -> None:
-    own = recipe.load("hunyuan-480p")
-    assert [wave_size(own, gpus) for gpus in (0, 1, 2, 64)] == [16, 4, 4, 64]
-    assert wave_size(own.with_overrides({"resources.workers_per_slot": 4}), 64) == 16
+    settings = recipe.load("hunyuan-480p")
+    assert [wave_size(settings, gpus) for gpus in (0, 1, 2, 64)] == [16, 4, 4, 64]
+    assert wave_size(settings.with_overrides({"resources.workers_per_slot": 4}), 64) == 16
     assert [waves_at_once(gpus) for gpus in (0, 1, 2, 64)] == [1, 1, 2, 2]
 
 
-def test_a_window_bounds_who_is_under_way() -> None:
-    own = recipe.load("hunyuan-480p", {"fleet.window": 9})
-    assert [wave_size(own, gpus) for gpus in (0, 1, 64)] == [9, 9, 5]
+def test_a_window_limits_the_identities_in_flight() -> None:
+    settings = recipe.load("hunyuan-480p", {"fleet.window": 9})
+    assert [wave_size(settings, gpus) for gpus in (0, 1, 64)] == [9, 9, 5]
 
 
 @pytest.mark.parametrize(("people", "gpus", "most"), [(20, 1, 1.1), (20, 2, 1.1), (20, 4, 1.2), (200, 64, 1.25)])
 def test_a_run_takes_little_longer_than_its_gpus_must_work(people: int, gpus: int, most: float) -> None:
     """In the simulation, each stage loads its models again, and scorers take GPU time that the plan leaves out."""
-    made = recipe.load("hunyuan-480p")
-    found = simulate(made, people, gpus)
-    assert found.adapters == people
-    assert 1 < found.hours / plan.plan(made).hours_on(gpus, people) < most
+    run_recipe = recipe.load("hunyuan-480p")
+    outcome = simulate(run_recipe, people, gpus)
+    assert outcome.adapters == people
+    assert 1 < outcome.hours / plan.plan(run_recipe).hours_on(gpus, people) < most
 
 
 def test_the_simulation_gives_a_free_gpu_to_an_actor_before_a_trainer_as_ray_does() -> None:
@@ -194,7 +194,7 @@ def test_the_simulation_gives_a_free_gpu_to_an_actor_before_a_trainer_as_ray_doe
 
 
 def test_lost_machines_cost_their_time_and_no_adapter() -> None:
-    made = recipe.load("hunyuan-480p")
-    found, calm = (simulate(made, 40, 16, spot_s) for spot_s in (2 * HOUR, 0.0))
-    assert found.adapters == 40
-    assert 1.1 * calm.hours < found.hours < 3 * calm.hours
+    run_recipe = recipe.load("hunyuan-480p")
+    outcome, calm = (simulate(run_recipe, 40, 16, spot_s) for spot_s in (2 * HOUR, 0.0))
+    assert outcome.adapters == 40
+    assert 1.1 * calm.hours < outcome.hours < 3 * calm.hours

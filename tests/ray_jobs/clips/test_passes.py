@@ -1,4 +1,4 @@
-"""What needs no cluster: which clips travel together, which rows of a growing table count, and passes that break."""
+"""The parts of a pass that need no cluster: forming blocks, reusing stored rows, and restarting after errors."""
 
 from __future__ import annotations
 
@@ -43,14 +43,14 @@ def test_a_good_row_counts_and_one_that_failed_is_tried_again(tmp_path: Path) ->
     wanted: list[Clip] = [clip(name) for name in "abcd"]
     assert {name for _, name in made_earlier(run, [*wanted, base])} == {"a", "b", "base"}
     assert key(base) == (None, "base")
-    held = clip("a", still_uri="its first frame")  # made again, as rows of an earlier version lack it
+    held = clip("a", still_uri="its first frame")  # regenerated, because rows of older versions lack the still
     assert made_earlier(run, [held]) == {}
     assert best([clip("a"), held]) == {"a": held}
     rows = best(run.read_parts("scored/ada", ScoredClip))
     assert {name: row.error or row.motion_error for name, row in rows.items()} == {"a": None, "b": None, "c": "no card"}
 
 
-def test_only_pools_with_work_are_there() -> None:
+def test_only_stages_with_work_are_included() -> None:
     def names(kind: str) -> list[str]:
         return [stage.name for stage in with_work(recipe.load("hunyuan-paper"), [clip("a", kind=kind)])]
 
@@ -58,13 +58,13 @@ def test_only_pools_with_work_are_there() -> None:
     assert names("V_t") == ["GenerateClips", "ScoreMotion", "ScoreSemantics", "ScoreIdentity"]
 
 
-def test_a_pass_that_breaks_is_begun_anew_until_it_does_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failing_pass_is_restarted_until_it_stops_making_progress(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ray_data, "PAUSE_S", 0)
     todo, passes = list(range(8)), list[int]()
 
     def work(missing: object) -> None:
         passes.append(len(todo))
-        if len(todo) > 2:  # the disk is full again and again, and something is done each time
+        if len(todo) > 2:  # each pass makes some progress before the disk fills up
             todo.pop()
         raise OSError("no space left")
 

@@ -1,4 +1,4 @@
-"""The fleet's figures as Prometheus reads them from a Ray node."""
+"""The job's metrics, as Prometheus scrapes them from a Ray node."""
 
 from __future__ import annotations
 
@@ -65,8 +65,10 @@ def test_prometheus_reads_every_figure(tmp_path: Path) -> None:
     for line in out.read_text().splitlines():
         if match := re.match(r"(ray_magicid_fleet_\w+)\{(.*)\} (\S+)", line):
             labels = dict(re.findall(r'(\w+)="([^"]*)"', match.group(2)))
-            own = {k: v for k, v in labels.items() if k in ("state", "stage", "owner", "identity")}
-            values[scrape.kept(match.group(1)).removeprefix("ray_"), frozenset(own.items())] = float(match.group(3))
+            our_labels = {k: v for k, v in labels.items() if k in ("state", "stage", "owner", "identity")}
+            values[scrape.kept(match.group(1)).removeprefix("ray_"), frozenset(our_labels.items())] = float(
+                match.group(3)
+            )
 
     def value(name: str, **labels: str) -> float:
         return values[f"magicid_fleet_{name}", frozenset(labels.items())]
@@ -76,22 +78,22 @@ def test_prometheus_reads_every_figure(tmp_path: Path) -> None:
     assert value("under_way", stage="hpo") == 1
     assert value("under_way", stage="sft") == 0  # the newest report counts
     assert value("queue_age_seconds", owner="v") == 10
-    assert value("queue_age_seconds", owner="t") == 0  # nobody of theirs waits any longer
+    assert value("queue_age_seconds", owner="t") == 0  # this owner no longer has a waiting identity
     assert value("attempts_total", stage="sft") == 2
     assert value("device_seconds_total", stage="GenerateClips", identity="ada") == 30
     assert value("device_seconds_total", stage="GenerateClips", identity="shared") == 5
-    told = {name.removeprefix("magicid_fleet_").removesuffix("_total") for name, _ in values}
-    assert told == documented()
+    exported = {name.removeprefix("magicid_fleet_").removesuffix("_total") for name, _ in values}
+    assert exported == documented()
 
 
 def documented() -> set[str]:
     return set(re.findall(r"^\| magicid_fleet_(\w+)", str(metrics.__doc__), re.M))
 
 
-def test_few_identities_have_a_label_of_their_own(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_the_first_identities_get_their_own_label_value(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(metrics.ray_metrics, "Gauge", lambda *_: None)
     monkeypatch.setattr(metrics.ray_metrics, "Counter", lambda *_: None)
-    found = metrics.FleetMetrics()
-    labels = [found.label(f"p{number}") for number in range(metrics.IDENTITIES + 5)]
+    fleet_metrics = metrics.FleetMetrics()
+    labels = [fleet_metrics.label(f"p{number}") for number in range(metrics.IDENTITIES + 5)]
     assert labels == [f"p{number}" for number in range(metrics.IDENTITIES)] + ["others"] * 5
-    assert (found.label("p7"), found.label(None)) == ("p7", "shared")
+    assert (fleet_metrics.label("p7"), fleet_metrics.label(None)) == ("p7", "shared")

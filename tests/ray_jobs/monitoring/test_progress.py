@@ -1,4 +1,4 @@
-"""The display prints what others wrote as it is."""
+"""The display prints user-supplied text verbatim."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from ray_jobs.monitoring.progress import Display
 def test_markup_in_names_and_reasons_is_only_text() -> None:
     output = io.StringIO()
     with Display(Console(file=output, width=100)) as display:
-        display.say("set aside identity [/x]: no such file [/tmp/a] [red]", "yellow")
+        display.say("skipped identity [/x]: no such file [/tmp/a] [red]", "yellow")
         display.show("sft [/b]", 0, 2)
         display.show("sft [/b]", 2, 2, "loss [1]")
     assert output.getvalue().splitlines() == [
-        "set aside identity [/x]: no such file [/tmp/a] [red]",
+        "skipped identity [/x]: no such file [/tmp/a] [red]",
         "sft [/b]: 0 of 2",
         "sft [/b]: 2 of 2  loss [1]",
     ]

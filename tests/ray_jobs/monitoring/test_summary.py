@@ -16,8 +16,8 @@ from magicid.runs.directory import Run
 from ray_jobs.monitoring.summary import summarise
 
 
-def test_results_are_named_as_they_can_be_typed_anywhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A submitted job works in a folder of the cluster, which is not the one of who reads its log."""
+def test_results_are_printed_with_absolute_locations(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A submitted job's working directory differs from that of the user who reads its log."""
     monkeypatch.chdir(tmp_path)
     run, console = Run(str(tmp_path / "run")), Console(file=io.StringIO(), width=80)
     book = ledger.Ledger(run, 1, every_s=0)

@@ -1,4 +1,4 @@
-"""Spans of identities: a tree for each, with tries, ends and errors; nothing at all when it is off."""
+"""Each identity gets a tree of spans with its attempts, outcome and errors, unless tracing is off."""
 
 from __future__ import annotations
 
@@ -19,21 +19,21 @@ from ray_jobs.monitoring.tracing import Traces
 
 @pytest.fixture
 def spans() -> tuple[Traces, InMemorySpanExporter]:
-    kept = InMemorySpanExporter()
-    made = TracerProvider()
-    made.add_span_processor(SimpleSpanProcessor(kept))
-    return Traces("s3://key:secret@bucket/run", made), kept
+    exporter = InMemorySpanExporter()
+    tracer_provider = TracerProvider()
+    tracer_provider.add_span_processor(SimpleSpanProcessor(exporter))
+    return Traces("s3://key:secret@bucket/run", tracer_provider), exporter
 
 
 def test_an_identity_is_a_tree_of_its_stages(spans: tuple[Traces, InMemorySpanExporter]) -> None:
-    traces, kept = spans
+    traces, exporter = spans
     traces.begin("ada", "studio")
     for stage in ("check", "sft", "sft", "sft", "hpo"):
         traces.stage("ada", stage)
     traces.attempts("ada", "hpo", 2)
-    traces.attempts("ada", "sft", 9)  # which is over
+    traces.attempts("ada", "sft", 9)  # ignored, because this stage has ended
     traces.end("ada", "done", adapter="v1")
-    *stages, root = kept.get_finished_spans()
+    *stages, root = exporter.get_finished_spans()
     assert [span.name for span in stages] == ["check", "sft", "hpo"]
     assert root.name == "identity"
     assert root.attributes == {
@@ -50,25 +50,25 @@ def test_an_identity_is_a_tree_of_its_stages(spans: tuple[Traces, InMemorySpanEx
     assert all(span.status.is_ok or span.status.is_unset for span in (*stages, root))
 
 
-def test_a_failure_marks_its_stage_and_the_whole(spans: tuple[Traces, InMemorySpanExporter]) -> None:
-    traces, kept = spans
+def test_a_failure_marks_its_stage_and_the_root_span(spans: tuple[Traces, InMemorySpanExporter]) -> None:
+    traces, exporter = spans
     traces.begin("ada", "studio")
     traces.begin("bo", "studio")
     traces.stage("ada", "check")
     traces.stage("bo", "check")
     traces.stage("ada", "sft")
     traces.end("ada", "failed", "out of luck")
-    check, sft, root = kept.get_finished_spans()
+    check, sft, root = exporter.get_finished_spans()
     assert check.status.is_unset
     assert (sft.status.description, root.status.description) == ("out of luck", "out of luck")
     assert root.attributes is not None
     assert root.attributes["magicid.state"] == "failed"
     traces.close()  # the driver stops: bo is open
-    states = {s.attributes["magicid.identity"]: s.attributes["magicid.state"] for s in kept.get_finished_spans()
+    states = {s.attributes["magicid.identity"]: s.attributes["magicid.state"] for s in exporter.get_finished_spans()
               if s.attributes and "magicid.identity" in s.attributes}  # fmt: skip
     assert states == {"ada": "failed", "bo": "interrupted"}
-    traces.end("bo", "done")  # its coroutine ends later
-    assert len(kept.get_finished_spans()) == 5
+    traces.end("bo", "done")  # a late call is ignored
+    assert len(exporter.get_finished_spans()) == 5
 
 
 def test_off_unless_the_standard_variable_is_set(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -87,12 +87,12 @@ def test_off_unless_the_standard_variable_is_set(monkeypatch: pytest.MonkeyPatch
 
 
 def test_a_missing_exporter_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = builtins.__import__
+    real_import = builtins.__import__
 
     def without(name: str, *rest: Any, **named: Any) -> Any:
         if name.startswith("opentelemetry.exporter.otlp"):
             raise ModuleNotFoundError(f"No module named {name!r}", name=name)
-        return whole(name, *rest, **named)
+        return real_import(name, *rest, **named)
 
     monkeypatch.setattr(builtins, "__import__", without)
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", "http://127.0.0.1:1")

@@ -1,4 +1,4 @@
-"""One process that checks photos, as a plain object."""
+"""The photo checker, tested as a plain object without Ray."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def checker(tmp_path: Path) -> PhotoChecker:
 
 
 def problem(checker: PhotoChecker, row: ManifestRow) -> Problem:
-    """Why a person cannot be used, as the driver hears it."""
+    """Check a row, and return the error that the driver would receive, or None."""
     ((name, found),) = unpacked(checker(packed([row])))
     assert name == row.id
     return found  # type: ignore[no-any-return]
@@ -39,12 +39,12 @@ def test_people_are_checked_one_by_one(checker: PhotoChecker) -> None:
     assert [(name, len(run.identity(name).references)) for name in run.identity_ids()] == [("ada", 5), ("bruno", 6)]
 
     tries = Attempts(run, "job", 10)
-    for _ in range(checker.recipe.repository.attempts):  # each of which took the process along
+    for _ in range(checker.recipe.repository.attempts):  # as if each attempt had crashed the process
         tries.begin("PhotoChecker-chidi-photos")
     assert "the process died each time" in str(problem(checker, chidi))
 
 
-def test_nothing_is_kept_of_who_is_deleted_meanwhile(checker: PhotoChecker) -> None:
+def test_nothing_is_kept_of_a_person_deleted_during_the_check(checker: PhotoChecker) -> None:
     (ada, *_), _ = manifests.read_manifest(str(PEOPLE))
     mark = Path(checker.run.path(tombstones.TOMBSTONES), f"{tombstones.tombstone('ada')}.json")
     mark.parent.mkdir()

@@ -1,9 +1,9 @@
-"""Python imports this at its start where it is on the path: work on people called `<stage>-<way>` goes wrong that way.
+"""Injects faults into every Python process that has this folder on its path. An id `<stage>-<way>` selects the fault.
 
     generation-hang, reward-exit, photos-raise, training-allocate, ...
 
-`training-alone`: a trainer's second worker loses the storage, once; MAGICID_POISON is the folder that remembers it.
-Only one clip of a person is poison, so that it can be seen whether the others are made.
+With `training-alone`, a trainer's second worker loses the storage once; a marker in $MAGICID_POISON records that.
+Only one clip per person is poisoned, so that tests can check that the others are still generated.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing import Any
 
 
 def go_wrong(identity_id: str | None, stage: str) -> None:
-    """What a bad row does."""
+    """Trigger the fault that the identity's id names, if it is meant for this stage."""
     if not identity_id or not identity_id.startswith(f"{stage}-"):
         return
     way = identity_id.removeprefix(f"{stage}-")
@@ -38,7 +38,7 @@ def go_wrong(identity_id: str | None, stage: str) -> None:
 
 
 def lose_the_storage_once() -> None:
-    """What a worker with rank 1 meets the first time."""
+    """Raise a storage outage on rank 1, the first time only."""
     import ray.train
 
     from magicid.errors import StorageError
@@ -50,7 +50,7 @@ def lose_the_storage_once() -> None:
 
 
 def before(owner: Any, name: str, look: Callable[..., tuple[str | None, str]]) -> None:
-    """Let `look` see the arguments of a function before it is called."""
+    """Patch `owner.name` to trigger a fault first. `look` maps the call's arguments to an identity id and a stage."""
     whole = getattr(owner, name)
 
     def poisoned(*arguments: Any, **named: Any) -> Any:
@@ -61,7 +61,7 @@ def before(owner: Any, name: str, look: Callable[..., tuple[str | None, str]]) -
 
 
 def first(clip: Any) -> str | None:
-    """Whose clip it is, if it is that of the first photo."""
+    """Return the clip's identity id if the clip was made from the first photo, and otherwise None."""
     photo = str(clip.photo_uri or "")
     return clip.identity_id if photo.endswith("photo-1.png") else None
 

@@ -1,4 +1,4 @@
-"""Ray Train with GPUs that are numbers: a model divided between two workers, one of which loses the storage."""
+"""Trainer scheduling, and Ray Train on logical GPUs with a model sharded across two workers."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.ray_jobs.job import ROOT
 from tests.tiny_models import tiny_hunyuan_folder, tiny_recipe
 
 
-def test_a_laptops_trainer_has_no_more_workers_than_there_is_room_for() -> None:
+def test_a_cpu_trainer_has_no_more_workers_than_the_cpus_allow() -> None:
     laptop = recipe.load("face-world", {"resources.slots": 0}).resources
     assert [trainers.at_once(laptop, people, cpus=2.0) for people in (3, 16)] == [3, 10]
     assert trainers.at_once(recipe.load("hunyuan-480p").resources, 16, cpus=2.0) == 16, "others wait for their machines"
@@ -39,8 +39,8 @@ def test_a_pass_waits_only_for_the_trainers_that_the_cluster_has_room_for(share,
     assert slots_with_room(resources, 8, gpus) == expected
 
 
-class Near:
-    """An actor in this process."""
+class LocalActor:
+    """Wraps an object so that it can be called like a Ray actor, in this process."""
 
     def __init__(self, turns: Turns) -> None:
         self.turns = turns
@@ -50,18 +50,18 @@ class Near:
 
 
 @pytest.fixture
-def ray_here(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What `trainers.train` asks of Ray, in this process."""
+def local_ray(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Replace the Ray calls of `trainers.train` with in-process stubs."""
     here = SimpleNamespace(
         get=lambda answer: answer, cluster_resources=lambda: {"CPU": 2.0},
         get_runtime_context=lambda: SimpleNamespace(get_node_id=lambda: "ab" * 28),
-        remote=lambda cls: SimpleNamespace(options=lambda **_: SimpleNamespace(remote=lambda *a: Near(cls(*a)))),
+        remote=lambda cls: SimpleNamespace(options=lambda **_: SimpleNamespace(remote=lambda *a: LocalActor(cls(*a)))),
     )  # fmt: skip
     monkeypatch.setattr(trainers, "ray", here)
 
 
-@pytest.mark.usefixtures("ray_here")
-def test_each_end_is_told_once_and_who_is_left_by_a_broken_trainer_is_an_error(
+@pytest.mark.usefixtures("local_ray")
+def test_each_outcome_is_reported_once_and_a_crashed_trainer_raises(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fit(_: object, run: Run, turns: Any, *__: object) -> None:
@@ -78,13 +78,13 @@ def test_each_end_is_told_once_and_who_is_left_by_a_broken_trainer_is_an_error(
             Run(str(tmp_path)),
             people,
             lambda turn: None,
-            lambda name, how: ended.append(name),
+            lambda name, outcome: ended.append(name),
         )
     assert ended == ["ada", "bo"]
 
 
-@pytest.mark.usefixtures("ray_here")
-def test_a_trainer_whose_room_another_wave_took_is_not_waited_for(
+@pytest.mark.usefixtures("local_ray")
+def test_a_trainer_that_never_gets_resources_does_not_block_the_stage(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     threads, room, ended = ThreadPoolExecutor(), Event(), list[str]()
@@ -95,12 +95,14 @@ def test_a_trainer_whose_room_another_wave_took_is_not_waited_for(
         while training := turns.next.remote(name, again=False):
             turns.end.remote(name, training.identity_id)
 
-    def there(function: Any, *arguments: Any) -> SimpleNamespace:
+    def as_object_ref(function: Any, *arguments: Any) -> SimpleNamespace:
         return SimpleNamespace(future=lambda: threads.submit(function, *arguments))
 
-    monkeypatch.setattr(trainers, "placement_group", lambda _: SimpleNamespace(ready=lambda: there(int)))
+    monkeypatch.setattr(trainers, "placement_group", lambda _: SimpleNamespace(ready=lambda: as_object_ref(int)))
     monkeypatch.setattr(trainers, "remove_placement_group", lambda _: None)
-    monkeypatch.setattr(trainers, "remote_fit", SimpleNamespace(remote=lambda *arguments: there(fit, *arguments)))
+    monkeypatch.setattr(
+        trainers, "remote_fit", SimpleNamespace(remote=lambda *arguments: as_object_ref(fit, *arguments))
+    )
     monkeypatch.setattr(trainers, "LEAVE_S", 0.1)
     people = [Training(name, "sft", 4) for name in ("ada", "bo")]
     trainers.train(
@@ -127,11 +129,11 @@ def test_two_workers_share_a_model_and_one_loses_the_storage(tmp_path: Path, mon
     text = backbone.encode_prompts(["a woman"])
     storage.write_arrays(run.path("text.safetensors"), {name: tensor.numpy() for name, tensor in text.items()})
     storage.write_arrays(run.path("photo.safetensors"), {"latents": torch.randn(backbone.latent_shape()).numpy()})
-    on = [{"clip_id": "photo", "latents_uri": "photo.safetensors", "text_uri": "text.safetensors"}]
+    examples = [{"clip_id": "photo", "latents_uri": "photo.safetensors", "text_uri": "text.safetensors"}]
     people = [
-        Training("training-alone", "sft", 4, {}, on),
+        Training("training-alone", "sft", 4, {}, examples),
         Training("none", "sft", 4),
-        Training("bo", "sft", 4, {}, on),
+        Training("bo", "sft", 4, {}, examples),
     ]
     ended: dict[str, Ended] = {}
     monkeypatch.setenv("RAY_ADDRESS", "local")
@@ -142,7 +144,7 @@ def test_two_workers_share_a_model_and_one_loses_the_storage(tmp_path: Path, mon
     finally:
         ray.shutdown()
     assert (tmp_path / "lost").exists(), "the second worker was there, and lost the storage"
-    assert {name: (bool(how.error), how.tries) for name, how in ended.items()} == {
+    assert {name: (bool(outcome.error), outcome.tries) for name, outcome in ended.items()} == {
         "training-alone": (False, 2), "none": (True, 1), "bo": (False, 1),
     }  # fmt: skip
     assert all(run.has(training_uri(name, "sft", WEIGHTS_FILE)) for name in ("training-alone", "bo"))

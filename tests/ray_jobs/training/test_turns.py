@@ -1,4 +1,4 @@
-"""Who a worker trains next, and what happens to a person whose worker goes."""
+"""The training queue: which identity a worker gets next, and what happens when a worker dies."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ ADA, BO, CY = (Training(name, "sft", 10) for name in ("ada", "bo", "cy"))
 
 
 def begin(turns: Turns, worker: str) -> Training | None:
-    """A worker starts and asks for its first person."""
+    """Start a worker and return its first training."""
     return turns.next(worker, again=True) if turns.begin(worker) else None
 
 
-def test_everybody_has_one_turn() -> None:
+def test_each_identity_is_assigned_once() -> None:
     turns = Turns([ADA, BO, CY], 2)
     assert (begin(turns, "1"), begin(turns, "2")) == (ADA, BO)
     turns.end("1", "ada")
@@ -23,15 +23,15 @@ def test_everybody_has_one_turn() -> None:
     turns.end("1", "cy")
     assert begin(turns, "3") is None, "nobody is left, and no model is loaded for it"
     view = turns.view()
-    assert ({name: how.error for name, how in view.ended.items()}, view.held, view.waiting, view.problem) == (
+    assert ({name: outcome.error for name, outcome in view.ended.items()}, view.held, view.waiting, view.problem) == (
         {"ada": "", "bo": "no examples", "cy": ""}, {}, 0, "",
     )  # fmt: skip
 
 
-def test_a_worker_that_comes_back_goes_on_with_its_person_until_the_tries_are_used_up() -> None:
+def test_a_restarted_worker_resumes_its_identity_until_the_attempts_are_used_up() -> None:
     turns = Turns([ADA, BO], 2)
     assert begin(turns, "1") == ADA
-    for step in (5, 8):  # a machine that is lost costs no try: each came further
+    for step in (5, 8):  # an attempt that made progress is not counted
         turns.report_progress("1", step, {})
         assert begin(turns, "1") == ADA
         assert turns.view().held["ada"].tries == 1
@@ -41,7 +41,7 @@ def test_a_worker_that_comes_back_goes_on_with_its_person_until_the_tries_are_us
     assert (ended.error, ended.tries) == ("given up after 2 tries: the process died each time", 2)
 
 
-def test_the_reason_of_the_last_try_is_told() -> None:
+def test_the_error_of_the_last_attempt_is_reported() -> None:
     turns = Turns([ADA], 1)
     assert begin(turns, "1") == ADA
     turns.report_retryable_error("1", "ada", "no room")
@@ -49,7 +49,7 @@ def test_the_reason_of_the_last_try_is_told() -> None:
     assert turns.view().ended["ada"].error == "given up after 1 tries: no room"
 
 
-def test_a_model_that_cannot_be_loaded_ends_the_stage_and_costs_nobody_a_try() -> None:
+def test_a_model_that_cannot_be_loaded_ends_the_stage_without_failing_an_identity() -> None:
     turns = Turns([ADA], 2)
     assert [turns.begin("1") for _ in range(3)] == [True, True, False]
     view = turns.view()

@@ -1,4 +1,4 @@
-"""One worker of a trainer, as a plain object on a tiny model: what has how much time, and which adapters are kept."""
+"""A training worker as a plain object on a tiny model: its time limits, and the adapters that it saves."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ SFT, HPO = (
 )  # fmt: skip
 
 
-def tell(step: int, metrics: dict[str, float]) -> None:
-    """Nobody listens."""
+def ignore_progress(step: int, metrics: dict[str, float]) -> None:
+    """Ignore a progress report."""
 
 
 @pytest.fixture
 def worker(tmp_path: Path) -> TrainingWorker:
-    """A worker that has done SFT; HPO has four steps, with an adapter kept and a checkpoint after each."""
+    """Return a worker that has finished SFT. HPO has four steps and saves an adapter and a checkpoint after each."""
     recipe = tiny_recipe(
         "hunyuan-480p", tiny_hunyuan_folder(tmp_path / "video"), sft__steps=1, hpo__steps=4, hpo__validate_every=1,
         trainer__checkpoint_every=1, trainer__precision="float32",
@@ -43,9 +43,9 @@ def worker(tmp_path: Path) -> TrainingWorker:
     run = Run(str(tmp_path / "run"))
     text = load_backbone(recipe, parts=("text",)).encode_prompts(["a woman"])
     storage.write_arrays(run.path("text.safetensors"), {name: tensor.numpy() for name, tensor in text.items()})
-    made = TrainingWorker(recipe, run, engine="torch")
+    training_worker = TrainingWorker(recipe, run, engine="torch")
     for name in ("winner", "loser"):
-        latents = torch.randn(made.backbone.latent_shape())
+        latents = torch.randn(training_worker.backbone.latent_shape())
         storage.write_arrays(run.path(f"{name}.safetensors"), {"latents": latents.numpy()})
     sides = [
         ["photo", "static", "winner.safetensors", [0.9, 0.0, 5.0]],
@@ -53,11 +53,13 @@ def worker(tmp_path: Path) -> TrainingWorker:
     ]
     pair = Pair("pair", "ada", "P_id", 0, "a woman", "text.safetensors", *sides[0], *sides[1])
     run.write("pairs/ada.parquet", [pair], Pair)
-    made.train(SFT, tell)
-    return made
+    training_worker.train(SFT, ignore_progress)
+    return training_worker
 
 
-def test_a_step_and_a_checkpoint_have_their_own_time(worker: TrainingWorker, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_steps_and_checkpoints_have_separate_time_limits(
+    worker: TrainingWorker, monkeypatch: pytest.MonkeyPatch
+) -> None:
     limit, seen = [0.0], dict[str, set[float]]()
     monkeypatch.setattr(process_limits, "start_time_limit", lambda seconds: limit.append(seconds))
 
@@ -71,14 +73,14 @@ def test_a_step_and_a_checkpoint_have_their_own_time(worker: TrainingWorker, mon
     monkeypatch.setattr(worker.engine, "_update", noting("step", worker.engine._update))
     monkeypatch.setattr(CheckpointStore, "save", noting("checkpoint", CheckpointStore.save))
     monkeypatch.setattr(CheckpointStore, "load", noting("resume", CheckpointStore.load))
-    worker.train(HPO, tell)
+    worker.train(HPO, ignore_progress)
     both = CLIP_S + STEP_S
     assert seen == {"resume": {both}, "step": {both, STEP_S}, "checkpoint": {CLIP_S}}
     assert limit[-1] == 0, "an idle worker may wait"
 
 
-def test_adapters_on_the_way_are_kept(worker: TrainingWorker) -> None:
-    worker.train(HPO, tell)
+def test_intermediate_adapters_are_saved(worker: TrainingWorker) -> None:
+    worker.train(HPO, ignore_progress)
     kept = kept_adapters(worker.run.location, "ada", "hpo", 1)
     assert sorted(kept) == [1, 2, 3], "the last one has a file of its own"
     assert len({adapter.sha256 for adapter in kept.values()}) == 3
