@@ -144,7 +144,7 @@ def _result(accounts: Accounts) -> api.TrainResult:
         if record.state == ledger.DONE
     }
     failed = {row.name: row.problem for row in accounts.rejected if row.kind == "identity"}  # rows without a record too
-    failed |= {record.identity_id: record.problem for record in records if record.state == ledger.FAILED}
+    failed |= {record.identity_id: record.problem or "" for record in records if record.state == ledger.FAILED}
     return api.TrainResult(adapters, failed)
 
 

@@ -23,7 +23,7 @@ import urllib.request
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
-from typing import Any
+from typing import Any, Literal, cast
 from urllib.parse import urlsplit
 
 import tenacity
@@ -263,7 +263,7 @@ def submit_run(
     except (RuntimeError, OSError) as error:
         report(f"the connection is lost ({cause(error)}): {continues}")
         return api.Submission(job_id, "unfinished")
-    state = ended.status.value.lower()
+    state = cast(Literal["succeeded", "failed", "stopped"], ended.status.value.lower())
     report(f"{job_id} {state}" + ("" if ended.driver_exit_code in _NORMAL_EXITS else f": {GO_ON}"))
     return api.Submission(job_id, state, ended.driver_exit_code)
 

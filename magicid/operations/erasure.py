@@ -46,19 +46,19 @@ def find_runs(location: str) -> list[str]:
     Raises:
         StorageError: There is no run, or the location cannot be listed.
     """
-    found, folders = [], [location.rstrip("/")]
+    runs, folders = [], [location.rstrip("/")]
     while folders:
         folder = folders.pop()
-        names, below = storage.list_folder(folder)
-        if {"run.json", _ADAPTERS, SENT_LIST} & {*names, *below}:
-            found.append(folder)
+        names, subfolders = storage.list_folder(folder)
+        if {"run.json", _ADAPTERS, SENT_LIST} & {*names, *subfolders}:
+            runs.append(folder)
         else:
-            folders += [storage.join(folder, name) for name in below]
-    if not found:
+            folders += [storage.join(folder, name) for name in subfolders]
+    if not runs:
         raise StorageError(
-            f"{storage.public_name(location)} is no run directory and holds none", "give the --out of a run"
+            f"{storage.public_name(location)} is not a run directory and contains none", "give the --out of a run"
         )
-    return sorted(found)
+    return sorted(runs)
 
 
 def check_spelling(location: str, identity_id: str) -> None:
@@ -74,7 +74,7 @@ def check_spelling(location: str, identity_id: str) -> None:
     if not number or not own_entries(run, number) or own_entries(run, identity_id):
         return
     if not tombstones.memory(location, identity_id):
-        problem = f"{storage.public_name(location)} has nobody called {identity_id}, but {number}"
+        problem = f"{storage.public_name(location)} has no identity {identity_id}, but it has {number}"
         raise IdentityError(problem, f"delete {number} if that is the same person")
 
 
@@ -112,16 +112,18 @@ def erase_person(location: str, identity_id: str) -> list[str]:
     tombstones.remember(location, identity_id, made=hashes)
 
     shared, entries = _shared_files(run), own_entries(run, identity_id)
-    theirs = _clip_files(run, hashes) + [name for name in entries if not name.startswith(f"{_ADAPTERS}/")]
-    theirs += [name for name, found in shared[Deletion.FILE] if found.belongs_to(identity_id, hashes)]
-    with_rows = shared[Deletion.ROWS] + [(name, found) for name, found in shared[Deletion.CONSENT] if found.is_partial]
-    tables = [SharedTable(run, name, found, identity_id, hashes) for name, found in with_rows]
+    personal_files = _clip_files(run, hashes) + [name for name in entries if not name.startswith(f"{_ADAPTERS}/")]
+    personal_files += [name for name, match in shared[Deletion.FILE] if match.belongs_to(identity_id, hashes)]
+    with_rows = shared[Deletion.ROWS] + [(name, match) for name, match in shared[Deletion.CONSENT] if match.is_partial]
+    tables = [SharedTable(run, name, match, identity_id, hashes) for name, match in with_rows]
     with ThreadPoolExecutor(AT_ONCE) as pool:
         tables = [table for table, affected in zip(tables, pool.map(SharedTable.needs_change, tables)) if affected]
 
     # Summaries go first: once the rest is gone, a repeated deletion cannot know that they still show the person.
-    removed = _remove(run, [name for name, _ in shared[Deletion.SUMMARY]]) if theirs or entries or tables else []
-    removed += _remove(run, theirs)
+    removed = (
+        _remove(run, [name for name, _ in shared[Deletion.SUMMARY]]) if personal_files or entries or tables else []
+    )
+    removed += _remove(run, personal_files)
     with rewriting:
         removed += consent.forget(location, identity_id)
     for table in sorted(tables, key=SharedTable.is_damaged):  # A damaged table raises, so it comes last.
@@ -186,19 +188,19 @@ def _clip_files(run: Run, hashes: set[str]) -> list[str]:
 def _shared_files(run: Run) -> dict[Deletion, list[tuple[str, Match]]]:
     """List the declared files outside the personal and clip folders, grouped by what deletion does to them."""
     names, folders = storage.list_folder(run.location)
-    found = [(name, layout.match(name) or layout.match(name, layout.EVALUATION_FILES)) for name in names]
+    matches = [(name, layout.match(name) or layout.match(name, layout.EVALUATION_FILES)) for name in names]
     for folder in sorted(set(folders) - PERSONAL - _CLIP_FOLDERS):
         kinds = layout.declared_in(folder) or layout.EVALUATION_FILES
         if any(kind.deletion is not Deletion.KEEP for kind in kinds):
-            found += [(name, layout.match(name, kinds)) for name in _files_below(run, folder)]
+            matches += [(name, layout.match(name, kinds)) for name in _files_below(run, folder)]
     # An entry that is not named after a person of the run was added by the user, and can have rows of anyone.
     people = set(storage.list_names(run.path("identities")))
     for folder, entry in list_folders(run, layout.EVALUATION_FOLDERS):
         if entry not in people:
             below = _files_below(run, f"{folder}/{entry}")
-            found += [(name, layout.match(name, layout.EVALUATION_FILES)) for name in below]
+            matches += [(name, layout.match(name, layout.EVALUATION_FILES)) for name in below]
     return {
-        deletion: [(name, match) for name, match in found if match and match.kind.deletion is deletion]
+        deletion: [(name, match) for name, match in matches if match and match.kind.deletion is deletion]
         for deletion in Deletion
     }
 

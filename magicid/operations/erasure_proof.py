@@ -52,25 +52,25 @@ def scan(location: str, identity_id: str, marks: set[str]) -> Proof:
     """
     run, proof = Run(location), Proof()
 
-    def look(name: str) -> tuple[str, bool, str]:
+    def examine(name: str) -> tuple[str, bool, str]:
         try:
-            return (*_look(run, name, identity_id, marks), "its content")
+            return (*_examine(run, name, identity_id, marks), "its content")
         except (StorageError, ValueError, pa.ArrowException) as error:
             return "", run.has(name), f"it cannot be read: {error}"  # It may have been removed in the meantime.
 
     names = files(run)
     with ThreadPoolExecutor(AT_ONCE) as pool:
-        for name, (how, hit, why) in zip(names, pool.map(look, names)):
+        for name, (method, names_person, reason) in zip(names, pool.map(examine, names)):
             if names_in_path(name, identity_id, marks):
                 proof.found.append((name, "its name"))
-            if hit:
-                proof.found.append((name, why))
-            if how:
-                proof.scanned[how] += 1
+            if names_person:
+                proof.found.append((name, reason))
+            if method:
+                proof.scanned[method] += 1
     return proof
 
 
-def _look(run: Run, name: str, identity_id: str, marks: set[str]) -> tuple[str, bool]:
+def _examine(run: Run, name: str, identity_id: str, marks: set[str]) -> tuple[str, bool]:
     """Return how a file was examined, and whether its content names the person."""
     location = run.path(name)
     if name.startswith(f"{TOMBSTONES}/"):  # A tombstone holds the marks on purpose.

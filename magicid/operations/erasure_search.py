@@ -31,8 +31,8 @@ def names_in_path(name: str, identity_id: str, marks: Iterable[str]) -> bool:
     """
     if not set(HEX.findall(name)).isdisjoint(marks):
         return True
-    if found := layout.match(name):
-        return found.belongs_to(identity_id, ())
+    if match := layout.match(name):
+        return match.belongs_to(identity_id, ())
     parts = name.split("/")
     if layout.declared_in(parts[0]):
         holds_one_person = parts[0] in layout.PERSONAL_FOLDERS and parts[0] not in layout.EVALUATION_FOLDERS
@@ -76,12 +76,12 @@ def row_of(file: str, row: dict[str, Any], identity_id: str, marks: set[str]) ->
     Args:
         file: The file's path relative to the run.
     """
-    found = layout.match(file) or layout.match(file, layout.EVALUATION_FILES)
-    if found is None or not isinstance(row, dict) or not found.kind.describes(row):
+    match = layout.match(file) or layout.match(file, layout.EVALUATION_FILES)
+    if match is None or not isinstance(row, dict) or not match.kind.describes(row):
         return named(row, identity_id, marks)
-    if found.kind.row_names(row, identity_id, marks):
+    if match.kind.row_names(row, identity_id, marks):
         return True
-    if file == SENT_LIST or found.kind.deletion is layout.Deletion.CONSENT:  # Their other columns quote the manifest.
+    if file == SENT_LIST or match.kind.deletion is layout.Deletion.CONSENT:  # Their other columns quote the manifest.
         return False
-    declared = {column.name for column in found.kind.people}
+    declared = {column.name for column in match.kind.people}
     return named({field: row[field] for field in row.keys() - declared}, identity_id, marks, in_keys=False)

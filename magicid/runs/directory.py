@@ -1,7 +1,7 @@
 """A run directory: everything that one job stores, under one fsspec URL.
 
 This module builds the paths and reads and writes the tables. `magicid.runs.layout` declares every kind of file and the
-people it belongs to, and docs/storage.md describes the files.
+people it belongs to, and docs/reference/run-directory.md describes the files.
 """
 
 from __future__ import annotations

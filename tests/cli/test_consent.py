@@ -57,7 +57,7 @@ def test_a_misspelt_id_is_reported_every_time(runs: list[str]) -> None:
 def test_bad_input_does_not_keep_other_withdrawals_from_being_recorded(tmp_path: Path, runs: list[str]) -> None:
     result = identities("withdraw", "../x", "bo", "--run", tmp_path / "missing", "--run", runs[0])
     assert result.exit_code == 1
-    assert "is no run directory" in result.output
+    assert "is not a run directory" in result.output
     assert "'../x' is not an identity's id" in result.output
     assert list(permission.read(runs[0]).withdrawn) == ["bo"]
     assert not (tmp_path / "missing").exists()

@@ -1,4 +1,4 @@
-"""Removing a person from a run: nothing that names them is left, everybody else is as before, and they stay away."""
+"""Tests of deletion: nothing names the person afterwards, other people are unchanged, and the id stays denied."""
 
 from __future__ import annotations
 
@@ -42,16 +42,16 @@ def bucket(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         yield url
 
 
-def finished(location: str, names: tuple[str, ...] = ("ada", "ada-2", "bruno")) -> Run:
-    """A run of several people with everything that names them."""
+def finished_run(location: str, names: tuple[str, ...] = ("ada", "ada-2", "bruno")) -> Run:
+    """Create a run of several people, with every kind of file that can name them."""
     run = fill(location, names, takes=1)
     settings = recipe.load("face-world")
     texts = [Prompt("p1", "a {class_word} walks", "training"), Prompt("p2", "a {class_word} nods", "heldout")]
     run.write("prompts.parquet", texts, Prompt)
-    book = ledger.Ledger(run, 1)
+    writer = ledger.Ledger(run, 1)
     for name in names:
-        book.update(name, owner="studio", state=ledger.RUNNING)
-    book.close()
+        writer.update(name, owner="studio", state=ledger.RUNNING)
+    writer.close()
     rows = [{"identity_id": name, "owner": "studio"} for name in names]
     text = "".join(json.dumps(row) + "\n" for row in rows)
     storage.write_bytes(run.path("ledger/events-00000001-00000900.jsonl"), text.encode())
@@ -75,41 +75,41 @@ def finished(location: str, names: tuple[str, ...] = ("ada", "ada-2", "bruno")) 
 
 
 def contents(run: Run) -> dict[str, bytes]:
-    """All files of a run, by their names in it."""
+    """Read all files of a run, by their run-relative paths."""
     names = storage.list_relative(run.location)
     with ThreadPoolExecutor(16) as pool:
         return dict(zip(names, pool.map(lambda name: storage.read_bytes(run.path(name)), names)))
 
 
 @pytest.mark.parametrize("where", ["local", "s3"])
-def test_nothing_of_a_person_is_left_and_all_of_the_others(where: str, bucket: str, tmp_path: Path) -> None:
+def test_deletion_removes_all_of_a_person_and_keeps_everyone_else(where: str, bucket: str, tmp_path: Path) -> None:
     others = ["ada-2", "bruno"] if where == "local" else ["bruno"]
-    run = finished(str(tmp_path / "run"), ("ada", *others))
+    run = finished_run(str(tmp_path / "run"), ("ada", *others))
     if where == "s3":
-        shutil.rmtree(Path(run.location, "attempts"))  # many small files, and a server in Python
+        shutil.rmtree(Path(run.location, "attempts"))  # too many small files for the slow mock server
         fsspec.filesystem("s3").put(run.location, bucket.removeprefix("s3://"), recursive=True)
         run = Run(f"{bucket}/run")
     before = contents(run)
     marks = erasure.traces_of(run, "ada")
     assert len(scan(run.location, "ada", marks).found) > 50
 
-    gone = erasure.delete(run.location, "ada")
-    assert {"identities/ada", "training/ada", "scored/ada", "pairs/ada.parquet", "report.html"} <= set(gone)
-    assert "ledger/events-00000001-00000900.jsonl: 1 rows" in gone
+    removed = erasure.delete(run.location, "ada")
+    assert {"identities/ada", "training/ada", "scored/ada", "pairs/ada.parquet", "report.html"} <= set(removed)
+    assert "ledger/events-00000001-00000900.jsonl: 1 rows" in removed
     proof = scan(run.location, "ada", marks)
     assert proof.found == []
     assert {"tables", "JSON", "safetensors headers", "names alone"} <= set(proof.scanned)
 
     after = contents(run)
-    for name, data in after.items():  # by no parser of ours
+    for name, data in after.items():  # search the raw bytes, independently of magicid's parsers
         assert b"ada/" not in data
         assert b'"ada"' not in data
         assert name.startswith("erased/") or not any(mark.encode() in data for mark in marks)
     changed = {name for name in before if before[name] != after.get(name, before[name])}
     assert changed == {"rejected.parquet", *(n for n in before if n.startswith("ledger/") and n in after)}
-    of_others = {n for n in before if "bruno" in n or re.search(r"ada-2\b", n)}
-    assert len(of_others) > 15
-    assert of_others <= after.keys()
+    others_files = {n for n in before if "bruno" in n or re.search(r"ada-2\b", n)}
+    assert len(others_files) > 15
+    assert others_files <= after.keys()
     assert sorted(ledger.read(run)) == others
     assert [row.name for row in run.read("rejected.parquet", Rejected)] == [*others, "eve"]
     shared = {clip_uri(row.clip_id, "") for row in run.read_parts("scored/_shared", ScoredClip)}
@@ -119,7 +119,7 @@ def test_nothing_of_a_person_is_left_and_all_of_the_others(where: str, bucket: s
     assert erasure.delete(run.location, "ada") == []
 
 
-def test_a_tombstone_says_who_must_not_come_back_and_nothing_else(tmp_path: Path) -> None:
+def test_a_tombstone_holds_only_the_hash_of_the_id_and_the_time(tmp_path: Path) -> None:
     assert tombstones.erased(str(tmp_path)) == set()
     erasure.delete(str(tmp_path), "Ada")
     expected = hashlib.sha256(b"ada").hexdigest()
@@ -131,18 +131,18 @@ def test_a_tombstone_says_who_must_not_come_back_and_nothing_else(tmp_path: Path
         erasure.delete(str(tmp_path), "../ada")
 
 
-def test_an_interrupted_erasure_is_finished_by_doing_it_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    run = finished(str(tmp_path))
+def test_repeating_an_interrupted_deletion_completes_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    run = finished_run(str(tmp_path))
     marks = erasure.traces_of(run, "ada")
     remove, calls = storage.remove, []
 
-    def fail(location: str) -> None:
+    def fail_sometimes(location: str) -> None:
         calls.append(location)
         if len(calls) % 20 == 0:
             raise StorageError("cannot remove", "again")
         remove(location)
 
-    monkeypatch.setattr(storage, "remove", fail)
+    monkeypatch.setattr(storage, "remove", fail_sometimes)
     failures = 0
     while True:
         try:
@@ -154,9 +154,9 @@ def test_an_interrupted_erasure_is_finished_by_doing_it_again(tmp_path: Path, mo
     assert scan(run.location, "ada", marks).found == []
 
 
-def test_clips_of_adapters_that_were_kept_on_the_way_go_too(tmp_path: Path) -> None:
-    run, made = finished(str(tmp_path), ("ada", "bruno")), {}
-    for name in ("ada", "bruno"):  # made, by a worker that was killed before it wrote their rows
+def test_clips_of_intermediate_adapters_are_deleted(tmp_path: Path) -> None:
+    run, made = finished_run(str(tmp_path), ("ada", "bruno")), {}
+    for name in ("ada", "bruno"):  # a worker generated the clips and was killed before it wrote their rows
         uri = training_uri(name, "hpo", "steps/step-000020.safetensors")
         ref = wanted.AdapterFile(uri, storage.write_arrays(run.path(uri), {name: np.ones(1)}))
         prompts = [prompt for prompt in run.read("prompts.parquet", Prompt) if prompt.split == "heldout"]
@@ -165,17 +165,19 @@ def test_clips_of_adapters_that_were_kept_on_the_way_go_too(tmp_path: Path) -> N
             run.recipe(), "b" * 64, prompts, person.class_word, "hpo", person, ref, 70, CURVE_CLIP
         )
         training = [prompt for prompt in run.read("prompts.parquet", Prompt) if prompt.split == "training"]
-        (tried, *_) = wanted.candidate_clips(run.recipe(), "b" * 64, training, person, ref, 70)
-        made[name] = [clip_uri(each.clip_id, suffix) for each in (clip, tried) for suffix in CLIP_SUFFIXES]
+        (candidate, *_) = wanted.candidate_clips(run.recipe(), "b" * 64, training, person, ref, 70)
+        made[name] = [
+            clip_uri(source_clip.clip_id, suffix) for source_clip in (clip, candidate) for suffix in CLIP_SUFFIXES
+        ]
         for uri in made[name]:
             storage.write_bytes(run.path(uri), b"a clip")
     erasure.delete(run.location, "ada")
     assert [[run.has(uri) for uri in made[name]] for name in ("ada", "bruno")] == [[False] * 6, [True] * 6]
 
 
-def test_moving_photos_of_an_earlier_version_that_no_row_has_go_too(tmp_path: Path) -> None:
-    run, made = finished(str(tmp_path), ("ada", "bruno")), {}
-    for name in ("ada", "bruno"):  # made under an override of their own, by a worker that was killed
+def test_unrecorded_moving_photos_of_an_earlier_version_are_deleted(tmp_path: Path) -> None:
+    run, made = finished_run(str(tmp_path), ("ada", "bruno")), {}
+    for name in ("ada", "bruno"):  # a killed worker generated the clip with a per-identity override
         person = replace(run.identity(name), overrides={"sft.moving": "3"})
         run.write(identity_uri(name), [person], Identity)
         recipe = run.recipe().for_identity(person.overrides)
@@ -187,9 +189,9 @@ def test_moving_photos_of_an_earlier_version_that_no_row_has_go_too(tmp_path: Pa
     assert [run.has(made[name]) for name in ("ada", "bruno")] == [False, True]
 
 
-def test_captions_of_a_persons_photos_go_too(tmp_path: Path) -> None:
-    run, made = finished(str(tmp_path), ("ada", "bruno")), {}
-    for name in ("ada", "bruno"):  # both in the snow, under an override; no row names the clips yet
+def test_caption_embeddings_are_deleted(tmp_path: Path) -> None:
+    run, made = finished_run(str(tmp_path), ("ada", "bruno")), {}
+    for name in ("ada", "bruno"):  # equal captions and an override; no row names the clips yet
         captions = ["a {class_word} in the snow"] * 9
         person = replace(run.identity(name), captions=captions, overrides={"sft.prompt": '"a {class_word}, seen"'})
         run.write(identity_uri(name), [person], Identity)
@@ -202,25 +204,25 @@ def test_captions_of_a_persons_photos_go_too(tmp_path: Path) -> None:
     assert all(run.has(uri) for uri in made["bruno"])
     again = made["bruno"][0]
     storage.write_json(run.path("erased", f"{tombstones.tombstone('bruno')}.json"), {"erased": "now"})
-    erasure.sweep(run.location, "bruno")  # what a worker had in hand when it heard of it
+    erasure.sweep(run.location, "bruno")  # removes what a worker wrote before it learned of the deletion
     assert not run.has(again)
 
 
-def test_an_id_that_is_a_word_of_the_layout_takes_nobody_else_along(tmp_path: Path) -> None:
-    run = finished(str(tmp_path), ("hpo", "manifest", "bruno"))
-    theirs = {n for n in storage.list_relative(run.location) if "/bruno" in n}
+def test_an_id_that_equals_a_folder_name_deletes_no_other_data(tmp_path: Path) -> None:
+    run = finished_run(str(tmp_path), ("hpo", "manifest", "bruno"))
+    brunos_files = {n for n in storage.list_relative(run.location) if "/bruno" in n}
     for name in ("hpo", "manifest"):
         marks = erasure.traces_of(run, name)
         erasure.delete(run.location, name)
         assert scan(run.location, name, marks).found == []
-    assert theirs <= set(storage.list_relative(run.location))
+    assert brunos_files <= set(storage.list_relative(run.location))
     assert run.has("run.json")
     assert run.has("recipe.toml")
     assert adapters.list_identities(run.location) == ["bruno"]
 
 
 def test_the_proof_finds_what_an_erasure_missed(tmp_path: Path) -> None:
-    run = finished(str(tmp_path), ("ada",))
+    run = finished_run(str(tmp_path), ("ada",))
     marks = erasure.traces_of(run, "ada")
     erasure.delete(run.location, "ada")
     mark = sorted(marks)[0]
@@ -242,22 +244,22 @@ def test_runs_are_found_below_a_folder(tmp_path: Path, bucket: str) -> None:
     for top in (str(tmp_path), f"{bucket}/team", "memory://team"):
         for name in ("a/run-1", "a/deep/run-2"):
             storage.write_bytes(f"{top}/{name}/run.json", b"{}")
-            storage.write_bytes(f"{top}/{name}/clips/run.json", b"{}")  # inside a run nothing is a run
+            storage.write_bytes(f"{top}/{name}/clips/run.json", b"{}")  # folders inside a run are not searched
         found = [name.removeprefix(f"{top}/") for name in erasure.find_runs(f"{top}/")]
         assert found == ["a/deep/run-2", "a/run-1"]
         assert erasure.find_runs(f"{top}/a/run-1") == [f"{top}/a/run-1"]
-        with pytest.raises(StorageError, match="is no run directory and holds none"):
+        with pytest.raises(StorageError, match="is not a run directory and contains none"):
             erasure.find_runs(f"{top}/nothing")
     fsspec.filesystem("memory").rm("/team", recursive=True)
 
 
-def test_the_command_asks_removes_and_proves(tmp_path: Path) -> None:
-    one, two = (str(tmp_path / name) for name in ("one", "two"))
-    finished(one, ("ada", "bruno"))
-    shutil.copytree(one, two)
+def test_the_command_confirms_deletes_and_writes_a_proof(tmp_path: Path) -> None:
+    first, second = (str(tmp_path / name) for name in ("one", "two"))
+    finished_run(first, ("ada", "bruno"))
+    shutil.copytree(first, second)
     arguments = ["identities", "delete", "ada", "--run", str(tmp_path), "--proof", str(tmp_path / "proof.json")]
-    asked = cli.invoke(app, arguments, input="n\n")
-    assert asked.exit_code == 1
+    declined = cli.invoke(app, arguments, input="n\n")
+    assert declined.exit_code == 1
     assert "ada" in adapters.list_identities(str(tmp_path / "one"))
     done = cli.invoke(app, [*arguments, "--yes"])
     assert done.exit_code == 0, done.output
@@ -268,29 +270,38 @@ def test_the_command_asks_removes_and_proves(tmp_path: Path) -> None:
     assert all(run["named_in"] == [] and run["removed"] and run["scanned"]["tables"] for run in proof["runs"])
     again = cli.invoke(app, [*arguments, "--yes"])
     assert again.exit_code == 0
-    assert "nothing of ada was there" in again.output
+    assert "found no data of ada to delete" in again.output
 
 
 def test_the_command_fails_when_something_is_left(tmp_path: Path) -> None:
-    run = finished(str(tmp_path / "one"), ("ada",))
+    run = finished_run(str(tmp_path / "one"), ("ada",))
     storage.write_bytes(run.path("notes.html"), b"<p>This is ada.")
     result = cli.invoke(app, ["identities", "delete", "ada", "--run", run.location, "--yes"])
     assert result.exit_code == 1
     assert "notes.html still names ada: its content" in result.output
 
 
-def test_nobody_is_proved_gone_who_is_there_under_the_id_of_an_earlier_version(tmp_path: Path) -> None:
-    run = finished(str(tmp_path / "run"), ("7",))
-    line = ["identities", "delete", "0007", "--run", run.location, "--yes", "--proof", str(tmp_path / "proof.json")]
-    refused = cli.invoke(app, line)
-    assert (refused.exit_code, (tmp_path / "proof.json").exists()) == (2, False)
-    assert "nobody called 0007, but 7 — delete 7 if that is the same person" in refused.output
+def test_an_id_that_an_earlier_version_stored_as_a_number_is_rejected(tmp_path: Path) -> None:
+    run = finished_run(str(tmp_path / "run"), ("7",))
+    arguments = [
+        "identities",
+        "delete",
+        "0007",
+        "--run",
+        run.location,
+        "--yes",
+        "--proof",
+        str(tmp_path / "proof.json"),
+    ]
+    rejected = cli.invoke(app, arguments)
+    assert (rejected.exit_code, (tmp_path / "proof.json").exists()) == (2, False)
+    assert "no identity 0007, but it has 7 — delete 7 if that is the same person" in rejected.output
     erasure.delete(run.location, "7")
-    assert cli.invoke(app, line).exit_code == 0
+    assert cli.invoke(app, arguments).exit_code == 0
 
 
-def test_every_proof_remembers_what_was_kept(tmp_path: Path) -> None:
-    run = finished(str(tmp_path / "run"), ("ada", "twin"))
+def test_repeated_proofs_report_shared_photos_and_pushed_copies(tmp_path: Path) -> None:
+    run = finished_run(str(tmp_path / "run"), ("ada", "twin"))
     shared = {"originals": ["a" * 64, "b" * 64]}
     for name in ("ada", "twin"):  # given the same photos
         run.write(identity_uri(name), [replace(run.identity(name), **shared)], Identity)
@@ -300,8 +311,17 @@ def test_every_proof_remembers_what_was_kept(tmp_path: Path) -> None:
     storage.write_json(run.path("scored/twin/notes.json"), {"latents": mark})
     proofs = []
     for name in ("ADA", "ada", "Ada"):
-        line = ["identities", "delete", name, "--run", run.location, "--yes", "--proof", str(tmp_path / "proof.json")]
-        assert cli.invoke(app, line).exit_code == 1
+        arguments = [
+            "identities",
+            "delete",
+            name,
+            "--run",
+            run.location,
+            "--yes",
+            "--proof",
+            str(tmp_path / "proof.json"),
+        ]
+        assert cli.invoke(app, arguments).exit_code == 1
         proofs.append(json.loads((tmp_path / "proof.json").read_text())["runs"][0])
     assert proofs[0]["removed"]
     assert not run.has("identities/ada/identity.parquet")
@@ -311,8 +331,8 @@ def test_every_proof_remembers_what_was_kept(tmp_path: Path) -> None:
         assert proof["pushed_to"] == ["hf://team/a-person"]
 
 
-def test_a_deletion_leaves_no_empty_folder_and_no_word_on_consent(tmp_path: Path) -> None:
-    run = finished(str(tmp_path), ("ada", "bruno"))
+def test_a_deletion_leaves_no_empty_folder_or_consent_entry(tmp_path: Path) -> None:
+    run = finished_run(str(tmp_path), ("ada", "bruno"))
     (tmp_path / "sent" / "ada").mkdir(parents=True)
     permission.note(
         run.location, [ManifestRow("ada", [], consent="no"), ManifestRow("bruno", [], consent="no")], LIMITS
@@ -322,8 +342,8 @@ def test_a_deletion_leaves_no_empty_folder_and_no_word_on_consent(tmp_path: Path
     assert permission.read(run.location).withdrawn == {"bruno": "no"}
 
 
-def test_a_deletion_does_not_list_what_is_not_the_persons(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    run, listed = finished(str(tmp_path), ("ada", "bruno")), []
+def test_a_deletion_does_not_list_other_peoples_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    run, listed = finished_run(str(tmp_path), ("ada", "bruno")), []
     file_sizes = storage.file_sizes
     monkeypatch.setattr(storage, "file_sizes", lambda place: listed.append(place) or file_sizes(place))
     erasure.erase_person(run.location, "ada")

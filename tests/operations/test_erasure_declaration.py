@@ -39,7 +39,7 @@ def metric_row(identity_id: str, video_uri: str) -> MetricRow:
 
 
 @pytest.mark.parametrize("name", ["Stage", "Text", "identity_id", "running", "sft", "report", "cancel", "ledger"])
-def test_an_id_that_is_a_column_state_or_folder_name_takes_no_other_data_along(name: str, tmp_path: Path) -> None:
+def test_an_id_that_is_a_column_state_or_folder_name_deletes_no_other_data(name: str, tmp_path: Path) -> None:
     run = started_run(tmp_path, "ada", "bruno", name)
     commands.send(run, commands.CANCEL, ["ada", name])
     others = [Rejected("stage", "report", "out of memory", "retry"), Rejected("photo", "ada", "blurred", "replace it")]
@@ -70,7 +70,7 @@ def test_the_proof_reports_a_row_of_another_person_that_deletion_keeps(tmp_path:
 
 
 @pytest.mark.parametrize("table", ["others/part-1.parquet", "rows.jsonl", "evaluation/others/part-1.parquet"])
-def test_a_clip_of_several_people_goes_with_each_of_them(table: str, tmp_path: Path) -> None:
+def test_a_clip_of_several_people_is_deleted_with_any_of_them(table: str, tmp_path: Path) -> None:
     run = started_run(tmp_path / "run", "ada", "bruno")
     shown = ("ada", "ada+bruno", "bruno+ADA", "bruno", "ada-2+bruno")
     rows = [metric_row(people, run.path("clips", people, "nods.mp4")) for people in shown]
@@ -94,7 +94,7 @@ def test_the_proof_finds_a_row_of_two_people(tmp_path: Path) -> None:
     assert scan(str(tmp_path), "ada", set()).found == [("part-1.parquet", "its content")]
 
 
-def test_the_clips_that_an_index_lists_go_with_their_rows(tmp_path: Path) -> None:
+def test_indexed_clips_are_deleted_with_their_rows(tmp_path: Path) -> None:
     run = started_run(tmp_path, "ada", "bruno")
     rows = [{"file": f"{number}.mp4", "identity": people} for number, people in enumerate(("ada+bruno", "bruno"))]
     storage.write_bytes(run.path("baseline/clips.jsonl"), "".join(json.dumps(row) + "\n" for row in rows).encode())
@@ -105,7 +105,7 @@ def test_the_clips_that_an_index_lists_go_with_their_rows(tmp_path: Path) -> Non
     assert storage.read_json(run.path("baseline/clips.jsonl")) == rows[1]
 
 
-def test_a_clip_without_a_row_goes_if_an_earlier_revision_of_the_model_named_it(tmp_path: Path) -> None:
+def test_a_clip_without_a_row_is_deleted_if_an_earlier_model_revision_named_it(tmp_path: Path) -> None:
     run, settings, prompt = Run(str(tmp_path)), recipe.load("wan-480p"), Prompt("p", "a {class_word} nods", "training")
     run.open(settings, "b" * 64)
     run.write("prompts.parquet", [prompt], Prompt)
@@ -140,7 +140,7 @@ def test_a_damaged_shared_table_is_named_after_the_photos_are_gone(tmp_path: Pat
     assert ledger.read(run) == {}
 
 
-def test_the_report_goes_even_if_its_removal_fails_at_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_report_is_deleted_even_if_the_first_attempt_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     run, remove = started_run(tmp_path, "ada"), storage.remove
     storage.write_bytes(run.path("report.html"), b"everyone's photos")
 
