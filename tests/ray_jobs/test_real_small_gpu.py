@@ -35,6 +35,7 @@ FRAMES, HEIGHT, WIDTH = 5, 160, 288  # The autoencoder uses tiles only for frame
 SHORT_JOB = {
     "sampling.frames": FRAMES, "sampling.height": HEIGHT, "sampling.width": WIDTH, "sampling.steps": 2,
     "identities.min_photos": 2, "rewards.semantics_frames": 2, "repository.trained_clips": 2,
+    "repository.base_clips": 2,
     "repository.sampling_steps": 0, "selection.still_pairs": 2, "sft.steps": 2, "hpo.steps": 2, "hpo.validate_every": 0,
     "trainer.log_every": 1, "evaluation.clips": 1,
 }  # fmt: skip

@@ -21,7 +21,7 @@ from serve.replica.sampler import BatchFull, BatchSampler, Sample
 from serve.schema import VideoRequest
 from tests.backbones.test_adapters import trained_lora
 from tests.backbones.test_backbones import PROMPTS, SEEDS, plain_call, plain_pipeline
-from tests.backbones.test_people import Watches
+from tests.backbones.test_people import RecordingSteering
 from tests.tiny_models import DEVICE, ROUNDING, tiny_folder, tiny_recipe
 
 REQUEST = VideoRequest("a man jumps", 5, 32, 48, 8, 3, 6.0, 7)
@@ -136,12 +136,12 @@ def test_a_mixed_batch_equals_separate_runs_and_the_plain_pipeline(model: Model)
 @pytest.mark.gpu
 def test_a_steered_video_matches_the_pipeline_and_does_not_affect_others(model: Model) -> None:
     sampler, other = model.sampler(), replace(REQUEST, seed=8)
-    sampler.admit("steered", REQUEST, steering=Watches(0.5))
+    sampler.admit("steered", REQUEST, steering=RecordingSteering(0.5))
     sampler.admit("other", other)
     results = finish(sampler)
     backbone, plain = model.plain(other, None)
     torch.testing.assert_close(results["other"], plain, atol=ROUNDING, rtol=0)
-    steered = backbone.sample([REQUEST.prompt], [REQUEST.seed], steering=[Watches(0.5)])
+    steered = backbone.sample([REQUEST.prompt], [REQUEST.seed], steering=[RecordingSteering(0.5)])
     torch.testing.assert_close(results["steered"], steered, atol=ROUNDING, rtol=0)
 
 
