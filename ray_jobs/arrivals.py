@@ -69,13 +69,13 @@ class Arrivals:
         Raises:
             ManifestError: the manifest cannot be read.
         """
-        self.look(first=True)
+        self.refresh(first=True)
         for record in [record for record in self.ledger.records.values() if record.state in UNFINISHED_STATES]:
             if record.identity_id not in self.rows:  # otherwise the identity would stay unfinished forever
                 problem = f"no usable row of the manifest names {record.identity_id} any more"
                 self.accounts.failed(record.identity_id, MagicIDError(problem, "add the row again to resume"))
 
-    def look(self, first: bool = False) -> None:
+    def refresh(self, first: bool = False) -> None:
         """Apply manifest changes and pending commands. Read errors are raised only if `first`, and otherwise logged."""
         with self._lock:
             for update in (self._read_manifest, self._apply_commands):  # a broken manifest must not block commands
@@ -89,7 +89,7 @@ class Arrivals:
 
     # ---- waves ------------------------------------------------------------------------------------------------
 
-    def take(self, size: int) -> list[ManifestRow]:
+    def start_wave(self, size: int) -> list[ManifestRow]:
         """Start the next wave and return its rows: at most `size`, and none if no identity may start."""
         with self._lock:  # the threads of other waves change the same state
             if window := self.accounts.recipe.fleet.window:  # a cluster that has grown runs one more wave than before
@@ -101,7 +101,7 @@ class Arrivals:
                 self.accounts.begin(row)
             return wave
 
-    def give_back(self, rows: Iterable[ManifestRow]) -> None:
+    def finish_wave(self, rows: Iterable[ManifestRow]) -> None:
         """Release the identities of a wave that has ended, and erase the files of those that were deleted."""
         with self._lock:
             for row in rows:
@@ -111,7 +111,7 @@ class Arrivals:
 
     def still_wanted(self, names: Iterable[str]) -> set[str]:
         """Return the people who may start the next stage: they are not cancelled or deleted, and still consent."""
-        self.look()
+        self.refresh()
         names = list(names)
         refusals, wanted = self._read_permission(names), set[str]()
         for name in names:
@@ -146,7 +146,7 @@ class Arrivals:
         rows, unreadable = manifests.read_manifest(self.people)
         rows = permission.read(self.run.location, self._refusals).resolve_rows(rows, list(self.ledger.records))
         self._refusals = permission.note(self.run.location, rows, self.accounts.recipe.identities)
-        self.accounts.set_aside_rows([row for row in unreadable if not self._deletions.is_deleted(row.name)])
+        self.accounts.reject_rows([row for row in unreadable if not self._deletions.is_deleted(row.name)])
         new = [row for row in rows if self.rows.get(row.id) != row]
         # Distinct arrival times preserve the manifest's order among rows that are read together.
         now = self.accounts.clock()
@@ -169,7 +169,7 @@ class Arrivals:
             return
         if record and record.state == ledger.RUNNING and row.id in self._in_flight:
             if previous_row and content_sha256(row) != content_sha256(previous_row):
-                self.accounts.set_aside("identity", row.id, another_row(row, "it was started"))
+                self.accounts.reject("identity", row.id, another_row(row, "it was started"))
             return
         if previous_row and record and record.state == ledger.FAILED:
             self._reset_attempts(row.id)
@@ -181,11 +181,11 @@ class Arrivals:
     def _stays_done(self, row: ManifestRow, adapter: str | None) -> bool:
         """Return whether a finished identity needs no more work. Report its row if it changed or lacks consent."""
         if (reason := self._refusals.denial_reason(row.id)) is not None:
-            self.accounts.set_aside("identity", row.id, errors(self.run.location, {row.id: reason})[row.id])
+            self.accounts.reject("identity", row.id, errors(self.run.location, {row.id: reason})[row.id])
         elif not is_published(self.run, row.id, adapter):
             return False
         elif not is_as_begun(row, self.run, self.ledger):
-            self.accounts.set_aside("identity", row.id, another_row(row, "its adapter was made"))
+            self.accounts.reject("identity", row.id, another_row(row, "its adapter was made"))
         return True
 
     # ---- deletions and commands -------------------------------------------------------------------------------

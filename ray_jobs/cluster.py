@@ -99,7 +99,7 @@ def submission() -> str:
     return str(job_config.get("metadata", {}).get("job_submission_id", ""))
 
 
-def check_list(people: str) -> None:
+def check_manifest_location(people: str) -> None:
     """Raise ManifestError if this is a submitted job and the manifest's local path does not exist on the cluster."""
     if submission() and "://" not in people and not os.path.exists(people):
         raise ManifestError(

@@ -45,7 +45,7 @@ from magicid.schema import Prompt
 from magicid.training import loggers
 from ray_jobs import method
 from ray_jobs.arrivals import Arrivals
-from ray_jobs.cluster import check_list, connect, run_location, submission, with_shared_gpus
+from ray_jobs.cluster import check_manifest_location, connect, run_location, submission, with_shared_gpus
 from ray_jobs.gpus import fit_to_cluster
 from ray_jobs.job import Job
 from ray_jobs.monitoring.accounts import Accounts
@@ -63,7 +63,7 @@ _NAMED_FAILURES = 5
 def train(identities: str, out: str, recipe_name: str, overrides: dict[str, Any]) -> api.TrainResult:
     """Connect to Ray and run the whole job. `magicid.api.train` documents the arguments and errors."""
     run = Run(run_location(out))
-    check_list(identities)
+    check_manifest_location(identities)
     settings, explicit = run.recipe_for(recipe_name, overrides), recipe.explicit_keys(recipe_name, overrides)
     with _keeping_sigterm_handler():
         connect(settings)
@@ -156,18 +156,18 @@ def run_waves(job: Job) -> None:
     while True:
         job.lease.check()
         if time.monotonic() - last_read > fleet.manifest_s:
-            arrivals.look()
+            arrivals.refresh()
             last_read = time.monotonic()
         gpus = ray.cluster_resources().get("GPU", 0.0)
         while len(waves) < waves_at_once(gpus):
-            if not (rows := arrivals.take(wave_size(job.recipe, gpus))):
+            if not (rows := arrivals.start_wave(wave_size(job.recipe, gpus))):
                 break
             waves[threads.submit(method.customize, job, rows)] = rows
         if not waves:
             return
         finished, _ = wait(waves, min(_POLL_S, fleet.manifest_s), FIRST_COMPLETED)
         for wave in finished:
-            arrivals.give_back(waves.pop(wave))
+            arrivals.finish_wave(waves.pop(wave))
             wave.result()
         accounts.report()
 
@@ -177,7 +177,7 @@ def report_long_prompts(all_prompts: Sequence[Prompt], accounts: Accounts) -> No
     for prompt in all_prompts:
         length = prompt_length(accounts.recipe, prompts.for_class(prompt.text, "person"))
         if length.too_long:
-            accounts.set_aside(
+            accounts.reject(
                 "prompt", prompt.prompt_id, MagicIDError(f"it {length}", "start a new run with shorter prompts")
             )
 

@@ -145,7 +145,7 @@ class Job:
 
             missing = [clip for key, clip in all_clips.items() if key not in made]
             made |= passes.make(self.recipe, self.run, self.name, missing, self.accounts.add_clips, generated)
-        self.accounts.set_aside_clips(clip for clip in made.values() if clip.again is not None)
+        self.accounts.reject_clips(clip for clip in made.values() if clip.again is not None)
         for person in people:
             results = [made[passes.key(clip)] for clip in needed[person.id]]
             person.made[stage] = [clip for clip in results if clip.error is None]

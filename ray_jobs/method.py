@@ -99,7 +99,7 @@ def choose_adapter(job: Job, person: WaveMember) -> None:
     clip_ids = {step: [clip.clip_id for clip in clips] for step, (_, clips) in person.candidates.items()}
     best = job.call(short_tasks.choose_adapter, job.run.location, person.id, trained, clip_ids)
     if problem := candidates.not_learnt(best, person.recipe.identities.outlier_similarity):
-        job.accounts.set_aside("adapter", person.id, problem)
+        job.accounts.reject("adapter", person.id, problem)
     if best:
         person.step, person.adapters["hpo"] = best.step, person.candidates[best.step][0]
 

@@ -129,7 +129,7 @@ class Accounts:
 
     # ---- rejections -------------------------------------------------------------------------------------------
 
-    def set_aside(self, kind: str, name: str, error: MagicIDError) -> None:
+    def reject(self, kind: str, name: str, error: MagicIDError) -> None:
         """Record and log an input that is skipped or flagged. The run continues."""
         with self._lock:
             self.rejected.append(Rejected(kind, name, error.problem, error.action))
@@ -140,11 +140,11 @@ class Accounts:
         """Report a checked person's skipped photos, and log the warnings about the remaining ones."""
         left_out = max(0, len(row.photos) - len(person.photos))  # each has a warning, and those come first
         for warning in person.warnings[:left_out]:
-            self.set_aside("photo", row.id, MagicIDError(warning, "replace the photo, or leave it out"))
+            self.reject("photo", row.id, MagicIDError(warning, "replace the photo, or leave it out"))
         for remark in person.warnings[left_out:]:
             self.display.say(f"{row.id}: {remark}", "yellow")
 
-    def set_aside_clips(self, failed: Iterable[Made]) -> None:
+    def reject_clips(self, failed: Iterable[Made]) -> None:
         """Record the clips that failed on every attempt. A shared clip is reported once, not once per identity."""
         for clip in failed:
             name, error = clip.identity_id, MagicIDError(str(clip.again), "the run continues; run it again to retry")
@@ -154,9 +154,9 @@ class Accounts:
                 self._rejected_clips[name].add(clip.clip_id)
                 problem, count = f"clip {clip.clip_id}: {clip.again}", record.failed_clips + 1
                 self.ledger.update(name, problem=problem, action=error.action, failed_clips=count)
-            self.set_aside("clip", clip.clip_id, error)
+            self.reject("clip", clip.clip_id, error)
 
-    def set_aside_rows(self, rows: Sequence[Rejected]) -> None:
+    def reject_rows(self, rows: Sequence[Rejected]) -> None:
         """Record each unreadable manifest row once, and log the first `MAX_LOGGED_ROWS` of them."""
         known = set(self.rejected)
         new = [row for row in dict.fromkeys(rows) if row not in known]
@@ -185,7 +185,7 @@ class Accounts:
         """Mark an identity as failed, and report the error."""
         if identity_id in self.ledger.records:
             self.end(identity_id, state=ledger.FAILED, problem=error.problem, action=error.action)
-            self.set_aside("identity", identity_id, error)
+            self.reject("identity", identity_id, error)
 
     def forget(self, identity_id: str) -> None:
         """Drop the ledger record, the trace and the rejections of a person who was deleted."""

@@ -33,7 +33,7 @@ def write_report(accounts: Accounts) -> str:
         storage.write_bytes(location, build_report(accounts.run, accounts.recipe.fleet.report_identities).encode())
     except Exception as error:
         problem = error if isinstance(error, MagicIDError) else MagicIDError(cause(error), "run again to retry")
-        accounts.set_aside("stage", "report", problem)
+        accounts.reject("stage", "report", problem)
         return "none; see above"
     return location
 

@@ -71,10 +71,10 @@ class Driver:
             with suppress(MagicIDError):  # A deletion has removed the stage's input.
                 getattr(self, f"_{STAGES[self._stage]}")(row)
         self._stage += 1
-        self.arrivals.look()
+        self.arrivals.refresh()
         if self._stage >= len(STAGES) or not self.started:
-            self.arrivals.give_back(self._wave)
-            self._wave = self.started = self.arrivals.take(2)
+            self.arrivals.finish_wave(self._wave)
+            self._wave = self.started = self.arrivals.start_wave(2)
             self._stage = 0
         admitted = self.arrivals.still_wanted([row.id for row in self.started])
         self.started = [row for row in self.started if row.id in admitted]

@@ -68,7 +68,7 @@ def test_an_unexpected_exception_exits_without_waiting_for_waves(
 def test_a_failed_shared_clip_is_reported_once(accounts: Accounts) -> None:
     accounts.ledger.update("ada", owner="team")
     failed = [Made(name, "V_s", whose, again="it fell") for name, whose in (("a", "ada"), ("b", None), ("c", "gone"))]
-    accounts.set_aside_clips(failed)
+    accounts.reject_clips(failed)
     assert [row.name for row in accounts.rejected] == ["a", "b"]
     record = accounts.ledger.records["ada"]
     assert (record.failed_clips, record.problem) == (1, "clip a: it fell")
@@ -79,7 +79,7 @@ def test_a_warning_does_not_exclude_a_photo(accounts: Accounts, screen: io.Strin
     person = Identity("ada", "team", ["identities/ada/photo-1.png", "identities/ada/photo-2.png"], warnings=warnings)
     accounts.photos(ManifestRow("ada", ["1.png", "2.png", "3.png"]), person)
     assert [row.problem for row in accounts.rejected] == ["3.png shows no face"]
-    assert screen.getvalue().count("set aside") == 1
+    assert screen.getvalue().count("skipped") == 1
     assert "ada: 2.png is turned away" in screen.getvalue()
 
 

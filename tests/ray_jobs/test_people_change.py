@@ -197,8 +197,8 @@ def test_deleting_a_person_during_a_stage_leaves_no_data(tmp_path: Path, stage: 
     out, marks, rows = tmp_path / "run", set[str](), [person("ada"), person("bo")]
 
     def delete(accounts: Accounts, _: str) -> None:
-        accounts.set_aside("photo", "ada", MagicIDError("1.png is dark", "replace it"))
-        accounts.set_aside("photo", "bo", MagicIDError("2.png is dark", "replace it"))
+        accounts.reject("photo", "ada", MagicIDError("1.png is dark", "replace it"))
+        accounts.reject("photo", "bo", MagicIDError("2.png is dark", "replace it"))
         accounts.ledger.flush()
         marks.update(erasure.traces_of(accounts.run, "ada"))
         erasure.delete(accounts.run.location, "ada")

@@ -21,7 +21,7 @@ from magicid import recipe
 from magicid.errors import BackboneError, MagicIDError, ManifestError, StorageError
 from magicid.runs.directory import Run
 from ray_jobs import submit
-from ray_jobs.cluster import check_list
+from ray_jobs.cluster import check_manifest_location
 from ray_jobs.submit import app, check_models, connect, entrypoint, location, submission_id
 from tests.ray_jobs.job import free_ports, write_people
 
@@ -229,12 +229,12 @@ def test_a_recipe_mismatch_is_reported_before_submission(cluster: Cluster, tmp_p
 
 
 def test_a_manifest_missing_on_the_cluster_gets_an_upload_hint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    check_list("/not/there.jsonl")  # outside a submitted job, the manifest reader reports the error
+    check_manifest_location("/not/there.jsonl")  # outside a submitted job, the manifest reader reports the error
     monkeypatch.setenv("RAY_JOB_CONFIG_JSON_ENV_VAR", '{"metadata": {"job_submission_id": "run-1"}}')
-    check_list(str(tmp_path))
-    check_list("s3://bucket/people.jsonl")
+    check_manifest_location(str(tmp_path))
+    check_manifest_location("s3://bucket/people.jsonl")
     with pytest.raises(ManifestError, match=r"/not/there\.jsonl is not there on the cluster.*relative path"):
-        check_list("/not/there.jsonl")
+        check_manifest_location("/not/there.jsonl")
 
 
 def test_working_dir_rejects_relative_model_folders() -> None:
