@@ -112,6 +112,17 @@ def customize(
             lease.release()
 
 
+def _load_prompts(settings: Recipe) -> list[Prompt]:
+    """Load the run's prompts. A local language model writes them in a task, because the driver requested no GPU."""
+    if settings.prompts.source != "transformers" or not settings.resources.generator.gpus:
+        return prompts.load_prompts(settings.prompts)
+    task: Any = ray.remote(num_cpus=0, num_gpus=1, max_calls=1)(prompts.load_prompts)
+    try:
+        return list(ray.get(task.remote(settings.prompts)))
+    except ray.exceptions.RayTaskError as error:
+        raise (error.cause or error) from None
+
+
 def _drive(settings: Recipe, run: Run, people: str, display: Display, lease: Lease) -> api.TrainResult:
     """Process all identities while holding the lease, then write the report and the summary."""
     start_id, writer = uuid.uuid4().hex[:12], Ledger(run, lease.fence, may_write=lease.check)
@@ -119,7 +130,7 @@ def _drive(settings: Recipe, run: Run, people: str, display: Display, lease: Lea
     try:
         storage.remove(run.path("attempts"))  # left by killed drivers; attempts are counted per start
         if not run.has("prompts.parquet"):
-            run.write("prompts.parquet", prompts.load_prompts(settings.prompts), Prompt)
+            run.write("prompts.parquet", _load_prompts(settings), Prompt)
         all_prompts = run.read("prompts.parquet", Prompt)
         report_long_prompts(all_prompts, accounts)
         arrivals = Arrivals(accounts, people, start_id)

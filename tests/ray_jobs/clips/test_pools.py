@@ -16,7 +16,7 @@ from magicid import recipe
 from magicid.errors import MagicIDError
 from magicid.runs.directory import Run
 from magicid.schema import Clip
-from ray_jobs import ray_data
+from ray_jobs import customize, ray_data
 from ray_jobs.clips import passes, stages
 from ray_jobs.training import trainers
 from ray_jobs.training.turns import Training
@@ -152,3 +152,10 @@ def test_the_passes_of_two_waves_finish_on_two_gpus(grow_to, tmp_path):
     with ThreadPoolExecutor() as threads:
         made = [clip for own in threads.map(lambda owner: make(settings, run, owner, clips=4), "ab") for clip in own]
     assert [set(clip.seconds) for clip in made] == [EVERY_STAGE] * 8
+
+
+def test_a_local_prompt_model_runs_in_a_task_that_requested_a_gpu(grow_to, monkeypatch):
+    grow_to(1)
+    monkeypatch.setattr(customize.prompts, "load_prompts", lambda settings: ray.get_gpu_ids())
+    settings = recipe.load("wan22-5b", {"prompts.source": "transformers", "prompts.model": "models/writer"})
+    assert len(customize._load_prompts(settings)) == 1
