@@ -1,10 +1,12 @@
-"""Choose which HPO checkpoint to publish: the one with the best validation clips, which need not be the last.
+"""Choose which HPO (preference training) checkpoint to publish, by scoring validation clips from each one.
 
-Each kept checkpoint generates a few clips with the prompts and seeds of V_t, the SFT adapter's clips. Adapters are
-therefore compared on paired clips, which needs a fortieth of the clips that independent seeds would need. A clip's
-identity reward (R_id) varies by 0.03 between two adapters and by 0.16 between prompts. These are standard deviations
-over eight people of the face world, measured with the results table's recogniser (docs/results/test-captions.parquet,
-steps 145 and 170).
+The best checkpoint is not always the last. Each saved checkpoint generates a few clips with the same prompts and seeds
+as the SFT adapter's clips, so that adapters are compared on matched clips.
+
+Matching needs about 1/40 of the clips that independent seeds would need, because a clip's face similarity has a
+standard deviation of 0.03 between two adapters but 0.16 between prompts. These figures were measured on eight people of
+the face world (the cartoon test setup), with the face recogniser used for the published results
+(docs/results/test-captions.parquet, steps 145 and 170).
 """
 
 from __future__ import annotations
@@ -16,21 +18,26 @@ import numpy as np
 from magicid.errors import MagicIDError
 from magicid.schema import Candidate, ScoredClip
 
-# Between consecutive checkpoints in the face world, a clip's identity reward (R_id) varies by 0.03 and its motion
-# reward (R_dy) by 12% (standard deviations). Differences within the two margins below are treated as noise.
-LIKENESS_NOISE = 0.05  # R_id
+# Between consecutive checkpoints in the face world, a clip's identity reward varies by 0.03 and its motion
+# reward by 12% (standard deviations). Differences within the two margins below are treated as noise.
+LIKENESS_NOISE = 0.05  # in units of the identity reward (cosine similarity)
 # The fraction of the SFT adapter's motion that a checkpoint must keep. HPO is meant to increase motion.
 MOTION_KEPT = 0.8
 
 
 def judge(trained: Sequence[ScoredClip], kept: Mapping[int, Sequence[ScoredClip]]) -> list[Candidate]:
-    """Estimate the likeness and motion of the SFT adapter and of each kept HPO checkpoint.
+    """Estimate the likeness (face similarity) and motion of the SFT adapter and of each saved HPO checkpoint.
 
-    The SFT adapter gets the mean over all of its clips. Each checkpoint gets that mean, adjusted by how it differs from
-    the SFT adapter on the seeds that all adapters have: by the difference for likeness, by the ratio for motion.
+    The SFT adapter's estimates are its mean rewards over all of its clips. A checkpoint has only a few clips, so it is
+    compared with the SFT adapter on the seeds that all adapters share:
+
+        likeness = mean(SFT, all seeds) + mean(checkpoint, shared seeds) - mean(SFT, shared seeds)
+        motion   = mean(SFT, all seeds) * mean(checkpoint, shared seeds) / mean(SFT, shared seeds)
+
+    The first line averages the identity reward, and the second averages the motion reward.
 
     Args:
-        trained: The SFT adapter's scored clips of the person (V_t).
+        trained: The SFT adapter's scored clips of the person.
         kept: The scored clips of each checkpoint, by HPO step.
 
     Returns:
@@ -64,9 +71,9 @@ def judge(trained: Sequence[ScoredClip], kept: Mapping[int, Sequence[ScoredClip]
 
 
 def best(sft: Candidate, kept: Sequence[Candidate]) -> Candidate:
-    """Return the checkpoint with the highest likeness among those that keep most of the SFT adapter's motion.
+    """Return the checkpoint with the best face similarity among those with `motion >= MOTION_KEPT * sft.motion`.
 
-    If no checkpoint keeps enough motion, return the one that moves most. Ties, including differences within
+    If no checkpoint has that much motion, return the one with the most motion. Ties, including differences within
     `LIKENESS_NOISE`, go to the latest checkpoint, because it has trained longest on the preference pairs.
 
     Args:
@@ -80,11 +87,11 @@ def best(sft: Candidate, kept: Sequence[Candidate]) -> Candidate:
 
 
 def not_learnt(chosen: Candidate | None, least: float) -> MagicIDError | None:
-    """Return a warning if the published adapter may not have learnt the person, or None if it has.
+    """Return a warning if the published adapter's clips do not measurably resemble the person, and None otherwise.
 
     Args:
         chosen: The published candidate, or None if its validation clips show no face.
-        least: The minimum similarity between two photos of one person, `identities.outlier_similarity`.
+        least: The lowest face similarity that counts as the same person (`identities.outlier_similarity`).
     """
     if chosen is None:  # With so few clips, the prompts alone can be the cause.
         return MagicIDError(

@@ -1,8 +1,8 @@
 """Generate or load the key and certificates that sign C2PA provenance.
 
-A generated certificate proves that clips come from the same source and were not modified, but only its creator has a
-reason to trust it. For third parties, use a certificate from an authority that they trust, such as one on C2PA's trust
-list or your own.
+A certificate that magicid generates proves that clips come from the same source and were not modified, but only its
+creator has a reason to trust it. For third parties, use a certificate from an authority that they trust, such as an
+authority on C2PA's trust list or your organisation's own.
 """
 
 from __future__ import annotations
@@ -42,8 +42,8 @@ class ProvenanceError(MagicIDError):
 def make_files(folder: Path) -> None:
     """Create `certificate.pem`, `key.pem` (mode 0600) and `root.pem` in a new folder, unless they already exist.
 
-    The operation is atomic. If several processes start at once, the first one's files are kept. The root's private key
-    is discarded, so that it cannot sign anything else.
+    The operation is atomic. If several processes start at once, the files of the first process to finish are kept. The
+    root's private key is discarded, so that it cannot sign anything else.
 
     Raises:
         ProvenanceError: The folder cannot be written.
@@ -128,7 +128,7 @@ def _reason(error: Exception) -> str:
 
 
 def _generate_files() -> dict[str, bytes]:
-    """Generate a leaf certificate that meets C2PA's profile, its key and its root. Return them by file name."""
+    """Generate a C2PA signing certificate, its private key and its root certificate, as PEM bytes by file name."""
     root_key, key = ec.generate_private_key(ec.SECP256R1()), ec.generate_private_key(ec.SECP256R1())
     root = (
         _certificate_builder(_ROOT_SUBJECT, root_key.public_key(), root_key.public_key())

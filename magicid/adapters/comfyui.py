@@ -1,11 +1,11 @@
 """Convert adapters between diffusers' LoRA format and ComfyUI's.
 
-ComfyUI uses the layer names of the original models and ignores all other names. kohya's trainers use the same layers
-with a different spelling, which `restore` also reads.
+ComfyUI uses the layer names from each model's original release and ignores all other names. kohya's trainers use the
+same layers with a different spelling, which `restore` also reads.
 
-One original layer can stack several diffusers modules, such as q, k and v. Their LoRAs are fused into one whose rank is
-the sum of their ranks: the A matrices are concatenated, and the B matrices form a block-diagonal matrix. The weight
-update is exactly the same. Converting back drops the zero blocks.
+One original layer can stack several diffusers modules, such as q, k and v. Their LoRAs are fused into a single LoRA
+whose rank is the sum of their ranks: the A matrices are concatenated, and the B matrices form a block-diagonal matrix.
+The weight update is exactly the same. Converting back drops the zero blocks.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _NOTE = "Makes AI-generated pictures of a real person: use it only for what that
 
 
 def convert(published: dict[str, Tensor], rank: int, alpha: float) -> dict[str, Tensor]:
-    """Convert published LoRA tensors to ComfyUI's `lora_down.weight`, `lora_up.weight` and `alpha` per layer.
+    """Convert LoRA tensors from diffusers' format to ComfyUI's `lora_down.weight`, `lora_up.weight` and `alpha`.
 
     Args:
         published: `transformer.<module>.lora_A.weight` (rank, in) and `.lora_B.weight` (out, rank) of every module.
@@ -63,7 +63,7 @@ def convert(published: dict[str, Tensor], rank: int, alpha: float) -> dict[str, 
 
 
 def restore(original: dict[str, Tensor], model: VideoModel) -> dict[str, Tensor] | None:
-    """Invert `convert`: return tensors under their published names, with the scale folded into B.
+    """Convert LoRA tensors from ComfyUI's or kohya's format to diffusers' names, with alpha / rank folded into B.
 
     Args:
         original: Each layer's `lora_down.weight` or `lora_A.weight`, its `lora_up.weight` or `lora_B.weight`, and its
@@ -74,7 +74,7 @@ def restore(original: dict[str, Tensor], model: VideoModel) -> dict[str, Tensor]
         The tensors, without modules whose update is zero, or None if any tensor is not in this format.
 
     Raises:
-        RuntimeError: A layer's rows cannot be split among its modules.
+        RuntimeError: The rows of a fused layer, such as qkv, cannot be split among its diffusers modules.
     """
     modules = {
         (blocks, layer.replace(".", "_")): (kind, parts)
@@ -109,8 +109,8 @@ def by_expert(published: dict[str, Tensor]) -> dict[str, dict[str, Tensor]]:
     """Split the tensors by transformer, because ComfyUI needs one LoRA file for each.
 
     Returns:
-        `{"": published}` for a model with one transformer. For a model with two experts, the keys are "high-noise" and
-        "low-noise", and the tensors of both are named with the prefix `transformer.`.
+        `{"": published}` for a model with one transformer. For a model with two transformers (experts), the keys are
+        "high-noise" and "low-noise", and the tensors of both are named with the prefix `transformer.`.
     """
     second = {name: tensor for name, tensor in published.items() if name.startswith("transformer_2.")}
     if not second:
@@ -123,7 +123,10 @@ def by_expert(published: dict[str, Tensor]) -> dict[str, dict[str, Tensor]]:
 
 
 def base_model(published: dict[str, Tensor]) -> str | None:
-    """Return the name of the public model whose blocks and width fit the tensors, or None, as for the face world."""
+    """Infer the public base model from the LoRA tensors' block names and hidden size, and return its name.
+
+    Return None if no public model matches, as with the small models that are used for CPU tests.
+    """
     experts = len(by_expert(published))
     for name, tensor in published.items():
         if name.endswith(".to_q.lora_A.weight"):
@@ -134,9 +137,10 @@ def base_model(published: dict[str, Tensor]) -> str | None:
 
 
 def to_bytes(published: dict[str, Tensor], rank: int, alpha: float, version: str, base: str | None = None) -> bytes:
-    """Serialise the result of `convert` as a safetensors file. Raises AdapterError like `convert`.
+    """Convert LoRA tensors to ComfyUI's format and serialise them as a safetensors file.
 
-    The metadata names the base model and the adapter version, but not the person. The output is deterministic.
+    The metadata names the base model and the adapter version, but not the person. The output is deterministic. Raises
+    AdapterError if a tensor has no equivalent in ComfyUI's format.
     """
     details = {"adapter_version": version, "base_model": base or base_model(published) or "unknown", "note": _NOTE}
     # Use one key, because safetensors writes several keys in random order.

@@ -32,8 +32,9 @@ def add(run: str, name: str, files: Sequence[str], recipe: Recipe, *, owner: str
 
     Args:
         name: The adapter's name, which follows the rules for identity ids. The files become its newest version.
-        files: safetensors files with the tensor names of diffusers, ComfyUI or kohya's trainers. For a model with two
-            experts, one file applies to both; of two files, the first is for high noise and the second for low noise.
+        files: safetensors files with the tensor names of diffusers, ComfyUI or kohya's trainers. If the model has two
+            transformers (experts), a single file is applied to both. With two files, the first is for the high-noise
+            expert and the second for the low-noise expert.
         owner: The tenant that owns the adapter, or `*` to let every tenant use it.
         consent: The reference to the consent of the person whom the adapter shows.
 
@@ -62,7 +63,7 @@ def add(run: str, name: str, files: Sequence[str], recipe: Recipe, *, owner: str
 
 
 def _read_lora_file(file: str, model: VideoModel) -> dict[str, Tensor]:
-    """Read a LoRA file into published tensor names, scaled so that each module adds B A x + bias."""
+    """Read a LoRA file into diffusers' tensor names. Its scale is folded in, so each module adds `B @ A @ x + bias`."""
     data = storage.read_bytes(file)
     try:
         stored = safetensors.torch.load(data)
@@ -87,7 +88,7 @@ def _read_lora_file(file: str, model: VideoModel) -> dict[str, Tensor]:
 
 
 def _apply_alpha(key: str, tensors: dict[str, Tensor], settings: dict[str, Any]) -> Tensor:
-    """Scale a module's B matrix or bias by the alpha / rank in the file's metadata. Like diffusers, default to 1."""
+    """Return the B matrix or bias `key`, scaled by alpha / rank from the file's metadata, or by 1 without an alpha."""
     full_name = key.rpartition(".lora_")[0]
     part, _, module = full_name.partition(".")
     lora_a = tensors.get(f"{full_name}.lora_A.weight")

@@ -1,4 +1,6 @@
-"""Aliases and canaries for the versions of an identity's adapter, stored in `adapters/<identity>/aliases.json`.
+"""Aliases for the versions of an identity's adapter, stored in `adapters/<identity>/aliases.json`.
+
+An alias can also have a canary, which is a second version that receives a share of its requests.
 
 The file is small and is replaced atomically. A reader sees either the old or the new aliases, and the last writer wins.
 """
@@ -41,7 +43,8 @@ class Alias:
     """A name that points to a version of an identity's adapter.
 
     Attributes:
-        canary_version: The version that a fraction `canary_share` (0 to 1) of requests gets instead, or None.
+        canary_version: A second version that serves some of the alias's requests, or None.
+        canary_share: The fraction of requests, from 0 to 1, that `canary_version` serves.
         previous: The versions that the alias pointed to before, oldest first.
     """
 
@@ -87,7 +90,7 @@ def check_may_enter(run: str, name: str, owner: str, consent: str = "") -> str:
         consent: The consent reference that comes with the adapter.
 
     Returns:
-        The name as the run spells it.
+        The name, with the capitalisation that the run already uses for it.
 
     Raises:
         AdapterError: The name belongs to another owner, or to a person who was deleted or has not consented.
@@ -189,7 +192,7 @@ def delete(run: str, identity_id: str, version: str | None = None) -> list[str]:
     """Remove one version, even a damaged one, or all adapters and aliases of an identity. Return the removed versions.
 
     Raises:
-        AdapterError: The adapter does not exist, or an alias points to the single version that is to be removed.
+        AdapterError: The adapter does not exist, or `version` is given and an alias still points to it.
         StorageError: A file cannot be removed.
     """
     identity_id = spelled(run, identity_id)

@@ -1,8 +1,8 @@
 """Sign and read C2PA manifests, which mark a clip or image as AI-generated and name the model that made it.
 
 A manifest names the generator, the base model and the adapter's version, which is a hash. It names no person, owner,
-prompt or request, because it travels with the clip and the person has not agreed to be named. The operator can find the
-person from the version.
+prompt or request, because it travels with the clip and the person has not agreed to be named. The operator can look up
+the person from the adapter's version.
 
 This module never uses the network: it contacts no timestamp authority, checks no revocation and fetches no remote
 manifest.
@@ -65,7 +65,8 @@ class Provenance:
         trusted: Whether the signer's certificate chains to the root that was passed to `read`. If not, anyone could
             have signed the file.
         ai_generated: Whether the manifest declares the content AI-generated.
-        claim: The claim, or None if the manifest is unreadable or not magicid's. Rely on it only if `state` is `valid`.
+        claim: What the manifest says about the clip, or None if it is unreadable or was not written by magicid. Rely on
+            it only if `state` is `valid`.
         signed_by: The names in the signer's certificate.
         problems: Why the manifest is invalid, or where a remote manifest is stored.
     """
@@ -80,7 +81,13 @@ class Provenance:
 
 @dataclass(frozen=True)
 class Signer:
-    """A C2PA signing `algorithm`, a PEM certificate `chain` with the leaf first, and its PKCS #8 PEM `key`."""
+    """The credentials that sign C2PA manifests.
+
+    Attributes:
+        algorithm: The C2PA name of the signing algorithm, such as `es256`.
+        chain: The PEM certificate chain, starting with the signer's certificate.
+        key: The signer's private key as PKCS #8 PEM.
+    """
 
     algorithm: str
     chain: bytes
@@ -105,9 +112,10 @@ class Signer:
 
     @classmethod
     def self_made(cls, folder: str | Path) -> Signer:
-        """Load the signer from a dedicated folder, and generate its files on first use.
+        """Load a signer with a self-generated certificate from `folder`, creating the files on first use.
 
-        The folder holds `certificate.pem`, `key.pem` (mode 0600) and `root.pem`, which verifiers pass to `read`.
+        The folder holds `certificate.pem`, `key.pem` (mode 0600) and `root.pem`. To verify a signed file, pass the
+        contents of `root.pem` to `read`.
 
         Raises:
             ProvenanceError: The folder cannot be written or read.
@@ -195,7 +203,10 @@ def _actions(manifest: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def _claim(manifest: dict[str, Any]) -> Claim | None:
-    """Return the claim that `sign` wrote, or None if the manifest has another structure, since anyone can write one."""
+    """Extract magicid's claim from a C2PA manifest.
+
+    Return None if the manifest does not have the structure that `sign` writes, as when another tool wrote it.
+    """
     for action in _actions(manifest):
         try:
             parameters, generator = action["parameters"], manifest["claim_generator_info"][0]

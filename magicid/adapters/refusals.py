@@ -13,7 +13,9 @@ _THREADS = 32  # An object store needs tens of milliseconds per manifest.
 
 
 def refused(run: str) -> dict[str, str]:
-    """Return the denial reason for each identity whose adapter may not be used. Every manifest is read once.
+    """Map each person who has a published adapter, but was deleted or has no consent, to the reason.
+
+    Each adapter's manifest is read once.
 
     Raises:
         StorageError: The adapters cannot be listed, or a manifest cannot be read.
@@ -38,7 +40,7 @@ def check(location: str) -> None:
 
     Raises:
         AdapterError: The adapter does not exist, or was removed.
-        IdentityError: The person may not be used.
+        IdentityError: The person was deleted or has no consent.
         StorageError: The run cannot be read.
     """
     run, _, identity_id, _ = location.rstrip("/").rsplit("/", 3)
@@ -49,7 +51,7 @@ def check(location: str) -> None:
 
 
 def errors(run: str, refusals: Mapping[str, str]) -> dict[str, IdentityError]:
-    """Turn the result of `refused` into one error per identity, whose action is the command that deletes the person."""
+    """Turn a mapping from identity id to denial reason into errors that suggest the command to delete each person."""
     return {
         person: IdentityError(
             f"{person} {reason}, and an adapter is back"

@@ -26,13 +26,13 @@ def push(run: str, adapter: str, to: str, *, public: bool = False) -> AdapterRef
     """Copy an adapter, its manifest and a model card to a Hub repository or a folder.
 
     Args:
-        adapter: The adapter's name, as for `adapters.find`.
+        adapter: `IDENTITY` for the newest version, `IDENTITY@VERSION` or `IDENTITY@ALIAS`.
         to: `hf://OWNER/NAME`, which is created if necessary, or a folder on any fsspec URL.
         public: Whether to create a new Hub repository as public, and to allow a push to an existing public one.
 
     Raises:
         AdapterError: The adapter does not exist or is damaged.
-        IdentityError: The person may not be used.
+        IdentityError: The person was deleted or has no consent.
         BackboneError, StorageError: The upload failed.
     """
     ref = adapters.find(run, adapter)
@@ -59,7 +59,7 @@ def push(run: str, adapter: str, to: str, *, public: bool = False) -> AdapterRef
 
 
 def pull(source: str, run: str, *, name: str = "", owner: str = "") -> AdapterRef:
-    """Download a pushed adapter and publish it in a run.
+    """Download an adapter that `push` copied to the Hugging Face Hub or to a folder, and publish it in a run.
 
     Args:
         source: `hf://OWNER/NAME`, or a folder on any fsspec URL.

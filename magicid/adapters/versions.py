@@ -1,7 +1,8 @@
 """Store and read published adapters: `adapters/<identity>/<version>/` holds a diffusers LoRA file and a manifest.
 
-The version is the start of the file's SHA-256, so identical weights are one version. The `sequence` in the manifests
-orders an identity's versions; `created` is the publishing machine's time and is only displayed.
+A version is named by the first 12 hex digits of the LoRA file's SHA-256, so identical weights have the same version. An
+identity's versions are ordered by the `sequence` number in their manifests. The `created` time comes from the
+publishing machine's clock and is only for display.
 """
 
 from __future__ import annotations
@@ -37,7 +38,8 @@ class AdapterManifest:
     Hashes are hex SHA-256, and are empty where they do not apply; for example, an SFT adapter has no preference pairs.
 
     Attributes:
-        class_word: The word for the person in prompts. If empty, the run's identity table provides it.
+        class_word: The noun for the person in prompts, such as "woman". If it is empty, the noun is read from the
+            person's `identity.parquet` in the run.
     """
 
     base_sha256: str
@@ -73,12 +75,13 @@ def publish(
     weights: bytes,
     manifest: AdapterManifest,
 ) -> AdapterRef:
-    """Publish an adapter under `run` as the identity's newest version. Nothing changes if it already is.
+    """Publish an adapter in `run` as the identity's newest version.
 
-    The manifest is written last and marks the version as complete.
+    If the same adapter is already the newest version, nothing changes. The manifest is written last and marks the
+    version as complete.
 
     Args:
-        weights: The output of `to_bytes`.
+        weights: The contents of the safetensors file, as returned by `to_bytes`.
 
     Raises:
         StorageError: The run cannot be read or written.
@@ -103,8 +106,9 @@ def publish(
 def version_order(manifest: Mapping[str, Any], version: str) -> tuple[int, str, str]:
     """Return the key that sorts an identity's versions, oldest first.
 
-    Manifests of earlier releases have no sequence. They come first, in the order of their creation times. Versions
-    that were published concurrently may share a sequence; their names then decide, identically in every process.
+    Versions are ordered by their manifest's `sequence` number. Manifests from earlier releases of magicid have no such
+    number, so they come first and are ordered by creation time. Concurrently published versions may have the same
+    number. Such ties are broken by version name, so that every process sees the same order.
     """
     sequence = manifest.get("sequence")
     if isinstance(sequence, int) and sequence > 0:
@@ -160,7 +164,7 @@ def verify(location: str, base_sha256: str | None = None) -> dict[str, Any]:
 
 
 def load(weights: str) -> dict[str, Tensor]:
-    """Read an adapter's weights file, and return its tensors by published name.
+    """Read an adapter's weights file, and return its tensors by their diffusers names.
 
     Raises:
         AdapterError: The file is missing, is not safetensors or is not a LoRA.
@@ -171,7 +175,11 @@ def load(weights: str) -> dict[str, Tensor]:
 
 
 def parse_weights(data: bytes, weights: str) -> dict[str, Tensor]:
-    """Parse the bytes of a weights file like `load`. `weights` is the file's name in messages."""
+    """Parse the bytes of a safetensors LoRA file into tensors by name. `weights` is the file's name in messages.
+
+    Raises:
+        AdapterError: The data is not safetensors or is not a LoRA.
+    """
     import safetensors.torch
 
     try:
@@ -215,7 +223,7 @@ def parse_manifest(data: bytes, location: str) -> dict[str, Any]:
 
 
 def listing(run: str, identity_id: str | None = None) -> dict[str, dict[str, str]]:
-    """List the files under `adapters/` for one identity or for all, with a single listing and without opening a file.
+    """List the files under `adapters/` for one identity or for all. This lists storage once and opens no file.
 
     Returns:
         For each identity, a mapping from relative path (`<version>/manifest.json`, `aliases.json`, ...) to a
@@ -239,7 +247,10 @@ def list_folders(run: str) -> list[str]:
 
 
 def whole_versions(files: dict[str, str]) -> list[str]:
-    """Return the versions that have both weights and a manifest in one identity's `listing`, sorted by name."""
+    """Return the sorted names of the complete versions, which have both a weights file and a manifest.
+
+    `files` is one identity's entry in the result of `listing`.
+    """
     folders = {name.split("/")[0] for name in files if name.count("/") == 1}
     return sorted(v for v in folders if f"{v}/{MANIFEST_NAME}" in files and f"{v}/{WEIGHTS_NAME}" in files)
 
@@ -250,9 +261,10 @@ def list_identities(run: str) -> list[str]:
 
 
 def list_versions(run: str, identity_id: str) -> list[AdapterRef]:
-    """List the published adapters of an identity, oldest first, without those whose manifest is damaged.
+    """List an identity's published adapters, oldest first. Versions with a damaged manifest are skipped.
 
-    Raises StorageError when one of them cannot be read.
+    Raises:
+        StorageError: The adapters cannot be listed, or a manifest cannot be read.
     """
     ordered = sorted(_manifests(run, identity_id), key=lambda item: version_order(item[1], item[0].version))
     return [ref for ref, _ in ordered]
@@ -271,13 +283,16 @@ def _manifests(run: str, identity_id: str) -> list[tuple[AdapterRef, dict[str, A
 
 
 def pushed_to(run: str, identity_id: str, version: str | None = None) -> list[str]:
-    """Return where a person's adapters, or one version, were pushed. Raises AdapterError or StorageError."""
+    """Return the Hub repositories and folders to which a person's adapters were pushed.
+
+    If `version` is given, only that version counts. Raises AdapterError or StorageError.
+    """
     folder = join(folder_of(run, spelled(run, identity_id)), *([version] if version else []))
     return sorted({target for file in storage.list_files(folder, PUSHED_NAME) for target in storage.read_json(file)})
 
 
 def spelled(run: str, identity_id: str) -> str:
-    """Return an id as the run spells it, so that ADA finds ada. Raises StorageError."""
+    """Return an id with the capitalisation that the run uses, such as `ada` for `ADA`. Raises StorageError."""
     return ids.known_as(identity_id, [*list_folders(run), *storage.list_names(join(run, "identities"))])
 
 

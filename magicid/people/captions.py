@@ -1,8 +1,8 @@
 """Caption reference photos with the vision-language model that also scores clips.
 
 A caption determines what an adapter learns from a photo (docs/method.md): if the caption describes the scene, the
-person is the only new information. The word for the person is replaced with `{class_word}`. A caption without such a
-word, like "a bride in a garden", gets the placeholder as a prefix.
+person is the only new information. The noun for the person, such as "woman", is replaced with the placeholder
+`{class_word}`. A caption without such a word, like "a bride in a garden", gets the placeholder as a prefix.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ __all__ = ["caption_row", "record", "with_token"]
 def caption_row(
     row: ManifestRow, model: SemanticsReward, recipe: Recipe, told: Callable[[], None] = lambda: None
 ) -> tuple[ManifestRow, list[Rejected]]:
-    """Caption the photos of a row that have no caption yet.
+    """Generate a caption for each photo in a manifest row that does not have one yet.
 
     Args:
-        model: The model that the recipe's `rewards.semantics` names.
+        model: The vision-language model that is set in the recipe's `rewards.semantics`.
         told: A progress callback, called after each photo.
 
     Returns:
@@ -52,7 +52,9 @@ def caption_row(
 
 
 def with_token(caption: str, class_word: str) -> str:
-    """Replace the first word for the person with `{class_word}`, or add the placeholder as a prefix if there is none.
+    """Replace the noun for the person in a caption with the placeholder `{class_word}`.
+
+    Only one noun is replaced. If the caption has no such noun, the placeholder is added as a prefix.
 
     "An old man in a kitchen." becomes "An old {class_word} in a kitchen", and "A bride." becomes "A {class_word}: a
     bride".

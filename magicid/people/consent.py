@@ -39,7 +39,7 @@ _ID = re.compile(r"[A-Za-z0-9_-]+")
 
 
 def withdraw(run: str, identity_id: str, reference: str = "") -> ConsentEvent | None:
-    """Withdraw a person's consent. The run does not have to know the person yet.
+    """Record that a person has withdrawn consent. This works even if the person is not in the run yet.
 
     An event is stored even if consent is already withdrawn, so that a concurrent `grant` fails.
 
@@ -47,7 +47,8 @@ def withdraw(run: str, identity_id: str, reference: str = "") -> ConsentEvent | 
         reference: The evidence, such as the name of a letter.
 
     Returns:
-        The stored event, or None if the person was deleted. The withdrawal is then stored without id and reference.
+        The stored event, or None if the person was deleted. For a deleted person, the withdrawal is stored without the
+        id and the reference.
 
     Raises:
         IdentityError: The id or the reference is invalid.
@@ -91,7 +92,9 @@ def grant(run: str, identity_id: str, reference: str) -> ConsentEvent:
 
 
 def history(run: str, identity_id: str | None = None) -> list[ConsentEvent]:
-    """Return the events of one person or of all people, by id, each person's oldest event first.
+    """Return the consent events of one person, or of everyone if `identity_id` is None.
+
+    The events are sorted by person, and each person's events are ordered from oldest to newest.
 
     Raises:
         StorageError: The run cannot be read.
@@ -100,9 +103,10 @@ def history(run: str, identity_id: str | None = None) -> list[ConsentEvent]:
 
 
 def record_manifest(run: str, rows: Iterable[ManifestRow], limits: Identities) -> None:
-    """Record the first grants and withdrawals of a manifest. Recording the same rows again changes nothing.
+    """Record the consent decisions in a manifest: each person's initial grant, and any withdrawals.
 
-    People whom the manifest does not name keep their status, and nothing is stored about deleted people.
+    Recording the same rows again changes nothing. People who are not in the manifest keep their consent status, and
+    nothing is stored about deleted people.
 
     Raises:
         StorageError: The run cannot be read or written.
@@ -145,7 +149,10 @@ def record_manifest(run: str, rows: Iterable[ManifestRow], limits: Identities) -
 
 
 def with_recorded_grant(row: ManifestRow, current: ConsentEvent | None) -> ManifestRow:
-    """Fill in a row whose consent cells are empty, if the person's current event is a grant by command."""
+    """Fill in a row's empty consent cells if consent was granted with `magicid identities grant`.
+
+    `current` is the person's latest consent event. In all other cases, the row is returned unchanged.
+    """
     is_empty = not row.consent_status and is_missing(row.consent or "")
     if is_empty and current and (current.status, current.source) == (GRANTED, COMMAND):
         return replace(row, consent_status=GRANTED, consent=f"consent record {current.sequence}")
@@ -153,10 +160,11 @@ def with_recorded_grant(row: ManifestRow, current: ConsentEvent | None) -> Manif
 
 
 def forget(run: str, identity_id: str) -> list[str]:
-    """Remove a deleted person's id and references from the consent record. Call it after writing the tombstone.
+    """Remove a deleted person's id and evidence references from the run's consent files.
 
-    If the person has events, an anonymous event replaces them. It keeps a withdrawal in force, and it keeps sequence
-    numbers from being used twice. Calling the function again finishes an interrupted call.
+    Call this after writing the person's tombstone (the file that marks them as deleted). Their consent events are
+    replaced by one anonymous event, so that a withdrawal stays in force and sequence numbers are not reused. Calling
+    the function again finishes an interrupted call.
 
     Returns:
         The files that were removed or rewritten, relative to the run.
@@ -173,7 +181,7 @@ def forget(run: str, identity_id: str) -> list[str]:
 
 
 def known_people(run: str) -> set[str]:
-    """Return the `ids.key` of each person whom a manifest has named or of whom the run holds data.
+    """Return the lower-cased ids of everyone who has appeared in a manifest or has data in the run.
 
     Raises:
         StorageError: The run cannot be read.
@@ -189,7 +197,7 @@ def _people_with_data(run: str) -> set[str]:
 
 
 def _remove_rows_of_deleted_people(run: str) -> list[str]:
-    """Rewrite the shared files without deleted people, and return the files that changed."""
+    """Remove deleted people from the consent files that list several people, and return the changed files."""
     deleted = functools.cache(lambda: tombstones.erased(run))
 
     def is_removable(identity_id: str) -> bool:
@@ -202,7 +210,11 @@ def _remove_rows_of_deleted_people(run: str) -> list[str]:
 
 
 def _anonymize(run: str, identity_id: str, *, withdraws: bool) -> int:
-    """Make a deleted person's last event an anonymous one. Return its sequence number, or 0 if none is needed."""
+    """Ensure that a deleted person's latest consent event is anonymous, and return its sequence number.
+
+    If `withdraws` is true, that event is a withdrawal. Return 0 if the person has no events and `withdraws` is false,
+    because nothing has to be stored then.
+    """
     person = tombstone(identity_id)
     while True:
         snapshot = consent_log.read(run, only=[identity_id])
@@ -216,7 +228,10 @@ def _anonymize(run: str, identity_id: str, *, withdraws: bool) -> int:
 
 
 def _has_foreign_status(row: ManifestRow, limits: Identities) -> bool:
-    """Return whether only an unknown `consent_status`, which earlier versions ignored, keeps a row from granting."""
+    """Return whether a row would grant consent if its unrecognised `consent_status` value were ignored.
+
+    Earlier versions of magicid ignored that column, so they accepted such rows.
+    """
     required, without_status = limits.require_consent, replace(row, consent_status=None)
     is_unconfirmed = row.declared_status(required=required) == UNCONFIRMED
     return is_unconfirmed and without_status.declared_status(required=required) == GRANTED
@@ -225,10 +240,12 @@ def _has_foreign_status(row: ManifestRow, limits: Identities) -> bool:
 def _next_status(
     row: ManifestRow, limits: Identities, current: ConsentEvent | None, was_accepted: Callable[[], bool]
 ) -> str | None:
-    """Return the status of the sequenced event that a manifest row causes, or None if it causes none.
+    """Return the status of the consent event to append for a manifest row, or None if no event is needed.
 
     Args:
-        was_accepted: Whether the run has a first grant or data of the person. Earlier versions stored no first grants.
+        current: The person's latest consent event, if any.
+        was_accepted: Returns whether the run has accepted the person before, which means that it holds their initial
+            grant or their data. Data counts because earlier versions of magicid did not store initial grants.
     """
     status = current.status if current else None
     if status == WITHDRAWN:
@@ -253,7 +270,10 @@ def _next_status(
 def _append(
     run: str, snapshot: Snapshot, identity_id: str, status: str, source: str, reference: str
 ) -> ConsentEvent | None:
-    """Store the event that follows a snapshot. Return None if another writer or a deletion came first."""
+    """Store a person's next consent event after those in `snapshot`, and return it.
+
+    Return None if another process stored an event first, or if the person was deleted in the meantime.
+    """
     person = tombstone(identity_id)
     position = snapshot.position(person)
     event = ConsentEvent(identity_id, status=status, source=source, reference=reference, recorded_at=_now(), **position)
@@ -266,7 +286,7 @@ def _append(
 
 
 def _evidence(row: ManifestRow) -> str:
-    """Return the text that an event quotes from a row."""
+    """Return the text from a manifest row's consent cells that is stored as a consent event's `reference`."""
     reference = (row.consent or "").strip()
     return (
         reference if row.consent_status in (None, GRANTED) else ", ".join(filter(None, [row.consent_status, reference]))

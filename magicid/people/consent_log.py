@@ -2,13 +2,15 @@
 
     consent/events/<hash>/<sequence>.json   one event of one person; the event with the highest sequence is in force
     consent/first-grants/<random>.jsonl     the first grants that one manifest gave, one row per person
-    consent/<time>-<random>.jsonl           events of earlier versions, in the order of their names
+    consent/<time>-<random>.jsonl           events written by earlier magicid versions, ordered by file name
 
-`<hash>` is the name of the person's tombstone. An event file is created exclusively and never changes. Of several
-writers that want the same sequence number only one succeeds, so all processes see one order without using a clock.
+`<hash>` is the SHA-256 of the person's lower-cased id. An event file is created exclusively and never changes. If
+several processes try to write the same sequence number, only one succeeds, so all processes see one order without using
+a clock.
 
-First grants are stored in batches because a manifest may name thousands of people. They are history only: permission
-checks do not read them, so they cannot reverse a withdrawal.
+A first grant is the consent that a manifest initially gives for a person. These are stored in batches, because a
+manifest may name thousands of people. They are history only: permission checks do not read them, so they cannot reverse
+a withdrawal.
 """
 
 from __future__ import annotations
@@ -47,13 +49,15 @@ class ConsentEvent:
     """One change of a person's consent.
 
     Attributes:
-        identity_id: Empty in the event that a deletion leaves, and for a damaged file.
-        sequence: Position among the person's events, from 1. It is 0 for first grants and events of earlier versions.
+        identity_id: The person's id. It is empty if the person was deleted or the event's file is damaged.
+        sequence: Position among the person's events, from 1. It is 0 for a manifest's initial grant and for events that
+            earlier versions of magicid wrote.
         status: `granted`, `withdrawn`, `unconfirmed` or `erased`.
         source: `command`, `manifest`, `earlier version`, `deletion` or `damaged file`.
         reference: The evidence, such as a form number or the text of the manifest's cell.
         recorded_at: ISO 8601 time on the writer's clock. It is for display and never orders events.
-        legacy_file: The last file of an earlier version that named the person when this event was written.
+        legacy_file: The newest old-format consent file that mentioned the person when this event was written. It is
+            used to detect denials that an earlier version of magicid wrote afterwards.
     """
 
     identity_id: str
@@ -66,27 +70,28 @@ class ConsentEvent:
 
     @property
     def denies(self) -> bool:
-        """Whether the person may not be used while this event is in force."""
+        """Whether this event forbids using the person's photos and adapters while it is in force."""
         return self.status not in (GRANTED, ERASED)
 
 
 @dataclass(frozen=True)
 class Snapshot:
-    """The last events of a run's people, by the hash of their id.
+    """The latest consent event of each person in a run. Both mappings are keyed by the hash of the person's id.
 
     Attributes:
-        events: The event with the highest sequence.
-        legacy: The last event that an earlier version wrote.
+        events: Each person's event with the highest sequence number.
+        legacy: Each person's latest event in the old-format files that earlier versions of magicid wrote.
     """
 
     events: Mapping[str, ConsentEvent] = field(default_factory=dict)
     legacy: Mapping[str, ConsentEvent] = field(default_factory=dict)
 
     def current(self, person: str) -> ConsentEvent | None:
-        """Return the event that is in force for the hash of an id, or None if there is none.
+        """Return the consent event that is in force for `person` (the hash of an id), or None if there is none.
 
-        An earlier version may still be writing during an upgrade. Its denial counts unless a sequenced event was
-        written in knowledge of it. Its grant never reverses a sequenced denial.
+        During an upgrade, an earlier version of magicid may still write old-format events. An old-format denial applies
+        unless a new-format event was written by a process that had already seen that denial. An old-format grant never
+        reverses a new-format denial.
         """
         event, legacy = self.events.get(person), self.legacy.get(person)
         if event is None or legacy is None:
@@ -95,17 +100,17 @@ class Snapshot:
         return legacy if is_unseen_denial and event.status != WITHDRAWN else event
 
     def position(self, person: str) -> dict[str, Any]:
-        """Return the `sequence` and `legacy_file` of the event that follows this snapshot for the hash of an id."""
+        """Return the `sequence` and `legacy_file` fields for the next event of `person` (the hash of an id)."""
         event, legacy = self.events.get(person), self.legacy.get(person)
         return {"sequence": event.sequence + 1 if event else 1, "legacy_file": legacy.legacy_file if legacy else ""}
 
 
 def read(run: str, before: Snapshot | None = None, only: Collection[str] | None = None) -> Snapshot:
-    """Read the last event of every person, or of some people.
+    """Read the latest consent event of every person, or only of the people in `only`.
 
     Args:
         before: An earlier snapshot of the run. Its event files are not read again.
-        only: Identity ids. The cost then does not depend on how many other people have sequenced events.
+        only: The ids of the people to read. Other people's event files are then neither listed nor read.
 
     Raises:
         StorageError: The run cannot be read.
@@ -130,7 +135,7 @@ def read(run: str, before: Snapshot | None = None, only: Collection[str] | None 
 
 
 def append(run: str, person: str, event: ConsentEvent) -> bool:
-    """Store an event under the hash of an id. Return False if another writer took its sequence number.
+    """Store a consent event for `person` (the hash of an id). Return False if its sequence number is already taken.
 
     Raises:
         StorageError: The run cannot be written.
@@ -139,7 +144,11 @@ def append(run: str, person: str, event: ConsentEvent) -> bool:
 
 
 def first_grants(run: str) -> dict[str, ConsentEvent]:
-    """Read the first grants by the hash of the id. Raises StorageError."""
+    """Return the initial consent grant that a manifest gave for each person, keyed by the hash of their id.
+
+    Raises:
+        StorageError: The run cannot be read.
+    """
     batches = in_parallel(_rows, _files(run, FIRST_GRANTS))
     return {
         tombstone(row["identity_id"]): ConsentEvent(
@@ -151,14 +160,14 @@ def first_grants(run: str) -> dict[str, ConsentEvent]:
 
 
 def add_first_grants(run: str, events: Sequence[ConsentEvent]) -> None:
-    """Store first grants as one file. Raises StorageError."""
+    """Store a manifest's initial consent grants together in one new file. Raises StorageError."""
     if events:
         text = "".join(_line(event) for event in events)
         storage.write_bytes(storage.join(run, FIRST_GRANTS, f"{uuid.uuid4().hex}.jsonl"), text.encode())
 
 
 def all_events(run: str, identity_id: str | None = None) -> list[ConsentEvent]:
-    """Read every event of one person or of all people. Each person's events are adjacent and in order.
+    """Read all consent events of one person or of everyone, grouped by person and ordered from oldest to newest.
 
     Raises:
         StorageError: The run cannot be read.
@@ -177,7 +186,7 @@ def all_events(run: str, identity_id: str | None = None) -> list[ConsentEvent]:
 
 
 def remove_events(run: str, identity_id: str, before_sequence: int) -> list[str]:
-    """Remove a person's events below a sequence number.
+    """Remove a person's consent events whose sequence number is less than `before_sequence`.
 
     Returns:
         The removed files, relative to the run.
@@ -194,7 +203,7 @@ def remove_events(run: str, identity_id: str, before_sequence: int) -> list[str]
 
 
 def remove_rows(run: str, is_removable: Callable[[str], bool]) -> list[str]:
-    """Rewrite the shared files without the rows of the ids that `is_removable` accepts.
+    """Remove a person's rows from the multi-person consent files if `is_removable(identity_id)` is true.
 
     Returns:
         The rewritten files, relative to the run.
@@ -212,7 +221,7 @@ def remove_rows(run: str, is_removable: Callable[[str], bool]) -> list[str]:
 
 
 def in_parallel(function: Callable[[T], R], items: Iterable[T]) -> list[R]:
-    """Apply a function that waits for storage to all items, and return the results in order."""
+    """Call an I/O-bound function on each item in a thread pool, and return the results in order."""
     listed = list(items)
     if len(listed) <= 1:
         return [function(item) for item in listed]
@@ -229,7 +238,7 @@ def _event_file(run: str, person: str, sequence: int) -> str:
 
 
 def _sequences(run: str, people: Collection[str] | None) -> dict[str, list[int]]:
-    """List the stored sequence numbers of these hashes, or of all people."""
+    """Return the stored event sequence numbers for each id hash in `people`, or for everyone if it is None."""
     names: dict[str, list[str]] = {}
     if people is None:
         for file in storage.file_sizes(storage.join(run, EVENTS)):
@@ -245,7 +254,7 @@ def _sequences(run: str, people: Collection[str] | None) -> dict[str, list[int]]
 
 
 def _read_last(run: str, person: str, sequence: int) -> ConsentEvent | None:
-    """Read a person's last event. A deletion may have replaced it with a later event since it was listed."""
+    """Read a person's event at `sequence`, or their newest event if a concurrent deletion has replaced that one."""
     while (event := _read_event(run, person, sequence)) is None:
         later = [number for number in _sequences(run, {person})[person] if number > sequence]
         if not later:
@@ -255,7 +264,7 @@ def _read_last(run: str, person: str, sequence: int) -> ConsentEvent | None:
 
 
 def _read_event(run: str, person: str, sequence: int) -> ConsentEvent | None:
-    """Read one event, or None if it is gone. A damaged file may have been a withdrawal, so it counts as one."""
+    """Read one event, or return None if its file is missing. For safety, a damaged file counts as a withdrawal."""
     data = _read_if_present(_event_file(run, person, sequence))
     if data is None:
         return None
@@ -286,7 +295,7 @@ def _files(run: str, folder: str) -> list[str]:
 
 
 def _rows(file: str) -> list[dict[str, Any]]:
-    """Read a file with one row per person. Raises StorageError, also if the file is damaged."""
+    """Read a JSON Lines consent file with one row per person. Raises StorageError if it is unreadable or damaged."""
     try:
         rows = [json.loads(line) for line in storage.read_bytes(file).decode().splitlines()]
         return [row | {"identity_id": str(row["identity_id"])} for row in rows]
@@ -296,7 +305,7 @@ def _rows(file: str) -> list[dict[str, Any]]:
 
 
 def _legacy_events(run: str) -> Mapping[str, Sequence[ConsentEvent]]:
-    """Return the events that earlier versions wrote, oldest first, by the hash of the id."""
+    """Return each person's events from earlier magicid versions, oldest first, keyed by the hash of their id."""
     files = _files(run, FOLDER)
     # A deletion rewrites these files, so their names alone do not identify their content.
     return _parse_legacy_files(tuple(zip(files, in_parallel(storage.file_version, files)))) if files else {}

@@ -71,7 +71,7 @@ def page(people: Sequence[Looked], rejected: Sequence[Rejected], recipe: str) ->
 
     Args:
         rejected: The manifest rows that could not be read, and are therefore missing from `people`.
-        recipe: The recipe's name.
+        recipe: The name of the recipe that the photos were checked with.
     """
     template = Path(__file__).with_name("contact_sheet.html.jinja").read_text(encoding="utf-8")
     environment = jinja2.Environment(autoescape=True, undefined=jinja2.StrictUndefined)

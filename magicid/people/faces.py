@@ -1,4 +1,4 @@
-"""Check the faces in a person's photos: their number and size, their rotation, and whether all are one person."""
+"""Check the number, size and rotation of the faces in a person's photos, and that they all show the same person."""
 
 from __future__ import annotations
 
@@ -46,7 +46,9 @@ class FaceReader(Protocol):
 
 
 def one_face(pixels_HWC: NDArray[np.uint8], name: str, limits: recipe.Identities, faces: FaceReader) -> Face:
-    """Return the only face in a photo that has at least `limits.min_face_px`. Smaller background faces are ignored.
+    """Return the single face in a photo that is at least `limits.min_face_px` pixels wide and high.
+
+    Smaller faces, such as those in the background, are ignored.
 
     Args:
         name: The photo's name in error messages.
@@ -73,7 +75,7 @@ def one_face(pixels_HWC: NDArray[np.uint8], name: str, limits: recipe.Identities
 
 
 def unlike(embeddings: NDArray[np.float32], threshold: float) -> dict[int, float]:
-    """Find the embeddings (N, D) that belong to other people.
+    """Find the outliers among N face embeddings of shape (N, D), meaning the faces that belong to other people.
 
     The embeddings are clustered, and the largest cluster is taken to be the person. In a tie, the first cluster wins.
 
@@ -102,7 +104,8 @@ def turned(
     """Return a message that says how to rotate a sideways or upside-down photo, or "" if no rotation makes it usable.
 
     Args:
-        person: Embeddings (N, D) that the rotated face must match. None accepts any face.
+        person: The embeddings (N, D) of N known photos of the person, which the rotated face must match. None accepts
+            any face.
     """
     best_turns, best_score = 0, 0.0
     for quarter_turns in _ROTATION_NAMES:
@@ -124,7 +127,7 @@ def _detect(pixels_HWC: NDArray[np.uint8], limits: recipe.Identities, faces: Fac
 
 
 def _quarter_turns_from_landmarks(face: Face) -> int:
-    """Return the quarter turns that put the mouth below the eyes, or 0 if the face is upright or has no landmarks."""
+    """Return how many counterclockwise quarter turns make a face upright, or 0 if it has no landmarks."""
     landmarks = getattr(face, "landmarks", None)
     if landmarks is None:
         return 0

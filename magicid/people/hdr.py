@@ -61,7 +61,7 @@ def signal(image: Image.Image, data: bytes) -> Signal | None:
 
 
 def tone_mapped(image: Image.Image, known: Signal) -> Image.Image:
-    """Convert an image to sRGB (RGB or RGBA). HDR highlights are compressed, and darker tones are preserved."""
+    """Convert an image from the encoding `known` to sRGB(A), compressing HDR highlights and preserving darker tones."""
     alpha = image.getchannel("A") if "A" in image.getbands() else None
     pixels = np.array(image.convert("RGB"))
     light = _linear_light_table(known.transfer)
@@ -92,7 +92,7 @@ def _linear_light_table(transfer: int) -> NDArray[np.float32]:
 
 
 def _encode_srgb(light: NDArray[np.float32], knee: float) -> NDArray[np.uint8]:
-    """Encode linear light (N, 3) as 8-bit sRGB. Colours above `knee` are compressed without changing their hue."""
+    """Encode N linear RGB pixels (N, 3) as 8-bit sRGB, compressing brightness above `knee` without changing hue."""
     if knee < 1:
         brightest = np.maximum(light.max(axis=1, keepdims=True), 1e-6)
         compressed = knee + (1 - knee) * (1 - np.exp(-(brightest - knee) / (1 - knee)))

@@ -60,8 +60,10 @@ def check_identity(
     that are made from it (see framing.py).
 
     Args:
-        faces: The reward's face recogniser. Its embeddings become the references and are used to find outliers.
-        metric_faces: The evaluation's face recogniser, which computes `metric_references`. None skips them.
+        faces: The face recogniser of the identity reward. Its embeddings of the photos are stored as the person's
+            `references`, and are used to find photos of other people.
+        metric_faces: The face recogniser that evaluation uses. Its embeddings are stored as `metric_references`. If it
+            is None, that list stays empty.
         run: The run directory, as a path or fsspec URL.
 
     Raises:
@@ -126,7 +128,8 @@ def _load_usable_photos(
     """Return up to `max_photos` photos that show one usable face each, and a warning for every skipped photo.
 
     Args:
-        originals: Receives the SHA-256 of each file that is read, at the photo's index.
+        originals: An output list with one entry per photo in the row. The SHA-256 of each file that is read is stored
+            at that photo's index.
     """
     usable: list[_Photo] = []
     warnings: list[str] = []
@@ -156,7 +159,7 @@ def _load_usable_photos(
 
 
 def _metric_references(photos: list[_Photo], faces: FaceReader | None) -> tuple[list[list[float]], list[str]]:
-    """Return the evaluation recogniser's embeddings, and a warning for each photo that has none."""
+    """Embed the photos with evaluation's face recogniser. Return the embeddings and a warning per failed photo."""
     references: list[list[float]] = []
     warnings: list[str] = []
     if faces is None:
@@ -174,7 +177,10 @@ def _metric_references(photos: list[_Photo], faces: FaceReader | None) -> tuple[
 
 
 def _class_word_warnings(photos: list[_Photo], class_word: str) -> list[str]:
-    """Warn about captions without the class word: training would tie the person to words that prompts do not use."""
+    """Return a warning for each caption that lacks the class word, the noun for the person (such as "woman").
+
+    Training on such a caption would associate the person with words that prompts do not use.
+    """
     return [
         f"the caption of {photo.name} does not say {class_word!r} or {{class_word}}, which prompts use for the person"
         for photo in photos
@@ -233,7 +239,7 @@ def _read_photo_file(location: str, name: str, limits: recipes.Identities) -> by
 def _drop_outliers(
     photos: list[_Photo], limits: recipes.Identities, faces: FaceReader
 ) -> tuple[list[_Photo], list[str]]:
-    """Return the photos of the person who appears most often, and a warning for each other photo."""
+    """Return the photos of the person who appears most often, and a warning for each photo that is dropped."""
     if not photos:
         return [], []
     embeddings = np.stack([photo.face.embedding for photo in photos])

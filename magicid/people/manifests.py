@@ -47,10 +47,10 @@ def read_manifest(location: str) -> tuple[list[ManifestRow], list[Rejected]]:
     manifest). The optional columns are `captions` (one per photo), `owner`, `class_word`, `consent_status`, `consent`,
     `priority` (higher runs earlier), `deadline` (ISO 8601) and `overrides` (a mapping, or columns named `recipe.<dotted
     key>`). Rows that have the same id and one photo each are merged into one person. If any of a person's rows denies
-    consent, the merged row denies it.
+    consent, the person has no consent.
 
-    If `location` is a folder, the manifest inside it is read. Without one, each subfolder is a person whose id is the
-    folder's name. docs/people.md describes all accepted formats.
+    If `location` is a folder, the manifest inside it is read. If the folder has no manifest, each subfolder is a person
+    whose id is the folder's name. docs/people.md describes all accepted formats.
 
     Raises:
         ManifestError: The manifest is missing, truncated, unreadable, too large or in an unsupported format, or a
@@ -99,7 +99,7 @@ def fingerprint(location: str) -> str:
 
 
 class _RowCollector:
-    """Collects a manifest's rows by `ids.key`, and merges the rows that belong to one person."""
+    """Collects a manifest's rows and merges the rows of each person. Ids are compared case-insensitively."""
 
     def __init__(self) -> None:
         self.rows: dict[str, ManifestRow] = {}
@@ -108,7 +108,11 @@ class _RowCollector:
         self._struck: dict[str, tuple[ManifestRow, Rejected]] = {}  # rows that are struck out with their consent
 
     def finish(self) -> list[ManifestRow]:
-        """Return the rows. A row that is struck out with its consent withdraws it, unless another row replaces it."""
+        """Return the collected rows, one per person.
+
+        A spreadsheet row whose id and consent are both struck out is returned as a withdrawal of consent, unless the
+        person also has a normal row.
+        """
         withdrawals = {key: entry for key, entry in self._struck.items() if key not in self.rows}
         accepted = {id(rejection) for _, rejection in withdrawals.values()}
         self.rejected = [rejection for rejection in self.rejected if id(rejection) not in accepted]
@@ -117,7 +121,12 @@ class _RowCollector:
     def add_records(
         self, records: Iterable[tuple[int, dict[str, Any] | Rejected]], display_name: str, base: str | None
     ) -> None:
-        """Add the numbered records of a file or folder. `base` is passed on to `read_row`."""
+        """Parse and add (row number, record) pairs. Invalid records are collected in `rejected`.
+
+        Args:
+            display_name: The manifest's name in messages.
+            base: The folder that photo paths are relative to, or None if they are already full locations.
+        """
         for number, record in records:
             if isinstance(record, Rejected):
                 self.rejected.append(record)
@@ -132,7 +141,15 @@ class _RowCollector:
                     self._struck[ids.key(row.id)] = (row, self.rejected[-1])
 
     def _add(self, row: ManifestRow) -> None:
-        """Add a new person, or another photo of a known person. Raises ManifestError if the row is neither."""
+        """Add a row as a new person, or merge it into an earlier row with the same id.
+
+        A repeated id may add one more photo to a person who is listed with one photo per row. If either row denies
+        consent, the merged row denies it too.
+
+        Raises:
+            ManifestError: The id is repeated, but the row does not add exactly one new photo, spells the id differently
+                or has a value that conflicts with the earlier row.
+        """
         key = ids.key(row.id)
         existing = self.rows.setdefault(key, row)
         if existing is row:
@@ -176,7 +193,7 @@ def _parse_record(record: dict[str, Any], base: str | None) -> ManifestRow:
 
 
 def _struck_consent(record: dict[str, Any]) -> ManifestRow | None:
-    """Return the denial of a record whose id and consent are both struck out, or None for any other record."""
+    """Return a row that denies consent if the record's id and consent are both struck out, and None otherwise."""
     if record.get(UNSEEN) != STRUCK_ROW or not any(STROKE in str(record.get(name)) for name in CONSENT_COLUMNS):
         return None
     try:
@@ -203,7 +220,10 @@ def _expand_photo_folder(row: ManifestRow) -> ManifestRow:
 
 
 def _warn_of_similar_class_words(class_words: set[str], display_name: str) -> None:
-    """Warn about class words that differ only in case, because shared clips are generated once per class word."""
+    """Warn about class words that differ only in case, such as "Woman" and "woman".
+
+    People with the same class word share the base model's clips, so each extra spelling generates those clips again.
+    """
     for _, words in itertools.groupby(sorted(class_words, key=lambda word: (word.lower(), word)), str.lower):
         if len(names := [repr(word) for word in words]) > 1:
             _log.warning(
@@ -229,7 +249,7 @@ def _candidate_manifests(location: str, files: list[str]) -> list[str]:
 
 
 def _select_manifests(location: str, files: list[str]) -> list[str]:
-    """Return a folder's manifest file or its Parquet parts, or [] if the subfolders define the people."""
+    """Return the manifest file in a folder, or all parts of a Parquet manifest. Return [] if there is no manifest."""
     candidates = _candidate_manifests(location, files)
     selected = [file for file in candidates if posixpath.basename(file) in _PREFERRED_NAMES]
     if selected and (
@@ -251,7 +271,7 @@ def _select_manifests(location: str, files: list[str]) -> list[str]:
 
 
 def _warn_of_unlisted_folders(location: str, files: list[str], rows: Iterable[ManifestRow]) -> None:
-    """Warn about photo folders that the manifest beside them does not mention."""
+    """Warn about subfolders of the manifest's folder from which the manifest lists no photo."""
     photos = list(itertools.chain.from_iterable(row.photos for row in rows))
     listed = {name.split("/")[0] for name in folders.relative(location, photos)}
     existing = {name.split("/")[0] for name in folders.relative(location, files) if _IN_PERSON_FOLDER.match(name)}

@@ -1,4 +1,4 @@
-"""Detect whether a manifest row still refers to the photos that a person was checked with.
+"""Detect whether a person's photos or manifest settings have changed since the photos were validated.
 
 Paths are not enough, because photos can be replaced under the same name or moved. If the files' sizes and modification
 times (or ETags, on object stores) are unchanged, the photos are unchanged. Otherwise their content hashes decide.
@@ -29,10 +29,13 @@ def settings_sha256(row: ManifestRow) -> str:
 
 
 def is_same(row: ManifestRow, person: Identity, *, unchanged: bool) -> bool:
-    """Return whether a row has the settings and photo contents that `person` was checked with. Paths may differ.
+    """Return whether a manifest row has the same settings and photo contents as when `person` was validated.
+
+    The photos' paths may differ.
 
     Args:
-        unchanged: Whether the photos still have the same `stamp`. If so, they are not read.
+        unchanged: Whether the photos' sizes and modification times (see `stamp`) are unchanged. If so, the photos are
+            not read.
 
     Raises:
         StorageError: A photo cannot be read.

@@ -1,10 +1,11 @@
-"""Decide whether a person may be trained, measured, served, sent or published. All such code calls this module.
+"""Decide whether a person's data may be used for training, evaluation, serving, uploading or publishing.
 
-Each of these sources can deny permission:
+All code that does one of these things calls this module. Each of these sources can deny permission:
 
     erased/      the person was deleted (runs/tombstones.py)
     consent/     the person's last consent event is a withdrawal, or consent was never confirmed (consent.py)
-    a manifest   the row does not grant consent, or an adapter quotes a denial and no grant was recorded since
+    a manifest   the person's row does not grant consent, or the consent text in their adapter's manifest is a denial
+                 and no grant was recorded since
 
 If the storage is unavailable, the caller gets a StorageError and must wait or deny.
 """
@@ -46,13 +47,14 @@ _PERSON_DATA_FOLDERS = {
 
 @dataclass(frozen=True)
 class Refusals:
-    """The people who may not be used in a run, at one moment. Its methods do not read storage.
+    """A snapshot of the people in a run who were deleted or have no consent. Its methods do not read storage.
 
     Attributes:
         deleted: The hashes of the deleted people's ids.
-        withdrawn: The denial reason by `ids.key`. For a denial by a manifest it is the cell's text, which may be empty.
-        parts: The consent files of earlier versions that hold a person's last event.
-        snapshot: The last consent events.
+        withdrawn: Maps the lower-cased id of each person without consent to the reason. If a manifest denied consent,
+            the reason is the text of its consent cell, which may be empty.
+        parts: The names of the old-format consent files that hold some person's latest old-format event.
+        snapshot: Each person's latest consent event.
     """
 
     run: str
@@ -66,12 +68,13 @@ class Refusals:
         return tombstone(identity_id) in self.deleted
 
     def denial_reason(self, identity_id: str, consent: str = "") -> str | None:
-        """Return the denial reason, or None if the person may be used.
+        """Return why a person's data may not be used, or None if it may be used.
 
-        The reason is either `DELETED` or a text for `format_denial_reason`.
+        The reason is either the constant `DELETED` or a raw text, which `format_denial_reason` turns into a message.
 
         Args:
-            consent: The reference that an adapter's manifest quotes. It is empty if there is none, as for a style.
+            consent: The consent reference stored in the adapter's manifest. It is empty if there is none, as for a
+                style LoRA.
         """
         person = tombstone(identity_id)
         if person in self.deleted:
@@ -89,14 +92,14 @@ class Refusals:
         """Return whether a published adapter may generate videos, and whether its videos may be shown.
 
         Args:
-            consent: The reference that the adapter's manifest quotes. Earlier versions accepted some texts that no
-                longer count as a grant. `denial_reason` reports those people, but they are still served unless the text
-                plainly says no.
+            consent: The consent reference stored in the adapter's manifest. Earlier versions of magicid accepted some
+                texts that no longer count as a grant. `denial_reason` reports those people, but they are still served
+                unless the text plainly says no.
         """
         return self.denial_reason(identity_id, consent if says_no(consent) else "") is None
 
     def why(self, identity_id: str, consent: str = "") -> IdentityError | None:
-        """Return the result of `denial_reason` as an error that names the next action, or None."""
+        """Return an error that says why a person's data may not be used and what to do, or None if it may be used."""
         reason, run = self.denial_reason(identity_id, consent), storage.public_name(self.run)
         if reason is None:
             return None
@@ -110,13 +113,17 @@ class Refusals:
         return IdentityError(problem, f"{delete}; if they consent: {grant}")
 
     def resolve_rows(self, rows: Iterable[ManifestRow], known: Iterable[str]) -> list[ManifestRow]:
-        """Apply `rows_as_known`, and fill in the empty consent cells of people who have a grant by command."""
+        """Return manifest rows with their ids and consent cells matched to what the run has recorded.
+
+        Each id takes the spelling that it has in `known`, the ids in the run. Empty consent cells are filled in for
+        people whose consent was granted with `magicid identities grant`.
+        """
         renamed = rows_as_known(rows, known, self.deleted)
         return [with_recorded_grant(row, self.snapshot.current(tombstone(row.id))) for row in renamed]
 
 
 def format_denial_reason(said: str) -> str:
-    """Format a denial reason for a message."""
+    """Turn a raw denial reason, such as the text of a manifest's consent cell, into a phrase for an error message."""
     if said in _WITHDRAWN_BY.values():
         return said
     return f"the manifest said {short(said)}" if said else "the manifest gave no consent reference"
@@ -126,11 +133,12 @@ told = format_denial_reason  # released name
 
 
 def read(run: str, before: Refusals | None = None, *, only: Collection[str] | None = None) -> Refusals:
-    """Read which people may not be used in a run now.
+    """Read which people in a run are currently deleted or without consent.
 
     Args:
-        before: An earlier result. Event files that it has read are not read again.
-        only: Identity ids. The result is then valid only for them, and its cost does not grow with the run.
+        before: An earlier result. The consent events that it already holds are not read again.
+        only: The ids of the people to read. The result is then valid only for these people, and the cost does not grow
+            with the size of the run.
 
     Raises:
         StorageError: The run cannot be read.
@@ -151,15 +159,18 @@ def read(run: str, before: Refusals | None = None, *, only: Collection[str] | No
 
 
 def read_deletions(run: str) -> Refusals:
-    """Read only the deletions of a run, for `Refusals.is_deleted`. Raises StorageError."""
+    """Read which people were deleted from a run, without reading consent events. Raises StorageError."""
     return Refusals(run, frozenset(tombstones.erased(run)))
 
 
 def check(run: str, identity_id: str, consent: str = "") -> None:
-    """Check one person, with a number of storage requests that does not grow with the run.
+    """Raise an error if a person was deleted or has no consent.
+
+    `consent` is the consent reference stored in the person's adapter, if any. The number of storage requests does not
+    grow with the size of the run.
 
     Raises:
-        IdentityError: The person may not be used.
+        IdentityError: The person was deleted or has no consent.
         StorageError: The run cannot be read.
     """
     if error := read(run, only=[identity_id]).why(identity_id, consent):
@@ -174,9 +185,10 @@ def is_deleted(run: str, identity_id: str) -> bool:
 def rows_as_known(
     rows: Iterable[ManifestRow], known: Iterable[str], deleted: Collection[str] = ()
 ) -> list[ManifestRow]:
-    """Spell the ids of manifest rows as the run does, so that a change of case does not create new people.
+    """Give the ids in manifest rows the spelling that the run uses, so that a change of case creates no new person.
 
-    Earlier versions read a cell that shows 0007 as 7. Such a row keeps the id 7 unless the manifest also has a 7.
+    Earlier versions of magicid read a spreadsheet cell that displays 0007 as the id 7. If the run already knows the id
+    7, that row continues to use it, unless another row in the manifest has the id 7.
 
     Args:
         known: The ids in the run.
@@ -223,10 +235,11 @@ def check_consent(row: ManifestRow, limits: Identities) -> None:
 
 
 def check_row(row: ManifestRow, limits: Identities, run: str) -> None:
-    """Check a manifest row and the run's record of the person, as the driver does before each stage.
+    """Check a person's consent in both their manifest row and the run's records, as the job does before each stage.
 
     Raises:
-        IdentityError: The person may not be used. The error names the data that the run still holds of the person.
+        IdentityError: The person was deleted or has no consent. If the row denies consent, the error lists the person's
+            data that is still in the run.
         StorageError: The run cannot be read.
     """
     try:
@@ -251,9 +264,9 @@ def check_row(row: ManifestRow, limits: Identities, run: str) -> None:
 
 
 def note(run: str, rows: Iterable[ManifestRow], limits: Identities) -> Refusals:
-    """Record a manifest's first grants and withdrawals, and return the people who may not be used from now on.
+    """Record a manifest's initial consent grants and withdrawals, and return who is now deleted or without consent.
 
-    A manifest never reverses a withdrawal. People whom it does not name keep their status.
+    A manifest never reverses a withdrawal. People who are not in the manifest keep their consent status.
 
     Raises:
         StorageError: The run cannot be read or written.
@@ -267,7 +280,7 @@ def _denial_reason(event: consent_log.ConsentEvent) -> str:
 
 
 class Watch:
-    """A thread-safe cache around `read`, for a process that checks permission often, such as an endpoint.
+    """A thread-safe cache of a run's deletions and consent denials, for processes that check them often.
 
     Args:
         clock: Returns monotonic seconds.
@@ -278,7 +291,7 @@ class Watch:
         self._cached: tuple[float, Refusals] | None = None
 
     def now(self, refresh_s: float) -> Refusals:
-        """Return a result that is less than `refresh_s` seconds old. Raises StorageError."""
+        """Return the run's deletions and denials, rereading them once they are `refresh_s` old. Raises StorageError."""
         cached, now = self._cached, self._clock()
         if cached is None or now - cached[0] >= refresh_s:
             cached = self._cached = (now, read(self._run, cached[1] if cached else None))

@@ -21,7 +21,13 @@ RAW_ENDINGS = (
 
 @dataclass(frozen=True, slots=True)
 class Format:
-    """A file format. A supported one has a Pillow `decoder`; others have a description `is_a` and an `action`."""
+    """A file format that a photo may be in.
+
+    Attributes:
+        decoder: The name of the Pillow decoder. It is empty if the format is not supported.
+        is_a: For an unsupported format, its description in the error message, such as "a video".
+        action: For an unsupported format, what the user should do.
+    """
 
     decoder: str = ""
     is_a: str = ""

@@ -25,7 +25,7 @@ _PREVIEW, _MASK, _SEPARATE, _SENSOR, _WHITE_IS_ZERO = 1, 4, 2, (32803, 34892), 0
 
 
 def decode_photo(data: bytes, name: str, limits: recipe.Identities) -> NDArray[np.uint8]:
-    """Decode a photo to uint8 sRGB pixels (H, W, 3), with EXIF orientation applied and transparency on white.
+    """Decode a photo to uint8 sRGB pixels (H, W, 3). EXIF orientation is applied, and transparent areas turn white.
 
     Args:
         data: The file's bytes. They determine the format; the file extension is not trusted.
@@ -106,7 +106,7 @@ def _open(data: bytes, decoder: str) -> Image.Image:
 
 
 def _check_header(image: Image.Image, name: str, limits: recipe.Identities) -> None:
-    """Check the limits that the header alone reveals, before anything is decompressed."""
+    """Reject oversized, animated and unsupported images from their header alone, before any pixels are decoded."""
     if image.width * image.height > limits.max_megapixels * 1e6:
         raise _too_many_pixels(name, limits, f" ({image.width}x{image.height})")
     if image.format == "TIFF":
@@ -178,7 +178,10 @@ def _upright_rgb(image: Image.Image, colour_signal: hdr.Signal | None) -> NDArra
 
 
 def _apply_icc_profile(image: Image.Image) -> Image.Image:
-    """Convert an image from its ICC profile to sRGB, which models expect. Phones use Display P3, cameras Adobe RGB."""
+    """Convert an image from its ICC profile to sRGB, which the models expect.
+
+    This matters because phones often use Display P3, and cameras often use Adobe RGB.
+    """
     if not image.info.get("icc_profile"):
         return image
     try:

@@ -45,9 +45,10 @@ def remarks(photos: Mapping[str, Sequence[str]]) -> list[str]:
 
 
 def kept_with(run: Run, identity_id: str) -> dict[str, int]:
-    """Return how many of a person's photos each other identity in the run shares. The person may already be deleted.
+    """Map each other identity in the run that shares photos with this person to the number of shared photos.
 
-    Identities whose table is damaged, or was written by an early version without photo hashes, are not found.
+    This works even after the person is deleted. An identity is missed if its `identity.parquet` is damaged or was
+    written by an early version of magicid that stored no photo hashes.
 
     Raises:
         StorageError: The run cannot be listed.

@@ -42,7 +42,7 @@ class Sent:
         people: The number of people in it.
         photos: The number of uploaded photos that it refers to.
         rejected: The rows that could not be read.
-        missing: The photos that the manifest names but this machine does not have.
+        missing: The photos that are listed in the manifest but are missing or unreadable on this machine.
         held_back: The people whose row or consent record denies consent. Their photos were not sent.
         deleted: The people who were deleted from the run.
         absent: The people who were in the previously uploaded manifest but are not in this one.
@@ -62,12 +62,12 @@ def send(people: str, run: str, limits: Identities) -> Sent:
     """Copy a manifest and its local photos into a run. Photos that are given as URLs are not copied.
 
     Args:
-        people: The manifest's location, as for `read_manifest`.
+        people: The location of the manifest file, or of a folder with one photo folder per person.
         run: The run directory, on storage that both this machine and the cluster can reach.
         limits: The identity settings, which say whether a row needs a consent reference.
 
     Raises:
-        ManifestError: The manifest is unreadable or empty, or its photos exceed `MOST_GB`.
+        ManifestError: The manifest is unreadable or empty, or its local photos total more than `MOST_GB` gigabytes.
         StorageError: This machine cannot write to the run.
     """
     rows, rejected = read_manifest(people)
@@ -124,7 +124,11 @@ def send(people: str, run: str, limits: Identities) -> Sent:
 
 
 def _limits_of_run(run: str, requested: Identities) -> Identities:
-    """Return the run's stored settings, if any: a stricter command must not turn empty cells into withdrawals."""
+    """Return the identity settings of the run's stored recipe, or `requested` if it has no readable recipe.
+
+    The stored settings take precedence, because a command with a stricter `require_consent` would otherwise record
+    empty consent cells as withdrawals.
+    """
     if Run(run).has("recipe.toml"):
         with suppress(RecipeError):  # the job reports it
             return Run(run).recipe().identities
@@ -153,7 +157,12 @@ def _read_sent_manifest(location: str) -> dict[str, dict[str, Any]]:
 
 
 def _upload_photos(row: ManifestRow, run: str, uploaded_sizes: dict[str, int], held_back: bool) -> list[str]:
-    """Upload a person's photos that the run does not have yet, and return their paths for the uploaded manifest."""
+    """Upload a person's photos that the run does not have yet, and return their paths for the uploaded manifest.
+
+    Args:
+        uploaded_sizes: Maps `<id>/<file name>` of each photo that is already in the run to its size in bytes.
+        held_back: Whether the person has no consent. If so, nothing is uploaded and the original paths are returned.
+    """
     names = []
     for photo in map(_path, row.photos):
         if held_back or not _is_readable(photo):  # Keep the path, so that the job reports the problem.

@@ -1,7 +1,7 @@
-"""Counts attempts in storage, so that a row that crashes its worker process is not retried forever.
+"""Count attempts in storage, so that a work item that crashes its worker process is not retried forever.
 
-An attempt is recorded before it starts. Each start of the job has its own counts, so an interruption uses up no row's
-attempts.
+An attempt is recorded before it starts. The counts begin at zero each time the job is started, so interrupting the job
+does not use up any item's attempts.
 """
 
 from __future__ import annotations
@@ -15,7 +15,10 @@ from magicid.runs.directory import Run
 
 
 class Attempts:
-    """The attempt counters of one start of a job. Each key may be attempted at most `limit` times."""
+    """Attempt counters for one execution of a job, which `job` identifies.
+
+    Each key names a work item, such as a clip, and may be attempted at most `limit` times.
+    """
 
     def __init__(self, run: Run, job: str, limit: int) -> None:
         self.run, self.job, self.limit = run, job, limit
@@ -44,7 +47,7 @@ class Attempts:
         """Record an attempt for the duration of the block. If the process dies, the attempt stays counted.
 
         Raises:
-            GenerationError: the limit is reached.
+            GenerationError: the key has already been attempted `limit` times.
         """
         self.begin(key)
         try:

@@ -1,4 +1,7 @@
-"""Cancel and retry commands, stored as files that the driver applies while it runs or when it next starts."""
+"""Commands that cancel or retry an identity. They are stored as files in the run directory.
+
+The job's driver applies them while it is running, or when it next starts.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,9 @@ class Command:
 
 
 def send(run: Run, action: str, identity_ids: Sequence[str]) -> list[Record]:
-    """Store a command for each identity and return their current records. If one is invalid, store none.
+    """Queue a `cancel` or `retry` command for each identity, and return the identities' current status records.
+
+    If the command is invalid for any of the identities, no command is queued.
 
     Raises:
         IdentityError: an id is unknown, or its state does not allow the action.

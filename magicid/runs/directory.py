@@ -44,8 +44,8 @@ class Run:
         If several processes create the run at once, the first write wins and the others are checked against it.
 
         Raises:
-            StorageError: the run was started with another recipe or base model, or by a version that tokenized prompts
-                incorrectly, or it cannot be written.
+            StorageError: the run cannot be written, was started with another recipe or base model, or was started by a
+                version of magicid that tokenized prompts incorrectly.
         """
         storage.check_writable(self.location)
         marker = self.path("run.json")
@@ -73,7 +73,8 @@ class Run:
         """Check that the run, if it exists, was started with this recipe.
 
         Raises:
-            StorageError: the recipes differ, and the message lists the keys; or the run cannot be read.
+            StorageError: the run cannot be read, or the recipes differ. In the second case, the message lists the
+                differing keys.
         """
         recipe_file, marker = self.path("recipe.toml"), self.path("run.json")
         stored_sha256 = storage.read_json(marker)["recipe_sha256"] if storage.exists(marker) else ""
@@ -92,7 +93,7 @@ class Run:
             )
 
     def recipe(self) -> Recipe:
-        """Return the recipe that the run was started with. Keys that were added later get their current defaults.
+        """Return the recipe that the run was started with. Settings that magicid gained since then get their defaults.
 
         Raises:
             RecipeError: the stored recipe has a key or value that is no longer supported.
@@ -101,12 +102,12 @@ class Run:
         return recipes.from_toml(storage.read_bytes(self.path("recipe.toml")).decode(), "recipe.toml of the run")
 
     def recipe_for(self, name: str, overrides: dict[str, Any]) -> Recipe:
-        """Return the recipe that a command should use for this run. For a new run, this is `recipe.load(name,
-        overrides)`.
+        """Return the recipe that a command should use for this run, given a recipe's name or path and overrides.
 
-        An existing run keeps its stored values, even if the shipped recipe has changed since. Only keys that the
-        command or its recipe file sets are applied, and `open` rejects them if they differ. Sections that do not affect
-        results, such as `resources`, always come from the command.
+        For a new run, this is `recipe.load(name, overrides)`. An existing run uses its stored values, even if the
+        built-in recipe has changed since the run started. Only the keys that are set explicitly in `overrides` or in
+        the user's recipe file are applied on top, and `open` rejects them if they differ from the stored values.
+        Sections that do not affect results, such as `resources`, always come from the command.
 
         Raises:
             RecipeError: the recipe or an override is invalid.
@@ -135,22 +136,22 @@ class Run:
         return storage.exists(self.path(name))
 
     def identity(self, identity_id: str) -> Identity:
-        """Read an identity whose photos were checked. Raises StorageError if the run does not have it."""
+        """Read the stored record of a person whose photos passed validation. Raises StorageError if there is none."""
         return self.read(identity_uri(identity_id), Identity)[0]
 
     def identity_ids(self) -> list[str]:
-        """Return the sorted ids of all identities whose photos were checked."""
+        """Return the sorted ids of all identities whose photos passed validation."""
         files = storage.list_files(self.path("identities"), "/identity.parquet")
         return sorted(file.split("/")[-2] for file in files)
 
     def append(self, folder: str, values: Iterable[Any], cls: type) -> None:
-        """Append rows to a multi-part table as a new part. Each part is written atomically and never modified."""
+        """Append rows to the table in `folder` as a new Parquet file. It is written atomically and never modified."""
         rows = list(values)
         if rows:
             self.write(f"{folder}/part-{uuid.uuid4().hex}.parquet", rows, cls)
 
     def read_parts(self, folder: str, cls: type[T], without: Collection[str] = ()) -> list[T]:
-        """Read all rows of a multi-part table, in no particular order. Return [] if it has no parts.
+        """Read the rows of all Parquet files in `folder`, in no particular order. Return [] if there are none.
 
         Args:
             without: large columns to skip. Their fields get their default values.
@@ -161,17 +162,17 @@ class Run:
 
 
 def identity_uri(identity_id: str) -> str:
-    """Return the run-relative path of the one-row table that describes a checked identity."""
+    """Return the run-relative path of the one-row table that describes a person and their validated photos."""
     return f"identities/{identity_id}/identity.parquet"
 
 
 def ahead_uri(identity_id: str) -> str:
-    """Return the run-relative path where earlier versions stored check results of an identity that was waiting."""
+    """Return the run-relative path where earlier magicid versions stored a queued identity's photo check results."""
     return f"identities/{identity_id}/ahead.json"
 
 
 def rows_folder(clip: Clip) -> str:
-    """Return the run-relative folder of the multi-part table that holds a clip's row."""
+    """Return the run-relative folder of the Parquet files in which this clip's metadata and scores are stored."""
     if clip.kind == schema.BASE_CLIP:
         return "scored/_shared"
     if clip.kind == schema.CURVE_CLIP:
@@ -192,7 +193,10 @@ def text_uri(prompt: str, text_settings_sha256: str) -> str:
 
 
 def caption_uri(clip_id: str) -> str:
-    """Return the run-relative path of the text embeddings of a photo's caption, named after the photo's clip."""
+    """Return the run-relative path of the text embeddings of a photo's caption.
+
+    `clip_id` is the id of the training clip that was made from the photo.
+    """
     return f"text/{clip_id}.safetensors"
 
 
@@ -202,7 +206,7 @@ def faces_uri(identity_id: str) -> str:
 
 
 def candidates_uri(identity_id: str) -> str:
-    """Return the run-relative path of the table that scores a person's candidate adapters for publication."""
+    """Return the run-relative path of the checkpoint scores that decide which of a person's adapters is published."""
     return training_uri(identity_id, "hpo", "candidates.parquet")
 
 

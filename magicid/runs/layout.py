@@ -1,7 +1,8 @@
-"""Declare every kind of file in a run directory, and which path component or column identifies its people.
+"""Declare every kind of file in a run directory, and how to tell which people's data each file holds.
 
-Deletion (`magicid.operations.erasure`) uses only this declaration. It covers the runs of all released versions. To
-store a new kind of file, add it to `RUN_FILES`: the tests fail when a job writes a file that `undeclared` returns.
+Deleting a person (`magicid.operations.erasure`) relies only on these declarations, which cover runs written by every
+released version of magicid. To store a new kind of file, add it to `RUN_FILES`: the tests fail if a job writes a file
+that matches no declaration.
 
 Patterns are relative to the run and use these placeholders:
 
@@ -11,7 +12,7 @@ Patterns are relative to the run and use these placeholders:
     *           Any text within one path component.
     **          Any text, including slashes.
 
-`serve.records.personal_data` is the same declaration for the endpoint's database.
+`serve.records.personal_data` serves the same purpose for the endpoint's database.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ class Deletion(Enum):
 
 @dataclass(frozen=True)
 class Column:
-    """A column that identifies the people of a row.
+    """A table column that says which people a row belongs to.
 
     Attributes:
         name: The column's name.
@@ -65,7 +66,7 @@ class Column:
     kinds: tuple[str, ...] = ()
 
     def names(self, row: Mapping[str, Any], identity_id: str, clip_ids: Collection[str]) -> bool:
-        """Return whether this column of a row names the person or one of their clips."""
+        """Return whether this column of a row holds the person's id or, for a clip column, one of `clip_ids`."""
         value = row.get(self.name)
         if value is None or (self.kinds and row.get("kind") not in self.kinds):
             return False
@@ -74,15 +75,16 @@ class Column:
 
 @dataclass(frozen=True)
 class StoredFile:
-    """One kind of stored file.
+    """The declaration of one kind of file in a run directory: its path, and how a person's data is deleted from it.
 
     Attributes:
-        pattern: Its path, with the placeholders of this module.
+        pattern: The file's run-relative path, with placeholders such as `{person}` (see the module docstring).
         deletion: What the deletion of a person does to it.
         people: For `Deletion.ROWS` and `CONSENT`, the columns that identify people. A JSON file counts as one row.
         hashes: For a person's own file, the columns that hold the hashes of their clips, pairs and adapters. Rows
             whose `method` is `base` describe shared clips of the base model and do not count.
-        required: Columns that a row must have. They tell magicid's tables from other files of the same pattern.
+        required: Columns that a row must have. They distinguish magicid's tables from other files that match the
+            pattern.
         video: The column that holds the path of a row's video, which is removed with the row.
         video_beside: Whether that path is relative to the table's folder. Otherwise it is relative to the run.
     """
@@ -97,7 +99,7 @@ class StoredFile:
 
     @cached_property
     def regex(self) -> re.Pattern[str]:
-        """The pattern as a regular expression, with the groups `person` and `clip` where it has them."""
+        """The path pattern as a regular expression. `{person}` and `{clip}` become named groups."""
         return re.compile(
             "".join(_PLACEHOLDERS.get(part, re.escape(part)) for part in _PLACEHOLDER.split(self.pattern))
         )
@@ -108,11 +110,11 @@ class StoredFile:
         return self.pattern.partition("/")[0]
 
     def describes(self, row: Mapping[str, Any]) -> bool:
-        """Return whether a row has the `required` columns."""
+        """Return whether a row has all columns in `required`, which identify it as a row of this kind of file."""
         return all(name in row for name in self.required)
 
     def row_names(self, row: Mapping[str, Any], identity_id: str, clip_ids: Collection[str] = ()) -> bool:
-        """Return whether a row of such a file belongs to the person, alone or together with others."""
+        """Return whether a row of this kind of file belongs to the person, even if it also belongs to others."""
         return self.describes(row) and any(column.names(row, identity_id, clip_ids) for column in self.people)
 
 
@@ -180,7 +182,7 @@ RUN_FILES = (
     StoredFile("consent/*.jsonl", Deletion.CONSENT, people=_IDENTITY_ID),  # Written by earlier versions.
     StoredFile("erased/*.json", Deletion.KEEP),
 )
-"""What jobs and commands write into a run. The first matching pattern applies."""
+"""Every kind of file that jobs and commands write into a run. The first matching pattern applies."""
 
 EVALUATION_FILES = (
     StoredFile(
@@ -189,10 +191,10 @@ EVALUATION_FILES = (
     StoredFile("**/*.parquet", Deletion.ROWS, _IDENTITY_ID, required=_METRIC_COLUMNS, video="video_uri"),
     StoredFile("**/*.jsonl", Deletion.ROWS, _IDENTITY_ID, required=_METRIC_COLUMNS, video="video_uri"),
 )
-"""What `magicid evaluate` and the laboratory write into a folder of the user's choice, which may be inside a run."""
+"""The files that `magicid evaluate` and the experiment scripts write to a user's folder, which may be inside a run."""
 
 EVALUATION_FOLDERS = ("evaluation", "curve")
-"""Folders of the run where `magicid results` finds metric rows, so users may add `EVALUATION_FILES` there too."""
+"""The folders of a run from which `magicid results` reads metrics. Users may add their own evaluation files there."""
 
 PERSONAL_FOLDERS = frozenset(file.top for file in RUN_FILES if file.pattern.startswith(f"{file.top}/{{person}}"))
 """Folders in which each entry belongs to one person, as `<id>/...` or `<id>.<extension>`."""
@@ -203,10 +205,10 @@ _DIRECTLY_IN_THE_RUN = [file for file in RUN_FILES if "/" not in file.pattern]
 
 @dataclass(frozen=True)
 class Match:
-    """A path that the declaration covers.
+    """The result of matching a file's path against the declared kinds of run files.
 
     Attributes:
-        kind: Its declaration.
+        kind: The declaration whose pattern matches the path.
         person: The identity id in the path; empty if it has none.
         clip: The clip id in the path; empty if it has none.
         is_partial: Whether it is the temporary file of an unfinished write.
@@ -218,12 +220,14 @@ class Match:
     is_partial: bool = False
 
     def belongs_to(self, identity_id: str, clip_ids: Collection[str]) -> bool:
-        """Return whether the path names the person or, if it names no person, one of their clips."""
+        """Return whether the path has the person's id or, if it has no id, whether its clip is in `clip_ids`."""
         return ids.key(self.person) == ids.key(identity_id) if self.person else self.clip in clip_ids
 
 
 def match(name: str, among: Iterable[StoredFile] | None = None) -> Match | None:
-    """Find the declaration of a file. The temporary file of an unfinished write counts as the file itself.
+    """Return the first declaration that matches a file's path, with the ids in that path, or None if none matches.
+
+    The temporary file of an unfinished write is matched as if it had its final name.
 
     Args:
         name: The file's path relative to the run.
@@ -240,20 +244,20 @@ def match(name: str, among: Iterable[StoredFile] | None = None) -> Match | None:
 
 
 def declared_in(folder: str) -> list[StoredFile]:
-    """Return the declarations below one top-level folder of a run; [] for a folder that no job writes."""
+    """Return the kinds of file that are declared in a top-level folder of a run, or [] if no job writes there."""
     return _BY_TOP.get(folder, [])
 
 
 def undeclared(names: Iterable[str]) -> list[str]:
-    """Return those paths, relative to a run, that `RUN_FILES` does not cover."""
+    """Return the run-relative paths in `names` that match no declared kind of run file."""
     return [name for name in names if match(name) is None]
 
 
 def person_of_entry(name: str) -> str:
-    """Return the identity id of an entry of a personal folder: `ada`, `ada.parquet` or `.ada.parquet.1f.partial`."""
+    """Return the identity id in a file or folder name, such as `ada` in `ada.parquet` or `.ada.parquet.1f.partial`."""
     return name.lstrip(".").partition(".")[0]
 
 
 def people_of(value: str) -> list[str]:
-    """Return the comparison keys (`ids.key`) of the people whom an identity column names."""
+    """Split a cell that names one or more people, such as `Ada+Bruno`, into lower-cased identity ids."""
     return ids.key(value).split(PEOPLE_SEPARATOR)

@@ -1,12 +1,13 @@
-"""A lease that gives a run a single driver. It works on any storage, because it needs neither locks nor renames.
+"""A lease that allows only one driver process per run. It needs no locks or renames, so it works on any storage.
 
     driver/lease-<fence>.json     created exclusively by the driver that took this fence
     driver/beat-<fence>.json      that driver's heartbeat, rewritten periodically
 
-The fence is a fencing token: a number that increases with each driver, and the highest one holds the lease. A driver
-takes the next fence when the previous driver released the lease, its process is known to be dead, or its heartbeat did
-not change for the longer of the two drivers' `lease_s`. That time is measured on the new driver's clock, so clocks of
-different machines are never compared. If two drivers try at once, only one can create the file.
+The fence is a fencing token, a number that increases with each new driver. The driver with the highest fence holds the
+lease. A driver takes the next fence when the previous driver released the lease, its process is known to be dead, or
+its heartbeat did not change for `max(previous driver's lease_s, new driver's lease_s)` seconds. That time is measured
+on the new driver's clock, so clocks of different machines are never compared. If two drivers try at once, only one can
+create the file.
 
 A replaced driver sees the higher fence at its next heartbeat and stops. Anything that it wrote in the meantime is
 content-addressed or carries its lower fence.
@@ -31,7 +32,7 @@ from magicid.runs.directory import Run
 
 
 class Lease:
-    """The exclusive right to drive a run. A thread writes the heartbeat until `release` is called."""
+    """The exclusive right to act as a run's driver. A background thread writes heartbeats until `release` is called."""
 
     def __init__(self, run: Run, fence: int, lease_s: float) -> None:
         self.run, self.fence, self.lease_s = run, fence, lease_s
@@ -46,11 +47,14 @@ class Lease:
     def take(
         cls, run: Run, lease_s: float, waiting: Callable[[str], None] = lambda text: None, submission: str = ""
     ) -> Lease:
-        """Acquire a run's lease. This waits for at most `lease_s` seconds, or the previous driver's if that is longer.
+        """Acquire a run's lease, waiting if necessary to see whether the previous driver is still alive.
+
+        The wait lasts at most `max(lease_s, previous driver's lease_s)` seconds.
 
         Args:
+            lease_s: the number of seconds without a heartbeat after which another driver may take over.
             submission: the Ray submission id of this driver, if it has one.
-            waiting: called once with a message if the previous driver's heartbeat has to be watched.
+            waiting: called once with a message if this call has to wait.
 
         Raises:
             LeaseError: another driver is running, or acquired the lease first.
@@ -76,7 +80,7 @@ class Lease:
         return cls(run, fence, lease_s)
 
     def check(self) -> None:
-        """Raise LeaseError if the lease was lost. If the heartbeat is overdue, check storage first."""
+        """Raise LeaseError if this driver has lost the lease. If a heartbeat is overdue, try a renewal first."""
         if self._lost_reason is None and time.monotonic() - self._last_heartbeat > self.lease_s / 2:
             self._renew()
         if self._lost_reason:
@@ -117,7 +121,10 @@ class Lease:
 
 
 def newest(run: Run) -> dict[str, Any] | None:
-    """Return the newest lease, or None if the run never had a driver. `beat` holds its last heartbeat, or {}."""
+    """Return the contents of the run's newest lease file, or None if the run never had a driver.
+
+    The added key `beat` holds that driver's last heartbeat, or {} if it has not written one.
+    """
     files = [f for f in storage.list_files(run.path("driver"), ".json") if "/lease-" in f]
     if not files:
         return None
@@ -126,7 +133,10 @@ def newest(run: Run) -> dict[str, Any] | None:
 
 
 def alive(lease: dict[str, Any] | None, now: float | None = None) -> bool:
-    """Return whether a lease's driver appears to be running. This compares clocks, so use it only for display."""
+    """Return whether the driver that holds a lease appears to be running.
+
+    This compares the clocks of different machines, so use the result only for display.
+    """
     if lease is None or lease["beat"].get("state") != "driving" or _known_dead(lease):
         return False
     return bool((time.time() if now is None else now) - lease["beat"]["at"] < lease["beat"]["lease_s"])

@@ -4,11 +4,13 @@
     ledger/events-<fence>-<number>.jsonl         the latest state of each identity that changed since then
 
 A reader applies the later events to the newest snapshot. Files are written atomically and never modified. They are
-ordered by (fence, number), where the fence increases with each driver of the run. The artefacts in storage determine
-which work is finished, so losing the ledger's last seconds loses no work.
+ordered by (fence, number), where the fence is a counter that increases with each new driver of the run. Finished work
+is recognised by its output files, not by the ledger, so no work is lost if the last few seconds of updates are not
+written.
 
-Event files are compacted as in a log-structured merge tree: every _MERGED files of one level become one file of the
-next. A reader therefore opens few files, and the cost of a change does not grow with the size of the run.
+Event files are compacted as in a log-structured merge tree: when a level has `_MERGED` files, they are merged into one
+file of the next level. A reader therefore opens few files, and the cost of a change does not grow with the size of the
+run.
 """
 
 from __future__ import annotations
@@ -71,10 +73,12 @@ class Record:
 
 
 class Ledger:
-    """The driver's ledger writer. It keeps the records in memory, and a background thread writes the changes.
+    """Writes the status record of each identity in a run. Only the run's driver uses this class.
+
+    The records are held in memory, and a background thread writes the changes to storage.
 
     Args:
-        fence: this driver's lease fence.
+        fence: the fencing token of this driver's lease. It orders this driver's files after those of earlier drivers.
         every_s: seconds between writes. None uses 2 s for small runs and up to 120 s for large ones. With 0, no thread
             starts and the caller must call `flush`.
         may_write: called before each write; it raises if another driver has taken over the run.
@@ -101,7 +105,10 @@ class Ledger:
             self._thread.start()
 
     def update(self, identity_id: str, **changes: Any) -> None:
-        """Update a record, which the next write stores. To create a record, include `owner` in the changes."""
+        """Change fields of an identity's record in memory. The next background write or `flush` stores them.
+
+        If the identity has no record, one is created only if `changes` includes `owner`.
+        """
         with self._lock:
             known = self.records.get(identity_id)
             if known is None and "owner" not in changes:  # the record was removed in the meantime
@@ -175,7 +182,7 @@ class Ledger:
         return location
 
     def _merge(self, level: int, location: str, names: set[str]) -> None:
-        """Add an event file to a level. If the level is then full, replace its files with one newer file a level up."""
+        """Add an event file to a compaction level. If the level is full, merge its files into one at the next level."""
         if level == len(self._levels):
             self._levels.append([])
         files = self._levels[level]
@@ -190,7 +197,7 @@ class Ledger:
         self._merge(level + 1, merged, merged_ids)
 
     def close(self) -> None:
-        """Write the last changes and stop. Raises StorageError."""
+        """Stop the background thread and write a final snapshot of all records. Raises StorageError."""
         self._stop.set()
         if self._thread.is_alive():
             self._thread.join()
@@ -223,7 +230,7 @@ class Ledger:
 
 
 def read(run: Run) -> dict[str, Record]:
-    """Read all of a run's records from storage, by identity id. Return {} if it has none.
+    """Read the status record of every identity in a run, keyed by identity id. Return {} if there are none.
 
     Raises:
         StorageError: the ledger cannot be read.

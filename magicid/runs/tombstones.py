@@ -1,6 +1,7 @@
-"""Tombstones mark deleted people: `erased/<sha256 of the id>.json` holds hashes of their data, but not their id.
+"""Tombstones are files that mark people as deleted from a run.
 
-Deletion writes tombstones. All other code asks `magicid.people.permission` instead of reading them.
+Each is stored as `erased/<sha256 of the id>.json` and holds hashes of the person's data, but not their id. The deletion
+code writes tombstones. Other code should ask `magicid.people.permission` instead of reading them.
 """
 
 from __future__ import annotations
@@ -16,14 +17,14 @@ TOMBSTONES = "erased"
 
 
 def tombstone(identity_id: str) -> str:
-    """Return the name of a person's tombstone: the SHA-256 of the id in lower case."""
+    """Return the SHA-256 of a person's lower-cased id, which names the file that marks them as deleted."""
     return storage.sha256_bytes(ids.key(identity_id).encode())
 
 
 def memory(run: str, identity_id: str) -> dict[str, Any]:
-    """Return the contents of a person's tombstone, which a repeated deletion needs, or {} if there is none.
+    """Return the contents of a person's tombstone (deletion marker), or {} if they were not deleted.
 
-    Besides the time of deletion, the keys are:
+    Repeating a deletion needs this information. Besides the time of deletion, the keys are:
         made: hashes of the data that was derived from the person's photos.
         photos: the SHA-256 of each original photo.
         pushed_to: the locations that the person's adapters were copied to.
@@ -40,7 +41,10 @@ def memory(run: str, identity_id: str) -> dict[str, Any]:
 
 
 def remember(run: str, identity_id: str, **found: Iterable[str]) -> None:
-    """Create a person's tombstone, or add values to the lists in an existing one. Raises StorageError."""
+    """Create a person's tombstone (deletion marker), or add to an existing one. Raises StorageError.
+
+    Each keyword argument names a list in the tombstone, such as `photos`, and gives the values to add to it.
+    """
     stored = memory(run, identity_id)
     updated = {"erased": datetime.now(UTC).isoformat(timespec="seconds"), **stored}
     updated |= {name: sorted({*stored.get(name, []), *values}) for name, values in found.items()}
@@ -50,7 +54,7 @@ def remember(run: str, identity_id: str, **found: Iterable[str]) -> None:
 
 
 def exists(run: str, identity_id: str) -> bool:
-    """Return whether a person has a tombstone. Raises StorageError."""
+    """Return whether a person has a tombstone, which means that they were deleted from the run. Raises StorageError."""
     try:  # `storage.exists` returns False for a local folder that may not be read
         storage.file_size(storage.join(run, TOMBSTONES, f"{tombstone(identity_id)}.json"))
     except StorageError as error:
@@ -61,6 +65,6 @@ def exists(run: str, identity_id: str) -> bool:
 
 
 def erased(run: str) -> set[str]:
-    """Return the names of all tombstones of a run. Raises StorageError."""
+    """Return the id hashes of all people who were deleted from a run. Raises StorageError."""
     names, _ = storage.list_folder(storage.join(run, TOMBSTONES))
     return {name.removesuffix(".json") for name in names if name.endswith(".json")}

@@ -1,7 +1,8 @@
-"""The parsers behind `magicid.people.manifests`.
+"""The parsers that `magicid.people.manifests` uses to read identity manifests.
 
-`tables` reads files into records. It uses `columns` for column names, `text` for encodings, `limits` for size limits
-and `workbooks` for spreadsheets, whose formatting `looks` reads. `folders` reads photo folders, and `sidecars` reads
-their caption files. `rows` validates a record, using `photo_paths`, `dates` and `consent`, whose vocabulary is in
-`consent_words`.
+- `tables` reads files into records. It uses `columns` for column names, `text` for encodings and `limits` for sizes.
+- `workbooks` reads the cell values of spreadsheets, and `looks` reads their formatting.
+- `folders` reads photo folders, and `sidecars` reads the caption files in them.
+- `rows` validates a record, using `photo_paths`, `dates` and `consent`.
+- `consent_words` lists the words that are accepted in a consent cell.
 """

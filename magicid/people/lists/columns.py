@@ -63,15 +63,21 @@ class Columns:
         return known_name(given)
 
     def is_header(self, cells: Iterable[Any]) -> bool:
-        """Return whether a row names all required columns."""
+        """Return whether a row of cells is the table's header, meaning that it contains all required column names."""
         return set(self.needed) <= {self.known(cell) for cell in cells if isinstance(cell, str)}
 
     def hide(self, given: str) -> str:
-        """Rename a hidden column so that it is ignored. The id and the consent columns count even when hidden."""
+        """Return the header to use for a column that is hidden in a spreadsheet.
+
+        The header gets a prefix, so that the column is ignored. The id and consent columns are read even when they are
+        hidden, so their headers are returned unchanged.
+        """
         return given if self.known(given) in ("id", *CONSENT_COLUMNS) else f"(hidden) {given}"
 
     def record(self, cells: Iterable[tuple[str, Any]]) -> dict[str, Any]:
-        """Return one row's values by known column name. Struck-out text is dropped, and photo columns are merged.
+        """Convert one row's (header, value) pairs to a dict that is keyed by known column name.
+
+        Struck-out text is dropped, and several photo columns are merged into one list.
 
         Raises:
             ManifestError: A column is misspelt or appears twice.
@@ -134,7 +140,7 @@ class Columns:
         return name
 
     def _misspelt(self, plain: str) -> str | None:
-        """Return the known column of which a name is probably a misspelling."""
+        """Return the known column name that the header `plain` probably misspells, or None."""
         # Manifests from before `consent_status` may have columns such as consent_start, which must stay ignored.
         names = [name for name in self.names if name != "consent_status"]
         return next(iter(difflib.get_close_matches(plain, names, cutoff=_TYPO_CUTOFF)), None)
@@ -148,7 +154,7 @@ class Columns:
 
 
 def struck(text: str) -> str:
-    """Return the text with every character struck out."""
+    """Mark a text as struck out by adding the Unicode combining stroke (U+0336) after each character."""
     return "".join(letter + STROKE for letter in text)
 
 
@@ -170,7 +176,7 @@ def _visible_value(name: str, value: Any, ignored: list[str]) -> Any:
     Struck-out text is kept in the consent columns, where it denies consent, and in an id that is entirely struck out.
 
     Args:
-        ignored: Receives a description of everything that is dropped.
+        ignored: An output list, to which a description of each dropped text is appended.
     """
     if isinstance(value, list):
         return [_visible_value(name, item, ignored) for item in value]

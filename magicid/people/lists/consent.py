@@ -1,8 +1,9 @@
 """Read the consent that a manifest row declares.
 
 The column `consent_status` holds the decision, and `consent` holds the reference to its evidence. For manifests without
-a status, the decision is inferred from the reference: only a plain yes or a recognised reference grants consent. That
-parser is frozen. A text that it does not accept needs `consent_status`, not another word or pattern.
+a status, the decision is inferred from the reference: only a plain yes or a recognised reference grants consent. Do not
+add words or patterns to this free-text parser. If it does not accept a text, the manifest should set `consent_status`
+instead.
 """
 
 from __future__ import annotations
@@ -40,13 +41,19 @@ def declared_status(status: str | None, reference: str | None, *, required: bool
 
 
 def is_plain_withdrawal(text: str) -> bool:
-    """Return whether a cell is struck out or says no, as opposed to a grant that is awaited or not understood."""
+    """Return whether a consent cell is a clear withdrawal: it is struck out or explicitly says no.
+
+    Text such as "pending", and text that the parser does not recognise, is not a clear withdrawal.
+    """
     decided = _AWAITED.sub(" ", _normalize(text))
     return _is_struck(text) or (says_no(text) and (decided == _normalize(text) or says_no(decided)))
 
 
 def _without_locations(text: str) -> str:
-    """Remove URLs and file names. A title with spaces stays, because it is indistinguishable from a sentence."""
+    """Remove URLs and file names from a consent text.
+
+    If a file name contains spaces, only its last word is removed, because the other words could be a sentence.
+    """
     return _FILE.sub(" ", _LOCATION.sub(" ", text))
 
 
@@ -99,13 +106,16 @@ def _drop_categories(categories: tuple[str, ...], text: str) -> str:
 
 
 def _replace_location(match: re.Match[str]) -> str:
-    """Replace a matched URL with the reference marker, unless the file name at its end denies consent."""
+    """Replace a matched URL with `_REFERENCE`, the marker for recognised evidence of consent.
+
+    If the URL ends in a file name with a negation, such as `withdrawn.pdf`, that file name is returned instead.
+    """
     file = _FILE.fullmatch(re.split("[?#]", match[0])[0].rpartition("/")[2])
     return _replace_file_name(file) if file else _REFERENCE
 
 
 def _replace_file_name(name: re.Match[str]) -> str:
-    """Replace a matched file name with the reference marker, unless it contains a negation such as "withdrawn".
+    """Replace a matched file name with the evidence marker `_REFERENCE`, unless it has a negation like "withdrawn".
 
     A file name can contain any person's name, so its words are checked against negations instead of the accepted
     vocabulary. A name with spaces must look like a title ("Release Ada Miller.pdf"), not like a sentence.
@@ -117,9 +127,10 @@ def _replace_file_name(name: re.Match[str]) -> str:
 
 
 def _replace_code(match: re.Match[str]) -> str:
-    """Replace a matched number or code with the reference marker, unless it is a null date or all zeros.
+    """Replace a matched number or code with the evidence marker `_REFERENCE`, unless it is a placeholder value.
 
-    Zero is accepted after a prefix such as "form-", because forms may be numbered from 0.
+    Placeholders are codes whose digits are all zero, and dates that databases write for NULL, such as 1970-01-01. Zero
+    is accepted after a prefix such as "form-", because forms may be numbered from 0.
     """
     has_form_prefix = (
         match.string[: match.start()].lower().endswith(("form-", "form_", "release-", "release_", "contract-"))

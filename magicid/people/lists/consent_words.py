@@ -1,8 +1,9 @@
 """The vocabulary that a manifest's `consent` column may use, as comma-separated lists.
 
 `AGREEMENTS` are plain ways to say yes, and `NAMING` are words that describe a reference. Any other word denies consent.
-No combination of these words may mean "no", "not yet" or "not for this purpose". For example, "given" is absent because
-a form that was given to a person has not necessarily been signed.
+When you edit these lists, make sure that no combination of their words can mean "no", "not yet" or "not for this
+purpose". For example, "given" is not listed on its own, because a form that was given to a person has not necessarily
+been signed.
 """
 
 from __future__ import annotations

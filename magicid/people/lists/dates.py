@@ -35,7 +35,7 @@ _SERIAL_DAYS = range(20_000, 80_000)  # 1954 to 2119
 
 
 def readings(text: str) -> list[datetime]:
-    """Return every datetime that a text can mean, in order.
+    """Return every datetime that a text could mean, earliest first.
 
     The list is empty if the text is not a date, and has several entries if the order of day and month is ambiguous. A
     text without a time zone gives naive datetimes.

@@ -1,4 +1,4 @@
-"""Read a folder that holds one photo folder per person as a manifest."""
+"""Read a directory with one subfolder of photos per person as if it were a manifest."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _log = logging.getLogger(__name__)
 
 
 def is_folder(location: str) -> bool:
-    """Return whether a location with a file extension is a folder, e.g. of Parquet parts. Raises StorageError."""
+    """Return whether a path that looks like a file, such as `people.parquet`, is a folder. Raises StorageError."""
     fs, path = storage.open_fs(location)
     if isinstance(fs, LocalFileSystem):
         return os.path.isdir(path)
@@ -54,10 +54,10 @@ def listing(location: str) -> list[str]:
 def people(location: str, files: list[str]) -> Iterator[dict[str, Any] | Rejected]:
     """Yield a record (id, photos, captions) for each person's folder, or a `Rejected` if the folder is unusable.
 
-    Folders are sorted by name. Captions come from the files that `sidecars` finds beside the photos.
+    Folders are sorted by name. Captions are read from sidecar files such as `1.txt`, or from a `metadata` table.
 
     Args:
-        files: The result of `listing(location)`.
+        files: All files below `location`, as returned by `listing`.
 
     Raises:
         ManifestError: No subfolder has photos.
@@ -120,7 +120,10 @@ def relative(location: str, files: list[str]) -> list[str]:
 
 
 def _is_system_file(path: str) -> bool:
-    """Return whether a path is hidden or system-generated, such as a thumbnail cache. iCloud placeholders are not."""
+    """Return whether a path is hidden or system-generated, such as a thumbnail cache.
+
+    iCloud placeholders do not count as hidden, although their names start with a dot.
+    """
     folder, _, name = path.rpartition("/")
     parts = [*folder.split("/"), name.removeprefix(".") if name.endswith(_ICLOUD_SUFFIX) else name]
     return any(part.startswith(".") or part in _SYSTEM_NAMES for part in parts)
@@ -133,7 +136,7 @@ def _select_photos(files: list[str]) -> list[str]:
 
 
 def _warn_of_unused_files(folder: str, files: list[str]) -> None:
-    """Log the files in a person's folder that a user may expect to be trained on, but that are ignored."""
+    """Warn that the videos and iCloud placeholders in a person's folder are not used for training."""
     if placeholders := _describe_placeholders(files):
         _log.warning("%s: %s and are not used; %s", folder, placeholders, _DOWNLOAD_ACTION)
     if videos := [posixpath.basename(file) for file in files if has_ending(file, _VIDEO_ENDINGS)]:
@@ -144,7 +147,7 @@ def _warn_of_unused_files(folder: str, files: list[str]) -> None:
 
 
 def _describe_placeholders(files: Iterable[str]) -> str:
-    """Describe how many files are iCloud placeholders (`.1.heic.icloud` for `1.heic`), or return "" if none is."""
+    """Return a message that counts the iCloud placeholders (such as `.1.heic.icloud`), or "" if there are none."""
     count = sum(file.endswith(_ICLOUD_SUFFIX) for file in files)
     return f"{count} photos are iCloud placeholders" if count else ""
 

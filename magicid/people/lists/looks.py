@@ -31,8 +31,8 @@ class Look:
     """The formatting of one sheet. Rows and columns are counted from 0.
 
     Attributes:
-        cells: By row and column, the text that a cell displays instead of its value, or a function that computes that
-            text from the value.
+        cells: The cells whose displayed text differs from their stored value, such as 0007 for the number 7.
+            `cells[row][column]` is either the displayed text or a function that computes it from the stored value.
     """
 
     hidden_rows: set[int] = field(default_factory=set)
@@ -41,7 +41,7 @@ class Look:
 
 
 def look(archive: zipfile.ZipFile, sheet: str) -> Look:
-    """Read the formatting of the sheet with this name.
+    """Read the formatting of the sheet named `sheet` from an Excel or LibreOffice workbook, opened as a zip archive.
 
     Raises:
         LookupError, ValueError, ElementTree.ParseError, zipfile.BadZipFile: The workbook is damaged or has another
@@ -60,7 +60,7 @@ def _excel(archive: zipfile.ZipFile, sheet: str) -> Look:
         return ElementTree.fromstring(archive.read(files[name.lower()]))
 
     def links(name: str) -> dict[str | None, str]:
-        """Return the paths of the parts that a part refers to, by relationship id and by relationship type."""
+        """Map relationship ids and types to the paths of the archive files that the file `name` refers to."""
         folder, file = posixpath.split(name)
         targets: dict[str | None, str] = {}
         for link in part(posixpath.join(folder, "_rels", f"{file}.rels")):
@@ -107,7 +107,10 @@ def _column_index(cell: str) -> int:
 
 
 def _displayed_text(cell: ElementTree.Element, texts: Sequence[str]) -> str:
-    """Return the text that a cell displays if it differs from the value that calamine reads, and "" otherwise."""
+    """Return the text that a cell displays if it differs from the value that calamine reads, and "" otherwise.
+
+    `texts` is the workbook's shared string table, with "" for each string that has no struck-out text.
+    """
     kind = cell.get("t")
     if kind == "s":
         return texts[int(cell.findtext("{*}v") or 0)] if texts else ""
@@ -132,7 +135,10 @@ def _is_struck(font: ElementTree.Element | None) -> bool:
 
 
 def _styles(sheet: ElementTree.Element) -> dict[str, Callable[[Any], Any]]:
-    """Return, by cell style index, a function that formats a value. Only strikethrough and zero padding are covered."""
+    """Map each cell style index to a function that turns a cell's value into its displayed text.
+
+    Only styles with strikethrough or zero padding are included.
+    """
     fonts = [_is_struck(font) for font in sheet.iterfind("{*}fonts/{*}font")]
     codes = {entry.get("numFmtId"): entry.get("formatCode", "") for entry in sheet.iterfind("{*}numFmts/{*}numFmt")}
     formatters: dict[str, Callable[[Any], Any]] = {}

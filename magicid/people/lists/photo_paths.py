@@ -1,4 +1,4 @@
-"""Split a manifest's `photos` cell into paths, and resolve paths as Windows, macOS and browsers write them."""
+"""Split a manifest's `photos` cell into paths, and resolve paths that were copied from Windows, macOS or a browser."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def split_photos(value: Any) -> list[str]:
 
 
 def locate(photo: str, base: str) -> str:
-    """Resolve a photo's URL, absolute path or relative path. `base` is the manifest's folder.
+    """Return the full location of a photo. A relative path is resolved against `base`, the manifest's folder.
 
     Raises:
         ManifestError: The path is a Windows drive or network path, or it is too long.
@@ -92,10 +92,10 @@ def locate(photo: str, base: str) -> str:
 
 
 def as_on_disk(path: str) -> str:
-    """Return the path as the disk spells it.
+    """Return a local path with the spelling that its file has on disk.
 
-    If the path does not exist, look for a file whose name is equal under `alike`, also after decoding escapes such as
-    %20. If there is no such file, return the path unchanged.
+    If the path does not exist, look for a file whose name differs only in case, whitespace, Unicode form or escapes
+    such as %20. If there is no such file, return the path unchanged.
     """
     parent, name = posixpath.split(path.rstrip("/"))
     if not name or os.path.lexists(path):

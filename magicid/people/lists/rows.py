@@ -45,9 +45,9 @@ class ManifestRow:
     Attributes:
         photos: The full locations of the photos.
         consent: The reference to the evidence of consent.
-        overrides: Recipe overrides, from dotted key to TOML value.
+        overrides: The person's recipe overrides. It maps dotted keys, such as `hpo.beta`, to values in TOML syntax.
         captions: One caption per photo, with "" for a photo without one. The list is empty if there are no captions.
-        consent_status: The cell's text in lower case, which may be an invalid status.
+        consent_status: The `consent_status` cell in lower case, or None if it is empty. It may hold an invalid status.
     """
 
     id: str
@@ -110,7 +110,9 @@ def read_row(record: dict[str, Any], base: str | None) -> ManifestRow:
 
 
 def read_refusal(record: dict[str, Any]) -> ManifestRow | None:
-    """Return a row without photos if an otherwise unusable record denies consent, and None if it does not.
+    """Extract a denial of consent from an invalid record, so that errors in other cells cannot hide a withdrawal.
+
+    Return a row with only the id and the consent cells, or None if the record does not deny consent.
 
     Raises:
         ManifestError: The record has no valid id.
@@ -137,7 +139,10 @@ def record(row: ManifestRow) -> dict[str, Any]:
 
 
 def _text(record: dict[str, Any], column: str) -> str | None:
-    """Return a cell as text, or None if it is blank. Numbers and dates are converted, since they can be names."""
+    """Return a cell as text, or None if it is blank.
+
+    Numbers and dates are converted to text, because a name or an id may have been stored as a number or a date.
+    """
     value = record.get(column)
     if isinstance(value, str):
         if not value.isascii() or not value.isprintable():
@@ -170,7 +175,7 @@ def _consent_status(record: dict[str, Any]) -> str | None:
 
 
 def _consent(record: dict[str, Any], column: str) -> str | None:
-    """Return a consent cell as text. This includes a database's booleans and the bits that MySQL writes for them."""
+    """Return a consent cell as text. Booleans, and the 0 and 1 bytes that MySQL exports, become "False" or "True"."""
     value = record.get(column)
     if value in ("\0", "\1"):
         value = value == "\1"
@@ -238,7 +243,7 @@ def _split_captions(text: str, photos: int) -> list[Any]:
 
 
 def _priority(record: dict[str, Any]) -> int:
-    """Return the priority as an integer that fits a 64-bit column, or 0 if the cell is empty."""
+    """Return the `priority` cell as an integer within the signed 64-bit range, or 0 if the cell is empty."""
     text = _text(record, "priority") or "0"
     if whole := _WHOLE_NUMBER.fullmatch(text):
         text = whole[1]

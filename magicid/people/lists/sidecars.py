@@ -1,7 +1,7 @@
 """Read photo captions from sidecar files, in the layouts that other training tools use.
 
 The caption of `1.png` is in `1.txt`, `1.caption`, `1.json` or `1.png.txt`, or in a table named `metadata` that has a
-`file_name` column. File names are compared with `alike`.
+`file_name` column. File names are compared without regard to case or Unicode form.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def captions(photos: Sequence[str], files: Iterable[str], above: Mapping[str, st
 
     Args:
         files: The full locations of the files in the photos' folder.
-        above: The captions that `metadata` read from parent folders.
+        above: Captions from the metadata tables in parent folders, keyed by normalised photo location.
 
     Raises:
         ManifestError: The encoding of a caption file cannot be detected, or the folder's metadata table is invalid.
@@ -74,10 +74,14 @@ def captions(photos: Sequence[str], files: Iterable[str], above: Mapping[str, st
 
 
 def metadata(files: Iterable[str], photos: Iterable[str]) -> dict[str, str]:
-    """Read metadata tables, and return their captions by `alike(photo location)`. Raises like `captions`.
+    """Read tables such as `metadata.csv`, and map each photo's normalised location (see `alike`) to its caption.
 
     Args:
         photos: The photos that exist. A warning reports captions that match none of them.
+
+    Raises:
+        ManifestError: A table is invalid.
+        StorageError: A table cannot be read.
     """
     by_photo: dict[str, str] = {}
     for file in files:

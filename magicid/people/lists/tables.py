@@ -1,7 +1,7 @@
 """Read CSV, JSON, Parquet and workbook files as a stream of records, for manifests and caption tables.
 
-Titles above the header, blank rows, index columns and repeated headers are skipped. The format is detected from the
-file's content; the extension chooses between the text formats.
+Titles above the header, blank rows, index columns and repeated headers are skipped. Binary formats are detected from
+the file's content. For a text file, the extension decides between JSON and CSV.
 """
 
 from __future__ import annotations
@@ -75,7 +75,10 @@ def may_be_list(name: str) -> bool:
 
 
 def has_people(location: str) -> bool:
-    """Return whether a table's first row has the columns `id` and `photos`. Raises like `read_table`."""
+    """Return whether a table is a manifest, meaning that its first data row has the columns `id` and `photos`.
+
+    Raises ManifestError or StorageError if the file cannot be read.
+    """
     try:
         return set(NEEDED) <= next(read_table(location), (0, {}))[1].keys()
     except MissingColumn:
@@ -83,10 +86,10 @@ def has_people(location: str) -> bool:
 
 
 def read_table(location: str, kind: type[Columns] = Columns, part: str = "") -> Iterator[Record]:
-    """Yield a table's rows in order, with their numbers. Blank rows are skipped but still counted.
+    """Yield (row number, record) for each row of a table. Blank rows are skipped, but they count in the numbering.
 
     Args:
-        kind: The column schema, which is that of a manifest or of a caption table.
+        kind: The class that defines the expected columns. The default reads a manifest; caption tables use a subclass.
         part: The file's Hive partition path, such as `owner=studio/priority=3`, which adds columns to every row.
 
     Raises:
@@ -198,7 +201,7 @@ def _read_csv(data: bytes, columns: Columns) -> Iterator[Record]:
 
 
 def _detect_delimiter(head: str, columns: Columns) -> str:
-    """Return the CSV delimiter that yields a header row, or else the one that yields the most known columns."""
+    """Return the CSV delimiter that splits `head` into a valid header, or else into the most known column names."""
 
     def score(delimiter: str) -> tuple[bool, int]:
         rows = itertools.islice(csv.reader(io.StringIO(head, newline=""), delimiter=delimiter), HEADER_WITHIN)

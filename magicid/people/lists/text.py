@@ -1,4 +1,4 @@
-"""Decode text files that are UTF-8, have a byte-order mark, or use Excel's Windows-1252."""
+"""Decode text files in UTF-8, in an encoding that a byte-order mark identifies, or in Excel's Windows-1252."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""Read the manifest sheet of a workbook as a person who opens it would see it.
+"""Read the rows of a manifest from an Excel or LibreOffice workbook, taking the sheet's formatting into account.
 
-Merged cells take the value of their first cell. Hidden rows, hidden columns and struck-out text are marked; `looks`
-reads that formatting from the workbook's XML.
+A merged cell's value is repeated in each row that the cell spans. Hidden rows, hidden columns and struck-out text are
+flagged, so that the manifest parser can treat them differently from normal cells. The `looks` module reads this
+formatting from the workbook's XML.
 """
 
 from __future__ import annotations
