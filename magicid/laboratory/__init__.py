@@ -1,12 +1,12 @@
-"""The laboratory runs experiments that compare training methods across people, training seeds and settings.
+"""Experiments ("studies") that compare training methods across people, training seeds and settings.
 
     python -m magicid.laboratory runs/lab                 a small study that takes minutes
     python -m magicid.laboratory runs/lab --plan full     eight people, three training seeds, every method
 
-It trains adapters sequentially in one process, without Ray, and keeps the training data in memory. It uses the same
-training, pair selection, reward and metric code as a production run.
+A study trains adapters sequentially in one process, without Ray, and keeps the training data in memory. It uses the
+same training, pair selection, reward and metric code as a production run.
 
-    people.py        unseen face world people and their photos
+    people.py        creates cartoon people and photos that no shipped network was trained on
     methods.py       the study plans: which methods, settings and training steps are compared
     study.py         runs a study: SFT, clip generation, pair selection, preference training, evaluation
     training.py      SFT and preference training (HPO) on in-memory data
@@ -14,7 +14,7 @@ training, pair selection, reward and metric code as a production run.
     clips.py         generates clips with an adapter
     repositories.py  generates and scores the clips from which preference pairs are selected
     measuring.py     computes rewards and metrics in worker processes
-    rows.py          stores metric rows in Parquet files
+    rows.py          stores each clip's metrics in Parquet files
     ceiling.py       measures the highest face similarity that the VAE allows
     jitter.py        measures whether the motion reward favours jitter
     face_world.py    compares the base model's clips with rendered clips

@@ -1,4 +1,4 @@
-"""``python -m magicid.laboratory OUT`` runs a study and writes its metric rows to OUT."""
+"""Compares training methods: ``python -m magicid.laboratory OUT`` runs a study and saves its metrics in OUT."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from magicid.laboratory.study import SEEDED, Study, clock
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Parse the command line and run the selected plan once for each training seed."""
+    """Parse the command line and run the selected study once for each of its training seeds."""
     parser = argparse.ArgumentParser(prog="python -m magicid.laboratory", description=__doc__)
     parser.add_argument("out", type=Path, help="output folder; existing results in it are reused")
     parser.add_argument("--plan", choices=sorted(PLANS), default="small", help="study plan to run")

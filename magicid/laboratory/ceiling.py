@@ -1,9 +1,9 @@
 """Measures the highest face similarity that the video model's VAE allows: ``python -m magicid.laboratory.ceiling``.
 
 An adapter changes only the transformer, and its clips still pass through the VAE decoder. No adapter can therefore be
-expected to reach a higher face_sim than ground-truth clips that were encoded and decoded. This script measures face_sim
-before and after that round trip, on rendered clips of the test people for the held-out prompts and on their photos
-repeated as still clips.
+expected to reach a higher face similarity (face_sim) than ground-truth clips that were encoded and decoded. This script
+measures face similarity before and after that round trip. It uses two kinds of clip of the test people: rendered clips
+for the held-out prompts, and photos repeated as still clips.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ THRESHOLD = SAME_PERSON
 
 @dataclass(frozen=True)
 class Row:
-    """The face similarities of one group of clips, shown as one table row.
+    """The face similarities of a group of N clips with F frames each, shown as one table row.
 
     Attributes:
         name: The row's label.
@@ -45,12 +45,12 @@ class Row:
 
     @property
     def clips(self) -> NDArray[np.float64]:
-        """Return each clip's face_sim (N,), which is the mean similarity of its frames."""
+        """Return each clip's face similarity (N,), averaged over its frames that show a face."""
         return np.asarray(np.nanmean(self.similarities, axis=1), dtype=np.float64)
 
     @property
     def by_frame(self) -> NDArray[np.float64]:
-        """Return the mean similarity (F,) at each frame position."""
+        """Return the face similarity at each of the F frame positions, averaged over the clips."""
         return np.asarray(np.nanmean(self.similarities, axis=0), dtype=np.float64)
 
 
@@ -104,7 +104,10 @@ def measure(recipe: Recipe, count: int = 8, device: str = "cpu") -> list[Row]:
 
 
 def markdown(rows: Sequence[Row], threshold: float = THRESHOLD) -> str:
-    """Format the rows as a Markdown table that ends with a newline."""
+    """Format the face similarities as a Markdown table that ends with a newline.
+
+    The table also shows the fraction of clips whose similarity exceeds `threshold`.
+    """
     headers = [
         "",
         "clips",

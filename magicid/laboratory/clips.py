@@ -1,4 +1,4 @@
-"""Generates the laboratory's clips with the base model or one adapter, in the same way as a training run."""
+"""Generates clips for experiments with the base model or one adapter, in the same way as a training run does."""
 
 from __future__ import annotations
 
@@ -38,8 +38,9 @@ class Sampler:
         """Generate one clip per prompt and seed, and return the float32 latents (N, C, F, H, W).
 
         Args:
-            adapter: LoRA weights, MagicMe's extended tokens, or None for the base model.
-            steering: One steering object per clip, or an empty sequence for no steering.
+            adapter: LoRA weights, the learned text tokens of the MagicMe baseline, or None for the base model.
+            steering: One object per clip that guides sampling toward the person's face. An empty sequence disables this
+                guidance.
             changes: Overrides of the recipe's sampling settings, such as `frames` or `steps`. None values are ignored.
         """
         text = self.backbone.encode_prompts(prompts)
@@ -54,7 +55,7 @@ class Sampler:
         return np.concatenate([self.backbone.decode(part) for part in latents.split(_DECODE_BATCH)])
 
     def static(self, photos: NDArray[np.uint8]) -> Tensor:
-        """Repeat each photo as a still clip (the paper's V_id) and return the latents (P, C, F, H, W)."""
+        """Repeat each of P photos as a still clip, and return the clips' latents (P, C, F, H, W)."""
         sampling = self.backbone.recipe.sampling
         inflated = np.stack(
             [inflate_photo(photo, sampling.frames, sampling.height, sampling.width) for photo in photos]
@@ -62,7 +63,10 @@ class Sampler:
         return self.backbone.encode_video(inflated)
 
     def moving(self, photos: NDArray[np.uint8], copies: int) -> Tensor:
-        """Return latents (P * copies, C, F, H, W) of clips that pan, rotate and zoom across each photo."""
+        """Turn each of P photos into `copies` clips by panning, rotating and zooming, and return their latents.
+
+        The result has shape (P * copies, C, F, H, W).
+        """
         sampling = self.backbone.recipe.sampling
         clips = [
             pan_photo(photo, sampling.frames, sampling.height, sampling.width, seed=1000 * photo_index + copy_index)

@@ -45,8 +45,8 @@ class Face:
 
     Attributes:
         image: The aligned face crop.
-        id_cond: The identity embedding (1, D).
-        id_vit_hidden: The vision model's hidden states, each (1, T, E).
+        id_cond: The identity embedding, with shape (1, width).
+        id_vit_hidden: The vision model's hidden states, each with shape (1, tokens, width).
         kps: Five facial keypoints (5, 2) in the photo.
     """
 
@@ -61,7 +61,7 @@ Faces = Callable[[Photo], Face]
 
 
 def load_faces(folder: str | Path, device: str = "cuda", dtype: torch.dtype = torch.bfloat16) -> Faces:
-    """Load the face models that ship with ConsisID's weights, and return a function that extracts a `Face`.
+    """Load ConsisID's face models, and return a function that extracts its conditioning inputs from a photo.
 
     Raises:
         BackboneError: A required package is not installed, or the model files are missing.
@@ -155,12 +155,14 @@ def make_clips(
     out: str,
     say: Callable[[str], None] = print,
 ) -> int:
-    """Generate the missing clips in the layout that `magicid evaluate --clips` reads, and return their number.
+    """Generate the requested clips that are not yet in `out`, and return the number of new clips.
+
+    The folder has the layout that `magicid evaluate --clips` reads.
 
     Args:
         people: One photo for each identity ID.
         asked: The (prompt, seed) pairs for each identity ID. An identity's seeds must be unique.
-        out: The output folder, as any fsspec URL. The index is written last, so it lists only complete clips.
+        out: The output folder, as any fsspec URL. Its index file is written last, so it lists only complete clips.
         say: A callback for progress messages, including which identities are skipped and why.
     """
     index, generated = [], 0

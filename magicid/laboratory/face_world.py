@@ -1,9 +1,13 @@
 """Measures the quality of the face world's models: ``python -m magicid.laboratory.face_world``.
 
-The script compares three sources of clips for the same prompts: the base video model with the recipe's sampling
-settings, the renderer with unseen people, and the rendered clips after a VAE round trip, which isolates the VAE's
-error. It measures them with the recipe's metric networks, loaded as in production. It then evaluates the reward
-networks themselves.
+The script compares three sources of clips for the same prompts:
+
+- the base video model, with the recipe's sampling settings;
+- the renderer, which draws ground-truth clips of unseen people;
+- the rendered clips after VAE encoding and decoding, which isolates the VAE's error.
+
+The clips are measured with the recipe's metric networks, which are loaded as in production. The script then evaluates
+the reward networks themselves.
 """
 
 from __future__ import annotations
@@ -76,7 +80,11 @@ def ask(count: int) -> Asked:
 
 
 def make_clips(recipe: Recipe, asked: Asked, device: str, say: Say) -> Clips:
-    """Create one clip per prompt from each source: generated, rendered, and rendered after a VAE round trip."""
+    """Create three clips per prompt, and return them keyed by source.
+
+    The sources are the video model (`generated`), the ground-truth renderer (`renderer`), and the rendered clips after
+    VAE encoding and decoding (`autoencoder`).
+    """
     count, sampling = len(asked.prompts), recipe.sampling
     seeds = np.arange(SEED, SEED + count)
     rendered = render_clips(
@@ -97,8 +105,9 @@ def measure_clips(
 ) -> list[dict[str, Any]]:
     """Return the evaluation metrics of each clip, plus two pixel metrics called `change` and `second`.
 
-    They are the mean absolute first and second differences between frames, in grey levels. The second difference is
-    small for smooth motion and large for flicker.
+    `change` is the mean absolute difference between consecutive frames, and `second` is the mean absolute second
+    difference over time. Both are in grey levels (0..255). The second difference is small for smooth motion and large
+    for flicker.
     """
     rows = []
     for start in range(0, len(clips), BATCH):
@@ -112,7 +121,7 @@ def measure_clips(
 
 
 def faces(metrics: Metrics, clips: NDArray[np.uint8]) -> list[NDArray[np.float64]]:
-    """Return, for each clip, the unit face embeddings (f, D) of the f frames in which a face is detected.
+    """Return an array of unit-length face embeddings for each clip, with one row per frame that shows a face.
 
     Raises:
         ValueError: The recipe has no face recogniser for evaluation.
@@ -139,7 +148,10 @@ def within_clips(embeddings: Sequence[NDArray[np.float64]]) -> float:
 def clip_lines(
     rows: dict[str, list[dict[str, Any]]], embeddings: dict[str, list[NDArray[np.float64]]]
 ) -> Iterator[Line]:
-    """Yield one table row per metric that compares the sources, from the results of `measure_clips` and `faces`."""
+    """Yield one table row per metric, comparing generated clips, rendered clips and VAE reconstructions.
+
+    `rows` maps each of these sources to its per-clip metrics, and `embeddings` maps it to its face embeddings.
+    """
 
     def values(name: str) -> list[NDArray[np.float64]]:
         return [np.array([row[name] for row in rows[source]], dtype=np.float64) for source in SOURCES]
@@ -190,13 +202,19 @@ def clip_lines(
 
 
 def by_action(rows: Sequence[dict[str, Any]], name: str) -> list[float]:
-    """Return the mean of the metric `name` for each action. The rows must cycle through the actions, as `ask` does."""
+    """Return the mean of the metric `name` for each action.
+
+    `rows` holds one dict of metrics per clip. Clip i must show the action with index `i % len(ACTIONS)`.
+    """
     count = len(language.ACTIONS)
     return [float(np.nanmean([np.nan if r[name] is None else r[name] for r in rows[a::count]])) for a in range(count)]
 
 
 def action_lines(rows: dict[str, list[dict[str, Any]]]) -> Iterator[Line]:
-    """Yield a table row per action that compares the recognition rate, flow and head motion with rendered clips."""
+    """Yield one table row per action, comparing generated clips with rendered clips.
+
+    A row shows how often the action is recognised, the amount of optical flow and the head motion.
+    """
     recognised = [by_action(rows[source], "action") for source in SOURCES]
     for number, action in enumerate(language.ACTIONS):
         texts = [f"{values[number]:.2f}" for values in recognised[:2]]
@@ -207,7 +225,10 @@ def action_lines(rows: dict[str, list[dict[str, Any]]]) -> Iterator[Line]:
 
 
 def network_lines(count: int) -> Iterator[Line]:
-    """Evaluate the reward networks on `count` unseen people or clips, and yield one table row per quality target."""
+    """Evaluate the reward networks on `count` unseen people or clips, and yield the results as table rows.
+
+    Each row compares one measured value with its quality target.
+    """
     from magicid.world.training import identity, motion
     from magicid.world.training import prompt as train_prompt
 
@@ -240,7 +261,11 @@ def markdown(heads: Sequence[str], lines: Sequence[Line], *, goals: bool = True)
 
 
 def measure(recipe: Recipe, count: int, *, device: str = "cpu", sheet: Path | None = None, say: Say = print) -> str:
-    """Compare `count` clips from each source and return two Markdown tables. Save a contact sheet if `sheet` is set."""
+    """Compare generated clips, rendered clips and VAE reconstructions, and return two Markdown tables.
+
+    Each source contributes `count` clips. The first table has one row per metric, and the second has one row per
+    action. If `sheet` is set, an image with sample frames is saved to that path.
+    """
     asked = ask(count)
     clips = make_clips(recipe, asked, device, say)
     if sheet is not None:

@@ -33,10 +33,11 @@ class Rewarded:
     """The reward inputs that a worker computes for one clip. The motion reward is computed in the main process.
 
     Attributes:
-        embeddings: Face embeddings (F, D), with NaN rows for frames without a face.
+        embeddings: One face embedding per frame, with NaN rows for frames without a face.
         landmarks: Face landmarks (F, 5, 2), with NaN rows for frames without a face.
-        semantics: The prompt-following reward (R_sem).
-        still_semantics: R_sem of the clip's first frame repeated as a still clip, or None if it was not requested.
+        semantics: A vision-language model's rating of how well the clip matches its prompt.
+        still_semantics: The same rating for a still clip that repeats the first frame, or None if that rating was not
+            requested.
     """
 
     embeddings: NDArray[np.float32]
@@ -52,7 +53,11 @@ class Measuring:
         self._pool = pool
 
     def references(self, photos: Sequence[Frames]) -> list[tuple[NDArray[np.float32], NDArray[np.float32]]]:
-        """Return unit face embeddings (P, D) of each person's photos, from the reward and the evaluation recogniser."""
+        """Embed the faces in each person's photos, and return two arrays of unit-length embeddings per person.
+
+        The first array comes from the face recogniser used for the reward, and the second from the one used for
+        evaluation. Each has one row per photo with a detected face.
+        """
         return list(self._pool.map(_embed_photos, photos))
 
     def rewards(
@@ -69,13 +74,16 @@ class Measuring:
         ]
 
     def metrics(self, samples: Sequence[Sample]) -> list[Future[list[dict[str, Any]]]]:
-        """Submit clips for evaluation, and return one future per batch that resolves to the metrics of its clips."""
+        """Submit clips for evaluation in batches. Each returned future yields the metrics of one batch's clips."""
         return [self._pool.submit(_compute_metrics, samples[batch]) for batch in _batch_slices(len(samples))]
 
 
 @contextmanager
 def measuring(recipe: Recipe, workers: int | None = None) -> Iterator[Measuring]:
-    """Start the worker processes and yield the pool. `workers` defaults to the core count minus one, at least 1."""
+    """Start worker processes that compute rewards and metrics, and yield their pool.
+
+    By default, the number of `workers` is `max(1, CPU cores - 1)`.
+    """
     count = workers or max(1, (os.cpu_count() or 1) - 1)
     context = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(count, context, _load_networks, (recipe,)) as pool:

@@ -1,7 +1,8 @@
 """The study plans, which define the methods, settings and training steps that a study compares.
 
-The `dev...` plans were used to tune settings, on the `dev` people and the first half of the held-out prompts. Reported
-results come from the `test` people, the other half of the prompts and several training seeds.
+Plans whose names start with `dev` were used to tune settings. They use the `dev` group of people and the first half of
+the held-out prompts. Reported results use the separate `test` group of people, the other half of the prompts and
+several training seeds.
 """
 
 from __future__ import annotations
@@ -22,8 +23,8 @@ class Variant:
 
     Attributes:
         method: The variant's name in the result tables.
-        overrides: Recipe overrides by dotted key. Supported keys are those in `repository`, `hpo` and `selection`, plus
-            `sft.steps`, `sft.captions`, `sft.moving` and `sft.pictures`.
+        overrides: Recipe overrides by dotted key. Supported keys are those in the recipe sections `repository`, `hpo`
+            and `selection`, plus `sft.steps`, `sft.captions`, `sft.moving` and `sft.pictures`.
         named: Whether the results list the overrides. Set it to False if `method` already identifies the variant.
         steps: The HPO steps after which the adapter is evaluated. If empty, the plan's `hpo_steps` apply.
     """
@@ -46,7 +47,9 @@ class Variant:
 
 @dataclass(frozen=True)
 class Plan:
-    """The definition of a study. By default it uses the `dev` people, on whom settings are tuned.
+    """Defines a study: which methods are compared, on how many people, and after how many training steps.
+
+    By default, a study uses the `dev` group of people, which is reserved for tuning settings.
 
     Attributes:
         variants: The preference training configurations to compare.
@@ -55,14 +58,18 @@ class Plan:
         people: The number of people.
         prompts: The number of held-out prompts.
         train_seeds: The training seeds. Every person is trained once per seed.
-        sft_steps: The steps after which SFT adapters are evaluated. They should extend to the total steps of the
-            longest method, so that the SFT curve covers every comparison.
-        frames_steps: The evaluation steps of DreamBooth, which trains on single frames. If empty, it is skipped.
-        tokens_steps: The evaluation steps of MagicMe, which trains extended tokens. If empty, it is skipped.
-        true_steps: The evaluation steps of SFT on ground-truth rendered clips of the person. Real users have no such
-            clips, so this shows what the base model allows with ideal data. If empty, it is skipped.
-        steered: Whether each variant is also evaluated with steering, under the name `<method>_steered`.
-        lengths: Additional clip lengths to evaluate, in frames, for the paper's figure 2a.
+        sft_steps: The steps after which SFT adapters are evaluated. The largest should equal at least the longest
+            method's SFT steps plus HPO steps, so that every method can be compared with an equally long SFT.
+        frames_steps: The steps after which the DreamBooth baseline is evaluated. It trains on single frames. If empty,
+            the baseline is skipped.
+        tokens_steps: The steps after which the MagicMe baseline is evaluated. It trains extra text tokens. If empty,
+            the baseline is skipped.
+        true_steps: The steps after which an SFT on ground-truth rendered clips of the person is evaluated. Real users
+            do not have these clips, so the result shows what the base model allows with ideal data. If empty, this SFT
+            is skipped.
+        steered: Whether each variant is also evaluated with sampling guided toward the person's face. Those results are
+            named `<method>_steered`.
+        lengths: Additional clip lengths to evaluate, in frames. They reproduce figure 2a of the MagicID paper.
         overrides: Recipe overrides, by dotted key, that apply to the whole plan.
     """
 
@@ -87,21 +94,28 @@ PREFERENCES: Mapping[str, Any] = {
     "hpo.steps": 50, "hpo.learning_rate": 1e-4, "hpo.decay": 0.0, "hpo.batch_size": 4, "hpo.likeness": 0.0,
     "hpo.max_grad_norm": 1.0,
 }  # fmt: skip
-"""Overrides for HPO without the face-identity loss. These were the `face-world` settings when its pairs were tuned."""
+"""Overrides for HPO without the face-identity loss.
+
+The `face-world` recipe had these settings when its selection of preference pairs was tuned.
+"""
 
 STILL_PAIRS: Mapping[str, Any] = {
     "selection.static_pairs": 0, "selection.dynamic_pairs": 0, "selection.still_pairs": 18,
 }  # fmt: skip
-"""Overrides that select only P_still pairs, as the recipe did before it computed Pareto fronts per prompt."""
+"""Overrides that select only still pairs, which prefer a moving clip to its own first frame held still.
+
+The recipe used these pairs before it computed Pareto fronts per prompt.
+"""
 
 NO_COPIES: Mapping[str, Any] = {"selection.still_pairs": 0}
 LETTER: Mapping[str, Any] = {
     "sft.captions": False, **NO_COPIES, "selection.fronts": "all", "selection.static_pairs": 20,
     "selection.dynamic_pairs": 40, "selection.static_prompt": "loser", "hpo.beta": 600.0, "hpo.likeness": 0.0,
 }  # fmt: skip
-"""Overrides that follow the paper exactly: still photo clips with one shared caption, and only P_id and P_dy pairs.
+"""Overrides that follow the MagicID paper exactly.
 
-`hpo.beta` has the value that worked best for these pairs on the `dev` people.
+SFT trains on still photo clips that share one caption. HPO uses only the paper's identity pairs (P_id) and dynamic
+pairs (P_dy). `hpo.beta` has the value that worked best for these pairs on the `dev` people.
 """
 PAPER = Variant("paper", LETTER, named=False)
 

@@ -1,4 +1,7 @@
-"""The face world people that studies use, with their photos and prompts. No shipped network was trained on them."""
+"""Creates the cartoon people that experiments use, with their photos and prompts.
+
+None of the shipped networks was trained on these people.
+"""
 
 from __future__ import annotations
 
@@ -23,8 +26,8 @@ class StudySubject:
 
     Attributes:
         name: `dev-0`, `dev-1`, ... for people used to tune settings, and `test-0`, ... for reported results.
-        photos: uint8 RGB photos (P, 96, 96, 3).
-        captions: One caption per photo, which names the place that it shows.
+        photos: The person's P photos as uint8 RGB (P, 96, 96, 3).
+        captions: One caption per photo. Each caption names the place in its photo.
         look: The float32 parameter vector that defines the person's appearance in the renderer.
     """
 
@@ -38,7 +41,11 @@ Person = StudySubject  # The name in earlier releases.
 
 
 def people(group: str, count: int, photos: int = 6) -> list[StudySubject]:
-    """Create `count` people from the group `dev` or `test`. The two groups do not overlap."""
+    """Create `count` cartoon people with `photos` photos each.
+
+    `group` is `dev` for the people used to tune settings, or `test` for those used in reported results. The two groups
+    do not overlap.
+    """
     offset = {"dev": 0, "test": 1}[group]
     looks = sample_people(count, SEED + offset)
     subjects = []
@@ -56,7 +63,7 @@ def acting(person: StudySubject, prompts: Sequence[str], seeds: Sequence[int]) -
 
 
 def heldout_prompts(recipe: Recipe, group: str) -> list[str]:
-    """Return the group's held-out prompts: the first half for `dev`, and the second half for `test`."""
+    """Return the first half of the recipe's held-out prompts if `group` is `dev`, or the second half for `test`."""
     heldout = [for_class(p.text, CLASS_WORD) for p in load_prompts(recipe.prompts) if p.split == "heldout"]
     half = len(heldout) // 2
     return heldout[:half] if group == "dev" else heldout[half:]

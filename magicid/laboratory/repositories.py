@@ -1,7 +1,11 @@
 """Builds each adapter's clip repository in memory: the scored clips from which preference pairs are selected.
 
-A repository holds clips from the base model (V_s), clips from the person's SFT adapter (V_t), the person's photos as
-still clips (V_id), and the first frame of each V_t clip as a still clip (V_still).
+A repository holds four kinds of clip:
+
+- clips from the base model (V_s in the paper);
+- clips from the person's SFT adapter (V_t);
+- the person's photos, repeated as still clips (V_id);
+- the first frame of each of the SFT adapter's clips, repeated as a still clip.
 """
 
 from __future__ import annotations
@@ -33,7 +37,9 @@ TRAINED_SEED = 500_000  # The seed offset of the SFT adapter's clips, far from t
 
 
 class Start(NamedTuple):
-    """The settings of the SFT adapter and clips from which preference training starts. Variants can share a start.
+    """The starting point of preference training: the settings of an SFT adapter and of the clips generated with it.
+
+    Method variants with equal settings share the same adapter and clips.
 
     Attributes:
         captions: Whether SFT uses a separate caption for each photo.
@@ -41,7 +47,7 @@ class Start(NamedTuple):
         pictures: The fraction of SFT steps that train on single frames.
         clips: The number of clips generated with the SFT adapter, or None for the recipe's value.
         sampling_steps: The number of denoising steps for those clips, or None for the recipe's value.
-        moving: The number of moving copies of each photo that SFT also trains on.
+        moving: The number of additional SFT clips made from each photo by panning, rotating and zooming.
     """
 
     captions: bool
@@ -53,7 +59,7 @@ class Start(NamedTuple):
 
     @classmethod
     def of(cls, settings: Recipe) -> Start:
-        """Read the start's settings from a variant's recipe."""
+        """Extract the SFT settings and the clip generation settings from a recipe."""
         sft, steps = settings.sft, sampling_steps(settings, schema.TRAINED_CLIP)
         return cls(sft.captions, sft.steps, sft.pictures, settings.repository.trained_clips, steps, sft.moving)
 
@@ -64,18 +70,22 @@ class Start(NamedTuple):
 
 
 class Repositories:
-    """Generates and scores the clips from which pairs are selected. All people share the base model's clips.
+    """Generates and scores the clips from which preference pairs are selected.
+
+    All people share the base model's clips.
 
     Attributes:
         latents: The latents (C, F, H, W) of every clip created so far, keyed by clip ID.
 
     Args:
         prompts: The training prompts, with the class word filled in.
-        references: For each person's name, unit embeddings (P, D) of their photos from the reward recogniser.
+        references: Maps each person's name to the unit-length face embeddings of their photos, computed by the face
+            recogniser used for the reward.
         people: The people, in the same order as the adapters passed to `make`.
         seed: The training seed.
         say: A callback for progress messages.
-        compared: Whether any pair can use a photo or a base model clip. If false, those clips are not created.
+        compared: Whether preference pairs may include photos or base model clips. If false, those two kinds of clip are
+            not created.
     """
 
     def __init__(
@@ -103,7 +113,7 @@ class Repositories:
         Args:
             start: The settings that the adapters were trained with.
             trained: One SFT adapter per person.
-            static: The latents (P, C, F, H, W) of each person's photos as still clips.
+            static: For each person, the latents (P, C, F, H, W) of their P photos repeated as still clips.
         """
         settings = self.recipe.repository
         steps = start.sampling_steps or sampling_steps(self.recipe, schema.TRAINED_CLIP)
@@ -138,8 +148,8 @@ class Repositories:
     def _score(self, clips: Sequence[ScoredClip], latents: Tensor) -> list[ScoredClip]:
         """Return the clips with their raw rewards and face embeddings, and store their latents.
 
-        The latents of each SFT clip's still version are stored too. The identity reward is computed later, because it
-        depends on the person.
+        For each clip from an SFT adapter, this also stores the latents of a still clip that repeats its first frame.
+        The identity reward is computed later, because it depends on the person.
         """
         frames = self.sampler.decode(latents)
         has_still = [clip.still_uri is not None for clip in clips]
@@ -176,7 +186,11 @@ class Repositories:
 def wanted(
     kind: str, owner: str | None, prompts: Sequence[str], seeds: Sequence[int], *, training: str = ""
 ) -> list[ScoredClip]:
-    """Create unscored records for the clips to generate. `training` makes the clip IDs unique to one adapter."""
+    """Create one clip record, without scores, for each prompt and seed.
+
+    `owner` is the person's name, or None for the base model's clips. `training` is included in the clip IDs to
+    distinguish the clips of different adapters.
+    """
     return [
         ScoredClip(
             clip_id=f"{kind}/{owner or 'base'}/{training}/{number}",
@@ -195,5 +209,8 @@ def wanted(
 
 
 def captions_of(recipe: Recipe, person: StudySubject, captions: bool) -> list[str]:
-    """Return a prompt for each of the person's photos: its caption if `captions` is true, otherwise `sft.prompt`."""
+    """Return one training prompt for each of the person's photos.
+
+    If `captions` is true, each photo uses its own caption. Otherwise, all photos use the recipe's `sft.prompt`.
+    """
     return list(person.captions) if captions else [for_class(recipe.sft.prompt, CLASS_WORD)] * len(person.photos)

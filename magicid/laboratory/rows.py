@@ -1,4 +1,7 @@
-"""Evaluates a study's clips in worker processes and stores their metrics in one Parquet file per group."""
+"""Evaluates a study's clips in worker processes and stores their metrics in Parquet files, one row per clip.
+
+Clips with the same method, setting, training step and file name suffix form a group, which is stored in one file.
+"""
 
 from __future__ import annotations
 
@@ -29,10 +32,11 @@ class Asked:
 
 
 class Rows:
-    """Manages a folder of metric row files. A file that already exists is never recomputed.
+    """Manages a folder of Parquet files with one row of metrics per clip. An existing file is never recomputed.
 
     Args:
-        references: For each person's name, unit embeddings (P, D) of their photos from the evaluation recogniser.
+        references: Maps each person's name to the unit-length face embeddings of their photos, computed by the face
+            recogniser used for evaluation.
         suffix: A file name suffix that identifies the training seed.
     """
 
@@ -51,12 +55,18 @@ class Rows:
         self._pending: list[tuple[Path, list[MetricRow], list[Any]]] = []
 
     def file(self, method: str, setting: str, step: int, key: str = "") -> Path:
-        """Return the path of the file for a method, setting and step. `key` replaces the default file name suffix."""
+        """Return the path of the Parquet file that holds the metrics for a method, setting and training step.
+
+        If `key` is given, it replaces the default file name suffix, which identifies the training seed.
+        """
         parts = (method, setting.replace(", ", "+").replace("=", "-"), f"{step:04d}", key or self.suffix)
         return self.folder / f"{'-'.join(part for part in parts if part)}.parquet"
 
     def measure(self, method: str, setting: str, step: int, clips: Sequence[Asked], key: str = "") -> None:
-        """Submit a group of clips for evaluation, unless its file already exists. `collect` writes the results."""
+        """Submit clips for evaluation in the background, unless their results file already exists.
+
+        Call `collect` later to write the results.
+        """
         file = self.file(method, setting, step, key)
         if file.exists():
             return
@@ -78,7 +88,10 @@ class Rows:
         self._pending.append((file, rows, self._measuring.metrics(samples)))
 
     def collect(self, wait: bool = False) -> None:
-        """Write the files of all groups whose evaluation has finished. If `wait` is true, wait for every group."""
+        """Write the results of all finished evaluations to their files.
+
+        If `wait` is true, also wait for the unfinished evaluations and write their results.
+        """
         unfinished = []
         for file, rows, futures in self._pending:
             if not wait and not all(future.done() for future in futures):
@@ -89,6 +102,6 @@ class Rows:
         self._pending = unfinished
 
     def read(self) -> list[MetricRow]:
-        """Wait for all pending evaluations, then return every row in the folder."""
+        """Wait for all pending evaluations, then return the metrics of every clip recorded in the folder."""
         self.collect(wait=True)
         return results.read([str(self.folder)])

@@ -1,4 +1,7 @@
-"""Runs a study from photos to metric rows: SFT, clip generation, pair selection, preference training and evaluation."""
+"""Runs one study, an experiment that compares training methods, from the people's photos to per-clip metrics.
+
+The stages are SFT, clip generation, pair selection, preference training and evaluation.
+"""
 
 from __future__ import annotations
 
@@ -45,12 +48,14 @@ TRUE_SEED = 700_000  # The seed offset of rendered training clips, far from the 
 
 
 class Study:
-    """Runs a plan for one training seed. Results already in `out` are reused, and their training is skipped.
+    """Trains and evaluates every method in `plan` for one training seed.
+
+    Results that are already in `out` are reused, and their training is skipped.
 
     Args:
         seed: One of the plan's training seeds.
         recipe: The base recipe, to which each variant applies its overrides.
-        out: The output folder, which gets one file of metric rows per method, setting and step.
+        out: The output folder. It gets one file of per-clip metrics for each method, setting and step.
         say: A callback for progress messages.
     """
 
@@ -92,7 +97,7 @@ class Study:
     # ---- study ------------------------------------------------------------------------------------------------
 
     def run(self) -> list[MetricRow]:
-        """Run the parts of the plan that have no results yet, and return all rows in the output folder.
+        """Run the parts of the study that have no results yet, and return the metrics of all clips in the folder.
 
         Raises:
             RecipeError: The folder contains results from different settings.
@@ -116,7 +121,7 @@ class Study:
         return self.rows.read()
 
     def _check_folder_settings(self) -> None:
-        """Reject an output folder that was filled with different settings. Seeds are excluded from the comparison."""
+        """Raise RecipeError if the output folder holds results from different settings, ignoring training seeds."""
         sections = {**self.recipe.model_dump(mode="json"), "base_sha256": self.rows.base_sha256}
         sections["backbone"].pop("person_width", None)  # A study's clips show only one person.
         sections["evaluation"].pop("verified")
@@ -162,7 +167,11 @@ class Study:
                 self.rows.measure(method, "", 0, self._clips_to_evaluate(person, 0, clips), person.name)
 
     def _train_sft_starts(self, static: Sequence[Tensor]) -> dict[Start, list[LoraState]]:
-        """Train the paper's SFT and every SFT that a variant starts from, and return the adapters of each start."""
+        """Train the SFT adapters from which preference training starts, plus the paper's plain SFT as a baseline.
+
+        `static` holds the latents of each person's photos as still clips. The result maps each combination of SFT
+        settings to one adapter per person.
+        """
         starts, adapters = self._starts(self.plan.variants), dict[Start, list[LoraState]]()
         # Starts with the same training data share one SFT. The paper's is measured even if no variant starts from it.
         by_data: dict[tuple[int, bool, float], list[Start]] = {(0, False, 0.0): []} if self.plan.sft_steps else {}
@@ -179,9 +188,10 @@ class Study:
         return adapters
 
     def _train_on_true_clips(self, at: Sequence[int]) -> None:
-        """Run SFT on ground-truth rendered clips of each person, using `repository.trained_clips` training prompts.
+        """Run SFT on ground-truth rendered clips of each person, and evaluate it after the steps in `at`.
 
-        Real users have no such clips. The result shows what an adapter for this base model can reach with ideal data.
+        Each person gets `repository.trained_clips` clips of the training prompts. Real users do not have these clips,
+        so the result shows what an adapter for this base model can reach with ideal data.
         """
         count = self.recipe.repository.trained_clips
         prompts = [self.training[i % len(self.training)] for i in range(count)]
@@ -202,7 +212,8 @@ class Study:
     ) -> dict[int, list[LoraState]]:
         """Train and evaluate an SFT adapter for each person, or load the saved adapters if the results already exist.
 
-        The returned adapters are keyed by step and include at least the steps in `starts`.
+        The adapters are evaluated after the steps in `at` and `starts`. `starts` lists the steps from which preference
+        training continues. The result maps at least those steps to one adapter per person.
         """
         at = sorted({*at, *starts})
         setting = f"sft.pictures={pictures:g}" if pictures else ""
@@ -239,7 +250,10 @@ class Study:
     def _train_tokens(
         self, name: str, clips: Tensor, texts: Sequence[TextEmbeddings], settings: Sft, at: Sequence[int]
     ) -> dict[int, LoraState]:
-        """Train MagicMe's extended tokens on the frozen base model. The arguments are those of `Trainer.sft`."""
+        """Train the MagicMe baseline, which learns extra text tokens while the base model stays frozen.
+
+        The arguments and the result have the same meaning as in `Trainer.sft`.
+        """
         self.sampler.backbone.load_adapter(None)
         initial = first_tokens(texts[0], TOKENS_COUNT, self.seed).to(self.device)
         tokens = LearningTokens(self.sampler.backbone, initial)
@@ -306,7 +320,7 @@ class Study:
     ) -> None:
         """Generate clips for the held-out prompts with each adapter and submit them for evaluation.
 
-        Clips of additional lengths use only the first quarter of the prompts.
+        If the plan also tests other clip lengths, those lengths use only the first quarter of the prompts.
         """
         for frames, file in zip(self._lengths(method, setting, step), self._files(method, setting, step)):
             if file.exists():
@@ -324,22 +338,29 @@ class Study:
         self.rows.collect()
 
     def _clips_to_evaluate(self, person: StudySubject, train_seed: int, clips: NDArray[np.uint8]) -> list[Asked]:
-        """Label clips (N, F, H, W, 3) with the person and with the first N held-out prompts and seeds."""
+        """Attach the person, a prompt and a seed to each clip. Clip i gets the i-th held-out prompt and its seed."""
         return [Asked(person, train_seed, *fields) for fields in zip(self.prompts, self.seeds, clips)]
 
     def _save_results(self) -> None:
-        """Write finished results. On a CPU, also wait for pending ones, because the next training can take hours."""
+        """Write the results of all finished evaluations to disk.
+
+        On a CPU, first wait for the unfinished evaluations, because the next training can take hours.
+        """
         self.rows.collect(wait=self.device.type == "cpu")
 
     def _lengths(self, method: str, setting: str, step: int) -> list[int | None]:
-        """Return the clip lengths to evaluate. None is the recipe's length, and some steps add `plan.lengths`."""
+        """Return the clip lengths, in frames, at which a method is evaluated after `step`.
+
+        The list always starts with None, which stands for the recipe's length. The lengths in `plan.lengths` are added
+        only if `setting` is empty and `step` is the one that `_length_test_step` chooses for the method.
+        """
         return [None, *(self.plan.lengths if not setting and step == self._length_test_step(method) else ())]
 
     def _file_suffix(self, frames: int | None) -> str:
         return f"{frames}frames-{self.rows.suffix}" if frames else self.rows.suffix
 
     def _files(self, method: str, setting: str, step: int) -> list[Path]:
-        """Return the result files for a method, setting and step, one for each clip length in `_lengths`."""
+        """Return the paths of the result files for a method, setting and step, one per evaluated clip length."""
         lengths = self._lengths(method, setting, step)
         return [self.rows.file(method, setting, step, self._file_suffix(frames)) for frames in lengths]
 

@@ -3,11 +3,12 @@
 Each person is paired with the next person in the group. The same prompts and seeds are sampled in four modes:
 
 - `together`: both people in one clip, using `backbone.sample(people=...)`.
-- `steered`: the same, with steering.
+- `steered`: both people in one clip, with sampling guided toward their faces.
 - `added`: the sum of both adapters, applied to the whole clip.
 - `alone`: each person in a separate clip.
 
-The evaluation recogniser is not used for training or steering. Results already in OUT are reused.
+The face recogniser that scores the clips is not used for training or for guiding the sampling. Results already in OUT
+are reused.
 """
 
 from __future__ import annotations
@@ -68,11 +69,15 @@ MEASURED = {
     "action": ("actions", 2),
 }
 FOLLOWED, FIRST_SEED = 12, 500_000
-"""The number of clips per person for the face-identity loss, and the seed offset of the first clip."""
+"""FOLLOWED is the number of clips per person for the face-identity loss. FIRST_SEED offsets those clips' seeds."""
 
 
 def adapters(recipe: Recipe, who: Sequence[StudySubject], following: int, file: Path) -> Stack:
-    """Train each person with SFT and `following` steps of the face-identity loss. Cache the adapters in `file`."""
+    """Train one adapter for each person in `who`, and return the adapters stacked along their first dimension.
+
+    Each adapter is trained with SFT and then for `following` steps with only the face-identity loss. The result is
+    saved to `file`. If that file already exists, it is loaded instead.
+    """
     if file.exists():
         return safetensors.torch.load_file(file)
     sampler, trainer = Sampler(load_backbone(recipe)), Trainer.load(recipe, torch.device("cpu"), clock())
@@ -103,7 +108,12 @@ def adapters(recipe: Recipe, who: Sequence[StudySubject], following: int, file: 
 
 @dataclass(frozen=True)
 class Asked:
-    """A clip to generate. `way` is a sampling mode in WAYS, and `who` holds the people's indices from left to right."""
+    """A clip to generate.
+
+    Attributes:
+        way: The sampling mode: `together`, `steered`, `added` or `alone`.
+        who: The indices of the people in the clip, from left to right.
+    """
 
     way: str
     who: tuple[int, ...]
@@ -117,7 +127,11 @@ class Asked:
 
 
 def asked(recipe: Recipe, group: str, count: int, clips: int, ways: Sequence[str]) -> list[Asked]:
-    """List the clips to generate: `clips` for each pair of consecutive people in each mode, cycling the prompts."""
+    """List the clips to generate for `count` people, each of whom is paired with the next person.
+
+    Every pair gets `clips` clips in each of the sampling modes in `ways`. The clips cycle through the group's held-out
+    prompts.
+    """
     prompts, requests = heldout_prompts(recipe, group), []
     for number in range(clips):
         for left in range(count):
@@ -162,7 +176,7 @@ class Studio:
             return self.backbone.decode(latents)[0]
 
     def measure(self, clip: Asked, frames: NDArray[np.uint8]) -> dict[str, float]:
-        """Compute the metrics listed in MEASURED for one clip."""
+        """Compute one clip's face similarity, face verification, motion and action metrics, keyed by name."""
         matches = likenesses([self.faces.detect(frame) for frame in frames], [self.photos[k] for k in clip.who])
         right = np.zeros(len(clip.who)) if matches is None else matches.right
         fps, width = self.recipe.sampling.fps, self.recipe.sampling.width
@@ -183,7 +197,10 @@ class Studio:
 
 
 def rows(studio: Studio, clips: Sequence[Asked], out: Path) -> Iterator[dict[str, Any]]:
-    """Yield each clip's metrics, reusing those saved in `out`. New results are saved as JSON with a PNG preview."""
+    """Yield the metrics of each clip, generating and evaluating the clip unless its metrics are already in `out`.
+
+    New metrics are saved as a JSON file, together with a PNG preview of the clip.
+    """
     for clip in clips:
         file = out / "clips" / f"{clip.name}.json"
         if not file.exists():
@@ -200,7 +217,10 @@ def rows(studio: Studio, clips: Sequence[Asked], out: Path) -> Iterator[dict[str
 
 
 def markdown(found: Sequence[dict[str, Any]]) -> str:
-    """Format a table of each mode's mean metrics, with confidence intervals from a bootstrap over pairs and clips."""
+    """Format a Markdown table of the mean metrics for each sampling mode.
+
+    The confidence intervals come from a bootstrap that resamples the pairs of people and their clips.
+    """
     lines = []
     for way, name in WAYS.items():
         mode_rows = [row for row in found if row["way"] == way]
@@ -216,7 +236,7 @@ def markdown(found: Sequence[dict[str, Any]]) -> str:
 
 
 def picture(clips: Sequence[Asked], who: Sequence[StudySubject], out: Path, gap: int = 6) -> Image.Image:
-    """Draw one row per pair, with a photo of each person followed by four frames of the pair's first clip."""
+    """Draw an image with one row per pair of people: a photo of each person, then four frames of their first clip."""
     first_clips = {clip.who: clip for clip in reversed(clips) if clip.way == "together"}
     lines = []
     for clip in reversed(first_clips.values()):

@@ -1,4 +1,6 @@
-"""The MagicMe baseline, which learns a person as a few extra text tokens instead of a LoRA. It works on any backbone.
+"""The MagicMe baseline, which represents a person with a few learned text tokens instead of a LoRA.
+
+It works with any video backbone.
 
 In Magic-Me, the base model is frozen and "extended tokens" next to the class word are trained to reconstruct the
 photos. Here the tokens are vectors in the text encoder's output space, so training needs no text encoder. Magic-Me's
@@ -22,7 +24,9 @@ _HIDDEN, _MASK = "encoder_hidden_states", "encoder_attention_mask"
 
 
 def with_tokens(text: TextEmbeddings, tokens: Tensor) -> TextEmbeddings:
-    """Prepend K learned tokens to the text embeddings of B prompts. They go first because padding comes last.
+    """Prepend K learned tokens to the text embeddings of B prompts, each with L tokens of width D.
+
+    The learned tokens go at the start because the end of a prompt is padding.
 
     Args:
         text: `encoder_hidden_states` (B, L, D), and `encoder_attention_mask` (B, L) if the model uses a mask.
@@ -45,7 +49,11 @@ def with_tokens(text: TextEmbeddings, tokens: Tensor) -> TextEmbeddings:
 
 
 def first_tokens(text: TextEmbeddings, count: int, seed: int) -> Tensor:
-    """Return `count` initial tokens (K, D): the caption's mean token plus noise at 0.1 times the tokens' deviation."""
+    """Return the initial values of `count` learnable tokens, with shape (count, embedding width).
+
+    Each token is `mean + 0.1 * std * noise`. The mean and standard deviation are taken over the caption's token
+    embeddings, and the noise is standard normal.
+    """
     hidden = text[_HIDDEN][0].float()
     if _MASK in text:
         hidden = hidden[text[_MASK][0].bool()]
@@ -55,10 +63,10 @@ def first_tokens(text: TextEmbeddings, count: int, seed: int) -> Tensor:
 
 
 class LearningTokens(nn.Module):
-    """Wraps a frozen backbone and trainable tokens (K, D) so that `train_sft` can train the tokens like a LoRA.
+    """Wraps a frozen video model and trainable text tokens, so that `train_sft` can train the tokens like a LoRA.
 
-    The object serves both as the backbone and as the module in which the engine finds its parameters. The parameter is
-    each token's offset from its initial value, so it starts at zero, like a LoRA's B matrix.
+    Pass this object to `train_sft` as the backbone, and to the training engine as the module to optimize. Its only
+    parameter is each token's offset from its initial value. The offset starts at zero, like a LoRA's B matrix.
     """
 
     def __init__(self, backbone: VideoBackbone, first: Tensor) -> None:
@@ -76,5 +84,5 @@ class LearningTokens(nn.Module):
         )
 
     def adapter(self, trained: LoraState) -> LoraState:
-        """Convert the engine's trained offsets into an adapter that holds the final tokens."""
+        """Add the trained offsets to the initial tokens, and return the final tokens as an adapter state dict."""
         return {TOKENS: self.first.cpu() + trained[_OFFSET_KEY]}

@@ -28,11 +28,11 @@ Stack = dict[str, Tensor]  # Maps each LoRA tensor name to the stacked tensors (
 
 
 class Pairs(dict[str, PairTensors]):
-    """An in-memory mapping from pair ID to tensors, with the interface that `train_hpo` expects."""
+    """Maps the ID of each preference pair to its tensors in memory, with the interface that `train_hpo` expects."""
 
     @property
     def kinds(self) -> dict[str, str]:
-        """Return the kind of each pair, keyed by pair ID."""
+        """Return the kind of each preference pair, such as identity pair or dynamic pair, keyed by pair ID."""
         return {pair_id: pair.kind for pair_id, pair in self.items()}
 
     @property
@@ -45,8 +45,8 @@ class Pairs(dict[str, PairTensors]):
 class Trainer:
     """Trains adapters sequentially on one loaded model.
 
-    The argument `at` of its methods lists the steps after which a snapshot of the adapter is taken. Training ends at
-    the largest of them.
+    The `sft` and `hpo` methods take an argument `at`, which lists the steps after which a snapshot of the adapter is
+    taken. Training ends at the largest of these steps.
 
     Attributes:
         engine: The training engine that updates the backbone's adapter.
@@ -73,7 +73,11 @@ class Trainer:
     def sft(
         self, name: str, clips: Tensor, texts: Sequence[TextEmbeddings], sft: recipe.Sft, at: Sequence[int]
     ) -> dict[int, LoraState]:
-        """Run SFT on clip latents (N, C, F, H, W), each with its own text, and return the snapshots keyed by step."""
+        """Run SFT on the latents (N, C, F, H, W) of N clips, with one text embedding per clip.
+
+        Returns:
+            A snapshot of the adapter after each step in `at`, keyed by step.
+        """
         ids = [f"{name}/{number}" for number in range(len(clips))]
         sft = sft.model_copy(update={"steps": max(at)})
         data = dict(zip(ids, clips)), dict(zip(ids, texts))
@@ -90,7 +94,13 @@ class Trainer:
         hpo: recipe.Hpo,
         at: Sequence[int],
     ) -> dict[int, LoraState]:
-        """Run preference training from the SFT adapter `reference`, and return the snapshots keyed by step."""
+        """Run preference training, starting from the SFT adapter `reference`.
+
+        `followed` holds the inputs of the face-identity loss, or is None to train without that loss.
+
+        Returns:
+            A snapshot of the adapter after each step in `at`, keyed by step.
+        """
         hpo = hpo.model_copy(update={"steps": max(at)})
         train = partial(
             train_hpo, self.engine, self.backbone, Pairs(pairs), reference, hpo, self.settings.trainer,
@@ -112,7 +122,11 @@ class Trainer:
         return snapshots
 
     def follow(self, name: str, reference: LoraState, followed: Followed, hpo: recipe.Hpo) -> LoraState:
-        """Train with only the face-identity loss, which needs no preference pairs and only the face recogniser."""
+        """Train the adapter `reference` further with only the face-identity loss, and return the new adapter.
+
+        This needs no preference pairs and no reward model except the face recogniser. `followed` holds the loss's
+        inputs.
+        """
         engine = self.engine
         engine.set_reference(reference)
         engine.reset(

@@ -1,4 +1,7 @@
-"""The face world: procedurally rendered cartoon faces with exact ground truth for identity, motion and place."""
+"""The face world: procedurally rendered cartoon faces that let the whole method run on a CPU.
+
+The renderer provides exact ground truth for each clip's identity, motion and place (its background scene).
+"""
 
 from magicid.recipe import evaluation
 

@@ -1,4 +1,7 @@
-"""Background images for the face world's eight places. Each place has its own layout and palette, varied by a seed."""
+"""Draws the backgrounds of the face world's eight places, such as the kitchen and the beach.
+
+Each place has its own layout and palette. A seed varies the details.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,11 @@ class _Scene:
         self.picture[:] = first * (1 - self.y) + last * self.y
 
     def paint(self, distance: Floats, colour: Colour, region: tuple[slice, slice] = (slice(None), slice(None))) -> None:
-        """Paint `colour` where the signed `distance` (in canvas units) is negative, within the given pixel region."""
+        """Paint a shape in `colour`, changing only the pixels in `region`.
+
+        `distance` is each pixel's signed distance to the shape's outline, as a fraction of the canvas width. It is
+        negative inside the shape.
+        """
         cover = np.minimum(np.maximum(0.5 - distance * self.size, 0), 1)
         pixels = self.picture[(slice(None), *region)]
         pixels += cover * (np.array(colour, np.float32)[:, None, None] - pixels)
@@ -36,7 +43,11 @@ class _Scene:
     def _region_around(
         self, x: np.float32, y: np.float32, rx: float, ry: float
     ) -> tuple[Floats, Floats, tuple[slice, slice]]:
-        """Return the offsets from (x, y) and the pixel slices of the region within rx and ry of it, plus a margin."""
+        """Find the pixels in a rectangle centred at (x, y), with half-width `rx` and half-height `ry` plus a margin.
+
+        Returns:
+            The pixels' x offsets from the centre, their y offsets, and the (row, column) slices that select them.
+        """
         low = [max(int((a - r) * self.size) - 2, 0) for a, r in ((y, ry), (x, rx))]
         high = [max(int((a + r) * self.size) + 3, 0) for a, r in ((y, ry), (x, rx))]
         region = (slice(low[0], high[0]), slice(low[1], high[1]))
@@ -230,7 +241,10 @@ assert len(_PLACE_PAINTERS) == len(PLACES)
 
 
 def draw_backdrops(places: NDArray[np.int64], seeds: NDArray[np.int64], size: int) -> Floats:
-    """Draw one background per (place, seed) pair, deterministically, as float32 (B, size, size, 3) in 0..255."""
+    """Draw B backgrounds, one per entry of `places` and `seeds`, as float32 (B, size, size, 3) in 0..255.
+
+    The same place and seed always give the same image.
+    """
     out = np.empty((len(places), size, size, 3), np.float32)
     for i, (place, seed) in enumerate(zip(places, seeds, strict=True)):
         scene = _Scene(size, np.random.default_rng([int(seed), int(place), 303]))

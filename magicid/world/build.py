@@ -1,8 +1,8 @@
 """Train all face world networks from scratch: ``python -m magicid.world.build``.
 
-Each part of the build trains one network. It writes the network to a folder under ``weights`` and saves the evaluation
-metrics next to its checkpoints. A part is skipped if both its metrics and its weights exist. An interrupted part
-resumes from its checkpoint.
+The build consists of parts, each of which trains one network. A part writes the network to a folder under ``weights``
+and saves the evaluation metrics next to its checkpoints. A part is skipped if both its metrics and its weights exist.
+An interrupted part resumes from its checkpoint.
 """
 
 from __future__ import annotations
@@ -37,10 +37,10 @@ class Part:
     """One part of the build, which trains one network.
 
     Attributes:
-        name: The name that `--only` selects.
+        name: The name that selects this part in the `--only` option.
         module: The module that contains the training function.
         folder: The output folder, relative to the weights folder.
-        file: A file in `folder` whose existence shows that the weights were written.
+        file: A file in `folder` whose existence shows that the part has written its weights.
         function: The name of the training function.
     """
 
@@ -137,7 +137,7 @@ def build(
 
 
 def quality_table(figures: Mapping[str, Mapping[str, Any]]) -> Table:
-    """Build a table with one row for each metric of each part."""
+    """Build a terminal table with one row per metric. `figures` maps each network's name to its metrics."""
     table = Table("part", "metric", "value", title="Face world networks")
     for part, values in figures.items():
         for name, value in values.items():

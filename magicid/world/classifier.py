@@ -20,7 +20,9 @@ def _conv(inputs: int, outputs: int, kernel: tuple[int, int, int], stride: tuple
 
 
 class ActionPlaceClassifier(SmallNetwork):
-    """A small 3D convolutional network that classifies clips of 13 frames of 48 x 48 pixels.
+    """A small 3D convolutional network that predicts a clip's action and place (its background scene).
+
+    It expects clips of 13 frames of 48 x 48 pixels.
 
     Args:
         actions: The number of action classes.
@@ -53,7 +55,9 @@ class ActionPlaceClassifier(SmallNetwork):
     def predict(
         self, frames_BFHWC: NDArray[np.uint8], batch: int = 32
     ) -> tuple[NDArray[np.float32], NDArray[np.float32]]:
-        """Return action probabilities (B, 8) and place probabilities (B, 8), ordered as in `magicid.world.language`.
+        """Return the action probabilities (B, 8) and the place probabilities (B, 8) of B clips.
+
+        The columns are in the order of `ACTIONS` and `PLACES` in `magicid.world.language`.
 
         Args:
             frames_BFHWC: uint8 RGB clips (B, F, H, W, 3).

@@ -1,4 +1,4 @@
-"""Draws a contact sheet that compares the frames of generated clips with those of rendered clips."""
+"""Draws a grid of frames that compares the video model's clips with the face world renderer's ground-truth clips."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ _INK, _PAPER = (60, 60, 66), (255, 255, 255)
 def contact_sheet(
     generated: NDArray[np.uint8], rendered: NDArray[np.uint8], prompts: Sequence[str], rows: int = len(ACTIONS)
 ) -> Image.Image:
-    """Draw the first `rows` clips (N, F, H, W, 3), with generated frames on the left and rendered frames on the right.
+    """Draw a grid with one row per prompt: generated frames on the left, and ground-truth frames on the right.
 
-    Both clips in a row have the same prompt. The image is quantized to 256 colours, which cuts its file size to a
-    third.
+    `generated` and `rendered` each hold N clips (N, F, H, W, 3), of which the first `rows` are shown. The image is
+    quantized to 256 colours, which cuts its file size to a third.
     """
     strip_width = SHOWN * (SIDE + GAP) - GAP
     width, height = 3 * MARGIN + 2 * strip_width, MARGIN + LABEL + rows * (SIDE + LABEL) + MARGIN

@@ -1,6 +1,7 @@
-"""Paints anti-aliased signed-distance shapes into a batch of images and computes their optical flow.
+"""Paints anti-aliased shapes into a batch of images and computes the optical flow of their movement.
 
-A figure consists of flat 2D layers. Each layer has local coordinates and an affine map from them to screen pixels.
+A shape is defined by a signed distance function, which is negative inside it. A drawn person consists of flat 2D
+layers. Each layer has its own coordinate system and an affine map from those coordinates to screen pixels.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ Floats: TypeAlias = NDArray[np.floating[Any]]
 def affine(
     centre_x: Floats, centre_y: Floats, scale: Floats, roll: Floats, dx: Floats, dy: Floats, ax: Floats, ay: Floats
 ) -> Floats:
-    """Return layer-to-screen affine maps (N, 2, 3).
+    """Build N affine maps (N, 2, 3) from a layer's coordinates to screen pixels. Each argument has shape (N,).
 
     Each map stretches by (ax, ay), shifts by (dx, dy), rotates by `roll`, scales by `scale` and moves the origin to
     (centre_x, centre_y), in that order.
@@ -45,12 +46,15 @@ def inverse(maps: Floats) -> Floats:
 
 
 def col(values: Floats) -> Floats:
-    """Reshape (N,) to (N, 1, 1) so that the values broadcast over the pixels of a `Window`."""
+    """Reshape one value per image from (N,) to (N, 1, 1), so that it broadcasts over that image's pixels."""
     return values[:, None, None]
 
 
 def ellipse(x: Floats, y: Floats, rx: Floats | float, ry: Floats | float) -> Floats:
-    """Return the first-order signed distance to an ellipse centred at the origin, in the units of x and y."""
+    """Return the approximate signed distance from (x, y) to an ellipse at the origin with radii `rx` and `ry`.
+
+    The result is a first-order approximation in the units of `x` and `y`. It is negative inside the ellipse.
+    """
     qx, qy = x / rx, y / ry
     k0 = np.sqrt(qx * qx + qy * qy)
     qx /= rx
@@ -79,7 +83,11 @@ class Painter:
         self._current_window: Window | None = None
 
     def window(self, maps: Floats, left: Floats, top: Floats, right: Floats, bottom: Floats) -> Window:
-        """Return a window of the pixels around a rectangle whose edges, each (N,), are given in layer coordinates."""
+        """Select the pixels that cover a rectangle in each of the N images, and return them for painting.
+
+        The rectangle's four edges each have shape (N,) and are given in a drawing layer's coordinates. `maps` (N, 2, 3)
+        transforms those coordinates to pixels.
+        """
         self._flush()
         cx, cy, hx, hy = (left + right) / 2, (top + bottom) / 2, (right - left) / 2, (bottom - top) / 2
         mx = maps[:, 0, 0] * cx + maps[:, 0, 1] * cy + maps[:, 0, 2]
@@ -124,7 +132,10 @@ class Painter:
 
 
 class Window:
-    """A rectangular region of each image, with its layer coordinates ``x``, ``y`` (N, h, w) and its pixels."""
+    """A rectangular region of h x w pixels in each of N images, into which shapes are painted.
+
+    ``x`` and ``y`` (N, h, w) give each pixel's position in the coordinates of the layer that is being drawn.
+    """
 
     def __init__(
         self, index: NDArray[np.int64], x: Floats, y: Floats, planes: Floats, layers: NDArray[np.uint8]
@@ -136,8 +147,9 @@ class Window:
     ) -> None:
         """Blend ``colour`` into the window, using ``cover`` (N, h, w) in 0..1 as the opacity.
 
-        ``colour`` is (N, 3) or three planes (N, h, w), and is multiplied by ``light`` (N, h, w). Pixels with an opacity
-        above 0.5 are assigned to ``layer``, unless it is None.
+        ``colour`` is either one RGB colour per image (N, 3) or three per-pixel channels, each (N, h, w). If ``light``
+        (N, h, w) is given, it multiplies the colour. Unless ``layer`` is None, it is recorded as the topmost layer of
+        every pixel whose opacity exceeds 0.5.
         """
         planes = [col(colour[:, c]) for c in range(3)] if isinstance(colour, np.ndarray) else colour
         for patch, plane in zip(self.planes, planes, strict=True):
@@ -149,7 +161,10 @@ class Window:
 
 
 def coverage(distance: Floats, pixels: Floats) -> Floats:
-    """Convert a signed distance in layer units to pixel coverage in 0..1. `pixels` (N,) is the pixels per unit."""
+    """Return the fraction (0..1) of each pixel that a shape covers, given the pixel's signed distance to its outline.
+
+    `pixels` (N,) is the number of pixels per unit of `distance` in each of the N images.
+    """
     return np.clip(0.5 - distance * col(pixels), 0, 1)
 
 
@@ -158,7 +173,8 @@ def layer_flow(layers: NDArray[np.uint8], maps: Floats) -> tuple[Floats, NDArray
 
     Args:
         layers: The topmost layer of each pixel (B, F, H, W), where 0 is the background.
-        maps: The layer-to-screen maps (B, F, L, 2, 3). The background's map is the identity.
+        maps: The affine maps (B, F, L, 2, 3) from the coordinates of each of the L layers to screen pixels. The
+            background's map is the identity transform.
 
     Returns:
         The flow (B, F-1, H, W, 2) as (x, y) in pixels, and the mask (B, F-1, H, W). A pixel is valid if its destination

@@ -1,7 +1,7 @@
 """Generates the example identities: ``python -m magicid.world.examples OUT`` writes their photos and a manifest.
 
-The networks are trained on people from ``sample_people`` with seeds below 1,000,000. The examples use seeds of
-9,000,000 and above, so no network saw them in training.
+None of the face world's networks saw these people in training. Training people come from ``sample_people`` with seeds
+below 1,000,000, whereas the examples use seeds of 9,000,000 and above.
 """
 
 from __future__ import annotations
@@ -32,7 +32,9 @@ PHOTO_SIZE = 96
 
 
 def write_examples(out: Path) -> list[dict[str, Any]]:
-    """Write the photos as ``out/<name>/NN.png`` and the manifest as ``out/manifest.jsonl``, and return its rows.
+    """Write the example people's photos and manifest, and return the manifest's rows.
+
+    The photos are saved as ``out/<name>/NN.png`` and the manifest as ``out/manifest.jsonl``.
 
     The columns are id, owner, photos (paths relative to the manifest), captions, class_word, consent_status, consent
     and priority.
@@ -65,7 +67,9 @@ def write_examples(out: Path) -> list[dict[str, Any]]:
 
 
 def write_folder(out: Path) -> Path:
-    """Recreate the repository's ``examples/`` data: all people in ``out/identities`` and a two-person demo manifest.
+    """Recreate the data of the repository's ``examples/`` folder in ``out``.
+
+    All example people are written to ``out/identities``. A separate demo manifest lists the first two of them.
 
     Returns:
         The path of the demo manifest, ``out/demo.jsonl``.

@@ -29,8 +29,10 @@ _NECK = 1.05
 
 
 def head_frame(pose: Floats, size: int) -> tuple[Floats, Floats, Floats]:
-    """Return the head centre's x and y in pixels and the pixels per head unit, each (N,), after rotation about the
-    neck.
+    """Return the head centre's x, the head centre's y and half the head's height, all in pixels with shape (N,).
+
+    `pose` holds N poses with the columns in `motion_paths.POSE`, and `size` is the frame's side length in pixels. The
+    centre includes the displacement caused by rotating the head about the neck.
     """
     scale = pose[:, SCALE] * (HEAD * size)
     roll = pose[:, ROLL]
@@ -40,7 +42,10 @@ def head_frame(pose: Floats, size: int) -> tuple[Floats, Floats, Floats]:
 
 
 def card_maps(looks: Looks, pose: Floats, size: int) -> Floats:
-    """Return the layer-to-screen affine maps (N, L, 2, 3) of all L layers for poses (N, K)."""
+    """Return the affine maps (N, L, 2, 3) that position each of the L drawing layers (hair, eyes, ...) on the screen.
+
+    `pose` holds N poses with the columns in `motion_paths.POSE`, and `size` is the frame's side length in pixels.
+    """
     n = len(pose)
     x, y, scale = head_frame(pose, size)
     yaw, pitch, roll, mouth = pose[:, YAW], pose[:, PITCH], pose[:, ROLL], pose[:, MOUTH]
@@ -74,7 +79,7 @@ def card_maps(looks: Looks, pose: Floats, size: int) -> Floats:
 
 
 def _head_distance(x: Floats, y: Floats, looks: Looks) -> Floats:
-    """Return the signed distance to the head's outline, a squircle whose lower half narrows towards the chin."""
+    """Return the signed distance to the head's outline, a rounded shape whose lower half narrows towards the chin."""
     low = np.clip(y, 0, 1.1)
     qx = x / (col(looks.half_width) * (1 - col(looks.taper) * low * low))
     qx *= qx
@@ -84,7 +89,11 @@ def _head_distance(x: Floats, y: Floats, looks: Looks) -> Floats:
 
 
 def draw_people(painter: Painter, looks: Looks, pose: Floats, size: int) -> Floats:
-    """Paint one person into each of the painter's images and return the layer-to-screen maps (N, L, 2, 3)."""
+    """Paint one person into each of the painter's N images.
+
+    Returns:
+        The affine maps (N, L, 2, 3) that position each of the L drawing layers (hair, eyes, ...) on the screen.
+    """
     maps = card_maps(looks, pose, size)
     scale = pose[:, SCALE] * (HEAD * size)
     n = len(pose)

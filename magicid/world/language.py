@@ -1,4 +1,7 @@
-"""The face world's fixed prompt vocabulary, with functions that build and parse captions of (action, place) pairs."""
+"""The face world's fixed prompt vocabulary, with functions that build and parse its captions.
+
+A caption names an action and a place, as in "a person nods in the kitchen".
+"""
 
 from __future__ import annotations
 
@@ -81,7 +84,10 @@ def caption(action: int | None, place: int, *, class_word: str = "person", varia
 
 
 def parse(prompt: str) -> tuple[int | None, int | None]:
-    """Return the (action, place) indices that ``prompt`` names. An index is ``None`` if it names none or several."""
+    """Return the indices into ``ACTIONS`` and ``PLACES`` of the action and the place that ``prompt`` names.
+
+    The action index is ``None`` if the prompt names no action or several actions. The same rule applies to the place.
+    """
     words = re.findall(r"[a-z]+", prompt.lower())
     actions = {_ACTION_WORDS[word] for word in words if word in _ACTION_WORDS}
     places = {_PLACE_WORDS[word] for word in words if word in _PLACE_WORDS}

@@ -30,7 +30,10 @@ def _smoothstep(progress: NDArray[np.float64]) -> NDArray[np.float64]:
 
 
 def _sample_path(action: int, rng: np.random.Generator, frames: int) -> NDArray[np.float64]:
-    """Sample the poses (F, K) of one clip. The motion spans the whole clip, regardless of the number of frames."""
+    """Sample one head pose per frame for a clip of `action`, as an array of shape (frames, len(POSE)).
+
+    The motion spans the whole clip, regardless of the number of frames.
+    """
     time = np.linspace(0, 1, frames)
     direction = rng.choice([-1.0, 1.0])
     phase = rng.random()
@@ -92,7 +95,10 @@ def _sample_path(action: int, rng: np.random.Generator, frames: int) -> NDArray[
 
 
 def clip_poses(actions: NDArray[np.int64], seeds: NDArray[np.int64], frames: int) -> Floats:
-    """Return float32 poses (B, F, K) with the columns in ``POSE``. Each clip is determined by its (action, seed)."""
+    """Return the head pose in every frame of B clips, as float32 (B, frames, len(POSE)).
+
+    Each clip has one entry in `actions` and `seeds`. The same action and seed always give the same poses.
+    """
     paths = [
         _sample_path(int(action), np.random.default_rng([int(seed), int(action) + 1, 202]), frames)
         for action, seed in zip(actions, seeds, strict=True)
@@ -101,7 +107,10 @@ def clip_poses(actions: NDArray[np.int64], seeds: NDArray[np.int64], frames: int
 
 
 def photo_poses(n: int, rng: np.random.Generator) -> Floats:
-    """Sample float32 poses (n, 1, K) for photos: nearly frontal, with small variations in pose and expression."""
+    """Sample head poses for `n` photos, as float32 (n, 1, len(POSE)).
+
+    The poses are nearly frontal, with small variations in position, angle and expression.
+    """
     pose = np.zeros((n, 1, len(POSE)), np.float32)
     low = np.array([0.45, 0.465, -0.4, -0.3, -0.14, 0.92, 0.0, 0.85, -0.5, 0.0])
     high = np.array([0.55, 0.53, 0.4, 0.3, 0.14, 1.1, 0.0, 1.0, 0.5, 1.2])

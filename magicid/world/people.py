@@ -47,7 +47,9 @@ _SHIRT = (
 
 
 def sample_people(n: int, seed: int) -> Floats:
-    """Sample ``n`` random people as float32 parameters (n, P) in 0..1, with the columns in ``PARAMETERS``.
+    """Sample ``n`` random people as a float32 array with one row of appearance parameters per person.
+
+    The columns are listed in ``PARAMETERS``, and all values are in 0..1.
 
     By convention, seeds below 1,000,000 are used for training, and seeds of 9,000,000 and above for the examples.
     """
@@ -55,7 +57,10 @@ def sample_people(n: int, seed: int) -> Floats:
 
 
 def ramp(stops: tuple[tuple[int, int, int], ...], position: Floats) -> Floats:
-    """Interpolate between evenly spaced colour stops at ``position`` (N,) in 0..1. Return colours (N, 3) in 0..255."""
+    """Look up RGB colours (N, 3) in 0..255 on a gradient through the evenly spaced colours in ``stops``.
+
+    ``position`` (N,) runs from 0 at the first colour to 1 at the last colour.
+    """
     table = np.asarray(stops, np.float32)
     stop_index = np.clip(position, 0, 1) * (len(stops) - 1)
     low = np.minimum(stop_index.astype(np.int64), len(stops) - 2)
@@ -71,7 +76,11 @@ def ease(low: float, high: float, value: Floats) -> Floats:
 
 @dataclass(frozen=True)
 class Looks:
-    """The appearance of N people: colours (N, 3) in 0..255, and proportions (N,) in units of half the head's height."""
+    """The colours and facial proportions with which N people are drawn.
+
+    Each colour has shape (N, 3) with values in 0..255. Each proportion has shape (N,), and lengths are in units of half
+    the head's height.
+    """
 
     skin: Floats
     hair: Floats
@@ -108,7 +117,10 @@ class Looks:
 
 
 def looks(people: Floats) -> Looks:
-    """Convert person parameters (N, P) in 0..1 to the colours and proportions used for drawing."""
+    """Convert people's appearance parameters to the colours and proportions used for drawing.
+
+    `people` has one row per person, with values in 0..1 and the columns in ``PARAMETERS``.
+    """
     traits = {name: people[:, i] for i, name in enumerate(PARAMETERS)}
     warm = (traits["skin_hue"] - 0.5)[:, None] * np.array([[10, -12, -34]], np.float32)
     skin = np.clip(ramp(_SKIN, traits["skin_tone"]) + warm, 20, 255)

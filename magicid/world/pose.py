@@ -49,7 +49,11 @@ class HeadPose(SmallNetwork):
 
     @torch.no_grad()
     def poses(self, frames: NDArray[np.uint8], batch: int = 512) -> NDArray[np.float32]:
-        """Estimate poses (B, F, 6) for clips (B, F, H, W, 3), in the units of `magicid.evaluation.metrics.pose`."""
+        """Estimate the head pose (B, F, 6) in every frame of clips (B, F, H, W, 3).
+
+        The six values are x and y in units of half the head's height, yaw, pitch, roll in radians, and the log of the
+        scale. The head motion metric expects these units.
+        """
         self.eval()
         device = next(self.parameters()).device
         shape = frames.shape[:2]
@@ -61,12 +65,19 @@ class HeadPose(SmallNetwork):
 
 
 def targets(pose: NDArray[np.floating[Any]], size: int = SIDE) -> NDArray[np.float32]:
-    """Convert the renderer's ground-truth poses (..., K), with x and y in pixels, to regression targets (..., 6)."""
+    """Convert the renderer's ground-truth poses to the six values (..., 6) that the pose network learns to predict.
+
+    The last axis of `pose` has the columns in `motion_paths.POSE`, with x and y in pixels. The result holds x / size, y
+    / size, yaw, pitch, roll and log(scale).
+    """
     columns = [pose[..., X] / size, pose[..., Y] / size, pose[..., YAW], pose[..., PITCH], pose[..., ROLL]]
     return np.stack([*columns, np.log(pose[..., SCALE])], -1).astype(np.float32)
 
 
 def in_heads(found: NDArray[np.floating[Any]]) -> NDArray[np.float32]:
-    """Convert x and y of poses (B, F, 6) from frame widths to half head heights, using each clip's mean head size."""
+    """Rescale x and y in poses (B, F, 6) from fractions of the frame width to units of half the head's height.
+
+    The head's height is averaged over the frames of each clip.
+    """
     unit = HEAD * np.exp(found[..., 5].mean(1, keepdims=True))[..., None]
     return np.concatenate([found[..., :2] / unit, found[..., 2:]], -1).astype(np.float32)

@@ -1,4 +1,7 @@
-"""Builds the face world's small Qwen2-VL model (untrained) with its tokenizer, processor and chat template."""
+"""Builds the small, untrained Qwen2-VL model that learns to rate how well a face world clip matches its prompt.
+
+The module also builds the model's tokenizer, processor and chat template.
+"""
 
 from __future__ import annotations
 
@@ -33,10 +36,11 @@ CHAT_TEMPLATE = (
 
 
 def make_tokenizer(rating_question: str) -> Qwen2Tokenizer:
-    """Train a Qwen2-style byte-level BPE tokenizer on the face world's captions and the rating question.
+    """Train a Qwen2-style byte-level BPE tokenizer on the face world's captions and `rating_question`.
 
-    Every known word is one token, and other text falls back to bytes. Each digit is a separate token, so "10" is two
-    tokens, as in the real Qwen2 tokenizer.
+    `rating_question` is the template that asks the model to rate a clip against a prompt. Every known word is one
+    token, and other text falls back to bytes. Each digit is a separate token, so "10" is two tokens, as in the real
+    Qwen2 tokenizer.
     """
     template: Any = Qwen2Tokenizer()._tokenizer
     bpe = Tokenizer(models.BPE())

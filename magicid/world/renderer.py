@@ -32,10 +32,10 @@ class RenderedClips:
 
     Attributes:
         frames: uint8 RGB frames (B, F, H, W, 3).
-        flow: float32 optical flow (B, F-1, H, W, 2) from frame t to t+1, as (x, y) in pixels. It describes the topmost
-            layer at each pixel of frame t.
+        flow: float32 optical flow (B, F-1, H, W, 2) from frame t to t+1, as (x, y) in pixels. It follows the surface
+            that is visible at each pixel of frame t.
         flow_valid: A bool mask (B, F-1, H, W), true where the pixel is inside frame t+1 and not occluded there.
-        pose: float32 poses (B, F, K) with the columns in ``POSE``, except that x and y are in pixels.
+        pose: float32 head poses (B, F, K) with the K columns in ``POSE``. Here x and y are in pixels.
         boxes: float32 face boxes (B, F, 4) as (x1, y1, x2, y2) in pixels, excluding the hair.
         landmarks: float32 landmarks (B, F, 5, 2) in pixels: left eye, right eye, nose, left mouth corner and right
             mouth corner, as seen by the viewer.
@@ -78,11 +78,17 @@ def _to_uint8(pictures: Floats) -> NDArray[np.uint8]:
 def draw(
     people: NDArray[np.float32], poses: NDArray[np.float32], backdrops: NDArray[np.float32]
 ) -> tuple[NDArray[np.float32], NDArray[np.uint8], NDArray[np.float32], tuple[NDArray[np.float32], ...]]:
-    """Draw people (B, P) in the given poses (B, F, K) on backgrounds (B, H, W, 3).
+    """Draw B clips of F frames, each with one person in front of one background.
+
+    Args:
+        people: Appearance parameters, with one row per clip and the columns in ``PARAMETERS``.
+        poses: The head pose in every frame (B, F, K), with the K columns in ``POSE``.
+        backdrops: The backgrounds (B, H, W, 3).
 
     Returns:
-        The images (B, F, 3, H, W), each pixel's topmost layer (B, F, H, W), the layer-to-screen maps (B, F, L, 2, 3),
-        and a tuple of ground-truth poses, boxes and landmarks in pixels.
+        Four values. The first is the images (B, F, 3, H, W). The second is the index of each pixel's topmost drawing
+        layer (B, F, H, W). The third is the affine maps (B, F, L, 2, 3) that position the L layers on the screen. The
+        fourth is a tuple of the ground-truth poses, face boxes and landmarks in pixels.
     """
     batch, frames, _ = poses.shape
     size = backdrops.shape[1]
@@ -114,10 +120,11 @@ def render_clips(
     """Render one clip for each person, with the given action and place.
 
     Args:
-        people: Person parameters (B, P) in 0..1, with the columns in ``PARAMETERS``.
+        people: Appearance parameters in 0..1, with one row for each of B people and the columns in ``PARAMETERS``.
         actions: Indices (B,) into ``ACTIONS``, or -1 for no action.
         places: Indices (B,) into ``PLACES``.
-        seeds: Seeds (B,) for the motion's speed, phase and start, the background details and the lighting.
+        seeds: One seed per clip (B,). It determines the motion's speed, phase and starting pose, as well as the
+            background details and the lighting.
         frames: The number of frames F at 8 fps, normally of the form 4k + 1.
         size: The frame height and width in pixels.
 
@@ -155,9 +162,10 @@ def render_clips(
 
 
 def render_photos(person: ArrayLike, n: int, seed: int, *, size: int = 96) -> NDArray[np.uint8]:
-    """Render ``n`` nearly frontal photos of one person (P,) as uint8 RGB (n, size, size, 3).
+    """Render ``n`` nearly frontal photos of one person as uint8 RGB (n, size, size, 3).
 
-    The photos vary in pose, place and lighting. The head fills the same fraction of the image as it does in clips.
+    ``person`` is a vector of appearance parameters, such as one row from `sample_people`. The photos vary in pose,
+    place and lighting. The head fills the same fraction of the image as it does in clips.
     """
     rng = np.random.default_rng([seed, _PHOTO_STREAM])
     parameters = np.repeat(_checked_people(person), n, axis=0)
@@ -169,7 +177,10 @@ def render_photos(person: ArrayLike, n: int, seed: int, *, size: int = 96) -> ND
 
 
 def photo_places(n: int, seed: int) -> NDArray[np.int64]:
-    """Return the indices into ``PLACES`` that `render_photos` uses for the same ``n`` and ``seed``."""
+    """Return the place shown in each photo that `render_photos` draws for this ``n`` and ``seed``.
+
+    Each place is an index into ``PLACES``.
+    """
     return _photo_places(n, np.random.default_rng([seed, _PHOTO_STREAM]))
 
 
@@ -185,7 +196,10 @@ def render_scene(places: ArrayLike, seeds: ArrayLike, size: int = SIZE) -> NDArr
 
 
 def render_crowd(people: ArrayLike, place: int, seed: int, *, size: int = 96) -> NDArray[np.uint8]:
-    """Render one uint8 RGB image (size, size, 3) that shows ``people`` (M, P) side by side, where M >= 1."""
+    """Render one uint8 RGB image (size, size, 3) that shows one or more people side by side.
+
+    ``people`` has one row of appearance parameters per person.
+    """
     parameters = _checked_people(people)
     count = len(parameters)
     rng = np.random.default_rng([seed, 606])

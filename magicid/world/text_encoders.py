@@ -1,9 +1,10 @@
 """The two small text encoders of the face world's HunyuanVideo pipeline, and their tokenizers.
 
 HunyuanVideo conditions on the per-token states of a Llama model (the third-to-last hidden state) and on the pooled
-output of a CLIP text model. Here the two have only a few hundred thousand parameters. Every word in the face world's
-vocabulary is one token, and other text falls back to letters and bytes. The encoders are briefly trained to classify
-actions and places, so that paraphrases of a caption get similar embeddings. They are frozen afterwards.
+output of a CLIP text model. In the face world, these two encoders have only a few hundred thousand parameters. Every
+word in the face world's vocabulary is one token, and other text falls back to letters and bytes. The encoders are
+briefly trained to classify actions and places, so that paraphrases of a caption get similar embeddings. They are frozen
+afterwards.
 """
 
 from __future__ import annotations
@@ -34,7 +35,13 @@ BATCH = 128
 
 @dataclass(frozen=True)
 class PromptEmbeddings:
-    """Text conditioning for the transformer: ``tokens`` (B, L, D), ``pooled`` (B, D), attention ``mask`` (B, L)."""
+    """The text conditioning that the video transformer receives for B prompts.
+
+    Attributes:
+        tokens: The Llama encoder's states (B, L, D), for L tokens of width D.
+        mask: The attention mask (B, L) of those tokens.
+        pooled: The CLIP encoder's pooled output (B, D).
+    """
 
     tokens: Tensor
     mask: Tensor
@@ -112,7 +119,7 @@ class TextEncoders(nn.Module):
         self.read_tokens, self.read_pooled = nn.Linear(WIDTH, classes), nn.Linear(WIDTH, classes)
 
     def embed(self, prompts: Sequence[str]) -> PromptEmbeddings:
-        """Embed prompts exactly as the pipeline does with PROMPT_TEMPLATE and MAX_SEQUENCE_LENGTH."""
+        """Embed prompts exactly as HunyuanVideoPipeline does when given PROMPT_TEMPLATE and MAX_SEQUENCE_LENGTH."""
         device = self.read_pooled.weight.device
         texts = [PROMPT_TEMPLATE["template"].format(prompt) for prompt in prompts]  # type: ignore[attr-defined]
         llama = self.llama_tokens(
@@ -144,7 +151,10 @@ def _training_prompt(rng: np.random.Generator) -> tuple[str, int, int]:
 
 
 def train_text_encoders(work: Path, device: str = "cpu", steps: int = 300) -> TextEncoders:
-    """Build and briefly train both encoders, resuming from ``work``. Return them frozen and in evaluation mode."""
+    """Build and briefly train the Llama and CLIP text encoders, and return them frozen and in evaluation mode.
+
+    Training resumes from the checkpoint under ``work`` if there is one.
+    """
     torch.manual_seed(0)
     words = language.vocabulary()
     encoders = TextEncoders(llama_tokenizer(words), clip_tokenizer(words)).to(device)

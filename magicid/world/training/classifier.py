@@ -26,11 +26,14 @@ HELD = 4
 
 
 def measure(folder: Path, clips: int = 512, seed: int = 930_000) -> dict[str, float]:
-    """Evaluate the classifier on rendered clips of unseen people.
+    """Evaluate the action and place classifier in `folder` on rendered clips of unseen people.
 
-    Returns:
-        The accuracies `action`, `place`, `action_degraded` and `place_degraded`, and `still`, the mean of the highest
-        action probability on frozen clips. The ideal value of `still` is 1/8.
+    The result has these keys:
+
+    - `action`, `place`: the accuracies on clean clips.
+    - `action_degraded`, `place_degraded`: the accuracies on clips with added blur, noise and colour shifts.
+    - `still`: the mean probability of the most likely action on clips that repeat one frame. The ideal value is 1/8,
+      which is a uniform guess among the eight actions.
     """
     model = ActionPlaceClassifier.from_pretrained(folder)
     pool = clip_pool(clips, seed)
@@ -45,7 +48,10 @@ def measure(folder: Path, clips: int = 512, seed: int = 930_000) -> dict[str, fl
 
 
 def train(out: Path, work: Path, device: str, steps: int) -> dict[str, Any]:
-    """Train the classifier on batches of 32 clips and save it to ``out``. See `magicid.world.build.Train`."""
+    """Train the action and place classifier, save it to ``out`` and return its evaluation metrics.
+
+    A batch has 32 clips. See `magicid.world.build.Train` for the arguments.
+    """
     torch.manual_seed(0)
     torch_device = choose_device(device)
     model = ActionPlaceClassifier().to(torch_device, memory_format=torch.channels_last_3d)  # type: ignore[call-overload]

@@ -24,7 +24,7 @@ class ClipPool:
         frames: uint8 RGB frames (N, F, H, W, 3).
         actions: Action indices (N,).
         places: Place indices (N,).
-        pose: Head poses (N, F, K) with the columns in `motion_paths.POSE`.
+        pose: Head poses (N, F, K) with the K columns in `motion_paths.POSE`.
         flow: float16 optical flow (N, F-1, H, W, 2) in pixels. It is empty unless flow was requested.
         flow_valid: The mask of valid flow (N, F-1, H, W). It is empty unless flow was requested.
     """
@@ -51,7 +51,11 @@ def renderers(several: bool = True) -> Iterator[ProcessPoolExecutor | None]:
 
 
 def clip_pool(clips: int, seed: int, *, with_flow: bool = False, chunk: int = 100) -> ClipPool:
-    """Render ``clips`` clips, each of a different person, with balanced actions and places shuffled by ``seed``."""
+    """Render a dataset of ``clips`` clips, each of which shows a different person.
+
+    All actions are equally frequent, and so are all places. ``seed`` determines the people and shuffles the actions and
+    places. ``with_flow`` also stores the optical flow, and ``chunk`` is the number of clips per rendering task.
+    """
     rng = np.random.default_rng(seed)
     people = sample_people(clips, seed)
     actions = rng.permutation(np.arange(clips) % len(ACTIONS))

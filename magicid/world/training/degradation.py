@@ -57,12 +57,14 @@ def _add_noise(image: NDArray[Any], rng: np.random.Generator) -> NDArray[Any]:
 
 
 def degrade(images_BHWC: Bytes, rng: np.random.Generator, *, amount: float = 1.0) -> Bytes:
-    """Apply independent random degradations to each image or folded clip in a batch.
+    """Apply random colour shifts, blur, noise and JPEG artifacts, independently for each image or clip in a batch.
 
     Args:
-        images_BHWC: uint8 RGB images (B, H, W, 3 * F). See `fold_frames`.
+        images_BHWC: uint8 RGB images (B, H, W, 3), or clips whose F frames are stacked along the channel axis
+            (B, H, W, 3 * F) by `fold_frames`.
         rng: The source of all random choices.
-        amount: The strength. At 0 nothing changes, and at 1 about a fifth of the images keep their colours.
+        amount: Scales the probability of each degradation and the size of the colour shift. At 0, nothing changes. At
+            1, about 80% of the images get a colour shift.
 
     Returns:
         A new array with the same shape and dtype.

@@ -1,4 +1,4 @@
-"""Trains the face world's face detector, a tiny single-stage network with the same outputs as SCRFD.
+"""Trains the face world's face detector, a tiny network with the same outputs as insightface's SCRFD detector.
 
 The layout follows insightface's model_zoo/scrfd.py. There are nine outputs: scores, boxes and five keypoints for each
 of the strides 8, 16 and 32, with two anchors per grid cell. A box is encoded as the distances from the anchor point
@@ -34,9 +34,10 @@ STEPS = 2400
 
 
 class FaceDetector(nn.Module):
-    """Maps SCRFD-normalized images (B, 3, H, W) to one raw output (B, 2, 15, H / s, W / s) for each stride s.
+    """A single-stage face detector that returns one raw output (B, 2, 15, H / s, W / s) per stride s of 8, 16 and 32.
 
-    The 15 channels are a score, four box distances and ten keypoint offsets.
+    The input images (B, 3, H, W) are normalized as `(pixel - 127.5) / 128`. Each grid cell has 2 anchors with 15 values
+    each: a score, four box distances and ten keypoint offsets.
     """
 
     def __init__(self, width: int = 48) -> None:
@@ -61,7 +62,7 @@ class FaceDetector(nn.Module):
     def decode(self, raw: Tensor, level: int) -> tuple[Tensor, Tensor, Tensor]:
         """Split a raw output into score logits (B, N, 1), box distances (B, N, 4) and keypoint offsets (B, N, 10).
 
-        N is the number of anchors: rows * columns * 2.
+        `level` is the index of the output's stride in STRIDES. N is the number of anchors: rows * columns * 2.
         """
         flat = raw.permute(0, 3, 4, 1, 2).flatten(1, 3)
         scale = self.scales[level]
@@ -83,7 +84,9 @@ class ScrfdLayout(nn.Module):
 def place_on_canvas(
     image: NDArray[np.uint8], points: NDArray[np.float32], backdrop: NDArray[np.uint8], rng: np.random.Generator
 ) -> tuple[NDArray[np.uint8], NDArray[np.float32]]:
-    """Resize an image to the detector's input canvas, with a random zoom, rotation and shift half of the time.
+    """Resize an image to the detector's 128 x 128 input canvas, and transform ``points`` to match.
+
+    With probability 0.5, the image is also randomly zoomed, rotated and shifted.
 
     Returns:
         The canvas (128, 128, 3) and ``points`` (N, 2) transformed to canvas coordinates. Areas outside the image show
@@ -110,11 +113,12 @@ def place_on_canvas(
 def training_pictures(
     pool: FacePictures, batch: int, rng: np.random.Generator
 ) -> tuple[Tensor, list[NDArray[np.float32]]]:
-    """Sample a training batch for the detector.
+    """Sample a training batch for the face detector.
 
     Returns:
-        SCRFD-normalized images (B, 3, 128, 128), and the faces (N, 7, 2) of each image in canvas pixels. A face
-        consists of two opposite box corners, adjusted for any rotation, and five keypoints.
+        The normalized images (B, 3, 128, 128), and a list with one array (N, 7, 2) per image for its N faces. A face
+        consists of seven (x, y) points in pixels: two opposite box corners and five keypoints. The box is adjusted for
+        any rotation of the image.
     """
     canvases = np.empty((batch, CANVAS, CANVAS, 3), dtype=np.uint8)
     faces: list[NDArray[np.float32]] = []
@@ -140,11 +144,11 @@ def training_pictures(
 
 
 def make_targets(faces: list[NDArray[np.float32]], level: int) -> tuple[Tensor, Tensor, Tensor]:
-    """Build the training targets for the stride with index ``level``.
+    """Build the detector's training targets for the N anchors of the stride ``STRIDES[level]``.
 
     Returns:
-        Labels (B, N), where 1 is a face, 0 is background and -1 is ignored, followed by box distances (B, N, 4) and
-        keypoint offsets (B, N, 10) in units of the stride.
+        The labels (B, N), box distances (B, N, 4) and keypoint offsets (B, N, 10). A label is 1 for a face, 0 for
+        background and -1 for an anchor that the loss ignores. Distances and offsets are in units of the stride.
     """
     stride, (low, high) = STRIDES[level], SIZE_RANGES[level]
     cells = CANVAS // stride
@@ -173,7 +177,10 @@ def make_targets(faces: list[NDArray[np.float32]], level: int) -> tuple[Tensor, 
 
 
 def detection_loss(model: FaceDetector, pictures: Tensor, faces: list[NDArray[np.float32]]) -> dict[str, Tensor]:
-    """Compute the focal loss on scores and the L1 losses on boxes and keypoints, normalized by face size."""
+    """Compute a focal loss on the face scores and L1 losses on the boxes and keypoints.
+
+    The box and keypoint errors are divided by the size of the face.
+    """
     device = pictures.device
     with autocast(device):
         maps = model(pictures)
@@ -212,12 +219,13 @@ def export(model: FaceDetector, path: Path) -> None:
 
 
 def measure(path: Path, seed: int = 910_000, people: int = 150) -> dict[str, float]:
-    """Evaluate the exported detector on unseen people, using insightface's SCRFD class with a threshold of 0.5.
+    """Evaluate the exported face detector on unseen people, using insightface's SCRFD class with a threshold of 0.5.
 
-    Returns:
-        For `one_face` (clip frames), `one_face_photos`, `two_faces` and `no_face`, the fraction of images in which the
-        correct number of faces is detected. `landmark_error` is the mean keypoint error divided by the distance between
-        the eyes.
+    The result has these keys:
+
+    - `one_face`, `one_face_photos`, `two_faces`, `no_face`: the fraction of images in which the correct number of faces
+      is detected. The four categories are clip frames, photos, images of two people and empty scenes.
+    - `landmark_error`: the mean keypoint error divided by the distance between the eyes.
     """
     detector = model_zoo.get_model(str(path), providers=["CPUExecutionProvider"])
     detector.prepare(-1, input_size=(CANVAS, CANVAS), det_thresh=0.5)
@@ -239,7 +247,10 @@ def measure(path: Path, seed: int = 910_000, people: int = 150) -> dict[str, flo
 
 
 def train(out: Path, work: Path, device: str, steps: int) -> dict[str, Any]:
-    """Train the detector on batches of 32 images and write ``out/detector.onnx``. See `magicid.world.build.Train`."""
+    """Train the face detector, write ``out/detector.onnx`` and return its evaluation metrics.
+
+    A batch has 32 images. See `magicid.world.build.Train` for the arguments.
+    """
     torch.manual_seed(0)
     torch_device = choose_device(device)
     model = FaceDetector().to(torch_device, memory_format=torch.channels_last)  # type: ignore[call-overload]

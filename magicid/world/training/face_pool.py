@@ -35,7 +35,10 @@ class Stills:
     people: NDArray[np.int64]
 
     def faces(self) -> NDArray[np.float32]:
-        """Return each face as two box corners followed by five landmarks, with shape (N, 1, 7, 2)."""
+        """Return each image's face as seven (x, y) points: two box corners and five landmarks.
+
+        The shape is (N, 1, 7, 2), because each of the N images has one face.
+        """
         return np.concatenate([self.boxes.reshape(-1, 2, 2), self.landmarks], 1)[:, None]
 
 
@@ -50,7 +53,7 @@ class FaceImages:
 def _paint(
     people: NDArray[np.float32], poses: NDArray[np.float32], backdrops: NDArray[np.float32]
 ) -> tuple[NDArray[np.float32], NDArray[np.float32], NDArray[np.float32]]:
-    """Draw people (N, P) in poses (N, 1, K) on backgrounds (N, S, S, 3).
+    """Draw N images of S x S pixels, each with one person in one pose in front of one background.
 
     Returns:
         The images (N, S, S, 3), face boxes (N, 4) and landmarks (N, 5, 2).
@@ -66,7 +69,11 @@ def _apply_lighting(pictures: NDArray[np.float32], rng: np.random.Generator) -> 
 
 
 def photo_stills(people: NDArray[np.float32], each: int, seed: int, size: int = PHOTO_SIZE) -> Stills:
-    """Render ``each`` labelled photos of every person in ``people`` (N, P), posed as in `renderer.render_photos`."""
+    """Render ``each`` photos of every person, labelled with their face boxes and landmarks.
+
+    ``people`` has one row of appearance parameters per person. The poses are nearly frontal, as in
+    `renderer.render_photos`.
+    """
     rng = np.random.default_rng([seed, 1])
     index = np.repeat(np.arange(len(people)), each)
     images, boxes, landmarks = [], [], []
@@ -82,9 +89,9 @@ def photo_stills(people: NDArray[np.float32], each: int, seed: int, size: int = 
 
 
 def frame_stills(people: NDArray[np.float32], clips: int, frames_per_clip: int, seed: int) -> Stills:
-    """Render ``clips`` clips per person in ``people`` (N, P) and return ``frames_per_clip`` random frames of each.
+    """Render ``clips`` clips of every person, and return ``frames_per_clip`` random frames from each clip.
 
-    Every clip has a random action, place and seed.
+    ``people`` has one row of appearance parameters per person. Every clip has a random action, place and seed.
     """
     rng = np.random.default_rng([seed, 2])
     index = np.repeat(np.arange(len(people)), clips)
@@ -114,13 +121,17 @@ def face_images(people: int, seed: int, *, clips: int, frames_per_clip: int, pho
 class FacePictures:
     """The detector's dataset: images with one face, two faces or no face.
 
-    `kinds` maps each category to a list of images and a list of the faces (M, 7, 2) in each image.
+    `kinds` maps each category to a list of images and a parallel list of labels. The label of an image with M faces has
+    shape (M, 7, 2): two box corners and five landmarks per face.
     """
 
     kinds: dict[str, tuple[list[NDArray[np.uint8]], list[NDArray[np.float32]]]]
 
     def draw(self, rng: np.random.Generator) -> tuple[NDArray[np.uint8], NDArray[np.float32]]:
-        """Sample an image and its faces. Single-face clip frames are twice as likely as each other category."""
+        """Sample an image and its face labels.
+
+        The category `one_face` (clip frames) is chosen twice as often as each of the other categories.
+        """
         names = list(self.kinds)
         weights = np.array([2.0 if name == "one_face" else 1.0 for name in names])
         images, faces = self.kinds[names[rng.choice(len(names), p=weights / weights.sum())]]
@@ -136,7 +147,10 @@ class FacePictures:
 def _render_pair(
     pair: NDArray[np.float32], size: int, rng: np.random.Generator
 ) -> tuple[NDArray[np.uint8], NDArray[np.float32]]:
-    """Draw two people (2, P) side by side, like `renderer.render_crowd`, and return the image and faces (2, 7, 2)."""
+    """Draw the two people in `pair` side by side, and return the image and its face labels (2, 7, 2).
+
+    Each face is labelled with seven (x, y) points: two box corners and five landmarks.
+    """
     picture = draw_backdrops(rng.integers(0, len(PLACES), 1), rng.integers(0, 2**31, 1), size)
     poses = photo_poses(2, rng)
     faces = []

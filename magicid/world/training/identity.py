@@ -1,4 +1,4 @@
-"""Trains the face world's two face recognisers with the ArcFace loss. insightface's ArcFaceONNX class runs them.
+"""Trains the face world's two face recognisers with the ArcFace loss, and exports them for insightface to run.
 
 One recogniser provides the identity reward, and the other is used only for evaluation. They differ in seed, depth,
 width and training people, so an adapter is never evaluated by the network that it was optimised against.
@@ -142,7 +142,7 @@ def aligned_crops(images: list[NDArray[np.uint8]], landmarks: NDArray[np.float32
 def training_crops(pool: FaceImages, batch: int, rng: np.random.Generator) -> tuple[Tensor, Tensor]:
     """Sample face crops (B, 3, 112, 112) and their person indices (B,).
 
-    60% of the crops come from clip frames and 40% from photos. Most of them are degraded.
+    60% of the crops come from clip frames and 40% from photos. Most crops get random blur, noise or colour shifts.
     """
     images: list[NDArray[np.uint8]] = []
     landmarks, people = [], []
@@ -170,7 +170,10 @@ def export(model: Recogniser, path: Path) -> None:
 
 
 def embed_pictures(analysis: FaceAnalysis, images: NDArray[np.uint8]) -> NDArray[np.float32]:
-    """Return the unit embedding (N, 128) of the largest face in each RGB image (N, H, W, 3), or NaN for no face."""
+    """Return the unit-length embedding (N, 128) of the largest face in each RGB image (N, H, W, 3).
+
+    The row of an image without a detected face is NaN.
+    """
     rows = np.full((len(images), EMBEDDING), np.nan, dtype=np.float32)
     for row, image in zip(rows, images):
         faces = analysis.get(np.ascontiguousarray(image[..., ::-1]), max_num=1)
@@ -182,7 +185,11 @@ def embed_pictures(analysis: FaceAnalysis, images: NDArray[np.uint8]) -> NDArray
 def pair_scores(
     embeddings: NDArray[np.float32], people: NDArray[np.int64], seed: int, pairs: int = 4000
 ) -> tuple[NDArray[np.float32], NDArray[np.float32]]:
-    """Return the cosine similarities of random same-person pairs and different-person pairs, skipping NaN rows."""
+    """Sample random pairs of face embeddings and return two arrays of their cosine similarities.
+
+    The first array is for pairs that show the same person, and the second for pairs that show different people. Each
+    has at most `pairs` entries. Embeddings that contain NaN are skipped.
+    """
     rng = np.random.default_rng(seed)
     detected = ~np.isnan(embeddings).any(1)
     embeddings, people = embeddings[detected], people[detected]
@@ -200,19 +207,21 @@ def best_threshold(same: NDArray[np.float32], different: NDArray[np.float32]) ->
 
 
 def verification(same: NDArray[np.float32], different: NDArray[np.float32], threshold: float) -> float:
-    """Return the balanced accuracy of face verification at ``threshold``."""
+    """Return the balanced accuracy of treating a cosine similarity above ``threshold`` as the same person."""
     return float(((same > threshold).mean() + (different <= threshold).mean()) / 2)
 
 
 def measure(folder: Path, people: int = 150, seed: int = 920_000) -> dict[str, float]:
     """Evaluate face verification on unseen people with insightface's FaceAnalysis, including the detector.
 
-    The threshold is chosen on ``people`` people and tested on the same number of other people. The pairs mix 96-pixel
-    photos and 48-pixel frames from two clips per person.
+    The threshold is chosen on one group of ``people`` people and tested on a second group of the same size. The
+    compared images are 96-pixel photos and 48-pixel frames from two clips per person. The result has these keys:
 
-    Returns:
-        `verification` (balanced accuracy), `threshold`, the mean cosine similarities `same` and `different` with their
-        standard deviations `same_std` and `different_std`, and `found`, the fraction of images with a detected face.
+    - `verification`: the balanced accuracy on the second group.
+    - `threshold`: the chosen cosine similarity threshold.
+    - `same`, `same_std`: the mean and standard deviation of the similarity between images of the same person.
+    - `different`, `different_std`: the corresponding values for images of different people.
+    - `found`: the fraction of images with a detected face.
     """
     analysis = FaceAnalysis(name=str(folder.resolve()), providers=["CPUExecutionProvider"])
     analysis.prepare(-1, det_size=(128, 128))
@@ -268,15 +277,19 @@ def _train(recipe: Recipe, out: Path, work: Path, device: str, steps: int) -> di
 
 
 def train(out: Path, work: Path, device: str, steps: int) -> dict[str, Any]:
-    """Train the identity reward's recogniser on batches of 128 crops and write ``out/recognizer.onnx``.
+    """Train the face recogniser that provides the identity reward, and return its evaluation metrics.
 
-    ``out`` must already contain the detector. See `magicid.world.build.Train` for the arguments.
+    The network is written to ``out/recognizer.onnx``, and ``out`` must already contain the face detector. A batch has
+    128 face crops. See `magicid.world.build.Train` for the arguments.
     """
     return _train(REWARD, out, work, device, steps)
 
 
 def train_metric(out: Path, work: Path, device: str, steps: int) -> dict[str, Any]:
-    """Train the evaluation recogniser into ``out``, and copy the detector from the sibling folder ``identity``."""
+    """Train the face recogniser that is used only for evaluation, save it to ``out`` and return its metrics.
+
+    The face detector is copied into ``out`` from the sibling folder ``identity``.
+    """
     out.mkdir(parents=True, exist_ok=True)
     shutil.copyfile(out.parent / "identity" / "detector.onnx", out / "detector.onnx")
     return _train(METRIC, out, work, device, steps)

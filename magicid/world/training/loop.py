@@ -98,8 +98,7 @@ def train_loop(
     log_every: int = 50,
     save_seconds: float = 120.0,
 ) -> None:
-    """Train ``model`` for a total of ``steps`` optimizer steps, resuming from the checkpoint in ``folder`` if it
-    exists.
+    """Train ``model`` for a total of ``steps`` optimizer steps, resuming from any checkpoint in ``folder``.
 
     ``step_function(step, rng)`` returns named scalar tensors, including the ``loss`` to minimise. It must enable
     autocast itself if it needs it. ``schedule(step, steps)`` returns a multiplier for the optimizer's initial learning

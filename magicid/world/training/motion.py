@@ -34,7 +34,10 @@ BATCH = 6
 
 
 def raft_input(frames_NHWC: NDArray[np.uint8]) -> Tensor:
-    """Convert uint8 frames (N, H, W, 3) to (N, 3, h, w) in -1..1, upscaling the shorter side to at least 128 pixels."""
+    """Convert uint8 frames (N, H, W, 3) to the RAFT flow network's input, a tensor (N, 3, h, w) in -1..1.
+
+    If the shorter side has fewer than 128 pixels, the frames are upscaled until it has 128.
+    """
     images = scaled(frames_NHWC)
     shorter = min(images.shape[-2:])
     if shorter >= RAFT_SIDE:
@@ -43,7 +46,10 @@ def raft_input(frames_NHWC: NDArray[np.uint8]) -> Tensor:
 
 
 def reward_flow(reward: MotionReward, first: NDArray[np.uint8], second: NDArray[np.uint8]) -> NDArray[np.float32]:
-    """Return the motion reward's optical flow (N, H, W, 2), in pixels, from frames `first` to `second` (N, H, W, 3)."""
+    """Estimate the optical flow from each frame in `first` to its counterpart in `second` with the reward's network.
+
+    The frames have shape (N, H, W, 3). The flow has shape (N, H, W, 2) and is in pixels.
+    """
     flows = [reward.flow(np.stack(pair))[0] for pair in zip(first, second)]
     return np.stack(flows).transpose(0, 2, 3, 1)
 
@@ -72,12 +78,16 @@ def training_pairs(pool: ClipPool, batch: int, rng: np.random.Generator) -> tupl
 
 
 def measure(folder: Path, clips: int = 48, seed: int = 940_000) -> dict[str, float]:
-    """Evaluate the flow network's mean end-point error (EPE) over the valid pixels of unseen 48 x 48 clips.
+    """Evaluate the flow network's mean end-point error (EPE), in pixels, on unseen clips of 48 x 48 pixels.
 
-    Returns:
-        The errors in pixels: `epe`, `epe_moving` (where the true flow exceeds half a pixel) and `epe_degraded`. `still`
-        is the mean predicted flow between two noisy copies of the same frame. The same four keys with the prefix `dis_`
-        hold the results of OpenCV's DIS optical flow (medium preset).
+    The errors count only pixels whose true flow is valid. The result has these keys:
+
+    - `epe`: the error on clean clips.
+    - `epe_moving`: the error where the true flow exceeds half a pixel.
+    - `epe_degraded`: the error on clips with added blur, noise and colour shifts.
+    - `still`: the mean length of the predicted flow between two noisy copies of the same frame.
+
+    The same four keys with the prefix `dis_` hold the results of a baseline, OpenCV's DIS optical flow (medium preset).
     """
     reward = MotionReward.from_pretrained(folder)
     pool = clip_pool(clips, seed, with_flow=True)
@@ -102,7 +112,10 @@ def measure(folder: Path, clips: int = 48, seed: int = 940_000) -> dict[str, flo
 
 
 def dis_flow(first: NDArray[np.uint8], second: NDArray[np.uint8]) -> NDArray[np.float32]:
-    """Compute OpenCV's DIS flow (medium preset) at 128 pixels, and return it as (N, H, W, 2) in original pixels."""
+    """Estimate the optical flow (N, H, W, 2) from `first` to `second` with OpenCV's DIS algorithm (medium preset).
+
+    The frames are first resized to a width of 128 pixels. The flow is converted back to pixels of the original frames.
+    """
     dis = cv2.DISOpticalFlow.create(cv2.DISOPTICAL_FLOW_PRESET_MEDIUM)
     flows = []
     for a, b in zip(first, second):
@@ -114,7 +127,10 @@ def dis_flow(first: NDArray[np.uint8], second: NDArray[np.uint8]) -> NDArray[np.
 
 
 def train(out: Path, work: Path, device: str, steps: int) -> dict[str, Any]:
-    """Train the flow network on batches of 6 frame pairs and save it to ``out``. See `magicid.world.build.Train`."""
+    """Train the optical flow network, save it to ``out`` and return its evaluation metrics.
+
+    A batch has 6 pairs of frames. See `magicid.world.build.Train` for the arguments.
+    """
     torch.manual_seed(0)
     torch_device = choose_device(device)
     model = raft_small(weights=None).to(torch_device)

@@ -16,7 +16,9 @@ from torch import Tensor, nn
 
 
 def orthogonalised(matrix: Tensor, iterations: int = 5) -> Tensor:
-    """Approximate U V^T for ``matrix`` (..., M, N) = U S V^T, using Muon's quintic Newton-Schulz iteration.
+    """Approximately orthogonalise ``matrix`` (..., M, N) with Muon's quintic Newton-Schulz iteration.
+
+    If the matrix has the singular value decomposition U S V^T, the result approximates U V^T.
 
     On GPUs the iteration runs in bfloat16, as in the reference implementation, because it is approximate by design. On
     CPUs it keeps the input dtype, because many CPUs are slower in bfloat16.
@@ -96,7 +98,11 @@ class Muon(torch.optim.Optimizer):
 
 
 def make_muon(model: nn.Module, *, lr: float, adam_lr: float, adam: Callable[[str], bool] = lambda _: False) -> Muon:
-    """Build a Muon optimizer for ``model``. Vectors, and parameters for which ``adam(name)`` is true, use Adam."""
+    """Build an optimizer that updates the weight matrices of ``model`` with Muon, at the learning rate ``lr``.
+
+    Adam, at the learning rate ``adam_lr``, updates parameters with fewer than two dimensions and those for which
+    ``adam(name)`` is true.
+    """
     matrices: list[Tensor] = []
     others: list[Tensor] = []
     for name, parameter in model.named_parameters():

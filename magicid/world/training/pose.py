@@ -1,6 +1,6 @@
 """Trains the head pose regressor that is used for evaluation, on rendered clips with ground-truth poses.
 
-As for the other metric networks, the clips are degraded so that blur, noise and flicker are not mistaken for motion.
+Blur, noise and flicker are added to the training clips, so that the network does not mistake them for motion.
 """
 
 from __future__ import annotations
@@ -27,9 +27,10 @@ CLIPS = 10  # The number of clips per batch, each with 13 frames.
 def measure(folder: Path, clips: int = 256, seed: int = 950_000) -> dict[str, float]:
     """Evaluate the pose regressor on rendered clips of unseen people.
 
-    The result has these keys. The first three also exist for degraded clips, with the suffix `_degraded`.
+    The result has these keys. The first three are also reported for clips with added blur and noise, under names that
+    end in `_degraded`.
 
-    - `error`: the mean distance between estimated and true poses, in half head heights.
+    - `error`: the mean distance between estimated and true poses, in units of half the head's height.
     - `motion_ratio`: the mean estimated head motion divided by the mean true head motion.
     - `motion_correlation`: the correlation between estimated and true head motion across clips.
     - `still`: the head motion estimated on frozen clips with noise and flicker, divided by the mean true motion.
@@ -63,7 +64,10 @@ def measure(folder: Path, clips: int = 256, seed: int = 950_000) -> dict[str, fl
 
 
 def train(out: Path, work: Path, device: str, steps: int) -> dict[str, Any]:
-    """Train the pose regressor on batches of 130 frames and save it to ``out``. See `magicid.world.build.Train`."""
+    """Train the head pose regressor, save it to ``out`` and return its evaluation metrics.
+
+    A batch has 130 frames. See `magicid.world.build.Train` for the arguments.
+    """
     torch.manual_seed(0)
     torch_device = choose_device(device)
     model = HeadPose().to(torch_device, memory_format=torch.channels_last)  # type: ignore[call-overload]

@@ -66,14 +66,18 @@ class _WithAuxiliaryHeads(nn.Module):
 
 
 def _pair_frames(pose: NDArray[np.float32], device: torch.device) -> Tensor:
-    """Group poses (B, F, K) into frame pairs (B, t, 2, K). The last frame is repeated, as the video processor does."""
+    """Group the poses of consecutive frames into pairs, because the vision tower encodes two frames at a time.
+
+    Poses of shape (B, F, K), with K values per frame, become (B, (F + 1) / 2, 2, K). The last frame is repeated to
+    complete its pair, as it is in the video processor.
+    """
     return torch.from_numpy(pose[:, [*range(pose.shape[1]), -1]]).unflatten(1, (-1, 2)).to(device)
 
 
 def vision_loss(
     module: _WithAuxiliaryHeads, encode: PackedEncoder, examples: Examples, device: torch.device
 ) -> dict[str, Tensor]:
-    """Compute the vision tower's pretraining loss, which predicts the head pose and the place from its features."""
+    """Compute the vision tower's pretraining loss: the error in predicting head pose and place from its features."""
     with _training_context(device):
         features = vision_features(module.model, encode.pixels(examples.frames).to(device), encode.grid)
         features = features.view(len(examples.frames), encode.grid[0], TOKENS_PER_TIME, -1)
@@ -130,7 +134,11 @@ def training_loss(
 
 
 def _action_place_loss(logits: Tensor, truth: Tensor) -> Tensor:
-    """Sum the cross entropies of action and place logits (N, 9 + 8) against their class indices (N, 2)."""
+    """Return the action's cross entropy plus the place's cross entropy.
+
+    `logits` (N, 9 + 8) holds 9 action classes, including "no action", followed by 8 place classes. `truth` (N, 2) holds
+    the correct action index and place index.
+    """
     action, place = logits.float().split([STILL_CLASS + 1, len(PLACES)], dim=-1)
     return F.cross_entropy(action, truth[:, 0]) + F.cross_entropy(place, truth[:, 1])
 
@@ -174,9 +182,10 @@ def measure(folder: Path, clips: int = 240, seed: int = 950_000) -> dict[str, fl
 
     The model is loaded in the same way as in production. The result has these keys:
 
-    - `auc_action`, `auc_place`, `auc_both`: the AUC against prompts with a wrong action, a wrong place, or both.
+    - `auc_action`, `auc_place`, `auc_both`: the ROC AUC of correct prompts against prompts with a wrong action, a wrong
+      place, or both.
     - `auc_still`: the AUC of moving clips against frozen clips with the same prompt.
-    - `auc_degraded`: the AUC against all three kinds of wrong prompt, on degraded clips.
+    - `auc_degraded`: the AUC against all three kinds of wrong prompt, on clips with added blur and noise.
     - `right`, `wrong_action`, `wrong_place`, `wrong_both`, `still`: the mean rating in each case.
     """
     encode = PackedEncoder(AutoProcessor.from_pretrained(folder))
@@ -204,9 +213,10 @@ def measure(folder: Path, clips: int = 240, seed: int = 950_000) -> dict[str, fl
 
 
 def train(out: Path, work: Path, device: str, steps: int) -> dict[str, Any]:
-    """Train the rating model and save it to ``out``, loadable by AutoProcessor and AutoModelForImageTextToText.
+    """Train the model that rates how well a clip matches its prompt, save it to ``out`` and return its metrics.
 
-    A batch has 20 clips with three questions each. See `magicid.world.build.Train` for the arguments.
+    AutoProcessor and AutoModelForImageTextToText can load the saved folder. A batch has 20 clips with three questions
+    each. See `magicid.world.build.Train` for the arguments.
     """
     torch.manual_seed(0)
     torch_device = choose_device(device)

@@ -26,9 +26,10 @@ VISION_END = "<|vision_end|>"
 
 
 def vision_features(model: Qwen2VLForConditionalGeneration, pixels: Tensor, grid: tuple[int, int, int]) -> Tensor:
-    """Run the vision tower on patches (N, patch values) and return merged features (tokens, D).
+    """Run Qwen2-VL's vision tower on video patches and return one feature vector per video token.
 
-    All clips must have the same patch grid (t, h, w).
+    `pixels` has one row per flattened patch. All clips must have the same `grid`, which is the number of patches along
+    time, height and width. Neighbouring patches are merged into one token.
     """
     visual = model.model.visual
     _, height, width = grid
@@ -51,7 +52,13 @@ def vision_features(model: Qwen2VLForConditionalGeneration, pixels: Tensor, grid
 
 @dataclass(frozen=True)
 class States:
-    """The model's last and middle hidden states (B, T, D), and the vision tower's features (B, t, tokens, D)."""
+    """The activations of one forward pass over B sequences of T tokens, with hidden width D.
+
+    Attributes:
+        last: The language model's last hidden states (B, T, D).
+        middle: The hidden states (B, T, D) of its middle layer.
+        video: The vision tower's features (B, frame pairs, tokens per frame pair, D).
+    """
 
     last: Tensor
     middle: Tensor
@@ -59,7 +66,9 @@ class States:
 
 
 class PackedEncoder:
-    """Packs clips and their (question, answer) pairs into model inputs. All clips need the same number of pairs.
+    """Packs each clip and all of its questions and answers into one input sequence for Qwen2-VL.
+
+    All clips in a batch must have the same number of questions.
 
     Args:
         processor: The model's Qwen2-VL processor.
@@ -76,7 +85,10 @@ class PackedEncoder:
         self.video = int(self.tokenizer.convert_tokens_to_ids("<|video_pad|>"))
 
     def conversation(self, text: str) -> tuple[list[int], list[int]]:
-        """Tokenize the chat prompt for `text`, and return the IDs through the video's end token and those after it."""
+        """Tokenize a chat prompt that consists of a video followed by `text`, and split it after the video.
+
+        The first list of token IDs ends with the video's end token. The second list holds the remaining IDs.
+        """
         if text not in self._token_cache:
             content: Any = [{"type": "video"}, {"type": "text", "text": text}]
             chat = self.processor.apply_chat_template(
@@ -90,7 +102,10 @@ class PackedEncoder:
         return self._token_cache[text]
 
     def _prefix_positions(self, length: int) -> Tensor:
-        """Return M-RoPE position IDs (3, length) up to the end of the video, as Qwen2VLModel.get_rope_index does."""
+        """Return the rotary position IDs (3, length) of the tokens up to the end of the video.
+
+        The three rows are the time, height and width positions, computed as in `Qwen2VLModel.get_rope_index`.
+        """
         start = length - self.video_tokens - 1
         times, rows, columns = self.merged
         grid = torch.stack(torch.meshgrid(*map(torch.arange, (times, rows, columns)), indexing="ij")).reshape(3, -1)
@@ -99,14 +114,18 @@ class PackedEncoder:
         return torch.cat([lead, grid + start, torch.full((3, 1), after)], 1)
 
     def pixels(self, frames: NDArray[np.uint8]) -> Tensor:
-        """Convert clips (B, F, H, W, 3) to patches (N, values) with the model's video processor."""
+        """Split clips (B, F, H, W, 3) into patches with the video processor, and return one flattened patch per row."""
         videos = [torch.from_numpy(clip).permute(0, 3, 1, 2) for clip in np.ascontiguousarray(frames)]
         return self.processor.video_processor(videos=videos, return_tensors="pt")["pixel_values_videos"]
 
     def __call__(
         self, frames: NDArray[np.uint8], texts: Sequence[Sequence[str]], answers: Sequence[Sequence[str]]
     ) -> tuple[dict[str, Tensor], Tensor]:
-        """Return the inputs for `states`, and labels (B, T) that are -100 except on answers and their end tokens."""
+        """Pack B clips with their questions (`texts`) and answers, and return the model inputs and the labels.
+
+        There is one label per token. It is the token's ID for answer tokens and for the token that ends an answer. All
+        other labels are -100, which the loss ignores.
+        """
         prefix = self.conversation(texts[0][0])[0]
         base = self._prefix_positions(len(prefix))
         rows, labels, segments, positions = [], [], [], []
@@ -153,6 +172,6 @@ class PackedEncoder:
         return States(outputs.last_hidden_state, middle, by_time)
 
     def by_time(self, hidden: Tensor, input_ids: Tensor) -> Tensor:
-        """Select the hidden states (B, t, D) at the last video token of each pair of frames."""
+        """Select the hidden state at the last video token of each pair of frames, as (B, frame pairs, width)."""
         video = hidden[input_ids == self.video].view(len(hidden), self.grid[0], -1, hidden.shape[-1])
         return video[:, :, -1]

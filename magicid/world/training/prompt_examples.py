@@ -1,8 +1,8 @@
 """Training data for the prompt rating model: clips, questions about them, and rule-based target answers.
 
 The target rating is 10 if both the action and the place match the prompt, 4 if only one matches, and 1 if neither does.
-A matching action that stops halfway is rated 7. A clip without an action counts as the wrong action for every prompt
-that names one.
+If both match but the clip freezes halfway, the rating is 7. A clip without an action counts as the wrong action for
+every prompt that names one.
 """
 
 from __future__ import annotations
@@ -27,10 +27,11 @@ POSE_SPREAD = np.array([3.5, 2.2, 0.39, 0.23, 0.11, 0.1, 0.21], dtype=np.float32
 
 @dataclass
 class Examples:
-    """A training batch: clips (B, F, H, W, 3), three questions and answers per clip, and the clips' ground truth.
+    """A training batch of B clips, each with three questions, their answers and the clip's ground truth.
 
-    ``pose`` (B, F, 7) is standardized with POSE_MEAN and POSE_SPREAD. ``asked`` (B, 3, 2) holds the action and place
-    that each question names. It is STILL_CLASS for no action, and IGNORE if the question asks for a description.
+    ``pose`` (B, F, 7) holds each frame's head pose, standardized with POSE_MEAN and POSE_SPREAD. ``asked`` (B, 3, 2)
+    holds the action index and the place index that each question names. The action index is STILL_CLASS if the question
+    names no action. Both indices are IGNORE if the question asks for a description instead of a rating.
     """
 
     frames: NDArray[np.uint8]
@@ -48,10 +49,14 @@ def question(prompt: str) -> str:
 
 
 def rating(shown: tuple[int, int], asked: tuple[int, int], *, stops: bool = False) -> int:
-    """Return the target rating (1..10) for a clip with the (action, place) ``shown`` and a prompt that names ``asked``.
+    """Return the rating (1..10) that the model should give to a clip for a prompt.
 
-    An action of -1 means no action. If the prompt names no action, a moving clip rates almost as high as a still one.
-    ``stops`` marks a clip that freezes halfway.
+    If the prompt names no action, a moving clip rates almost as high as a still clip.
+
+    Args:
+        shown: The action index and place index of the clip. An action of -1 means no action.
+        asked: The action index and place index that the prompt names.
+        stops: Whether the clip freezes halfway.
     """
     if asked[0] == STILL:
         return (10 if shown[0] == STILL else 8) if shown[1] == asked[1] else 2
@@ -66,7 +71,11 @@ def other_than(value: int, count: int, rng: np.random.Generator) -> int:
 
 
 def draw_examples(pool: ClipPool, batch: int, rng: np.random.Generator, amount: float = 1.0) -> Examples:
-    """Sample a batch of clips with three questions each. Some are frozen or stop halfway, and most are degraded."""
+    """Sample a training batch of clips, with three questions and answers per clip.
+
+    Some clips are frozen entirely or from their midpoint. Most get random blur, noise or colour shifts, whose strength
+    is set by `amount`.
+    """
     rows = rng.integers(0, len(pool.frames), batch)
     frames, actions, places = pool.frames[rows].copy(), pool.actions[rows].copy(), pool.places[rows]
     pose = (pool.pose[rows, :, : len(POSE_SPREAD)] - POSE_MEAN) / POSE_SPREAD

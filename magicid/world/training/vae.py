@@ -4,8 +4,9 @@ It encodes 13 frames of 48 x 48 pixels into latents of shape (16, 4, 12, 12). Th
 most training steps use only a few frames. The final steps use full clips, because the group norm statistics depend on
 the clip length. Without those steps, moving faces are lost in the later frames of a clip.
 
-The optimizer is Muon. With learning rates of 1e-3 and above, AdamW stayed near 15 dB PSNR for 400 steps (batch size 8,
-9 frames of 32 x 32 pixels). Muon with the initialization in `make_vae` reached 20 dB in 300 steps.
+The optimizer is Muon, because AdamW stalled. With learning rates of 1e-3 and above, AdamW stayed near 15 dB PSNR for
+400 steps (batch size 8, 9 frames of 32 x 32 pixels). Muon with the initialization in `make_vae` reached 20 dB in 300
+steps.
 """
 
 from __future__ import annotations
@@ -44,9 +45,9 @@ TEST_SEED = 970_000
 def make_vae() -> AutoencoderKLHunyuanVideo:
     """Build an untrained VAE with about 1.9 million parameters and no attention layers.
 
-    The group norms use few groups, because a narrow group would normalize away the clip's overall colour. Residual
-    branches are initialized to zero and all other convolutions orthogonally, so the image passes through the network
-    from the first step.
+    The group norms use few groups, because a group with few channels would normalize away the clip's overall colour.
+    Residual branches are initialized to zero and all other convolutions orthogonally, so the image passes through the
+    network from the first step.
     """
     widths = (16, 32, 64)
     vae = AutoencoderKLHunyuanVideo(
@@ -76,7 +77,10 @@ def make_vae() -> AutoencoderKLHunyuanVideo:
 
 
 def photo_clips(people: int, photos: int, seed: int) -> NDArray[np.uint8]:
-    """Render photos as still clips, uint8 (people * photos, F, H, W, 3), by resizing and repeating each photo."""
+    """Render `photos` photos of each of `people` random people, and turn every photo into a still clip.
+
+    Each photo is resized and repeated for F frames. The result is uint8 (people * photos, F, H, W, 3).
+    """
     stills = []
     for i, person in enumerate(sample_people(people, seed)):
         for photo in render_photos(person, photos, seed + i):
@@ -86,7 +90,10 @@ def photo_clips(people: int, photos: int, seed: int) -> NDArray[np.uint8]:
 
 @dataclass(frozen=True)
 class Pieces:
-    """The VAE's training data: `moving` clips and `still` photo clips, uint8 (N, F, H, W, 3) on the training device."""
+    """The VAE's training clips, stored on the training device as uint8 (N, F, H, W, 3).
+
+    `moving` holds rendered clips of actions, and `still` holds clips that repeat one photo.
+    """
 
     moving: Tensor
     still: Tensor
@@ -127,7 +134,11 @@ def reconstruction_loss(output: Tensor, video: Tensor, weight: Tensor | float = 
 
 
 def moving_weight(video: Tensor) -> Tensor:
-    """Return loss weights (B, 1, 1, H, W) with mean 1 that are MOVING_WEIGHT times higher where the person moves."""
+    """Return per-pixel loss weights (B, 1, 1, H, W) that emphasize the moving parts of each clip.
+
+    A pixel whose colour changes during the clip weighs MOVING_WEIGHT times as much as a static pixel. The weights have
+    a mean of 1.
+    """
     change = (video.amax(2, keepdim=True) - video.amin(2, keepdim=True)).amax(1, keepdim=True)
     weight = torch.where(change > 0.15, MOVING_WEIGHT, 1.0)
     return weight / weight.mean()
@@ -178,7 +189,10 @@ def measure(vae: AutoencoderKLHunyuanVideo, clips: int = 48) -> dict[str, float]
 
 
 def train_whole(vae: AutoencoderKLHunyuanVideo, pieces: Pieces, work: Path, steps: int, where: torch.device) -> None:
-    """Run the first phase: train the encoder and decoder together, on short segments and then on full clips."""
+    """Run the first phase of VAE training, which updates both the encoder and the decoder.
+
+    The phase starts on short clip segments and then switches to full clips.
+    """
 
     def step_function(step: int, rng: np.random.Generator) -> dict[str, Tensor]:
         whole = step >= WHOLE_FROM * steps
@@ -197,7 +211,10 @@ def train_whole(vae: AutoencoderKLHunyuanVideo, pieces: Pieces, work: Path, step
 
 
 def train_decoder(vae: AutoencoderKLHunyuanVideo, pieces: Pieces, work: Path, steps: int, where: torch.device) -> None:
-    """Run the second phase: train only the decoder, on full clips with slightly noisy latents."""
+    """Run the second phase of VAE training, which updates only the decoder.
+
+    The phase uses full clips and adds a little noise to their latents.
+    """
     decoder = torch.nn.ModuleList([vae.post_quant_conv, vae.decoder])
 
     def step_function(step: int, rng: np.random.Generator) -> dict[str, Tensor]:
@@ -215,7 +232,11 @@ def train_decoder(vae: AutoencoderKLHunyuanVideo, pieces: Pieces, work: Path, st
 
 
 def train(out: Path, work: Path, device: str, steps: int) -> None:
-    """Train the VAE in two phases of ``steps`` steps each, and save it to ``out``."""
+    """Train the VAE and save it to ``out``.
+
+    The encoder and decoder are first trained together for ``steps`` steps. The decoder alone is then trained for
+    another ``steps`` steps.
+    """
     torch_device = choose_device(device)
     torch.manual_seed(0)
     vae = make_vae().to(torch_device)

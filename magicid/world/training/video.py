@@ -1,7 +1,7 @@
 """Trains the face world's text-to-video model and saves it as a HunyuanVideoPipeline folder.
 
 The objective is flow matching, as in HunyuanVideo (arXiv 2412.03603). For a clean latent x_0, noise n and noise level
-s, the input is x_s = (1 - s) x_0 + s n, and the model predicts n - x_0 at timestep 1000 s.
+s, the input is `x_s = (1 - s) * x_0 + s * n`, and the model predicts `n - x_0` at timestep `1000 * s`.
 
 The first phase trains at an embedded guidance scale of 1, with some empty prompts. The second phase distills
 classifier-free guidance into the guidance embedding (Meng et al., arXiv 2210.03142), so sampling needs one forward pass
@@ -86,7 +86,10 @@ def make_transformer() -> HunyuanVideoTransformer3DModel:
 
 
 def _uses_adam(name: str) -> bool:
-    """Return whether a parameter belongs to the embedding, modulation or output layers, which use Adam, not Muon."""
+    """Return whether a parameter is optimized with Adam instead of Muon.
+
+    Adam is used for the embedding, modulation and output layers.
+    """
     return "norm" in name or name.startswith(("x_embedder", "time_text_embed", "context_embedder", "proj_out"))
 
 
@@ -98,7 +101,10 @@ def warmup_then_decay(step: int, steps: int, warmup: int = 100, decay_from: floa
 
 @contextmanager
 def quick_attention(device: torch.device) -> Iterator[None]:
-    """On a CPU, replace fused attention with plain matrix products, whose bfloat16 backward pass is 3 times as fast."""
+    """Replace fused attention with plain matrix products while the context is active, if `device` is a CPU.
+
+    On a CPU, the plain version's bfloat16 backward pass is 3 times as fast.
+    """
     if device.type != "cpu":
         yield
         return
@@ -115,7 +121,13 @@ def quick_attention(device: torch.device) -> Iterator[None]:
 
 @dataclass(frozen=True)
 class LatentPool:
-    """VAE-encoded training clips: float16 latents (N, C, F, H, W), actions (N,) with -1 for none, and places (N,)."""
+    """The video model's N training clips, encoded by the VAE.
+
+    Attributes:
+        latents: float16 latents (N, C, F, H, W).
+        actions: Each clip's action index (N,), or -1 for a clip without an action.
+        places: Each clip's place index (N,).
+    """
 
     latents: Tensor
     actions: NDArray[np.int64]
@@ -131,7 +143,10 @@ def _chunk_file(work: Path, index: int) -> Path:
 
 @torch.no_grad()
 def encode_chunk(work: Path, vae: AutoencoderKLHunyuanVideo, index: int, rendered: RenderedChunk) -> Path:
-    """Encode the rendered clips of chunk ``index``, save the latents under ``work`` and return the file's path."""
+    """Encode one chunk of rendered training clips with the VAE, and save the latents in a file under ``work``.
+
+    ``index`` is the chunk's number, which determines the file name. The function returns the file's path.
+    """
     target = _chunk_file(work, index)
     target.parent.mkdir(parents=True, exist_ok=True)
     frames, actions, places = rendered
@@ -150,9 +165,11 @@ def encode_chunk(work: Path, vae: AutoencoderKLHunyuanVideo, index: int, rendere
 
 
 def render_chunk(index: int) -> RenderedChunk:
-    """Render chunk ``index`` of the training clips and return its frames (N, F, H, W, 3), actions (N,) and places (N,).
+    """Render one chunk of N = CHUNK_CLIPS training clips, using a seed derived from the chunk's ``index``.
 
-    A small fraction of the clips has no action.
+    Returns:
+        The frames (N, F, H, W, 3), action indices (N,) and place indices (N,). A small fraction of the clips has no
+        action.
     """
     seed = 100_000 + index
     rng = np.random.default_rng(seed)
@@ -165,7 +182,11 @@ def render_chunk(index: int) -> RenderedChunk:
 
 
 def latent_pool(work: Path, vae: AutoencoderKLHunyuanVideo) -> LatentPool:
-    """Load all encoded training clips onto the VAE's device, first creating any chunks missing from ``work``."""
+    """Load the latents of all training clips onto the VAE's device.
+
+    The latents are cached in files under ``work``. Any missing file is first created by rendering and encoding its
+    clips.
+    """
     device = next(vae.parameters()).device
     files = [_chunk_file(work, index) for index in range(CHUNKS[device.type])]
     missing = [index for index, file in enumerate(files) if not file.exists()]
@@ -195,7 +216,7 @@ class CaptionTable:
             self.embeddings = encoders.embed(prompts)
 
     def draw(self, rng: np.random.Generator, actions: NDArray[np.int64], places: NDArray[np.int64]) -> Tensor:
-        """Choose a random wording for each (action, place) pair and return its row index in the table."""
+        """Choose a random caption for each (action, place) pair, and return the captions' indices into `embeddings`."""
         first = np.array([self.rows[int(a), int(p)] for a, p in zip(actions, places)])
         return torch.from_numpy(first + rng.integers(0, self.wordings, len(first)))
 
@@ -203,7 +224,10 @@ class CaptionTable:
 def velocity(
     transformer: HunyuanVideoTransformer3DModel, x: Tensor, sigma: Tensor, text: PromptEmbeddings, guidance: Tensor
 ) -> Tensor:
-    """Predict the velocity n - x_0 (B, C, F, H, W) at noise levels ``sigma`` (B,) in 0..1 and ``guidance`` (B,)."""
+    """Predict the flow matching velocity (noise minus clean latents) for the noisy latents ``x`` (B, C, F, H, W).
+
+    ``sigma`` (B,) holds the noise levels in 0..1, and ``guidance`` (B,) holds the embedded guidance scales.
+    """
     output: Tensor = transformer(
         hidden_states=x,
         timestep=1000 * sigma,
@@ -233,7 +257,11 @@ class VideoTraining:
         self.pool, self.captions, self.device = pool, captions, device
 
     def _batch(self, rng: np.random.Generator, size: int) -> tuple[Tensor, Tensor, Tensor, Tensor]:
-        """Sample ``size`` clips and return noisy latents, noise levels, target velocities and caption row indices."""
+        """Sample ``size`` clips and add noise to them.
+
+        Returns:
+            The noisy latents, the noise levels, the target velocities and the indices of the caption embeddings.
+        """
         rows = rng.integers(0, len(self.pool.latents), size)
         clean = self.pool.latents[torch.from_numpy(rows).to(self.device)].float()
         noise = torch.randn_like(clean)
@@ -257,9 +285,10 @@ class VideoTraining:
         teacher: HunyuanVideoTransformer3DModel,
         rng: np.random.Generator,
     ) -> dict[str, Tensor]:
-        """Compute the loss of one batch against the teacher's classifier-free guidance at scales 1..GUIDANCE_MAX.
+        """Compute one batch's distillation loss, whose target is the teacher's classifier-free guided prediction.
 
-        On average, a sixth of the batch uses scale 1.
+        Each clip gets a random guidance scale between 1 and GUIDANCE_MAX. On average, a sixth of the clips use exactly
+        1.
         """
         size = BATCH[self.device.type]
         x, sigma, _, text = self._batch(rng, size)
@@ -282,7 +311,10 @@ class VideoTraining:
 def export_pipeline(
     out: Path, vae: AutoencoderKLHunyuanVideo, encoders: TextEncoders, transformer: HunyuanVideoTransformer3DModel
 ) -> None:
-    """Save the pipeline atomically to ``out``, with the transformer and VAE in float16 and text encoders in float32."""
+    """Save the models atomically to ``out`` as a HunyuanVideoPipeline.
+
+    The transformer and the VAE are stored in float16, and the text encoders in float32.
+    """
     pipeline = HunyuanVideoPipeline(
         text_encoder=encoders.llama,
         tokenizer=encoders.llama_tokens,
