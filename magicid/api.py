@@ -111,7 +111,7 @@ def status(run: Location, *, check_consent: bool = True) -> Status:
     """Read a run's state from its directory. No cluster is needed.
 
     Args:
-        check_consent: whether to fill `Status.not_consented`, which reads the manifest of every adapter.
+        check_consent: whether to list the adapters that lack consent. This reads every adapter's manifest.
 
     Raises:
         StorageError: no run has started there, or it cannot be read.

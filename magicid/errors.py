@@ -37,7 +37,7 @@ class PhotoError(IdentityError):
 
 
 class LeaseError(MagicIDError):
-    """Another driver holds the run's lease, or has taken it over."""
+    """Another driver process holds the lease (the exclusive lock) on the run, or has taken it over."""
 
 
 class StorageError(MagicIDError):
@@ -73,7 +73,7 @@ class NonFiniteLossError(TrainingError):
 
 
 class ReferenceMovedError(TrainingError):
-    """The frozen reference differs from the one pinned when training began."""
+    """The frozen reference model of preference training has changed since the training began."""
 
 
 class AdapterError(MagicIDError):
@@ -81,12 +81,16 @@ class AdapterError(MagicIDError):
 
 
 def described(error: BaseException) -> str:
-    """Return an exception's whole message. Other libraries' errors get their type, since `'file'` alone says little."""
+    """Return an exception's full message.
+
+    For exceptions other than MagicIDError, the type name is prepended, because a message such as a KeyError's `'file'`
+    is meaningless without it.
+    """
     return str(error) if isinstance(error, MagicIDError) else f"{type(error).__name__}: {error}"
 
 
 def cause(error: BaseException) -> str:
-    """Return the problem in one line, without the next action.
+    """Return a one-line description of an error, without the advice that a MagicIDError carries.
 
     Ray's errors contain a whole traceback, so only the last line is used.
     """

@@ -1,4 +1,7 @@
-"""The pip commands that add optional features, whether magicid came from a checkout, a wheel or an image."""
+"""The pip commands that install optional dependencies.
+
+They name each dependency directly, so they work whether magicid was installed from a checkout, a wheel or an image.
+"""
 
 from __future__ import annotations
 

@@ -6,17 +6,20 @@ from collections.abc import Collection
 
 
 def key(identity_id: str) -> str:
-    """Return the form of an id that is equal for all spellings of it."""
+    """Return the id in lower case, for case-insensitive comparison."""
     return identity_id.lower()
 
 
 def known_as(identity_id: str, known: Collection[str]) -> str:
-    """Return the spelling that `known` has for an id, or the id itself if it is not known."""
+    """Return the entry of `known` that equals the id ignoring case, or the id itself if there is no such entry."""
     if identity_id in known:
         return identity_id
     return next((spelling for spelling in known if key(spelling) == key(identity_id)), identity_id)
 
 
 def as_number(identity_id: str) -> str:
-    """Return an id such as 0007 without its leading zeros, as older versions read it from a sheet; otherwise ""."""
+    """Strip the leading zeros from a numeric id, so that "0007" becomes "7". Return "" for any other kind of id.
+
+    Older versions dropped these zeros when they read ids from a spreadsheet.
+    """
     return identity_id.lstrip("0") if identity_id.isdecimal() and identity_id.startswith("0") else ""

@@ -1,4 +1,4 @@
-"""Keeps released import paths working: importing or running an old path gives the module at its current path."""
+"""Keeps the import paths of earlier releases working, by redirecting each old module path to its current one."""
 
 from __future__ import annotations
 
@@ -122,7 +122,10 @@ def place(name: str) -> str | None:
 
 
 def names(package: str) -> Callable[[str], Any]:
-    """Return the `__getattr__` that resolves the old top-level names of a module that became a package."""
+    """Return a module-level `__getattr__` for a package that used to be a single module.
+
+    It finds the old module's names in the submodules to which they moved, so that old imports still work.
+    """
     modules = {
         name: f"{package}.{module}" for module, moved_names in NAMES[package].items() for name in moved_names.split()
     }
@@ -167,6 +170,9 @@ class _Moved(MetaPathFinder, InspectLoader):
 
 
 def install() -> None:
-    """Register the import hook ahead of the path finder, which would load a moved package a second time."""
+    """Register the import hook that redirects old module paths.
+
+    It goes first in `sys.meta_path`, because Python's own path finder would load a moved package a second time.
+    """
     if not any(isinstance(finder, _Moved) for finder in sys.meta_path):
         sys.meta_path.insert(0, _Moved())

@@ -54,7 +54,7 @@ def explained(stage: Stage, recipe: Recipe) -> Iterator[None]:
 
 
 def _out_of_memory_cause(error: BaseException | None) -> BaseException | None:
-    """Return torch's error, also if the code in the block wrapped it in one of its own."""
+    """Return the `torch.OutOfMemoryError` in an exception's chain of causes, or None if there is none."""
     torch = sys.modules.get("torch")  # a process without torch cannot raise its errors
     while torch is not None and error is not None:
         if isinstance(error, torch.OutOfMemoryError):
@@ -64,7 +64,7 @@ def _out_of_memory_cause(error: BaseException | None) -> BaseException | None:
 
 
 def _advice(stage: Stage, recipe: Recipe) -> str:
-    """Name the first setting that would help and is not in use yet."""
+    """Return advice for an out-of-memory error, which suggests the first helpful setting that is not yet enabled."""
     otherwise = "check that no other process uses the GPU, or use a larger one; finished work is kept"
     for key, value in _SETTINGS[stage]:
         with suppress(RecipeError):  # the setting conflicts with another one

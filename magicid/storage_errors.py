@@ -75,7 +75,7 @@ _WAIT = "several attempts failed: check whether the storage is up, then run the 
 
 
 class NoSuchBucket(FileNotFoundError):
-    """A missing bucket on a store that responds to the write with a bare 404."""
+    """Raised when a write fails with a plain 404 response, which means that the bucket does not exist."""
 
 
 def _chain(error: BaseException | None) -> Iterator[BaseException]:
@@ -120,7 +120,10 @@ def transient(error: BaseException) -> bool:
 
 
 def outage(error: BaseException) -> bool:
-    """Return whether the storage as a whole is full, denies access or is unavailable, whatever the file."""
+    """Return whether an error affects the entire storage rather than one file.
+
+    This is the case if the storage is full, denies access or is unavailable.
+    """
     return next_action(error, "") != ""
 
 

@@ -1,4 +1,4 @@
-"""Terminal output of the commands: tables, and errors as one line with exit code 2."""
+"""Prints the output of CLI commands: tables, and one-line error messages that exit with code 2."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ told_plainly = exits_on_error  # its released name
 
 
 def show(heads: list[str], rows: list[list[str]], styles: dict[str, str] | None = None) -> None:
-    """Print a table. A row that has a key of `styles` as a cell gets that colour."""
+    """Print a table. `styles` maps a cell's text, such as "error", to the colour of any row that contains that cell."""
     from rich.console import Console
     from rich.markup import escape
     from rich.table import Table
@@ -56,10 +56,11 @@ def show(heads: list[str], rows: list[list[str]], styles: dict[str, str] | None 
 
 
 def by_reason(failed: Iterable[tuple[str, str]], most: int = 10) -> list[list[str]]:
-    """Count failures by reason, and return table rows with the `most` frequent reasons first.
+    """Count failures by reason, and return [count, reason] table rows with the most frequent reason first.
 
     Args:
         failed: (name, reason) pairs. Reasons that differ only in the person, photo or row they name count as one.
+        most: the maximum number of reasons to list. The rest are summed in a final row, "other reasons".
     """
     reasons: Counter[str] = Counter()
     for name, reason in failed:

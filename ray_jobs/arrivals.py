@@ -1,7 +1,7 @@
-"""Tracks which people take part in a run, from the manifest, operator commands, deletions and consent.
+"""Tracks which people take part in a run, based on the manifest, operator commands, deletions and consent.
 
-All of these may change during the run. New and corrected rows take effect with the next wave, and all other changes
-with the next stage.
+All of these may change during the run. New and corrected manifest rows take effect when the next group of people (a
+wave) starts. All other changes take effect before the next stage.
 """
 
 from __future__ import annotations
@@ -40,7 +40,9 @@ READERS = 16  # threads that check manifest rows against the run directory
 
 
 class Arrivals:
-    """Keeps the ledger in step with the manifest, operator commands and consent. Several waves may call it at once.
+    """Applies changes of the manifest, operator commands and consent to the ledger of identity states.
+
+    It is thread-safe, because several groups of people (waves) are processed at the same time.
 
     Args:
         people: the path or URL of the identity manifest.
@@ -64,7 +66,7 @@ class Arrivals:
         self._lock = threading.RLock()
 
     def begin(self) -> None:
-        """Read the manifest for the first time, and fail unfinished identities that it no longer contains.
+        """Read the manifest for the first time. Unfinished identities that are no longer in it are marked as failed.
 
         Raises:
             ManifestError: the manifest cannot be read.
@@ -76,7 +78,10 @@ class Arrivals:
                 self.accounts.failed(record.identity_id, MagicIDError(problem, "add the row again to resume"))
 
     def refresh(self, first: bool = False) -> None:
-        """Apply manifest changes and pending commands. Read errors are raised only if `first`, and otherwise logged."""
+        """Apply changes of the manifest and pending operator commands.
+
+        Read errors are raised if `first` is True. Otherwise they are logged, and the job continues.
+        """
         with self._lock:
             for update in (self._read_manifest, self._apply_commands):  # a broken manifest must not block commands
                 try:
@@ -90,7 +95,10 @@ class Arrivals:
     # ---- waves ------------------------------------------------------------------------------------------------
 
     def start_wave(self, size: int) -> list[ManifestRow]:
-        """Start the next wave and return its rows: at most `size`, and none if no identity may start."""
+        """Choose up to `size` people to process together next, mark them as running, and return their manifest rows.
+
+        The list is empty if no one may start now.
+        """
         with self._lock:  # the threads of other waves change the same state
             if window := self.accounts.recipe.fleet.window:  # a cluster that has grown runs one more wave than before
                 size = min(size, window - len(self._in_flight))
@@ -102,7 +110,7 @@ class Arrivals:
             return wave
 
     def finish_wave(self, rows: Iterable[ManifestRow]) -> None:
-        """Release the identities of a wave that has ended, and erase the files of those that were deleted."""
+        """Record that these people are no longer being processed. If any were deleted meanwhile, erase their files."""
         with self._lock:
             for row in rows:
                 self._in_flight.discard(row.id)
@@ -128,7 +136,10 @@ class Arrivals:
         return wanted
 
     def _read_permission(self, names: list[str]) -> permission.Refusals:
-        """Read these people's permission, waiting while storage is unavailable. The lease may expire meanwhile."""
+        """Read these people's consent and deletion status, retrying for as long as the storage is unavailable.
+
+        The driver's lease on the run may expire during this wait.
+        """
         while True:
             try:
                 return permission.read(self.run.location, only=names)
@@ -157,7 +168,10 @@ class Arrivals:
         self._fingerprint = fingerprint  # set last, so that a read that a storage error interrupted is repeated
 
     def _register_row(self, row: ManifestRow, now: float) -> None:
-        """Record a new or changed manifest row in the ledger, or reject it if its identity has already started."""
+        """Record a new or changed manifest row in the ledger.
+
+        A change is rejected if work on the person has started.
+        """
         if self._deletions.is_deleted(row.id):
             advice = "take the row out of the manifest, or give a new id"  # logged but never stored
             self.accounts.display.say(f"{row.id} was deleted from this run: {advice}", "yellow")
@@ -179,7 +193,11 @@ class Arrivals:
         )  # fmt: skip
 
     def _stays_done(self, row: ManifestRow, adapter: str | None) -> bool:
-        """Return whether a finished identity needs no more work. Report its row if it changed or lacks consent."""
+        """Return whether a finished identity can be left as it is, instead of being trained again.
+
+        The result is False only if the published adapter is missing and the person still consents. Missing consent, or
+        a manifest row that has changed since training, is reported to the user.
+        """
         if (reason := self._refusals.denial_reason(row.id)) is not None:
             self.accounts.reject("identity", row.id, errors(self.run.location, {row.id: reason})[row.id])
         elif not is_published(self.run, row.id, adapter):
@@ -191,7 +209,10 @@ class Arrivals:
     # ---- deletions and commands -------------------------------------------------------------------------------
 
     def _forget_deleted(self, deletions: permission.Refusals) -> None:
-        """Drop newly deleted identities. Their running work ends with the current stage, and its files are erased."""
+        """Remove newly deleted identities from the job.
+
+        Work that is already running for them stops after the current stage, and the files that it writes are erased.
+        """
         new = permission.Refusals(self.run.location, deletions.deleted - self._deletions.deleted)
         if new.deleted:  # avoids hashing every id when nothing has changed
             for name in [name for name in self.ledger.records if new.is_deleted(name)]:
@@ -204,7 +225,10 @@ class Arrivals:
         self._erase_leftovers()
 
     def _erase_leftovers(self) -> None:
-        """Erase the files that workers still write for deleted identities, until their wave has ended."""
+        """Erase the files that workers have written for people after those people were deleted.
+
+        Each call erases a person's files again, until no work for that person is running any more.
+        """
         for name in list(self._pending_erasure):
             with suppress(StorageError):  # the next call retries, and so does a repeated deletion
                 erasure.sweep(self.run.location, name)

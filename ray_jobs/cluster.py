@@ -19,7 +19,7 @@ KEPT_BYTES, MAPPED_BYTES = 1 << 28, 1 << 25  # glibc's malloc trim and mmap thre
 GPU_DEVICE_FILES = "/dev/nvidia[0-9]*"
 
 WAITING_TRAINERS = threading.Lock()
-"""Held by a training stage until its trainers have their GPUs. A pass requests no GPU in the meantime.
+"""Held by a training stage until its trainers have their GPUs. Meanwhile, clip generation requests no GPU.
 
 Ray gives a free GPU to a waiting actor before a waiting placement group, whichever asked first, and has no priorities.
 Ray Train waits in placement groups, so the generators of the other wave would otherwise always overtake it.
@@ -52,9 +52,11 @@ def set_environment(recipe: Recipe) -> None:
 
 
 def with_shared_gpus(recipe: Recipe) -> Recipe:
-    """Give GPU shares to a recipe that requests none, if the cluster has GPUs. The shares limit no memory.
+    """Let a recipe that requests no GPUs use the cluster's GPUs, if there are any.
 
-    A process uses a GPU only if it requests one (`own_device`). The generator and each trainer get the same share.
+    A process uses a GPU only if it requests one from Ray. The returned recipe therefore requests an equal fraction of a
+    GPU for the clip generator and for each training worker. These fractions affect only scheduling and do not limit
+    memory.
     """
     resources, gpus = recipe.resources, ray.cluster_resources().get("GPU", 0.0)
     if not gpus or resources.worker_gpus or resources.generator.gpus:
@@ -72,12 +74,13 @@ def hide_gpus() -> None:
 def own_device() -> str:
     """Return the torch device of this process: `cuda` if Ray assigned it a GPU, and otherwise `cpu`.
 
-    Ray leaves all GPUs of the node visible to a worker that requested none, although their memory belongs to other
-    workers, so this function hides them. Ray's GPUs are only numbers: on a node without a real GPU they mean the CPU.
-    Outside a Ray worker, the process uses a GPU if there is one.
+    Ray leaves all of a node's GPUs visible to a worker that requested none. This function hides them, because their
+    memory belongs to other workers. Ray's GPU resources are only logical, so the result is `cpu` on a node without a
+    physical GPU. Outside a Ray worker, the process uses a GPU if there is one.
 
     Raises:
-        MagicIDError: the node has a GPU that CUDA cannot use. On the CPU, a large model would never finish a step.
+        MagicIDError: the node has a GPU that CUDA cannot use. Falling back to the CPU would be far too slow for a large
+            model.
     """
     if not ray.is_initialized() or ray.get_runtime_context().worker.mode != ray.WORKER_MODE:
         return device_name()

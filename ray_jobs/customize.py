@@ -113,7 +113,10 @@ def customize(
 
 
 def _load_prompts(settings: Recipe) -> list[Prompt]:
-    """Load the run's prompts. A local language model writes them in a task, because the driver requested no GPU."""
+    """Load or generate the run's prompts.
+
+    If a local language model generates them on a GPU, it runs in a Ray task, because the driver has no GPU.
+    """
     if settings.prompts.source != "transformers" or not settings.resources.generator.gpus:
         return prompts.load_prompts(settings.prompts)
     task: Any = ray.remote(num_cpus=0, num_gpus=1, max_calls=1)(prompts.load_prompts)
@@ -124,7 +127,7 @@ def _load_prompts(settings: Recipe) -> list[Prompt]:
 
 
 def _drive(settings: Recipe, run: Run, people: str, display: Display, lease: Lease) -> api.TrainResult:
-    """Process all identities while holding the lease, then write the report and the summary."""
+    """Process all identities, then write the report and print the summary. The caller must hold the run's lease."""
     start_id, writer = uuid.uuid4().hex[:12], Ledger(run, lease.fence, may_write=lease.check)
     accounts = Accounts(settings, run, writer, display, FleetMetrics(), Traces(run.location, provider()))
     try:
@@ -160,7 +163,10 @@ def _result(accounts: Accounts) -> api.TrainResult:
 
 
 def run_waves(job: Job) -> None:
-    """Start waves as capacity allows, rereading the manifest periodically, until no identity is left."""
+    """Process all identities in groups (waves), starting a new group whenever the cluster has capacity.
+
+    The manifest is reread periodically, so people who are added during the run are processed too.
+    """
     arrivals, accounts, fleet = job.arrivals, job.accounts, job.recipe.fleet
     waves: dict[Future[None], list[ManifestRow]] = {}
     threads, last_read = ThreadPoolExecutor(), time.monotonic()

@@ -26,7 +26,7 @@ from ray_jobs.ray_data import packed, through, unpacked
 
 
 class MeasureForeign:
-    """A Ray Data actor that turns a block of external clips into their `MetricRow`s."""
+    """A Ray Data actor that computes the evaluation metrics of clips that were generated outside magicid."""
 
     def __init__(self, settings: Recipe, people: Any, method: str) -> None:
         limit_threads(settings.resources.threads)

@@ -1,4 +1,4 @@
-"""Fits a job's recipe to the GPUs of its cluster, before any model is loaded."""
+"""Chooses a job's memory-saving settings for the GPUs of its cluster, before any model is loaded."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ def fit_to_cluster(
 ) -> tuple[Recipe, Recipe]:
     """Choose the memory-saving settings for the cluster's smallest GPU, and report them.
 
-    A run that has started keeps its settings that change results, whether they are on or off.
+    When a run is resumed, the settings that affect results (float8 storage and VAE tiling) stay as they were.
 
     Args:
         explicit: dotted recipe keys that the user set.
 
     Returns:
-        The recipe to store and the recipe to run. The stored one has only the choices that change results, so that
-        an endpoint or a resume on another GPU makes its own lossless choices.
+        (recipe to store, recipe to run). The recipe to store includes only the chosen settings that affect results. An
+            endpoint, or a resumed run on another GPU, can then choose the other settings for itself.
 
     Raises:
         MagicIDError: a GPU is too old or too small.

@@ -1,4 +1,4 @@
-"""Runs one stage of the method for a wave of people on the connected Ray cluster."""
+"""Runs the stages of the MagicID method on the connected Ray cluster, for one group of people (a wave) at a time."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ MAX_SHORT_TASKS = 32  # threads that do per-person work at the same time
 
 @dataclass
 class WaveMember:
-    """One person in a wave, with the clips and adapters produced so far.
+    """One person who is being processed, with the clips and adapters produced for them so far.
 
     Attributes:
         recipe: the run's recipe with this person's overrides.
@@ -64,7 +64,7 @@ class WaveMember:
 
 
 class Job:
-    """Holds the state that all waves of a run share, and runs their stages.
+    """Holds the state that a run's concurrent groups of people (waves) share, and runs each stage for such a group.
 
     Args:
         base_sha256: the hash of the base video model.
@@ -121,7 +121,10 @@ class Job:
     def make(
         self, stage: str, people: list[WaveMember], wanted: Callable[[Job, WaveMember], Sequence[Clip]]
     ) -> list[WaveMember]:
-        """Generate and score the clips that `wanted` lists for each person, in one pass. Return the people left."""
+        """Generate and score the clips that `wanted` lists for each person, and store them in `person.made[stage]`.
+
+        All people's clips go through one Ray Data pipeline. Returns the people who continue to the next stage.
+        """
         # Both waves need the same clips of the base model, which only one of them should generate.
         with self._base_clips_lock if stage == "photo clips" else nullcontext():
             needed = dict(
@@ -157,7 +160,9 @@ class Job:
         people: list[WaveMember],
         examples: Callable[[WaveMember], Sequence[dict[str, Any]]] = lambda _: (),
     ) -> list[WaveMember]:
-        """Train an adapter for each person who lacks one for this stage. A stage with 0 steps is skipped.
+        """Run the training stage "sft" or "hpo" for these people, and return those who continue to the next stage.
+
+        Training is skipped for a person whose adapter for this stage already exists, or whose recipe gives it 0 steps.
 
         Args:
             examples: returns a person's SFT examples. HPO reads its pairs from the run directory instead.
@@ -227,13 +232,16 @@ class Job:
             raise (error.cause or error) from None
 
     def _still_active(self, people: Sequence[MemberOrRow]) -> list[MemberOrRow]:
-        """Check the lease, and return the people who may start the next stage."""
+        """Return the people who may start the next stage. Raises LeaseError if this driver no longer owns the run."""
         self.lease.check()
         active_ids = self.arrivals.still_wanted([person.id for person in people])
         return [person for person in people if person.id in active_ids]
 
     def _map_isolating_failures(self, people: Sequence[MemberOrRow], work: Callable[[MemberOrRow], T]) -> list[T]:
-        """Return the results of `work` for all people. A person whose call raises is marked failed and left out."""
+        """Call `work` for each person concurrently, and return the results of the calls that succeed.
+
+        If a call raises an error, that person is marked as failed and the others continue.
+        """
 
         def attempt(person: MemberOrRow) -> T | None:
             try:

@@ -1,8 +1,9 @@
-"""The MagicID method for one wave of people: photos go in, and one published video adapter per person comes out.
+"""The MagicID method, which turns each person's photos into a published video adapter.
 
-Each stage finds what is missing in the run directory, hands it to Ray Data (clips and rewards) or Ray Train (SFT and
-HPO, a variant of Diffusion-DPO), and writes files. Resuming therefore needs no extra logic. A person who fails leaves
-the wave with a recorded reason, and the others continue.
+It processes one group of people (a wave) at a time. Each stage checks which of its outputs are missing from the run
+directory, computes them, and writes them there. Resuming therefore needs no extra logic. Ray Data generates and scores
+the clips. Ray Train runs SFT and HPO, which is a variant of Diffusion-DPO. If a person fails, the reason is recorded
+and the others continue.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from ray_jobs.job import Job, WaveMember
 
 
 def customize(job: Job, rows: Sequence[ManifestRow]) -> None:
-    """Run all stages for one wave. Each stage returns the people who continue."""
+    """Run all stages for one group of people, from checking photos to publishing. People who fail drop out."""
     people = job.check(rows)
     people = job.make("photo clips", people, photo_clips)
     people = job.train("sft", people, photo_examples)
@@ -44,7 +45,11 @@ def customize(job: Job, rows: Sequence[ManifestRow]) -> None:
 
 
 def photo_clips(job: Job, person: WaveMember) -> list[Clip]:
-    """List the photos as static clips (V_id), and the base model's clips (including V_s), shared per class word."""
+    """List the clips to make before SFT: each of the person's photos as a static clip, and the base model's clips.
+
+    The base model's clips are used for preference pairs and for the evaluation. People with the same class word, such
+    as "woman", share them.
+    """
     recipe, clips = person.recipe, heldout(job, person, "base")
     if recipe.hpo.steps and needs_base(recipe.selection):
         clips += wanted.base_clips(job.recipe, job.base_sha256, job.prompts, person.identity.class_word)
@@ -52,7 +57,7 @@ def photo_clips(job: Job, person: WaveMember) -> list[Clip]:
 
 
 def photo_examples(person: WaveMember) -> list[dict[str, Any]]:
-    """Return the SFT examples: the person's photo clips, in a fixed order."""
+    """Return a person's SFT training examples, which are the static clips made from their photos, in a fixed order."""
     return examples([clip for clip in person.made["photo clips"] if clip.kind == STATIC_CLIP])
 
 
@@ -63,7 +68,7 @@ def examples(clips: Sequence[Made | ScoredClip]) -> list[dict[str, Any]]:
 
 
 def trained_clips(job: Job, person: WaveMember) -> list[Clip]:
-    """List the clips that the SFT adapter generates for preference pairs (V_t)."""
+    """List the clips to generate with the person's SFT adapter. Preference pairs are later chosen from them."""
     if not person.recipe.hpo.steps:  # the SFT-only baseline needs no pairs
         return []
     return wanted.trained_clips(person.recipe, job.base_sha256, job.prompts, person.identity, person.adapters["sft"])
@@ -80,7 +85,11 @@ def choose_pairs(job: Job, person: WaveMember) -> None:
 
 
 def candidate_clips(job: Job, person: WaveMember) -> list[Clip]:
-    """List the validation clips of each HPO candidate, and the evaluation clips of the base model and of SFT."""
+    """List the clips to generate after HPO training.
+
+    These are the validation clips of each saved HPO checkpoint, and the evaluation clips of the base model and of the
+    SFT adapter. This function also stores the checkpoints in `person.candidates`.
+    """
     person.candidates = hpo_candidates(job, person)
     validation = [clip for _, clips in person.candidates.values() for clip in clips]
     base = heldout(job, person, "base", person.identity)
@@ -88,9 +97,9 @@ def candidate_clips(job: Job, person: WaveMember) -> list[Clip]:
 
 
 def choose_adapter(job: Job, person: WaveMember) -> None:
-    """Choose the best of the adapters that HPO saved, and flag a person whose face was not learned.
+    """Choose the best HPO checkpoint to publish, and flag the person if its clips do not resemble them.
 
-    The choice uses the rewards, because the evaluation metrics must not influence a result that they report on.
+    The choice uses the reward models, not the evaluation metrics, so that the evaluation stays independent.
     """
     person.step = person.recipe.hpo.steps
     if not person.candidates:
@@ -105,7 +114,10 @@ def choose_adapter(job: Job, person: WaveMember) -> None:
 
 
 def evaluation_clips(job: Job, person: WaveMember) -> list[Clip]:
-    """List the evaluation clips of the chosen HPO adapter, with the same prompts and seeds as for base and SFT."""
+    """List the evaluation clips of the chosen HPO adapter.
+
+    They use the same prompts and seeds as the evaluation clips of the base model and of the SFT adapter.
+    """
     return stage_evaluation_clips(job, person, "hpo", person.step) if "hpo" in person.adapters else []
 
 
@@ -126,7 +138,7 @@ def publish(job: Job, person: WaveMember) -> None:
 
 
 def hpo_candidates(job: Job, person: WaveMember) -> dict[int, tuple[AdapterFile, list[Clip]]]:
-    """Return the adapter saved at each validated HPO step, with its validation clips."""
+    """Map the step of each HPO checkpoint that may be published to its adapter file and its validation clips."""
     recipe, steps = person.recipe, person.recipe.hpo.steps
     if not (steps and recipe.hpo.validate_every and recipe.hpo.validation_clips):
         return {}
@@ -137,7 +149,10 @@ def hpo_candidates(job: Job, person: WaveMember) -> dict[int, tuple[AdapterFile,
 
 
 def stage_evaluation_clips(job: Job, person: WaveMember, stage: str, step: int) -> list[Clip]:
-    """List the held-out clips of a stage's adapter at `step`, and of its other saved steps for learning curves."""
+    """List the evaluation clips for the adapter that the stage "sft" or "hpo" produced at `step`.
+
+    If `evaluation.every` is set, the list also has clips for the stage's other checkpoints, for learning curves.
+    """
     before, every = 0 if stage == "sft" else person.recipe.sft.steps, job.recipe.evaluation.every
     clips = heldout(job, person, stage, person.identity, person.adapters[stage], before + step)
     if every:
@@ -153,7 +168,11 @@ def heldout(
     job: Job, person: WaveMember, method: str, identity: Identity | None = None, adapter: AdapterFile | None = None,
     step: int = 0, kind: str = EVALUATION_CLIP,
 ) -> list[Clip]:  # fmt: skip
-    """List one method's clips for the held-out prompts. Without `identity`, they are shared and not measured."""
+    """List the clips to generate from the held-out prompts for `method`, which is "base", "sft" or "hpo".
+
+    If `identity` is None, the clips belong to no person and no metrics are computed for them. The list is empty if the
+    evaluation is disabled.
+    """
     settings = job.recipe.evaluation
     if not (settings.clips and settings.identity and job.heldout):
         return []

@@ -1,8 +1,8 @@
 """Limits a worker's time, memory and threads, so that runaway work affects only its own process.
 
-A process that exceeds its time limit exits, which every caller already handles: the attempt is counted, and the task is
-retried in another process until its attempts are used up. A Python thread could not interrupt a native call, so the
-watchdog is `faulthandler`, which runs in C without the GIL and writes all threads' tracebacks to the worker's log.
+A process that exceeds its time limit exits. Callers treat this like any other crash: they count the attempt and retry
+the task in another process while attempts remain. The watchdog is `faulthandler`, because a Python thread could not
+interrupt a native call. It runs in C without the GIL, and writes all threads' tracebacks to the worker's log.
 """
 
 from __future__ import annotations

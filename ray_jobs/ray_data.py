@@ -25,10 +25,10 @@ BROKEN_PASSES = 3  # consecutive passes that fail without a result before the ru
 
 
 def until_done(missing: Callable[[], Sequence[T]], work: Callable[[Sequence[T]], object], problem: str) -> None:
-    """Call `work` with the missing items until none is left. A pass that raises an error is restarted.
+    """Call `work(missing())` repeatedly until `missing()` returns no items. If `work` raises an error, retry it.
 
     Raises:
-        MagicIDError: several consecutive passes failed without a result. The message starts with `problem`.
+        MagicIDError: several consecutive calls failed without finishing an item. The message starts with `problem`.
     """
     broken = 0
     while todo := missing():
@@ -47,14 +47,14 @@ def until_done(missing: Callable[[], Sequence[T]], work: Callable[[Sequence[T]],
 
 
 def _explained(problem: str, error: Exception) -> MagicIDError:
-    """Describe a failed pass. If a worker raised one of our errors, keep the action that it recommends."""
+    """Build the error for a failed pipeline. If a worker raised a MagicIDError, reuse that error's advice."""
     raised = error.cause if isinstance(error, ray.exceptions.RayTaskError) else error
     action = raised.action if isinstance(raised, MagicIDError) else "see the worker's log and `magicid check`"
     return MagicIDError(f"{problem}: {cause(raised)}", f"{action}; then run the same command again")
 
 
 def dataset_of(parts: Sequence[Sequence[Any]]) -> Dataset:
-    """Return a dataset with one block per part. The values of a part pass through all stages together."""
+    """Return a Ray dataset with one block for each list in `parts`, so that each list's items stay together."""
     configure()
     rows = [packed(part).to_pylist()[0] for part in parts]
     dataset: Dataset = ray.data.from_items(rows, override_num_blocks=len(rows))
@@ -87,10 +87,10 @@ def add_stage(
     gpus: float = 0.0,
     on_demand: bool = False,
 ) -> Dataset:
-    """Append a stage that a pool of actors runs, each of which is called with one row at a time.
+    """Add a `map_batches` step to the dataset, in which a pool of `stage` actors processes one row per call.
 
-    Each actor has one task in flight. With a deeper queue, one actor idles while another has two rows, and a lost node
-    loses both.
+    Each actor has only one task in flight. With a deeper queue, one actor could be idle while another has two rows, and
+    losing that actor's node would lose both rows.
 
     Args:
         arguments: keyword arguments of the stage's constructor.
@@ -119,7 +119,13 @@ def results(dataset: Dataset) -> Iterator[Any]:
 def through(
     stage: type, arguments: dict[str, Any], parts: Sequence[Sequence[Any]], pool: Pool, *, gpus: float
 ) -> Iterator[Any]:
-    """Run the parts through a single stage, with an actor pool sized by `pool`, and yield each part's result."""
+    """Process each list in `parts` with an actor of the class `stage`, and yield the results as they finish.
+
+    Args:
+        arguments: keyword arguments of the actor's constructor.
+        pool: the recipe's settings for the maximum number of actors and for each actor's CPUs.
+        gpus: the GPUs that each actor requests.
+    """
     actors = min(len(parts), pool.max_size or DEFAULT_POOL_SIZE)
     return results(add_stage(dataset_of(parts), stage, arguments, actors=actors, cpus=pool.cpus, gpus=gpus))
 

@@ -104,7 +104,10 @@ def _first_sentence(error: Exception) -> str:
 
 
 def _warm_up_imports() -> None:
-    """Run the agents' imports once in a subprocess, so that the next start finds their files cached."""
+    """Import the modules of Ray's agent processes in a subprocess, to load their files into the page cache.
+
+    This makes the next attempt to start Ray faster.
+    """
     command = [sys.executable, "-c", _IMPORTS]
     try:
         subprocess.run(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, timeout=_WARM_UP_TIMEOUT_S)
@@ -113,7 +116,10 @@ def _warm_up_imports() -> None:
 
 
 def _end_children(others: list[psutil.Process]) -> None:
-    """Kill the child processes that a failed start left, except `others`. Ray would do so only at exit."""
+    """Kill the child processes that a failed `ray.init` left behind, which Ray itself would kill only at exit.
+
+    The processes in `others` existed before the attempt and are left running.
+    """
     ray.shutdown()
     left = [child for child in psutil.Process().children() if child not in others]
     for child in left:

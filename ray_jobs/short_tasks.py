@@ -33,11 +33,14 @@ CPUS = 0.1  # small, so that these tasks fit beside the actor pools on two cores
 
 
 def choose_pairs(run: str, recipe: Recipe, identity_id: str, clip_ids: list[str]) -> Counter[str]:
-    """Write an identity's preference pairs and rejected candidates to `pairs/`, and return the count of each kind.
+    """Select a person's preference pairs, and return the number of pairs of each kind.
+
+    The pairs, and the reasons for any dropped clips or pairs, are written to `pairs/` in the run directory. Pairs that
+    are already stored there are reused.
 
     Args:
         recipe: the run's recipe with the identity's overrides.
-        clip_ids: the identity's clips and the base model's (V_s). Their scored rows must be in the run directory.
+        clip_ids: the ids of the person's clips and of the base model's clips. Their scores must already be stored.
 
     Raises:
         SelectionError: no pair could be made.
@@ -66,11 +69,13 @@ def choose_pairs(run: str, recipe: Recipe, identity_id: str, clip_ids: list[str]
 
 
 def choose_adapter(run: str, identity_id: str, trained: list[str], kept: Mapping[int, list[str]]) -> Candidate | None:
-    """Return the best HPO candidate, and store the scores of all. Return None if no clips can be compared.
+    """Choose the best HPO checkpoint by the rewards of its validation clips, and store the scores of all checkpoints.
+
+    Returns None if there are no clips that can be compared.
 
     Args:
-        trained: the ids of the clips that the identity's SFT adapter generated (V_t).
-        kept: the ids of each candidate's validation clips, by HPO step. Their rows must be in the run directory.
+        trained: the ids of the clips that the person's SFT adapter generated, which serve as the baseline.
+        kept: the ids of each checkpoint's validation clips, by HPO step. Their scores must already be stored.
 
     Raises:
         StorageError: rows cannot be read or written.

@@ -1,15 +1,15 @@
-"""Submits the main job so that a run has at most one job at a time.
+"""Submits the training job to a Ray cluster, and ensures that a run has at most one job at a time.
 
     magicid submit --recipe face-world --identities s3://bucket/people.jsonl --out s3://bucket/run-1
 
-The cluster is the one that Ray's own commands use: RAY_ADDRESS, and the token in RAY_AUTH_TOKEN or ~/.ray/auth_token
-(RAY_AUTH_MODE=disabled for a cluster without tokens). Its nodes have magicid installed, and jobs start in the folder in
-which Ray was started there. A relative manifest path is local: the manifest is uploaded into the run directory with its
-photos (magicid/people/sending.py).
+The cluster is found as Ray's own commands find it: through RAY_ADDRESS, with the token in RAY_AUTH_TOKEN or
+~/.ray/auth_token. Set RAY_AUTH_MODE=disabled for a cluster without tokens. The nodes must have magicid installed, and a
+job's working directory is the folder in which Ray was started on the cluster. A relative manifest path refers to this
+machine, so the manifest and its photos are uploaded into the run directory (magicid/people/sending.py).
 
-The submission id is derived from the run's location. If the run has a pending or running job, that job is followed.
-Otherwise a new job, whose id ends in the next number, resumes from the run directory. If two clusters are given the
-same run, the lease in the run directory lets only one of them drive it.
+The submission id is derived from the run's location. If the run already has a pending or running job, the command
+follows that job's log. Otherwise it submits a new job with the next number appended to the id, and that job resumes the
+run. If the same run is submitted to two clusters, the lease in the run directory lets only one of them process it.
 """
 
 from __future__ import annotations
@@ -111,7 +111,7 @@ def _submit(client: JobSubmissionClient, name: str, command: str, working_dir: s
 
 
 def _jobs_of_run(client: JobSubmissionClient, first_id: str) -> dict[int, JobDetails]:
-    """Return the run's jobs that the cluster knows, by their number, which starts at 1."""
+    """Return the cluster's jobs for one run, keyed by sequence number: 1 for `first_id`, 2 for `<first_id>-2`, etc."""
     try:
         jobs = client.list_jobs()
     except (RuntimeError, OSError) as error:
@@ -161,7 +161,10 @@ def connect(address: str | None) -> JobSubmissionClient:
 
 
 def location(given: str) -> str:
-    """Return a run's location for the job. Raises StorageError for a relative path, which differs on the cluster."""
+    """Return the run directory without a trailing slash.
+
+    Raises StorageError for a relative path, because it would refer to a different folder on the cluster.
+    """
     if "://" not in given and not os.path.isabs(given):
         raise StorageError(
             f"--out {given} is relative, and a job does not run in this folder",
@@ -181,7 +184,7 @@ def check_models(settings: Recipe) -> None:
 
 
 def check_recipe(out: str, recipe_name: str, overrides: dict[str, Any]) -> None:
-    """Check that an existing run is resumed with its stored recipe, so that a mismatch fails before submission.
+    """If the run already exists, check that the requested recipe matches the stored one, before a job is submitted.
 
     Raises:
         StorageError: the recipes differ. The message lists the keys.

@@ -1,4 +1,7 @@
-"""Chooses the size and the members of the next wave, as pure functions of the manifest, the ledger and the recipe."""
+"""Chooses the size and members of the next wave, which is a group of people that goes through all stages together.
+
+All functions are pure. They depend only on the manifest, the recorded identity states and the recipe.
+"""
 
 from __future__ import annotations
 
@@ -17,15 +20,19 @@ CPU_WAVE_SIZE = 16  # large, because without GPUs starting each stage's processe
 
 
 def waves_at_once(gpus: float) -> int:
-    """Return the number of concurrent waves. With several GPUs, one wave trains while another generates clips."""
+    """Return how many groups of people (waves) to process concurrently: 2 with more than one GPU, and otherwise 1.
+
+    With two waves, one can train while the other generates clips.
+    """
     return 2 if gpus > 1 else 1
 
 
 def wave_size(recipe: Recipe, gpus: float) -> int:
-    """Return the number of people in a wave: as many as the cluster can train at once, and at least four.
+    """Return how many people to process together as one group (a wave).
 
-    Smaller waves load the models too often, and larger waves deliver their adapters late. If `fleet.window` is set, it
-    is divided among the concurrent waves instead.
+    With GPUs, this is as many as the cluster can train at once, but at least four. Smaller waves would load the models
+    too often, and larger waves would deliver their adapters late. Without GPUs, the size is fixed. If `fleet.window`
+    limits the number of running identities, that limit is divided among the concurrent waves instead.
     """
     resources = recipe.resources
     gpus_per_slot = resources.workers_per_slot * (resources.worker_gpus or 1.0)
@@ -90,17 +97,21 @@ def next_wave(
 
 
 def _order_within_owner(row: ManifestRow, record: Record, fleet: Fleet, now: float) -> tuple[bool, float, float]:
-    """Return a sort key: resumed identities first, then near deadlines, then arrival time adjusted by priority."""
+    """Return the key that orders one tenant's waiting identities; the smallest key starts first.
+
+    Resumed identities come first, followed by those whose deadline is near. The rest are ordered by arrival time, where
+    each level of priority counts as `fleet.ageing_s` seconds of extra waiting.
+    """
     deadline = math.inf if row.deadline is None else row.deadline
     near = deadline - fleet.deadline_lead_s <= now
     return record.began is None, deadline if near else math.inf, record.arrived - row.priority * fleet.ageing_s
 
 
 def _cost_estimator(records: Collection[Record]) -> Callable[[Record], float]:
-    """Return a function that gives an identity's cost in device-seconds.
+    """Return a function that gives an identity's cost in GPU-seconds (worker-seconds in a run without GPUs).
 
-    An identity that has ended costs what was measured. Any other costs the mean of its owner's finished identities, or
-    the mean over all owners if its owner has none.
+    For an identity that has ended, this is the measured cost. For any other identity, it is the mean cost of the same
+    owner's finished identities. If the owner has none, the average of the other owners' means is used.
     """
     done: defaultdict[str, list[float]] = defaultdict(list)
     for record in records:

@@ -112,7 +112,15 @@ def _weights(recipe: Recipe) -> Iterator[Finding]:
 
 
 def _check_location(key: str, location: str, kind: str) -> str:
-    """Check one model and return a sentence that says where it was found. Raises BackboneError or StorageError."""
+    """Check that a model exists and is usable, and return a message that says where it was found.
+
+    Args:
+        key: the recipe key that names the model, such as `backbone.path`.
+        kind: the family of the recipe's video model.
+
+    Raises:
+        BackboneError, StorageError: the model is missing, damaged or of the wrong kind.
+    """
     if not is_remote(location):
         folder = resolve(location)
         check_model(key, folder, kind)
@@ -132,7 +140,11 @@ def _check_location(key: str, location: str, kind: str) -> str:
 
 
 def _evaluation(recipe: Recipe) -> Iterator[Finding]:
-    """Report metric networks that the evaluation would reject, and metrics that its table will lack."""
+    """Check the evaluation's settings.
+
+    Yields an error for a metric model that is unusable or that is also a reward model, and a warning for metrics that
+    will be missing from the results.
+    """
     settings, rewards = recipe.evaluation, recipe.rewards
     if not settings.clips:
         return
@@ -172,7 +184,7 @@ def _speedups(recipe: Recipe) -> Iterator[Finding]:
 
 
 def _memory(recipe: Recipe, gpu_gib: float | None, explicit: Collection[str]) -> Iterator[Finding]:
-    """Compare each process's estimated memory with one GPU's, or with this machine's if the recipe uses no GPU."""
+    """Check that each process's estimated memory fits on one GPU, or in this machine's RAM for a CPU-only recipe."""
     try:
         if recipe.backbone.path.startswith("world:"):
             resolve(recipe.backbone.path)  # a missing face-world model has no published sizes
@@ -237,7 +249,10 @@ def smallest_gpu_gib() -> float | None:
 
 
 def _cpus(recipe: Recipe, cpus: float | None) -> Iterator[Finding]:
-    """Check that there are enough CPUs for one actor per pool, and for one training job. Further work can wait."""
+    """Check that there are enough CPUs to start one actor of each Ray Data pool, and to train one person.
+
+    This minimum is sufficient, because any further work waits until CPUs are free.
+    """
     resources, is_local = recipe.resources, cpus is None
     available = float(cpus if cpus is not None else os.cpu_count() or 1)
     # A GPU job is often checked on the submitting machine, so a shortage there is only a warning.
@@ -260,7 +275,11 @@ def _cpus(recipe: Recipe, cpus: float | None) -> Iterator[Finding]:
 
 
 def _prompts(recipe: Recipe) -> Iterator[Finding]:
-    """Report a shipped prompt set that is missing or too small, and missing language-model settings."""
+    """Check that the prompts can be obtained.
+
+    Yields an error if the built-in prompt set is missing or too small, if the language model that should write the
+    prompts is not configured, or if the evaluation has no held-out prompts.
+    """
     settings = recipe.prompts
     if settings.source == "shipped":
         try:
@@ -276,7 +295,10 @@ def _prompts(recipe: Recipe) -> Iterator[Finding]:
 
 
 def _storage(out: str) -> Iterator[Finding]:
-    """Check that the run directory is writable and supports the lease, and warn if a local disk is almost full."""
+    """Check that the run directory is writable, and warn if it is on a local disk that is almost full.
+
+    The storage must also support exclusive file creation, which the driver uses to lock the run.
+    """
     try:
         check_writable(out)
         check_creates_once(out)  # the driver's lease needs exclusive file creation

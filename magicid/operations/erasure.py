@@ -1,10 +1,12 @@
-"""Delete a person from a run directory, and keep them from coming back.
+"""Delete a person's data from a run directory, and prevent the run from processing that person again.
 
-Deletion follows `magicid.runs.layout` and never searches text: a file or row is removed only if its declared path
-component or column identifies the person. `erasure_proof` searches what is left, and only reports.
+`magicid.runs.layout` declares which path component or column identifies the person in each kind of file. Deletion
+removes only the files and rows that match this declaration, and never searches text. Afterwards, `erasure_proof`
+searches the remaining files and reports what it finds, without removing anything.
 
-The tombstone `erased/<sha256 of the id>.json` is written first. From then on the permission module denies the person,
-and the tombstone holds the hashes of their clips, so an interrupted deletion is completed by running it again.
+The first step writes a tombstone, `erased/<sha256 of the id>.json`, which records the deletion. From then on, all
+permission checks deny the person. The tombstone also stores the hashes of the person's clips, so an interrupted
+deletion can be completed by running it again.
 """
 
 from __future__ import annotations
@@ -62,9 +64,10 @@ def find_runs(location: str) -> list[str]:
 
 
 def check_spelling(location: str, identity_id: str) -> None:
-    """Reject the id 0007 if the run stores that person as 7, as earlier versions did.
+    """Reject an id with leading zeros, such as 0007, if the run stores that person without them, as 7.
 
-    Otherwise the deletion would remove nothing, and its proof would still succeed.
+    Earlier versions dropped leading zeros. Without this check, deleting 0007 would remove nothing and still report
+    success.
 
     Raises:
         IdentityError: The message names the id to use.
@@ -90,7 +93,8 @@ def delete(location: str, identity_id: str) -> list[str]:
 def erase_person(location: str, identity_id: str) -> list[str]:
     """Delete a person from the run at `location`, except for their published adapters.
 
-    An endpoint needs the adapters until the end of a deletion, because they say who owns the identity.
+    The adapters are removed separately, as the last step, because the endpoint reads them to find out which tenant owns
+    the identity.
 
     Args:
         identity_id: The person's id, in any letter case.
@@ -147,7 +151,9 @@ def delete_adapters(location: str, identity_id: str) -> list[str]:
 
 
 def keep_in_hand(location: str, identity_id: str, clip_ids: Iterable[str]) -> None:
-    """Add the ids of clips that are still being generated to a person's tombstone, because no table names them yet.
+    """Add the ids of clips that are still being generated to the record of a person's deletion (the tombstone).
+
+    No Parquet file lists these clips yet, so the deletion might otherwise miss them.
 
     Raises:
         StorageError: The tombstone could not be written.
@@ -167,7 +173,10 @@ def sweep(location: str, identity_id: str) -> None:
 
 
 def pushed_to(location: str, identity_id: str) -> list[str]:
-    """Return the locations that a person's adapters were pushed to, also after their deletion. Raises StorageError."""
+    """Return the locations to which a person's adapters were pushed.
+
+    This works even after the person is deleted. Raises StorageError if the run cannot be read.
+    """
     with suppress(AdapterError):  # The id is not valid.
         current = adapters.pushed_to(location, identity_id)
         return sorted({*current, *tombstones.memory(location, identity_id).get("pushed_to", [])})
@@ -175,7 +184,10 @@ def pushed_to(location: str, identity_id: str) -> list[str]:
 
 
 def _clip_files(run: Run, hashes: set[str]) -> list[str]:
-    """List the videos, latents and caption embeddings of these clips, including unfinished writes."""
+    """List the video, latent and caption-embedding files of the clips whose ids are in `hashes`.
+
+    Temporary files of unfinished writes are included. The paths are relative to the run directory.
+    """
     folders = {posixpath.dirname(path(clip_id)) for clip_id in hashes for path in _CLIP_PATHS}
     return [
         path
@@ -186,7 +198,11 @@ def _clip_files(run: Run, hashes: set[str]) -> list[str]:
 
 
 def _shared_files(run: Run) -> dict[Deletion, list[tuple[str, Match]]]:
-    """List the declared files outside the personal and clip folders, grouped by what deletion does to them."""
+    """List the run's files that several people may share, grouped by the action that a deletion takes on them.
+
+    Each entry is a relative path together with its matching declaration in `magicid.runs.layout`. The folders of
+    individual people and the clip folders are not searched.
+    """
     names, folders = storage.list_folder(run.location)
     matches = [(name, layout.match(name) or layout.match(name, layout.EVALUATION_FILES)) for name in names]
     for folder in sorted(set(folders) - PERSONAL - _CLIP_FOLDERS):
@@ -206,7 +222,7 @@ def _shared_files(run: Run) -> dict[Deletion, list[tuple[str, Match]]]:
 
 
 def _files_below(run: Run, entry: str) -> list[str]:
-    """List the files below a folder, or the file itself, relative to the run."""
+    """Return the run-relative paths of all files under the folder `entry`. If `entry` is a file, return only it."""
     return [f"{entry}/{name}".rstrip("/") for name in storage.list_relative(run.path(entry))]
 
 

@@ -1,8 +1,8 @@
-"""Prove a deletion: search the name and content of every file that is left in a run, and report what names the person.
+"""Verify a deletion by searching the name and content of every remaining file of a run for the deleted person.
 
-The proof changes nothing, and it does not rely on `magicid.runs.layout` to choose files, so it also finds data that the
-declaration misses. It reads tables, JSON and text completely, the header of safetensors files, and only the names of
-images and videos.
+The search changes nothing. It examines all files, not only those that `magicid.runs.layout` declares, so it also finds
+data that the deletion does not know about. It reads Parquet, JSON and text files completely. For safetensors files it
+reads the header, and for images and videos it checks only the file name.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ _SETTINGS_FILES = frozenset({"recipe.toml", "run.json", "prompts.parquet"})
 
 @dataclass(frozen=True)
 class Proof:
-    """The result of a scan.
+    """The result of searching a run for a deleted person.
 
     Attributes:
-        scanned: The number of files, by how they were examined.
-        found: The path of each file that still names the person, and the reason.
+        scanned: Maps each method of examination, such as "JSON" or "names alone", to the number of files.
+        found: The path of each file that still refers to the person, and the reason why it is reported.
     """
 
     scanned: Counter[str] = field(default_factory=Counter)
@@ -71,7 +71,10 @@ def scan(location: str, identity_id: str, marks: set[str]) -> Proof:
 
 
 def _examine(run: Run, name: str, identity_id: str, marks: set[str]) -> tuple[str, bool]:
-    """Return how a file was examined, and whether its content names the person."""
+    """Search the content of one file for a person, and return (examination method, whether the person was found).
+
+    `marks` are the hashes of the person's clips, preference pairs and adapters.
+    """
     location = run.path(name)
     if name.startswith(f"{TOMBSTONES}/"):  # A tombstone holds the marks on purpose.
         return "names alone", False

@@ -1,7 +1,8 @@
-"""Search paths, rows and text broadly for a person. The proof of a deletion reports what these functions find.
+"""Search paths, table rows and text for any reference to a person, in order to verify a deletion.
 
-They can match unrelated data, for example when an id is also a common word, so nothing is ever deleted because of them.
-`marks` are the hashes of the person's clips, pairs and adapters (`erasure.traces_of`).
+These functions can match unrelated data, for example when an id is also a common word. Their matches are therefore only
+reported, never deleted. The argument `marks` holds the hashes of the person's clips, preference pairs and adapters (see
+`erasure.traces_of`).
 """
 
 from __future__ import annotations
@@ -25,9 +26,10 @@ def files(run: Run) -> list[str]:
 
 
 def names_in_path(name: str, identity_id: str, marks: Iterable[str]) -> bool:
-    """Return whether a path relative to a run contains one of the marks or names the person.
+    """Return whether a run-relative path contains the person's id or one of the hashes in `marks`.
 
-    A declared path names a person only in its declared component. In any other path, every component counts.
+    If the path matches a pattern of `magicid.runs.layout`, only the component that the pattern reserves for an id is
+    compared with the id. In other paths, any component can match.
     """
     if not set(HEX.findall(name)).isdisjoint(marks):
         return True
@@ -46,11 +48,14 @@ def mentions(text: str, identity_id: str) -> bool:
 
 
 def named(value: Any, identity_id: str, marks: set[str], key: str = "", *, in_keys: bool = True) -> bool:
-    """Return whether a JSON value or table cell refers to the person in an id field, a path, a sentence or a hash.
+    """Return whether a JSON value or table cell refers to the person, searching nested values too.
+
+    A reference is the person's id in an id field, a path or a message, or one of the hashes in `marks`.
 
     Args:
         key: The name of the field that holds the value.
-        in_keys: Whether the keys of mappings count too. In declared files they are column names, never ids.
+        in_keys: Whether to compare dictionary keys with the id too. Pass False for magicid's own files, whose keys are
+            column names.
     """
     if isinstance(value, dict):
         return any(

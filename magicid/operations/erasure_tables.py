@@ -26,7 +26,7 @@ rewriting = threading.Lock()
 
 @dataclass(frozen=True)
 class _Content:
-    """The rows of a file, and a function that encodes the file again with the rows that a mask selects."""
+    """The parsed rows of a file. `encode(keep)` returns the file's bytes with only the rows where `keep` is True."""
 
     rows: list[dict[str, Any]]
     encode: Callable[[list[bool]], bytes]
@@ -34,10 +34,11 @@ class _Content:
 
 @dataclass(frozen=True)
 class SharedTable:
-    """A file whose declaration has `people` columns, and the person to remove from it.
+    """A file that holds rows of several people, together with the person whose rows are to be removed from it.
 
     Attributes:
         name: The file's path relative to the run.
+        declared: The file's entry in `magicid.runs.layout`, which says which columns identify people.
         clip_ids: The ids of the person's clips.
     """
 
@@ -48,7 +49,10 @@ class SharedTable:
     clip_ids: Collection[str]
 
     def needs_change(self) -> bool:
-        """Return whether the file has rows of the person, or is damaged and might have some. Raises StorageError."""
+        """Return whether the file contains rows of the person.
+
+        A damaged file also returns True, because it might contain some. Raises StorageError if the file is unreadable.
+        """
         content = self._read()
         return content is None or any(map(self._is_theirs, content.rows))
 
@@ -57,7 +61,7 @@ class SharedTable:
         return self._read() is None
 
     def remove_rows(self) -> list[str]:
-        """Remove the person's rows and the videos that they name, and return a description of each change.
+        """Remove the person's rows and the video files that those rows refer to, and return a list of the changes.
 
         Raises:
             StorageError: The file is damaged, or cannot be read or written.
@@ -85,7 +89,7 @@ class SharedTable:
         return self.declared.kind.row_names(row, self.identity_id, self.clip_ids)
 
     def _read(self) -> _Content | None:
-        """Read the file, or return None if it is one of the run's own Parquet files and is damaged."""
+        """Parse the file into rows. Return None if it is a damaged Parquet file that the run itself wrote."""
         kind, empty = self.declared.kind, _Content([], lambda _: b"")
         try:
             data = storage.read_bytes(self.run.path(self.name))
@@ -107,7 +111,11 @@ class SharedTable:
         return _Content(rows, lambda keep: _filter_parquet(data, keep))
 
     def _video_of(self, row: dict[str, Any]) -> str | None:
-        """Return the path of a row's video if it is inside the run. Files of `layout.RUN_FILES` have their own rule."""
+        """Return the run-relative path of the video to delete together with this row, or None if there is none.
+
+        A video outside the run directory is never returned. Neither is a clip that the run generated, because the
+        deletion finds and removes those separately, by their clip ids.
+        """
         kind = self.declared.kind
         path = str(row.get(kind.video) or "")
         if kind.video_beside:
@@ -120,7 +128,7 @@ class SharedTable:
         return name if is_inside and is_video and self.run.has(name) else None
 
     def _remove_video(self, name: str) -> list[str]:
-        """Remove a video, and its folder if that is empty now, because the folder is named after its people."""
+        """Remove a video. If its folder is then empty, remove that too, because the folder's name contains ids."""
         removed, folder = self._remove(name), posixpath.dirname(name)
         if folder and not storage.list_names(self.run.path(folder)):
             self._remove(folder)
@@ -132,7 +140,11 @@ class SharedTable:
 
 
 def _json_row(record: bytes) -> dict[str, Any]:
-    """Parse one JSON object. Anything else becomes an empty row, which is kept and which the proof reports."""
+    """Parse one JSON object, or return {} if the bytes are not a JSON object.
+
+    An empty row matches no person, so the deletion leaves the record in place. The scan that verifies the deletion then
+    reports the file if it cannot be parsed.
+    """
     try:
         row = json.loads(record)
     except ValueError:

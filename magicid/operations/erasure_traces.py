@@ -1,6 +1,6 @@
-"""Find a person's own files in a run, and the hashes of the clips, pairs and adapters that were made from them.
+"""Find the files that belong to one person in a run, and the hashes of their clips, preference pairs and adapters.
 
-Clips are stored under a content address, so their paths do not say whom they show.
+A clip's file name is a hash, so its path does not reveal which person it shows.
 """
 
 from __future__ import annotations
@@ -33,16 +33,20 @@ def list_folders(run: Run, folders: Iterable[str]) -> list[tuple[str, str]]:
 
 
 def own_entries(run: Run, identity_id: str) -> list[str]:
-    """List a person's files and folders in `layout.PERSONAL_FOLDERS`, in any letter case. Raises StorageError."""
+    """List the files and folders that are named after a person, such as `identities/<id>` or `pairs/<id>.parquet`.
+
+    The id is compared ignoring case. Raises StorageError if the run cannot be listed.
+    """
     key, entries = ids.key(identity_id), list_folders(run, layout.PERSONAL_FOLDERS)
     return [f"{folder}/{name}" for folder, name in entries if ids.key(layout.person_of_entry(name)) == key]
 
 
 def traces_of(run: Run, identity_id: str) -> set[str]:
-    """Return the hashes of a person's clips, pairs and adapters. Shared clips of the base model are not included.
+    """Return the hashes of a person's clips, preference pairs and adapters.
 
-    The hashes come from the person's own files, from the recipe (for clips that no table names yet) and, after a
-    deletion, from the tombstone. Damaged files are skipped.
+    The base model's clips are not included, because several people share them. The hashes are read from the person's
+    own files and from the record of an earlier deletion (the tombstone). The ids of clips that are not recorded yet are
+    computed from the recipe. Damaged files are skipped.
 
     Raises:
         StorageError: The storage is unavailable.
@@ -60,7 +64,10 @@ def traces_of(run: Run, identity_id: str) -> set[str]:
 
 @contextmanager
 def _skip_damaged_files() -> Iterator[None]:
-    """Ignore a missing or damaged file, which must not block a deletion. An outage is raised: it could hide clips."""
+    """Suppress errors from a missing or damaged file, so that they do not block a deletion.
+
+    A storage outage is still raised, because the deletion could otherwise miss some of the person's clips.
+    """
     try:
         yield
     except (MagicIDError, ValueError, LookupError, TypeError, OSError) as error:
@@ -69,7 +76,10 @@ def _skip_damaged_files() -> Iterator[None]:
 
 
 def _declared_hashes(run: Run, entry: str) -> Iterator[str]:
-    """Yield the values of the `hashes` columns in one of a person's files or folders."""
+    """Yield the hashes of clips, preference pairs and adapters that are recorded in a person's file or folder.
+
+    `magicid.runs.layout` declares which columns hold such hashes. The base model's shared clips are skipped.
+    """
     if not any(kind.hashes for kind in layout.declared_in(entry.partition("/")[0])):
         return
     for below in storage.list_relative(run.path(entry)):
@@ -90,7 +100,8 @@ def _declared_hashes(run: Run, entry: str) -> Iterator[str]:
 def _planned_hashes(run: Run, identity_id: str) -> Iterator[str]:
     """Yield the ids of the clips that the run's recipe generates for a person, and the hashes of their adapters.
 
-    A worker that is killed leaves clips without a row, and only this computation finds them.
+    A killed worker can leave clip files that are not recorded anywhere. Recomputing their ids is the only way to find
+    them.
     """
     recipe, person = run.recipe(), run.identity(identity_id)
     base = str(storage.read_json(run.path("run.json"))["base_sha256"])
@@ -120,7 +131,10 @@ def _planned_hashes(run: Run, identity_id: str) -> Iterator[str]:
 
 
 def _derived_by_earlier_versions(clips: Iterable[Clip], recipe: Recipe, class_word: str) -> Iterator[str]:
-    """Yield the ids of the clips that earlier versions derived from others: still first frames and moving photos."""
+    """Yield the ids of the extra clips that earlier magicid versions may have derived from these clips.
+
+    Those versions stored a clip's repeated first frame, and panned copies of a photo, as clips with their own ids.
+    """
     prompt = for_class(recipe.sft.prompt, class_word)
     for clip in clips:
         sources = [["still", clip.clip_id], *(["moving", clip.clip_id, prompt, n] for n in range(recipe.sft.moving))]

@@ -1,4 +1,7 @@
-"""Computes a run's status from its ledger and lease: tenants, stages, remaining time, cost and failures.
+"""Computes a run's status: tenants, stages, remaining time, cost and failures.
+
+The sources are the ledger, which records each identity's state, and the driver's lease file, which shows whether the
+driver is alive.
 
 Everything is read from storage, so no cluster is needed. Costs are in device-seconds: one GPU for one second, or one
 worker process for one second if the recipe gives it no GPU.
@@ -38,9 +41,10 @@ class Driver:
     """The run's current driver process, or its most recent one.
 
     Attributes:
-        state: NEVER, DRIVING, STOPPED (it exited with work left), ENDED (it exited with no work left) or LOST (its
-            heartbeat stopped).
-        heard_s: seconds since the last heartbeat. This compares the driver's clock with the reader's.
+        state: NEVER (no driver has started), DRIVING (it is running), STOPPED (it exited with work left), ENDED (it
+            exited with no work left) or LOST (its heartbeat stopped).
+        fence: the sequence number of this driver among all drivers that have started on the run.
+        heard_s: seconds since the last heartbeat. Clock skew between the driver's machine and this one affects it.
     """
 
     state: str
@@ -65,7 +69,13 @@ class Driver:
 
 @dataclass(frozen=True)
 class Tenant:
-    """One owner's identities in a run: counts by state and stage, device-seconds, and the longest current wait."""
+    """The status of all identities that one tenant owns in a run.
+
+    Attributes:
+        states, stages: the number of identities in each state, and of running identities in each stage.
+        seconds: the device-seconds (GPU-seconds, or worker-seconds without GPUs) used, by category.
+        oldest_wait_s: how long the oldest waiting identity has waited, or None if none is waiting.
+    """
 
     owner: str
     states: Counter[str]
@@ -126,7 +136,9 @@ def read(run: Run, now: float | None = None, not_consented: Mapping[str, str] | 
     """Read a run's status from storage.
 
     Args:
-        not_consented: an earlier result of `refusals.refused`. With None, consent is not reported.
+        now: the current time in Unix seconds. None reads the clock.
+        not_consented: maps each identity whose adapters may not be used to the reason, as `refusals.refused` returns
+            it. With None, the status reports nothing about consent.
 
     Raises:
         NoRun: no run has started at this location.
@@ -202,7 +214,11 @@ def _driver(latest: dict[str, Any] | None, records: list[Record], now: float) ->
 
 
 def _remaining_seconds(records: list[Record], began: float, now: float) -> float | None:
-    """Estimate the remaining time from the current driver's progress. Partly finished identities count in part."""
+    """Estimate the run's remaining seconds from the rate of progress since the driver started at `began`.
+
+    An unfinished identity counts by the fraction of its work that is done. Returns None if no work is left, or if it is
+    too early to measure a rate.
+    """
     elapsed = now - began
     open_records = [record for record in records if record.state in (ledger.WAITING, ledger.RUNNING)]
     completed = sum(1.0 for record in records if record.ended is not None and record.ended >= began)
@@ -215,7 +231,10 @@ def _remaining_seconds(records: list[Record], began: float, now: float) -> float
 
 
 def _fraction_done(record: Record) -> float:
-    """Return an identity's progress from 0 to 1. Stages have equal weight, and the current one counts by its steps."""
+    """Return an identity's progress from 0 to 1, giving all stages equal weight.
+
+    progress = (finished stages + finished fraction of the current stage) / number of stages
+    """
     if record.stage not in ledger.STAGES:
         return 0.0
     part = record.done / record.total if record.total else 0.0

@@ -1,4 +1,4 @@
-"""Renders a run's status in a terminal, as tables that fit one screen or as a live view that ends with the run."""
+"""Renders a run's status in a terminal, either once as compact tables or as a live view that keeps updating."""
 
 from __future__ import annotations
 
@@ -134,7 +134,7 @@ def render_failures(status: Status, page: int = 1) -> RenderableType:
 
 
 def _planned(plan: Plan, done: Sequence[Record]) -> Table:
-    """Return a table of GPU-hours per person by stage: the estimate, and the mean of the finished identities."""
+    """Return a table that compares the estimated GPU-hours per person with the measured mean, for each stage."""
     rows = []
     for name, seconds in plan.person_seconds().items():
         used = sum(record.seconds.get(name, 0.0) for record in done) / len(done) if done else None

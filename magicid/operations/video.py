@@ -61,7 +61,10 @@ def generate_video(
 
 
 def _steering(backbone: PipelineBackbone, run: Run, identity_id: str, seed: int) -> list[Steering]:
-    """Return the steering that the recipe asks for. It needs the run's embeddings of the person's photos."""
+    """Return the guidance that steers sampling toward the person's face, as a list with one element.
+
+    The list is empty if the recipe disables steering, or if the run has no face embeddings of the person's photos.
+    """
     from magicid.clips.steering import Steerer
 
     recipe = backbone.recipe
@@ -75,7 +78,10 @@ def _steering(backbone: PipelineBackbone, run: Run, identity_id: str, seed: int)
 
 
 def _signed(video: bytes, recipe: Recipe, version: str) -> bytes:
-    """Mark the video as AI-generated, as the endpoint does. The certificate is used once, so no verifier trusts it."""
+    """Return the video with signed metadata that marks it as AI-generated, as the endpoint does.
+
+    The signature uses a throwaway self-made certificate, so verifiers will not trust the signer.
+    """
     claim = provenance.Claim(recipe.name, base_sha256(recipe), version, datetime.now(UTC).isoformat(timespec="seconds"))
     with tempfile.TemporaryDirectory() as folder:
         return provenance.sign(video, claim, provenance.Signer.self_made(f"{folder}/certificate"))

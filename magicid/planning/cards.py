@@ -44,7 +44,11 @@ def get(name: str) -> Card:
 
 
 def called(device: str) -> Card | None:
-    """Return the model of a device name such as "NVIDIA H100 80GB HBM3", or None for another board or model."""
+    """Return the known GPU model that matches a device name such as "NVIDIA H100 80GB HBM3".
+
+    Returns None for an unknown model. It also returns None for PCIe and NVL variants, because the listed speeds do not
+    apply to them.
+    """
     if any(board in device.upper() for board in ("PCIE", "NVL")):
         return None
     return next((card for card in CARDS.values() if re.search(rf"\b{card.title}\b", device)), None)

@@ -1,7 +1,7 @@
-"""Counts the floating-point operations of a recipe's clips and training steps from the video model's sizes.
+"""Counts the floating-point operations (FLOPs) of sampling clips and of training steps, from the model's sizes.
 
-No model is loaded. The count leaves out the VAE, the text encoders, the reward models and the LoRA's own products
-(under 1 % of a step).
+No model is loaded. The count excludes the VAE, the text encoders and the reward models. It also excludes the LoRA's own
+matrix products, which are under 1 % of a step.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ def training_flops(forward: Flops, *, checkpointing: bool) -> float:
 
 @dataclass(frozen=True)
 class Costs:
-    """The FLOPs of a run's units of work, for one recipe and model size."""
+    """Computes the FLOPs of one forward pass, one clip or one training step, for a given recipe and model size."""
 
     recipe: Recipe
     sizes: Sizes
 
     def forward(self, frames: int = 0) -> Flops:
-        """Return the FLOPs of one forward pass over a clip with so many frames (0: the recipe's)."""
+        """Return the FLOPs of one forward pass over a clip of `frames` frames. 0 uses `sampling.frames`."""
         return self.sizes.model.forward_flops(self.sizes.transformer, *self.sizes.tokens(self.recipe, frames))
 
     def clip(self, kind: str = schema.EVALUATION_CLIP) -> float:
@@ -56,10 +56,11 @@ class Costs:
         return sft.batch_size * ((1 - sft.pictures) * clip + sft.pictures * picture)
 
     def hpo_step(self) -> float:
-        """Return the FLOPs of one HPO step over its whole batch, when the reference's errors are cached.
+        """Return the FLOPs of one HPO step over the whole batch, assuming that the reference model's errors are cached.
 
-        A step trains on the winner and the loser. The face-identity loss adds one training pass and one reference
-        pass, for only one of the experts; the result is the mean over the experts.
+        Each preference pair costs two training passes, one for the winner and one for the loser. The face-identity loss
+        adds one training pass and one forward pass of the reference model. If the model has several expert
+        transformers, only one of them uses that loss, so its cost is divided by the number of experts.
         """
         training_pass = training_flops(self.forward(), checkpointing=self.recipe.trainer.gradient_checkpointing)
         experts = len(video_models.get(self.recipe.backbone.kind).experts)
@@ -67,14 +68,19 @@ class Costs:
         return self.recipe.hpo.batch_size * (2 * training_pass + face_loss)
 
     def reference_errors(self) -> float:
-        """Return the FLOPs of the reference's errors for one pair and noise draw, which are then cached."""
+        """Return the FLOPs of computing the frozen reference model's errors for one pair and one noise sample.
+
+        This takes two forward passes. Training caches the result, so the cost is paid once per pair and noise sample.
+        """
         return 2 * self.forward().total
 
 
 def new_draws(recipe: Recipe) -> int:
-    """Return how many distinct (pair, noise draw) combinations HPO visits if selection finds the maximum of pairs.
+    """Return how many distinct (preference pair, noise sample) combinations HPO trains on.
 
-    Pairs are visited in the order of `magicid.training.pairs.PairOrder`, each cycling through `hpo.noise_draws` draws.
+    The reference model must be evaluated once for each of them. The count assumes that selection finds as many pairs as
+    the recipe allows. Training takes the pairs in the order of `magicid.training.pairs.PairOrder`, and each pair cycles
+    through `hpo.noise_draws` fixed noise samples.
     """
     hpo, selection = recipe.hpo, recipe.selection
     visits = hpo.steps * hpo.batch_size

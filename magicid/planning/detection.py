@@ -30,7 +30,10 @@ class Gpu:
 
 
 def local_gpus() -> list[Gpu]:
-    """Return this machine's NVIDIA GPUs, or those that CUDA_VISIBLE_DEVICES names. [] if nvidia-smi cannot tell."""
+    """Return this machine's NVIDIA GPUs, limited to CUDA_VISIBLE_DEVICES if it is set.
+
+    Return [] if nvidia-smi fails.
+    """
     command = ["nvidia-smi", "--query-gpu=name,memory.total,compute_cap", "--format=csv,noheader,nounits"]
     if visible := os.environ.get("CUDA_VISIBLE_DEVICES"):
         command.append(f"--id={visible}")
@@ -45,10 +48,13 @@ def local_gpus() -> list[Gpu]:
 
 
 def usable_gib(recipe: Recipe, gpus: Sequence[Gpu], *, trains: bool = True) -> float:
-    """Return the GPU memory to plan for: `memory.gpu_gib`, or else the smallest GPU's, or 0 if neither is known.
+    """Return the GPU memory to plan for, in GiB.
+
+    This is the recipe's `memory.gpu_gib` if it is set, and otherwise the memory of the smallest GPU. It is 0 if neither
+    is known.
 
     Raises:
-        MagicIDError: a GPU is too old for the recipe; see `check_generation`.
+        MagicIDError: the recipe computes in bfloat16 and one of the GPUs does not support it.
     """
     for gpu in gpus:
         check_generation(recipe, gpu, trains=trains)
@@ -56,10 +62,10 @@ def usable_gib(recipe: Recipe, gpus: Sequence[Gpu], *, trains: bool = True) -> f
 
 
 def check_generation(recipe: Recipe, gpu: Gpu, *, trains: bool = True) -> None:
-    """Reject a GPU that is too old for the recipe's arithmetic.
+    """Check that a GPU's architecture is recent enough for the precision in which the recipe computes.
 
     Args:
-        trains: whether `trainer.precision` matters, as it does for a job but not for the endpoint.
+        trains: whether the GPU is also used for training, in which case `trainer.precision` is checked too.
 
     Raises:
         MagicIDError: the recipe computes in bfloat16 and the GPU does not support it.

@@ -1,4 +1,7 @@
-"""Fits a recipe to a GPU: `fit` chooses the memory-saving settings for `plan`, `check`, the job and the endpoint."""
+"""Chooses the memory-saving settings with which a recipe fits on a GPU.
+
+`magicid plan`, `magicid check`, the training job and the endpoint all use the function `fit` for this.
+"""
 
 from __future__ import annotations
 
@@ -37,14 +40,16 @@ _SHARE_KEYS = {
 
 @dataclass(frozen=True)
 class Fit:
-    """A recipe with the settings for one GPU size. If it does not fit, they are the most frugal ones.
+    """The result of fitting a recipe to a GPU of a given size.
+
+    If the recipe cannot fit, this holds the settings that need the least memory, and `fits` is False.
 
     Attributes:
-        recipe: with the chosen settings and GPU shares.
+        recipe: the recipe with the chosen settings, including the fraction of a GPU that each process requests.
         gpu_gib: usable memory of one GPU.
-        needs: process -> its estimated memory under these settings.
-        chosen: the memory-saving settings that `fit` enabled, by key.
-        replica: the endpoint's settings with the chosen cache size; None for a job.
+        needs: the estimated memory of each process under these settings, by process name.
+        chosen: the memory-saving settings that were enabled, by key.
+        replica: the endpoint's settings with the chosen cache size; None for a training job.
     """
 
     recipe: Recipe
@@ -60,7 +65,7 @@ class Fit:
 
     @property
     def host_gib(self) -> float:
-        """Host memory for each GPU: that of the most demanding process."""
+        """The host memory to provide per GPU, in GiB. It is the largest amount that any one process needs."""
         return max(need.host for need in self.needs.values())
 
     @property
@@ -85,7 +90,10 @@ class Fit:
         )
 
     def warnings(self) -> list[str]:
-        """Name the explicit settings with which the GPU may run out of memory, although each process fits."""
+        """Return a warning for each user setting that may make the GPU run out of memory.
+
+        For a job, this is a GPU fraction smaller than the process needs. For a replica, it is a `max_batch` too large.
+        """
         if self.replica is not None:
             too_large = (
                 f"max_batch={self.replica.max_batch} needs {self.peak_gib:.1f} GiB, but the GPU has {self.gpu_gib:g}. "
@@ -103,10 +111,11 @@ class Fit:
 def fit(
     recipe: Recipe, sizes: Sizes, gpu_gib: float, *, explicit: Collection[str] = (), replica: Replica | None = None
 ) -> Fit:
-    """Choose the least harmful settings with which every process fits on one GPU. This is a pure function.
+    """Choose the memory-saving settings with which every process fits on one GPU. This is a pure function.
 
-    A setting is enabled only if no combination of less harmful ones is enough. For a job, each process's GPU share
-    is then raised to the fraction of the memory that it needs, so that Ray never overfills a GPU.
+    Settings that leave results unchanged are preferred. A setting is enabled only if no combination of less harmful
+    settings is enough. For a job, the fraction of a GPU that each process requests is then raised to match its memory,
+    so that Ray never places too many processes on one GPU.
 
     Args:
         gpu_gib: usable memory of one GPU.
@@ -114,7 +123,7 @@ def fit(
         replica: fit a serving replica with these settings instead of a job.
 
     Returns:
-        The result, also if the recipe does not fit: see `Fit.fits` and `require_fit`.
+        The chosen settings. No error is raised if the recipe does not fit: check `Fit.fits`, or use `require_fit`.
     """
     techniques = {key: value for key, value in LOSSLESS.items() if _value(recipe, key) is None}
     if replica is not None:
@@ -134,7 +143,11 @@ def fit(
 def fit_job_and_endpoint(
     recipe: Recipe, sizes: Sizes, gpu_gib: float, explicit: Collection[str] = ()
 ) -> tuple[Fit, Fit]:
-    """Call `fit` for a job, and for a replica with default settings that serves the recipe as that job stores it."""
+    """Choose the memory-saving settings for training and for serving, and return them as (job, endpoint).
+
+    The endpoint is fitted with default replica settings. It inherits those of the job's settings that change results,
+    because the job stores them in the run's recipe.
+    """
     job = fit(recipe, sizes, gpu_gib, explicit=explicit)
     inherited = job.lossy if job.fits else {}
     endpoint = fit(recipe.with_overrides(inherited), sizes, gpu_gib, explicit=explicit, replica=Replica())
@@ -144,10 +157,10 @@ def fit_job_and_endpoint(
 def require_fit(
     recipe: Recipe, sizes: Sizes, gpu_gib: float, *, explicit: Collection[str] = (), replica: Replica | None = None
 ) -> Fit:
-    """Call `fit`, and reject a GPU that is too small.
+    """Choose the memory-saving settings for a GPU as `fit` does, but raise an error if the GPU is too small.
 
-    A replica only has to fit a single video, because it splits a batch that runs out of memory. It never trades
-    results for a larger batch.
+    A serving replica only needs enough memory for one video, because it splits a batch that runs out of memory.
+    Settings that change results are never enabled just to allow a larger batch.
 
     Raises:
         GpuMemoryError: names the process that does not fit, and a setting or a shipped recipe that would.
@@ -163,7 +176,7 @@ def require_fit(
 
 
 def rejection(found: Fit, sizes: Sizes) -> GpuMemoryError:
-    """Return the error for a result that does not fit: the largest process, and what would fit instead."""
+    """Build the error for a recipe that does not fit the GPU. It names the largest process and suggests remedies."""
     name = max(found.needs, key=lambda name: found.needs[name].total)
     return GpuMemoryError(
         f"recipe {found.recipe.name} does not fit a GPU with {found.gpu_gib:g} GiB: {name} needs an estimated "
@@ -175,7 +188,11 @@ def rejection(found: Fit, sizes: Sizes) -> GpuMemoryError:
 def _candidates(
     recipe: Recipe, sizes: Sizes, gpu_gib: float, techniques: Mapping[str, Any], replica: Replica | None
 ) -> Iterator[Fit]:
-    """Yield every valid combination of the techniques. One is used only after all combinations of earlier ones."""
+    """Yield a memory estimate for every valid combination of the memory-saving settings in `techniques`.
+
+    `techniques` is ordered from least to most harmful. A setting first appears only after all combinations of the
+    settings before it have been yielded.
+    """
     for used in itertools.product((False, True), repeat=len(techniques)):
         chosen = dict(itertools.compress(techniques.items(), reversed(used)))
         with suppress(RecipeError):  # float8 cannot be combined with ZeRO-3

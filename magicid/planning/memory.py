@@ -1,10 +1,12 @@
 """Estimates the peak GPU memory of each process from model sizes alone, without loading anything.
 
-A process holds weights and adapters, plus the activations of its most demanding phase. The bytes per token and per
-pixel are in each video model's `MemoryProfile`. They were counted on a simulated GPU at the published model sizes, and
-tests/simulated_gpu/test_memory_estimates.py checks that each estimate lies between that count and 25 % above it.
+A process holds weights and adapters, plus the activations of its most demanding phase. Each video model's
+`MemoryProfile` gives the activation bytes per token and per pixel. These figures were measured on a simulated GPU at
+the published model sizes. tests/simulated_gpu/test_memory_estimates.py checks that each estimate is between 0 and 25 %
+above the simulated peak.
 
-The count covers live tensors only. `CUDA_OVERHEAD_GIB` is added for the rest; no real GPU has confirmed that value.
+The simulation counts only live tensors. `CUDA_OVERHEAD_GIB` is added for all other GPU memory; that value has not been
+confirmed on a real GPU.
 """
 
 from __future__ import annotations
@@ -62,9 +64,10 @@ class Replica:
 
 
 def training_memory(recipe: Recipe, size: Sizes) -> MemoryNeed:
-    """Estimate a training worker in HPO, which needs more than SFT.
+    """Estimate a training worker's peak memory. The estimate is for HPO, which needs more memory than SFT.
 
-    Its peak is either in the backward pass of one block, or where the face loss decodes the largest permitted face.
+    The peak occurs either in the backward pass of one transformer block, or when the face-identity loss decodes a face
+    region of the maximum size.
     """
     trainer, profile = recipe.trainer, size.model.memory_profile(size.transformer)
     weights = loaded = _transformer_bytes(recipe, size)
@@ -93,16 +96,20 @@ def training_memory(recipe: Recipe, size: Sizes) -> MemoryNeed:
 
 
 def sampling_memory(recipe: Recipe, size: Sizes) -> MemoryNeed:
-    """Estimate a generator, which encodes a prompt, denoises one clip and decodes it, one after the other."""
+    """Estimate the peak memory of a process that generates clips.
+
+    It encodes the prompt, denoises and decodes in sequence, so only the largest of these phases' activations counts.
+    """
     weights, text_encoding, host = _pipeline_bytes(recipe, size)
     activations = max(text_encoding, _forward_bytes(recipe, size), _decoding_bytes(recipe, size))
     return _need(weights, adapter_bytes(recipe, size), activations, host, on_gpu=recipe.resources.generator.gpus > 0)
 
 
 def replica_memory(recipe: Recipe, size: Sizes, replica: Replica) -> MemoryNeed:
-    """Estimate a serving replica on a GPU, with a full batch of two-person videos and a full adapter cache.
+    """Estimate a serving replica's peak GPU memory, with a full batch of two-person videos and a full adapter cache.
 
-    It decodes one video while it denoises the next batch. Steering, which any request may ask for, pauses both.
+    A replica decodes one video while it denoises the next batch, so the activations of these two phases add up. Any
+    request may also ask for face steering. Steering pauses both phases, so its activations are not added to theirs.
     """
     weights, text_encoding, host = _pipeline_bytes(recipe, size)
     adapter = adapter_bytes(recipe, size)
@@ -117,7 +124,11 @@ def replica_memory(recipe: Recipe, size: Sizes, replica: Replica) -> MemoryNeed:
 
 
 def motion_memory(recipe: Recipe) -> MemoryNeed:
-    """Estimate RAFT (large) on a GPU. It correlates all pairs of 8x8 cells, for a few pairs of frames at once."""
+    """Estimate the peak GPU memory of the motion reward's optical-flow model, RAFT (large).
+
+    RAFT correlates every 8x8-pixel cell of one frame with every cell of the next. It processes a few frame pairs at
+    once.
+    """
     pixels = recipe.sampling.height * recipe.sampling.width
     correlations = (pixels // 64) ** 2
     batch = max(1, min(MAX_FLOW_BATCH, recipe.sampling.frames - 1, CORRELATION_VALUES // correlations))
@@ -127,14 +138,17 @@ def motion_memory(recipe: Recipe) -> MemoryNeed:
 
 
 def semantics_memory(recipe: Recipe, size: Sizes) -> MemoryNeed:
-    """Estimate the vision-language model on a GPU, in bfloat16. The activations are those of Qwen2.5-VL-7B."""
+    """Estimate the peak GPU memory of the vision-language reward model in bfloat16.
+
+    The activations are estimated for Qwen2.5-VL-7B, even if the recipe names another model.
+    """
     pixels = recipe.rewards.semantics_frames * recipe.sampling.height * recipe.sampling.width
     weights = 2 * size.semantics_parameters
     return _need(weights, 0.0, 150 * pixels, weights, on_gpu=True)
 
 
 def adapter_bytes(recipe: Recipe, size: Sizes) -> int:
-    """Return the size of one person's adapter, for all experts, when it is loaded for sampling."""
+    """Return the bytes that one person's adapter occupies during sampling, summed over all expert transformers."""
     return int(len(size.model.experts) * _adapter_parameters(recipe, size) * _BYTES[recipe.backbone.dtype])
 
 
@@ -160,7 +174,7 @@ def _float8_source_bytes(recipe: Recipe, size: Sizes) -> float:
 
 
 def _pipeline_bytes(recipe: Recipe, size: Sizes) -> tuple[float, float, float]:
-    """Return a whole pipeline's weights on the GPU, what encoding a prompt adds to them, and its host memory."""
+    """Return a sampling pipeline's memory in bytes: (GPU weights, extra GPU memory to encode a prompt, host memory)."""
     experts, text = len(size.model.experts), size.parameters.text * _BYTES[recipe.backbone.dtype]
     video = experts * _transformer_bytes(recipe, size) + _vae_bytes(recipe, size)
     host = video + text + experts * _float8_source_bytes(recipe, size)
@@ -170,7 +184,10 @@ def _pipeline_bytes(recipe: Recipe, size: Sizes) -> tuple[float, float, float]:
 
 
 def _activation_unit(recipe: Recipe, size: Sizes) -> float:
-    """Return what a profile's bytes per token and hidden dimension are multiplied by for one clip."""
+    """Return the factor that converts a `MemoryProfile` coefficient into the activation bytes of one clip.
+
+    factor = tokens * hidden size * bytes per value / 2, because the coefficients assume 2-byte values.
+    """
     return sum(size.tokens(recipe)) * size.width * _BYTES[recipe.backbone.dtype] / 2
 
 
@@ -188,12 +205,15 @@ def _vae_bytes(recipe: Recipe, size: Sizes) -> float:
 
 
 def _vae_scale(recipe: Recipe, size: Sizes) -> float:
-    """Return how much wider the VAE's numbers are than those that the profile was counted with."""
+    """Return the VAE's bytes per value in this recipe, divided by its bytes per value in a bfloat16 recipe.
+
+    The memory profiles were measured with bfloat16 recipes, so this factor scales their VAE activations.
+    """
     return _vae_item_bytes(recipe.backbone.dtype, size) / _vae_item_bytes("bfloat16", size)
 
 
 def _decoding_bytes(recipe: Recipe, size: Sizes) -> float:
-    """Return the activations of decoding or encoding one clip. The VAEs work through it a few frames at a time."""
+    """Return the VAE's peak activation bytes for decoding or encoding one clip, a few frames at a time."""
     profile, pixels = size.model.memory_profile(size.transformer), recipe.sampling.height * recipe.sampling.width
     tiled = recipe.backbone.tile_vae or profile.always_tiled
     network = profile.decoding * _vae_scale(recipe, size) * (min(pixels, profile.tile_pixels) if tiled else pixels)
@@ -202,7 +222,10 @@ def _decoding_bytes(recipe: Recipe, size: Sizes) -> float:
 
 
 def _face_bytes(recipe: Recipe, size: Sizes) -> float:
-    """Return the activations of decoding the largest permitted face with a gradient, in one frame or in several."""
+    """Return the activation bytes for decoding a face region of the maximum size with gradients enabled.
+
+    The region may cover one frame or be spread over several frames. The result is for the more expensive case.
+    """
     profile, pixels = size.model.memory_profile(size.transformer), recipe.sampling.height * recipe.sampling.width
     close_up = profile.first_frame_gradient * min(FACE_PIXELS, pixels)
     several_frames = profile.frames_gradient * min(FACE_PIXELS, recipe.sampling.frames * pixels)

@@ -1,7 +1,7 @@
 """Estimates a run's cost before it starts: GPU-hours for each stage and person, and memory for each process.
 
-Times are FLOP counts (costs.py) divided by a stated fraction of the GPU's peak speed, which `magicid rehearse` can
-measure. They leave out model loading, the VAE and the reward models.
+time = FLOPs / (utilisation * the GPU's peak speed). costs.py counts the FLOPs. The utilisation is an assumption, and
+`magicid rehearse` can measure the real speed. The times exclude model loading, the VAE and the reward models.
 """
 
 from __future__ import annotations
@@ -30,14 +30,15 @@ VALIDATION = "choice of the best adapter"
 
 @dataclass(frozen=True)
 class Stage:
-    """One kind of work in a run.
+    """The estimated work of one stage of a run, such as SFT or generating a set of clips.
 
     Attributes:
         amount: its size in words, such as "36 clips".
         flops: its total FLOPs.
-        gpus: the most GPUs that can share it.
-        busy: the ledger's category for it: SFT, HPO or CLIPS.
-        per: PERSON; EVALUATION, which is per person but optional; or CLASS_WORD, which people of one class word share.
+        gpus: the maximum number of GPUs that can work on it in parallel.
+        busy: the cost category under which a run records its GPU time: SFT, HPO or CLIPS.
+        per: how often it runs. PERSON is once per person. EVALUATION is also once per person, but optional. CLASS_WORD
+            is once for all people whose prompts use the same noun, such as "woman".
     """
 
     name: str
@@ -53,7 +54,10 @@ class Stage:
 
 
 def stages(recipe: Recipe, costs: Costs) -> list[Stage]:
-    """Return the work for one person and one class word, in the order in which it runs."""
+    """Return the stages that are needed to train and evaluate one person, in the order in which they run.
+
+    The list includes the base model's clips, which people with the same class word (such as "woman") share.
+    """
     sft, hpo, evaluation = recipe.sft, recipe.hpo, recipe.evaluation
     experts = len(video_models.get(recipe.backbone.kind).experts)  # each is trained for all steps
 
@@ -85,13 +89,13 @@ def stages(recipe: Recipe, costs: Costs) -> list[Stage]:
 
 @dataclass(frozen=True)
 class Plan:
-    """The cost of a recipe on one GPU model.
+    """The estimated GPU time and memory of a recipe on one GPU model.
 
     Attributes:
         source: where the model's sizes were read.
         share: the assumed fraction of the GPU's peak speed.
-        memory: process -> its estimated memory with the settings that are chosen for the GPU.
-        job, endpoint: those settings, for the job and for a serving replica.
+        memory: the estimated memory of each process with the chosen memory-saving settings, by process name.
+        job, endpoint: the memory-saving settings chosen for the training job and for a serving replica.
     """
 
     recipe: Recipe
@@ -113,18 +117,21 @@ class Plan:
         return self.share * self.card.tflops * 1e12
 
     def with_cache(self) -> Plan:
-        """Return the plan with `backbone.cache = "first-block"`, using its published speed-up."""
+        """Return a copy of the plan in which clips are generated with `backbone.cache = "first-block"`.
+
+        The copy assumes the speed-up that diffusers has published for this cache.
+        """
         stages = [
             replace(stage, flops=stage.flops / CACHE_FACTOR) if stage.busy == CLIPS else stage for stage in self.stages
         ]
         return replace(self, stages=stages)
 
     def total(self, people: int) -> float:
-        """Return the GPU-hours for so many people who share a class word, including the evaluation."""
+        """Return the GPU-hours to train and evaluate `people` people who share the base model's clips."""
         return people * self.hours(PERSON, EVALUATION) + self.hours(CLASS_WORD)
 
     def hours_on(self, gpus: int, people: int) -> float:
-        """Return a lower bound on the hours until all people are finished on so many GPUs.
+        """Return a lower bound on the wall-clock hours to finish `people` people on `gpus` GPUs.
 
         It assumes that all GPUs are busy, that one person's stages run in sequence, and that the recipe's limits on
         slots and generators apply.
@@ -142,7 +149,7 @@ class Plan:
         return max(bounds)
 
     def person_seconds(self) -> dict[str, float]:
-        """Return one person's GPU-seconds, including the evaluation, by the ledger's categories."""
+        """Return one person's GPU-seconds for SFT, HPO and clip generation, including the evaluation's clips."""
         seconds = dict.fromkeys((SFT, HPO, CLIPS), 0.0)
         for stage in self.stages:
             if stage.per != CLASS_WORD:
@@ -179,7 +186,10 @@ def plan(
 
 
 def of_run(recipe: Recipe) -> Plan | None:
-    """Return the plan to compare a run with, or None if it uses no GPU or its model sizes are unreadable."""
+    """Return the cost estimate that is shown next to a run's measured cost.
+
+    Returns None if the run uses no GPU, or if the model's sizes cannot be read.
+    """
     if not recipe.resources.worker_gpus:
         return None
     try:
@@ -200,13 +210,13 @@ def sentence(planned: Plan) -> str:
 def to_json(planned: Plan, people: int, gpus: int) -> dict[str, Any]:
     """Return the plan as JSON values for scripts. Keys are never removed, but new ones may be added.
 
-    recipe, sizes     its name; where the model's sizes were read
+    recipe, sizes     the recipe's name; where the model's sizes were read
     gpu, share        {name, tflops, gib}; the assumed fraction of that peak
     stages            [{name, amount, per, busy_with, flops, gpu_hours}]; per: person, evaluation, class word
     gpu_hours         {person, evaluation, class_word, all}; all is for `people` who share a class word
-    gpu_hours_cached  the same with `backbone.cache`, by its published factor
-    people, gpus      as asked
-    hours             a lower bound on the time until all are finished on so many GPUs
+    gpu_hours_cached  the same with `backbone.cache` enabled, assuming its published speed-up
+    people, gpus      the arguments of this function
+    hours             a lower bound on the time until all are finished on `gpus` GPUs
     memory_gib        process -> estimated GPU memory with the chosen settings
     host_memory_gib   process -> estimated host memory
     fits              process -> whether it fits on the GPU: yes or no

@@ -19,12 +19,14 @@ from magicid.recipe import Recipe
 
 
 class RandomBackbone(PipelineBackbone):
-    """A backbone that is created on its device without reading any file. It has no text encoders.
+    """A video model with random weights, created directly on its device without reading any file.
+
+    It has no text encoders.
 
     Args:
         sizes: the configurations of the transformer and the VAE.
-        parts: `transformer`, `vae` or both. The other part has a configuration but no weights.
-        only_clips: see `load_backbone`.
+        parts: the parts that get weights: `transformer`, `vae` or both. Any other part has only a configuration.
+        only_clips: whether the model is used only for sampling, which permits speed-ups that training cannot use.
     """
 
     def __init__(

@@ -1,9 +1,11 @@
-"""Runs each stage once at full size with random weights, to measure a new GPU before any download.
+"""Benchmarks a GPU by running each stage once at full size with random weights, before any model is downloaded.
 
-    transformer   one forward pass over a clip, of the 50 or more that sampling takes
+Such a benchmark is called a rehearsal. It has four parts:
+
+    transformer   one forward pass over a clip (sampling a clip takes 50 or more)
     vae           encoding and decoding one clip
     sft           one SFT step
-    hpo           one HPO step on a new pair, including the reference's errors
+    hpo           one HPO step on a new preference pair, including the reference model's forward passes
 
 Each part runs in its own process (`rehearsal_parts`), so that running out of memory ends only that part. A rehearsal
 needs torch, diffusers and peft, but no Ray, DeepSpeed, weights or network.
@@ -29,7 +31,10 @@ _BUSY = {"transformer": plan.CLIPS, "sft": plan.SFT, "hpo": plan.HPO}  # part ->
 
 
 def rehearse(part: str, recipe: Recipe) -> Row:
-    """Measure one of PARTS in a new process. If it runs out of memory, the row's `problem` says so."""
+    """Benchmark one part ("transformer", "vae", "sft" or "hpo") in a new process, and return its measurements.
+
+    Running out of memory raises no error; it is reported in the result's `problem` field.
+    """
     with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("spawn")) as pool:
         try:
             return pool.submit(_measure, part, recipe.model_dump(mode="json")).result()
@@ -46,7 +51,10 @@ def _measure(part: str, recipe: dict[str, Any]) -> Row:
 
 
 def hours_of_a_person(recipe: Recipe, rows: list[Row]) -> float | None:
-    """Return one person's hours, including the evaluation, at the latest measured speeds; None if one is missing."""
+    """Estimate the hours to train and evaluate one person, from the latest speeds in `rows` for this recipe.
+
+    Returns None unless the transformer, SFT and HPO have all been measured.
+    """
     speeds = {
         _BUSY[row.part]: row.tflops * 1e12
         for row in rows

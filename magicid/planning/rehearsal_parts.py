@@ -1,6 +1,7 @@
-"""Measures the parts of a rehearsal in this process.
+"""Runs and times the parts of the `magicid rehearse` benchmark (transformer, VAE, SFT, HPO) in this process.
 
-A GPU runs the whole model. A CPU runs one block of each kind on a small clip, and the time is extrapolated by FLOPs.
+On a GPU, the full model runs. On a CPU, one transformer block of each kind runs on a small clip, and the time is
+extrapolated to the full size in proportion to the FLOPs.
 """
 
 from __future__ import annotations
@@ -37,11 +38,14 @@ _VAE_FLOPS = 6e7  # roughly, to encode and decode one pixel of a frame; only use
 _SDPA = "aten::_scaled_dot_product_"
 
 Call = Callable[[int], tuple[float, float]]
-"""Runs a part on so many latent frames, and returns its seconds and FLOPs."""
+"""Runs a part on the given number of latent frames, and returns its seconds and FLOPs."""
 
 
 def measure(part: str, recipe: Recipe) -> Row:
-    """Run a part once and return its measurements. If it runs out of memory, the row's `problem` says so."""
+    """Benchmark one part ("transformer", "vae", "sft" or "hpo") in this process, and return its measurements.
+
+    Running out of memory raises no error; it is reported in the result's `problem` field.
+    """
     on_gpu = torch.cuda.is_available()
     device = torch.device("cuda" if on_gpu else "cpu")
     sft = recipe.sft.model_copy(update={"pictures": 0.0})  # the more expensive kind of step is measured
@@ -71,7 +75,7 @@ def measure(part: str, recipe: Recipe) -> Row:
 
 
 def _part_flops(part: str, costs: Costs) -> float:
-    """Return a part's FLOPs. The VAE's value is only proportional to them."""
+    """Return the FLOPs of one benchmark part. For the VAE, the value is only a rough, proportional estimate."""
     if part == "transformer":
         return costs.forward().total
     if part == "sft":
@@ -83,7 +87,7 @@ def _part_flops(part: str, costs: Costs) -> float:
 
 
 def _for_cpu(part: str, full_costs: Costs) -> Costs:
-    """Reduce a part to float32 and to a size that a CPU finishes in about half a minute."""
+    """Return a float32 version of the model and clip, shrunk until a CPU runs this part in about half a minute."""
     recipe = full_costs.recipe
     backbone = recipe.backbone.model_copy(update={"dtype": "float32"})
     trainer = recipe.trainer.model_copy(update={"precision": "float32"})
@@ -106,7 +110,10 @@ def _for_cpu(part: str, full_costs: Costs) -> Costs:
 
 
 def _describe_reduction(reduced_costs: Costs, full_costs: Costs) -> str:
-    """Describe the reduced size that runs, or return "" for the full size."""
+    """Describe how the model and clip were shrunk for a CPU, such as "num_layers 1 of 30".
+
+    Return "" if they were not.
+    """
     reductions = []
     for key in video_models.get(full_costs.recipe.backbone.kind).blocks:
         reduced, full = reduced_costs.sizes.transformer[key], full_costs.sizes.transformer[key]
@@ -124,7 +131,7 @@ def _describe_reduction(reduced_costs: Costs, full_costs: Costs) -> str:
 
 
 def _transformer(costs: Costs, device: torch.device) -> tuple[Call, int]:
-    """Prepare one forward pass, as in sampling."""
+    """Return a function that times one transformer forward pass, and the clip's number of latent frames."""
     backbone = RandomBackbone(costs.recipe, costs.sizes, parts=("transformer",), device=device, only_clips=True)
     text, guidance = _text(costs, device), costs.recipe.sampling.guidance_scale
 
@@ -141,7 +148,7 @@ def _transformer(costs: Costs, device: torch.device) -> tuple[Call, int]:
 
 
 def _vae(costs: Costs, device: torch.device) -> tuple[Call, int]:
-    """Prepare the encoding and decoding of one clip."""
+    """Return a function that times the VAE's encoding and decoding of one clip, and its number of latent frames."""
     backbone = RandomBackbone(costs.recipe, costs.sizes, parts=("vae",), device=device)
     sampling, step = costs.recipe.sampling, costs.sizes.temporal
 
@@ -155,7 +162,7 @@ def _vae(costs: Costs, device: torch.device) -> tuple[Call, int]:
 
 
 def _sft(costs: Costs, device: torch.device) -> tuple[Call, int]:
-    """Prepare one SFT step, which the training loop times itself."""
+    """Return a function that runs and times one SFT step, and the clip's number of latent frames."""
     backbone, engine = _trainer(costs, device)
     recipe, text = costs.recipe, _text(costs, torch.device("cpu"))
     settings = recipe.sft.model_copy(update={"steps": 1})
@@ -187,7 +194,7 @@ class _RandomPairs:
 
     @property
     def sha256(self) -> str:
-        """An empty hash, because a rehearsal never resumes."""
+        """An empty string. Training uses this hash only when it resumes, which a benchmark never does."""
         return ""
 
     def __getitem__(self, pair_id: str) -> PairTensors:
@@ -197,7 +204,10 @@ class _RandomPairs:
 
 
 class _RandomRecogniser:
-    """A stand-in for the face recogniser. Decoding the face dominates the cost of the face-identity loss."""
+    """A trivial stand-in for the face recogniser in benchmarks.
+
+    The real one is not needed, because the VAE's decoding dominates the cost of the face-identity loss.
+    """
 
     def region(self, landmarks_N52: np.ndarray) -> tuple[float, float, float, float]:
         """Return the bounding box of the landmarks."""
@@ -205,7 +215,7 @@ class _RandomRecogniser:
         return (*points.min(0).tolist(), *points.max(0).tolist())
 
     def align(self, pictures_NCHW: Tensor, landmarks_N52: np.ndarray) -> Tensor:
-        """Return the whole pictures, reduced to 16x16."""
+        """Downsample each picture to 16x16 pixels, ignoring the landmarks."""
         return F.adaptive_avg_pool2d(pictures_NCHW, 16)
 
     def embed_crops(self, crops_NCHW: Tensor) -> Tensor:
@@ -225,7 +235,7 @@ def _face_loss_inputs(costs: Costs, device: torch.device, latents: torch.Size) -
 
 
 def _hpo(costs: Costs, device: torch.device) -> tuple[Call, int]:
-    """Prepare one HPO step, which the training loop times itself."""
+    """Return a function that runs and times one HPO step, and the clip's number of latent frames."""
     backbone, engine = _trainer(costs, device)
     recipe = costs.recipe
     settings = recipe.hpo.model_copy(update={"steps": 1, "validate_every": 0})
@@ -263,7 +273,7 @@ def _text(costs: Costs, device: torch.device) -> dict[str, torch.Tensor]:
 
 
 def _shape(backbone: RandomBackbone, frames: int) -> tuple[int, int, int, int]:
-    """Return the shape (C, F, H, W) of latents with so many latent frames."""
+    """Return the shape (channels, frames, height, width) of a clip's latents with `frames` latent frames."""
     channels, _, height, width = backbone.latent_shape()
     return channels, frames, height, width
 

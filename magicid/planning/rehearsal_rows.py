@@ -1,4 +1,4 @@
-"""Stores the measurements of rehearsals in a JSON Lines file."""
+"""Stores the results of the `magicid rehearse` benchmark in a JSON Lines file."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from magicid.errors import StorageError
 
 @dataclass(frozen=True)
 class Row:
-    """The measurements of one part of a rehearsal.
+    """The measurements of one part (transformer, VAE, SFT or HPO) of the `magicid rehearse` benchmark.
 
     Attributes:
         recipe: the recipe's name and content hash.
-        ran: the reduced size that ran, or "" if it was the full size.
+        ran: how the model and the clip were shrunk for a CPU, or "" if they ran at full size.
         seconds: the time at full size, extrapolated by FLOPs if a reduced size ran.
-        measured_s: the time of what actually ran.
+        measured_s: the measured time, before any extrapolation.
         tflops: the achieved speed, in 10^12 operations per second.
         peak_gib: peak GPU memory, or the whole process's memory on a CPU.
         attention: the scaled-dot-product attention kernels that torch used.
@@ -38,7 +38,10 @@ class Row:
 
 
 def prepare(file: Path) -> None:
-    """Check that rows can be appended to the file, before minutes are spent. Raises StorageError."""
+    """Check that results can be appended to the file, so that a bad path fails before the benchmark starts.
+
+    Raises StorageError if the file is not writable or contains anything other than benchmark results.
+    """
     _append(file, "")
     read(file)
 
@@ -57,7 +60,7 @@ def _append(file: Path, text: str) -> None:
 
 
 def read(file: Path) -> list[Row]:
-    """Return the rows in the file. Raises StorageError if it has other content."""
+    """Return the benchmark results in the file. Raises StorageError if it is unreadable or contains anything else."""
     try:
         rows = [json.loads(line) for line in file.read_text().splitlines()]
         return [Row(**{**row, "recipe": tuple(row["recipe"]), "attention": tuple(row["attention"])}) for row in rows]

@@ -1,4 +1,4 @@
-"""The sizes of a recipe's models: read from their folders, or as published if they are not on this machine."""
+"""Finds the sizes of a recipe's models, from their local folders or else from the published figures."""
 
 from __future__ import annotations
 
@@ -52,13 +52,13 @@ class Sizes:
 
     @property
     def patch(self) -> int:
-        """Pixels per token, along the height and the width."""
+        """The side length, in pixels, of the square image area that one transformer token covers."""
         spatial = self.vae.get("spatial_compression_ratio", self.vae.get("scale_factor_spatial", 8))
         patch = self.transformer.get("patch_size", 2)
         return int(spatial * (patch if isinstance(patch, int) else patch[-1]))
 
     def tokens(self, recipe: Recipe, frames: int = 0) -> tuple[int, int]:
-        """Return the tokens of a clip with so many frames (0: the recipe's) and the tokens of its prompt."""
+        """Return (video tokens, prompt tokens) for a clip of `frames` frames. 0 uses `sampling.frames`."""
         sampling = recipe.sampling
         latent_frames = ((frames or sampling.frames) - 1) // self.temporal + 1
         video = latent_frames * (sampling.height // self.patch) * (sampling.width // self.patch)
@@ -74,7 +74,9 @@ def published_sizes(recipe: Recipe) -> Sizes:
 
 
 def sizes(recipe: Recipe) -> Sizes:
-    """Return the sizes in the model folders on this machine, and the published sizes otherwise. Downloads nothing.
+    """Return the sizes of a recipe's models, without downloading anything.
+
+    They are read from the model folders if those are on this machine. Otherwise the published sizes are used.
 
     Raises:
         BackboneError: a folder holds another model, or its configuration cannot be read.

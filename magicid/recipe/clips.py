@@ -1,4 +1,4 @@
-"""Recipe sections for the clips of a run: their prompts, their number, their rewards and the pairs chosen from them."""
+"""Recipe sections that configure a run's prompts, generated clips, reward models and preference-pair selection."""
 
 from __future__ import annotations
 

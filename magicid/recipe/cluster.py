@@ -1,4 +1,4 @@
-"""Recipe sections for a run's cluster resources and their scheduling. These settings change no result."""
+"""Recipe sections for a run's cluster resources and scheduling. These settings do not affect the results."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class Resources(Section):
     semantics: Pool = Pool()
 
     def pool_cpus(self, rewards: Iterable[str] = ("identity", "motion", "semantics")) -> float:
-        """Return the CPUs for one generator and one process of each of these rewards' pools."""
+        """Return the total CPUs needed to run one clip generator plus one scorer for each reward in `rewards`."""
         pools: list[Pool] = [self.generator, *(getattr(self, name) for name in rewards)]
         return sum(pool.cpus for pool in pools)
 

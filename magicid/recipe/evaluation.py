@@ -66,5 +66,9 @@ class Evaluation(Section):
 
     @property
     def same_person(self) -> float | None:
-        """The verification threshold: `verified`, or else the recogniser's published one, or None."""
+        """The cosine similarity at or above which two faces count as the same person.
+
+        It is the setting `verified` if that is given, and otherwise the recogniser's published threshold. It is None if
+        neither is known.
+        """
         return self.verified or _SAME_PERSON.get(self.identity.rstrip("/").rpartition("/")[2])

@@ -1,4 +1,4 @@
-"""The GPU that a recipe is fitted to, and the lossless ways to save its memory. These settings change no result."""
+"""The recipe section for the GPU's memory size and for offloading. These settings do not affect the results."""
 
 from __future__ import annotations
 

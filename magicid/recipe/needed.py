@@ -14,19 +14,19 @@ USED = {"id": REWARD_NAMES[:1], "id+dy": REWARD_NAMES[:2], "all": REWARD_NAMES}
 
 
 def needs_base(settings: Selection) -> bool:
-    """Return whether a pair may contain a clip of the base model (V_s)."""
+    """Return whether the preference pairs can include clips from the base model, which must then be generated."""
     return bool(settings.static_pairs or settings.dynamic_pairs)
 
 
 def needs_still(settings: Selection) -> bool:
-    """Return whether a pair may contain a clip's repeated first frame (V_still)."""
+    """Return whether the preference pairs can include still clips, made by repeating a clip's first frame."""
     return bool(settings.still_pairs or (settings.dynamic_pairs and settings.fronts == "prompt"))
 
 
 def rewarded(recipe: Recipe) -> dict[str, tuple[str, ...]]:
-    """Return the kinds of clips that each reward model in use scores, by the model's key in `rewards`.
+    """Map each reward that the recipe uses ("identity", "motion", "semantics") to the kinds of clips that it scores.
 
-    The face recogniser is always included, because it also checks the photos.
+    "identity" is always present, because its face recogniser also checks the photos.
     """
     settings, hpo = recipe.selection, recipe.hpo
     if not hpo.steps:

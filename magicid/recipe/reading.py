@@ -44,7 +44,7 @@ def format_overrides(overrides: dict[str, Any]) -> list[str]:
 
 
 def _toml(value: Any) -> str:
-    """Return a value as inline TOML, which equals JSON except for tables."""
+    """Format a value as inline TOML. Dicts become inline tables, and all other values are written as in JSON."""
     if isinstance(value, dict):
         return "{" + ", ".join(f"{_toml(key)} = {_toml(item)}" for key, item in value.items()) + "}"
     return json.dumps(value, ensure_ascii=False, default=str)
@@ -60,9 +60,10 @@ def load(name_or_path: str | Path, overrides: dict[str, Any] | None = None) -> R
 
 
 def explicit_keys(name_or_path: str | Path, overrides: dict[str, Any] | None = None) -> set[str]:
-    """Return the dotted keys that the user set: the overrides, and the keys of a recipe file that is not shipped.
+    """Return the dotted recipe keys that the user set, through overrides or in their own recipe file.
 
-    Call it after `load` has accepted the same arguments.
+    Keys that a built-in recipe sets do not count. This function validates nothing, so call `load` with the same
+    arguments first.
     """
     name = str(name_or_path)
     own_values = {} if name in shipped() else tomllib.loads(_read(name))
@@ -83,7 +84,7 @@ def from_toml(text: str, name: str, overrides: dict[str, Any] | None = None) -> 
 
 
 def _values(text: str, name: str) -> dict[str, Any]:
-    """Parse TOML text, and merge it over the shipped recipe that its `extends` key names."""
+    """Parse a recipe's TOML text. If it has an `extends` key, take missing values from that built-in recipe."""
     try:
         values = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:

@@ -1,4 +1,4 @@
-"""Recipe sections for the adapter and its two training stages, SFT and HPO."""
+"""Recipe sections for the LoRA adapter and its two training stages, SFT and preference optimization (HPO)."""
 
 from __future__ import annotations
 

@@ -112,17 +112,24 @@ class Backbone(Section):
     def _without_unused(
         self, written: pydantic.SerializerFunctionWrapHandler, info: pydantic.SerializationInfo
     ) -> dict[str, Any]:
-        """Omit the unused OPTIONAL keys, so that recipes from before these keys keep their hashes and stored copies."""
+        """Omit optional keys, such as `compile` and `tile_vae`, from the serialised section when they are off.
+
+        Older recipes do not have these keys. Omitting them leaves the hashes and stored copies of those recipes
+        unchanged.
+        """
         return {
             key: value for key, value in written(self).items() if value or key not in OPTIONAL or info.exclude_unset
         }
 
     def rounding(self) -> set[str]:
-        """Return the keys that change a clip by no more than rounding, and may therefore differ when a run resumes."""
+        """Return the keys that affect a clip only through floating-point rounding.
+
+        They may change when a run resumes.
+        """
         return {"compile"} if "sage" in self.attention else {"compile", "attention"}  # sage quantises to 8 bits
 
     def of_clips(self) -> dict[str, Any]:
-        """Return the settings that a clip's id depends on."""
+        """Return the settings of this section that are hashed into a clip's id, because they affect its content."""
         return self.model_dump(mode="json", exclude={"path", "person_width", *self.rounding()})
 
 

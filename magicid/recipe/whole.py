@@ -35,7 +35,10 @@ S = TypeVar("S", bound=Section)
 
 
 def _with_defaults(section: S, values: Mapping[str, Any]) -> S:
-    """Return the section with `values` as defaults for the keys that it does not set. They still count as unset."""
+    """Return a copy of the section in which unset keys take their values from `values`.
+
+    Pydantic still treats the filled-in keys as unset, so they can be told apart from the user's own settings.
+    """
     given = section.model_fields_set
     values = {**dict(section), **{key: value for key, value in values.items() if key not in given}}
     return cast(S, type(section).model_construct(_fields_set=set(given), **values))
@@ -69,11 +72,14 @@ class Recipe(Section):
 
     @property
     def content_sha256(self) -> str:
-        """Hash of the settings that affect a run's results, on whichever cluster it runs."""
+        """Hash of the settings that affect a run's results. Cluster resources and scheduling are not included."""
         return sha256_json(self._content())
 
     def _content(self) -> dict[str, Any]:
-        """Return all settings except the NO_CONTENT sections and those that affect only rounding."""
+        """Return the settings that affect a run's results, as a nested dict.
+
+        This excludes resources, memory, scheduling and logging, and keys that affect only floating-point rounding.
+        """
         content = self.model_dump(mode="json", exclude=set(NO_CONTENT))
         content["evaluation"].pop("verified")  # only interprets a metric
         content["sampling"].pop("steering")  # only the endpoint steers
@@ -82,7 +88,7 @@ class Recipe(Section):
         return content
 
     def changes(self, before: Recipe) -> list[str]:
-        """List the result-changing differences from another recipe, such as `hpo.beta = 3 (was 100)`."""
+        """List the settings that differ from `before` and affect results, as lines like `hpo.beta = 3 (was 100)`."""
         current, previous = _dotted(self._content()), _dotted(before._content())
         return [
             f"{key} = {json.dumps(current.get(key))} (was {json.dumps(previous.get(key))})"
@@ -123,7 +129,7 @@ class Recipe(Section):
         return self
 
     def width_for(self, people: int) -> int:
-        """Return the width in pixels of a clip that shows so many people."""
+        """Return the width in pixels of a clip that shows `people` people."""
         person_width = self.backbone.person_width
         return max(people * person_width, self.sampling.width) if person_width and people > 1 else self.sampling.width
 
@@ -142,7 +148,10 @@ class Recipe(Section):
         }
 
     def without_effect(self) -> list[str]:
-        """Return the dotted keys that are set although their description says "without effect"."""
+        """Return the dotted keys of obsolete settings that have a non-default value, so that the user can be warned.
+
+        A setting counts as obsolete if its description contains the words "without effect".
+        """
         return list(_without_effect(self))
 
     def with_overrides(self, overrides: dict[str, Any]) -> Recipe:
@@ -153,7 +162,11 @@ class Recipe(Section):
         return validate(values, self.name)
 
     def for_identity(self, overrides: dict[str, str]) -> Recipe:
-        """Apply one identity's manifest overrides, which are TOML values for the sections sft, hpo and selection."""
+        """Return a copy of the recipe with one person's overrides from the manifest applied.
+
+        `overrides` maps dotted keys to values in TOML syntax. A key outside the sections `sft`, `hpo` and `selection`
+        raises RecipeError.
+        """
         parsed = {}
         for key, text in overrides.items():
             if key.split(".")[0] not in IDENTITY_SECTIONS:

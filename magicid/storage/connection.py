@@ -1,4 +1,4 @@
-"""Opens file systems, retries their transient errors, and converts all others to StorageError."""
+"""Opens fsspec file systems, retries transient errors, and converts all remaining errors to StorageError."""
 
 from __future__ import annotations
 
@@ -25,7 +25,10 @@ T = TypeVar("T")
 
 @contextmanager
 def wrap_storage_errors(verb: str, location: str | Path, action: str) -> Iterator[None]:
-    """Convert any exception in the block into a StorageError that names the location, the verb and the action."""
+    """Convert any exception in the block into a StorageError that reads "cannot <verb> <location>: <reason>".
+
+    `action` is the advice for the user, unless more specific advice is known for the error.
+    """
     try:
         yield
     except StorageError:
@@ -41,7 +44,10 @@ def wrap_storage_errors(verb: str, location: str | Path, action: str) -> Iterato
 
 
 def call_with_retries(verb: str, location: str | Path, action: str, operation: Callable[[], T]) -> T:
-    """Call `operation`, and retry it with growing pauses after a transient error. Raises StorageError."""
+    """Call `operation` and return its result, retrying transient errors with exponential backoff.
+
+    A final failure raises a StorageError that reads "cannot <verb> <location>", with `action` as its default advice.
+    """
     first_error: list[Exception] = []
 
     def attempt() -> T:

@@ -156,9 +156,9 @@ def remove(location: str | Path) -> None:
 
 
 def remove_partials(location: str | Path) -> None:
-    """Remove the temporary files that killed writers left beside a local file. The file itself is kept.
+    """Remove the temporary files that interrupted writes of a local file have left in its folder.
 
-    Raises StorageError when it cannot be removed.
+    The file itself is not removed. Raises StorageError if a temporary file cannot be removed.
     """
     fs, path = open_fs(location)
     if not isinstance(fs, LocalFileSystem):
@@ -176,7 +176,9 @@ def check_writable(location: str | Path) -> None:
 
 
 def check_creates_once(location: str | Path) -> None:
-    """Check with a probe file that `create_bytes` is exclusive, because some stores ignore the condition.
+    """Check that the storage refuses to create a file that already exists, by creating a probe file twice.
+
+    Some object stores ignore the condition of a conditional write and overwrite the file.
 
     Raises:
         StorageError: the store overwrote the probe, or the location is not writable.
@@ -202,7 +204,10 @@ def _make_folder(fs: fsspec.AbstractFileSystem, path: str) -> None:
 
 @contextmanager
 def _naming_missing_bucket(fs: fsspec.AbstractFileSystem, path: str) -> Iterator[None]:
-    """Report "not found" during a write to an object store as a missing bucket, which GCS does not name."""
+    """Turn FileNotFoundError from a write to an object store into an error that names the missing bucket.
+
+    GCS's own error does not say that the bucket is the cause.
+    """
     try:
         yield
     except FileNotFoundError as error:

@@ -55,7 +55,7 @@ def read_table(location: str | Path, columns: list[str] | None = None) -> list[d
 
 
 def iter_table(location: str | Path, columns: list[str] | None = None) -> Iterator[dict[str, Any]]:
-    """Yield the rows of a Parquet file one at a time, so that a large table is never held as Python objects."""
+    """Yield the rows of a Parquet file as dicts. Only one batch of rows is converted to Python objects at a time."""
     data = read_bytes(location)
     try:
         for batch in pq.ParquetFile(io.BytesIO(data)).iter_batches(_BATCH_ROWS, columns=columns):

@@ -28,7 +28,9 @@ def list_files(location: str | Path, suffix: str = "") -> list[str]:
 
 
 def list_relative(location: str | Path) -> list[str]:
-    """Return the relative paths of all files below a folder, including partial files; [] if it is missing.
+    """Return the relative paths of all files under a folder, or [] if the folder does not exist.
+
+    Temporary files of unfinished writes are included.
 
     Raises StorageError when the folder cannot be listed.
     """
@@ -45,17 +47,22 @@ def file_sizes(location: str | Path) -> dict[str, int]:
 
 
 def fingerprints(location: str | Path) -> dict[str, str]:
-    """Return, by relative path, a string that changes with each file below a folder; {} if it is missing.
+    """Map the relative path of each file under a folder to a string that changes whenever the file changes.
+
+    Returns {} if the folder does not exist.
 
     Raises:
-        StorageError: the folder cannot be listed. This call does not retry, because a request waits for it.
+        StorageError: the folder cannot be listed. The call is not retried, because an HTTP request is waiting for it.
     """
     with wrap_storage_errors("list", location, _LIST_ACTION):
         return {name: str(entry) for name, entry in _file_details(location, OSError).items()}
 
 
 def list_folder(location: str | Path) -> tuple[list[str], list[str]]:
-    """Return the names of the files and of the subfolders in a folder, which may be missing. Raises StorageError."""
+    """Return (file names, subfolder names) for the entries directly in a folder.
+
+    Both lists are empty if the folder does not exist. Raises StorageError if it cannot be listed.
+    """
     fs, path = open_fs(location)
 
     def list_once() -> tuple[list[str], list[str]]:

@@ -1,4 +1,4 @@
-"""Joins locations, and removes credentials from them before they are shown."""
+"""Joins paths and URLs, and removes credentials from URLs before they are displayed or logged."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ def join(base: str | Path, *parts: str) -> str:
 
 
 def public_name(location: str | Path) -> str:
-    """Return a location that is safe to show or log: a URL loses its credentials, query and fragment."""
+    """Return a location in a form that is safe to show or log, by removing a URL's credentials, query and fragment."""
     name = str(location)
     return re.split(r"[?#]", _USER_INFO.sub(r"\1", name))[0] if "://" in name else name
 
 
 def public_text(text: str) -> str:
-    """Apply `public_name` to every URL in a text, such as another library's error message."""
+    """Remove the credentials, query and fragment from every URL in a text, such as another library's error message."""
 
     def redact(match: re.Match[str]) -> str:
         url = match.group()

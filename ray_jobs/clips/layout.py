@@ -1,11 +1,12 @@
-"""Divides the stages of a pass into phases, each of which fits on one GPU.
+"""Groups the stages that generate and score clips into consecutive phases, each of which fits on one GPU.
 
 A stage's GPU share is the fraction of one GPU's memory that it needs. Stages whose shares total at most 1 run in one
 process, which requests that total from Ray. The remaining stages run in later phases, after that process has ended.
 
-A phase has at most one pool with GPUs, so no process holds a GPU while it waits for another one. A phase therefore
-finishes on one GPU, uses every further GPU that appears, and cannot deadlock with the pass of another wave. The layout
-depends only on the recipe, because an autoscaled cluster may have no GPU yet when a pass starts.
+A phase has at most one actor pool that uses GPUs, so no process holds a GPU while it waits for another GPU. A phase can
+therefore finish on a single GPU, can use any further GPU that appears, and cannot deadlock with another pipeline that
+runs at the same time. The grouping depends only on the recipe, because an autoscaled cluster may have no GPU yet when
+the pipeline starts.
 """
 
 from __future__ import annotations
@@ -31,11 +32,12 @@ class Process:
 
 @dataclass(frozen=True)
 class Phase:
-    """Actor pools that run at the same time.
+    """One or two Ray Data actor pools that run at the same time.
 
     Attributes:
-        processes: the process of the main pool, and optionally that of a pool of CPU scorers, into which it streams.
-        last: whether this is the last phase, which stores the rows.
+        processes: what each pool's actors run. The first entry is the main pool. An optional second entry is a pool of
+            CPU scorers, which receives the main pool's output.
+        last: whether this is the last phase, which writes the results to storage.
     """
 
     recipe: Recipe
@@ -50,7 +52,7 @@ class Phase:
 
 
 def phases(recipe: Recipe, stages: Sequence[type[ClipStage]]) -> list[Phase]:
-    """Return the phases that run `stages`, of which the generator must be the first."""
+    """Group `stages` into consecutive phases that each fit on one GPU. The first stage must be the clip generator."""
     resources = recipe.resources
     if not (resources.identity.gpus or resources.motion.gpus or resources.semantics.gpus):
         # Small models: starting a process for each of them would take longer than the clips do.

@@ -1,9 +1,10 @@
-"""Generates, scores and stores a list of clips in one finite pass through Ray Data actor pools.
+"""Generates, scores and stores a list of clips by streaming it through Ray Data actor pools. This is called a pass.
 
     missing clips ─ GenerateClips ─ ScoreMotion ─ ScoreSemantics ─ MeasureClips ─ ScoreIdentity ─▶ scored/ evaluation/
 
-Only the stages that have work run, in the phases that `layout.py` chooses. A phase that breaks is restarted with the
-clips that it has not finished. Generators store each clip at once, so an interrupted job never generates it again.
+Stages without work are skipped. `layout.py` groups the others into consecutive phases that each fit on one GPU. If a
+phase fails, it is restarted with its unfinished clips. Each clip is stored as soon as it is generated, so an
+interrupted job never generates it again.
 """
 
 from __future__ import annotations
@@ -38,12 +39,14 @@ def make(
     finished: Callable[[list[Made]], None],
     generated: Callable[[Sequence[Clip | Made]], None] = lambda _: None,
 ) -> dict[Key, Made]:
-    """Generate and score clips. The result for a clip that failed holds the reason.
+    """Generate and score the clips in `wanted`, and return a summary of each by (identity id, clip id).
+
+    A clip that fails raises no error. Its summary holds the reason instead.
 
     Args:
         job: the id of this driver process, under which attempts are counted.
-        finished: called with each block of clips once its rows are stored.
-        generated: called with each block of clips once it has left the first phase, which takes most of the time.
+        finished: called with each block of clips once its results are stored.
+        generated: called with each block of clips once it has been generated, which takes most of the time.
 
     Raises:
         MagicIDError: a phase failed repeatedly without finishing a clip.
@@ -73,7 +76,10 @@ def make(
 
 
 def _pass(phase: layout.Phase, run: Run, job: str, clips: Sequence[Clip]) -> Iterator[list[Any]]:
-    """Yield each block as it leaves a phase: `ScoredClip` rows, or `Made` from the last phase, which stores them."""
+    """Run the clips through one phase's actor pools, and yield each block of results as it finishes.
+
+    The last phase stores the results and yields `Made` summaries. Earlier phases yield `ScoredClip` objects.
+    """
     recipe, parts, main = phase.recipe, blocks(clips), phase.processes[0]
     if main.gpus:
         with WAITING_TRAINERS:  # block until the trainers that asked earlier have their GPUs
@@ -95,12 +101,18 @@ def _pass(phase: layout.Phase, run: Run, job: str, clips: Sequence[Clip]) -> Ite
 
 
 def key(clip: Clip | Made) -> Key:
-    """Return a clip's key. It includes the identity, because a base-model clip is measured against many people."""
+    """Return (identity id, clip id).
+
+    The clip id alone is not unique, as a base-model clip is scored for many people.
+    """
     return clip.identity_id, clip.clip_id
 
 
 def made_earlier(run: Run, wanted: Sequence[Clip]) -> dict[Key, Made]:
-    """Return the wanted clips that have a successful row in storage. Failed clips are left out, to be retried."""
+    """Return the summaries of those clips in `wanted` that are already generated, scored and stored.
+
+    Clips that failed are omitted, so that they are retried.
+    """
 
     def read_folder(folder: str, clips: Sequence[Clip]) -> dict[Key, Made]:
         row_class: type[ScoredClip | MetricRow] = MetricRow if is_measured(clips[0]) else ScoredClip
@@ -118,7 +130,7 @@ def made_earlier(run: Run, wanted: Sequence[Clip]) -> dict[Key, Made]:
 
 
 def blocks(clips: Sequence[Clip]) -> list[list[Clip]]:
-    """Split the clips, in order, into small blocks whose rows all belong in the same folder."""
+    """Split the clips into small blocks. The results of all clips in a block are stored in the same folder."""
     return [
         folder_clips[first : first + CLIPS_PER_BLOCK]
         for folder_clips in _by_folder(clips).values()

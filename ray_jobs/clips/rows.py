@@ -1,8 +1,8 @@
-"""Writes the rows of finished clips to the run directory, and returns small summaries for the driver.
+"""Writes the scores of finished clips to Parquet files in the run directory, and returns summaries for the driver.
 
-A row holds the face embeddings of every frame, and each identity has hundreds of clips. That is too much for one
-driver, so the last actor pool writes the rows itself. Each Parquet part is named after its clips, so a block that is
-processed twice after a node failure still leaves only one part.
+A clip's row holds a face embedding for every frame, and each identity has hundreds of clips. That is too much data to
+send to the driver, so the last actor pool writes the rows itself. Each file's name is a hash of its clips' ids, so a
+block that is processed twice after a node failure still produces only one file.
 """
 
 from __future__ import annotations
@@ -29,19 +29,23 @@ class MeasuredClip(ScoredClip):
 
 
 def is_measured(clip: Clip) -> bool:
-    """Return whether a clip is evaluated against one person, and therefore gets a `MetricRow`."""
+    """Return whether this is an evaluation clip whose metrics are to be computed for a specific person."""
     return clip.kind in (EVALUATION_CLIP, CURVE_CLIP) and clip.identity_id is not None
 
 
 def failure(row: ScoredClip | MetricRow) -> str | None:
-    """Return the error for which the next driver should retry a clip, or None. A missing face is not retried."""
+    """Return the clip's error if the clip should be retried when the run resumes, and otherwise None.
+
+    A clip in which no face was found is not retried.
+    """
     return row.error or (row.motion_error or row.semantics_error if isinstance(row, ScoredClip) else None)
 
 
 def best(rows: Iterable[Row]) -> dict[str, Row]:
-    """Return one row per clip id, whatever the order of `rows`.
+    """Choose one row for each clip id, from rows that may contain several attempts at the same clip.
 
-    A successful row is preferred to a failed one, and a row with a still clip (V_still) to an older row without it.
+    A successful row is preferred to a failed one. After that, a row is preferred if it also has the latents of the
+    clip's repeated first frame (`still_uri`), which older rows lack.
     """
     kept: dict[str, Row] = {}
     for row in sorted(rows, key=lambda row: (bool(failure(row)), not getattr(row, "still_uri", None))):
@@ -50,12 +54,15 @@ def best(rows: Iterable[Row]) -> dict[str, Row]:
 
 
 def block_name(clips: Sequence[Clip | Made]) -> str:
-    """Return a name for a block that depends only on which clips it contains."""
+    """Return a hash that identifies a set of clips, regardless of their order."""
     return sha256_json(sorted([clip.kind, clip.identity_id or "", clip.clip_id] for clip in clips))[:32]
 
 
 def keep(run: Run, clips: Sequence[ScoredClip]) -> list[Made]:
-    """Write the rows of a block, which must belong in one folder, and return their summaries. Raises StorageError."""
+    """Write the results of a block of clips to one Parquet file, and return a summary of each clip.
+
+    All clips must belong in the same folder. Raises StorageError if the file cannot be written.
+    """
     first = clips[0]
     name = f"{rows_folder(first)}/part-{block_name(clips)}.parquet"
     if is_measured(first):

@@ -8,14 +8,15 @@
 | MeasureClips    | video_uri, prompt         | a MetricRow beside the clip                                 |
 | ScoreIdentity   | video_uri                 | embeddings and landmarks of its faces, identity_error       |
 
-The last stage writes the rows to the run and returns a summary to the driver (rows.py). Rewards are computed for the
-clips by which pairs or an adapter are chosen, and metrics for the others. Each scorer passes the other clips through,
-so one pass serves both kinds and loads the video model once. Pixels stay in storage; rows carry a URI and a SHA-256.
+The last stage writes the rows to the run directory and returns a summary to the driver (rows.py). Rewards are computed
+for the clips that are used to choose preference pairs or an adapter, and metrics for the evaluation clips. A scorer
+passes on unchanged any clip that it need not score, so one pipeline handles both kinds and loads the video model only
+once. Rows contain no pixels, only each video's URI and SHA-256.
 
-A clip that fails carries the reason in its row and never ends the job. A clip that hangs or exhausts host memory ends
-its process, and is given up after its last attempt. A storage outage or a GPU that runs out of memory says nothing
-about the clip, so these errors break the pass, which is restarted. Each stage imports its model's libraries during
-setup, because importing all of them costs a process seconds.
+If a clip fails, the reason is stored in its row and the job continues. A clip that hangs or exhausts host memory kills
+its process, and is abandoned after its last attempt. A storage outage or a GPU out-of-memory error is not the clip's
+fault, so it fails the whole pipeline, which is then restarted. Each stage imports its model's libraries in `setup`,
+because importing the libraries of all stages would cost every process several seconds.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ from ray_jobs.ray_data import packed, unpacked
 
 
 class ClipStage:
-    """Base of the stages, which return the clips of a block in the order in which they received them.
+    """Base class of the stages that generate or score clips. A stage must preserve the order of the clips in a block.
 
     Args:
         job: the id of this driver process, under which attempts are counted.
@@ -105,7 +106,11 @@ class ClipStage:
 
 
 class Scorer(ClipStage):
-    """A stage that scores one clip at a time. A clip that fails or crashes the process gets an error, not a score."""
+    """Base class of the stages that score one clip at a time.
+
+    If scoring a clip raises an error or repeatedly crashes the process, the clip gets an error message instead of a
+    score.
+    """
 
     failure = ""  # the column that receives this stage's error message
 
@@ -131,7 +136,11 @@ class Scorer(ClipStage):
         return clip.kind in rewarded(recipe).get(cls.pool, ())
 
     def score(self, clip: ScoredClip, frames: np.ndarray, fps: int) -> ScoredClip:
-        """Return the clip with this stage's scores, computed from uint8 frames (F, H, W, 3). May raise any error."""
+        """Return the clip with this stage's scores added. The caller handles any error that this raises.
+
+        Args:
+            frames: the clip's pixels, uint8 with the shape (frames, height, width, 3).
+        """
         raise NotImplementedError(f"{self.name} must score a clip")
 
     def failed(self, clip: ScoredClip, reason: str) -> ScoredClip:
@@ -167,7 +176,10 @@ class GenerateClips(ClipStage):
 
 
 class ScoreIdentity(Scorer):
-    """Computes each frame's face embedding. The identity reward R_id for any person is then a dot product."""
+    """Computes the face embedding of each frame.
+
+    The identity reward for any person can later be computed from these embeddings with a dot product.
+    """
 
     name, pool, failure = "ScoreIdentity", "identity", "identity_error"
 
@@ -185,7 +197,7 @@ class ScoreIdentity(Scorer):
 
 
 class ScoreMotion(Scorer):
-    """Computes the motion reward R_dy: the mean optical-flow magnitude, in pixels per frame."""
+    """Computes the motion reward: the mean optical-flow magnitude, in pixels per frame."""
 
     name, pool, gpu_stage, failure = "ScoreMotion", "motion", "motion", "motion_error"
 
@@ -200,7 +212,7 @@ class ScoreMotion(Scorer):
 
 
 class ScoreSemantics(Scorer):
-    """Computes the prompt-following reward R_sem, from 1 to 10, with a vision-language model."""
+    """Rates how well a clip follows its prompt, from 1 to 10, with a vision-language model."""
 
     name, pool, gpu_stage, failure = "ScoreSemantics", "semantics", "semantics", "semantics_error"
 
@@ -225,13 +237,16 @@ class ScoreSemantics(Scorer):
 
 
 class MeasureClips(Scorer):
-    """Computes the evaluation metrics against the clip's identity, with networks that no reward uses."""
+    """Computes a clip's evaluation metrics for its person, using models that are separate from the reward models."""
 
     name, pool, gpu_stage = "MeasureClips", "identity", "evaluation"
 
     @classmethod
     def gpu_share(cls, recipe: Recipe) -> float:
-        """Return the motion pool's share if the recipe names a torch network, and otherwise the face recogniser's."""
+        """Return the fraction of one GPU that the evaluation's models need.
+
+        This is `resources.identity.gpus`. If any metric uses a torch model, it is at least `resources.motion.gpus`.
+        """
         wanted, resources = recipe.evaluation, recipe.resources
         in_torch = (
             wanted.motion not in ("", "dis") or wanted.pose not in ("", "landmarks")
@@ -273,7 +288,10 @@ class MeasureClips(Scorer):
 
 
 class StageGroup(ClipStage):
-    """The actor of a pool. It runs the stages given as `of` one after the other on each block."""
+    """A Ray Data actor that runs several stages in one process.
+
+    It applies the stages in `of` to each block in order.
+    """
 
     name = "StageGroup"
 

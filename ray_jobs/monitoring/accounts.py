@@ -26,9 +26,9 @@ FLAGGED_KINDS = ("adapter", "prompt")  # reported, but still published or used
 
 
 class Accounts:
-    """Reports the events of a run to the ledger, the console, Prometheus and OpenTelemetry.
+    """Reports a run's events to the ledger of identity states, the console, Prometheus and OpenTelemetry.
 
-    Several waves may call it at once. Events for an identity that has been deleted are dropped.
+    Several threads may call it at once. Events for an identity that has been deleted are dropped.
 
     Args:
         metrics: a `metrics.FleetMetrics`.
@@ -86,7 +86,10 @@ class Accounts:
             self.display.show(f"{stage} {identity_id}", int(done), int(total), note)
 
     def report(self) -> None:
-        """Update the Prometheus gauges and, for a large run, the overall progress bar. Log a ledger write error."""
+        """Update the Prometheus gauges and, for a large run, the overall progress bar.
+
+        If the ledger could not be written, this also logs that error once.
+        """
         records = list(self.ledger.records.values())
         self.metrics.report(records, self.clock())
         if len(records) > MAX_PROGRESS_BARS:
@@ -112,7 +115,10 @@ class Accounts:
         self.traces.attempts(identity_id, stage, tries)
 
     def add_training_time(self, identity_id: str, stage: str, seconds: float) -> None:
-        """Add the seconds of a running training to Prometheus. The ledger receives the total when it ends."""
+        """Add elapsed training time to the Prometheus counter while a training is still running.
+
+        The ledger is not updated here. It receives the total time when the training ends.
+        """
         self.metrics.spent(identity_id, {stage: seconds * self._devices[stage]})
 
     def add_clips(self, made: Sequence[Made]) -> None:
@@ -137,7 +143,7 @@ class Accounts:
         self.display.say(f"{verb} {kind} {name}: {error}", "yellow")
 
     def photos(self, row: ManifestRow, person: Identity) -> None:
-        """Report a checked person's skipped photos, and log the warnings about the remaining ones."""
+        """Report which of a person's photos failed the checks, and log any warnings about the accepted photos."""
         left_out = max(0, len(row.photos) - len(person.photos))  # each has a warning, and those come first
         for warning in person.warnings[:left_out]:
             self.reject("photo", row.id, MagicIDError(warning, "replace the photo, or leave it out"))
@@ -157,7 +163,7 @@ class Accounts:
             self.reject("clip", clip.clip_id, error)
 
     def reject_rows(self, rows: Sequence[Rejected]) -> None:
-        """Record each unreadable manifest row once, and log the first `MAX_LOGGED_ROWS` of them."""
+        """Record unreadable manifest rows that are not recorded yet, and log at most `MAX_LOGGED_ROWS` of them."""
         known = set(self.rejected)
         new = [row for row in dict.fromkeys(rows) if row not in known]
         with self._lock:

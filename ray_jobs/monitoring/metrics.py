@@ -28,9 +28,10 @@ IDENTITIES, OTHERS, SHARED = 100, "others", "shared"
 
 
 def devices(recipe: Recipe) -> dict[str, float]:
-    """Return, for each stage, the factor that converts its seconds into device-seconds.
+    """Return, for each stage, the factor that converts its elapsed seconds into GPU-seconds.
 
-    The factor is the stage's GPU share. In a run without GPU shares, it is 1 for each worker.
+    The factor is the number of GPUs that the stage requests, which may be a fraction. In a run without GPUs, each
+    worker process counts as 1.
     """
     resources = recipe.resources
     trainer = resources.workers_per_slot * (resources.worker_gpus or 1.0)
@@ -94,7 +95,11 @@ class FleetMetrics:
             self.ages.set(age, {"owner": owner})
 
     def label(self, identity_id: str | None) -> str:
-        """Return the value of the `identity` label: the id itself, `others` or `shared`."""
+        """Return the value of the Prometheus label `identity` for an id.
+
+        To bound the number of series, only the first 100 ids are used as they are, and later ones become `others`.
+        None, which stands for clips that several people share, becomes `shared`.
+        """
         if identity_id is None:
             return SHARED
         if len(self._named) < IDENTITIES:

@@ -23,7 +23,8 @@ def is_published(run: Run, identity_id: str, version: str | None) -> bool:
 def write_report(accounts: Accounts) -> str:
     """Write `rejected.parquet` and the self-contained HTML report, and return the report's location.
 
-    A failure is logged instead of raised, because the adapters are already published. The result is then a placeholder.
+    A failure is logged instead of raised, because the adapters are already published. In that case a placeholder text
+    is returned instead of the location.
     """
     from magicid.report import build_report
 
@@ -39,7 +40,7 @@ def write_report(accounts: Accounts) -> str:
 
 
 def _rejected(accounts: Accounts) -> list[Rejected]:
-    """Return this driver's rejections, together with the earlier ones that still apply."""
+    """Return the inputs that this job skipped or flagged, plus those from the run's earlier jobs that still apply."""
     earlier = accounts.run.read("rejected.parquet", Rejected) if accounts.run.has("rejected.parquet") else []
     done = {name for name, record in accounts.ledger.records.items() if record.state == ledger.DONE}
     kept = [

@@ -47,7 +47,10 @@ def check(recipe: Recipe, run: Run, job: str, rows: Sequence[ManifestRow]) -> It
 
 
 class PhotoChecker:
-    """A Ray Data actor that checks one person per task, because a bad photo can crash the process."""
+    """A Ray Data actor that checks photos.
+
+    Each task covers only one person, because a bad photo can crash the actor.
+    """
 
     def __init__(self, recipe: Recipe, run: Run, job: str) -> None:
         self.recipe, self.run, self.attempts = recipe, run, Attempts(run, job, recipe.repository.attempts)

@@ -19,14 +19,18 @@ def content_sha256(row: ManifestRow) -> str:
 
 
 def another_row(row: ManifestRow, since: str) -> IdentityError:
-    """Return the error for a row that changed after the event that `since` describes."""
+    """Build the error for a manifest row that has changed too late.
+
+    `since` completes the message "... has changed in the manifest since", as in "its photos were checked".
+    """
     return IdentityError(f"{row.id} has changed in the manifest since {since}", "give the changed row a new id")
 
 
 def is_as_begun(row: ManifestRow, run: Run, ledger: Ledger) -> bool:
-    """Return whether a row has the same settings and photos as when work on its identity started.
+    """Return whether a manifest row has the same settings and photos as when work on its identity started.
 
-    If the same photos have only moved, the ledger records their new location, so that a resume need not read them.
+    Photos that were only moved count as unchanged. Their new location is recorded in the ledger, so that a resumed run
+    need not read and compare them again.
     """
     record, row_sha256 = ledger.records[row.id], content_sha256(row)
     same = record.row_sha256 in ("", row_sha256)

@@ -1,7 +1,8 @@
 """Trains adapters with Ray Train. A worker loads the video model once and trains one identity after another.
 
-With GPUs, each slot has its own trainer, whose processes run on worker nodes, so a lost node costs the latest steps of
-one identity only. Without GPUs, one trainer has all workers.
+A slot is the group of workers that trains one identity. With GPUs, or with several workers per slot, each slot has its
+own Ray Train trainer, whose processes run on worker nodes. Losing a node therefore costs only the latest steps of one
+identity. Otherwise, all workers belong to a single trainer.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ def train(
     on_progress: Callable[[Turn], None],
     on_end: Callable[[str, Ended], None],
 ) -> None:
-    """Train these identities through one stage.
+    """Run the given trainings on Ray Train workers, and block until all of them have ended.
 
     Args:
         on_progress: called every second with each running training.
@@ -113,9 +114,10 @@ def train(
 
 
 def at_once(resources: Resources, people: int, cpus: float) -> int:
-    """Return how many of `people` identities are trained concurrently on a cluster with `cpus` CPUs.
+    """Return how many identities to train concurrently, when `people` are waiting and the cluster has `cpus` CPUs.
 
-    A single trainer that holds all workers cannot start until all of them fit, so the CPUs limit its size.
+    `resources.slots` is the upper limit. In a CPU-only run with one worker per identity, all workers belong to one Ray
+    Train trainer, which cannot start until all of them are scheduled. The number of CPUs is then a further limit.
     """
     limit = min(resources.slots or people, people)
     separate_trainers = resources.worker_gpus or resources.workers_per_slot > 1
@@ -157,9 +159,9 @@ remote_fit = ray.remote(num_cpus=0.1, memory=CONTROLLER_BYTES, max_retries=-1, m
 
 
 def _backend(recipe: Recipe) -> str:
-    """Return "nccl" if workers share a model and each has a whole, real GPU, and otherwise "gloo".
+    """Return the torch.distributed backend: "nccl" for data-parallel training on whole physical GPUs, or else "gloo".
 
-    Ray reports an accelerator type only for real GPUs.
+    Physical GPUs are detected by their accelerator type, which Ray does not report for merely logical GPUs.
     """
     real_gpus = any(name.startswith("accelerator_type:") for name in ray.cluster_resources())
     distributed = recipe.resources.workers_per_slot > 1

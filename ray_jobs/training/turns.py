@@ -1,4 +1,7 @@
-"""The queue from which a stage's training workers take identities. It avoids torch, so its actor starts quickly."""
+"""The work queue that assigns identities to training workers.
+
+This module does not import torch, so the queue's Ray actor starts quickly.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +56,7 @@ class Ended:
 
 @dataclass(frozen=True)
 class View:
-    """The state of a training stage.
+    """A snapshot of the training queue, which the driver polls.
 
     Attributes:
         held, ended: the trainings that are running and those that have ended, by identity id.
@@ -70,9 +73,10 @@ class View:
 
 
 class Turns:
-    """A first-in, first-out queue of trainings. A restarted worker resumes its training, for up to `tries` attempts.
+    """A first-in, first-out queue that assigns trainings to workers.
 
-    An attempt that got further than all earlier ones is not counted, because the node probably failed, not the data.
+    A restarted worker gets its unfinished training again, for up to `tries` attempts. An attempt does not count if it
+    reached a later step than all earlier attempts, because the cause was then probably the node and not the data.
     """
 
     def __init__(self, trainings: Sequence[Training], tries: int) -> None:
@@ -90,7 +94,10 @@ class Turns:
         return bool(self._waiting or worker in self._held)
 
     def next(self, worker: str, *, again: bool) -> Training | None:
-        """Return the worker's next training, or None. With `again`, retry its current one if attempts remain."""
+        """Return the training that the worker should run next, or None if no work is left.
+
+        If `again` is True, the worker's unfinished training is returned for a retry, unless its attempts are used up.
+        """
         self._starts[worker] = 0
         turn = self._held.get(worker)
         if turn is not None and again:
@@ -113,12 +120,15 @@ class Turns:
     # Every rank may call the next two methods. A late call about an earlier identity is ignored.
 
     def report_retryable_error(self, worker: str, identity_id: str, problem: str) -> None:
-        """Record an error in the worker's current training that a retry may avoid."""
+        """Record a possibly transient error in the worker's current training.
+
+        The training stays assigned for a retry.
+        """
         if (turn := self._held.get(worker)) and turn.training.identity_id == identity_id:
             turn.problem = problem
 
     def end(self, worker: str, identity_id: str, error: str = "") -> None:
-        """End the worker's current training: successfully, or with a permanent `error`."""
+        """Mark the worker's current training as ended. An empty `error` means success; any other is a final failure."""
         if (turn := self._held.get(worker)) and turn.training.identity_id == identity_id:
             self._ended[identity_id] = Ended(error, turn.tries, time.time() - turn.since)
             del self._held[worker]
@@ -134,9 +144,10 @@ class Turns:
 
 
 def slots_with_room(resources: Resources, slots: int, gpus: float) -> int:
-    """Return how many of `slots` trainers a cluster with so many GPUs can run at once; at least 1.
+    """Return how many trainers can run at once on `gpus` GPUs, as a number between 1 and `slots`.
 
-    Once they run, a pass may request GPUs again: it can use those that are left over or arrive later.
+    Once that many trainers have started, clip generation is allowed to request GPUs again. It can use any GPUs that are
+    left over or are added later.
     """
     share = resources.worker_gpus or 1.0
     workers = gpus * int(1 / share) if share < 1 else gpus / share  # a fraction never spans two GPUs

@@ -115,7 +115,7 @@ class TrainingWorker:
             return train(task, recipe, checkpoints, monitor)
 
     def _curves(self, task: Training) -> Curves:
-        """Return the task's experiment loggers, which are active only on rank 0."""
+        """Return the loggers (such as TensorBoard) for the task's training curves. They write only on rank 0."""
         settings, name = self.recipe.training, f"{task.identity_id}/{task.stage}"
         place = storage.join(settings.folder, name) if settings.folder else self._path(task, "logs")
         return Curves(settings.loggers if self.engine.rank == 0 else [], place, name, self.run.location)
@@ -156,7 +156,10 @@ class TrainingWorker:
         )  # fmt: skip
 
     def _write(self, task: Training, results: list[TrainingResult]) -> None:
-        """Write each expert's log and LoRA, and then the exported adapter, which marks the stage as complete."""
+        """Write the training log and LoRA weights of each expert transformer, and then the combined adapter file.
+
+        The adapter file is written last, because its existence marks the stage as complete.
+        """
         for expert, result in enumerate(results):
             log = self._path(task, _name("log.parquet", expert))
             storage.write_table(log, list(result.history), log_schema(result.history))
@@ -190,7 +193,10 @@ class TrainingWorker:
 
 
 def _name(name: str, expert: int) -> str:
-    """Return an expert's file name: `log.parquet` for the first, `log-2.parquet` for the second."""
+    """Return the name of a file for expert transformer number `expert`, counted from 0.
+
+    For example, `log.parquet` stays unchanged for expert 0 and becomes `log-2.parquet` for expert 1.
+    """
     stem, dot, ending = name.partition(".")
     return f"{stem}-{expert + 1}{dot}{ending}" if expert else name
 
@@ -204,8 +210,9 @@ def log_schema(history: list[LogRow]) -> pa.Schema:
 class _StepMonitor:
     """Reports the training loop's steps and metrics, and sets the time limits that end a hung worker.
 
-    A step may take `fleet.step_limit_s`. Work between steps, such as writing a checkpoint or waiting for the rank that
-    writes it, may take `fleet.clip_limit_s`. The first step includes resuming and compiling, and gets both.
+    The time limit for a step is `fleet.step_limit_s`. The limit for work between steps, such as writing a checkpoint or
+    waiting for the rank that writes it, is `fleet.clip_limit_s`. The first step includes resuming and compiling, so its
+    limit is the sum of the two.
     """
 
     def __init__(
