@@ -68,7 +68,7 @@ def list_adapters(run: str = RUN) -> None:
 @app.command("show")
 @exits_on_error
 def show_adapter(run: str = RUN, adapter: str = _ADAPTER) -> None:
-    """Print an adapter's manifest. The default version is the newest."""
+    """Print an adapter's manifest as JSON. If no version is given, the newest is shown."""
     from magicid import ids
     from magicid.errors import AdapterError
 
@@ -90,7 +90,7 @@ def show_adapter(run: str = RUN, adapter: str = _ADAPTER) -> None:
 @app.command("verify")
 @exits_on_error
 def verify_adapters(run: str = RUN) -> None:
-    """Check every adapter of a run against its manifest.
+    """Check that the files of every adapter in a run are intact and match the adapter's manifest.
 
     The exit code is 1 if an adapter is damaged.
     """
@@ -119,9 +119,10 @@ def set_alias(
     canary: str | None = typer.Option(None, help="A second version, which receives --share of the alias's requests."),
     share: float = typer.Option(0.0, help="The fraction of requests that go to the canary: above 0 and at most 1."),
 ) -> None:
-    """Point an alias to a version, optionally with a canary.
+    """Point an alias, such as prod, to an adapter version.
 
-    A running endpoint applies the change within seconds. `magicid adapters rollback` undoes it.
+    With --canary and --share, a second version receives a fraction of the alias's requests. A running endpoint applies
+    the change within seconds. `magicid adapters rollback` undoes it.
     """
     from magicid import adapters
 
@@ -134,7 +135,11 @@ def set_alias(
 def roll_back(
     run: str = RUN, identity: str = _IDENTITY, alias: str = typer.Argument(..., help="The alias to roll back.")
 ) -> None:
-    """End an alias's canary, or point the alias to its previous version if it has no canary."""
+    """Roll back an alias.
+
+    If the alias sends some requests to a canary version, the canary is removed. Otherwise the alias returns to its
+    previous version.
+    """
     from magicid import adapters
 
     print_alias(adapters.rollback(run, identity, alias), alias)
@@ -147,7 +152,7 @@ def export_adapter(
     adapter: str = typer.Argument(..., help="The adapter, as IDENTITY, IDENTITY@VERSION or IDENTITY@ALIAS."),
     out: str = typer.Option(..., "--out", help="The .safetensors file to write, as a path or an fsspec URL."),
 ) -> None:
-    """Export an adapter in ComfyUI's format. The default version is the newest.
+    """Export an adapter in ComfyUI's format. If no version is given, the newest is exported.
 
     diffusers needs no export, because it reads the run's adapter files directly. The exported file is a copy outside
     the run, so `magicid identities delete` does not remove it.
@@ -187,8 +192,8 @@ def push_adapter(
 ) -> None:
     """Copy an adapter and its model card to the Hugging Face Hub or to a folder.
 
-    HF_TOKEN gives access to the Hub. The copy is outside the run: `magicid identities delete` reports its location, and
-    you must delete it there.
+    To push to the Hub, set HF_TOKEN. `magicid identities delete` does not remove the copy. It only reports the copy's
+    location, so you must delete the copy yourself.
     """
     from magicid.adapters import sharing
     from magicid.storage import public_name
@@ -207,7 +212,10 @@ def pull_adapter(
     name: str = typer.Option("", help="The adapter's name in requests. The default is its original name."),
     owner: str = typer.Option("", help="The tenant that owns the adapter. The default is its original owner."),
 ) -> None:
-    """Publish a pushed adapter in a run, so that an endpoint with the same video model can serve it."""
+    """Import an adapter that `magicid adapters push` copied to the Hub or to a folder.
+
+    The adapter is published in the given run, so that an endpoint with the same video model can serve it.
+    """
     from magicid.adapters import sharing
 
     ref = sharing.pull(source, run, name=name, owner=owner)
@@ -221,9 +229,10 @@ def delete_adapters(
     adapter: str = _ADAPTER,
     yes: bool = typer.Option(False, "--yes", help="Do not ask for confirmation."),
 ) -> None:
-    """Permanently delete one version, or all versions and aliases of an identity.
+    """Permanently delete one version of an adapter, or all of an identity's versions and aliases.
 
-    Queued videos that use a deleted adapter fail. Wait until the endpoint's queue is empty, or request them again.
+    Queued videos that use a deleted adapter fail. Either wait until the endpoint's queue is empty before deleting, or
+    request those videos again afterwards.
     """
     from magicid import adapters
 
@@ -297,7 +306,10 @@ def published(run: str) -> list[Adapter]:
 
 
 def alias_names(run: str, identity_id: str) -> dict[str, list[str]]:
-    """Return the aliases of each version of an identity. If the alias file is damaged, warn and return none."""
+    """Return a dict that maps each of an identity's adapter versions to the names of its aliases.
+
+    If the alias file is damaged, a warning is printed and the dict is empty.
+    """
     from magicid import adapters
     from magicid.errors import AdapterError
 

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command."""
+    """Add the `caption` command to `app`."""
     app.command("caption", context_settings=OVERRIDES)(caption)
 
 
@@ -31,8 +31,8 @@ def caption(
 ) -> None:
     """Caption every photo with the recipe's vision-language model, and write a new manifest.
 
-    Existing captions are kept. Unreadable photos and people who have not consented are reported and get no captions;
-    the exit code is then 1. Override any recipe key with --section.key=value.
+    Existing captions are kept. Unreadable photos, and the photos of people who have not consented, get no captions.
+    They are reported, and the exit code is then 1. Override any recipe key with --section.key=value.
     """
     from rich.console import Console
     from rich.progress import Progress
@@ -76,7 +76,10 @@ def caption(
 
 
 def _line(row: ManifestRow, out: str) -> str:
-    """Format a row as a JSON line of the manifest at `out`, with relative photo paths rebased to that manifest."""
+    """Format a manifest row as one line of JSON for the new manifest `out`.
+
+    Relative photo paths are rewritten so that they still point to the same files from that manifest's location.
+    """
     from magicid.people.captions import record
 
     def rebased(photo: str) -> str:

@@ -14,7 +14,7 @@ _RUNS = typer.Option(..., "--run", help="A run directory, or a folder of runs. M
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands."""
+    """Add the `withdraw`, `grant` and `history` commands to `app`."""
     app.command("withdraw")(withdraw)
     app.command("grant")(grant)
     app.command("history")(history)
@@ -26,10 +26,13 @@ def withdraw(
     runs: list[str] = _RUNS,
     reference: str = typer.Option("", help="The evidence, such as the name of a letter."),
 ) -> None:
-    """Withdraw consent, so that a person is no longer trained, served or exported. No data is removed.
+    """Withdraw a person's consent. No data is removed.
 
-    Only `magicid identities grant` reverses a withdrawal. The exit code is 1 if a withdrawal could not be recorded, or
-    if none of the runs knows an id; the withdrawal of an unknown id is still recorded.
+    Runs stop training on the person, and their adapters can no longer be served or exported. Only `magicid identities
+    grant` reverses a withdrawal.
+
+    The exit code is 1 if a withdrawal could not be recorded, or if an id appears in none of the runs. The withdrawal of
+    such an unknown id is still recorded.
     """
     from magicid import ids
     from magicid.people import consent
@@ -58,8 +61,8 @@ def grant(
 ) -> None:
     """Grant consent, which reverses a person's earlier withdrawals.
 
-    Correct the manifest first: a row that still denies consent withdraws it again when the manifest is next read.
-    The exit code is 1 if a grant could not be recorded.
+    Correct the manifest first. If one of its rows still denies consent, consent is withdrawn again the next time the
+    manifest is read. The exit code is 1 if a grant could not be recorded.
     """
     from magicid.people import consent
 
@@ -78,7 +81,7 @@ def history(
     runs: list[str] = _RUNS,
     as_json: bool = typer.Option(False, "--json", help="Print one JSON object per event."),
 ) -> None:
-    """List the grants and withdrawals of one person or of all people, oldest first."""
+    """List when consent was granted and withdrawn, for one person or for all people, oldest first."""
     from magicid import storage
     from magicid.people import consent, permission
 
@@ -105,10 +108,14 @@ def _find_runs(locations: list[str]) -> list[str]:
 
 
 def _for_each(locations: list[str], identities: list[str], change: Callable[[str, str, bool], str]) -> bool:
-    """Apply a change to each person in each run, and continue after errors. Return whether all changes succeeded.
+    """Apply a consent change to each person in each run, and return whether all changes succeeded.
+
+    An error is printed and does not stop the remaining changes.
 
     Args:
-        change: Takes the run, the id and whether the run knows the id, and returns the line to print.
+        locations: Run directories, or folders of runs.
+        change: Function that makes one change and returns the line to print. It receives the run, the person's id, and
+            whether the run has a record of that id.
     """
     from magicid import ids, storage
     from magicid.errors import MagicIDError

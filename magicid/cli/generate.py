@@ -1,4 +1,4 @@
-"""`magicid generate`: one video from a published adapter, without starting the endpoint."""
+"""`magicid generate`: generates one video from a published adapter, without starting the endpoint."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from magicid.terminal import OVERRIDES, exits_on_error
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command."""
+    """Add the `generate` command to `app`."""
     app.command(context_settings=OVERRIDES)(generate)
 
 
@@ -26,7 +26,7 @@ def generate(
 ) -> None:
     """Generate one video of a person on this machine.
 
-    The run's recipe gives the model and the sampling settings. Override a key with --section.key=value.
+    The model and the sampling settings come from the run's recipe. Override any recipe key with --section.key=value.
     """
     from magicid import recipe, storage
 

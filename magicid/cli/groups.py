@@ -1,4 +1,4 @@
-"""Command groups that sort their commands into help panels, or that have a default command."""
+"""Typer command groups: one sorts its commands into help panels, and the other runs `list` by default."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ PANELS = {
 
 
 class CommandsInPanels(typer.core.TyperGroup):
-    """The top-level group, whose help lists the commands in PANELS. Other commands follow in Typer's default panel."""
+    """The top-level command group, which sorts the commands in `magicid --help` into titled panels.
+
+    `PANELS` assigns the commands to panels. Any other command appears last, in Typer's default panel.
+    """
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)

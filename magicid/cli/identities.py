@@ -25,7 +25,7 @@ _RUNS = typer.Option(..., "--run", help="A run directory, or a folder of runs. M
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands."""
+    """Add the `list`, `check` and `delete` commands to `app`."""
     app.command("list", context_settings=OVERRIDES)(identities)
     app.command("check", context_settings=OVERRIDES)(check)
     app.command("delete")(delete_identity)
@@ -40,9 +40,12 @@ def identities(
 ) -> None:
     """List the people in a manifest or run, without opening photos or loading models.
 
-    For a manifest, the exit code is 1 if no identity is usable. For a run directory, this lists the adapters, and the
-    exit code is 1 if one belongs to a person who has not consented or was deleted. Override any recipe key with
-    --section.key=value.
+    For a manifest, the exit code is 1 if no identity is usable.
+
+    For a run directory, the command lists the published adapters. The exit code is 1 if any adapter belongs to a person
+    who has not consented or was deleted.
+
+    Override any recipe key with --section.key=value.
     """
     from magicid.runs.directory import Run
 
@@ -66,7 +69,10 @@ def identities(
 
 
 def _list_adapters(run: str) -> None:
-    """Print a run's adapters with their owner and consent. Exit with code 1 if one of them may not be used."""
+    """Print a run's adapters with their owners and consent references.
+
+    The process exits with code 1 if any adapter belongs to a person who has not consented or was deleted.
+    """
     from magicid.adapters import refusals
     from magicid.cli.adapters import published
     from magicid.schema import Rejected
@@ -88,7 +94,7 @@ def check(
     out: str = typer.Option("people.html", "--out", help="The HTML page to write, as a path or an fsspec URL."),
     workers: int = typer.Option(0, min=0, help="The number of worker processes. 0 uses one per core."),
 ) -> None:
-    """Check every photo as a run would, and write an HTML page of the photos that would be trained on.
+    """Apply a run's photo checks to a manifest, and write an HTML page of the photos that training would use.
 
     The exit code is 1 if an identity would be rejected. Override any recipe key with --section.key=value.
     """
@@ -115,7 +121,7 @@ def check(
 
 
 def _show_rejections(rejected: list[Rejected], page: slice) -> None:
-    """Print the number of rejected identities for each reason, followed by one page of them."""
+    """Print the number of rejected identities for each reason, then list the rejections in the slice `page`."""
     if rejected:
         show(["people", "reason for rejection"], by_reason((row.name, row.problem) for row in rejected))
         typer.echo()
@@ -180,8 +186,10 @@ def delete_identity(
 ) -> None:
     """Permanently delete a person's data from runs, then scan the remaining files for traces.
 
-    The exit code is 1 if a file still names the person, or if another identity was trained on the same photos. An
-    endpoint stores its videos separately, so call DELETE /v1/identities/ID on it first.
+    The exit code is 1 if a file still names the person, or if another identity was trained on the same photos.
+
+    An endpoint stores its generated videos separately. To delete those too, call the endpoint's DELETE
+    /v1/identities/ID before running this command.
     """
     from magicid import storage
     from magicid.operations import erasure
@@ -243,6 +251,10 @@ def delete_identity(
 
 
 def _reason_for_keeping(name: str, shared_photos: dict[str, int]) -> str | None:
-    """Return why a file is kept if it belongs to an identity that shares the person's photos, or else None."""
+    """Explain why the file `name` was not deleted, if it belongs to another identity with the same photos.
+
+    `shared_photos` maps the ids of those identities to the number of shared photos. For any other file, the result is
+    None.
+    """
     identity_id = name.partition("/")[2].split("/")[0].split(".")[0]
     return f"it is of {identity_id}, who was given the same photos" if identity_id in shared_photos else None

@@ -11,7 +11,7 @@ from magicid.terminal import OVERRIDES, exits_on_error, show
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands."""
+    """Add the `list` and `fetch` commands to `app`."""
     app.command("list", context_settings=OVERRIDES)(models)
     app.command("fetch", context_settings=OVERRIDES)(fetch)
 
@@ -57,7 +57,7 @@ def fetch(
     ),
     yes: bool = typer.Option(False, "--yes", help="Accept the licences without a prompt."),
 ) -> None:
-    """Download the published models that a recipe needs to the folders that it names.
+    """Download the published models that a recipe needs into the folders given in the recipe.
 
     Licences and sizes are shown first. Complete files are not downloaded again, even after an interruption. The exit
     code is 1 if a model is still missing. Override any recipe key with --section.key=value.

@@ -24,7 +24,7 @@ _PARTS = typer.Option(
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands."""
+    """Add the `plan` and `rehearse` commands to `app`."""
     for command in (plan, rehearse):
         app.command(context_settings=OVERRIDES)(command)
 
@@ -95,9 +95,11 @@ def rehearse(
 ) -> None:
     """Measure this machine's speed and memory by running each stage once with random weights.
 
-    Each part runs at its real size, takes minutes, and reports its attention kernels. It needs no weights, Ray or
-    network. The parts recorded in --out are combined into an estimate of the hours per person. Without a GPU, one block
-    of each kind runs on a short clip and the rest is extrapolated.
+    The parts are transformer, vae, sft and hpo. Each runs at its real size, takes minutes, and reports which attention
+    kernels it used. The command needs no model files, Ray or network access. It combines all results in the --out file
+    into an estimate of the hours per person.
+
+    Without a GPU, only one model block of each kind is run, on a short clip, and the full cost is extrapolated.
 
     The exit code is 1 if a part ran out of memory. Override any recipe key with --section.key=value.
     """
@@ -127,7 +129,7 @@ def rehearse(
 
 
 def _format_result(row: Row) -> str:
-    """Format the result of one rehearsed part as a line of text."""
+    """Format the measured time, throughput and memory of one part of `magicid rehearse` as a line of text."""
     if row.problem:
         return f"{row.part}: {row.problem}"
     fields = [f"{row.part}: {_format_seconds(row.seconds)}"]
@@ -140,7 +142,10 @@ def _format_result(row: Row) -> str:
 
 
 def _stage_rows(planned: Plan, people: int) -> list[list[str]]:
-    """Return a table row for each stage and then for the totals, with GPU-hours without and with the cache."""
+    """Return the rows of the cost table: one per stage, followed by the totals.
+
+    Each row gives the GPU-hours twice: without and with the first-block cache, which speeds up sampling.
+    """
     from magicid.planning.plan import CLASS_WORD, EVALUATION, PERSON
 
     plans = (planned, planned.with_cache())

@@ -23,14 +23,14 @@ PROGRAMS = {
     "serve": ("serve.local", "Serve a run's adapters on this machine, with an HTTP API and a web page."),
     "admin": ("serve.admin", "Manage the endpoint's tenants, API keys and grants, and read its audit log."),
 }
-"""For each command, the module that implements it, which `python -m` can also run, and its help text."""
+"""Maps each command's name to (implementing module, help text). The modules can also be run with `python -m`."""
 
 # Pass all arguments to the program, including `--help`.
 _PASS_THROUGH = {"allow_extra_args": True, "ignore_unknown_options": True, "help_option_names": []}
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands."""
+    """Add the `run`, `submit`, `serve` and `admin` commands to `app`."""
     for name, (module, help_text) in PROGRAMS.items():
         app.command(name, help=help_text, context_settings=_PASS_THROUGH)(_program(name, module))
 
@@ -47,7 +47,9 @@ def _program(name: str, module: str) -> Callable[[typer.Context], None]:
 
 
 def check_packages(folder: str) -> None:
-    """Check that no file in `folder` shadows a magicid package for Ray's workers, which search that folder first.
+    """Check that nothing in `folder` has the name of one of the packages `magicid`, `ray_jobs` and `serve`.
+
+    Ray's workers search the working directory first, so they would import that file or folder instead of the package.
 
     Raises:
         MagicIDError: a file or folder, such as `serve.py`, shadows a package.

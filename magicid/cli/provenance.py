@@ -10,7 +10,7 @@ NOT_VALID, NO_PROVENANCE = 1, 3  # exit codes; 2 means that the command itself f
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command."""
+    """Add the `provenance` command to `app`."""
     app.command()(provenance)
 
 
@@ -21,8 +21,8 @@ def provenance(
 ) -> None:
     """Show and verify the C2PA provenance record of a video or image.
 
-    The exit code is 0 if the record is valid, 1 if the file was modified or its signer does not chain to --root, and 3
-    if the file has no record.
+    The exit code is 0 if the record is valid, and 3 if the file has no record. It is 1 if the file was modified after
+    signing, or if the signer's certificate does not chain to the certificate given with --root.
     """
     from magicid import storage
     from magicid.adapters.provenance import INVALID, NONE, read

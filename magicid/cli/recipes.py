@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands."""
+    """Add the `examples`, `recipes` and `check` commands to `app`."""
     app.command()(examples)
     app.command()(recipes)
     app.command(context_settings=OVERRIDES)(check)
@@ -26,7 +26,7 @@ def register(app: typer.Typer) -> None:
 
 @exits_on_error
 def examples(folder: str = typer.Argument(..., help="The local folder to write. It is created if necessary.")) -> None:
-    """Write synthetic example people and their manifests for the CPU demo."""
+    """Write photos of synthetic example people, and manifests that list them, for the CPU demo."""
     from pathlib import Path
 
     from magicid.world.examples import write_folder
@@ -83,7 +83,10 @@ def _format_finding(finding: Finding) -> str:
 
 
 def keys(section: Section, before: str = "") -> Iterator[list[str]]:
-    """Yield the dotted name, JSON value and description of each key in a section. `before` prefixes the names."""
+    """Yield [dotted name, value as JSON, description] for each key in a recipe section and its subsections.
+
+    `before` is the prefix of the dotted names, such as "hpo.".
+    """
     for name, field in type(section).model_fields.items():
         value = getattr(section, name)
         if hasattr(value, "model_fields_set"):

@@ -19,7 +19,7 @@ THESE = typer.Argument(..., metavar="ID...", help="The ids of one or more waitin
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands."""
+    """Add the `status`, `retry`, `cancel` and `report` commands to `app`."""
     for command in (status, retry, cancel, report):
         app.command()(command)
 
@@ -34,16 +34,17 @@ def status(
     failed: bool = typer.Option(False, "--failed", help="Show only failures: counts by reason, then 100 per page."),
     page: int = typer.Option(1, "--page", min=1, help="The page of failures to show with --failed."),
 ) -> None:
-    """Show a run's driver, progress per tenant, remaining time, cost and failures.
+    """Show a run's state, progress per tenant, remaining time, cost and failures.
 
     This command reads only the run directory, so it needs no cluster. A dash means that there is no data yet.
 
-    The driver is `running` (its heartbeat is recent), `ended` (it exited with no work left), `stopped` (it exited with
-    work left) or `lost` (its heartbeat stopped). Identities that were running when the driver exited or was lost are
-    `interrupted`.
+    The driver is the process that runs the job's main loop. It is `running` (its heartbeat is recent), `ended` (it
+    exited with no work left), `stopped` (it exited with work left) or `lost` (its heartbeat stopped). Identities that
+    were running when the driver exited or was lost are shown as `interrupted`.
 
-    The remaining time is extrapolated from the current driver's progress. Device-seconds are GPU-seconds, or
-    worker-seconds in a run without GPUs. Clips that several identities share are not charged to any of them.
+    The remaining time is extrapolated from the current driver's progress. Cost is given in device-seconds, which are
+    GPU-seconds, or worker-seconds in a run without GPUs. The cost of clips that several identities share is not charged
+    to any of them.
     """
     from dataclasses import replace
     from functools import partial
@@ -104,7 +105,10 @@ def retry(
 
 @exits_on_error
 def cancel(run: str = RUN, identities: list[str] = THESE) -> None:
-    """Cancel identities of a run. Their finished stages are kept, and `magicid retry` resumes them."""
+    """Cancel the training of some identities in a run.
+
+    Their finished stages are kept, and `magicid retry` resumes their training.
+    """
     from magicid.runs import commands
     from magicid.runs.directory import Run
 

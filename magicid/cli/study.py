@@ -10,7 +10,7 @@ from magicid.terminal import exits_on_error
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands."""
+    """Add the `study` command group, with its `build` and `score` commands, to `app`."""
     study = typer.Typer(no_args_is_help=True, help="Build and score a user study that compares methods.")
     study.command("build")(exits_on_error(build))
     study.command("score")(exits_on_error(score))
@@ -29,8 +29,8 @@ def build(
 ) -> None:
     """Build a static web page for a blind comparison of methods.
 
-    The page shuffles the clips and hides their methods. It asks four questions per set, and saves a participant's
-    responses as one file.
+    The page shows sets of clips, with one clip per method. It shuffles the clips and hides which method made each one.
+    Participants answer four questions about each set, and the page saves each participant's responses as one file.
     """
     from magicid.study import build as study
 
@@ -46,7 +46,7 @@ def score(
     key: str = typer.Option("study/key.json", help="The key file that `magicid study build` wrote."),
     out: str = typer.Option("", help="Also write the scores to this JSON file."),
 ) -> None:
-    """Compute preference rates and Bradley-Terry strengths, with confidence intervals."""
+    """Score a study's responses as preference rates and Bradley-Terry strengths, with confidence intervals."""
     from magicid import storage
     from magicid.study import score as study
 

@@ -1,1 +1,4 @@
-"""Evaluation of clips with networks that training never optimises against, and the resulting tables and figures."""
+"""Measures generated clips and turns the measurements into tables and figures.
+
+The metrics use different networks from the rewards, so training never optimises against them.
+"""

@@ -11,12 +11,15 @@ from magicid.schema import MetricRow
 
 
 def measured(rows: Sequence[MetricRow], names: Sequence[str]) -> list[str]:
-    """Return the metrics among `names` for which at least one row has a value."""
+    """Return the metrics in `names` that have a value in at least one row."""
     return [name for name in names if any(getattr(row, name) is not None for row in rows)]
 
 
 def named(method: str, setting: str) -> str:
-    """Return a method's display name, followed by its setting if it has one."""
+    """Return a method's label for tables, such as "HPO" or "HPO, hpo.beta=100".
+
+    `setting` lists the recipe keys that were changed for this variant of the method, and may be empty.
+    """
     return method_name(method) + (f", {setting}" if setting else "")
 
 
@@ -25,7 +28,7 @@ def cell(interval: Interval | None, digits: int, clips: int | None = None, sign:
 
     Args:
         digits: Number of decimals.
-        clips: Total number of clips. If the estimate covers fewer, the cell shows how many have no value.
+        clips: Total number of clips. If some of them have no value for the metric, the cell shows their number.
         sign: Pass "+" to put a plus sign before positive numbers.
     """
     if interval is None:

@@ -28,10 +28,11 @@ _CURVE_NOTE = (
 
 
 def against_reconstruction(rows: Sequence[MetricRow], threshold: float | None) -> str:
-    """Return a Markdown section that compares each method with the self-reconstruction curves.
+    """Return a Markdown section that compares each method with training on the photos alone (self-reconstruction).
 
-    The section also gives action accuracy relative to the base model and, if `threshold` is set, the fraction of clips
-    whose face similarity exceeds it. It is empty if there is nothing to compare.
+    It compares motion at equal face similarity, and face similarity at equal motion. It also gives action accuracy
+    relative to the base model. If `threshold` is set, it adds the fraction of clips whose face similarity exceeds the
+    threshold. The result is an empty string if there is nothing to compare.
     """
     by_person = results.grouped(headline.beyond(rows), _COMPARISON_FIELDS)
     if not by_person:
@@ -64,7 +65,11 @@ def against_reconstruction(rows: Sequence[MetricRow], threshold: float | None) -
 
 
 def _curve_cells(by_motion: Sequence[headline.Beyond]) -> list[str]:
-    """Format the motion ratios, then the face similarity gains. An asterisk marks values beyond the curve's range."""
+    """Format the table cells that compare one method with a baseline trained on the photos alone.
+
+    The motion ratios come first, followed by the face similarity gains. An asterisk means that the method lies outside
+    the range of the baseline's checkpoints, so it was compared with the nearest checkpoint.
+    """
     by_measure = {result.measure: result for result in by_motion}
     ordered = [by_measure.get(name) for name in MOTIONS]
     motions = [cell(result.motion, 2) + "*" * (not result.reached[0]) if result else "–" for result in ordered]
@@ -72,9 +77,10 @@ def _curve_cells(by_motion: Sequence[headline.Beyond]) -> list[str]:
 
 
 def minus_hpo(rows: Sequence[MetricRow]) -> str:
-    """Return a Markdown section with each method's paired difference from HPO, at the method's last step.
+    """Return a Markdown section that shows the effect of each ablation, as its metrics minus those of HPO.
 
-    The differences show the effect of each ablation. The section is empty if there is nothing to compare.
+    Each method's last checkpoint is compared with HPO on clips with the same person, prompt and seed. The result is an
+    empty string if there is nothing to compare.
     """
     last = results.last_by_method(rows)
     hpo = next(
@@ -97,7 +103,10 @@ def minus_hpo(rows: Sequence[MetricRow]) -> str:
 
 
 def _difference_cells(first: Sequence[MetricRow], second: Sequence[MetricRow], measures: Sequence[str]) -> list[str]:
-    """Format the clip count and the paired differences `first - second`. Return [] if the methods share no clip."""
+    """Return table cells with the number of matching clips, followed by `first - second` for each metric.
+
+    `first` and `second` are the rows of two methods. The result is [] if the methods have no matching clips.
+    """
     differences = [results.compare(second, first, name, _second_minus_first) for name in measures]
     if not any(differences):
         return []
@@ -106,16 +115,16 @@ def _difference_cells(first: Sequence[MetricRow], second: Sequence[MetricRow], m
 
 
 def _second_minus_first(means: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Subtract the first mean from the second.
+    """Return means[..., 1] - means[..., 0].
 
-    Callers pass the subtrahend first, because `results.compare` pairs a base model given second with every training run
-    of the first method.
+    The reversed order lets callers pass the base model to `results.compare` as its second method. Only in that position
+    is an untrained model paired with every training run of the other method.
     """
     return -difference(means)
 
 
 def beside_paper(rows: Sequence[MetricRow], reference: Sequence[MetricRow]) -> str:
-    """Return a Markdown section with the paper's three tables and the measured values beside the paper's.
+    """Return a Markdown section that shows the measured values next to those in the paper's three tables.
 
     The section is empty if none of the measured methods appears in those tables.
     """
@@ -148,9 +157,10 @@ def beside_paper(rows: Sequence[MetricRow], reference: Sequence[MetricRow]) -> s
 def _ablation_differences(
     paper_table: paper.PaperTable, by_method: Mapping[str, Sequence[MetricRow]], measures: Sequence[str]
 ) -> str:
-    """Return a table of each row minus the previous row, for the paper's tables 2 and 3.
+    """Return a Markdown table of the measured effect of each component in one of the paper's ablation tables.
 
-    The result is empty if fewer than two of the table's methods were measured.
+    In the paper's tables 2 and 3, each method adds one component to the previous method. The effect is the difference
+    between the two. The result is an empty string for table 1, or if fewer than two of the methods were measured.
     """
     if not paper_table.steps:
         return ""

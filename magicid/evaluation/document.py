@@ -22,11 +22,11 @@ def write(
     """Write results.md, results.json and the figures (SVG and PNG), and return the sorted file names.
 
     Args:
-        rows: Metric rows of all methods. A figure is omitted if there are no rows for it.
+        rows: Metric rows of all methods. A figure is omitted if the rows have no data for it.
         folder: Output directory, as a path or fsspec URL.
-        reference: Reference rows for the Fréchet video distance. If empty, the face world renderer's rows among `rows`
-            are used. If there are none, the column is omitted.
-        threshold: Face similarity above which a clip counts as verified. If None, the verified fraction is omitted.
+        reference: Metric rows of the reference clips for the Fréchet video distance. If empty, the synthetic
+            ground-truth clips in `rows` (method `renderer`) are used. Without those, the distance is omitted.
+        threshold: If given, the document also reports the fraction of clips whose face similarity exceeds this value.
     """
     if not reference:
         renderer_rows = [row for row in results.of_usual_length(rows) if row.method == "renderer"]
@@ -46,7 +46,10 @@ def to_markdown(
     drawn: Sequence[str] = (),
     threshold: float | None = None,
 ) -> str:
-    """Return the document as Markdown. `drawn` names the figures, which are linked as SVG files beside it."""
+    """Return the results document as Markdown.
+
+    `drawn` lists the names of the figures to include. Each is linked as `NAME.svg` in the document's folder.
+    """
     parts = [
         "# Results\n",
         _methods_table(rows, reference),
@@ -60,7 +63,11 @@ def to_markdown(
 
 
 def to_json(rows: Sequence[MetricRow], reference: Sequence[MetricRow] = ()) -> dict[str, Any]:
-    """Return the conditions and the estimates of all metrics for every (method, setting, step)."""
+    """Return the content of results.json.
+
+    It contains the measurement conditions, and each metric's mean and confidence interval for every combination of
+    method, setting and training step.
+    """
     groups = results.grouped(results.of_usual_length(rows), results.BY)
     return {
         "level": LEVEL,
@@ -81,7 +88,7 @@ def to_json(rows: Sequence[MetricRow], reference: Sequence[MetricRow] = ()) -> d
 
 
 def conditions(rows: Sequence[MetricRow]) -> dict[str, Any]:
-    """Summarise the measurement conditions: counts of people, prompts, seeds and clips, clip sizes and models."""
+    """Summarise what was measured: the numbers of people, prompts, seeds and clips, the clip sizes and the models."""
 
     def distinct(name: str) -> list[Any]:
         return sorted({getattr(row, name) for row in rows if getattr(row, name) != ""})

@@ -1,11 +1,12 @@
-"""Draws the result figures from metric rows.
+"""Draws the figures of the results document from per-clip metrics.
 
 Each point shows a mean and its 95% confidence interval over people, training seeds and clips.
 
 - `face_sim_by_frames`: face similarity against clip length (the paper's figure 2a).
-- `motion_by_step`: both motion metrics against training steps (the paper's figure 2b).
-- `identity_against_motion_*`: one curve per method over its training steps. Up and to the right is better.
-- `settings_*`: held-out metrics against one setting, such as beta or the learning rate.
+- `motion_by_step`: optical flow and head motion against training steps (the paper's figure 2b).
+- `identity_against_motion_*`: motion against face similarity, with one curve through each method's checkpoints.
+  Points further up and to the right are better.
+- `settings_*`: metrics on held-out prompts against one setting, such as beta or the learning rate.
 """
 
 from __future__ import annotations
@@ -49,9 +50,10 @@ Point = tuple[Any, Interval, Interval]
 
 
 def draw_all(rows: Sequence[MetricRow]) -> dict[str, Pictures]:
-    """Draw every figure that the rows have data for, and return name -> {"svg": bytes, "png": bytes}.
+    """Draw every figure for which the rows have data. The same rows always give the same bytes.
 
-    The output is deterministic: equal rows give equal bytes.
+    Returns:
+        A dict that maps each figure's name to {"svg": bytes, "png": bytes}.
     """
     with matplotlib.rc_context(_STYLE):  # type: ignore[arg-type]
         return {name: _render(figure) for name, figure in _figures(rows)}
@@ -74,7 +76,7 @@ def _figures(rows: Sequence[MetricRow]) -> Iterator[tuple[str, Figure]]:
 
 
 def identity_against_motion(rows: Sequence[MetricRow], motion: str) -> Figure:
-    """Plot motion (y) against face similarity (x), with one curve per method over its training steps."""
+    """Plot the metric `motion` (y) against face similarity (x), with one curve through each method's checkpoints."""
     figure = Figure(figsize=(7.6, 4.4))
     axes = figure.subplots()
     for method, colour in _method_colours(rows):
@@ -96,7 +98,10 @@ def identity_against_motion(rows: Sequence[MetricRow], motion: str) -> Figure:
 
 
 def curve(rows: Sequence[MetricRow], method: str, motion: str) -> list[Point]:
-    """Return a method's (step, face_sim, motion) points, sorted by step."""
+    """Return (training step, face similarity, motion) for each checkpoint of a method, sorted by step.
+
+    `motion` names the motion metric to use. Both metrics are given as a mean with its confidence interval.
+    """
     points = []
     for (step,), members in sorted(results.grouped(_rows_with_start(rows, method), ["step"]).items()):
         x, y = results.estimate(members, "face_sim"), results.estimate(members, motion)
@@ -106,16 +111,20 @@ def curve(rows: Sequence[MetricRow], method: str, motion: str) -> list[Point]:
 
 
 def _rows_with_start(rows: Sequence[MetricRow], method: str) -> list[MetricRow]:
-    """Return a method's rows, with the base model as step 0 if the method is a self-reconstruction.
+    """Return the rows that form a method's curve over training steps.
 
-    Preference training starts from an adapter, so its curve starts at its first measured step.
+    A method that trains on the photos alone starts from the base model, so the base model's rows are included as step
+    0. Preference training starts from an adapter, so its curve begins at its first measured step.
     """
     kept = {method, "base"} if method in RECONSTRUCTION else {method}
     return [row for row in rows if row.method in kept]
 
 
 def face_sim_by_frames(rows: Sequence[MetricRow]) -> Figure:
-    """Plot face similarity against clip length, using only prompts and training runs measured at every length."""
+    """Plot face similarity against clip length.
+
+    Only prompts and training runs that were measured at every length are included.
+    """
     kept = []
     for method_rows in results.grouped(rows, ["method"]).values():
         lengths = results.grouped(method_rows, ["frames"])
@@ -139,7 +148,7 @@ def _clip_key(row: MetricRow) -> tuple[str, int, int]:
 
 
 def motion_by_step(rows: Sequence[MetricRow]) -> Figure:
-    """Plot both motion metrics against training steps, with one line per method."""
+    """Plot optical flow and head motion against training steps in two panels, with one line per method."""
     figure = Figure(figsize=(10.4, 3.4))
     panels = figure.subplots(1, len(MOTIONS))
     for axes, motion in zip(panels, MOTIONS):
@@ -155,12 +164,15 @@ def motion_by_step(rows: Sequence[MetricRow]) -> Figure:
 
 
 Line = tuple[str, tuple[str, ...]]
-"""A method and the parts of its setting that stay constant along one plotted line."""
+"""Identifies one line in the plot of a hyperparameter sweep: the method, and the `key=value` settings held fixed."""
 Lines = dict[Line, list[tuple[float, list[MetricRow]]]]
 
 
 def by_setting(lines: Lines, key: str) -> Figure:
-    """Plot the held-out metrics of `setting_lines` against the setting `key`, on a logarithmic axis."""
+    """Plot a hyperparameter sweep: evaluation metrics against the value of the recipe key `key`, on a log axis.
+
+    `lines` holds the rows of each plotted line, as returned by `setting_lines`.
+    """
     figure = Figure(figsize=(12.0, 3.2 + 0.14 * len(lines)))
     panels = figure.subplots(1, len(SETTING_MEASURES))
     shared = set.intersection(*(set(fixed) for _, fixed in lines))
@@ -181,11 +193,11 @@ def by_setting(lines: Lines, key: str) -> Figure:
 
 
 def setting_lines(rows: Sequence[MetricRow], key: str) -> Lines:
-    """Group rows that differ only in the setting `key`.
+    """Find the hyperparameter sweeps over the recipe key `key`, by grouping rows that differ only in that key.
 
     Returns:
-        A mapping from (method, other settings) to (value, rows) pairs, sorted by value. Groups with only one value are
-            omitted.
+        A dict that maps (method, other settings) to a list of (value of `key`, rows), sorted by value. A group is
+            omitted if `key` has only one value in it.
     """
     sweeps: dict[Line, dict[float, list[MetricRow]]] = {}
     for row in rows:
@@ -198,7 +210,10 @@ def setting_lines(rows: Sequence[MetricRow], key: str) -> Lines:
 
 
 def setting_value(setting: str, key: str) -> float | None:
-    """Return the number that a `key=value, ...` string gives to the dotted `key`, or None if it gives no number."""
+    """Return the numeric value of `key` in a string such as "hpo.beta=100, hpo.steps=50".
+
+    The result is None if the key is absent or its value is not a number.
+    """
     for part in setting.split(","):
         name, equals, text = part.strip().partition("=")
         if equals and name == key:
@@ -210,7 +225,7 @@ def setting_value(setting: str, key: str) -> float | None:
 
 
 def _plot_means(axes: Any, rows: Sequence[MetricRow], field: str, measure: str, method: str, colour: str) -> None:
-    """Plot the mean of a metric against a field of the rows."""
+    """Plot the mean of the metric `measure` (y) for each value of the row attribute `field` (x), with error bars."""
     groups = sorted(results.grouped(rows, [field]).items())
     points = [
         (value, estimate) for (value,), group_rows in groups if (estimate := results.estimate(group_rows, measure))
@@ -236,13 +251,16 @@ def _error_bar_lengths(intervals: Sequence[Interval]) -> list[list[float]]:
 
 
 def _method_colours(rows: Sequence[MetricRow]) -> list[tuple[str, str]]:
-    """Return (method, colour) pairs in table order. Figures of the same rows give a method the same colour."""
+    """Return a (method, colour) pair for each method in the rows, in the order in which tables list the methods.
+
+    The colours depend only on the set of methods, so figures of the same rows use the same colours.
+    """
     methods = sorted({row.method for row in rows}, key=order)
     return [(method, _COLOURS[number % len(_COLOURS)]) for number, method in enumerate(methods)]
 
 
 def _varies(rows: Sequence[MetricRow], field: str) -> bool:
-    """Return whether `field` takes more than one value within any single method."""
+    """Return whether at least one method has rows with different values of the attribute `field`."""
     methods = [method for method, _ in results.grouped(rows, ["method", field])]
     return len(methods) > len(set(methods))
 

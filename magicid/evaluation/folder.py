@@ -59,7 +59,7 @@ class PersonReferences:
     """The reference data that a person's clips are compared with.
 
     Attributes:
-        references: Unit-norm face embeddings (N, D) from the evaluation's face recogniser.
+        references: Unit-norm face embeddings (N, D) of the person's N photos, from the evaluation's face recogniser.
         photos: The reference photos, RGB (H, W, 3).
         further: The face embeddings of each additional person, for clips that show several people.
     """
@@ -73,9 +73,9 @@ Person = PersonReferences  # The released name.
 
 
 def list_clips(folder: str, *, of_people: bool = True) -> list[ForeignClip]:
-    """List a folder's clips from its index file, or from its paths if it has no index.
+    """List the clips in a folder, using its `clips.jsonl` index or, without an index, the paths of its video files.
 
-    With `of_people=False`, paths need not name an identity, and every video in the folder is a clip.
+    A path must have the form `<identity>/<prompt>.mp4`. With `of_people=False`, video files may have any path.
 
     Raises:
         StorageError: The folder has no clips, or an index line or path is malformed.
@@ -121,9 +121,11 @@ def _from_path(folder: str, name: str) -> ForeignClip:
 def measure_one(
     clip: ForeignClip, people: dict[str, PersonReferences] | None, metrics: Metrics, method: str
 ) -> MetricRow:
-    """Measure one clip and return its row. With `people=None`, faces are not compared with references.
+    """Measure one clip and return its metrics as a row labelled with `method`.
 
-    An unreadable clip or an unknown identity gives a row with null metrics and the reason in `error`.
+    `people` maps identity ids to their reference photos and face embeddings. If it is None, face similarity is not
+    measured. If the clip is unreadable or its identity is unknown, the row has null metrics and `error` gives the
+    reason.
     """
     clip_fields = {
         "clip_id": clip.clip_id, "identity_id": clip.identity_id, "method": method, "prompt": clip.prompt,
@@ -146,7 +148,10 @@ def measure_one(
 
 
 def _references_for(identity_id: str, people: dict[str, PersonReferences]) -> PersonReferences | None:
-    """Return the references for an id such as `ada` or `ada+bruno`, or None if any of the people is unknown."""
+    """Return the reference photos and face embeddings of a clip's people, or None if any of them is unknown.
+
+    `identity_id` names one person (`ada`) or several people (`ada+bruno`).
+    """
     if person := people.get(ids.known_as(identity_id, people)):
         return person
     names = [ids.known_as(name, people) for name in identity_id.split("+")]
@@ -165,8 +170,8 @@ def read_people(
     People without a usable photo are omitted.
 
     Args:
-        decode: Function that reads a photo's location as RGB (H, W, 3). If it raises MagicIDError, the photo is
-            skipped.
+        decode: Function that takes a photo's path or URL and returns its RGB pixels (H, W, 3). If it raises
+            MagicIDError, the photo is skipped.
 
     Raises:
         StorageError: No person has a usable photo.

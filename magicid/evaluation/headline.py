@@ -1,13 +1,15 @@
 """Measures whether a method improves on the trade-off between face similarity and motion, the paper's main claim.
 
-Self-reconstruction (training on the photos alone) loses motion as it gains face similarity. Its checkpoints, with the
-base model as step 0, form a piecewise-linear curve of motion against face_sim. A method is compared with two points of
-that curve: the point with the same face_sim (giving a ratio of motions) and the point with the same motion (giving a
-difference in face_sim). If the curve crosses a value more than once, its best crossing is used. If it never reaches the
-value, its nearest checkpoint is used.
+The baseline is self-reconstruction, which means training on the photos alone. It loses motion as it gains face
+similarity. Its checkpoints, starting with the base model at step 0, form a piecewise-linear curve of motion against
+face similarity.
 
-Confidence intervals come from `intervals.py`. They use only the (person, prompt, seed) combinations that the method and
-every checkpoint share, so each resample moves the method and the curve together.
+A method is compared with two points on that curve. The point with the same face similarity gives a ratio of motions.
+The point with the same motion gives a difference in face similarity. If the curve reaches a value more than once, the
+point most favourable to the baseline is used. If it never reaches the value, the nearest checkpoint is used.
+
+Confidence intervals come from the bootstrap in `intervals.py`. It uses only the (person, prompt, seed) combinations
+that were measured for the method and for every checkpoint, so each resample selects the same combinations for both.
 """
 
 from __future__ import annotations
@@ -26,18 +28,22 @@ from magicid.schema import MetricRow
 RECONSTRUCTION = ("sft", "dreambooth", "magicme", "sft_moving", "sft_captions", "sft_moving_captions")
 """Methods that train on the photos alone."""
 Curve = tuple[str, str]
-"""The (method, setting) that identifies a self-reconstruction curve."""
+"""The (method, setting) of a baseline that trains on the photos alone."""
 
 
 @dataclass(frozen=True)
 class Beyond:
-    """The comparison of a method's last checkpoint with one self-reconstruction curve, for one motion metric.
+    """How far a method's last checkpoint exceeds a baseline that trains on the photos alone.
+
+    The baseline's checkpoints form a curve of motion against face similarity.
 
     Attributes:
-        motion: The method's motion divided by the curve's motion at the same face_sim.
-        identity: The method's face_sim minus the curve's face_sim at the same motion.
-        reached: Whether the curve's range includes the method's face_sim, and whether it includes the method's motion.
-            If not, the nearest checkpoint was used.
+        curve: The baseline's method and setting.
+        measure: The name of the motion metric.
+        motion: The method's motion divided by the baseline's motion at the same face similarity.
+        identity: The method's face similarity minus the baseline's face similarity at the same motion.
+        reached: Whether the method's face similarity, and whether its motion, lies within the range of the curve.
+            Outside that range, the method is compared with the nearest checkpoint.
     """
 
     method: str
@@ -51,12 +57,14 @@ class Beyond:
 
 
 def beyond(rows: Sequence[MetricRow], whole: str = "identity_id") -> list[Beyond]:
-    """Compare every other method with every self-reconstruction curve, for both motion metrics.
+    """Compare the methods with each baseline that trains on the photos alone, for both motion metrics.
+
+    Each comparison gives the motion ratio at equal face similarity, and the face similarity gain at equal motion.
 
     Args:
-        whole: The row field that the bootstrap resamples at its top level. The default resamples people. With `prompt`,
-            the intervals reflect the choice of prompts instead, largely ignore the correlation between a person's
-            clips, and report the number of prompts as `people`.
+        whole: The row attribute that the bootstrap resamples first. The default resamples people. Pass `prompt` to
+            measure the uncertainty from the choice of prompts instead. Those intervals largely ignore the correlation
+            between a person's clips, and their `people` attribute counts prompts.
     """
     rows = results.of_usual_length(rows)
     curves = {
@@ -79,7 +87,13 @@ def beyond(rows: Sequence[MetricRow], whole: str = "identity_id") -> list[Beyond
 def _compare_with_curve(
     method_rows: Sequence[MetricRow], checkpoints: Sequence[Sequence[MetricRow]], measure: str, whole: str
 ) -> tuple[Interval, Interval, tuple[bool, bool]] | None:
-    """Return the motion ratio, the face_sim difference and `Beyond.reached`, or None if no clip is shared by all."""
+    """Compare a method with the curve of motion against face similarity that a baseline's checkpoints form.
+
+    Returns:
+        The motion ratio at equal face similarity, the face similarity gain at equal motion, and two flags that say
+            whether the method's face similarity and motion lie within the curve's range. The result is None if no clip
+            was measured for the method and for every checkpoint.
+    """
     matched = results.matched([method_rows, *checkpoints], ["face_sim", measure], whole)
     if not matched:
         return None
@@ -105,10 +119,13 @@ def _within(value: float, among: Sequence[float]) -> bool:
 
 
 def _interpolate(x: NDArray[np.float64], y: NDArray[np.float64], at: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Return the largest y of a polyline at x = `at`, or the y of the nearest vertex if `at` is out of range.
+    """Interpolate the polyline through the points (x, y) at x = `at`.
+
+    If the polyline passes `at` several times, the largest y is returned. If it never does, the y of the nearest vertex
+    is returned.
 
     Args:
-        x, y: Vertex coordinates in order, shape (..., S).
+        x, y: The coordinates of the vertices in order, shape (..., vertices).
         at: Query positions, shape (...).
     """
     nearest = np.abs(x - at[..., None]).argmin(-1)[..., None]

@@ -2,8 +2,8 @@
 
 Clips of the same person, and of the same training run, are correlated. Each resample therefore draws people, then
 training seeds within each person, then clips within each seed, all with replacement (Davison and Hinkley, Bootstrap
-Methods and their Application, 1997, section 3.8). The estimate is a mean of means: people have equal weight, and so do
-the training seeds of one person.
+Methods and their Application, 1997, section 3.8). The estimate is a mean of means. All people have equal weight, and
+all training seeds of one person have equal weight.
 """
 
 from __future__ import annotations
@@ -19,12 +19,15 @@ LEVEL = 0.95
 RESAMPLES = 2000
 
 Statistic = Callable[[NDArray[np.float64]], NDArray[np.float64]]
-"""A function that maps the means of K columns, shape (..., K), to one value, shape (...)."""
+"""A function that reduces K means, such as those of K methods, to one value. It maps shape (..., K) to shape (...)."""
 
 
 @dataclass(frozen=True)
 class Interval:
-    """A mean, its confidence interval and its sample sizes. `low` and `high` are None for a single clip."""
+    """A mean with its confidence interval (`low`, `high`) and the sample sizes that it is based on.
+
+    `low` and `high` are None if there is only one clip.
+    """
 
     mean: float
     low: float | None
@@ -44,13 +47,18 @@ def hierarchical(
     resamples: int = RESAMPLES,
     level: float = LEVEL,
 ) -> Interval | None:
-    """Return the mean over people, training seeds and clips with its percentile interval, or None without values.
+    """Return the mean of per-clip values with a bootstrap confidence interval, or None if there are no values.
+
+    The bootstrap resamples people, then each person's training seeds, then each seed's clips. The interval consists of
+    percentiles of the resampled means.
 
     Args:
-        values: One value per clip, shape (N,). With `statistic`, the same clips under K methods, shape (N, K).
-        people: The person of each clip, shape (N,).
+        values: One value for each of N clips, shape (N,). To compare K methods, pass one column per method, shape (N,
+            K), and a `statistic`.
+        people: The person in each clip, shape (N,).
         seeds: The training seed of each clip, shape (N,). None means one training run per person.
-        statistic: Function of the K column means, such as `difference` or `ratio`.
+        statistic: Function that reduces the K column means to one value, such as `difference` or `ratio`.
+        seed: The random seed of the bootstrap.
     """
     array = np.asarray(values, dtype=np.float64)
     array = array[:, None] if array.ndim == 1 else array
@@ -68,17 +76,21 @@ def hierarchical(
 
 
 def means(values: NDArray[np.float64], people: Sequence[Any], seeds: Sequence[Any]) -> NDArray[np.float64]:
-    """Return the column means (K,) of `values` (N, K), weighted as in `hierarchical`."""
+    """Return the mean of each column of `values` (clips, columns).
+
+    All people have equal weight, and so do the training seeds of one person. `people` and `seeds` give each clip's
+    person and training seed.
+    """
     return _mean_of_means(_by_training(values, people, seeds))
 
 
 def difference(means: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Return the first column minus the second."""
+    """Return means[..., 0] - means[..., 1], the difference between two methods' means."""
     return np.asarray(means[..., 0] - means[..., 1])
 
 
 def ratio(means: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Return the first column divided by the second, or NaN where the second is 0."""
+    """Return means[..., 0] / means[..., 1], the ratio of two methods' means. Division by 0 gives NaN."""
     denominator = np.where(means[..., 1] == 0, np.nan, means[..., 1])
     return np.asarray(means[..., 0] / denominator)
 
@@ -86,9 +98,9 @@ def ratio(means: NDArray[np.float64]) -> NDArray[np.float64]:
 def _by_training(
     values: NDArray[np.float64], people: Sequence[Any], seeds: Sequence[Any]
 ) -> list[list[NDArray[np.float64]]]:
-    """Group the values by person and then by training seed, into arrays (C, K).
+    """Split `values` (clips, columns) into a nested list with one array per person and training seed.
 
-    The groups are sorted, so the seeded resampling does not depend on the order in which they appear in the rows.
+    People and seeds are sorted, so the seeded bootstrap does not depend on the order in which they appear in the input.
     """
     rows: dict[Any, dict[Any, list[int]]] = {}
     for row, (person, training) in enumerate(zip(people, seeds, strict=True)):
@@ -103,9 +115,10 @@ def _mean_of_means(group: Any) -> NDArray[np.float64]:
 
 
 def _resampled(group: Any, rng: np.random.Generator, resamples: int, columns: int) -> NDArray[np.float64]:
-    """Resample a group recursively and return the means (R, K) of R resamples.
+    """Draw bootstrap resamples of a nested group of clips, and return their means, shape (resamples, columns).
 
-    `group` is a list of people, a list of one person's training runs, or an array (C, K) of one run's clips.
+    The function calls itself for each level. `group` is a list of people, a list of one person's training runs, or one
+    run's values as an array (clips, columns).
     """
     if isinstance(group, np.ndarray):
         return np.asarray(group[rng.integers(0, len(group), (resamples, len(group)))].mean(1))

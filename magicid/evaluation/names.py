@@ -72,7 +72,7 @@ def display_names(measures: Iterable[str]) -> list[str]:
 
 
 def method_name(method: str) -> str:
-    """Return a method's display name. An external method keeps the name it was given."""
+    """Return a method's display name. An unknown method, such as an external tool, is shown under its own name."""
     return METHODS.get(method, method)
 
 

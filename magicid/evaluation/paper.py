@@ -1,9 +1,12 @@
 """The results that the MagicID paper reports, for comparison with measured results.
 
 Source: "MagicID: Hybrid Preference Optimization for ID-Consistent and Dynamic-Preserved Video Customization" (2025),
-Tables 1-3. The paper used 40 people, 40 prompts and 61-frame clips from HunyuanVideo. Its "dynamic degree" cannot be
-VBench's fraction of dynamic clips; it appears to be the underlying mean of the top 5% of flow magnitudes. This project
-has reproduced none of these numbers. Face-world results are comparable with them only in the ranking of methods.
+Tables 1-3. The paper used 40 people, 40 prompts and 61-frame clips from HunyuanVideo. Its "dynamic degree" exceeds 1,
+so it cannot be VBench's fraction of dynamic clips. It appears to be the mean of the top 5% of flow magnitudes, from
+which VBench computes that fraction.
+
+This project has reproduced none of these numbers. For results from the synthetic face world, compare only the ranking
+of the methods with the paper's.
 """
 
 from __future__ import annotations
@@ -36,7 +39,10 @@ class PaperRow:
     values: tuple[float, ...]
 
     def method(self, methods: Collection[str]) -> str | None:
-        """Return the preferred corresponding method that is among `methods`, or None if there is none."""
+        """Return this project's name for the paper's method, choosing the first alternative that is in `methods`.
+
+        The result is None if `methods` contains none of the alternatives.
+        """
         return next((name for name in self.here if name in methods), None)
 
 
@@ -45,7 +51,8 @@ class PaperTable:
     """One table of the paper.
 
     Attributes:
-        columns: For each column, the paper's name and this project's corresponding metrics in order of preference.
+        columns: One (name in the paper, metrics) pair per column. The metrics are this project's equivalents of the
+            column, in order of preference.
         steps: Whether the table is an ablation in which each row adds a component to the previous row.
     """
 
@@ -115,7 +122,9 @@ TABLES = (METHODS, PAIRS, REWARDS)
 def markdown(
     table: PaperTable, methods: Mapping[str, str], measures: Collection[str], cell: Callable[[str, str], str]
 ) -> str:
-    """Format a table of the paper as Markdown, with measured values beside the paper's. The text ends with a newline.
+    """Format one of the paper's tables as Markdown, with the measured values next to the paper's values.
+
+    The text ends with a newline.
 
     Args:
         methods: The measured methods, mapped to their display names.
@@ -141,7 +150,10 @@ def _display_name(measure: str) -> str:
 
 
 def empty_columns(evaluation: Evaluation) -> dict[str, str]:
-    """Return the columns of the paper's Table 1 that a recipe leaves empty, each with the recipe key that fills it."""
+    """Return the columns of the paper's Table 1 that cannot be measured with these evaluation settings.
+
+    The result maps each column's name to the recipe key that must be set to measure it.
+    """
     return {
         name: f"evaluation.{_FILLED_BY[measures[0]][0]}"
         for name, measures in METHODS.columns

@@ -24,7 +24,7 @@ from magicid.evaluation.names import order
 from magicid.schema import MetricRow
 
 MEASURES = tuple(names.MEASURES)
-"""The columns that can be averaged. The Fréchet distance is not among them, because it compares sets of clips."""
+"""The metrics that can be averaged over clips. The Fréchet distance is excluded, because it compares sets of clips."""
 _RUN_SUBDIRECTORIES = ("evaluation", "curve")
 BY = ("method", "setting", "step")
 T = TypeVar("T")
@@ -55,11 +55,13 @@ def write(location: str, rows: Sequence[MetricRow]) -> None:
 def read(locations: Iterable[str]) -> list[MetricRow]:
     """Read metric rows from files (`.parquet`, `.jsonl`), folders of such files, and run directories.
 
-    Write a location as `LOCATION=NAME` to distinguish its methods from equally named methods of another run. NAME is
-    then prepended to each row's setting, except for the base model and the renderer, which all runs share.
+    To distinguish methods that have the same name in different runs, write a location as `LOCATION=NAME`. NAME is then
+    prepended to each row's `setting`. Rows of the base model and of the ground-truth renderer are not labelled, because
+    all runs share them.
 
     If a clip occurs more than once with the same identity, method, setting, step and training seed, the last row is
-    kept. Validation rows and rows that `without_superseded` drops are excluded.
+    kept. Rows of validation clips are excluded. If a person has rows from several revisions of a video model's sampling
+    code, only the newest revision is kept.
 
     Raises:
         StorageError: A location has no result files, or a file lacks the required columns.
@@ -81,9 +83,10 @@ def read(locations: Iterable[str]) -> list[MetricRow]:
 
 
 def without_superseded(rows: Sequence[MetricRow]) -> list[MetricRow]:
-    """Drop a person's rows from an earlier revision of a video model if the person has rows from a later one.
+    """Return the rows, keeping only the newest revision of the video model's sampling code for each person.
 
-    A run that resumes after a correction of the sampler makes the evaluation clips of its unfinished people again.
+    If a run resumes after a fix to the sampler, it regenerates the evaluation clips of its unfinished people. Their
+    older rows must not be counted as well.
     """
     newest: dict[tuple[str, str, str], int] = {}
     keys = [(row.identity_id, row.base_sha256, row.setting) for row in rows]
@@ -93,7 +96,10 @@ def without_superseded(rows: Sequence[MetricRow]) -> list[MetricRow]:
 
 
 def _split_name(given: str) -> tuple[str, str]:
-    """Split `LOCATION=NAME` into (location, name). The name is empty if absent or if `=` is part of the path."""
+    """Split `LOCATION=NAME` into (location, name).
+
+    The name is empty if `given` has no `=`, or if the `=` is part of the path.
+    """
     location, equals, name = given.rpartition("=")
     return (given, "") if not equals or "/" in name or _result_files(given) else (location, name)
 
@@ -120,7 +126,10 @@ def _read_file(file: str) -> list[MetricRow]:
 def estimates(
     rows: Sequence[MetricRow], measures: Sequence[str] = MEASURES, by: Sequence[str] = BY, *, seed: int = 0
 ) -> list[Estimate]:
-    """Estimate every metric for each group of rows with equal fields `by`, in order of first appearance."""
+    """Group the rows by the attributes `by`, and return the mean and confidence interval of each metric in each group.
+
+    The groups are in order of first appearance. `seed` is the random seed of the bootstrap.
+    """
     all_estimates = []
     for group, members in grouped(rows, by).items():
         for measure in measures:
@@ -141,8 +150,8 @@ def grouped(rows: Iterable[T], by: Sequence[str]) -> dict[tuple[Any, ...], list[
 def of_usual_length(rows: Sequence[MetricRow]) -> list[MetricRow]:
     """Return the rows whose clips have the most common frame count.
 
-    Clips of other lengths exist only for the paper's figure 2a. Rows of unreadable clips, which have 0 frames, are
-    kept.
+    This removes the clips that are generated only to plot face similarity against clip length (the paper's figure 2a).
+    Rows of unreadable clips, which have 0 frames, are kept.
     """
     counts = Counter(row.frames for row in rows if row.frames)
     usual = {0, *(frames for frames, _ in counts.most_common(1))}
@@ -150,9 +159,10 @@ def of_usual_length(rows: Sequence[MetricRow]) -> list[MetricRow]:
 
 
 def last_steps(rows: Sequence[MetricRow]) -> list[MetricRow]:
-    """Return the rows of each method's and setting's last checkpoint, for clips of the most common length.
+    """Return the rows of the last checkpoint of each method and setting.
 
-    To compare at equal training cost, checkpoints beyond HPO's last step are ignored unless a method has no others.
+    To compare methods at equal training cost, checkpoints after HPO's last step are ignored, unless a method has no
+    earlier checkpoint. Only clips of the most common length are included.
     """
     usual = of_usual_length(rows)
     hpo_step = max((row.step for row in usual if row.method == "hpo"), default=None)
@@ -165,25 +175,31 @@ def last_steps(rows: Sequence[MetricRow]) -> list[MetricRow]:
 
 
 def last_by_method(rows: Sequence[MetricRow]) -> dict[tuple[Any, ...], list[MetricRow]]:
-    """Group the rows of `last_steps` by (method, setting, step), in table order."""
+    """Return the rows of each method's last checkpoint, grouped by (method, setting, step).
+
+    The groups are in the order in which result tables list the methods.
+    """
     return grouped(sorted(last_steps(rows), key=lambda row: (order(row.method), row.setting)), BY)
 
 
 def matched(
     methods: Sequence[Sequence[MetricRow]], measures: Sequence[str], whole: str = "identity_id"
 ) -> list[tuple[str, int, list[float]]]:
-    """Match clips across methods by person, prompt, seed, frame count and training seed.
+    """Match clips across methods by person, prompt, seed, frame count and training seed, for a paired comparison.
 
-    Runs with the same training seed share their random draws, so they are paired. A method with a single training seed
-    is also matched regardless of that seed in two cases: it is untrained (the base model or external clips), or the
-    first method also has a single seed (a run may use different seeds for SFT and HPO).
+    Runs with the same training seed share their random draws, so they are paired. In two cases, a method that has only
+    one training seed is matched even if that seed differs. The first case is an untrained method, such as the base
+    model or external clips. The second is that the first method also has only one seed, because a run may use different
+    seeds for SFT and HPO.
 
     Args:
-        whole: The row field to return as the first element of each tuple.
+        methods: The rows of each method.
+        measures: The names of the metrics to return.
+        whole: The row attribute to return as the first element of each tuple.
 
     Returns:
-        One (value of `whole`, training seed, values) tuple per clip for which all methods have all metrics. The values
-            are ordered by method and then by metric.
+        One (value of `whole`, training seed, metric values) tuple for each clip that has every metric in every method.
+            The values are ordered by method and then by metric.
     """
     several_seeds = len({row.train_seed for row in methods[0]}) > 1
     matches, others = (
@@ -213,7 +229,10 @@ def estimate(rows: Sequence[MetricRow], measure: str, *, seed: int = 0) -> Inter
 
 
 def fvd(rows: Sequence[MetricRow], reference: Sequence[MetricRow]) -> float | None:
-    """Return the Fréchet video distance between two sets, or None if either has fewer than two rows with features."""
+    """Return the Fréchet video distance between the clips of `rows` and the clips of `reference`.
+
+    The result is None if either set has fewer than two clips with video features.
+    """
     features, reference_features = (
         [row.video_features for row in side if row.video_features] for side in (rows, reference)
     )
@@ -227,7 +246,10 @@ def fvd(rows: Sequence[MetricRow], reference: Sequence[MetricRow]) -> float | No
 
 
 def share_above(rows: Sequence[MetricRow], measure: str, threshold: float, *, seed: int = 0) -> Interval | None:
-    """Estimate the fraction of clips whose metric exceeds `threshold`. A clip without a value counts as below it."""
+    """Return the fraction of clips whose metric `measure` exceeds `threshold`, with its confidence interval.
+
+    A clip without a value counts as below the threshold.
+    """
     ordered = sorted(rows, key=lambda row: row.clip_id)
     above = [float(_is_finite(value := getattr(row, measure)) and value > threshold) for row in ordered]
     return hierarchical(above, [row.identity_id for row in ordered], [row.train_seed for row in ordered], seed=seed)
@@ -241,10 +263,12 @@ def compare(
     *,
     seed: int = 0,
 ) -> Interval | None:
-    """Compare two methods on clips with the same person, prompt, seed and training seed.
+    """Return the paired difference `first - second` of two methods in one metric, with its confidence interval.
 
-    Returns None if no clips match. An untrained `second` method, such as the base model, is compared with every
-    training run of `first`; see `matched`.
+    Clips are paired by person, prompt, seed and training seed. If `second` is untrained, such as the base model, it is
+    paired with every training run of `first`. The result is None if no clips can be paired.
+
+    Pass another `statistic`, such as `ratio`, to combine the two means differently.
     """
     matches = matched([first, second], [measure])
     if not matches:
@@ -258,7 +282,11 @@ def _key(row: MetricRow) -> tuple[Any, ...]:
 
 
 def _universal_seed(rows: Sequence[MetricRow], other_has_several_seeds: bool) -> set[int]:
-    """Return the rows' only training seed if they may match any seed of another method, or else an empty set."""
+    """Return {seed} if a method's rows can be paired with any training seed of another method, or else an empty set.
+
+    The rows must all have the same training seed. If the other method has several seeds, the rows must also come from
+    an untrained model.
+    """
     seeds = {row.train_seed for row in rows}
     return seeds if len(seeds) == 1 and not (other_has_several_seeds and any(row.step for row in rows)) else set()
 

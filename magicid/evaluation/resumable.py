@@ -32,10 +32,11 @@ RECIPE = typer.Option("face-world", "--recipe", help="Recipe whose `evaluation` 
 def prepare(
     settings: Recipe, metrics: Metrics, clips: str, identities: str, out: str
 ) -> tuple[list[ForeignClip], dict[str, PersonReferences] | None]:
-    """Return the clips that have no row in `out` yet, and the references of the manifest's people.
+    """Return the clips that have not been measured in `out` yet, and each person's photos and face embeddings.
 
-    The references are None if no manifest is given. An identity without consent or with an invalid manifest row is
-    skipped together with all its clips, and the reason is printed to stderr.
+    `clips` is the folder of clips, and `identities` is the location of the identity manifest. If `identities` is empty,
+    the second result is None. If a person has not consented or has an invalid manifest row, all of their clips are
+    skipped and the reason is printed to stderr.
     """
     from magicid import ids, storage
     from magicid.errors import IdentityError

@@ -18,17 +18,17 @@ SHOWN = ("face_sim", "dynamic_magnitude", "prompt_score")  # The terminal shows 
 
 
 def by_method(rows: Sequence[MetricRow]) -> dict[tuple[Any, ...], list[MetricRow]]:
-    """Group rows by (identity, method), sorted by identity and then by the methods' table order."""
+    """Group rows by (identity, method). The groups are sorted by identity, then by the display order of the methods."""
     return results.grouped(
         sorted(rows, key=lambda row: (row.identity_id, order(row.method))), ["identity_id", "method"]
     )
 
 
 def summary(rows: Sequence[MetricRow], identity_id: str, method: str) -> dict[str, float]:
-    """Summarise one identity and method for an adapter manifest.
+    """Return the evaluation results of one identity and method, in the form that an adapter's manifest stores.
 
-    Each metric gets the keys `<metric>` (the mean), `<metric>_low`, `<metric>_high` and `<metric>_n`. Null values are
-    omitted. The result is empty if no row matches.
+    Each metric has the keys `<metric>` (the mean), `<metric>_low` and `<metric>_high` (the confidence interval), and
+    `<metric>_n` (the number of clips). Keys without a value are omitted. The result is empty if no row matches.
     """
     matching = [row for row in rows if row.identity_id == identity_id and row.method == method]
     values: dict[str, float | None] = {}

@@ -38,8 +38,8 @@ class FaceDetector:
 
         Args:
             folder: The model folder. Files may have any name and may be in a subfolder.
-            detection_size: The side of the detector's square input, in pixels. A detector with a fixed input ignores
-                it.
+            detection_size: The side length of the detector's square input, in pixels. It is ignored if the detector has
+                a fixed input size.
             detection_threshold: The minimum detection score of a face.
 
         Raises:
@@ -70,7 +70,7 @@ class FaceDetector:
         The detector misses faces that fill the image, so if it finds none, it runs again on a downscaled copy.
 
         Returns:
-            Boxes (N, 5) as x1, y1, x2, y2 in pixels and the score, and landmarks (N, 5, 2).
+            The boxes (N, 5) and the landmarks (N, 5, 2) of the N faces, in pixels. A box is (x1, y1, x2, y2, score).
 
         Raises:
             RewardError: The detector fails.
@@ -79,7 +79,7 @@ class FaceDetector:
         return (boxes, landmarks) if len(boxes) else self._detect_close_up(image_HWC)
 
     def _detect(self, image: NDArray[np.uint8]) -> tuple[FloatArray, FloatArray]:
-        """Run the detector at its configured input size, and return the result in the format of `boxes`."""
+        """Run the detector once, and return the boxes (N, 5) and landmarks (N, 5, 2) of the N faces, largest first."""
         try:
             boxes, landmarks = self._detector.detect(np.ascontiguousarray(image[..., ::-1]))
         except Exception as error:
@@ -89,7 +89,10 @@ class FaceDetector:
         return boxes[order].astype(np.float32), landmarks[order].astype(np.float32)
 
     def _detect_close_up(self, image: NDArray[np.uint8]) -> tuple[FloatArray, FloatArray]:
-        """Run the detector on a downscaled, padded copy, at the size that insightface uses for close-ups."""
+        """Detect faces that fill the image, by running the detector on a downscaled and padded copy.
+
+        The copy's longer side is 128 pixels before padding, the size that insightface uses for close-ups.
+        """
         import cv2
 
         width, height = getattr(self._detector, "static_input_size", None) or self._detector.input_size

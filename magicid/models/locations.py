@@ -4,7 +4,7 @@ A location is one of the following. An existing local path takes precedence.
 
 - A local path.
 - `world:NAME`, a model that ships with the package.
-- A Hugging Face Hub repository, as `hf://OWNER/NAME` or as the bare id of a model in `download.sources`.
+- A Hugging Face Hub repository, as `hf://OWNER/NAME` or as plain `OWNER/NAME` for a model listed in `download.sources`.
 - A folder in an object store, such as `s3://bucket/models/NAME`.
 
 Each node caches its own copy of a Hub or object-store model.
@@ -62,7 +62,12 @@ def is_remote(location: str) -> bool:
 
 
 def require(location: str) -> None:
-    """Check that a model exists locally or can be downloaded, without downloading it. Raises like `resolve`."""
+    """Check that a model exists locally or can be downloaded, without downloading it.
+
+    Raises:
+        BackboneError: The model does not exist, is a single file, or cannot be downloaded.
+        StorageError: The object store is unavailable.
+    """
     if is_remote(location):
         from magicid.models.download import cache
 
@@ -78,7 +83,7 @@ def _path(location: str) -> Path:
 
 
 def model_locations(recipe: Recipe) -> dict[str, str]:
-    """Return the location of every model that a run of the recipe needs, by recipe key."""
+    """Return a dict that maps recipe keys to model locations, for every model that a run of the recipe needs."""
     locations = {"backbone.path": recipe.backbone.path}
     locations |= {f"rewards.{key}": getattr(recipe.rewards, key) for key in rewarded(recipe)}
     if recipe.evaluation.clips:
@@ -105,5 +110,9 @@ _folder_sha256 = lru_cache(maxsize=8)(folder_sha256)
 
 
 def base_sha256(recipe: Recipe) -> str:
-    """Return the hash of the base model's transformer and VAE files, cached per process. Raises BackboneError."""
+    """Return the SHA-256 of the base model's transformer and VAE files. The result is cached in each process.
+
+    Raises:
+        BackboneError: The model does not exist or cannot be downloaded.
+    """
     return _folder_sha256(resolve(recipe.backbone.path), (*video_models.get(recipe.backbone.kind).experts, "vae"))

@@ -1,7 +1,8 @@
 """Loads tokenizers exactly as their tokenizer.json specifies, regardless of the class that the model folder names.
 
 Some tokenizer classes in transformers 5 take only the vocabulary from that file and apply their own pre-tokenizer.
-HunyuanVideo names such a class (Llama's) for a byte-level tokenizer, which would drop the spaces between words.
+HunyuanVideo's folder names one of these classes, the Llama tokenizer, although its tokenizer is byte-level. Loading it
+with that class would drop the spaces between words.
 """
 
 from __future__ import annotations
@@ -16,7 +17,9 @@ _SENTENCE = "a woman waves, and doesn't stop for 10 seconds"
 
 
 def as_written(tokenizer: Any, folder: Path) -> Any:
-    """Rebuild a tokenizer from its folder's tokenizer.json. Without that file, return the tokenizer unchanged.
+    """Rebuild a tokenizer so that it behaves exactly as the tokenizer.json in `folder` specifies.
+
+    If the folder has no such file, the tokenizer is returned unchanged.
 
     Args:
         tokenizer: The tokenizer that transformers loaded from the folder. Its special tokens, padding side and length
@@ -48,9 +51,10 @@ def as_written(tokenizer: Any, folder: Path) -> Any:
 
 
 def class_reads_otherwise(pipeline: Path) -> bool:
-    """Return whether a diffusers folder's tokenizer classes tokenize differently from their tokenizer.json.
+    """Return whether the tokenizer classes named in a diffusers folder give different tokens from its tokenizer.json.
 
-    Older runs, which do not record how they tokenized text, used those classes.
+    Older runs tokenized prompts with those classes and did not record this. If the result is True, such a run used
+    different tokens than a new run would.
     """
     import transformers
 

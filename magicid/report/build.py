@@ -45,7 +45,10 @@ TEMPLATES.globals |= {
 
 @dataclass(frozen=True)
 class Shot:
-    """One clip in the comparison of methods. `caption` lists the clip's metrics."""
+    """One clip in the report's side-by-side comparison of methods.
+
+    `video` is the embedded clip, or the reason why it cannot be shown. `caption` lists the clip's metrics.
+    """
 
     method: str
     video: Video | str
@@ -54,7 +57,10 @@ class Shot:
 
 @dataclass(frozen=True)
 class Reason:
-    """A reason why items were skipped, with their count. The count is 0 if `problem` already includes it."""
+    """One reason why the run skipped items, such as photos or clips, and the number of items that it affected.
+
+    `count` is 0 if the text of `problem` already states the number.
+    """
 
     count: int
     kind: str
@@ -64,9 +70,10 @@ class Reason:
 
 @dataclass(frozen=True)
 class Side:
-    """The winner or loser of a preference pair.
+    """The winning or losing clip of a preference pair, as the report shows it.
 
-    A static clip is shown as `picture` instead of `video`. `rewards` holds the unscaled R_id, R_dy and R_sem.
+    A static clip is shown as `picture` instead of `video`. `rewards` holds the unscaled identity, motion and prompt
+    rewards, in that order.
     """
 
     kind: str
@@ -184,7 +191,10 @@ def _person_view(person: IdentityData, index: int, contents: Contents, media: Me
 def _comparison_rows(
     rows: Sequence[MetricRow], methods: Sequence[str], media: Media, limit: int
 ) -> list[tuple[str, int, list[Shot]]]:
-    """Return (prompt, seed, one clip per method) for the lowest seeds, so that no clip is cherry-picked."""
+    """Return up to `limit` rows of the side-by-side comparison, each as (prompt, seed, one clip per method).
+
+    The rows with the lowest seeds are chosen, so that no clip is cherry-picked.
+    """
     by_key = {(row.seed, row.prompt, row.method): row for row in rows}
     takes = []
     for seed, prompt in sorted({(row.seed, row.prompt) for row in rows})[:limit]:
@@ -209,13 +219,17 @@ def _shot(method: str, row: MetricRow | None, media: Media) -> Shot:
 def _side(clip_id: str, kind: str, rewards: list[float | None], media: Media) -> Side:
     if kind not in (STATIC_CLIP, STILL_CLIP):
         return Side(kind, rewards, media.video(clip_uri(clip_id, ".mp4")))
-    # A V_still is the first frame of the clip with the same base id. Older runs store it as a separate clip.
+    # The clip `ID-still` repeats the first frame of the clip `ID`. Older runs store it as a separate file.
     uri = clip_uri(clip_id.removesuffix("-still"), ".mp4")
     return Side(kind, rewards, "the clip cannot be read", media.still(uri))
 
 
 def _cover_clip(takes: Sequence[tuple[str, int, list[Shot]]]) -> Video | None:
-    """Return the clip for the identity's card: the most trained method's clip in the first row that has one."""
+    """Return the clip that represents an identity in the report's overview, or None if there is no suitable clip.
+
+    `takes` holds the rows of the side-by-side comparison. The clip comes from the first row with a playable clip from
+    an adapter. Within that row, the latest training stage is preferred.
+    """
     for _, _, shots in takes:
         for shot in reversed(shots):
             if shot.method != "base" and isinstance(shot.video, Video):
@@ -224,7 +238,10 @@ def _cover_clip(takes: Sequence[tuple[str, int, list[Shot]]]) -> Video | None:
 
 
 def _reasons(rows: Sequence[Rejected]) -> list[Reason]:
-    """Group rejections by reason, most frequent first. A group with a single item shows that item's name."""
+    """Group the skipped items by reason, with the most frequent reason first.
+
+    If a reason applies to only one item, its label includes that item's name.
+    """
     counts = Counter((row.kind, row.problem, row.action) for row in rows)
     names = {(row.kind, row.problem, row.action): row.name for row in rows}
     reasons = []

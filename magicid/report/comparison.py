@@ -30,12 +30,15 @@ AGAINST = {"hpo": "sft", "sft": "base"}  # Maps each method to its baseline.
 _ALWAYS_IN_HEADLINE = ("face_sim", "dynamic_magnitude")  # Other metrics appear only if they changed significantly.
 
 Differences = dict[tuple[str, str, str], Interval]
-"""Maps (identity, method, metric) to the paired difference between the method and its baseline."""
+"""Maps (identity, method, metric) to a paired difference: HPO minus SFT, or SFT minus the base model."""
 
 
 @dataclass(frozen=True)
 class Line:
-    """One table row: a method's mean metrics for one identity, and its differences from its baseline."""
+    """One row of the report's results table: a method's mean metrics for one identity.
+
+    `differences` holds the change in each metric from the previous stage: HPO minus SFT, or SFT minus the base model.
+    """
 
     identity_id: str
     method: str
@@ -45,10 +48,10 @@ class Line:
 
 
 def differences(rows: Sequence[MetricRow]) -> Differences:
-    """Return each method's paired differences from its baseline in `AGAINST`.
+    """Return the paired differences HPO minus SFT and SFT minus base model, for each identity and metric.
 
-    The result has entries for every identity, and entries under `EVERYBODY` that pool the identities with all three
-    methods. The pooled intervals resample people.
+    Additional entries, with `EVERYBODY` in place of an identity id, pool all identities that were evaluated with all
+    three methods. Their confidence intervals are computed by resampling people.
     """
     by_key: Differences = {}
     for (name,), identity_rows in {(EVERYBODY,): whole(rows), **results.grouped(rows, ["identity_id"])}.items():
@@ -63,14 +66,20 @@ def differences(rows: Sequence[MetricRow]) -> Differences:
 
 
 def sign(interval: Interval | None) -> int:
-    """Return 1 if a difference's interval lies above 0, -1 if it lies below 0, and 0 otherwise or without one."""
+    """Return 1 if the confidence interval is entirely above 0, and -1 if it is entirely below 0.
+
+    The result is 0 if the interval contains 0 or is missing.
+    """
     if interval is None or interval.low is None or interval.high is None:
         return 0
     return int(interval.low > 0) - int(interval.high < 0)
 
 
 def lines(rows: Sequence[MetricRow], found: Differences) -> list[Line]:
-    """Return the table's rows, with the pooled rows first. `found` is the result of `differences(rows)`."""
+    """Return the rows of the report's results table. Rows that pool all identities come first.
+
+    `found` holds the paired differences between the methods, as returned by `differences(rows)`.
+    """
     table = []
     for (name, method), method_rows in (by_method(pooled(rows)) | by_method(rows)).items():
         means = {metric: mean for metric in REPORTED if (mean := results.estimate(method_rows, metric))}
@@ -80,13 +89,16 @@ def lines(rows: Sequence[MetricRow], found: Differences) -> list[Line]:
 
 
 def shown(table: Sequence[Line]) -> list[str]:
-    """Return the table's metric columns: `face_sim` and every metric in `REPORTED` that has a value."""
+    """Return the metrics that the results table shows: `face_sim`, and each other reported metric that has a value."""
     available = {metric for line in table for metric in line.means} | {"face_sim"}
     return [metric for metric in REPORTED if metric in available]
 
 
 def whole(rows: Sequence[MetricRow]) -> list[MetricRow]:
-    """Return the rows of the identities that have all three methods, or [] if fewer than two identities do."""
+    """Return the rows of the identities that were evaluated with all three methods: base model, SFT and HPO.
+
+    The result is [] if there are fewer than two such identities.
+    """
     methods: dict[str, set[str]] = {}
     for row in rows:
         methods.setdefault(row.identity_id, set()).add(row.method)
@@ -95,7 +107,10 @@ def whole(rows: Sequence[MetricRow]) -> list[MetricRow]:
 
 
 def pooled(rows: Sequence[MetricRow]) -> list[MetricRow]:
-    """Return the rows of `whole`, with every identity id replaced by `EVERYBODY`."""
+    """Return the rows of all identities that have base model, SFT and HPO results, relabelled as one pooled identity.
+
+    The pooled identity's id is `EVERYBODY`. The result is [] if fewer than two identities have all three results.
+    """
     return [dataclasses.replace(row, identity_id=EVERYBODY) for row in whole(rows)]
 
 
@@ -103,11 +118,11 @@ def verdict(found: Differences, rows: Sequence[MetricRow] = ()) -> tuple[str, li
     """Describe the change from SFT to HPO in plain words.
 
     Args:
-        found: The result of `differences(rows)`.
+        found: The paired differences between the methods, as returned by `differences(rows)`.
         rows: The metric rows. They supply the SFT means; without them, the headline gives only absolute differences.
 
     Returns:
-        The headline, and one sentence per metric that counts the identities for which it rose or fell.
+        The headline, and one sentence per metric. Each sentence says for how many identities the metric rose or fell.
     """
     people = sorted({name for name, method, _ in found if method == "hpo" and name != EVERYBODY})
     if not people:
@@ -127,7 +142,10 @@ def verdict(found: Differences, rows: Sequence[MetricRow] = ()) -> tuple[str, li
 
 
 def _headline(found: Differences, name: str, rows: Sequence[MetricRow]) -> str:
-    """Describe how the main metrics changed for one identity or for `EVERYBODY`, given that identity's rows."""
+    """Return the report's headline, which says how the main metrics changed from SFT to HPO.
+
+    `name` is an identity id, or `EVERYBODY` for all identities together. `rows` must contain only their metric rows.
+    """
     changes = {metric: change for metric in JUDGED if (change := found.get((name, "hpo", metric)))}
     clauses = [
         _describe_change(metric, change, _paired_sft_mean(rows, metric))
@@ -142,7 +160,7 @@ def _headline(found: Differences, name: str, rows: Sequence[MetricRow]) -> str:
 
 
 def _paired_sft_mean(rows: Sequence[MetricRow], metric: str) -> float | None:
-    """Return SFT's mean over the clips that are paired with an HPO clip, or None if there are none."""
+    """Return the mean of a metric over the SFT clips that have a matching HPO clip, or None if there are none."""
     hpo, sft = ([row for row in rows if row.method == method] for method in ("hpo", "sft"))
     estimate = results.compare(hpo, sft, metric, lambda means: means[..., 1])
     return estimate.mean if estimate else None
@@ -151,7 +169,8 @@ def _paired_sft_mean(rows: Sequence[MetricRow], metric: str) -> float | None:
 def _describe_change(metric: str, change: Interval, before: float | None) -> str:
     """Return a clause such as "face similarity rose from 0.43 to 0.58" or "motion fell by 6%".
 
-    Motion is given in percent, because its unit means little to a reader.
+    `before` is the metric's mean before the change, if known. A change in motion is given in percent, because the unit
+    of motion means little to a reader.
     """
     if before is None:
         size = f"by {abs(change.mean):.{MEASURES[metric].digits}f}"

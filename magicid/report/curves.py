@@ -18,9 +18,9 @@ _NOT_PLOTTED = ("step", "steps_per_second")  # The page gives the speed as a num
 
 @dataclass(frozen=True)
 class Group:
-    """The log columns that share one chart.
+    """The definition of one chart: its title and the training log columns that it plots.
 
-    `level` adds a horizontal reference line and `mark` a vertical one, each given as (value, label).
+    `level` adds a horizontal reference line, and `mark` adds a vertical one. Each is given as (value, label).
     """
 
     title: str
@@ -33,7 +33,10 @@ class Group:
 
 @dataclass(frozen=True)
 class Line:
-    """One plotted column: its CSS class, its legend name and last value, and its raw and smoothed points."""
+    """One curve in a training chart, with its raw and smoothed points in pixel coordinates.
+
+    `css` is the curve's CSS class. The legend shows `name` and `last`, the last logged value.
+    """
 
     css: str
     name: str
@@ -44,7 +47,7 @@ class Line:
 
 @dataclass(frozen=True)
 class Chart:
-    """A group of columns with its axes and lines, in pixel coordinates."""
+    """A training chart that is ready to draw: its definition, its axes and its curves in pixel coordinates."""
 
     group: Group
     x: Scale
@@ -73,7 +76,10 @@ _SFT = (Group("SFT loss", ("loss",), "The velocity prediction error on clips mad
 
 
 def charts(logs: Mapping[str, LogRows]) -> list[Chart]:
-    """Return the charts for each stage's training log: the predefined groups, then one chart per other column."""
+    """Return the charts of the training logs. `logs` maps each stage (`sft` or `hpo`) to its log rows.
+
+    The predefined charts, such as the loss, come first. Each remaining log column gets a chart of its own.
+    """
     predefined, others = [], []
     for stage, rows in logs.items():
         groups = _HPO if stage == "hpo" else _SFT
@@ -87,7 +93,10 @@ def charts(logs: Mapping[str, LogRows]) -> list[Chart]:
 
 
 def of_candidates(candidates: Sequence[Candidate]) -> list[Chart]:
-    """Return likeness and motion charts for the candidate adapters, with the published one marked."""
+    """Return two charts that plot the face similarity and the motion of the HPO checkpoints against their step.
+
+    A vertical line marks the checkpoint that was published. The result is [] if no checkpoint was chosen.
+    """
     best = next((candidate for candidate in candidates if candidate.chosen), None)
     if best is None:
         return []

@@ -24,7 +24,10 @@ POSTER_SIDE = 192
 
 @dataclass(frozen=True)
 class Video:
-    """An embedded clip. `key` indexes `Media.clips`, and `poster` is the first frame as a data URI."""
+    """A clip that is embedded in the report.
+
+    `key` is the key of its MP4 data in `Media.clips`, and `poster` is its first frame as a data URI.
+    """
 
     key: str
     poster: str
@@ -46,11 +49,17 @@ class Media:
     _cache: dict[str, Video | str] = field(default_factory=dict)
 
     def share(self, people: int) -> None:
-        """Give the next identity an equal share of the remaining budget. `people` counts the remaining identities."""
+        """Limit the size of the next identity's clips to an equal share of the report's remaining size budget.
+
+        `people` is the number of identities that remain, including the next one.
+        """
         self.allowed = self.spent + (BUDGET - self.spent) // people
 
     def video(self, uri: str) -> Video | str:
-        """Embed the clip at a run-relative URI, or return the reason why it cannot be shown."""
+        """Embed a clip and return it, or return a message that says why it cannot be shown.
+
+        `uri` is relative to the run directory.
+        """
         if uri not in self._cache:
             self._cache[uri] = self._load(uri)
         return self._cache[uri]
@@ -98,7 +107,10 @@ def data_uri(kind: str, data: bytes) -> str:
 
 
 def picture(image: Image.Image, side: int) -> str:
-    """Encode an image as a data URI with a longer side of at most `side` pixels: PNG if it is small, or else JPEG."""
+    """Encode an image as a data URI, shrinking it so that its longer side is at most `side` pixels.
+
+    Images of up to 96 pixels are encoded as PNG, and larger ones as JPEG.
+    """
     if max(image.size) > side:
         image = image.copy()
         image.thumbnail((side, side), Image.Resampling.LANCZOS)

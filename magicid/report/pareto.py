@@ -1,4 +1,7 @@
-"""Prepares two scatter plots of motion against likeness for a person: the preference pairs, and the effect of HPO."""
+"""Prepares a person's two scatter plots of motion against face similarity.
+
+One shows the clips from which the preference pairs were chosen. The other shows how HPO changed the evaluation clips.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,11 @@ HEAD, GAP = 6.0, 5.0  # The arrowhead's length, and the gap between an arrow and
 
 @dataclass(frozen=True)
 class Mark:
-    """A clip's position in the plot. `front` is "upper", "lower", or "" if the clip is on neither or both fronts."""
+    """A clip's position in the scatter plot, in pixels, and the Pareto front that the clip belongs to.
+
+    `front` is "upper" if no other clip beats this one in every reward, and "lower" if this clip beats no other in every
+    reward. It is "" if both or neither of these hold.
+    """
 
     clip: RewardRow
     x: float
@@ -28,7 +35,10 @@ class Mark:
 
 @dataclass(frozen=True)
 class Arrow:
-    """An arrow from a pair's loser to its winner. `path` is SVG path data, and `middle` is the label's position."""
+    """An arrow from the losing clip of a preference pair to the winning clip.
+
+    `path` is SVG path data, and `middle` is the position of the arrow's label.
+    """
 
     pair: Pair
     path: str
@@ -37,11 +47,12 @@ class Arrow:
 
 @dataclass(frozen=True)
 class Plot:
-    """A scatter plot of clips by R_id and R_dy.
+    """A scatter plot of clips by identity reward (x) and motion reward (y).
 
     Attributes:
-        arrows: The arrow of each pair, by pair id.
-        counts: The number of clips per kind and per front. The key `missing` counts clips that lack a reward.
+        arrows: Maps each preference pair's id to the arrow from its loser to its winner.
+        counts: The number of clips of each kind and on each Pareto front. The key `missing` counts the clips that are
+            not plotted because they lack a reward.
     """
 
     x: Scale
@@ -56,7 +67,7 @@ class Outcome:
     """A scatter plot of held-out clips by face similarity and motion, with arrows from SFT to HPO.
 
     Attributes:
-        moves: The arrow's SVG path, the SFT row and the HPO row for each prompt and seed.
+        moves: One (SVG path of the arrow, SFT metrics, HPO metrics) tuple for each prompt and seed.
         mean: The position of the SFT mean, the position of the HPO mean, and the arrow between them.
         likelier: The number of clips whose face similarity is higher after HPO.
         livelier: The number of clips that move more after HPO.
@@ -71,7 +82,10 @@ class Outcome:
 
 
 def plot(clips: Sequence[RewardRow], pairs: Sequence[Pair]) -> Plot | None:
-    """Plot the rated clips with their Pareto fronts and pairs. Return None if no clip has both R_id and R_dy."""
+    """Plot the clips by identity and motion reward, marking the Pareto fronts and the preference pairs.
+
+    The result is None if no clip has both rewards.
+    """
     rewards = [(clip, clip.identity, clip.motion) for clip in clips]
     rated = [(c, a, b) for c, a, b in rewards if a is not None and b is not None and math.isfinite(a + b)]
     if not rated:
@@ -91,7 +105,10 @@ def plot(clips: Sequence[RewardRow], pairs: Sequence[Pair]) -> Plot | None:
 
 
 def outcome(rows: Sequence[MetricRow]) -> Outcome | None:
-    """Plot how HPO changed the held-out clips. Return None if no prompt and seed was measured for both methods."""
+    """Plot how face similarity and motion changed from SFT to HPO on the held-out prompts.
+
+    The result is None if no combination of prompt and seed was measured for both methods.
+    """
     measured = [row for row in rows if row.face_sim is not None and row.dynamic_magnitude is not None]
     sft, hpo = ({(row.prompt, row.seed): row for row in measured if row.method == name} for name in ("sft", "hpo"))
     paired = [(sft[key], hpo[key]) for key in hpo if key in sft]
@@ -110,9 +127,10 @@ def outcome(rows: Sequence[MetricRow]) -> Outcome | None:
 
 
 def shown(pairs: Sequence[Pair], count: int) -> list[Pair]:
-    """Choose up to `count` pairs to show as clips.
+    """Choose up to `count` varied preference pairs whose clips the report shows.
 
-    Pairs are taken by rank, alternating between kinds of pair and loser. Pairs that repeat a clip come last.
+    The pairs are grouped by the kind of pair and the kind of losing clip. The groups take turns, and each contributes
+    its best-ranked remaining pair. A pair comes last if it shares a clip with a better-ranked pair.
     """
     clips: set[str] = set()
     turns: Counter[tuple[bool, str, str]] = Counter()
@@ -126,10 +144,11 @@ def shown(pairs: Sequence[Pair], count: int) -> list[Pair]:
 
 
 def lessons(clips: Sequence[RewardRow], pairs: Sequence[Pair]) -> dict[str, int]:
-    """Map each pair id to the index in `REWARD_NAMES` of the reward in which the winner leads by the most.
+    """Find the reward in which each pair's winner leads its loser by the most.
 
-    Rewards have different units, so the leads are measured in standard deviations over the clips. Missing rewards are
-    ignored, and a pair with no comparable reward is omitted.
+    The result maps each pair id to 0 (identity), 1 (motion) or 2 (prompt). Rewards have different units, so each lead
+    is divided by that reward's standard deviation over `clips`. Missing rewards are ignored, and a pair is omitted if
+    its two clips have no reward in common.
     """
     columns = [[getattr(clip, name) for clip in clips] for name in REWARD_NAMES]
     spread = [float(np.std([value for value in column if value is not None] or [0.0])) or 1.0 for column in columns]
@@ -147,7 +166,7 @@ def lessons(clips: Sequence[RewardRow], pairs: Sequence[Pair]) -> dict[str, int]
 
 
 def arrow(start: tuple[float, float], end: tuple[float, float]) -> str:
-    """Return SVG path data for an arrow between two points, or "" if their markers touch."""
+    """Return SVG path data for an arrow between two plotted points, or "" if they are too close to fit an arrow."""
     vector = complex(*end) - complex(*start)
     length = abs(vector) - 2 * GAP
     if length <= 0:

@@ -13,7 +13,10 @@ from magicid.report.scale import BOTTOM, LEFT, RIGHT, TOP, Scale, ends
 
 @dataclass(frozen=True)
 class Plane:
-    """The chart for one motion metric. `points` holds (method, face similarity, motion)."""
+    """A chart of one motion metric against face similarity.
+
+    `points` holds one (method, face similarity, motion) tuple per method.
+    """
 
     motion: str
     points: list[tuple[str, Interval, Interval]]
@@ -22,7 +25,10 @@ class Plane:
 
 
 def planes(lines: Sequence[Line]) -> list[Plane]:
-    """Return one chart per motion metric from one identity's table rows. A chart needs at least two methods."""
+    """Return a chart of motion against face similarity for each motion metric.
+
+    `lines` holds one identity's rows of the results table. A chart is omitted if fewer than two methods have values.
+    """
     charts = []
     for motion in MOTIONS:
         points = [

@@ -25,7 +25,7 @@ class IdentityData:
     """One identity and everything that the run produced for it.
 
     Attributes:
-        clips: The rated clips, with the Pareto fronts from pair selection.
+        clips: The rewards of each clip, and whether pair selection placed it on a Pareto front.
         pairs: The preference pairs, or None if pair selection has not run.
         validation: The validation clips as (step, URI), sorted by step.
         candidates: The HPO checkpoints from which the published adapter was chosen.
@@ -48,7 +48,10 @@ Person = IdentityData  # The released name.
 
 @dataclass(frozen=True)
 class Contents:
-    """The report data of a whole run. `begun` and `ended` are in UTC, or None if the storage provides no time."""
+    """All data that a run's report shows.
+
+    `begun` and `ended` are the run's start and end times in UTC. They are None if the storage provides no time.
+    """
 
     run: Run
     recipe_name: str
@@ -77,7 +80,9 @@ class Contents:
 
 
 def read(run: Run, limit: int) -> Contents:
-    """Read the first `limit` identities of a finished or unfinished run, excluding those who withdrew consent.
+    """Read the report's data from a run, which may be unfinished.
+
+    Only the first `limit` identities are read. People who withdrew consent are excluded.
 
     Raises:
         StorageError: The consent state cannot be read.
@@ -150,9 +155,10 @@ def read(run: Run, limit: int) -> Contents:
 
 
 def _held_out(rows: list[MetricRow]) -> list[MetricRow]:
-    """Return one row per method, prompt and seed, sorted by seed. A successful attempt wins over a failed one.
+    """Return one evaluation row per method, prompt and seed, sorted by seed.
 
-    Validation samples are excluded, because the report shows them beside the training curves.
+    If a clip was measured more than once, a successful attempt is preferred to a failed one. Validation clips are
+    excluded, because the report shows them with the training curves.
     """
     current = without_superseded([row for row in rows if row.method != "validation"])
     clips = grouped(current, ["identity_id", "method", "prompt", "seed"])
@@ -166,7 +172,11 @@ def _read_log(attempt: Callable[..., Any], run: Run, name: str) -> LogRows:
 
 
 def _legacy_validation_clips(run: Run, identity_id: str) -> tuple[list[tuple[int, str]], int]:
-    """Return an older run's validation clips as (step, URI), and the number stored only as latents."""
+    """Find an identity's validation clips in a run that an older version of magicid wrote.
+
+    Returns:
+        A (step, URI) pair for each MP4 clip, and the number of samples that were saved only as latents.
+    """
     folder = training_uri(identity_id, "hpo", "validation")
     names = {file.rsplit("/", 1)[-1] for file in storage.list_files(run.path(folder))}
     clips = {name.removesuffix(".mp4") for name in names if name.endswith(".mp4")}

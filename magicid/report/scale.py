@@ -22,7 +22,11 @@ class Scale:
 
     @staticmethod
     def over(values: Sequence[float], start: float, end: float, *, margin: float = 0.06) -> Scale:
-        """Return a scale that covers finite values with a margin. If all values are equal, it still has a width."""
+        """Return a scale that maps the range of `values`, which must be finite, to the pixels from `start` to `end`.
+
+        The range is extended on each side by the fraction `margin`. If all values are equal, the range is widened so
+        that it is not empty.
+        """
         low, high = min(values), max(values)
         pad = (high - low) * margin if high > low else abs(high) * 0.1 or 1.0
         return Scale(low - pad, high + pad, start, end)

@@ -3,9 +3,11 @@
     OUT/page/       The site to publish: index.html, style.css, study.js, data.js and media/.
     OUT/key.json    The method behind each clip. Do not publish this file.
 
-Each set shows a person's photos and one clip per method, all with the same prompt and seed. Media files have random
-names, and the page shuffles sets and clips for each participant, so only a clip's content can reveal its method. The
-site contains photos of people. When you delete a person from a run, also delete the studies built from that run.
+The study consists of sets. Each set shows a person's photos and one clip per method, all generated with the same prompt
+and seed. Media files have random names, and the page shuffles sets and clips for each participant, so only a clip's
+content can reveal its method.
+
+The site contains photos of people. When you delete a person from a run, also delete the studies built from that run.
 """
 
 from __future__ import annotations
@@ -33,14 +35,17 @@ QUESTIONS = {
     "text": "Which clip best matches the text?",
     "overall": "Which clip do you prefer overall?",
 }
-"""The four criteria of the paper's figure 8: identity, dynamics, text alignment and overall preference."""
+"""The questions that participants answer. They cover the four criteria of the user study in the paper's figure 8."""
 PHOTOS, PHOTO_SIDE = 4, 320
 PAGE, KEY = "page", "key.json"
 
 
 @dataclass(frozen=True)
 class Comparison:
-    """One set of the study: the file locations of all methods' clips for one person, prompt and seed."""
+    """The clips that a participant compares side by side: one per method, for the same person, prompt and seed.
+
+    `photos` and `clips` hold file locations.
+    """
 
     identity_id: str
     prompt: str
@@ -51,11 +56,13 @@ class Comparison:
 def build(
     run: str, methods: Sequence[str], out: str, *, sets: int = 20, seed: int = 0, others: Sequence[str] = ()
 ) -> int:
-    """Write the study and return its number of sets.
+    """Write the study's web page and answer key to `out`, and return the number of clip sets in the study.
+
+    A set consists of one clip per method, all generated for the same person, prompt and seed.
 
     Args:
         run: The run directory that supplies the people and clips.
-        methods: Method names from the run's metric rows (base, sft, hpo) or from the rows in `others`.
+        methods: The methods to compare: those of the run (base, sft, hpo), or those evaluated in `others`.
         out: Output directory, as a path or fsspec URL.
         sets: The maximum number of sets, spread evenly over the people.
         seed: Random seed for choosing the sets.
@@ -98,7 +105,7 @@ def build(
 
 
 def comparisons(run: str, methods: Sequence[str], others: Sequence[str] = ()) -> list[Comparison]:
-    """Return every (person, prompt, seed) for which all methods have a clip at their last training step.
+    """Return a comparison for each (person, prompt, seed) that has a clip from every method's last checkpoint.
 
     People who withdrew consent are excluded.
 
@@ -127,7 +134,7 @@ def comparisons(run: str, methods: Sequence[str], others: Sequence[str] = ()) ->
 
 
 def choose(found: Sequence[Comparison], count: int, seed: int) -> list[Comparison]:
-    """Randomly choose up to `count` comparisons, balanced across people as far as their comparisons allow."""
+    """Randomly choose up to `count` of the comparisons in `found`, spreading them as evenly as possible over people."""
     rng = random.Random(seed)
     by_person: dict[str, list[Comparison]] = {}
     for comparison in found:

@@ -35,7 +35,10 @@ class Answer:
 
 @dataclass(frozen=True)
 class Preference:
-    """The score of one method on one question. The intervals are 95% confidence intervals, as (low, high)."""
+    """How strongly participants preferred one method on one question.
+
+    `strength` is the method's Bradley-Terry strength. The intervals are 95% confidence intervals, as (low, high).
+    """
 
     question: str
     method: str
@@ -48,7 +51,9 @@ class Preference:
 
 
 def read(key: str, files: Sequence[str]) -> list[Answer]:
-    """Read answer files and resolve their clips to methods. If a participant answered twice, the last file wins.
+    """Read the participants' answer files, and look up each clip's method in the answer key file `key`.
+
+    If a participant answered the same question about the same clips twice, the answer in the later file is used.
 
     Raises:
         StorageError: A file is malformed or belongs to another study.
@@ -71,7 +76,10 @@ def read(key: str, files: Sequence[str]) -> list[Answer]:
 
 
 def score(answers: Sequence[Answer], *, seed: int = 0, resamples: int = RESAMPLES) -> list[Preference]:
-    """Score every method on every question. Within a question, the strongest method comes first."""
+    """Compute each method's preference rate and Bradley-Terry strength on each question, with confidence intervals.
+
+    Within a question, the methods are sorted from strongest to weakest.
+    """
     preferences = []
     for question in dict.fromkeys(answer.question for answer in answers):
         responses = [answer for answer in answers if answer.question == question]
@@ -93,7 +101,10 @@ def score(answers: Sequence[Answer], *, seed: int = 0, resamples: int = RESAMPLE
 
 
 def bradley_terry(wins: NDArray[Any], iterations: int = 1000, tolerance: float = 1e-9) -> NDArray[np.float64]:
-    """Fit strengths (M,) that sum to 1. `wins` is (M, M), and wins[i, j] counts how often i was preferred to j."""
+    """Fit the Bradley-Terry model and return one strength per method. The strengths sum to 1.
+
+    `wins` is a square matrix in which wins[i, j] counts how often method i was preferred to method j.
+    """
     counts = np.asarray(wins, dtype=np.float64) + PRIOR * (1 - np.eye(len(wins)))
     games, won = counts + counts.T, counts.sum(1)
     strength = np.full(len(counts), 1 / len(counts))
@@ -121,7 +132,11 @@ def markdown(preferences: Sequence[Preference]) -> str:
 
 
 def _count_table(answer: Answer, methods: Sequence[str]) -> NDArray[np.float64]:
-    """Encode one answer as an array (M + 1, M): the pairwise wins, then a one-hot row for the chosen method."""
+    """Encode one answer as an array of counts that can be summed over answers.
+
+    With M = len(methods), the shape is (M + 1, M). In the first M rows, entry [i, j] is 1 if method i was chosen over
+    method j. The last row has a 1 in the column of the chosen method. All other entries are 0.
+    """
     table = np.zeros((len(methods) + 1, len(methods)))
     chosen = methods.index(answer.chosen)
     table[-1, chosen] = 1
@@ -132,13 +147,20 @@ def _count_table(answer: Answer, methods: Sequence[str]) -> NDArray[np.float64]:
 
 
 def _rates_and_strengths(table: NDArray[np.float64]) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
-    """Return the preference rates (M,) and the strengths (M,) for a sum of count tables."""
+    """Return each method's preference rate and Bradley-Terry strength, from counts summed over answers.
+
+    For M methods, `table` has the shape (M + 1, M). In the first M rows, entry [i, j] counts how often method i was
+    chosen over method j. The last row counts how often each method was chosen.
+    """
     chosen = table[-1]
     return chosen / max(chosen.sum(), 1), bradley_terry(table[:-1])
 
 
 def _bootstrap_indices(people: Sequence[str], seed: int, resamples: int) -> list[NDArray[np.int64]]:
-    """Return each resample's answer indices, drawing participants and then their answers with replacement."""
+    """Return one array of answer indices for each bootstrap resample. `people` gives each answer's participant.
+
+    A resample draws participants with replacement, and then draws each one's answers with replacement.
+    """
     rng = np.random.default_rng(seed)
     rows = [np.flatnonzero(np.array(people) == person) for person in sorted(set(people))]
     return [

@@ -1,4 +1,4 @@
-"""Per-clip evaluation metrics. They use other networks than the rewards, so training does not optimise against them.
+"""Per-clip evaluation metrics. Their networks differ from those of the rewards, so training cannot exploit them.
 
 | Column                 | Module     | Definition                                                                  |
 |------------------------|------------|-----------------------------------------------------------------------------|
@@ -19,7 +19,7 @@
 | `prompt_score`         | actions.py | P(action) x P(place) for the prompt's action and place                      |
 | `video_features`       | video.py   | Feature vector for the Fréchet video distance                               |
 
-`Metrics` computes all of them from frames that are decoded once. None of them needs Ray.
+The `Metrics` class computes all of these columns from a single decoding of each clip. No metric needs Ray.
 """
 
 from magicid.evaluation.metrics.sample import Sample

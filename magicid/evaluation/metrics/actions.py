@@ -1,4 +1,7 @@
-"""Prompt-following metrics from the face world's action and place classifier, which no reward uses."""
+"""Metrics that check whether a clip shows the action and the place that its prompt names.
+
+They use a classifier from the face world, the synthetic cartoon dataset for CPU runs. No reward uses that classifier.
+"""
 
 from __future__ import annotations
 
@@ -14,10 +17,10 @@ if TYPE_CHECKING:
 
 
 class ActionMetrics:
-    """Computes `action`, `place` and `prompt_score`.
+    """Measures whether clips show the action and the place that their prompts name.
 
-    `action` and `place` are 1 if the classifier's top prediction matches the prompt. `prompt_score` is P(action) x
-    P(place) for the prompt's action and place.
+    The columns `action` and `place` are 1 if the classifier's top prediction matches the prompt, and 0 otherwise. The
+    column `prompt_score` is P(the prompt's action) x P(the prompt's place).
     """
 
     columns = ("action", "place", "prompt_score")
@@ -31,9 +34,14 @@ class ActionMetrics:
 
 
 def action_columns(prompt: str, actions: np.ndarray, places: np.ndarray) -> Columns:
-    """Compute the three columns from the predicted probabilities of the actions (8,) and the places (8,).
+    """Compute a clip's `action`, `place` and `prompt_score` metrics from the classifier's predictions.
 
-    An empty prompt gives no columns. A prompt that does not name exactly one action and one place gives only `error`.
+    If the prompt is empty, the result is empty. If the prompt does not name exactly one action and one place, the
+    result contains only an `error` entry.
+
+    Args:
+        actions: The predicted probability of each of the 8 actions.
+        places: The predicted probability of each of the 8 places.
     """
     from magicid.world.language import parse
 

@@ -1,10 +1,10 @@
-"""Metrics based on frame embeddings from CLIP, SigLIP or the face world's classifier.
+"""Metrics based on frame embeddings from CLIP, SigLIP or the classifier of the synthetic face world.
 
 - `temporal_consistency` is the mean cosine similarity of adjacent frames. The paper reports it without a definition.
 - `clip_t` and `clip_i` are 100 x the mean cosine similarity of 16 frames to the prompt and to the reference photos
   (Radford et al., CLIP, 2021, arXiv:2103.00020). Without CLIP, `prompt_score` stands in for `clip_t`.
-- `siglip_t` and `siglip_i` are the same with SigLIP (Zhai et al., 2023, arXiv:2303.15343), whose similarities are
-  much smaller.
+- `siglip_t` and `siglip_i` are computed in the same way with SigLIP (Zhai et al., 2023, arXiv:2303.15343). SigLIP's
+  similarities are much smaller than CLIP's.
 """
 
 from __future__ import annotations
@@ -38,14 +38,18 @@ class FrameEmbedder(Protocol):
     """A network that embeds images and, optionally, text."""
 
     def images(self, images: Sequence[NDArray[np.uint8]]) -> NDArray[np.float32]:
-        """Return unit-norm embeddings (N, D) of RGB images (H, W, 3)."""
+        """Return unit-norm embeddings of N RGB images (H, W, 3), as an array of shape (N, embedding size)."""
 
     def text(self, prompt: str) -> NDArray[np.float32] | None:
         """Return the unit-norm embedding (D,) of a prompt, or None if the network has no text encoder."""
 
 
 class EmbeddingMetrics:
-    """Computes `temporal_consistency` and the embedder's text and image similarities, such as `clip_t` and `clip_i`."""
+    """Measures how similar a clip's frames are to each other, to the prompt and to the person's photos.
+
+    The three columns are `temporal_consistency`, `clip_t` and `clip_i`. With SigLIP, the last two are named `siglip_t`
+    and `siglip_i`.
+    """
 
     def __init__(self, embedder: FrameEmbedder) -> None:
         self.embedder = embedder
@@ -73,7 +77,7 @@ class EmbeddingMetrics:
         return row
 
     def _references(self, photos: Sequence[NDArray[np.uint8]]) -> NDArray[np.float32]:
-        """Return the embeddings of a person's photos, cached for recent people."""
+        """Return the embeddings of a person's photos. They are cached, so that the person's other clips reuse them."""
         key = b"".join(hashlib.sha256(photo.tobytes()).digest() for photo in photos)
         if key not in self._photos:
             if len(self._photos) > 64:
@@ -142,7 +146,10 @@ class ClipEmbedder:
 
 
 class ClassifierEmbedder:
-    """Embeds a frame by passing it through the face world's video classifier as a short static clip."""
+    """Embeds single frames with the video classifier of the synthetic face world, as a substitute for CLIP.
+
+    The classifier needs a video, so each frame is repeated to form a short static clip.
+    """
 
     _SIDE = 48  # The classifier's training resolution, in pixels.
     _REPEATS = 5  # The classifier's temporal receptive field, in frames.

@@ -1,4 +1,4 @@
-"""Face similarity and consistency metrics, computed with a different face recogniser than the identity reward."""
+"""Face similarity and consistency metrics. They use a different face recogniser from the one used in training."""
 
 from __future__ import annotations
 
@@ -20,7 +20,9 @@ FACE_FRAMES = 16
 
 
 class FaceMetrics:
-    """Computes `face_sim`, `face_sim_missing0`, `face_detect_rate` and `face_consistency`.
+    """Measures how closely the face in a clip matches the person's photos, and how stable it is across frames.
+
+    The columns are `face_sim`, `face_sim_missing0`, `face_detect_rate` and `face_consistency`.
 
     Args:
         recogniser: A face recogniser loaded with `IdentityReward.from_pretrained`.
@@ -48,10 +50,13 @@ class FaceMetrics:
 
 
 def people_columns(found: Likenesses | None) -> Columns:
-    """Compute the face columns for a clip of several people.
+    """Compute the face metrics for a clip that should show several people.
 
-    `face_sim` is the lowest similarity among the people, and a person who does not appear counts as 0.
+    `face_sim` is the lowest face similarity among the people, and a person who does not appear counts as 0.
     `face_detect_rate` is the fraction of frames with as many faces as people.
+
+    Args:
+        found: The face similarities of the people in the clip, or None if no frame has a face.
     """
     if found is None:
         return {"face_detect_rate": 0.0, "face_sim_missing0": 0.0, "error": "face_sim: no face was found in any frame"}
@@ -63,14 +68,15 @@ def people_columns(found: Likenesses | None) -> Columns:
 
 
 def face_columns(embeddings: NDArray[Any], references: NDArray[Any] | None) -> Columns:
-    """Compute the face columns from per-frame face embeddings.
+    """Compute a clip's face metrics from the face embeddings of its F frames and of the person's N photos.
 
     Args:
         embeddings: Unit-norm embeddings (F, D) of the largest face in each frame. A frame without a face has a NaN row.
         references: Unit-norm embeddings (N, D) of the person's photos, or None to skip the two similarity columns.
 
     Returns:
-        face_sim (-1..1): Mean cosine similarity over references and frames with a face. Absent if there is no face.
+        face_sim (-1..1): Mean cosine similarity between the photos and the frames with a face. Absent if no frame has
+            a face.
         face_sim_missing0 (-1..1): The same mean over all frames, where a frame without a face counts as 0.
         face_detect_rate (0..1): Fraction of frames with a face.
         face_consistency (-1..1): Mean cosine similarity between two frames' faces. None with fewer than two faces.

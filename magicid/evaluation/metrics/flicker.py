@@ -1,4 +1,4 @@
-"""Flicker metrics. They are reported beside motion because optical flow mistakes flicker for motion."""
+"""Flicker metrics. Optical flow mistakes flicker for motion, so they are reported together with the motion metrics."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from magicid.evaluation.metrics.sample import Columns, Sample
 
 
 class FlickerMetrics:
-    """Computes `temporal_flickering`."""
+    """Computes the `temporal_flickering` metric, which is higher when consecutive frames differ less."""
 
     columns = ("temporal_flickering",)
 
@@ -28,7 +28,7 @@ class FlickerMetrics:
 
 
 def temporal_flickering(frames: NDArray[np.uint8]) -> float:
-    """Return VBench's temporal flickering score: 1 - mean absolute difference of consecutive frames / 255.
+    """Return VBench's temporal flickering score, 1 - mean(|frame[t + 1] - frame[t]|) / 255.
 
     A frozen clip scores 1, and real motion also lowers the score. Source: Huang et al., VBench, CVPR 2024.
 

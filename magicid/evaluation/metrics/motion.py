@@ -1,12 +1,12 @@
-"""Motion metrics: VBench's dynamic degree, implemented from its definition, and the flow magnitude behind it.
+"""Motion metrics: a reimplementation of VBench's dynamic degree, and the optical flow magnitude that it is based on.
 
 The definition (Huang et al., VBench, CVPR 2024) subsamples a clip to about 8 frames per second and computes optical
 flow between consecutive frames with RAFT ("things" weights, 20 updates). A frame pair is moving if the mean of its top
 5% of flow magnitudes exceeds 6 px, scaled to a shorter side of 256 px. A clip is dynamic if the number of moving pairs
 is at least a quarter of the number of frames.
 
-Any flow estimator other than the motion reward's can be used. The face world's reward is RAFT, so its evaluation uses
-OpenCV's DIS, a classical algorithm without a network.
+The evaluation must use a different flow estimator from the motion reward. In the synthetic face world, the reward uses
+RAFT, so the evaluation uses OpenCV's DIS, a classical algorithm without a network.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ Flow = Callable[[NDArray[np.uint8]], NDArray[np.float32]]
 
 
 class MotionMetrics:
-    """Computes `dynamic_degree`, `dynamic_magnitude` and `warp_error`.
+    """Measures motion with optical flow, as the columns `dynamic_degree`, `dynamic_magnitude` and `warp_error`.
 
     Args:
         flow: The flow estimator: `dis_flow` (the default) or a function returned by `raft_flow`.
@@ -77,7 +77,10 @@ def thinned(frames: NDArray[np.uint8], fps: float) -> NDArray[np.uint8]:
 
 
 def top_magnitudes(flow: NDArray[np.floating[Any]]) -> NDArray[np.float64]:
-    """Return the mean of the top 5% of flow magnitudes for each frame pair, shape (F-1,), in pixels."""
+    """Return the mean of the largest 5% of flow magnitudes for each pair of consecutive frames, in pixels.
+
+    For a clip of F frames, `flow` has the shape (F-1, H, W, 2) and the result has the shape (F-1,).
+    """
     return np.array([top_mean(np.linalg.norm(pair, axis=-1)) for pair in flow], dtype=np.float64)
 
 
@@ -88,13 +91,16 @@ def top_mean(magnitudes: NDArray[np.floating[Any]]) -> float:
 
 
 def is_dynamic(tops: NDArray[np.floating[Any]], frames: int, side: int) -> bool:
-    """Return whether a clip is dynamic by VBench's rule.
+    """Return whether a clip has enough motion to count as dynamic in VBench.
 
-    For example, a 61-frame clip at 24 fps and 720 px needs 5 of its 20 frame pairs above 16.875 px. At least one moving
-    pair is always required, even for clips under three frames, where VBench requires none.
+    A frame pair is moving if its flow magnitude exceeds 6 * side / 256 pixels. The clip is dynamic if at least
+    round(frames / 4) pairs are moving.
+
+    For example, a 61-frame clip at 24 fps is subsampled to 21 frames. At 720 px, 5 of its 20 pairs must exceed
+    16.875 px. Unlike VBench, this function requires one moving pair even in a clip of fewer than three frames.
 
     Args:
-        tops: The top flow magnitude of each frame pair, shape (F-1,), in pixels.
+        tops: The mean of the largest 5% of flow magnitudes in each frame pair, shape (F-1,), in pixels.
         frames: The number of frames F after subsampling.
         side: The frames' shorter side, in pixels.
     """
@@ -116,7 +122,9 @@ def raft_flow(folder: str | Path, device: str = "cpu", updates: int = RAFT_UPDAT
 
 
 def dis_flow(frames: NDArray[np.uint8]) -> NDArray[np.float32]:
-    """Return OpenCV's DIS optical flow (medium preset), float32 (F-1, H, W, 2), as x and y in pixels.
+    """Return the optical flow between consecutive frames, computed with OpenCV's DIS algorithm (medium preset).
+
+    For F frames, the result is a float32 array (F-1, H, W, 2) of x and y displacements in pixels.
 
     Frames with a shorter side below 128 px are upscaled first, and the flow is scaled back to the original size.
     """

@@ -1,7 +1,9 @@
-"""The head motion metric: the path length of the smoothed head pose, which flicker and jitter do not increase.
+"""The head motion metric, which measures how far the head moves per second.
 
-In the face world, poses come from a regressor trained on the renderer's ground truth (`magicid.world.pose`). For other
-video, they are derived from the face detector's five landmarks.
+It is the path length of the head pose. The pose is smoothed first, so flicker and jitter do not increase the metric.
+
+For clips of the synthetic face world, poses come from a regressor trained on the renderer's ground truth
+(`magicid.world.pose`). For other videos, they are derived from the face detector's five landmarks.
 """
 
 from __future__ import annotations
@@ -27,14 +29,14 @@ class PoseEstimator(Protocol):
     """A model that estimates the head pose in each frame."""
 
     def poses(self, frames: NDArray[np.uint8]) -> NDArray[np.float32]:
-        """Return the head poses (B, F, 6) for clips (B, F, H, W, 3), with NaN for frames without a head.
+        """Return the head poses (B, F, 6) for B clips of F frames, (B, F, H, W, 3). Frames without a head get NaN.
 
         A pose consists of x and y (in half head heights), yaw and pitch (-1..1), roll (radians) and log size.
         """
 
 
 class PoseMetrics:
-    """Computes `head_motion`."""
+    """Computes the `head_motion` metric: the distance that the head pose travels per second."""
 
     columns = ("head_motion",)
 
@@ -48,10 +50,10 @@ class PoseMetrics:
 
 
 def head_motion_columns(poses: NDArray[Any], rate: float) -> Columns:
-    """Compute `head_motion` from poses (F, 6) sampled at `rate` frames per second.
+    """Compute a clip's `head_motion` metric from its per-frame poses (frames, 6), sampled `rate` times per second.
 
-    Missing poses are interpolated. The result has only `error` if the clip is too short or more than half of its frames
-    have no head.
+    Missing poses are interpolated. If the clip is too short, or more than half of its frames show no head, the result
+    contains only an `error` entry.
     """
     has_head = ~np.isnan(poses).any(1)
     if len(poses) < LEAST_FRAMES or has_head.sum() * 2 < len(poses):
@@ -64,10 +66,10 @@ def head_motion_columns(poses: NDArray[Any], rate: float) -> Columns:
 
 
 class LandmarkPose:
-    """Estimates head poses from the five landmarks of the largest face, for video without a trained regressor.
+    """Estimates head poses from the five landmarks of the largest face. Use it when no trained pose regressor applies.
 
-    The eye-to-mouth distance is taken as two thirds of half a head height. The position of the nose between the eyes
-    and the mouth gives yaw and pitch.
+    The head's size is estimated as half a head height = 1.5 x the eye-to-mouth distance. Yaw and pitch follow from the
+    position of the nose relative to the eyes and the mouth.
     """
 
     def __init__(self, faces: IdentityReward) -> None:
@@ -87,10 +89,12 @@ class LandmarkPose:
 
 
 def landmark_pose(landmarks: NDArray[Any]) -> NDArray[np.float64]:
-    """Estimate one pose (6,) from landmarks (5, 2) in pixels: left eye, right eye, nose, left and right mouth corner.
+    """Estimate a head pose (x, y, yaw, pitch, roll, size) from five face landmarks.
 
-    x and y are the midpoint between the eyes and the mouth, in pixels. The size is the log of half a head height in
-    pixels.
+    (x, y) is the midpoint between the eyes and the mouth, in pixels. The size is log(half the head height in pixels).
+
+    Args:
+        landmarks: Pixel coordinates (5, 2) of the left eye, right eye, nose, left mouth corner and right mouth corner.
     """
     points = np.asarray(landmarks, dtype=np.float64)
     eyes, nose, mouth = points[:2].mean(0), points[2], points[3:].mean(0)

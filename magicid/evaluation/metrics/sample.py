@@ -22,7 +22,8 @@ class Sample:
         frames: uint8 RGB frames (F, H, W, 3).
         fps: The frame rate of the video file.
         prompt: The prompt that the clip was generated from.
-        references: Unit-norm face embeddings (N, D) from the evaluation's recogniser. If None, `face_sim` is skipped.
+        references: Unit-norm face embeddings (N, D) of the person's N photos, from the evaluation's face recogniser. If
+            None, `face_sim` is skipped.
         photos: The person's reference photos, each uint8 RGB (H, W, 3). If empty, `clip_i` is skipped.
         further: The face embeddings of each additional person in the clip, in the same form as `references`.
     """
@@ -40,17 +41,20 @@ class Metric(Protocol):
 
     @property
     def columns(self) -> tuple[str, ...]:
-        """The names of the columns that this metric fills. They are null for a clip that fails."""
+        """The names of the columns that this metric computes. Their values are null if a clip cannot be measured."""
 
     def measure(self, samples: Sequence[Sample]) -> list[Columns]:
-        """Return the columns of each clip, with an `error` entry that explains any null value.
+        """Return a dict of metric values for each clip. If a value is null, the dict's `error` entry explains why.
 
         An implementation may also raise an exception for the whole batch.
         """
 
 
 def map_samples(function: Callable[[Sample], T], samples: Sequence[Sample], threads: int) -> list[T]:
-    """Apply a function to each sample and return the results in order. Threads help if it releases the GIL."""
+    """Apply `function` to each sample in up to `threads` threads, and return the results in the samples' order.
+
+    More than one thread is faster only if `function` releases the GIL.
+    """
     if threads <= 1 or len(samples) <= 1:
         return [function(sample) for sample in samples]
     with ThreadPoolExecutor(threads) as pool:
@@ -61,7 +65,10 @@ each = map_samples  # The released name.
 
 
 def batched(network: Callable[[NDArray[np.uint8]], Iterable[T]], samples: Sequence[Sample]) -> list[T]:
-    """Run a network on batches (B, F, H, W, 3) of equally shaped clips, and return its outputs in sample order."""
+    """Run `network` on the samples' frames, and return one output per sample in the original order.
+
+    Clips of the same shape are stacked into one batch (clips, frames, H, W, 3).
+    """
     groups: dict[tuple[int, ...], list[int]] = {}
     for position, sample in enumerate(samples):
         groups.setdefault(sample.frames.shape, []).append(position)

@@ -50,7 +50,9 @@ class Metrics:
 
     @classmethod
     def from_recipe(cls, recipe: Recipe, device: str = "cpu", threads: int = 1) -> Metrics:
-        """Load the networks in the recipe's `evaluation` section. An empty key leaves its metrics null.
+        """Load the metric networks that the recipe's `evaluation` section names.
+
+        If a key in that section is empty, the metrics that need its network are null.
 
         Args:
             device: The torch device for the networks.
@@ -92,7 +94,7 @@ class Metrics:
 
     @property
     def looks_at_photos(self) -> bool:
-        """Whether a metric compares frames with the reference photos."""
+        """Whether any configured metric needs the reference photos themselves, and not only their face embeddings."""
         return any(isinstance(part, EmbeddingMetrics) for part in self.parts)
 
     def measure(
@@ -103,15 +105,16 @@ class Metrics:
         references: NDArray[Any] | None = None,
         photos: Sequence[NDArray[np.uint8]] = (),
     ) -> Columns:
-        """Measure one clip and return its columns. See `measure_many` and `Sample`."""
+        """Measure one clip and return its metric values by name. The arguments are described in `Sample`."""
         return self.measure_many([Sample(frames, fps, prompt, references, photos)])[0]
 
     def measure_many(self, samples: Sequence[Sample]) -> list[Columns]:
         """Measure several clips, passing them to the networks in batches.
 
         Returns:
-            For each clip, a dict with `COLUMNS`, `fps`, `frames`, `height`, `width` and `error`. `error` is None or
-                explains why a configured metric is null. A failure on one clip does not affect the other clips.
+            One dict per clip, with a value for every metric and with `fps`, `frames`, `height`, `width` and `error`.
+                `error` explains why a configured metric is null, or is None if nothing failed. A failure on one clip
+                does not affect the other clips.
 
         Raises:
             RewardError: A clip's frames are not uint8 RGB (F, H, W, 3).
@@ -131,7 +134,10 @@ class Metrics:
         return [{**row, "error": "; ".join(errors) or None} for row, errors in zip(rows, reasons)]
 
     def _measure_isolating_failures(self, part: Metric, samples: Sequence[Sample]) -> list[Columns]:
-        """Return a metric's columns. If a batch fails, measure each clip alone, so that one cannot spoil the others."""
+        """Compute the metric `part` for each clip.
+
+        If the batch raises an error, each clip is measured separately, so that only the faulty clips lose their values.
+        """
         try:
             with out_of_memory.explained("evaluation", self._recipe) if self._recipe else nullcontext():
                 return [dict(values) for values in part.measure(samples)]
@@ -156,9 +162,10 @@ def _load_recogniser(recipe: Recipe, device: str) -> IdentityReward:
 
 
 def _load_embedding_metrics(settings: Evaluation, device: str) -> list[Metric]:
-    """Load the action, frame-embedding and video-embedding metrics.
+    """Load the metrics that need an action classifier, frame embeddings (CLIP) or video embeddings (I3D).
 
-    The face world's classifier, if configured, stands in for a missing CLIP or I3D model.
+    If the recipe names no CLIP or I3D model but names the classifier of the synthetic face world, that classifier
+    provides the missing embeddings.
     """
     from magicid.models.locations import resolve
 
@@ -181,7 +188,15 @@ def _load_embedding_metrics(settings: Evaluation, device: str) -> list[Metric]:
 
 
 def _load_world_network(description: str, network: Any, location: str, device: str) -> Any:
-    """Load a face-world network with its `from_pretrained` method, raising RewardError on failure."""
+    """Load an evaluation network of the synthetic face world from the model folder `location`.
+
+    Args:
+        description: The network's name, for the error message.
+        network: The network's class, which must have a `from_pretrained` method.
+
+    Raises:
+        RewardError: The folder cannot be loaded.
+    """
     from magicid.models.locations import resolve
 
     folder = resolve(location)

@@ -1,6 +1,7 @@
 """Dynamic degree computed by the VBench package, as a cross-check of the implementation in `motion.py`.
 
-The package pins older libraries than this project uses. Its dynamic degree needs none of them, so install it with:
+VBench pins older library versions than this project uses. Its dynamic degree metric works without those versions, so
+install the package without its dependencies:
 
     pip install --no-deps vbench==0.1.5 decord easydict
 
@@ -27,7 +28,7 @@ INSTALL = extras.VBENCH
 
 
 class VBenchMetrics:
-    """Computes `dynamic_degree_vbench`. Create it with `from_pretrained`.
+    """Computes the `dynamic_degree_vbench` metric with the VBench package. Create it with `from_pretrained`.
 
     Args:
         model: An instance of VBench's `DynamicDegree`.
@@ -40,7 +41,7 @@ class VBenchMetrics:
 
     @classmethod
     def from_pretrained(cls, weights: str | Path, device: str = "cpu") -> VBenchMetrics:
-        """Load VBench's network.
+        """Load VBench's dynamic degree metric with its RAFT optical flow network.
 
         Args:
             weights: Path of the RAFT checkpoint `raft-things.pth`.

@@ -1,8 +1,9 @@
 """Fréchet video distance (FVD) between a set of clips and a set of reference clips.
 
 As in Unterthiner et al., FVD, 2019, the features are the 400 outputs of I3D trained on Kinetics-400, and a clip needs
-at least 10 frames. I3D is loaded from the commonly used TorchScript file. The face world uses its classifier's features
-instead. Each clip's features are stored in its row, so any two sets can be compared later.
+at least 10 frames. I3D is loaded from the commonly used TorchScript file. For the synthetic face world, the features
+come from its action classifier instead. Each clip's features are saved with its other metrics, so any two sets of clips
+can be compared later.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ class VideoEmbedder(Protocol):
     """A network that computes one feature vector per clip."""
 
     def clips(self, frames: NDArray[np.uint8]) -> NDArray[np.float32]:
-        """Return the features (B, D) of clips (B, F, H, W, 3)."""
+        """Return one feature vector for each of B clips (B, F, H, W, 3), as an array of shape (B, feature size)."""
 
 
 class VideoMetrics:
@@ -84,7 +85,10 @@ class I3DEmbedder:
 
 
 class ClassifierVideoEmbedder:
-    """Embeds clips with the final features of the face world's classifier, averaged over space and time."""
+    """Embeds clips with the action classifier of the synthetic face world, as a substitute for I3D.
+
+    The embedding is the classifier's last feature map, averaged over space and time.
+    """
 
     def __init__(self, classifier: ActionPlaceClassifier) -> None:
         self.classifier = classifier
@@ -103,7 +107,9 @@ class ClassifierVideoEmbedder:
 
 
 def frechet_distance(features: NDArray[Any], reference: NDArray[Any]) -> float:
-    """Return |m1 - m2|^2 + tr(C1 + C2 - 2 (C1 C2)^(1/2)) for two feature sets (N, D) and (M, D).
+    """Return the Fréchet distance between two sets of clip features, each of shape (clips, feature size).
+
+    The distance is |m1 - m2|^2 + tr(C1 + C2 - 2 (C1 C2)^(1/2)), where m and C are a set's mean and covariance.
 
     The estimate is biased upwards if a set has fewer than 256 clips, and the function warns in that case.
 

@@ -1,4 +1,4 @@
-"""The per-node cache of models from the Hugging Face Hub or an object store. All processes share one download."""
+"""Caches models from the Hugging Face Hub or an object store on each node. A node's processes share one download."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def local_copy(location: str) -> Path:
 
 
 def check_there(location: str) -> None:
-    """Check that a model is cached or can be downloaded. Raises BackboneError or StorageError."""
+    """Check that a model is cached or can be downloaded, and raise BackboneError or StorageError otherwise."""
     if folder_of(location).is_dir():
         return
     if repository := hub_id(location):

@@ -1,8 +1,10 @@
 """Converts the permissively licensed face models from the OpenCV Zoo so that insightface can load them.
 
-YuNet is wrapped with SCRFD's input and outputs. In SFace, two nodes are renamed so that insightface recognises that the
-model normalises its own input. Sources: github.com/opencv/opencv_zoo for the models, and insightface's
-`model_zoo/scrfd.py` and `arcface_onnx.py` for the expected formats.
+The YuNet face detector is wrapped so that it has the input and outputs of SCRFD, the detector that insightface expects.
+In the SFace recogniser, two nodes are renamed so that insightface detects that the model normalises its own input.
+
+Sources: github.com/opencv/opencv_zoo for the models, and insightface's `model_zoo/scrfd.py` and `arcface_onnx.py` for
+the expected formats.
 """
 
 from __future__ import annotations
@@ -59,7 +61,11 @@ def adapt(file: Path) -> None:
 
 
 def _as_scrfd(model: onnx.ModelProto) -> onnx.ModelProto:
-    """Wrap YuNet with SCRFD's input (RGB, (x - 127.5) / 128) and outputs (two identical anchors per position)."""
+    """Wrap the YuNet face detector so that insightface can run it as an SCRFD detector.
+
+    The wrapped model takes RGB input normalised as (x - 127.5) / 128. SCRFD predicts two anchors per position, so each
+    of YuNet's predictions is output twice.
+    """
     graph = model.graph
     constants = {
         "scale": np.float32(128), "shift": np.float32(127.5), "half": np.float32(0.5),

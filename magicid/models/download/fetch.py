@@ -1,4 +1,4 @@
-"""Downloads a published model, converts it for its loader and records its origin."""
+"""Downloads a published model, converts it to the format that magicid loads, and records where it came from."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from magicid.models.record import RECORD, file_hashes
 
 @dataclass(frozen=True)
 class Need:
-    """The remaining cost of a download, in bytes.
+    """The number of bytes that a model download still has to transfer and store.
 
     Attributes:
         download: The size of the files that are still missing.
@@ -29,10 +29,12 @@ class Need:
 
 
 def need(source: Source, folder: Path) -> Need:
-    """Return how many bytes remain to be downloaded into a folder, according to the publisher's file sizes.
+    """Return the download size and the disk space still needed to complete a model in `folder`.
+
+    Both are computed from the file sizes that the publisher reports.
 
     Raises:
-        BackboneError: The publisher cannot be queried, or the model has the wrong type for `source.key`.
+        BackboneError: The publisher cannot be queried, or the model's type does not suit its recipe key.
     """
     working = place(folder)
     if source.file:
@@ -53,7 +55,7 @@ def fetch(source: Source, folder: Path) -> None:
     """Download a published model into a folder. Complete files are kept, so an interrupted download resumes.
 
     Raises:
-        BackboneError: The download fails, the model does not fit its loader, or the folder is not writable.
+        BackboneError: The download fails, the downloaded model fails validation, or the folder is not writable.
     """
 
     def make(working: Path) -> None:
@@ -69,7 +71,10 @@ def fetch(source: Source, folder: Path) -> None:
 
 
 def from_hub(repository: str, working: Path, licence: str = "") -> None:
-    """Download a Hub repository into `working`. Existing weight files with the correct hash are kept."""
+    """Download a Hugging Face Hub repository into the folder `working`.
+
+    Weight files that are already there with the correct hash are not downloaded again.
+    """
     snapshot = hub.look(repository)
     hub.download(snapshot, working)
     for name in snapshot.sizes:
@@ -114,7 +119,11 @@ def _write_record(folder: Path, origin: str, revision: str, licence: str) -> Non
 
 
 def upload(folder: Path, location: str) -> None:
-    """Upload a folder to an object store, skipping files that exist there with the same size. Raises StorageError."""
+    """Upload a model folder to an object store, skipping files that already exist there with the same size.
+
+    Raises:
+        StorageError: The upload fails.
+    """
     remote_sizes = storage.file_sizes(location)
     marker = storage.join(location, UPLOADING)
     storage.write_bytes(marker, b"")

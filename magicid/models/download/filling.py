@@ -16,13 +16,16 @@ _log = logging.getLogger(__name__)
 
 
 def fill(folder: Path, what: str, is_whole: Callable[[], bool], make: Callable[[Path], None]) -> None:
-    """Populate a temporary folder with `make` and rename it to `folder`. Other processes wait for the lock.
+    """Populate a temporary folder by calling `make`, then rename it to `folder`.
+
+    A file lock lets only one process do this at a time. Nothing is done if `folder` is already complete.
 
     Args:
         what: The model's name, for the log message of waiting processes.
         is_whole: Function that returns whether `folder` is already complete.
-        make: Function that populates the folder it is given. It receives the temporary folder, which may contain files
-            from an interrupted call, or `folder` itself if that exists but is incomplete.
+        make: Function that writes the model's files into the folder it is given. That is normally the temporary folder,
+            which may contain files from an interrupted call. If `folder` exists but is incomplete, `make` receives
+            `folder` itself.
 
     Raises:
         BackboneError: The folder is not writable.
@@ -45,7 +48,7 @@ def fill(folder: Path, what: str, is_whole: Callable[[], bool], make: Callable[[
 
 
 def place(folder: Path) -> Path:
-    """Return the folder to download into: `folder` if it exists, or else a hidden temporary folder beside it."""
+    """Return the folder to download into: `folder` if it exists, or else a hidden temporary folder next to it."""
     return folder if folder.exists() else folder.with_name(f".{folder.name}.partial")
 
 

@@ -25,7 +25,7 @@ OLD_WEIGHTS = "pytorch_model.bin"
 
 
 class HubUnavailable(BackboneError, StorageError):
-    """A transfer from or to the hub failed. As after an object store's outage, a later attempt may succeed."""
+    """A transfer from or to the Hugging Face Hub failed. The failure may be temporary, so a retry may succeed."""
 
 
 @dataclass(frozen=True)
@@ -42,7 +42,13 @@ class Snapshot:
 
 
 def look(location: str) -> Snapshot:
-    """List the files that loaders need from OWNER/NAME or OWNER/NAME@REVISION. Raises BackboneError."""
+    """List the files that are needed to load a model from the Hugging Face Hub, with their sizes.
+
+    `location` is OWNER/NAME or OWNER/NAME@REVISION.
+
+    Raises:
+        BackboneError: The repository cannot be listed or has no usable files.
+    """
     repository, _, revision = location.partition("@")
     with _wrap_hub_errors(repository):
         api = HfApi()
@@ -57,7 +63,11 @@ def look(location: str) -> Snapshot:
 
 
 def look_at_file(location: str) -> Snapshot:
-    """Look up the commit and size of the single file OWNER/NAME/FILE. Raises BackboneError."""
+    """Look up the current commit and the size of one file on the Hub. `location` is OWNER/NAME/FILE.
+
+    Raises:
+        BackboneError: The file does not exist, or the Hub cannot be reached.
+    """
     repository, _, name = location.rpartition("/")
     with _wrap_hub_errors(repository):
         metadata = huggingface_hub.get_hf_file_metadata(huggingface_hub.hf_hub_url(repository, name))
@@ -65,10 +75,12 @@ def look_at_file(location: str) -> Snapshot:
 
 
 def check_kind(key: str, snapshot: Snapshot, kind: str) -> None:
-    """Check that a repository has the model type that a recipe key needs, downloading only its configuration.
+    """Check that a Hub repository holds the type of model that the recipe key `key` needs.
+
+    Only the model's configuration file is downloaded.
 
     Args:
-        kind: The recipe's `backbone.kind`.
+        kind: The video model's architecture, from the recipe's `backbone.kind`.
 
     Raises:
         BackboneError: The model has another type, or the download fails.
@@ -82,7 +94,11 @@ def check_kind(key: str, snapshot: Snapshot, kind: str) -> None:
 
 
 def read_by_loaders(names: Iterable[str]) -> list[str]:
-    """Select configuration, tokenizer and safetensors files, and pytorch_model.bin in folders without safetensors."""
+    """Return the names of the repository files that are needed to load the model.
+
+    These are the configuration, tokenizer and safetensors files. A pytorch_model.bin file is included only if its
+    folder has no safetensors file.
+    """
     paths = list(names)
     safetensors_folders = {PurePosixPath(name).parent for name in paths if name.endswith(".safetensors")}
     return [
@@ -94,17 +110,24 @@ def read_by_loaders(names: Iterable[str]) -> list[str]:
 
 
 def lacking(snapshot: Snapshot, folder: Path) -> int:
-    """Return the number of bytes that `download` would transfer."""
+    """Return the total size in bytes of the snapshot's files that are missing from `folder` or are incomplete."""
     return sum(size for name, size in snapshot.sizes.items() if not _is_complete(folder / name, size))
 
 
 def cut_files(folder: Path) -> list[Path]:
-    """Return the partial files of interrupted downloads. huggingface_hub restarts these files from the beginning."""
+    """Return the partial files that interrupted downloads left in a folder.
+
+    huggingface_hub does not resume these files. It downloads them again from the beginning.
+    """
     return list(folder.glob(".cache/huggingface/**/*.incomplete"))
 
 
 def download(snapshot: Snapshot, folder: Path) -> None:
-    """Download a snapshot into a folder, keeping files that already match the Hub's. Raises BackboneError."""
+    """Download the snapshot's files into a folder, skipping those that are already up to date.
+
+    Raises:
+        BackboneError: A file cannot be downloaded completely.
+    """
     for partial in cut_files(folder):
         partial.unlink()
     for name, size in snapshot.sizes.items():  # Sequential, so an interruption leaves one partial file.
@@ -135,7 +158,7 @@ def upload(repository: str, files: Mapping[str, bytes], *, public: bool = False)
 
 
 def read(repository: str, name: str) -> bytes:
-    """Return the current content of a file in a repository. Raises BackboneError."""
+    """Download the file `name` from a Hub repository and return its content. Raises BackboneError on failure."""
     with _wrap_hub_errors(repository), tempfile.TemporaryDirectory() as folder:  # Leave no copy in the Hub cache.
         return Path(huggingface_hub.hf_hub_download(repository, name, local_dir=folder)).read_bytes()
 
@@ -145,7 +168,10 @@ def _is_complete(file: Path, size: int) -> bool:
 
 
 def _http_status(error: BaseException | None) -> int | None:
-    """Return the HTTP status from an exception's chain. The library wraps denied requests in connection errors."""
+    """Return the HTTP status code of an exception or of one of its causes, or None if there is none.
+
+    The causes must be searched because huggingface_hub wraps denied requests in connection errors.
+    """
     while error is not None:
         if status := getattr(getattr(error, "response", None), "status_code", None):
             return int(status)
@@ -159,7 +185,10 @@ def _wrap_hub_errors(
     missing: str = "no model",
     action: str = "correct the name, or accept the terms on the model's page and set HF_TOKEN to that account's token",
 ) -> Iterator[None]:
-    """Convert exceptions to BackboneError. `missing` and `action` form the message for HTTP 401, 403 and 404."""
+    """Convert exceptions from Hub requests to BackboneError.
+
+    For HTTP 401, 403 and 404, the message says that the Hub "has {missing} {repository}", and suggests `action`.
+    """
     try:
         yield
     except Exception as error:  # The exception types come from several HTTP libraries.

@@ -23,14 +23,18 @@ _BLOCK = 1 << 20
 
 
 def size(url: str) -> int:
-    """Return a remote file's size in bytes, or 0 if the server does not report it. Raises BackboneError."""
+    """Return a remote file's size in bytes, or 0 if the server does not report it.
+
+    Raises:
+        BackboneError: The request fails.
+    """
     with _wrap_http_errors(url):
         response = httpx.head(url, follow_redirects=True, timeout=_TIMEOUT_S).raise_for_status()
     return int(response.headers.get("Content-Length", 0))
 
 
 def partial_of(file: Path) -> Path:
-    """Return the temporary path that a file has until it is complete."""
+    """Return the temporary path under which `file` is written until it is complete."""
     return file.with_name(f".{file.name}.partial")
 
 
@@ -83,7 +87,7 @@ def _resume_download(url: str, partial: Path) -> None:
 
 
 def unpack(archive: Path, folder: Path, suffix: str) -> None:
-    """Extract the archive's files with the given suffix into one folder, discarding their directories.
+    """Extract the files that end in `suffix` from a zip archive directly into `folder`, without their subfolders.
 
     Raises:
         BackboneError: The archive is damaged or has no such files.

@@ -28,7 +28,7 @@ class Wanted:
         keys: The recipe keys that refer to this location.
         target: The destination path or URL.
         source: The model's download source, or None if no known model has this name.
-        kind: The recipe's `backbone.kind`.
+        kind: The video model's architecture, from the recipe's `backbone.kind`.
     """
 
     location: str
@@ -39,35 +39,51 @@ class Wanted:
 
     @property
     def shown(self) -> str:
-        """The target location, for use in messages."""
+        """The model's destination path or URL, in a form that is safe to show in messages."""
         return storage.public_name(self.target)
 
     def is_there(self) -> bool:
-        """Return whether the target holds a complete model. Raises StorageError if the storage is unavailable."""
+        """Return whether the complete model is already at its destination.
+
+        Raises:
+            StorageError: The storage is unavailable.
+        """
         return self._is_loadable(self.target if "://" in self.target else Path(self.target).expanduser())
 
     def own(self) -> Path | None:
-        """Return the recipe's local folder if it is complete and only needs uploading to an object store, else None."""
+        """Return the local model folder that the recipe names, if it can be uploaded without a download.
+
+        That is the case if the folder is complete and the destination is an object store. Otherwise the result is None.
+        """
         folder = Path(self.location).expanduser()
         return folder if "://" in self.target and self._is_loadable(folder) else None
 
     @property
     def folder(self) -> Path:
-        """The local download folder: the target itself, or a cache folder if the target is an object store."""
+        """The local folder to download into. This is the destination, or a cache folder if the destination is a URL."""
         if "://" not in self.target:
             return Path(self.target).expanduser().absolute()
         return cache.folder_of(self.source.origin if self.source else self.target)
 
     def need(self) -> Need:
-        """Return the remaining download size and disk space. Raises BackboneError."""
+        """Return the download size and the disk space that this model still needs.
+
+        Raises:
+            BackboneError: The publisher cannot be queried, or the model has the wrong type.
+        """
         return need(self.source, self.folder) if self.source and not self.own() else Need(0, 0)
 
     def size(self) -> int:
-        """Return the number of bytes to download. Raises BackboneError."""
+        """Return the number of bytes still to download. Raises BackboneError if the publisher cannot be queried."""
         return self.need().download
 
     def fetch(self) -> None:
-        """Download or upload the model to its target. Raises BackboneError or StorageError."""
+        """Download the model if necessary, and upload it if its destination is an object store.
+
+        Raises:
+            BackboneError: No download source is known, or the download fails.
+            StorageError: The upload fails.
+        """
         if local_folder := self.own():
             upload(local_folder, self.target)
             return
@@ -109,7 +125,10 @@ def wanted(recipe: Recipe, to: str = "") -> list[Wanted]:
 
 
 def check_room(models: Sequence[Wanted], needed: int) -> None:
-    """Raise BackboneError if the first model's destination disk has fewer than `needed` bytes free."""
+    """Raise BackboneError if fewer than `needed` bytes are free for the downloads.
+
+    Only the disk that holds the first model's download folder is checked.
+    """
     existing_parent = next(parent for parent in models[0].folder.parents if parent.is_dir())
     free = shutil.disk_usage(existing_parent).free
     if free < needed:

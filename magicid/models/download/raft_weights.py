@@ -38,7 +38,9 @@ _DUPLICATES = re.compile(r"\.norm[34]\.")  # The authors' checkpoints also store
 
 
 def read(file: Path) -> dict[str, Tensor]:
-    """Read a torchvision or original RAFT checkpoint (.safetensors or .pth) as float32 with torchvision's names.
+    """Read a RAFT checkpoint and return its weights in float32, under torchvision's parameter names.
+
+    The checkpoint may be a .safetensors or .pth file, from torchvision or from the original implementation.
 
     Errors from safetensors and torch propagate if the file is damaged or has another format.
     """
@@ -50,7 +52,7 @@ def read(file: Path) -> dict[str, Tensor]:
 
 
 def architecture(tensors: dict[str, Tensor]) -> str:
-    """Return torchvision's name for the architecture. Only the large variant has a mask predictor."""
+    """Return "raft_large" or "raft_small" for a set of RAFT weights. Only the large variant has a mask predictor."""
     return "raft_large" if "mask_predictor.conv.weight" in tensors else "raft_small"
 
 

@@ -1,6 +1,7 @@
-"""The download source and licence of each published model. Video models define theirs in `magicid.video_models`.
+"""The download source and licence of each published model.
 
-The last component of a recipe's path selects the source: `models/antelopev2` and `/data/antelopev2` are the same model.
+The sources of video models are defined in `magicid.video_models`. A source is selected by the last component of the
+path in the recipe, so `models/antelopev2` and `/data/antelopev2` refer to the same model.
 """
 
 from __future__ import annotations
@@ -28,10 +29,11 @@ class Source:
 
     Attributes:
         name: The name of the model's folder.
-        key: A recipe key whose loader reads this model.
-        licence: The licence that the user must accept. Free licences are written as in `FREE` and joined by " AND ".
+        key: A recipe key that can use this model, such as `rewards.motion`. It determines how the files are validated.
+        licence: The licence that the user must accept. Licences that allow commercial use are written as SPDX
+            identifiers, joined by " AND ".
         repository: The repository id on the Hugging Face Hub.
-        faces: Single Hub files, as OWNER/NAME/FILE, that together form an insightface folder.
+        faces: The Hub files of a face recogniser and a face detector, each as OWNER/NAME/FILE.
         address, file: The base URL and name of a single file, which is unpacked or converted after the download.
         kind: For a video model, its `backbone.kind`.
     """
@@ -108,7 +110,9 @@ def find(location: str) -> Source | None:
 
 
 def hub_id(location: str) -> str | None:
-    """Return the Hub repository for `hf://OWNER/NAME` or for the bare id of a known model, and otherwise None.
+    """Return the Hugging Face Hub repository that a model location refers to, or None if it is not a Hub location.
+
+    A Hub location is either `hf://OWNER/NAME`, or the plain `OWNER/NAME` of a model that magicid knows.
 
     Any other `OWNER/NAME` is treated as a relative path, so that a missing folder never triggers a download.
     """

@@ -1,4 +1,4 @@
-"""Selects the files to load from a model folder when publishers use several layouts."""
+"""Selects the files to load from a model folder, for models that are published in more than one layout."""
 
 from __future__ import annotations
 
@@ -9,13 +9,20 @@ CLIP_NETWORKS = ("clip", "siglip")
 
 
 def onnx_folder(names: Iterable[str]) -> str:
-    """Return the subfolder with all of a face pack's ONNX files (as in antelopev2.zip), or "" for the top level."""
+    """Return the subfolder that contains all ONNX files, given the relative file paths in a face model folder.
+
+    Some archives, such as antelopev2.zip, unpack into a subfolder. The result is "" if the ONNX files are at the top
+    level or are not all in one folder.
+    """
     folders = {name.rpartition("/")[0] for name in names if name.endswith(".onnx")}
     return folders.pop() if len(folders) == 1 else ""
 
 
 def raft_file(names: Iterable[str]) -> str | None:
-    """Return a RAFT folder's weights file: model.safetensors, or else the only .pth file, or else None."""
+    """Return the name of the weights file among the files of a RAFT folder, or None if it cannot be determined.
+
+    model.safetensors is preferred. Otherwise the folder must have exactly one .pth file.
+    """
     top_level = [name for name in names if "/" not in name]
     pickled = [name for name in top_level if name.endswith(".pth")]
     if "model.safetensors" in top_level:

@@ -127,10 +127,10 @@ class Files:
         return list(entries)
 
     def pickled(self, name: str) -> tuple[bool, bytes]:
-        """Inspect a PyTorch file without unpickling it.
+        """Inspect a pickled PyTorch file without unpickling it.
 
         Returns:
-            Whether the file is TorchScript, and the raw bytes that contain its tensor names.
+            A flag that is True for a TorchScript file, and raw pickle bytes that can be searched for tensor names.
 
         Raises:
             BackboneError: The file is truncated or is not a PyTorch file.

@@ -1,4 +1,4 @@
-"""Checks that a model folder has the files that the loader for its recipe key needs."""
+"""Checks that a model folder has all the files needed to load it for a given recipe key, such as `rewards.motion`."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ _WEIGHT_SUFFIXES = (".safetensors", ".gguf", ".pth", ".pt", ".ckpt", ".bin")
 
 
 def check_model(key: str, location: str | Path, kind: str = "") -> None:
-    """Check that the loader for a recipe key can read a model folder.
+    """Check that a model folder is complete, undamaged and of the type that the recipe key `key` needs.
 
     Args:
         key: The recipe key, such as `rewards.motion` or `backbone.path`.
         location: The folder's local path or object-store URL.
-        kind: The recipe's `backbone.kind`. It is used only for `backbone.path`.
+        kind: The video model's architecture, from `backbone.kind`. It is used only if `key` is `backbone.path`.
 
     Raises:
         BackboneError: A file is missing or damaged, or the folder has the wrong model type or layout.
@@ -60,9 +60,9 @@ def check_configuration(key: str, found: Mapping[str, Any], told: str, kind: str
     """Check from its configuration alone that a model has the type that a recipe key needs.
 
     Args:
-        found: The content of the file `configuration_of(key)`, or {} if the model has no such file.
+        found: The content of the model's config.json (model_index.json for a video model), or {} if it is missing.
         told: The model's location, for error messages.
-        kind: The recipe's `backbone.kind`.
+        kind: The video model's architecture, from the recipe's `backbone.kind`.
 
     Raises:
         BackboneError: The model has another type or layout.
@@ -80,7 +80,14 @@ def check_configuration(key: str, found: Mapping[str, Any], told: str, kind: str
 
 
 def is_whole(key: str, location: str | Path, kind: str = "") -> bool:
-    """Return whether `check_model` accepts a folder. Raises StorageError if the object store is unavailable."""
+    """Return whether a model folder is complete, undamaged and of the type that the recipe key `key` needs.
+
+    Args:
+        kind: The video model's architecture, from `backbone.kind`. It is used only if `key` is `backbone.path`.
+
+    Raises:
+        StorageError: The object store is unavailable.
+    """
     try:
         check_model(key, location, kind)
     except BackboneError:
@@ -96,7 +103,10 @@ def check_raft_file(file: Path) -> None:
 
 
 def weights(files: Files, stem: str) -> None:
-    """Check that a folder has config.json and complete safetensors weights named `stem`, sharded or not."""
+    """Check that a model folder has config.json and complete safetensors weights, and raise BackboneError otherwise.
+
+    The weights may be the single file `{stem}.safetensors`, or shards listed in `{stem}.safetensors.index.json`.
+    """
     files.json("config.json")
     single_file, index = f"{stem}.safetensors", f"{stem}.safetensors.index.json"
     if single_file in files.sizes:
@@ -173,7 +183,11 @@ def _check_face_models(files: Files) -> None:
 
 
 def _classify_face_model(files: Files, name: str) -> str:
-    """Return the role that insightface assigns to an ONNX file, based on its input and output shapes."""
+    """Classify an ONNX file by its inputs and outputs, in the same way as insightface.
+
+    The result is "detector", "detector without landmarks", "recogniser" or "other". It is "" for a remote file, which
+    is not inspected.
+    """
     import onnx
     from google.protobuf.message import DecodeError
 
@@ -245,7 +259,10 @@ def _check_world_network(files: Files) -> None:
 
 
 def _has_architecture(config: Mapping[str, Any], pattern: str) -> bool:
-    """Return whether an architecture in the configuration matches a regex. The default is a causal LM."""
+    """Return whether any of the `architectures` in a model's configuration matches the regex `pattern`.
+
+    A configuration that lists no architectures is treated as a causal language model.
+    """
     return any(re.search(pattern, name) for name in config.get("architectures") or ["ForCausalLM"])
 
 
@@ -271,7 +288,10 @@ _CONFIG_CHECKS: dict[str, tuple[Callable[[Mapping[str, Any]], bool], str]] = {
         "a model that is not a causal language model",
     ),
 }
-"""Maps the last part of a recipe key to a test of config.json and a description of a model that fails the test."""
+"""Maps the last part of a recipe key, such as `motion`, to a test of the model's config.json and an error text.
+
+The error text describes a model that fails the test.
+"""
 
 _FILE_CHECKS: dict[str, Callable[[Files], None]] = {
     "identity": _check_face_models,
