@@ -1,7 +1,9 @@
 """Manage the server's tenants, API keys and grants, and read its audit log.
 
-The commands work directly on the server's database. Name it with `data=FOLDER` or `database=URL` after the command;
-without either, the default of `magicid serve` is used.
+A tenant is a customer with its own API key and limits. A grant lets it use an identity that another tenant owns.
+
+The commands work directly on the server's database. To select the database, add `data=FOLDER` or `database=URL` after
+the command. Otherwise the commands use the same default database as `magicid serve`.
 
 Example: magicid admin add team-a --max-open 50 database=postgresql+psycopg://USER@HOST/NAME
 """
@@ -46,7 +48,7 @@ _BUDGET_HELP = "GPU-seconds per calendar month (UTC), after which new videos are
 
 
 class Queue(StrEnum):
-    """What happens to the open videos of a tenant that is removed."""
+    """What happens to a tenant's queued and running videos when the tenant is removed."""
 
     FINISH = "finish"
     CANCEL = "cancel"
@@ -60,13 +62,18 @@ class _Stores(NamedTuple):
 
 
 def _open_stores(values: list[str] | None, *, may_create: bool = False) -> _Stores:
-    """Open the database without the slow imports of `serve.parts`, so that a leaked key can be revoked quickly.
+    """Open the server's database and return its tenant store, job store, audit log and clock.
+
+    This avoids the slow imports of `serve.parts`, so that a leaked key can be revoked quickly.
 
     Args:
-        may_create: Create an explicitly named database that does not exist, for a server that has not started yet.
+        values: The `key=value` server settings from the command line.
+        may_create: Whether to create a missing SQLite file if the settings name it explicitly. This lets an operator
+            add tenants before the server's first start.
 
     Raises:
-        StorageError: The database does not exist. Keys in a new database would not work on any server.
+        StorageError: The SQLite file does not exist and may not be created. No server would accept keys that were added
+            to a new file in the wrong place.
     """
     settings = load(dict(value.partition("=")[::2] for value in values or []))
     file = Path(settings.database_url.removeprefix("sqlite:///").partition("?")[0])
@@ -112,7 +119,10 @@ def add(
     requests_per_minute: int = typer.Option(600, help=_RATE_HELP),
     gpu_seconds_per_month: float = typer.Option(float("inf"), help=_BUDGET_HELP),
 ) -> None:
-    """Add a tenant and print its API key once. The tenant owns the identities whose manifest names it as `owner`."""
+    """Add a tenant and print its API key, which cannot be shown again.
+
+    The tenant owns every identity that has the tenant's name in the manifest's `owner` column.
+    """
     stores = _open_stores(settings, may_create=True)
     key = stores.tenants.add(
         name,
@@ -139,7 +149,7 @@ def change(
     requests_per_minute: int | None = typer.Option(None, help=_RATE_HELP),
     gpu_seconds_per_month: float | None = typer.Option(None, help=_BUDGET_HELP),
 ) -> None:
-    """Change a tenant's limits or admin status. Options that are not given keep their values."""
+    """Change a tenant's limits or admin status. Settings that you omit are left unchanged."""
     _open_stores(settings).tenants.change(
         name,
         admin=admin,
@@ -215,7 +225,7 @@ def grant(name: TenantName, identity_id: IdentityId, settings: Settings = None) 
 @app.command()
 @exits_on_error
 def revoke(name: TenantName, identity_id: IdentityId, settings: Settings = None) -> None:
-    """Revoke a tenant's grant to use an identity."""
+    """Withdraw a tenant's permission to use an identity that another tenant owns."""
     _open_stores(settings).tenants.revoke(name, identity_id)
 
 

@@ -45,20 +45,23 @@ class Api:
 
 
 def engine_status() -> EngineStatus:
-    """Return the status of this application's engine replicas. The result is cached for up to one second."""
+    """Return the status of the replicas that generate videos. The result is cached for up to one second."""
     return _cached_engine_status(int(time.monotonic()))
 
 
 @functools.lru_cache(maxsize=1)
 def _cached_engine_status(_second: int) -> EngineStatus:
-    """Query Ray Serve, at most once per second: a query takes 60 ms of CPU, and unauthenticated routes trigger it."""
+    """Ask Ray Serve for the engine's status. `_second` is the cache key, so at most one query runs per second.
+
+    The limit matters because a query takes 60 ms of CPU time, and routes that need no API key trigger it.
+    """
     # This call comes first because it fails outside a replica, where `serve.status` would wait for a Ray cluster.
     name = serve.get_replica_context().app_name
     return read_engine_status(serve.status().applications[name].deployments["Engine"])
 
 
 def read_engine_status(status: DeploymentStatusOverview) -> EngineStatus:
-    """Derive the number of live replicas, and the reason if none can start, from Ray Serve's deployment status."""
+    """Convert Ray Serve's deployment status to the number of live replicas and, if none can start, the reason."""
     # Running replicas are reported as RECOVERING while Serve's controller restarts.
     alive = sum(count for state, count in status.replica_states.items() if state in ("RUNNING", "RECOVERING"))
     failure = ""
@@ -70,7 +73,10 @@ def read_engine_status(status: DeploymentStatusOverview) -> EngineStatus:
 
 
 class DispatcherReplica:
-    """The deployment that runs the single `Dispatcher`. The API holds a handle to it so that Serve starts both."""
+    """The Ray Serve deployment that runs the server's only `Dispatcher`.
+
+    The API deployment is given a handle to it only so that Ray Serve starts it as part of the application.
+    """
 
     def __init__(self, settings: dict[str, Any], replicas: DeploymentHandle) -> None:
         from serve.dispatcher import Dispatcher

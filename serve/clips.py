@@ -1,7 +1,7 @@
 """Reads and removes finished videos on storage, and renders their thumbnails and spritesheets.
 
 Images are rendered on request and never stored, so deleting a video leaves nothing behind. Each image is signed with
-the provenance claim of its video.
+the same C2PA provenance metadata as its video.
 """
 
 from __future__ import annotations
@@ -31,15 +31,21 @@ _DECODING = threading.BoundedSemaphore(2)  # Limits decoders per process; each u
 
 
 def clip_uri(job_id: str, fence: int) -> str:
-    """Return the relative path of one attempt's clip. The fence keeps two workers from writing the same file."""
+    """Return the path of a job's video file, relative to the folder or URL where videos are stored.
+
+    `fence` is a counter that increases each time a worker claims the job. It is part of the file name, so two workers
+    never write the same file.
+    """
     return f"{job_id[-2:]}/{job_id}-{fence}.mp4"
 
 
 def remove_all(location: str, *jobs: Job) -> None:
-    """Remove the clips of all attempts at these jobs, including those of a worker that died before recording its clip.
+    """Remove the video files of every attempt at these jobs, including partly written files.
+
+    This also covers a file whose worker died before it recorded the file in the database.
 
     Args:
-        location: The clips location.
+        location: The folder or URL where videos are stored.
 
     Raises:
         StorageError: A file cannot be removed.
@@ -52,10 +58,11 @@ def remove_all(location: str, *jobs: Job) -> None:
 
 
 class Clips:
-    """Reads the videos under one location by their `Job.video_uri`. Methods raise StorageError if storage fails.
+    """Reads stored videos and renders their preview images. Methods raise StorageError if the storage fails.
 
     Args:
-        signer: Signs the provenance claims of thumbnails and spritesheets.
+        location: The folder or URL where videos are stored. Each method takes a `Job.video_uri` relative to it.
+        signer: Signs the provenance metadata of thumbnails and spritesheets.
     """
 
     def __init__(self, location: str, signer: Signer) -> None:
@@ -66,7 +73,10 @@ class Clips:
         return file_size(join(self._location, uri))
 
     def read(self, uri: str, start: int, stop: int) -> Iterator[bytes]:
-        """Return the byte range [start, stop) in chunks. A missing file raises now, not during iteration."""
+        """Return an iterator over chunks of the video's bytes in the range [start, stop).
+
+        If the file is missing, this call raises StorageError immediately, before iteration starts.
+        """
         location = join(self._location, uri)
         fs, path = open_fs(location)
         try:
@@ -102,7 +112,7 @@ class Clips:
         return self._sign_image(_encode_image(sheet, "JPEG"), data)
 
     def _sign_image(self, image: bytes, video: bytes) -> bytes:
-        """Sign the image with the video's provenance claim. Return it unchanged if the video has no claim."""
+        """Sign the image with the video's C2PA provenance metadata, or return it unchanged if there is none."""
         claim = provenance.read(video).claim
         return image if claim is None else provenance.sign(image, claim, self._signer)
 

@@ -228,7 +228,10 @@ outbox = sa.Table(
 
 
 def outage_reason(error: BaseException) -> str:
-    """Return the first line of the driver's message about an outage, which quotes no SQL; "" for any other error."""
+    """Return the first line of the driver's message if `error` is a database outage, and otherwise an empty string.
+
+    That line quotes no SQL, so it is safe to log.
+    """
     if not isinstance(error, UNAVAILABLE_ERRORS):
         return ""
     message = str(getattr(error, "orig", None) or error).strip()
@@ -266,7 +269,10 @@ class Database:
             sa.event.listen(self.engine, "begin", _begin_sqlite)
 
     def clock(self) -> float:
-        """Return the database's time in Unix seconds. The clocks of the machines that share it may disagree."""
+        """Return the current time in Unix seconds according to the database.
+
+        All processes use this clock, because the clocks of their machines may disagree.
+        """
         if self.is_sqlite:
             return time.time()
         if math.isinf(self._clock_until):
@@ -297,19 +303,26 @@ class Database:
                 yield connection
 
     def exclusively(self, connection: sa.Connection, purpose: str) -> None:
-        """Take a lock named `purpose` until the transaction ends, so that such transactions run one at a time."""
+        """Acquire the lock named `purpose` and hold it until the transaction ends.
+
+        Transactions that use the same `purpose` therefore run one at a time.
+        """
         if not self.is_sqlite:  # SQLite allows only one writer anyway.
             connection.execute(sa.select(sa.func.pg_advisory_xact_lock(sa.func.hashtext(f"magicid {purpose}"))))
 
     def check_writable(self) -> None:
-        """Test the database with an update that changes nothing. Raises StorageError or a SQLAlchemy error."""
+        """Check that the database accepts writes, using an update that changes nothing.
+
+        Raises StorageError or a SQLAlchemy error if it does not.
+        """
         with self.session() as connection:
             connection.exec_driver_sql("update alembic_version set version_num = version_num")
 
     def migrate(self) -> None:
         """Create the tables or upgrade them from an earlier version. Several processes may call this at once.
 
-        Tables of a later version are left unchanged. Migrations only add to the schema, so this version can use them.
+        If a newer release of magicid has already migrated the tables, they are left unchanged. This release can still
+        use them, because migrations only add to the schema.
 
         Raises:
             StorageError: The database is unavailable, or the tables cannot be created.

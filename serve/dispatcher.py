@@ -1,9 +1,9 @@
-"""Keeps the engine replicas busy and runs periodic maintenance. Each server has one dispatcher.
+"""Tells the engine replicas when to generate videos, and runs periodic maintenance. Each server has one dispatcher.
 
 Replicas claim jobs from the database themselves. The dispatcher only triggers them, by keeping one `work()` call in
-flight for each video that should be running. Ray Serve autoscales on calls in flight, so their number also sets the
-number of replicas: enough to empty the queue within `drain_s`. If the dispatcher dies, Serve restarts it and no job is
-lost, because the queue is in the database.
+flight for each video that should be running. Ray Serve autoscales on the number of calls in flight, so the dispatcher
+also controls the number of replicas. It aims to empty the queue within `drain_s` seconds. If the dispatcher dies, Ray
+Serve restarts it. No job is lost, because the queue is in the database.
 """
 
 from __future__ import annotations
@@ -30,12 +30,14 @@ MAINTENANCE_S = 2.0
 
 
 def target_concurrency(open_jobs: int, job_s: float, settings: ServeSettings) -> int:
-    """Return how many videos should be running at once.
+    """Return how many videos should be running at once to empty the queue within `settings.drain_s` seconds.
 
-    With n replicas, the queue takes open_jobs * job_s / (n * max_batch) seconds. The function chooses the smallest n
-    that keeps this within `drain_s`, but at least 1 and `min_replicas`, and at most `max_replicas`.
+    The result is `min(open_jobs, replicas * max_batch)`, where
+    `replicas = ceil(open_jobs * job_s / (max_batch * drain_s))`. `replicas` is clamped between `max(1, min_replicas)`
+    and `max_replicas`.
 
     Args:
+        open_jobs: The number of queued and running videos.
         job_s: The recent duration of one video in a full batch, in seconds; 0 if it is not known yet.
     """
     if open_jobs == 0:
@@ -53,7 +55,8 @@ class Dispatcher:
         deliver: Sends the webhooks that are due.
         readiness_failures: Logs changes in readiness and returns the names of the failing `serve.readiness` checks.
         record_queues: Exports the tenants' queue lengths as metrics.
-        is_alive: Returns whether the named worker's process exists. Without it, only leases reveal lost workers.
+        is_alive: Returns whether the named worker's process exists. If it is omitted, a dead worker is noticed
+            only when its lease expires.
     """
 
     def __init__(
@@ -83,7 +86,10 @@ class Dispatcher:
         self.readiness_failures, self.is_paused = readiness_failures, False
 
     async def run(self) -> None:
-        """Run until cancelled. A task that fails is logged once and retried in its next round."""
+        """Dispatch videos and repeat the maintenance tasks until cancelled.
+
+        If a task fails, it is retried after a pause. Consecutive failures of one task are logged only once.
+        """
         await asyncio.gather(
             self._repeat(self.dispatch, POLL_S), *(self._repeat(task, MAINTENANCE_S) for task in self.periodic_tasks)
         )
@@ -104,7 +110,7 @@ class Dispatcher:
             await asyncio.sleep(MAINTENANCE_S if failed else pause_s)
 
     async def dispatch(self) -> None:
-        """Start `work()` calls until as many are in flight as the queue needs."""
+        """Start more `work()` calls on the replicas, until one is in flight for each video that should be running."""
         ended = [task for task in self.in_flight if task.done()]
         self.in_flight.difference_update(ended)
         if [task for task in ended if _replica_was_lost(task)]:
@@ -115,15 +121,21 @@ class Dispatcher:
             self.in_flight.add(asyncio.ensure_future(self.work()))
 
     def check_readiness(self) -> None:
-        """Pause dispatching while clips cannot be stored, because the videos would be generated only to fail."""
+        """Pause dispatching while the video storage is unavailable or full, and resume it afterwards.
+
+        Otherwise the replicas would spend GPU time on videos that cannot be saved.
+        """
         self.is_paused = CLIPS in self.readiness_failures()
 
     def update_job_duration(self) -> None:
-        """Update the estimate of how long a video takes from the most recent jobs."""
+        """Re-estimate how long one video takes, using the most recently completed jobs."""
         self.job_s = self.jobs.mean_duration_s()
 
     def reclaim(self) -> None:
-        """Requeue the jobs of lost workers: at once if the process is gone, otherwise when the lease expires."""
+        """Return the jobs of dead or unresponsive workers to the queue.
+
+        A job is requeued at once if its worker's process is known to be dead, and otherwise when its lease expires.
+        """
         for job in self.jobs.reclaim(self._dead_workers()):
             context = {"job": job.id, "status": job.status, "attempt": job.attempt}
             _log.warning(
@@ -148,7 +160,11 @@ class Dispatcher:
                 )  # fmt: skip
 
     def _dead_workers(self) -> set[str]:
-        """Return the job holders that were seen alive and are now gone. This excludes other clusters' workers."""
+        """Return the names of the workers that still hold jobs but whose process has died.
+
+        A worker counts as dead only if this dispatcher saw it alive earlier. Workers of another Ray cluster that shares
+        the database are never visible from here, so they are not mistaken for dead ones.
+        """
         holders = self.jobs.workers()
         alive = {worker for worker in holders if self.is_alive(worker)}
         self.seen_alive = alive | (self.seen_alive & holders)
@@ -167,7 +183,7 @@ class Dispatcher:
 
 
 def _replica_was_lost(call: asyncio.Future[None]) -> bool:
-    """Return whether a call failed because its replica was lost, and log that."""
+    """Return whether a finished `work()` call raised an exception, which is logged as the loss of its replica."""
     error = None if call.cancelled() else call.exception()
     if error is not None:
         _log.warning("a replica was lost: %s", type(error).__name__)

@@ -1,6 +1,7 @@
 """Serve a run's adapters on this machine, with a web page and an API key.
 
-The API key is $MAGICID_API_KEY if that is set. Otherwise the first start prints a new key, which later starts keep.
+The API key is $MAGICID_API_KEY if that is set. Otherwise the first start prints a new key, which stays valid after
+restarts.
 Pass the webhook secret as $MAGICID_WEBHOOK_SECRET to keep it out of the process list.
 """
 
@@ -71,7 +72,10 @@ def main() -> None:
 
 
 def with_run_defaults(values: dict[str, str]) -> dict[str, str]:
-    """Default `recipe` and `replica_gpus` to those that a local run was trained with, unless a recipe is given."""
+    """Fill in the `recipe` and `replica_gpus` settings from the `recipe.toml` of the local run that is served.
+
+    Nothing changes if `recipe` is already set or the run has no such file. An explicit `replica_gpus` is preserved.
+    """
     recipe = Path(values.get("adapters", "")) / "recipe.toml"
     if "adapters" in values and "recipe" not in values and recipe.is_file():
         values["recipe"] = str(recipe)

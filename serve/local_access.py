@@ -1,4 +1,7 @@
-"""The tenant, key and grants that `magicid serve` sets up at each start, without undoing an operator's changes."""
+"""Set up a tenant, an API key and access to the identities each time `magicid serve` starts.
+
+Changes that an operator has made, such as rotating a key, are never undone.
+"""
 
 from __future__ import annotations
 
@@ -16,12 +19,13 @@ _KEY_VARIABLE = "MAGICID_API_KEY"
 def set_up_access(settings: ServeSettings, identities: list[str]) -> str:
     """Give one tenant access to the identities, and return the text that tells the user which key to use.
 
-    The tenant is the holder of the key in $MAGICID_API_KEY, otherwise the identities' owner, or `local` if they have
-    several owners. Existing keys keep working. Rotated keys, revoked grants and removed tenants are not restored.
+    If $MAGICID_API_KEY is the key of an existing tenant, that tenant is used. Otherwise the tenant that owns the
+    identities is used, or a tenant named `local` if there is no single owner. Existing keys stay valid. Rotated keys,
+    revoked grants and removed tenants are not restored.
 
     Raises:
         TenantError: $MAGICID_API_KEY is too short to be a key.
-        StorageError: the run or the database cannot be read.
+        StorageError: The run or the database cannot be read.
     """
     env_key, tenants = os.environ.get(_KEY_VARIABLE) or None, open_tenants(settings)
     holder = tenants.authenticate(env_key) if env_key else None

@@ -1,7 +1,7 @@
 """JSON logging: one object per line with time, level, logger, message and context (`request_id`, `job`, `tenant`).
 
-Log calls must not include prompts, keys or URLs. The message of a third-party exception, such as a database's or a
-parser's, may quote any of these, so only its type and traceback are logged.
+Log calls must not include prompts, keys or URLs. An exception from a third-party library, such as a database driver or
+a parser, may quote any of these in its message. Only the type and traceback of such an exception are logged.
 """
 
 from __future__ import annotations

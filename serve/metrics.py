@@ -17,9 +17,10 @@ MAX_TENANTS, OTHER = 50, "other"
 
 
 class TenantMetrics:
-    """The dispatcher's Ray metrics of each tenant's queue. Tenants after the first 50 share the label `other`.
+    """Exports the length and age of each tenant's queue as Ray metrics. The dispatcher updates them.
 
-    A tenant keeps its label until the process ends, which bounds the number of labels as tenants come and go.
+    The first 50 tenants that are seen get their own label, and all later tenants share the label `other`. Labels are
+    not reassigned while the process runs, so their number stays bounded even if tenants are added and removed.
     """
 
     def __init__(self) -> None:
@@ -55,7 +56,7 @@ def queue_metrics(work: OpenWork | None, replicas: int, failures: Collection[str
     """Return the queue size, the number of live replicas and the readiness failures in Prometheus text format.
 
     Args:
-        work: The open jobs, or None while the database is unavailable.
+        work: The totals of the queued and running jobs, or None while the database is unavailable.
         failures: The names of the failing `serve.readiness` checks.
     """
     registry = CollectorRegistry()

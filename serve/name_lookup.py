@@ -15,17 +15,19 @@ _THREADS_PER_TENANT = 8
 
 
 class NameLookup:
-    """Gives each tenant a bounded number of lookup threads. Use an instance from one event loop only."""
+    """Runs DNS lookups in threads, with a limit on the threads per tenant. Use an instance from one event loop only."""
 
     def __init__(self) -> None:
         self._slots: defaultdict[str, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(_THREADS_PER_TENANT))
         self._running: dict[tuple[str, str], asyncio.Future[list[str]]] = {}
 
     async def addresses(self, tenant: str, host: str) -> list[str]:
-        """Return a host's IP addresses. Concurrent calls of a tenant for one host share a lookup; nothing is cached.
+        """Return a host's IP addresses.
+
+        If one tenant asks for the same host several times at once, the calls share one lookup. Results are not cached.
 
         Raises:
-            OSError: the name cannot be resolved.
+            OSError: The name cannot be resolved.
         """
         key, slots = (tenant, host), self._slots[tenant]
         if key not in self._running:
@@ -43,7 +45,7 @@ class NameLookup:
 
 
 def _look_up_in_thread(host: str) -> Future[list[str]]:
-    """Start the lookup in a daemon thread, which cannot delay the end of the process."""
+    """Start a DNS lookup and return its future. It runs in a daemon thread, so it cannot delay the process's exit."""
     result: Future[list[str]] = Future()
 
     def look_up() -> None:

@@ -1,4 +1,4 @@
-"""Factories that build the components shared by the API, the dispatcher and the replicas from the server's settings."""
+"""Factory functions that turn the server's settings into the components that the API, dispatcher and replicas use."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _log = logging.getLogger("magicid.serve")
 
 
 def check(settings: ServeSettings) -> None:
-    """Raise a MagicIDError for the first setting that would keep one of the server's processes from starting."""
+    """Raise a MagicIDError if a setting would prevent one of the server's processes from starting."""
     loaded_recipe = recipe.load(settings.recipe)
     locations.require(loaded_recipe.backbone.path)
     Limits(loaded_recipe, settings)
@@ -46,7 +46,10 @@ def check(settings: ServeSettings) -> None:
 
 
 def wait_for_database(settings: ServeSettings) -> None:
-    """Block until the database is available. Raising would not do, because Ray Serve gives up after three starts."""
+    """Block until the database is available.
+
+    This waits instead of raising an error, because Ray Serve gives up on a deployment after three failed starts.
+    """
     has_logged = False
     while True:
         try:
@@ -85,14 +88,20 @@ def open_tenants(settings: ServeSettings) -> TenantStore:
 
 
 def open_signer(settings: ServeSettings) -> Signer:
-    """Return a signer with the configured certificate, or with a self-signed one that is kept in `data`."""
+    """Return the signer of the videos' provenance metadata.
+
+    It uses the configured certificate if there is one, and otherwise a self-signed certificate in the `data` folder.
+    """
     if settings.certificate:
         return Signer.from_files(settings.certificate, settings.private_key)
     return Signer.self_made(Path(settings.data) / "certificate")
 
 
 def open_outbox(settings: ServeSettings) -> Callable[[], object]:
-    """Return a function that starts sending the due webhooks. It does nothing if no webhook secret is set."""
+    """Return a function that starts sending the webhooks that are due.
+
+    If no webhook secret is set, the returned function does nothing.
+    """
     if not settings.webhook_secret:
         return lambda: 0
     database, policy = open_database(settings.database_url), webhooks.address_policy(settings)

@@ -1,4 +1,7 @@
-"""Readiness checks that explain why videos cannot be accepted or generated, for /readyz, /metrics and the log."""
+"""Readiness checks that explain why videos cannot be accepted or generated.
+
+The results appear in /readyz, /metrics and the log.
+"""
 
 from __future__ import annotations
 
@@ -66,7 +69,10 @@ class ReadinessChecks:
         self._logged: set[str] = set()
 
     def failures(self) -> dict[str, str]:
-        """Return the cause of each failing check, by check name. Causes are for operators and may name folders."""
+        """Return a dict from the name of each failing check to the cause of its failure.
+
+        The causes may name folders, so show them only to operators.
+        """
         # Unavailable storage may take minutes to report an error. Other callers use the previous results meanwhile,
         # because each caller that waits here occupies one of the API's threads.
         if self._lock.acquire(blocking=not self._results):

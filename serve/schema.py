@@ -49,11 +49,11 @@ class VideoRequest:
         frames: The number of frames.
         height, width: The frame size in pixels.
         steps: The number of denoising steps.
-        guidance_scale: The embedded guidance scale.
+        guidance_scale: The guidance scale: embedded guidance for HunyuanVideo, classifier-free guidance for Wan.
         seed: The seed of the initial noise.
-        lora_scale: The strength of the target's adapter, from 0 to 2; 1 is the strength it was trained at.
-        people: How many adapters, counted from the first, each render a separate person, from left to right. With 0,
-            all adapters apply to the whole clip.
+        lora_scale: The strength of the first adapter, from 0 to 2; 1 is the strength it was trained at.
+        people: The number of people shown side by side. The first `people` adapters render one person each, from left
+            to right. If it is 0, all adapters apply to the whole clip.
         candidates: The maximum number of clips to generate. Generation stops at the first clip that passes face
             verification, and the clip with the highest likeness is delivered.
         require_verified: Whether the job fails if no clip passes face verification.
@@ -76,17 +76,20 @@ class VideoRequest:
     steering: float = 0.0
 
     def candidate(self, number: int) -> VideoRequest:
-        """Return this request with the seed of candidate `number` (0 is the original), which no other take uses."""
+        """Return a copy of this request with the seed for candidate clip `number`. Candidate 0 uses the original seed.
+
+        The seeds are `MAX_TAKES` apart, so they do not collide with the consecutive seeds of a request's `n` videos.
+        """
         return replace(self, seed=(self.seed + number * MAX_TAKES) % (MAX_SEED + 1))
 
     @property
     def work(self) -> float:
-        """The size of one clip as denoising steps times frames times pixels; its GPU time grows roughly with this."""
+        """The compute cost of one clip, `steps * frames * height * width`. GPU time grows roughly with this value."""
         return float(self.steps * self.frames * self.height * self.width)
 
     @property
     def needs_rating(self) -> bool:
-        """Whether the delivered result depends on the clip's likeness score."""
+        """Whether the request needs a face similarity score, to rank candidate clips or to verify the person."""
         return self.candidates > 1 or self.require_verified
 
     @property
@@ -106,7 +109,8 @@ class Target:
 
     Attributes:
         model: The name that responses show, `<base>:<identity>@<version>`.
-        location: The adapter's folder at that time. Replicas of earlier versions read it; clients never see it.
+        location: The adapter's folder at that time. Replicas that run an older release of magicid load the adapter from
+            there. Clients never see it.
         owner: The tenant that owns the identity.
         consent: A reference to the person's consent, for the audit log.
     """
@@ -134,7 +138,7 @@ class Likeness:
     Attributes:
         likeness: The mean cosine similarity between the clip's faces and the person's photos, from -1 to 1. It is 0
             if no face is found.
-        verified: Whether the similarity reaches the recogniser's same-person threshold; None if that is unknown.
+        verified: Whether the similarity reaches the recogniser's same-person threshold; None if no threshold is set.
     """
 
     likeness: float
@@ -143,14 +147,14 @@ class Likeness:
 
 @dataclass(frozen=True)
 class GenerationResult:
-    """The outcome of generating a video: which candidate was chosen, and its likeness scores.
+    """The outcome of generating a video: which candidate clip was chosen, and how closely it resembles its people.
 
     Attributes:
         seed: The seed of the delivered clip, or of the best candidate if no clip was delivered.
         candidates: The number of clips that were generated.
         people: The likeness of each adapter's person, in adapter order; None for an adapter without photos.
-        steering: Whether that clip was steered. None if there is no clip, or if an earlier version generated it.
-        steered: The positions of the adapters toward whose people the clip was steered.
+        steering: Whether that clip was steered. None if there is no clip, or if an older release generated it.
+        steered: The indices of the adapters whose people the clip was steered toward.
     """
 
     seed: int
@@ -161,12 +165,15 @@ class GenerationResult:
 
     @property
     def likeness(self) -> float | None:
-        """The lowest likeness among the scored people, or None if no person was scored."""
+        """The lowest face similarity among the people in the clip, or None if no person was scored."""
         return min((person.likeness for person in self.people if person), default=None)
 
     @property
     def verified(self) -> bool | None:
-        """Whether every scored person passed face verification; None if no person was scored or a verdict is open."""
+        """Whether every scored person passed face verification.
+
+        None if no person was scored, or if there is no threshold to compare the scores with.
+        """
         verdicts = [person.verified for person in self.people if person]
         return None if None in verdicts or not verdicts else all(verdicts)
 
@@ -181,10 +188,11 @@ class Job:
         fence: A fencing token that increases with each claim. A worker with an older token cannot change the job.
         lease_until: When the claim expires unless the worker renews it; None while the job is not claimed.
         error_code: Why the job failed, as a key of `VIDEO_ERRORS`. `error_message` may add details.
-        video_uri: The video file, relative to the clips location; None until the job is completed.
+        video_uri: The video file, relative to the video storage folder; None until the job is completed.
         takes: The number of videos that the same request created, including this one.
-        further: The adapters applied in addition to the target's. The total is at most `MAX_ADAPTERS`.
-        made: The result of a completed video, or of a video that failed because of what its clips show.
+        further: The adapters applied in addition to `target`. A video has at most `MAX_ADAPTERS` adapters in total.
+        made: The chosen clip's seed and scores. It is set if the video completed, or if it failed because of its
+            content, for example because no clip passed face verification.
     """
 
     id: str
@@ -214,6 +222,6 @@ class Job:
 
     @property
     def adapters(self) -> tuple[ScaledTarget, ...]:
-        """All adapters of the video, starting with the target's; empty if it uses only the base model."""
+        """All adapters of the video: `target`, followed by `further`. Empty if the video uses only the base model."""
         primary = [ScaledTarget(self.target, self.request.lora_scale)] if self.target.identity_id else []
         return (*primary, *self.further)

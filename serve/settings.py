@@ -1,4 +1,7 @@
-"""The server's typed settings, given as in `serve run serve.app:app recipe=...`. Unknown keys are rejected."""
+"""The server's settings, which are passed as `key=value` arguments. Unknown keys are rejected.
+
+Example: `serve run serve.app:app recipe=...`
+"""
 
 from __future__ import annotations
 
@@ -146,7 +149,10 @@ class ServeSettings(BaseModel):
     @model_validator(mode="before")
     @classmethod
     def _one_video_per_gpu(cls, values: Any) -> Any:
-        """Default `max_batch` to 1 on a GPU: one clip of a real model saturates it, so batching only costs memory."""
+        """Default `max_batch` to 1 if the replicas use a GPU.
+
+        One clip of a full-size model already saturates a GPU, so a larger batch would only use more memory.
+        """
         with suppress(AttributeError, TypeError, ValueError):  # the field's own validation reports these
             if float(values.get("replica_gpus", 0)):
                 return {"max_batch": 1, **values}

@@ -1,7 +1,8 @@
 """Sends a signed webhook when a video ends, retries until it is acknowledged, and connects only to public addresses.
 
-Signatures follow the Standard Webhooks specification. A message is written to the outbox in the transaction that ends
-its job (`serve.records.job_rows.enqueue_webhook`). It may arrive more than once, always with the same `webhook-id`.
+Signatures follow the Standard Webhooks specification. Each message is written to the `outbox` table in the same
+transaction that ends its job (`serve.records.job_rows.enqueue_webhook`). A message may arrive more than once, always
+with the same `webhook-id`.
 
 A client chooses the URL, so the sender guards against server-side request forgery. It resolves the host name itself,
 checks every address, and connects to a checked address, which defeats DNS rebinding. It ignores redirects and proxies.
@@ -48,7 +49,7 @@ _log = logging.getLogger("magicid.serve")
 
 
 class WebhookError(MagicIDError):
-    """A URL that webhooks must not be sent to."""
+    """A webhook URL is invalid, or points to an address that the server must not call."""
 
 
 @dataclass(frozen=True)
@@ -75,7 +76,11 @@ def is_public(address: Address) -> bool:
 
 
 def address_policy(settings: ServeSettings) -> AddressPolicy:
-    """Return the test for allowed webhook addresses: public ones, plus loopback if the development setting is on."""
+    """Return a function that says whether webhooks may be sent to an IP address.
+
+    Public addresses are allowed. Loopback addresses are allowed only if `webhooks_to_this_machine_for_development` is
+    set.
+    """
     allow_loopback = settings.webhooks_to_this_machine_for_development
     return lambda address: is_public(address) or (allow_loopback and address.is_loopback)
 
@@ -97,7 +102,7 @@ def check_url(url: str, *, policy: AddressPolicy = is_public) -> None:
 
 
 class WebhookSender:
-    """Sends the messages in the database's outbox.
+    """Sends the pending webhooks in the database's `outbox` table, and retries those that fail.
 
     Args:
         secret: The signing secret: at least 24 bytes in base64, with or without the prefix `whsec_`.
@@ -129,14 +134,16 @@ class WebhookSender:
         self._clock = clock or database.clock
 
     def start_sending(self) -> list[Future[bool]]:
-        """Start sending the due messages concurrently. Each returned future holds whether its message was acknowledged.
+        """Start sending the webhooks that are due, and return one future for each.
+
+        A future resolves to True if the receiver acknowledged the webhook.
 
         Several processes may call this at once.
         """
         return [asyncio.run_coroutine_threadsafe(self._deliver(message), self._loop) for message in self._claim_due()]
 
     def deliver(self) -> int:
-        """Send the due messages and return how many were acknowledged. Blocks for about `attempt_s` at most."""
+        """Send the webhooks that are due, and return how many were acknowledged. Blocks for up to about `attempt_s`."""
         return sum(sent.result() for sent in self.start_sending())
 
     @cached_property
@@ -146,7 +153,9 @@ class WebhookSender:
         return loop
 
     def _claim_due(self) -> list[_Message]:
-        """Return the due messages and schedule their next attempt now, so that it happens even if this process dies.
+        """Return the webhooks that are due, after scheduling each one's next attempt in the database.
+
+        Scheduling the retry first ensures that it happens even if this process dies while sending.
 
         The number of messages is limited per tenant, so that a slow receiver does not delay other tenants.
         """
@@ -169,7 +178,10 @@ class WebhookSender:
         return messages
 
     async def _deliver(self, message: _Message) -> bool:
-        """Send a message and return whether it was acknowledged. Remove it from the outbox unless a retry is due."""
+        """Send a webhook and return whether it was acknowledged.
+
+        The webhook is removed from the `outbox` table unless it will be retried.
+        """
         # Redirects and proxies from the environment are disabled, because both would bypass the address check.
         async with httpx.AsyncClient(
             verify=self._tls, follow_redirects=False, trust_env=False, timeout=self._attempt_s
@@ -190,7 +202,7 @@ class WebhookSender:
             _log.warning("webhook of job %s may be sent again: %s", message.job_id, type(error).__name__)
 
     async def _send(self, client: httpx.AsyncClient, message: _Message) -> bool | None:
-        """Make one attempt. Return True if it was acknowledged, False to retry later, or None to give up."""
+        """Try once to send a webhook. Return True if it was acknowledged, False to retry later, or None to give up."""
         try:
             async with asyncio.timeout(self._attempt_s):
                 status = await self._post(client, message)

@@ -1,7 +1,7 @@
 """The HTTP API, a FastAPI app that `create_api(settings, parts)` builds. It does not depend on Ray.
 
-Creating a video inserts a queued job into the database, where the GPU replicas claim it. The other routes read jobs and
-clips.
+A request for a video inserts a job into the queue in the database, and a GPU replica claims the job from there. The
+other routes read the jobs and the stored video files.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def create_api(settings: ServeSettings, parts: Parts) -> FastAPI:
     """Build the FastAPI app with all routes and the web page.
 
     Raises:
-        RecipeError: The settings allow no valid video length.
+        RecipeError: The `max_frames` setting is below the shortest video that the model can generate.
     """
     app = FastAPI(
         title="magicid",
@@ -72,7 +72,10 @@ def _health(request: Request) -> Health:
 
 
 def _ready(request: Request) -> Ready:
-    """Check that videos are being accepted and generated, or return 503 with the reason. Needs no API key."""
+    """Check that the endpoint can accept and generate videos. If it cannot, the response is 503 with the reason.
+
+    This route needs no API key.
+    """
     context: Context = request.app.state.context
     failures, replicas = context.parts.readiness.failures(), context.parts.engine().alive
     for failure in failures:
@@ -96,9 +99,10 @@ def _metrics(request: Request) -> Response:
 
 
 def _complete_openapi(document: dict[str, Any]) -> dict[str, Any]:
-    """Add the manually parsed `CreateVideo` body to an OpenAPI document, and remove FastAPI's 422 responses.
+    """Add the `CreateVideo` schema to an OpenAPI document, and remove FastAPI's default 422 responses.
 
-    This API reports validation errors as 400.
+    FastAPI omits that schema because the route parses its body itself. The 422 responses are removed because this API
+    reports validation errors as 400.
     """
     schemas = document["components"]["schemas"]
     body = CreateVideo.model_json_schema(ref_template=_REF_TEMPLATE)

@@ -1,4 +1,4 @@
-"""Resolve a request's `model`, `people` and `lora` fields to the adapters of a video."""
+"""Determine which adapters a video uses from the request's `model`, `people` and `lora` fields."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from serve.schema import MAX_ADAPTERS, ScaledTarget
 
 
 def resolve_adapters(call: Call, body: CreateVideo) -> list[ScaledTarget]:
-    """Return the requested adapters in request order, starting with the one in `model`.
+    """Return the requested adapters with their strengths: first those in `model` or `people`, then those in `lora`.
 
-    A request for the base model alone returns one target without an identity.
+    If the request uses only the base model, the list has one entry, whose `identity_id` is None.
 
     Raises:
         UnknownModel: A name does not exist, or this API key may not use it.
         Refused: A person was deleted or has not consented.
-        ApiError: 400 for too many adapters, a duplicate, or a scale that applies to no adapter.
+        ApiError: 400 if there are too many adapters, an adapter is named twice, or a scale applies to no adapter.
     """
     base = call.context.base
     if body.people:
@@ -56,12 +56,16 @@ def _check_people(people: list[str], *, base_model_only: bool, base: str) -> Non
 
 
 def class_words_of_people(call: Call, people: list[ScaledTarget]) -> list[str]:
-    """Return each person's class word, such as "man". Raises StorageError."""
+    """Return the noun that stands for each person in prompts, such as "man". Raises StorageError."""
     return [class_word(call, [adapter]) for adapter in people]
 
 
 def class_word(call: Call, chosen: list[ScaledTarget]) -> str:
-    """Return the class word of the first person among the adapters, skipping styles. Raises StorageError."""
+    """Return the noun that stands for the video's person in prompts, such as "man". Raises StorageError.
+
+    The first adapter whose class word is not the default "person" decides, which skips style adapters. If there is no
+    such adapter, the result is "person".
+    """
     words = (
         call.context.parts.catalog.class_words.of(adapter.target.identity_id, adapter.target.version)
         for adapter in chosen

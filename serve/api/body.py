@@ -1,4 +1,4 @@
-"""Parse the multipart or JSON body of POST /v1/videos into a `CreateVideo`, without storing any of it."""
+"""Parse the multipart or JSON body of POST /v1/videos into a `CreateVideo`. No part of the body is stored here."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ async def read_body(request: Request) -> CreateVideo:
     """Parse and validate the request body. Checks that depend on the video model happen later, in `Limits`.
 
     Raises:
-        ApiError: 400 with the name of the invalid field, 413 or 415.
+        ApiError: 400 for an invalid field, 413 for a body that is too large, or 415 for an unsupported media type.
     """
     media_type = request.headers.get("content-type", "").split(";")[0].strip().lower()
     if media_type == MULTIPART:
@@ -57,10 +57,10 @@ def _parse_json(data: bytes) -> Any:
 
 
 async def _parse_multipart(request: Request) -> dict[str, Any]:
-    """Parse multipart text fields, using the `openai` client's naming scheme.
+    """Parse a multipart body into a dict, following the way in which the `openai` client names nested fields.
 
-    `name[key]` becomes an object, `name[]` a list, and `name[][key]` a list of objects. The parser admits one file,
-    only so that the error can name its field.
+    `name[key]` becomes an object, `name[]` a list, and `name[][key]` a list of objects. File uploads are rejected. The
+    form parser is allowed to read one file only so that the error message can name the field.
     """
     form = await request.form(max_files=1, max_fields=MAX_FIELDS)
     fields: dict[str, Any] = {}

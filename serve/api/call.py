@@ -1,4 +1,4 @@
-"""Dependencies of the routes: the authenticated caller and the server's shared components."""
+"""FastAPI dependencies that give a route its authenticated caller and the server's shared components."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ class Parts:
 
 
 class Context:
-    """The settings, components and derived objects that all requests share, stored as `app.state.context`."""
+    """The settings and components that all requests share. The app stores this object as `app.state.context`."""
 
     def __init__(self, settings: ServeSettings, parts: Parts) -> None:
         self.settings, self.parts = settings, parts
@@ -67,7 +67,7 @@ class Context:
 
 @dataclass(frozen=True)
 class Call:
-    """One authenticated request.
+    """One authenticated request, with the calling tenant and the server's shared components.
 
     Attributes:
         address: The endpoint's base URL as seen by the client.
@@ -85,7 +85,7 @@ class Call:
 
     @property
     def scope(self) -> str | None:
-        """The tenant whose videos this API key may access, or None for an admin key, which may access all."""
+        """The tenant whose videos this API key may access. None for an admin key, which may access every video."""
         return None if self.tenant.admin else self.tenant.name
 
     def authorize_tenant(self, name: str) -> str:
@@ -129,7 +129,10 @@ def authorize(request: Request, bearer: Bearer) -> Call:
 
 
 def enforce_rate_limit(request: Request, tenant: Tenant) -> None:
-    """Record the request's tenant, count the request and set the rate-limit headers. Raises ApiError (429)."""
+    """Count the request against the tenant's rate limit. Raises ApiError (429) if the limit is exceeded.
+
+    This also stores the tenant's name for the request log, and sets the response's rate-limit headers.
+    """
     context: Context = request.app.state.context
     request.state.tenant = tenant.name
     wait_s = context.parts.tenants.count_request(tenant)

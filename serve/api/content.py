@@ -1,4 +1,4 @@
-"""The route that downloads a completed video or its preview images, with an API key or a signed link."""
+"""The route that downloads a completed video or its preview images. It accepts an API key or a signed link."""
 
 from __future__ import annotations
 
@@ -116,11 +116,11 @@ def _parse_range(header: str, size: int) -> tuple[int, int] | None:
     """Parse a Range header into the interval [start, stop) for a file of `size` bytes.
 
     Returns:
-        None if the whole file should be sent, because the header is malformed, uses another unit than `bytes` or lists
-            several ranges. RFC 9110 allows a server to ignore such headers.
+        None if the whole file should be sent, because the header is malformed, uses a unit other than `bytes` or
+            lists several ranges. RFC 9110 allows a server to ignore such headers.
 
     Raises:
-        ValueError: The range lies outside the file.
+        ValueError: The range contains no byte of the file.
     """
     unit, _, value = header.partition("=")
     first, dash, last = value.strip().partition("-")

@@ -148,7 +148,10 @@ def report(error: BaseException, request_id: str) -> None:
 
 
 def install(app: FastAPI) -> None:
-    """Register handlers for the errors that routes raise deliberately. The `Guard` middleware handles all others."""
+    """Register the handlers that turn expected exceptions into error responses.
+
+    The `Guard` middleware handles unexpected exceptions.
+    """
 
     async def handle_error(request: Request, error: Exception) -> JSONResponse:
         return from_exception(error).response()

@@ -25,10 +25,10 @@ _DEFAULT_CACHE_CONTROL = "no-store"  # responses depend on the API key
 
 
 class Guard:
-    """ASGI middleware that wraps every request to the API.
+    """ASGI middleware that checks headers, assigns a request id, converts exceptions to responses and logs requests.
 
-    It shares `scope["state"]` with the routes: it sets `request_id`, adds the routes' `headers` to the response, and
-    logs their `tenant`.
+    It exchanges values with the routes through `scope["state"]`. The middleware sets `request_id` there. A route may
+    set `headers`, which are added to the response, and `tenant`, which is logged.
     """
 
     def __init__(self, app: ASGIApp) -> None:

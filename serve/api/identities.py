@@ -1,4 +1,4 @@
-"""Routes that list the models that an API key may use, and delete a person."""
+"""Routes for listing the models that an API key may use and for deleting a person."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def retrieve_model(
     call: Authorized,
     model: Annotated[str, Path(description="A model name, as in the `model` field of a video request.")],
 ) -> Model:
-    """Return one model. A name with a version or an alias returns the identity's model."""
+    """Return one model. If the name ends in `@<version or alias>`, the response still describes all of its versions."""
     identity_id = call.context.parts.catalog.resolve(model, call.tenant, draw=1.0).identity_id
     return next(candidate for candidate in _models(call) if candidate.identity == identity_id)
 
@@ -44,11 +44,13 @@ def retrieve_model(
 def delete_identity(
     call: Authorized, identity_id: Annotated[str, Path(description="The `identity` field of the person's model.")]
 ) -> IdentityDeleted:
-    """Delete a person: adapters, photos, embeddings, training files, grants, and every tenant's videos of them.
+    """Delete a person's adapters, photos, embeddings, training files and grants, and every tenant's videos of them.
 
-    The identity's owner and admins may call this. Videos in progress are stopped. If no adapter manifest is readable,
-    the run's record of the person names the owner. After a deletion from the run, the remaining videos name the owner.
-    If nothing names the owner, only an admin may delete the person.
+    Only the identity's owner or an admin may do this. Videos in progress are stopped.
+
+    The owner is read from the manifests of the person's adapters. If no manifest is readable, the owner is read from
+    the person's record in the run directory. If the person was already deleted from the run directory, the owner is
+    read from the remaining videos. If no owner is found, only an admin may delete the person.
     """
     run = call.context.settings.adapters
     identity_id, owners = _authorize(call, identity_id)
@@ -78,7 +80,10 @@ def delete_identity(
 
 
 def _models(call: Call) -> list[Model]:
-    """List the models that the key may use, with the number of their videos that passed face verification."""
+    """List the models that the API key may use.
+
+    Each model includes how many of its videos underwent face verification, and how many of those passed.
+    """
     counts = {(row.identity_id, row.version): row for row in call.jobs.verified(call.scope)}
     models = call.context.parts.catalog.models(call.tenant)
     for model in models:
@@ -88,10 +93,11 @@ def _models(call: Call) -> list[Model]:
 
 
 def _authorize(call: Call, requested_id: str) -> tuple[str, set[str]]:
-    """Check that the key may delete an identity, and return the id as it is stored and the identity's owners.
+    """Check that the API key may delete an identity. Return the stored spelling of its id, and its owners.
 
     Raises:
-        ApiError: 404 both for an unknown identity and for one that this key may not use; 403 for a grantee.
+        ApiError: 404 if the identity is unknown or this key may not use it. 403 if the key may use the identity but its
+            tenant does not own it.
     """
     run, tenant = call.context.settings.adapters, call.tenant
     unknown = ApiError(
@@ -122,13 +128,16 @@ def _authorize(call: Call, requested_id: str) -> tuple[str, set[str]]:
 
 
 def _recorded_owners(run: str, identity_id: str) -> set[str]:
-    """Return the owner that the run's record of the person names, or an empty set if there is no record."""
+    """Return a set with the owner from the person's record in the run directory. It is empty if there is no record."""
     directory = Run(run)
     return {directory.identity(identity_id).owner} if directory.has(identity_uri(identity_id)) else set()
 
 
 def _purge(call: Call, identity_id: str, owners: set[str]) -> int:
-    """Remove the person's videos and all rows that `serve.records.personal_data` declares; count the videos."""
+    """Delete the person's video files, grants and database rows, and return the number of deleted videos.
+
+    `serve.records.personal_data` lists the tables that are affected.
+    """
     _revoke_grants(call, identity_id)
     removed, location = 0, call.context.settings.clips_location
     # Without an owner there are no videos, but the other tables may still have rows.
@@ -141,7 +150,10 @@ def _purge(call: Call, identity_id: str, owners: set[str]) -> int:
 
 
 def _revoke_grants(call: Call, identity_id: str) -> None:
-    """Revoke all grants of the identity through the tenant store, which writes the audit log and clears its cache."""
+    """Revoke every tenant's permission to use the identity.
+
+    This goes through the tenant store, so that each revocation is written to the audit log and clears the key cache.
+    """
     tenants = call.context.parts.tenants
     for tenant in tenants.list():
         if ids.known_as(identity_id, tenant.grants) in tenant.grants:

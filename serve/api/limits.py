@@ -26,7 +26,7 @@ class Limits:
     """The defaults and upper bounds of a video request, derived from the recipe's sampling settings.
 
     Raises:
-        RecipeError: The setting `max_frames` allows no valid video length.
+        RecipeError: The `max_frames` setting is below the shortest video that the model can generate.
     """
 
     def __init__(self, recipe: Recipe, settings: ServeSettings) -> None:
@@ -42,7 +42,7 @@ class Limits:
         """Convert a request body to `body.n` complete video requests that differ only in their seed.
 
         Raises:
-            ApiError: 400 with the field and its allowed values. The message never quotes a prompt.
+            ApiError: 400 if a field is out of range. The message gives the allowed values and never quotes a prompt.
         """
         sampling = self._sampling
         fps = body.fps or sampling.fps
@@ -131,8 +131,8 @@ class Limits:
     def _resolve_size(self, size: str | None, people: int = 0) -> tuple[int, int]:
         """Return the supported (height, width) in pixels that is nearest to `size` in both aspect ratio and area.
 
-        If the recipe sets `backbone.person_width`, a clip of several people ignores `size` and uses that width per
-        person.
+        `people` is the number of people shown side by side, or 0 for an ordinary video. If it is not 0 and the recipe
+        sets `backbone.person_width`, `size` is ignored and each person gets that width.
         """
         sampling, step = self._sampling, self._model.pixel_step
         if people and self._recipe.backbone.person_width:

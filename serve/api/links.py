@@ -35,7 +35,7 @@ class Links:
         return urlencode({"expires": expires, "signature": self._signature(video_id, tenant, expires)})
 
     def holder(self, video_id: str, expires: int, signature: str, tenants: Iterable[Tenant]) -> Tenant | None:
-        """Return the tenant among `tenants` for which the link was signed, or None if it is invalid or has expired."""
+        """Return the tenant in `tenants` that the link was issued to. Return None if the link is invalid or expired."""
         if expires <= self._clock():
             return None
         for tenant in tenants:

@@ -125,7 +125,7 @@ class CreateVideo(BaseModel):
     @model_validator(mode="before")
     @classmethod
     def _known_fields(cls, value: Any) -> Any:
-        """Report the most common mistakes more clearly than pydantic does, and drop null fields."""
+        """Reject unknown fields and misplaced booleans with clearer messages than pydantic's, and drop null fields."""
         if not isinstance(value, dict):
             raise ValueError("must be a JSON object")
         for name, item in value.items():
@@ -153,7 +153,7 @@ class PersonLikeness(BaseModel):
 
 
 class Video(BaseModel):
-    """A video in any status. Times are Unix seconds."""
+    """A requested video, which may be queued, in progress, completed or failed. Times are Unix seconds."""
 
     id: str = Field(description="The video's unique id.")
     object: Literal["video"] = _constant("video")
@@ -233,7 +233,7 @@ class Video(BaseModel):
         content_url: str | None,
         tenant: str | None,
     ) -> Video:
-        """Build the public representation of a job."""
+        """Build the API response that describes a job's video."""
         error = None
         if job.status == FAILED:
             code = job.error_code or "internal_error"
@@ -403,7 +403,7 @@ class ModelList(BaseModel):
 
 
 class UsageList(BaseModel):
-    """The usage of the caller's tenant over a range of days, or of all tenants for an admin key."""
+    """Usage totals over a range of days. An admin key gets every tenant's totals, and other keys get only their own."""
 
     object: Literal["list"] = _constant("list")
     start_date: date = Field(description="The first day of the range in UTC, inclusive.")
@@ -421,7 +421,7 @@ class Health(BaseModel):
 
 
 class Ready(BaseModel):
-    """Confirmation that the endpoint generates videos, or will start a replica when one is requested."""
+    """Confirmation that the endpoint can generate videos, either now or after it starts a replica on demand."""
 
     status: Literal["ready"] = _constant("ready")
     replicas: int = Field(description="The number of running GPU replicas.")

@@ -1,4 +1,7 @@
-"""Support for `<lora:NAME:STRENGTH>` tags in prompts, which other tools use. A tag equals an entry of `lora`."""
+"""Parse `<lora:NAME:STRENGTH>` tags in prompts, a syntax that other generation tools use to select adapters.
+
+A tag has the same effect as an entry in the request's `lora` field.
+"""
 
 from __future__ import annotations
 
@@ -22,15 +25,19 @@ def without_tags(prompt: str) -> str:
 
 
 def _replacement(tags: re.Match[str]) -> str:
-    """Return the text that replaces a run of tags: the preceding separator if a word follows directly, else nothing."""
+    """Return the text that replaces one or more consecutive tags, including the spaces and commas before them.
+
+    If a word follows the tags directly, that separator is preserved so that two words do not merge. Otherwise the
+    replacement is empty.
+    """
     before = tags[0].partition("<")[0]
     return before if tags.string[tags.end() :][:1].isalnum() else ""
 
 
 def read_tags(call: Call, body: CreateVideo) -> CreateVideo:
-    """Return a copy of the body with the prompt's tags moved into `lora`.
+    """Return a copy of the body in which the prompt's `<lora:...>` tags have become entries of the `lora` field.
 
-    A tag that names the person in `model` sets that person's strength.
+    If a tag names the same person as the `model` field, it sets the strength of that adapter instead of adding one.
 
     Raises:
         ApiError: 400 if a tag has an invalid strength, names an unavailable adapter, or is the prompt's only text.

@@ -35,7 +35,10 @@ def read_usage(
         Literal["json", "csv"], Query(alias="format", description="The response format. CSV omits the budgets.")
     ] = "json",
 ) -> Response:
-    """Return the completed videos, GPU-seconds and remaining budget of your tenant, or of all for an admin key."""
+    """Return your tenant's number of completed videos, GPU-seconds used and remaining budget.
+
+    An admin key gets these figures for every tenant.
+    """
     last = end_date or datetime.now(UTC).date()
     first = start_date or date.fromordinal(max(1, last.toordinal() - _DEFAULT_DAYS + 1))
     if first > last:

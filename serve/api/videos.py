@@ -83,7 +83,7 @@ RetryCount = Annotated[
 def create_video(
     call: Authorized, body: Body, idempotency_key: IdempotencyKey = None, retry_count: RetryCount = None
 ) -> Response:
-    """Queue a video. With `n`, either all `n` videos are queued or none is.
+    """Queue a video for generation. If `n` is above 1, either all `n` videos are queued or the request is rejected.
 
     The response is sent once the videos are stored in the database. It describes the first video, and `other_takes`
     lists the ids of the others. Poll each video until its status is `completed` or `failed`.
@@ -131,7 +131,7 @@ def list_videos(
         Name | None, Query(description="List only this tenant's videos. Naming another tenant requires an admin key.")
     ] = None,
 ) -> VideoList:
-    """List your tenant's videos, or all videos for an admin key."""
+    """List your tenant's videos. An admin key lists the videos of all tenants."""
     scope = call.scope if tenant is None else call.authorize_tenant(tenant)
     jobs, has_more = call.jobs.list(scope, limit=limit, after=after, order=order)
     videos = [call.video(job) for job in jobs]
@@ -153,7 +153,7 @@ def measure_prompt(call: Authorized, body: Prompt) -> PromptLength:
 
 @router.get("/v1/videos/{video_id}", response_model=Video)
 def retrieve_video(call: Authorized, video_id: VideoId) -> Response:
-    """Return one video. Until it finishes, the `openai-poll-after-ms` header says when to poll again."""
+    """Return a video's status and details. Until it finishes, the `openai-poll-after-ms` header says when to poll."""
     return _video_response(call.video(*call.jobs.get_with_position(video_id, call.scope)))
 
 
@@ -167,7 +167,10 @@ def cancel_video(call: Authorized, video_id: VideoId) -> Response:
 
 @router.post("/v1/videos/cancel")
 def cancel_videos(call: Authorized, body: CancelVideos) -> VideosCancelled:
-    """Cancel the unfinished videos that match the given filters. An empty object cancels all of your tenant's."""
+    """Cancel the unfinished videos that match the given filters.
+
+    If the body is `{}`, all of your tenant's unfinished videos are cancelled.
+    """
     tenant = call.scope if body.ids is not None and body.tenant is None else body.tenant or call.tenant.name
     cancelled = call.jobs.cancel_open(
         tenant if tenant is None else call.authorize_tenant(tenant),
@@ -207,9 +210,10 @@ def reject_unsupported(call: Authorized) -> None:
 
 
 def _fill_class_words(call: Call, body: CreateVideo, chosen: list[ScaledTarget]) -> CreateVideo:
-    """Return a copy of the body with `{class_word}` replaced in its prompts, as is done for training prompts.
+    """Return a copy of the body in which `{class_word}` in the prompts is replaced by the person's noun, such as "man".
 
-    With several people, each placeholder takes the class word of the next person.
+    Training prompts are filled in the same way. With several people, the first placeholder gets the first person's
+    noun, the second placeholder gets the second person's noun, and so on.
     """
     texts = {"prompt": body.prompt, "negative_prompt": body.negative_prompt}
     templates = {field: text for field, text in texts.items() if text and TOKEN in text}
@@ -223,7 +227,10 @@ def _fill_class_words(call: Call, body: CreateVideo, chosen: list[ScaledTarget])
 
 
 def _check_takes(call: Call, count: int) -> None:
-    """Reject an `n` that can never fit in the queue, with 400 instead of a retryable 429."""
+    """Reject a request for more videos (`n`) than the queue limits could ever allow.
+
+    The status is 400 instead of 429, because a retry cannot succeed.
+    """
     limit = min(call.tenant.max_open, call.context.settings.max_queued)
     if count > limit:
         message = f"n exceeds the limit of {limit} videos that this key may have queued or running: request fewer"
@@ -231,7 +238,7 @@ def _check_takes(call: Call, count: int) -> None:
 
 
 def _check_detector(call: Call) -> None:
-    """Reject `people` if the face detector, which locates each person in the clip, is not installed."""
+    """Reject a request that uses `people` if the face detector is not installed. The detector locates each person."""
     folder = call.context.parts.recipe.rewards.identity
     try:
         if not locations.is_remote(folder):  # replicas download remote models themselves
@@ -245,7 +252,7 @@ def _check_detector(call: Call) -> None:
 
 
 def _check_verifiable(call: Call, chosen: Sequence[ScaledTarget], people: int) -> None:
-    """Reject `require_verified` if verification is impossible, before any GPU time is spent."""
+    """Reject a request with `require_verified` if its faces cannot be verified, before any GPU time is spent."""
     if call.context.parts.recipe.evaluation.same_person is None:
         message = "is unavailable on this server: the operator must set the threshold evaluation.verified"
         raise ApiError(400, "invalid_value", f"require_verified {message}", param="require_verified")
@@ -273,9 +280,10 @@ def _check_webhook(call: Call, url: str | None) -> None:
 def _is_same_request(
     job: Job, chosen: Sequence[ScaledTarget], takes: Sequence[VideoRequest], body: CreateVideo
 ) -> bool:
-    """Return whether a repeated request matches the job that the first request created.
+    """Return whether a request that reuses an idempotency key asks for the same video as the existing `job`.
 
-    The comparison tolerates an alias that has moved, changed recipe defaults and deleted takes.
+    The request still matches if, in the meantime, an alias was moved to another adapter version, the recipe's defaults
+    changed, or some of the first request's `n` videos were deleted.
     """
     defaulted = [
         parameter

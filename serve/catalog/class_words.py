@@ -1,4 +1,4 @@
-"""Look up each person's class word: the noun, such as "man", that their adapter's training prompts used."""
+"""Look up each person's class word: the noun, such as "man", that stood for the person in their training prompts."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _log = logging.getLogger(__name__)
 
 
 class ClassWords:
-    """A thread-safe cache of the class words of a run's people.
+    """A thread-safe cache of each person's class word, the noun (such as "man") that stands for them in prompts.
 
     Args:
         run: The run directory, as a path or URL.
@@ -35,15 +35,16 @@ class ClassWords:
         return self._cache[key]
 
     def _read(self, identity_id: str, version: str) -> str:
-        """Read the word from the run's record of the person, or from the manifest of an imported adapter."""
+        """Read the class word from the person's record in the run, or from an imported adapter's manifest."""
         if self._run.has(identity_uri(identity_id)):
             return self._run.identity(identity_id).class_word
         manifest = adapters.read_manifest(self._run.path("adapters", identity_id, version))
         return str(manifest.get("class_word") or CLASS_WORD)
 
     def of_all(self, versions: Iterable[tuple[str, str]]) -> dict[str, str]:
-        """Return the class word by identity for (identity, version) pairs. Unreadable ones log a warning and get
-        "person".
+        """Return a dict from identity id to class word for the given (identity id, adapter version) pairs.
+
+        If a class word cannot be read, a warning is logged and "person" is used.
         """
 
         def read(key: tuple[str, str]) -> str:

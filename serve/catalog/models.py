@@ -1,4 +1,7 @@
-"""Resolve model names to adapters. A name is `<base>`, `<base>:<identity>` or that plus `@<version or alias>`."""
+"""Resolve model names to adapters.
+
+A model name has the form `<base>`, `<base>:<identity>` or `<base>:<identity>@<version or alias>`.
+"""
 
 from __future__ import annotations
 
@@ -63,13 +66,18 @@ class Model(BaseModel):
 
     @property
     def usual_version(self) -> str | None:
-        """The version that `id` resolves to, ignoring canaries."""
+        """The adapter version used if a request names none: that of the `prod` alias, or else the newest.
+
+        A canary version of the alias is ignored.
+        """
         prod = self.aliases.get(DEFAULT_ALIAS)
         return prod.version if prod else next(reversed(self.versions), None)
 
 
 class Catalog:
-    """The models that one run directory offers for one base model. It is thread-safe, and its methods read storage.
+    """Lists and resolves the models of one run directory: a base model and the adapters that were trained for it.
+
+    It is thread-safe. Its methods may block while they read from storage.
 
     Args:
         run: The run directory, as a path or URL.
@@ -165,7 +173,10 @@ class Catalog:
                 raise Refused(*_denial_message(target.identity_id, str(reason)))
 
     def _warning(self, person: PublishedIdentity, refusals: permission.Refusals) -> str | None:
-        """Return a warning if the person may not be used, and log the detailed reason once per person."""
+        """Return a warning if the person was deleted or has not consented, and otherwise None.
+
+        The detailed reason is only logged, once per person.
+        """
         consents = (version.consent or "" for version in person.versions)
         reason = next(
             (denial for text in consents if (denial := refusals.denial_reason(person.identity_id, text)) is not None),
@@ -181,7 +192,10 @@ class Catalog:
 
 
 def _denial_message(identity_id: str, reason: str) -> tuple[str, str]:
-    """Return the problem and the next action for a denied person, without private details of their consent."""
+    """Return the (problem, action) texts of the error for a person who was deleted or has not consented.
+
+    The texts are shown to clients, so they omit the private details in `reason`.
+    """
     problem = f"{identity_id} {reason}" if reason == permission.DELETED else f"{identity_id} has not consented"
     return problem, f"DELETE /v1/identities/{identity_id} removes all of the person's data"
 
@@ -193,7 +207,10 @@ def absolute(run: str) -> str:
 
 
 def _offered_aliases(person: PublishedIdentity) -> dict[str, Alias]:
-    """Return the aliases whose version the tenant may use, dropping canary versions that it may not use."""
+    """Return the person's aliases that point to a version that the tenant may use.
+
+    If the tenant may not use an alias's canary version, the alias is returned without its canary.
+    """
     offered = {version.version for version in person.versions}
     aliases = {}
     for name, alias in sorted((person.aliases or {}).items()):

@@ -1,8 +1,9 @@
 """A cached view of the adapters that are published in a run's `adapters/` folder.
 
-Adapters and aliases change while the endpoint runs, and may be on an object store, so listings are refreshed at most
-once per `refresh_s`. A lookup lists a single identity, `people` lists all of them, and an unknown name lists only the
-folder names. A file is read only when it is needed and the listing shows that it is new or changed.
+Adapters and aliases change while the endpoint runs. Because they may be on an object store, each folder listing is
+cached for `refresh_s` seconds and covers as little as possible. Looking up a known identity lists only that identity's
+folder. Looking up an unknown name lists only the folder names. Only `PublishedAdapters.people` lists everything. A file
+is read only when it is needed and the listing shows that it is new or changed.
 
 Names from requests are only looked up in listings. They never become part of a path.
 """
@@ -43,7 +44,7 @@ class Version:
 
 @dataclass(frozen=True)
 class PublishedIdentity:
-    """The versions (oldest first) and aliases of an identity that a tenant may use.
+    """One identity's aliases and those of its adapter versions that a tenant may use, oldest first.
 
     `aliases` is None if the aliases file cannot be read.
     """
@@ -53,7 +54,10 @@ class PublishedIdentity:
     aliases: dict[str, Alias] | None = field(default_factory=dict)
 
     def choose(self, reference: str | None, draw: float) -> Version | None:
-        """Return the version for a version name, an alias, `latest` or None (the default), or None if there is none.
+        """Return the adapter version that `reference` selects, or None if there is no such version.
+
+        `reference` is a version name, an alias or `latest`. If it is None, the `prod` alias is used, or the newest
+        version if that alias does not exist.
 
         Args:
             draw: A uniform random number in [0, 1). A value below the alias's canary share selects the canary.
@@ -74,7 +78,9 @@ class PublishedIdentity:
 
 
 class PublishedAdapters:
-    """The adapters that one run directory has for one base model. It is thread-safe, and its methods read storage.
+    """A cached index of the adapters in one run directory that were trained for one base model.
+
+    It is thread-safe. Its methods may block while they read from storage.
 
     Args:
         run: The run directory, as a path or URL.
@@ -112,7 +118,10 @@ class PublishedAdapters:
         return [person for person in people if person.versions]
 
     def person(self, identity_id: str, tenant: Tenant) -> PublishedIdentity:
-        """Return one identity. It has no versions if it does not exist or the tenant may not use it."""
+        """Return an identity's adapter versions and aliases.
+
+        The result has no versions if the identity does not exist or the tenant may not use it.
+        """
         if identity_id not in self._listed:
             with self._refresh_lock(_NAMES):
                 self._list_names()
@@ -134,7 +143,7 @@ class PublishedAdapters:
         return self._refresh_locks.setdefault(key, threading.Lock())
 
     def _age(self, key: str) -> float:
-        """Return the number of seconds since `key` was last listed."""
+        """Return the age in seconds of the cached listing for `key`, or infinity if there is none."""
         return self._clock() - self._listed_at.get(key, float("-inf"))
 
     def _list_names(self) -> None:
@@ -146,7 +155,10 @@ class PublishedAdapters:
                 self._listed_at[_NAMES] = now
 
     def _list_all(self) -> None:
-        """List all identities, keeping any single-identity listing that was made in the meantime."""
+        """Refresh the cached listing of all identities.
+
+        If another thread listed one identity while this call was running, that newer listing is preserved.
+        """
         now, listing = self._clock(), adapters.listing(self._run)
         with self._lock:
             newer = {key: listed_at for key, listed_at in self._listed_at.items() if listed_at > now}
@@ -174,7 +186,10 @@ class PublishedAdapters:
                 list(pool.map(self._read_file, changed, changed.values()))
 
     def _read_file(self, location: str, fingerprint: str) -> None:
-        """Read and cache a file. A corrupt file is cached as None; after a storage error, the old content is kept."""
+        """Read, parse and cache a manifest or an aliases file.
+
+        A corrupt file is cached as None. After a storage error, the previously cached content stays in use.
+        """
         parse: Callable[[bytes, str], Any] = (
             adapters.parse_aliases if location.endswith(ALIASES_NAME) else adapters.parse_manifest
         )

@@ -1,6 +1,7 @@
 """ASGI middleware that rejects request bodies that are too large or too slow, before the app buffers them.
 
-Both the API and the Ray Serve proxy use it, the proxy with a higher size limit. Keep its imports light.
+Both the API and the Ray Serve proxy use this middleware. The proxy sets a higher size limit. Avoid slow imports here,
+because the proxy on every node loads this module.
 """
 
 from __future__ import annotations

@@ -29,7 +29,11 @@ _EXPOSED_HEADERS = [  # response headers that scripts may read, in addition to t
 
 
 class _MarkedCORSMiddleware(CORSMiddleware):
-    """CORS middleware whose preflight responses, which bypass `Guard`, carry the header that marks API responses."""
+    """CORS middleware that adds the `X-Content-Type-Options` header to its preflight responses.
+
+    The proxy's `StartupGate` recognizes the API's responses by this header. The `Guard` middleware normally adds it,
+    but preflight requests never reach `Guard`.
+    """
 
     def preflight_response(self, request_headers: Headers) -> Response:
         """Return 200 if the cross-origin request is allowed, and 400 otherwise."""
@@ -55,7 +59,10 @@ def install(app: FastAPI, origins: str) -> None:
 
 
 def check_origin(text: str) -> str:
-    """Return `text` if it is an origin exactly as browsers send it. Otherwise raise ValueError with the fix."""
+    """Return `text` if it is an origin in the exact form that browsers send, such as `https://app.example.com`.
+
+    Otherwise raise a ValueError whose message says how to correct it.
+    """
     try:
         parts = urlsplit(text if "://" in text else f"https://{text}")
         host, port = (parts.hostname or "").encode("idna").decode(), parts.port

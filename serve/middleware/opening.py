@@ -1,7 +1,7 @@
 """Middleware for the Ray Serve proxy that returns 503 with Retry-After while the API is not running.
 
-Without it, the proxy returns 404 until it knows the application, so a polling client concludes that its video is gone.
-After that, the proxy holds requests until the API has started, with no timeout.
+Without this middleware, the proxy returns 404 until the application is registered, so a polling client concludes that
+its video is gone. Once the application is registered, the proxy blocks requests without a timeout until the API starts.
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ _PROXY_PATH_PREFIX = "/-/"  # the proxy serves these paths itself, including its
 
 
 class StartupGate:
-    """Forwards requests only after the API has responded to a probe, and stops when the API fails to respond."""
+    """Returns 503 until the API has responded to a probe request, and then forwards requests to the API.
+
+    If a forwarded request gets no response from the API, the gate closes again until another probe succeeds.
+    """
 
     def __init__(self, app: ASGIApp) -> None:
         self._app = app
@@ -55,7 +58,10 @@ class StartupGate:
             await send_error(send, 503, "starting", "the endpoint is starting: try again", retry_after_s=RETRY_S)
 
     async def _forward(self, scope: Scope, receive: Receive, send: Send) -> int:
-        """Forward a request. Return 200 if the API responded with any status, or else the proxy's own status."""
+        """Forward a request to the API. Return 200 if the API responded, whatever the status of its response.
+
+        If the proxy generated the response itself, return the proxy's status and send nothing to the client.
+        """
         status = 503
 
         async def send_if_from_api(message: Message) -> None:
@@ -69,13 +75,16 @@ class StartupGate:
         return status
 
     async def _wait_for_probe(self, scope: Scope) -> None:
-        """Start a probe unless one is running, and wait briefly for it. The probe continues after the wait ends."""
+        """Start a probe request to the API unless one is running, and wait up to `PROBE_WAIT_S` seconds for it.
+
+        The probe continues in the background if it takes longer.
+        """
         if self._probe_task is None or self._probe_task.done():
             self._probe_task = asyncio.create_task(self._probe(scope))
         await asyncio.wait([self._probe_task], timeout=PROBE_WAIT_S)
 
     async def _probe(self, scope: Scope) -> None:
-        """Send a HEAD request without headers, which has no side effects, and open the gate if the API responds."""
+        """Send the API a harmless HEAD request without headers. If the API responds, start forwarding requests."""
         body: list[Message] = [{"type": "http.request", "body": b"", "more_body": False}]
 
         async def receive() -> Message:

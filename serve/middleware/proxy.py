@@ -1,11 +1,12 @@
 """Middleware that makes the Ray Serve HTTP proxy safe to expose to untrusted clients.
 
-By default, the proxy buffers bodies of any size and speed, obeys Ray's internal headers, fails if they are not UTF-8,
-returns two request ids, and returns 404 while the application starts.
+By default, the proxy buffers request bodies however large or slow they are. It obeys Ray's internal control headers
+from any client, and fails if their values are not UTF-8. It also adds a second request id to responses, and returns 404
+while the application starts.
 
-Ray Serve loads this module through an environment variable. `serve.app` sets it when it starts Ray, and
-`controller_options` in `serve/config.yaml` sets it otherwise. The proxy on every node imports this module, so keep its
-imports light.
+An environment variable tells Ray Serve to load this module. `serve.app` sets the variable if its process starts Ray.
+Otherwise `controller_options` in `serve/config.yaml` sets it. Avoid slow imports here, because the proxy on every node
+loads this module.
 """
 
 from __future__ import annotations
@@ -62,6 +63,9 @@ class HeaderFilter:
 
 
 def _with_one_id(headers: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
-    """Keep only the first request id. That is the API's id if there is one, because Ray Serve appends its own."""
+    """Return the response headers with only the first `x-request-id`.
+
+    Ray Serve appends its own id last, so the first id is the API's if the API set one.
+    """
     ids = [value for name, value in headers if name.lower() == _REQUEST_ID]
     return [(name, value) for name, value in headers if name.lower() != _REQUEST_ID or value == ids[0]]

@@ -1,4 +1,7 @@
-"""Error responses for middleware, in the same format as the API's. Keep this module's imports light."""
+"""Error responses for middleware, in the same format as the API's errors.
+
+Avoid slow imports here, because the Ray Serve proxy on every node loads this module.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Runs the migrations on the connection, and inside the transaction, that `Database.migrate` passes to Alembic."""
+"""Alembic's entry point. It runs the migrations inside the transaction that `Database.migrate` has opened."""
 
 from __future__ import annotations
 

@@ -48,7 +48,10 @@ class AuditLog:
         detail: dict[str, Any] | None = None,
         connection: sa.Connection | None = None,
     ) -> None:
-        """Add an entry. It is committed before this returns, or with the transaction of `connection` if that is given.
+        """Add an entry to the audit log.
+
+        If `connection` is given, the entry becomes part of that connection's transaction. Otherwise it is committed
+        before this method returns.
 
         Args:
             action: The kind of action, such as `video.create`.

@@ -1,6 +1,7 @@
-"""A tenant's monthly budget of GPU-seconds: how much is left, and whether more videos fit. Months are in UTC.
+"""Track each tenant's monthly budget of GPU-seconds, and check whether new videos fit into it. Months are in UTC.
 
-Used GPU time is measured. Open videos reserve an estimate, which covers all the candidates that they may generate.
+GPU time that was already used is measured. Each queued or running video also reserves an estimate of the time that it
+still needs. The estimate assumes that the video generates its maximum number of candidate clips.
 """
 
 from __future__ import annotations
@@ -39,13 +40,19 @@ class BudgetSpent(CapacityError):
 
 @dataclass(frozen=True)
 class _Rate:
-    """The GPU time of earlier videos: per unit of `VideoRequest.work`, or per clip if their work was not recorded."""
+    """The average GPU time of earlier videos, from which the cost of new videos is estimated.
+
+    Attributes:
+        seconds: GPU-seconds per unit of work or per clip, depending on `is_per_work`.
+        is_per_work: True if the unit is work (steps * frames * height * width). False if the earlier videos did not
+            record their work, in which case the unit is one clip.
+    """
 
     seconds: float
     is_per_work: bool
 
     def estimate(self, request: VideoRequest) -> float:
-        """Return the GPU-seconds of a video if it uses all its candidates."""
+        """Estimate a video's GPU-seconds, assuming that it generates its maximum number of candidate clips."""
         return request.candidates * self.seconds * (request.work if self.is_per_work else 1)
 
 
@@ -55,8 +62,8 @@ class _Account:
 
     Attributes:
         used: GPU-seconds so far, including those of running videos.
-        reserved: estimated GPU-seconds that the open videos still need.
-        rate: None until the endpoint has completed its first video.
+        reserved: Estimated GPU-seconds that the queued and running videos still need.
+        rate: The average GPU time of earlier videos. None until the endpoint has completed its first video.
     """
 
     used: float
@@ -66,7 +73,7 @@ class _Account:
 
 
 def read_budget(connection: sa.Connection, tenant: str, per_month: float, now: float) -> TenantBudget:
-    """Return a tenant's budget at a time in Unix seconds."""
+    """Return how much of the tenant's monthly `per_month` GPU-seconds is left at `now`, given in Unix seconds."""
     today = datetime.fromtimestamp(now, UTC).date()
     account = _read_account(connection, tenant, today)
     left = max(0.0, per_month - account.used - account.reserved)
@@ -84,16 +91,19 @@ def check_budget(
     now: float,
     longest_s: float,
 ) -> None:
-    """Check that all the videos of one POST fit into the tenant's budget.
+    """Check that all the videos of one request fit into the tenant's monthly GPU budget.
 
-    Their cost is only an estimate, so a single clip is accepted while any time is left and no other video is open.
-    While there is no estimate at all, one POST is accepted at a time.
+    Costs are only estimates, so a request for a single clip is accepted if any budget is left and the tenant has no
+    unfinished video. Until the endpoint has completed a video, there is no estimate at all. A request is then accepted
+    only if the tenant has no unfinished video.
 
     Args:
-        longest_s: the longest Retry-After when only open videos are in the way.
+        per_month: The tenant's budget in GPU-seconds.
+        longest_s: The maximum Retry-After, in seconds, for a request that is rejected only because unfinished videos
+            have reserved the remaining budget.
 
     Raises:
-        BudgetSpent: the videos do not fit.
+        BudgetSpent: The videos do not fit.
     """
     if math.isinf(per_month):
         return
@@ -128,7 +138,10 @@ def _read_account(connection: sa.Connection, tenant: str, today: date) -> _Accou
 
 
 def _measure_rate(connection: sa.Connection, tenant: str) -> _Rate | None:
-    """Measure the rate on the tenant's completed videos, or on all tenants' if it has none."""
+    """Return the average GPU time of the tenant's completed videos.
+
+    If the tenant has none, the videos of all tenants are used. Return None if no video has been completed yet.
+    """
     for amount in (usage.c.work, usage.c.videos):
         totals = sa.select(sa.func.sum(usage.c.gpu_seconds), sa.func.sum(amount)).where(amount > 0)
         for query in (totals.where(usage.c.tenant == tenant), totals):

@@ -1,9 +1,12 @@
-"""Start-time fair queueing across tenants, which decides the job that is claimed next.
+"""Decide which job is claimed next, using start-time fair queueing across tenants.
 
-A job's start tag is the work (denoising steps divided by the tenant's weight) that its tenant received before it. The
-job with the lowest tag is claimed first. A tenant that returns after a pause starts at the tag currently being served,
-so idle time earns no credit. Tags are assigned when a job is created, so a job that is requeued after a lost worker
-returns to the front and is not charged twice. They increase only if another job of the tenant needs extra candidates.
+Each job gets a start tag, which measures how much service its tenant has received before it. A job adds
+`denoising steps / tenant weight` to that measure. The job with the lowest start tag is claimed first. A tenant that
+returns after a pause starts at the tag currently being served, so idle time earns no credit.
+
+Tags are assigned when a job is created. A job that is requeued after its worker died therefore returns to the front of
+the queue and is not charged twice. A queued job's tags increase only if another job of the same tenant generates extra
+candidate clips.
 """
 
 from __future__ import annotations
@@ -18,7 +21,10 @@ FAIR_ORDER = (jobs.c.start_tag, jobs.c.created_at, jobs.c.id)
 
 
 def start_tag(connection: sa.Connection, tenant: str) -> tuple[float, float]:
-    """Return the start tag of the tenant's next job, and its weight. One statement reads a consistent snapshot."""
+    """Return the start tag (the position in the fair queue) for the tenant's next job, and the tenant's weight.
+
+    All values are read in one SQL statement, so they are consistent with each other.
+    """
     current_tag = sa.select(sa.func.max(shares.c.start_tag))
     tenant_tag = sa.select(shares.c.finish_tag).where(shares.c.tenant == tenant)
     queued = sa.select(sa.func.max(jobs.c.finish_tag)).where(jobs.c.tenant == tenant, jobs.c.status == QUEUED)
@@ -30,7 +36,10 @@ def start_tag(connection: sa.Connection, tenant: str) -> tuple[float, float]:
 
 
 def advance_share(connection: sa.Connection, row: sa.RowMapping) -> None:
-    """Advance the tenant's share to the tags of a claimed job. Claiming the same job again changes nothing."""
+    """Record that a job was claimed, by raising its tenant's fair-queue tags in `shares` to the tags of the job.
+
+    Claiming the same job again changes nothing.
+    """
     values = {name: row[name] for name in ("tenant", "start_tag", "finish_tag")}
     insert = postgresql.insert if connection.dialect.name == "postgresql" else sqlite.insert
     highest_tags = {
@@ -43,7 +52,10 @@ def advance_share(connection: sa.Connection, row: sa.RowMapping) -> None:
 
 
 def charge_extra_work(connection: sa.Connection, row: sa.RowMapping, times: int) -> None:
-    """Charge a tenant `times` the job's steps for extra candidates, which moves its queued jobs back."""
+    """Move a tenant's queued jobs back in the fair queue, because the job in `row` generated `times` extra clips.
+
+    Each extra candidate clip is charged as much as the job itself.
+    """
     if not times:
         return
     extra, tags = times * (row["finish_tag"] - row["start_tag"]), ("start_tag", "finish_tag")
@@ -59,7 +71,7 @@ def charge_extra_work(connection: sa.Connection, row: sa.RowMapping, times: int)
 
 
 def _count_before() -> sa.ColumnElement[int | None]:
-    """Return a SQL expression for the number of queued jobs ahead of a `jobs` row; null unless it is queued."""
+    """Return a SQL expression that counts the queued jobs ahead of a job. It is NULL if the job is not queued."""
     other = jobs.alias()
     before = sa.tuple_(other.c.start_tag, other.c.created_at, other.c.id) < sa.tuple_(*FAIR_ORDER)
     count = sa.select(sa.func.count()).select_from(other).where(other.c.status == QUEUED, before)

@@ -1,4 +1,4 @@
-"""Limits on the number of open videos, and the estimate for the Retry-After header."""
+"""Enforce the limits on the number of unfinished videos, and estimate when a rejected client should retry."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ class CapacityError(MagicIDError):
 
 
 class QueueFull(CapacityError):
-    """All tenants together have too many open videos."""
+    """The server has reached its limit on queued and running videos, counted over all tenants."""
 
     code = "queue_full"
 
 
 class QuotaExceeded(CapacityError):
-    """This tenant has too many open videos."""
+    """This tenant has reached its limit on queued and running videos."""
 
     code = "quota_exceeded"
 
@@ -48,7 +48,7 @@ def check_capacity(
     now: float,
     longest_s: float,
 ) -> None:
-    """Check that all the new jobs fit within the server's and the tenant's limit on open jobs.
+    """Check that the new jobs exceed neither the server's nor the tenant's limit on open (queued or running) jobs.
 
     Args:
         limit: The maximum number of open jobs of this tenant.
@@ -74,7 +74,10 @@ def check_capacity(
 
 
 def seconds_until_capacity(connection: sa.Connection, ends_needed: float, now: float, longest_s: float) -> float:
-    """Estimate the seconds until `ends_needed` more videos finish, from the recent rate. The minimum is 1."""
+    """Estimate how many seconds it will take until `ends_needed` more videos have finished.
+
+    The estimate uses the rate at which recent videos finished. It is capped at `longest_s` and is at least 1.
+    """
     query = sa.select(jobs.c.completed_at).where(jobs.c.completed_at.is_not(None))
     ends = connection.execute(query.order_by(jobs.c.completed_at.desc()).limit(_RECENT)).scalars().all()
     gap = (now - ends[-1]) / len(ends) if ends else longest_s

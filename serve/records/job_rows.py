@@ -28,7 +28,10 @@ NEEDS_STEERING = sa.and_(
 
 
 def enqueue_webhook(connection: sa.Connection, row: sa.RowMapping) -> None:
-    """Add a finished job's webhook to the outbox. Call it in the transaction that ends the job, to commit both."""
+    """Add a finished job's webhook to the `outbox` table, from which it is sent later.
+
+    Call this in the transaction that ends the job, so that the job's status and its webhook are committed together.
+    """
     result = to_job(row).made
     scores = {"likeness": result.likeness, "verified": result.verified} if result else {}
     event_id = f"evt_{secrets.token_hex(16)}"
@@ -49,7 +52,10 @@ def fetch_rows(connection: sa.Connection, statement: sa.Executable) -> Sequence[
 
 
 def lock_claimed(connection: sa.Connection, job_id: str, fence: int) -> sa.RowMapping | None:
-    """Lock and return the job's row if it is in progress under this fence; otherwise return None."""
+    """Lock and return the job's row if the caller's claim is still valid. Otherwise return None.
+
+    The claim is valid if the job is in progress and `fence` equals its fencing token, which increases with each claim.
+    """
     is_claimed = (jobs.c.id == job_id, jobs.c.fence == fence, jobs.c.status == IN_PROGRESS)
     matches = fetch_rows(connection, sa.select(jobs).where(*is_claimed).with_for_update())
     return matches[0] if matches else None
@@ -66,13 +72,13 @@ def has_identity(identity_id: str) -> sa.ColumnElement[bool]:
 
 
 def of_identity(identity_id: str, owner: str) -> sa.Select[Any]:
-    """Return a query for the jobs that use this owner's identity in any adapter position, oldest first."""
+    """Return a query for the jobs that use this owner's identity in any of their adapters, oldest first."""
     conditions = [sa.and_(identity == identity_id, owner_column == owner) for identity, owner_column in VIDEO_PEOPLE]
     return sa.select(jobs).where(sa.or_(*conditions)).order_by(*BY_AGE)
 
 
 def owners_of(identity_id: str) -> sa.CompoundSelect[Any]:
-    """Return a query for the owners that the jobs record for this identity."""
+    """Return a query for the tenants that existing jobs name as the owner of this identity."""
     return sa.union(
         *(
             sa.select(owner_column).where(identity == identity_id, owner_column.is_not(None))
@@ -82,7 +88,10 @@ def owners_of(identity_id: str) -> sa.CompoundSelect[Any]:
 
 
 def takes_of(job_id: str) -> sa.Select[Any]:
-    """Return a query for all jobs created by the same request as this job, in order. It uses the dedupe index."""
+    """Return a query for all jobs that the same request created, including this job, in order of creation.
+
+    The query also matches on `dedupe_key`, so that it can use the index on that column.
+    """
     original = jobs.alias()
     conditions = [jobs.c[name] == original.c[name] for name in ("tenant", "dedupe_key", "request_id")]
     return sa.select(jobs).join(original, sa.and_(*conditions)).where(original.c.id == job_id).order_by(*BY_AGE)

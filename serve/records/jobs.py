@@ -1,4 +1,8 @@
-"""The job queue: each job is created once, ordered fairly, claimed under a lease and ended by its newest claim.
+"""The queue of video jobs, stored in the database.
+
+A request that is recognized as a retry does not create a second job. Jobs are ordered fairly across tenants. A worker
+claims a job under a lease that it must renew. Each claim increases the job's fencing token (`fence`), and only the
+worker with the newest token can complete or fail the job.
 
 queued --claim--> in_progress --complete, fail--> completed | failed
    ^  `--cancel--> failed         |
@@ -97,9 +101,11 @@ class TenantQueue:
 
 
 class JobStore:
-    """Stores the video jobs. Each method is one transaction, so results are durable and a race has one winner.
+    """Stores the video jobs in the database.
 
-    A `tenant` of None means all tenants.
+    Each method runs as one transaction, so its result is durable and concurrent calls cannot both claim or end a job.
+
+    Passing None as a method's `tenant` selects the jobs of all tenants. An open job is one that is queued or running.
 
     Args:
         lease_s: A claim expires if it is not renewed for this many seconds.
@@ -147,15 +153,15 @@ class JobStore:
         Args:
             dedupe_key: Two requests of a tenant with the same key are duplicates.
             dedupe_s: How many seconds back to look for a duplicate that has not failed; 0 disables the search. Use
-                `math.inf` for a client's idempotency key, which matches a job, even a failed one, until it is deleted.
-            others: The request's additional takes. All are created or none; `sibling_takes` finds them.
-            further: The adapters that each video uses in addition to the target's.
+                `math.inf` for a client's idempotency key. Any existing job then counts, even one that has failed.
+            others: The remaining videos of a request with `n` above 1. Either all videos are created or none is.
+            further: The adapters that each video uses in addition to `target`.
             limit: The maximum number of open jobs of this tenant.
-            gpu_seconds_per_month: The tenant's budget.
+            gpu_seconds_per_month: The tenant's monthly budget.
             note: Called for each new job inside the transaction, so that its writes are committed with the job.
 
         Returns:
-            The job of the first take, and whether it was newly created.
+            The job of the first video, and whether it was newly created.
 
         Raises:
             CapacityError: Too many jobs are open, or the budget is spent. A duplicate request still succeeds.
@@ -213,7 +219,7 @@ class JobStore:
             return created[0], True
 
     def sibling_takes(self, job: Job) -> Sequence[str]:
-        """Return the ids of the other videos that the same request created, in order, without deleted ones."""
+        """Return the ids of the other videos that the same request created, in order. Deleted videos are omitted."""
         if job.takes == 1:
             return []
         with self._database.reading() as connection:
@@ -224,7 +230,11 @@ class JobStore:
         return self.get_with_position(job_id, tenant)[0]
 
     def get_with_position(self, job_id: str, tenant: str | None) -> tuple[Job, int | None]:
-        """Return the results of `get` and `queue_position` from one consistent query. Raises NotFound."""
+        """Return a job and the number of queued jobs ahead of it, which is None unless the job is queued.
+
+        Both come from one query, so they are consistent. Raises NotFound if the job does not exist or belongs to
+        another tenant.
+        """
         parameters = {"job_id": job_id, "of_tenant": tenant}
         with self._database.reading() as connection:
             row = connection.execute(JOB_AND_POSITION, parameters).mappings().first() if _ID.fullmatch(job_id) else None
@@ -258,20 +268,20 @@ class JobStore:
             return rows[:limit], len(rows) > limit
 
     def queue_position(self, job: Job) -> int | None:
-        """Return the number of jobs ahead of this job in the fair order, or None if it is no longer queued."""
+        """Return the number of queued jobs ahead of this job, or None if it is no longer queued."""
         with self._database.reading() as connection:
             return connection.execute(COUNT_BEFORE, {"job_id": job.id}).scalar()
 
     def claim(
         self, worker: str, *, resident: Collection[str] = (), can_rate: bool = True, can_steer: bool = True
     ) -> Job | None:
-        """Claim the next job in the fair order for this worker alone. Return None if no suitable job is queued.
+        """Assign the next queued job to this worker and return it. Return None if no suitable job is queued.
 
         Args:
-            resident: The locations of the adapters in the worker's cache. A job that uses one of them may move ahead
-                in the order, but only by its own number of steps, so that no job starves.
-            can_rate: if false, jobs with `VideoRequest.needs_rating` are left for other workers.
-            can_steer: if false, jobs with steering are left for other workers.
+            resident: The locations of the adapters in the worker's cache. A job whose first adapter is cached is
+                preferred. It moves ahead in the fair queue by only its own number of steps, so no job starves.
+            can_rate: If false, jobs whose result depends on a face similarity score are left for other workers.
+            can_steer: If false, jobs with steering are left for other workers.
         """
         now = self._clock()
         ahead = jobs.c.start_tag - sa.case((jobs.c.location.in_(resident), jobs.c.steps), else_=0)
@@ -296,7 +306,8 @@ class JobStore:
         """Renew the worker's leases and record its progress.
 
         Args:
-            progress: The (fence, percentage of steps done) by job id. Recorded progress never decreases.
+            progress: Maps each job id to (the claim's fencing token, the percentage of steps done). Recorded progress
+                never decreases.
 
         Returns:
             The ids of the jobs that the worker must stop, because they were cancelled, deleted or reassigned.
@@ -314,11 +325,12 @@ class JobStore:
         return stop
 
     def record_gpu_time(self, seconds: Mapping[tuple[str, str], float]) -> None:
-        """Add GPU time to the tenants' usage, whatever has become of the jobs that used it.
+        """Add GPU time to the tenants' usage, even if the jobs that used it have failed or were deleted.
 
         Args:
-            seconds: GPU-seconds by (job id, tenant). The tenant given here counts if the job was deleted; otherwise
-                the job's row decides, because the jobs of a removed tenant can be renamed.
+            seconds: Maps (job id, tenant) to GPU-seconds. The tenant in the key is charged only if the job was deleted.
+                Otherwise the tenant in the job's row is charged, because a removed tenant's jobs may have been moved to
+                another tenant name.
         """
         query = sa.select(jobs.c.id, jobs.c.tenant).where(jobs.c.id.in_([job_id for job_id, _ in seconds]))
         with self._database.session() as connection:
@@ -337,9 +349,11 @@ class JobStore:
         made: GenerationResult | None = None,
         gpu_seconds: float = 0.0,
     ) -> bool:
-        """Mark a job as completed. Return False if the claim is stale or the job was cancelled.
+        """Mark a job as completed. Return False if the job was cancelled or the caller no longer holds it.
 
         Args:
+            fence: The fencing token of the caller's claim.
+            made: Which candidate clip was delivered, and its face similarity scores.
             gpu_seconds: GPU time of this attempt that was not passed to `record_gpu_time`.
         """
         values = {"progress": 100, "video_uri": video_uri, "video_sha256": video_sha256}
@@ -348,18 +362,23 @@ class JobStore:
     def fail(
         self, job_id: str, fence: int, code: str, *, made: GenerationResult | None = None, gpu_seconds: float = 0.0
     ) -> bool:
-        """Mark a job as failed, or as cancelled if that was requested. Return False if the claim is stale.
+        """Mark a job as failed with the error `code`. Return False if the caller no longer holds the job.
+
+        If cancellation was requested, the error code is `cancelled` instead.
 
         Args:
-            gpu_seconds: See `complete`.
+            fence: The fencing token of the caller's claim.
+            gpu_seconds: GPU time of this attempt that was not passed to `record_gpu_time`.
         """
         return self._end_claimed(job_id, fence, gpu_seconds, FAILED, made, error_code=code) == FAILED
 
     def release(self, job_id: str, fence: int, *, broken: bool = False) -> bool:
-        """Return an unfinished job to the queue, to start from the beginning. Return False if the claim is stale.
+        """Return a running job to the queue, where it starts over. Return False if the caller no longer holds it.
 
         Args:
-            broken: The worker failed, possibly because of this job. The job then fails if it has used `max_attempts`.
+            fence: The fencing token of the caller's claim.
+            broken: Whether the worker failed, possibly because of this job. If so, a job that has already had
+                `max_attempts` attempts fails instead of being requeued.
         """
         with self._database.session() as connection:
             row = lock_claimed(connection, job_id, fence)
@@ -374,11 +393,11 @@ class JobStore:
             return set(connection.execute(holders).scalars())
 
     def reclaim(self, dead: Collection[str] = ()) -> Jobs:
-        """Requeue and return the jobs whose lease has expired. A job that has used `max_attempts` fails instead.
+        """Requeue and return the jobs whose lease has expired. A job with no attempts left fails instead.
 
         Args:
-            dead: Workers whose leases count as expired. If such a worker is alive after all, the job's new status and
-                fence keep it from delivering a result.
+            dead: Workers whose leases count as expired. If one of them is in fact alive, its claim is no longer valid,
+                so it cannot deliver a result.
         """
         lapsed = sa.or_(jobs.c.lease_until < self._clock(), jobs.c.worker.in_(dead))
         with self._database.session() as connection:
@@ -387,9 +406,10 @@ class JobStore:
             return [to_job(self._requeue(connection, row, broken=True)) for row in fetch_rows(connection, query)]
 
     def cancel(self, job_id: str, tenant: str | None) -> Job:
-        """Cancel a job. A queued job fails at once, a running job is flagged for its worker, a finished job is kept.
+        """Cancel a job and return it. Raises NotFound.
 
-        Raises NotFound.
+        A queued job fails at once with the code `cancelled`. A running job is flagged, so that its worker stops it. A
+        finished job is left unchanged.
         """
         with self._database.session() as connection:
             return to_job(self._cancel(connection, _find_row(connection, job_id, tenant, lock=True)))
@@ -403,12 +423,12 @@ class JobStore:
         identity_id: str | None = None,
         note: JobHook = lambda *_: None,
     ) -> int:
-        """Cancel open jobs as `cancel` does, and return their number.
+        """Cancel the queued and running jobs that match the filters, and return how many were cancelled.
 
         Args:
             tenant: The tenant whose jobs are cancelled; None for all tenants.
             ids, status, identity_id: If given, only jobs with these ids, this status or this identity are cancelled.
-            note: Called for each job inside the transaction, as in `create`.
+            note: Called for each job inside the transaction, so that its writes are committed with the cancellation.
         """
         query = sa.select(jobs).where(jobs.c.status.in_(OPEN), jobs.c.cancel_requested.is_(False))
         if tenant is not None:
@@ -458,7 +478,10 @@ class JobStore:
         return OpenWork(queued, in_progress, int(steps), age)
 
     def mean_duration_s(self) -> float:
-        """Return the mean run time of recent videos in seconds. If there are none, use the oldest running job."""
+        """Return the mean run time of recently completed videos, in seconds.
+
+        If no video has completed, return how long the oldest running job has run so far, or 0 if no job is running.
+        """
         recent = sa.select(jobs.c.started_at, jobs.c.completed_at).where(jobs.c.status == COMPLETED)
         running = sa.select(sa.func.min(jobs.c.started_at)).where(jobs.c.status == IN_PROGRESS)
         with self._database.reading() as connection:
@@ -469,7 +492,7 @@ class JobStore:
         return 0.0 if first is None else max(0.0, self._clock() - first)
 
     def waiting_by_tenant(self) -> Sequence[TenantQueue]:
-        """Return the queue of each tenant that has queued jobs, longest first."""
+        """Return the length and age of each tenant's queue, longest first. Tenants without queued jobs are omitted."""
         waiting = sa.func.count().label("waiting")
         query = sa.select(jobs.c.tenant, waiting, sa.func.min(jobs.c.created_at)).where(jobs.c.status == QUEUED)
         query = query.group_by(jobs.c.tenant).order_by(waiting.desc(), jobs.c.tenant)
@@ -483,7 +506,7 @@ class JobStore:
             return [to_job(row) for row in fetch_rows(connection, of_identity(identity_id, owner))]
 
     def owners_of(self, identity_id: str) -> set[str]:
-        """Return the owners that the jobs record for this identity."""
+        """Return the tenants that existing jobs name as the owner of this identity."""
         with self._database.reading() as connection:
             return set(connection.execute(owners_of(identity_id)).scalars())
 
@@ -497,12 +520,12 @@ class JobStore:
             return [to_job(row) for row in sorted(rows, key=lambda row: row["created_at"])]
 
     def stored_ids(self, identity_id: str) -> set[str]:
-        """Return every spelling of a person's id that the database still holds, outside the audit log."""
+        """Return the variants of a person's id, differing only in case, that are in any table except the audit log."""
         with self._database.reading() as connection:
             return personal_data.stored_ids(connection, identity_id)
 
     def verified(self, tenant: str | None) -> Sequence[VerificationCounts]:
-        """Return the face verification counts of a tenant's videos, per adapter version."""
+        """Return, for each adapter version, how many of the tenant's videos underwent and passed face verification."""
         with self._database.reading() as connection:
             return verified.read(connection, tenant)
 
@@ -514,7 +537,7 @@ class JobStore:
     def _end_claimed(
         self, job_id: str, fence: int, gpu_seconds: float, status: str, made: GenerationResult | None, **values: Any
     ) -> str | None:
-        """End a claimed job and record its usage. Return its final status, or None if the claim is stale."""
+        """End a running job and record its usage. Return its final status, or None if the caller no longer holds it."""
         with self._database.session() as connection:
             row = lock_claimed(connection, job_id, fence)
             if row is None:
@@ -541,7 +564,10 @@ class JobStore:
         return row
 
     def _requeue(self, connection: sa.Connection, row: sa.RowMapping, *, broken: bool) -> sa.RowMapping:
-        """Requeue a job, unless its cancellation was requested or it has used all its attempts."""
+        """Return a job to the queue, and return its new row.
+
+        The job fails instead if its cancellation was requested, or if `broken` is true and it has no attempts left.
+        """
         if row["cancel_requested"] or (broken and row["attempt"] >= self._max_attempts):
             message = f"this video was interrupted {row['attempt']} times: request it again"
             return self._end(connection, row, FAILED, error_code=ATTEMPTS_EXHAUSTED, error_message=message)

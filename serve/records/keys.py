@@ -1,4 +1,4 @@
-"""How API keys are stored, and the record of keys that an operator has retired.
+"""Hash and compare API keys, and record the retired keys: those that were rotated or whose tenant was removed.
 
 Only a salted hash of a key is stored. Keys are long and random, so one round of SHA-256 is enough.
 """
@@ -18,7 +18,7 @@ _PREFIX_LENGTH = 12  # characters that are stored in the clear to find a key's r
 
 
 def prefix(key: str) -> str:
-    """Return the part of a key by which its row is looked up."""
+    """Return the first characters of an API key, which are stored unhashed so that the key's row can be found."""
     return key[:_PREFIX_LENGTH]
 
 
@@ -28,7 +28,7 @@ def digest(key: str, salt: bytes = b"") -> bytes:
 
 
 def to_columns(key: str) -> dict[str, Any]:
-    """Return the column values that store a key, with a new salt."""
+    """Return the database column values for an API key: its prefix, a new random salt and its salted hash."""
     salt = secrets.token_bytes(16)
     return {"key_prefix": prefix(key), "key_salt": salt, "key_hash": digest(key, salt)}
 
@@ -39,7 +39,10 @@ def matches(key: str, row: sa.RowMapping) -> bool:
 
 
 def retire(connection: sa.Connection, tenant: str) -> None:
-    """Record all of a tenant's keys as retired, in the transaction that replaces or removes them."""
+    """Record all of a tenant's keys as retired, so that a server restart cannot accept them again.
+
+    Call this in the transaction that replaces or removes the keys.
+    """
     names = retired_keys.c.keys()
     for table, owner in ((tenants, tenants.c.name), (former_keys, former_keys.c.tenant)):
         is_new = table.c.key_hash.not_in(sa.select(retired_keys.c.key_hash))

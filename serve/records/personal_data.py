@@ -1,6 +1,6 @@
-"""Declare which columns of each database table identify people, and delete a person by that declaration.
+"""Declare which columns of each database table identify people, and use that declaration to delete a person's rows.
 
-`magicid.runs.layout` is the same declaration for the files of a run. A test fails for a table that is missing here.
+A test fails if a table is missing from the declaration. `magicid.runs.layout` does the same job for a run's files.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ VIDEO_PEOPLE: list[tuple[sa.ColumnElement[Any], sa.ColumnElement[Any]]] = [
 
 @dataclass(frozen=True)
 class TablePeople:
-    """How the rows of one table identify people. The default declares a table without personal data.
+    """Describes how the rows of one table refer to people. The default values describe a table without personal data.
 
     Attributes:
-        columns: Columns that hold an identity id. A row belongs to every person whom one of them names.
-        video: The column that holds a video's id. Such rows are removed together with that video, by
-            `JobStore.purge_identity`, whose caller also removes the video's files.
-        retained: Why deletion keeps the rows. Empty if it removes them.
+        columns: The columns that hold an identity id. A row belongs to every person who is named in any of them.
+        video: The column that holds a video's id, if any. `JobStore.purge_identity` removes these rows together with
+            the video. Its caller removes the video's files.
+        retained: The reason why the rows are preserved when a person is deleted. Empty if the rows are removed.
     """
 
     columns: tuple[sa.ColumnElement[Any], ...] = ()
@@ -65,7 +65,10 @@ TABLES: dict[str, TablePeople] = {
 
 
 def stored_ids(connection: sa.Connection, identity_id: str) -> set[str]:
-    """Return every spelling of a person's id in the rows that deletion removes; empty if there are no such rows."""
+    """Return the variants of a person's id, differing only in case, that occur in the database.
+
+    Tables that are preserved when a person is deleted, such as the audit log, are not searched.
+    """
     columns = [column for people in TABLES.values() if not people.retained for column in people.columns]
     query = sa.union(*(sa.select(column).where(_matches_id(column, identity_id)) for column in columns))
     return set(connection.execute(query).scalars())
@@ -79,7 +82,7 @@ def remove_videos(connection: sa.Connection, job_ids: list[str]) -> None:
 
 
 def remove_person(connection: sa.Connection, identity_id: str) -> None:
-    """Remove a person's rows from the tables that do not belong to a video, in the caller's transaction."""
+    """Remove a person's rows that are not tied to a video, such as grants, in the caller's transaction."""
     for name, people in TABLES.items():
         if people.columns and people.video is None and not people.retained:
             is_person = sa.or_(*(_matches_id(column, identity_id) for column in people.columns))

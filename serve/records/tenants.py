@@ -35,7 +35,7 @@ _BY_KEY = sa.union_all(
 
 
 class TenantError(MagicIDError):
-    """A tenant that cannot be added, changed or found."""
+    """A tenant does not exist, or cannot be added or changed as requested."""
 
 
 @dataclass(frozen=True)
@@ -63,12 +63,13 @@ class Tenant:
 
 @dataclass(frozen=True)
 class Revocations:
-    """The access that operators have taken from a tenant name. A restart must not restore any of it.
+    """What operators have revoked from the tenant with a given name. A server restart must not restore any of it.
 
     Attributes:
-        removed: a tenant of this name was removed.
-        identities: the `magicid.ids.key` of each identity whose grant was revoked.
-        unrecorded_keys: an earlier version ended keys of this tenant without recording them, so any key may be one.
+        removed: Whether a tenant with this name was removed.
+        identities: The lowercase ids of the identities whose grants were revoked.
+        unrecorded_keys: Whether an older release of magicid rotated or removed this tenant's keys without recording
+            them. If so, any unknown key might be one of those revoked keys.
     """
 
     removed: bool
@@ -108,8 +109,8 @@ class TenantStore:
     ) -> str:
         """Add a tenant and return its key, which cannot be read again.
 
-        If an earlier tenant had this name, its videos and usage are not inherited. Admins find them under the name
-        `NAME~TIME`.
+        If an earlier tenant had this name, the new tenant does not inherit its videos and usage. They are moved to the
+        tenant name `<name>~<current time>`, where admins can see them.
 
         Args:
             key: An existing random key of at least 32 characters. If None, a key is generated.
@@ -147,7 +148,7 @@ class TenantStore:
         """Replace a tenant's key and return the new key. Nothing else about the tenant changes.
 
         Args:
-            key: See `add`.
+            key: The new key, which must be random and have at least 32 characters. If None, a key is generated.
             keep_s: The seconds for which the previous keys stay valid.
 
         Raises:
@@ -195,7 +196,9 @@ class TenantStore:
         requests_per_minute: int | None = None,
         gpu_seconds_per_month: float | None = None,
     ) -> dict[str, float | None]:
-        """Update the values that are not None and return them as stored, where an unlimited budget is None.
+        """Change a tenant's limits or admin status. Arguments that are None are left unchanged.
+
+        Return the changed values as they are stored in the database, where an unlimited budget is None.
 
         Raises:
             TenantError: The tenant does not exist, no value is given, or a value is invalid.
@@ -277,7 +280,7 @@ class TenantStore:
             return _is_printable_ascii(key) and keys.is_retired(connection, key)
 
     def revocations(self, name: str) -> Revocations:
-        """Read from the audit log which access operators have taken from a tenant name."""
+        """Return what operators have revoked from the tenant with this name, according to the audit log."""
         actions = ("tenant.rotate", "tenant.remove", "tenant.revoke")
         query = sa.select(audit.c.action, audit.c.detail).where(audit.c.subject == name, audit.c.action.in_(actions))
         with self._database.reading() as connection:
@@ -301,14 +304,20 @@ class TenantStore:
             return [_to_tenant(row, _read_grants(connection, row["name"])) for row in rows]
 
     def viewers_of(self, name: str) -> Sequence[Tenant]:
-        """Return the tenants that may see this tenant's videos (itself and the admins), once per valid key."""
+        """Return the tenants that may see this tenant's videos: the tenant itself and all admins.
+
+        A tenant with several valid API keys appears once for each key.
+        """
         query = sa.select(_BY_KEY).where(sa.or_(_BY_KEY.c.name == name, _BY_KEY.c.admin))
         with self._database.reading() as connection:
             matched = connection.execute(query, {"now": self._clock()}).mappings().all()
             return [_to_tenant(row, frozenset()) for row in matched]
 
     def budgets(self, name: str | None) -> Sequence[TenantBudget]:
-        """Return this month's budget of the named tenant, or of all tenants for None. Unlimited tenants are omitted."""
+        """Return this month's GPU budget of the named tenant, or of every tenant if `name` is None.
+
+        Tenants without a budget limit are omitted.
+        """
         query = sa.select(tenants.c.name, tenants.c.gpu_seconds_per_month).order_by(tenants.c.name)
         query = query.where(tenants.c.gpu_seconds_per_month.is_not(None))
         if name is not None:
@@ -319,11 +328,11 @@ class TenantStore:
     def count_request(self, tenant: Tenant) -> float:
         """Count one request against the tenant's rate limit, which all the server's processes share.
 
-        The token bucket holds one minute of requests. A process takes one second's tokens from the database at a time,
-        so that not every poll causes a write.
+        The limit is a token bucket in the database that holds one minute's worth of requests. Each process withdraws
+        one second's worth of tokens at a time, so that it need not write to the database for every request.
 
         Returns:
-            0.0 if the request is allowed; otherwise the seconds until the next request will be.
+            0.0 if the request is allowed; otherwise the number of seconds until a request is allowed again.
         """
         with self._lock:
             if self._prepaid.get(tenant.name):
@@ -348,7 +357,10 @@ class TenantStore:
         return 0.0
 
     def remaining(self, tenant: Tenant) -> int:
-        """Estimate from this process's last reading how many requests a tenant may still send at once."""
+        """Estimate how many more requests the tenant may send right now without exceeding its rate limit.
+
+        The estimate uses the token count that this process last read from the database.
+        """
         limit = tenant.requests_per_minute
         with self._lock:
             prepaid, (tokens, at) = (
@@ -359,7 +371,10 @@ class TenantStore:
 
 
 def _validate_limits(name: str, **limits: float | None) -> dict[str, float | None]:
-    """Validate the limits that are not None and return them as stored, with None in place of infinity."""
+    """Check that the given limits are positive, and return them in the form that the database stores.
+
+    Limits that are None are omitted. An infinite budget is returned as None.
+    """
     given = {limit: value for limit, value in limits.items() if value is not None}
     for limit, value in given.items():
         if not (value > 0 and (value < math.inf or limit == "gpu_seconds_per_month")):
@@ -379,7 +394,7 @@ def _prepare_key(name: str, key: str | None) -> tuple[str, dict[str, Any]]:
 
 
 def _rename_former_tenant(connection: sa.Connection, name: str, now: float) -> None:
-    """Move the jobs and usage of a removed tenant with this name to the name `NAME~TIME`."""
+    """Move a removed tenant's jobs and usage to `<name>~<current time>`, so that a new tenant can reuse the name."""
     former_jobs = sa.select(jobs.c.id).where(jobs.c.tenant == name).order_by(jobs.c.id)  # The lock order of heartbeats.
     connection.execute(former_jobs.with_for_update())
     former = f"{name}~{datetime.fromtimestamp(now, UTC):%Y%m%dT%H%M%S%f}"

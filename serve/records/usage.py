@@ -26,12 +26,12 @@ class TenantUsage(BaseModel):
 def add(
     connection: sa.Connection, tenant: str, at: float, *, gpu_seconds: float, videos: int = 0, work: float = 0.0
 ) -> None:
-    """Add to a tenant's totals of one UTC day.
+    """Add GPU time and completed videos to a tenant's usage totals for one UTC day.
 
     Args:
-        at: Unix seconds.
-        gpu_seconds: a replica without a GPU counts as one GPU.
-        work: `VideoRequest.work` of all clips that were generated for the completed `videos`.
+        at: A time in Unix seconds, which selects the day.
+        gpu_seconds: The GPU time to add. A replica without a GPU counts as one GPU.
+        work: The sum of steps * frames * height * width over all clips that were generated for the completed videos.
     """
     if not videos and not gpu_seconds:
         return
@@ -44,7 +44,10 @@ def add(
 
 
 def read(database: Database, first: date, last: date, tenant: str | None) -> list[TenantUsage]:
-    """Return the totals from day `first` to `last` inclusive, of one tenant or, for None, of all that have any."""
+    """Return a tenant's usage totals from day `first` to day `last`, inclusive.
+
+    If `tenant` is None, return the totals of every tenant that has usage in that range.
+    """
     videos, gpu_seconds = sa.func.sum(usage.c.videos), sa.func.sum(usage.c.gpu_seconds)
     query = sa.select(usage.c.tenant, videos, gpu_seconds).where(usage.c.day.between(first, last))
     if tenant is not None:

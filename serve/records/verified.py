@@ -22,7 +22,10 @@ class VerificationCounts:
 
 
 def add(connection: sa.Connection, job: Job) -> None:
-    """Count a finished video in the transaction that ends it. A blend of several people is not counted."""
+    """Add a finished video to its people's face verification counts. Call this in the transaction that ends the job.
+
+    A video that blends several people's adapters into one face is not counted.
+    """
     if job.made is None or (len(list(filter(None, job.made.people))) > 1 and not job.request.people):
         return
     insert = postgresql.insert if connection.dialect.name == "postgresql" else sqlite.insert
@@ -41,7 +44,7 @@ def add(connection: sa.Connection, job: Job) -> None:
 
 
 def read(connection: sa.Connection, tenant: str | None) -> list[VerificationCounts]:
-    """Return the counts per adapter version of one tenant's videos, or of all tenants' videos for None."""
+    """Return the face verification counts of each adapter version for one tenant, or for all if `tenant` is None."""
     key_columns, sums = (verified.c.identity_id, verified.c.version), (verified.c.videos, verified.c.verified)
     query = sa.select(*key_columns, *map(sa.func.sum, sums)).group_by(*key_columns).order_by(*key_columns)
     if tenant is not None:

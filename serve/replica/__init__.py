@@ -1,1 +1,1 @@
-"""An engine replica, which generates videos with one base model, a cache of adapters and a continuous batch."""
+"""The engine replica: a process that holds one base model and a cache of adapters, and generates videos in batches."""

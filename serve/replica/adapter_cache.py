@@ -1,4 +1,7 @@
-"""A size-limited in-memory cache of adapters. Concurrent requests share a load; adapters in use are not evicted."""
+"""A size-limited in-memory cache of adapters.
+
+Concurrent requests for the same adapter load it only once. Adapters that are in use are never evicted.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +53,8 @@ class AdapterCache:
     """A thread-safe LRU cache of adapters that never evicts an adapter in use.
 
     Args:
-        load: Loads the adapter at a location. It is called without the lock, once for all threads that wait for it.
+        load: Loads the adapter at a location. It runs outside the cache's lock, and threads that need the same adapter
+            share one call.
         max_bytes: The size limit. The adapters of a single video may exceed it.
     """
 
@@ -61,9 +65,10 @@ class AdapterCache:
         self._hits = self._misses = self._evictions = 0
 
     def acquire_all(self, locations: Sequence[str]) -> list[LoraWeights]:
-        """Acquire all adapters of one video. They may exceed `max_bytes` if no other adapter is in use.
+        """Load and pin all adapters of one video. They may exceed `max_bytes` if no other adapter is in use.
 
-        Raises the errors of `acquire`, after releasing what it has acquired, so that two videos cannot deadlock.
+        If one adapter cannot be acquired, the others are released before the error is raised. This prevents a deadlock
+        in which two videos each hold a part of the cache.
         """
         loras: list[LoraWeights] = []
         try:
@@ -76,14 +81,14 @@ class AdapterCache:
         return loras
 
     def acquire(self, location: str, *, same_video: Collection[str] = ()) -> LoraWeights:
-        """Return the adapter at a location and pin it in memory until `release`. Blocks while it is loaded.
+        """Return the adapter at a location and pin it in memory until `release`. Blocks until the adapter has loaded.
 
         Args:
             same_video: The locations of the other adapters that the same video uses.
 
         Raises:
-            CacheFull: Together with the adapters that other videos use, it would exceed `max_bytes`.
-            Exception: The error of `load`. All waiting threads receive it, and the next call loads again.
+            CacheFull: This adapter and the adapters that other videos are using would together exceed `max_bytes`.
+            Exception: Any error that `load` raises. All waiting threads receive it, and the next call loads again.
         """
         with self._lock:
             entry = self._entries.get(location)
@@ -132,7 +137,10 @@ class AdapterCache:
                 total -= entry.nbytes
 
     def release(self, location: str) -> None:
-        """Undo one `acquire`. Raises ValueError if the adapter is not in use."""
+        """Unpin an adapter after one `acquire`. It can be evicted once all of its users have released it.
+
+        Raises ValueError if the adapter is not in use.
+        """
         with self._lock:
             entry = self._entries.get(location)
             if entry is None or not entry.users:

@@ -1,6 +1,7 @@
-"""Tracks the jobs that a replica has claimed, and implements the ways in which a claim ends.
+"""Track the jobs that a replica has claimed, and end each claim by completing, failing or requeueing its job.
 
-The database decides which worker holds a job: each write carries its claim's fence, and a stale fence has no effect.
+The database decides which worker holds a job. Each write includes the claim's fencing token (`fence`), and the database
+ignores the write if the job has been claimed again since.
 """
 
 from __future__ import annotations
@@ -37,10 +38,12 @@ _log = logging.getLogger("magicid.serve")
 
 
 class ClaimOutcome(Future[str]):
-    """The outcome of a claim: `completed`, an error code, or `lost`.
+    """A future that resolves to the outcome of one attempt at a job: `completed`, an error code, or `lost`.
+
+    `lost` means that the job was deleted, returned to the queue or taken over by another worker.
 
     Attributes:
-        slot_freed: done as soon as another video may take this video's place in the batch.
+        slot_freed: A future that resolves as soon as another video may take this video's place in the batch.
     """
 
     def __init__(self) -> None:
@@ -52,13 +55,14 @@ class ClaimOutcome(Future[str]):
 
 @dataclass
 class Claim:
-    """One attempt at a job.
+    """The state of one worker's attempt at a job, which may generate several candidate clips and deliver the best.
 
     Attributes:
-        steering: steers the newest candidate; None if the video is not steered.
-        percent: the progress that was last reported.
-        candidates: the number of candidates that have left the batch.
-        best: the frames (F, H, W, 3) and the result of the candidate with the highest likeness.
+        steering: Guides the current candidate toward its people's faces; None if the video is not steered.
+        percent: The progress that was last reported.
+        candidates: The number of candidates whose denoising has finished or failed.
+        best: The frames and scores of the candidate with the highest face similarity so far. The frames have the shape
+            (frames, height, width, 3).
     """
 
     job: Job
@@ -73,17 +77,21 @@ class Claim:
 
     @property
     def next_request(self) -> VideoRequest:
-        """The request with the seed of the next candidate."""
+        """The job's request, with its seed replaced by the seed for the next candidate clip."""
         return self.job.request.candidate(self.candidates)
 
     @property
     def has_enough_candidates(self) -> bool:
-        """Whether the best candidate is verified or cannot be rated, or the request allows no more."""
+        """Whether to stop generating candidate clips.
+
+        This is true if the best clip passed face verification, if it could not be scored, or if the request's maximum
+        number of candidates is reached.
+        """
         is_final = self.best is not None and (self.best[1].verified or self.best[1].likeness is None)
         return is_final or self.candidates >= self.job.request.candidates
 
     def advance(self, candidate_percent: int) -> None:
-        """Update the job's progress from that of the candidate in the batch."""
+        """Update the job's overall progress, given the progress in percent of the candidate clip being denoised."""
         overall = (100 * self.candidates + candidate_percent) // self.job.request.candidates
         self.percent = max(self.percent, min(_LAST_PERCENT, overall))
 
@@ -93,15 +101,17 @@ class Claim:
             self.ending.slot_freed.set_result(None)
 
     def log_context(self, error: Exception) -> dict[str, object]:
-        """Return the `extra` values of a log message about an error of this claim."""
+        """Return the job id, request id and error details to pass as `extra` when logging an error of this job."""
         return {"job": self.job.id, "request_id": self.job.request_id, "error": describe(error)}
 
 
 class Claims:
-    """All claims of one worker. Safe for several threads; the first call that ends a claim decides its outcome.
+    """Tracks the jobs that one worker currently holds.
+
+    It is thread-safe. If several threads try to end the same claim, the first one decides the outcome.
 
     Args:
-        worker: the worker's name in the database.
+        worker: The worker's name in the database.
     """
 
     def __init__(
@@ -128,16 +138,19 @@ class Claims:
         return claim
 
     def held(self) -> dict[str, Claim]:
-        """Return the open claims by job id."""
+        """Return a dict from job id to claim for the jobs that this worker still holds."""
         with self._lock:
             return dict(self._held)
 
     def is_held(self, claim: Claim) -> bool:
-        """Return whether the claim is still open."""
+        """Return whether this claim has not ended yet."""
         return self._held.get(claim.job.id) is claim
 
     def attach_adapters(self, claim: Claim, loras: list[LoraWeights]) -> None:
-        """Keep acquired adapters until the claim ends. If it has ended already, release them now."""
+        """Attach loaded adapters to the claim, so that they are released when it ends.
+
+        If the claim has already ended, they are released immediately.
+        """
         with self._lock:
             if self.is_held(claim):
                 claim.loras = loras
@@ -171,7 +184,10 @@ class Claims:
         self.close(claim, code)
 
     def end_after_error(self, claim: Claim, error: Exception, *, default_code: str) -> None:
-        """Retry the job later if the error is an outage; otherwise fail it with the code that fits the error."""
+        """End an attempt that raised `error`. After a storage or database outage, the job is retried later.
+
+        Any other error fails the job. Consent and adapter errors have their own codes, and the rest use `default_code`.
+        """
         if isinstance(error, OUTAGE):
             self.retry_after_lease(claim, error)
         elif isinstance(error, IdentityError):
@@ -180,13 +196,19 @@ class Claims:
             self.fail(claim, "adapter_unusable" if isinstance(error, AdapterError) else default_code, error)
 
     def retry_after_lease(self, claim: Claim, error: Exception) -> None:
-        """Let the lease lapse, which delays the next attempt during an outage. It counts toward `max_attempts`."""
+        """Abandon the attempt without updating the database, so that the job is requeued when its lease expires.
+
+        The delay gives an outage time to end. The attempt counts toward `max_attempts`.
+        """
         message = "job %s is retried when its lease lapses, because the storage or the database is unavailable"
         _log.warning(message, claim.job.id, extra=claim.log_context(error))
         self.close(claim, "storage_failed")
 
     def requeue(self, claim: Claim, *, broken: bool = False) -> None:
-        """Return the job to the queue now. With `broken`, it fails instead if it has used its `max_attempts`."""
+        """Return the job to the queue immediately.
+
+        Pass `broken=True` if the worker failed. A job that has already had `max_attempts` attempts then fails instead.
+        """
         try:
             self._jobs.release(claim.job.id, claim.job.fence, broken=broken)
         except OUTAGE as outage:  # the lease lapses instead
@@ -194,12 +216,15 @@ class Claims:
         self.close(claim, LOST)
 
     def requeue_all(self, *, broken: bool = False) -> None:
-        """Call `requeue` for every open claim."""
+        """Return all of this worker's jobs to the queue. With `broken`, jobs with no attempts left fail instead."""
         for claim in self.held().values():
             self.requeue(claim, broken=broken)
 
     def close(self, claim: Claim, outcome: str) -> None:
-        """Free what the claim holds in this process and report its outcome. The job's row is not changed."""
+        """Release the claim's adapters and its place in the batch, and resolve its future with `outcome`.
+
+        The job's row in the database is not changed.
+        """
         with self._lock:
             if not self.is_held(claim):
                 return

@@ -18,13 +18,15 @@ from serve.schema import Job
 
 
 class ClipWriter:
-    """Encodes, signs and stores clips under a location."""
+    """Encodes clips as MP4, signs their provenance metadata, and stores them in the folder or URL `location`."""
 
     def __init__(self, location: str, base_sha256: str, signer: Signer) -> None:
         self.location, self.base_sha256, self.signer = location, base_sha256, signer
 
     def write(self, job: Job, frames: np.ndarray) -> tuple[str, str]:
-        """Store uint8 frames (F, H, W, 3) as a job's clip. Return its URI relative to the location, and its SHA-256.
+        """Encode and store a job's video. Return the file's path relative to `location`, and its SHA-256.
+
+        `frames` is a uint8 array of shape (frames, height, width, 3).
 
         Raises:
             StorageError: The file cannot be written.

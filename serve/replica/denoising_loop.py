@@ -1,4 +1,4 @@
-"""Admits claimed jobs to the sampler's batch, runs its steps, and passes finished candidates to the finisher."""
+"""Add claimed jobs to the batch, run the denoising steps, and hand finished latents to the thread that decodes them."""
 
 from __future__ import annotations
 
@@ -24,7 +24,8 @@ class DenoisingLoop:
     """The body of the worker's main loop. One thread calls `run_once` repeatedly.
 
     Args:
-        arrivals: claims whose next candidate is due. None ends a wait for them.
+        arrivals: The queue of claimed jobs that are ready to start their next candidate clip. Putting None on the queue
+            wakes the loop without adding a job.
     """
 
     def __init__(
@@ -44,9 +45,9 @@ class DenoisingLoop:
         self._waiting_for_memory: Claim | None = None
 
     def run_once(self) -> None:
-        """Admit the claims that have arrived and run one step. Blocks while there is nothing to do.
+        """Add newly arrived jobs to the batch and run one denoising step. Blocks while there is nothing to do.
 
-        An error of one video ends only that video. Any exception that escapes means that the sampler is broken.
+        An error in one video ends only that video. If this method raises an exception, the sampler itself is broken.
         """
         if self._waiting_for_memory is None:
             self._admit_arrivals()

@@ -47,7 +47,10 @@ def assigned_device() -> str:
 
 
 def worker_name() -> str:
-    """Return a unique worker name, `ACTOR@HOST-PID-RANDOM`, from which `is_alive` can find the Ray actor."""
+    """Return a unique worker name of the form `ACTOR@HOST-PID-RANDOM`.
+
+    The name starts with the Ray actor's name, so that the dispatcher can check whether the worker is still alive.
+    """
     actor = ray.get_runtime_context().get_actor_name()
     return f"{actor}@{socket.gethostname()}-{os.getpid()}-{uuid.uuid4().hex[:8]}"
 
@@ -65,7 +68,7 @@ def _load_steerer(backbone: PipelineBackbone) -> Steerer | None:
     """Load the face models for steering. If they are missing or unusable, log why and return None.
 
     Raises:
-        StorageError, GpuMemoryError: a later call may succeed.
+        StorageError, GpuMemoryError: The storage is unavailable or the GPU is out of memory. A later call may succeed.
     """
     from magicid.clips.steering import Steerer
 
@@ -80,7 +83,7 @@ def _load_steerer(backbone: PipelineBackbone) -> Steerer | None:
 
 
 class EngineReplica:
-    """Ray Serve actor around `serve.replica.worker.Worker`.
+    """The Ray Serve actor that loads the video model and runs a `Worker`, which generates the videos.
 
     Args:
         settings: `ServeSettings` as plain values.
@@ -136,13 +139,17 @@ class EngineReplica:
         _log.info("the model was loaded in %.1f s", time.monotonic() - started)
 
     async def work(self) -> None:
-        """Generate one queued video, if any. Return once its batch slot is free, possibly before its clip is stored."""
+        """Generate one queued video, if there is one.
+
+        The call returns as soon as another video can take its place in the batch, which may be before the file is
+        stored.
+        """
         ending = await asyncio.to_thread(self.worker.take)
         if ending is not None:
             await asyncio.wrap_future(ending.slot_freed)
 
     def check_health(self) -> None:
-        """Raise the error that broke the sampler, if any, so that Ray Serve replaces this replica."""
+        """Raise the error that stopped the denoising loop, if any, so that Ray Serve replaces this replica."""
         if self.worker.failure is not None:
             raise self.worker.failure
 

@@ -1,4 +1,7 @@
-"""Turns finished latents into delivered videos: decodes, rates, chooses among candidates and stores the clip."""
+"""Turn denoised latents into finished videos.
+
+Each candidate clip is decoded and scored for face similarity. The best candidate of each video is stored.
+"""
 
 from __future__ import annotations
 
@@ -39,13 +42,14 @@ Denoised = tuple[Claim, Tensor]  # a claim and the latents (1, C, F, H, W) of it
 
 
 class Finisher:
-    """Works in a thread of its own, so that the denoising loop does not wait for decoding or storage.
+    """Decodes, scores and stores clips in its own thread, so that the denoising loop does not wait for these steps.
 
     Args:
-        generate_next: queues a claim's next candidate for the denoising loop.
+        generate_next: Asks the denoising loop to generate another candidate clip for a job.
 
     Attributes:
-        gpu_turn: the denoising loop holds this lock while it computes. The finisher takes it to have the GPU alone.
+        gpu_turn: A lock that the denoising loop holds while it computes. The finisher acquires it when decoding needs
+            the GPU to itself.
     """
 
     def __init__(
@@ -68,11 +72,16 @@ class Finisher:
         self.gpu_turn = threading.Lock()
 
     def submit(self, denoised: Sequence[Denoised]) -> None:
-        """Queue candidates whose last step is done."""
+        """Queue fully denoised candidate clips for decoding, scoring and storing."""
         self._thread.submit(self._finish, denoised)
 
     def submit_failure(self, claim: Claim, error: Exception) -> None:
-        """Handle a candidate that could not be denoised."""
+        """Handle a candidate clip that could not be denoised.
+
+        If the clip showed too few people and the request allows more candidates, another seed is tried. Otherwise the
+        best earlier candidate is delivered, or the job fails if there is none. After a storage error, the job is
+        retried.
+        """
         if self._survives(claim, error):  # another seed may show the people, but would not help with other errors
             self._thread.submit(self._continue, claim, may_generate=isinstance(error, PeopleNotFound))
 
@@ -85,7 +94,11 @@ class Finisher:
         self._thread.shutdown()
 
     def _survives(self, claim: Claim, error: Exception) -> bool:
-        """End the claim of a failed candidate, unless an earlier or a later candidate can take its place."""
+        """Return whether a job can continue after one of its candidate clips failed. If it cannot, end the attempt.
+
+        It can continue if an earlier candidate is usable, or if this one showed too few people and the request allows
+        another. A storage error always ends the attempt, and the job is retried later.
+        """
         lacks_people = isinstance(error, PeopleNotFound)
         if isinstance(error, StorageError):
             self._claims.retry_after_lease(claim, error)
@@ -110,7 +123,11 @@ class Finisher:
                 self._continue(claim)
 
     def _decode_all(self, denoised: Sequence[Denoised]) -> list[tuple[Claim, np.ndarray]]:
-        """Return the frames of the candidates that can be decoded. A candidate that cannot affects no other video."""
+        """Decode the candidate clips, and return (claim, frames) for each one that succeeds.
+
+        If decoding them together fails, they are decoded one at a time, so that a bad clip does not affect other
+        videos.
+        """
         if len(denoised) > 1:
             with suppress(Exception):
                 return self._decode(denoised)
@@ -142,7 +159,10 @@ class Finisher:
         return list(zip(claims, clips, strict=True))
 
     def _keep_if_best(self, claim: Claim, frames: np.ndarray) -> None:
-        """Rate the newest candidate and compare it with the best one so far. Raises as `_rate`."""
+        """Score the newest candidate clip for face similarity, and save it in `claim.best` if it is the best so far.
+
+        Raises StorageError if an outage prevents scoring and the request depends on the score.
+        """
         seed = claim.job.request.candidate(claim.candidates - 1).seed
         status, steered = claim.steering_targets.outcome(claim.steering)
         made = GenerationResult(seed, claim.candidates, self._rate(claim, frames), status, steered)
@@ -150,10 +170,10 @@ class Finisher:
             claim.best = (frames, made)
 
     def _rate(self, claim: Claim, frames: np.ndarray) -> tuple[Likeness | None, ...]:
-        """Return the likeness of each adapter's person, or nothing if the clip cannot be rated.
+        """Return the clip's face similarity to each adapter's person, or an empty tuple if it cannot be scored.
 
         Raises:
-            StorageError: an outage prevents a rating that the request depends on.
+            StorageError: An outage prevents a rating that the request depends on.
         """
         try:
             judge = self._judge.get()
@@ -165,7 +185,10 @@ class Finisher:
             return ()
 
     def _continue(self, claim: Claim, *, may_generate: bool = True) -> None:
-        """Generate the next candidate or deliver the best one, provided that the people still consent."""
+        """Start the job's next candidate clip, or deliver the best one if no more are needed or allowed.
+
+        The job fails instead if one of its people has withdrawn consent or was deleted.
+        """
         is_last = claim.has_enough_candidates or not may_generate
         if is_last:
             claim.free_slot()
@@ -192,7 +215,10 @@ class Finisher:
             self._claims.close(claim, COMPLETED if self._store(claim.job, frames, made) else LOST)
 
     def _store(self, job: Job, frames: np.ndarray, made: GenerationResult) -> bool:
-        """Write the clip and then complete the job. Return False if it was deleted, cancelled or reassigned."""
+        """Write the video file and then mark the job as completed.
+
+        If the job was deleted, cancelled or reassigned in the meantime, remove the file and return False.
+        """
         uri, digest = self._clips.write(job, frames)
         self._gpu_time.save()  # a client that sees the completed video also sees its usage
         is_wanted = self._jobs.complete(job.id, job.fence, video_uri=uri, video_sha256=digest, made=made)

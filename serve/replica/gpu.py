@@ -1,4 +1,4 @@
-"""Fits a replica's recipe to its GPU, before the model is loaded."""
+"""Choose the memory-saving settings that a replica needs for its GPU, before the model is loaded."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def fit_to_gpu(settings: ServeSettings) -> tuple[Recipe, int]:
         The recipe to run and the size of the adapter cache in bytes.
 
     Raises:
-        MagicIDError: the recipe cannot be read, or the GPU is too old or too small for it.
+        MagicIDError: The recipe cannot be read, or the GPU is too old or too small for it.
     """
     recipe = recipes.load(settings.recipe)
     if not settings.replica_gpus:

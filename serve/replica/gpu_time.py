@@ -20,10 +20,12 @@ _log = logging.getLogger("magicid.serve")
 
 
 class GpuTime:
-    """Counts GPU time as it is used, so that it does not matter how an attempt ends. Safe for several threads.
+    """Accumulates each job's GPU time as it is used, so that failed and cancelled attempts are charged too.
+
+    It is thread-safe.
 
     Args:
-        gpus: the number of GPUs that the replica occupies; a replica without a GPU counts as one.
+        gpus: The number of GPUs that the replica occupies; a replica without a GPU counts as one.
     """
 
     def __init__(self, jobs: JobStore, gpus: float) -> None:
@@ -33,7 +35,7 @@ class GpuTime:
 
     @contextmanager
     def shared_by(self, jobs: Sequence[Job]) -> Iterator[None]:
-        """Divide the duration of the block equally among these jobs, even if the block raises."""
+        """Time the `with` block and charge an equal share to each of these jobs, even if the block raises."""
         started = time.perf_counter()
         try:
             yield
@@ -42,7 +44,7 @@ class GpuTime:
             self._add({(job.id, job.tenant): seconds / len(jobs) for job in jobs})
 
     def save(self) -> None:
-        """Write the unsaved time to the database. If that is unavailable, keep the time for the next call."""
+        """Write the accumulated GPU time to the database. If the database is unavailable, the next call writes it."""
         with self._saving:
             with self._lock:
                 seconds, self._unsaved = self._unsaved, defaultdict(float)

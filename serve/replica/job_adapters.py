@@ -1,4 +1,4 @@
-"""The adapters of the jobs that a replica holds: permission to use them, and their place in the cache."""
+"""Check that a job's adapters may still be used, and pin them in the replica's cache while the job runs."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ class JobAdapters:
     """Loads a job's adapters and keeps them in the cache until they are released.
 
     Args:
-        run: the absolute location of the run whose adapters are served.
-        wait_s: the longest wait for room in the cache before `acquire` checks whether to give up.
+        run: The absolute location of the run whose adapters are served.
+        wait_s: How many seconds `acquire` waits for room in the cache before it checks again whether to give up.
     """
 
     def __init__(self, run: str, cache: AdapterCache, metrics: EngineMetrics, wait_s: float) -> None:
@@ -29,27 +29,34 @@ class JobAdapters:
         self._released = threading.Event()
 
     def locations(self, job: Job) -> list[str]:
-        """Return the folders of the job's adapters. The run may have moved since the job was accepted."""
+        """Return the folders of the job's adapters.
+
+        They are derived from the run's current location, because the run may have moved since the job was accepted.
+        """
         targets = [adapter.target for adapter in job.adapters]
         return [join(self._run, "adapters", str(target.identity_id), str(target.version)) for target in targets]
 
     def check_permission(self, job: Job) -> None:
-        """Check on storage that all the job's adapters may still be used, even if they are in memory.
+        """Check that all of the job's adapters may still be used. This reads the storage even for cached adapters.
 
         Raises:
-            IdentityError: a person withdrew consent or was deleted.
-            AdapterError: an adapter was deleted.
-            StorageError: the storage did not respond.
+            IdentityError: A person withdrew consent or was deleted.
+            AdapterError: An adapter was deleted.
+            StorageError: The storage did not respond.
         """
         for location in self.locations(job):
             refusals.check(location)
 
     def acquire(self, job: Job, should_give_up: Callable[[], bool]) -> list[LoraWeights]:
-        """Check the permission and return the job's adapters. Waits while other jobs use all room in the cache.
+        """Check that the job's adapters may be used, then load, pin and return them.
+
+        If the adapters of other jobs fill the cache, this waits for room.
 
         Raises:
             CacheFull: `should_give_up` returned true during the wait.
-            IdentityError, AdapterError, StorageError: as in `check_permission`, or an adapter is damaged.
+            IdentityError: A person withdrew consent or was deleted.
+            AdapterError: An adapter was deleted or is damaged.
+            StorageError: The storage did not respond.
         """
         locations = self.locations(job)
         if not locations:

@@ -1,7 +1,7 @@
-"""Finds the people in a video: whom to steer it toward, and how much the finished clip resembles them.
+"""Choose whose faces a video is steered toward, and score how closely the finished clip resembles those people.
 
-The photos are read from the run for each clip and nothing derived from them is stored, so a deleted person is gone here
-too.
+A person's photos are read from the run directory for each clip, and nothing derived from them is stored. Deleting a
+person from the run therefore leaves no face data on the replica.
 """
 
 from __future__ import annotations
@@ -40,8 +40,9 @@ class SteeringTargets:
     """The people toward whom a video is steered. Iterating yields their embeddings, from left to right.
 
     Attributes:
-        embeddings: the embeddings (N, D) of each person's photos, by the position of their adapter in the job.
-        skipped: why the video is not steered, if `embeddings` is empty.
+        embeddings: Maps the index of an adapter in the job to the face embeddings of that person's photos, with the
+            shape (photos, embedding size).
+        skipped: Why the video is not steered, if `embeddings` is empty.
     """
 
     embeddings: Mapping[int, Embeddings] = field(default_factory=dict)
@@ -51,7 +52,10 @@ class SteeringTargets:
         return iter(self.embeddings.values())
 
     def outcome(self, steering: Steering | None) -> tuple[SteeringStatus, tuple[int, ...]]:
-        """Return the steering status and the steered adapters of a clip, from the object that steered it."""
+        """Return a clip's steering status, and the indices of the adapters whose people it was steered toward.
+
+        `steering` is the object that steered the clip, or None if the clip was not steered.
+        """
         if steering is None:
             return self.skipped, ()
         moved = tuple(adapter for person, adapter in enumerate(self.embeddings) if person in steering.moved_toward)
@@ -59,7 +63,7 @@ class SteeringTargets:
 
 
 def load_identity(run: str, target: Target) -> Identity | None:
-    """Return the run's record of an adapter's person, with their photos and the embeddings of these (`references`).
+    """Return the record of an adapter's person from the run directory, including their photos and face embeddings.
 
     Returns None for an imported adapter and for a deleted person. Raises StorageError.
     """
@@ -70,14 +74,15 @@ def load_identity(run: str, target: Target) -> Identity | None:
 def steered_toward(run: str, job: Job, recogniser: str) -> SteeringTargets:
     """Choose the people toward whom a video is steered.
 
-    These are the request's `people`, or else the only person among the adapters, wherever that adapter stands in the
-    list. A blend of several people is not steered, because it is not meant to look like any one of them.
+    If the request has `people`, the video is steered toward those people. Otherwise it is steered only if exactly one
+    of its adapters, in any position, belongs to a person with photos. A blend of several people is not steered, because
+    it is not meant to look like any one of them.
 
     Args:
-        recogniser: the location of the model that steers. The run's embeddings must come from the same model.
+        recogniser: The location of the model that steers. The run's embeddings must come from the same model.
 
     Raises:
-        StorageError: the run cannot be read.
+        StorageError: The run cannot be read.
     """
     side_by_side = job.request.people
     embeddings = {}
@@ -93,7 +98,7 @@ def steered_toward(run: str, job: Job, recogniser: str) -> SteeringTargets:
 
 
 def _embeds_with(run: str, recogniser: str) -> bool:
-    """Return whether the run's `references` come from this recogniser, judging by the folder name."""
+    """Return whether the run's face embeddings were computed by this recogniser. Only the folder names are compared."""
     try:
         run_recogniser = Run(run).recipe().rewards.identity
     except RecipeError:
@@ -106,11 +111,11 @@ def _embeds_with(run: str, recogniser: str) -> bool:
 
 
 class Judge:
-    """Compares clips with the photos of their people, using a recogniser that no adapter was trained with.
+    """Scores how closely clips resemble their people's photos, using a face recogniser that training did not use.
 
     Args:
-        same_person: the lowest cosine at which two faces count as the same person; None if it is unknown.
-        run: the location of the run whose adapters are served.
+        same_person: The lowest cosine at which two faces count as the same person; None if it is unknown.
+        run: The location of the run whose adapters are served.
     """
 
     def __init__(self, faces: IdentityReward, same_person: float | None, run: str) -> None:
@@ -118,10 +123,12 @@ class Judge:
 
     @classmethod
     def from_recipe(cls, recipe: Recipe, run: str) -> Judge | None:
-        """Load the recogniser `evaluation.identity` on the CPU. If it is missing or unusable, log why and return None.
+        """Create a `Judge` that runs the recipe's `evaluation.identity` face recogniser on the CPU.
+
+        If the recogniser is missing or unusable, log the reason and return None.
 
         Raises:
-            StorageError: its storage did not respond, so a later call may succeed.
+            StorageError: The recogniser's storage did not respond. A later call may succeed.
         """
         evaluation = recipe.evaluation
         try:
@@ -142,9 +149,10 @@ class Judge:
         return cls(faces, evaluation.same_person, run)
 
     def rate(self, job: Job, frames: NDArray[np.uint8]) -> tuple[Likeness | None, ...]:
-        """Return the likeness of a clip (F, H, W, 3) to each adapter's person; None for an adapter without photos.
+        """Return the clip's face similarity to each adapter's person, with None for an adapter that has no photos.
 
-        In a video with several people, each person is compared with one face, using the best assignment of faces.
+        `frames` has the shape (frames, height, width, 3). In a video with several people side by side, the faces are
+        matched one-to-one to the people, using the assignment that scores best.
 
         Raises:
             MagicIDError: A photo cannot be read, or the recogniser fails.

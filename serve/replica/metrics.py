@@ -11,7 +11,7 @@ _COUNTS: list[float] = [1, 2, 3, 4, 6, 8, 12, 16, 32]
 
 
 class EngineMetrics:
-    """Records the measurements of `serve.replica.worker.Worker` as Ray metrics of this replica."""
+    """Records a replica's step times, batch sizes, video outcomes and cache statistics as Ray metrics."""
 
     def __init__(self) -> None:
         self.step_s = serve_metrics.Histogram(
@@ -63,7 +63,14 @@ class EngineMetrics:
         }
 
     def step(self, seconds: float, rows: int, identities: int, swaps: int) -> None:
-        """Record one denoising step of the batch, before which `swaps` rows switched to other adapters."""
+        """Record one denoising step of the batch.
+
+        Args:
+            seconds: The duration of the step.
+            rows: The number of videos in the batch.
+            identities: The number of distinct adapter combinations in the batch.
+            swaps: The number of batch rows that switched to different adapters for this step.
+        """
         self.step_s.observe(seconds)
         self.rows.observe(rows)
         self.identities.observe(identities)
@@ -71,7 +78,13 @@ class EngineMetrics:
             self.swaps.inc(swaps)
 
     def ended(self, outcome: str, wait_s: float, run_s: float) -> None:
-        """Record the end of one attempt. The outcome is `completed`, an error code, or `lost`."""
+        """Record the end of one attempt at a video.
+
+        Args:
+            outcome: `completed`, an error code, or `lost` if the job was deleted, requeued or reassigned.
+            wait_s: The seconds from the request until a replica claimed the job.
+            run_s: The seconds from the claim until the attempt ended.
+        """
         self.outcomes.inc(tags={"outcome": outcome})
         self.wait_s.observe(wait_s)
         self.run_s.observe(run_s)

@@ -1,4 +1,4 @@
-"""A model that a replica can serve without, such as the face recogniser."""
+"""Lazy loading of models that a replica can run without, such as the face recogniser."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ class OptionalModel(Generic[Model]):
     """Loads a model at its first use. After a storage outage, it retries in the background until the load succeeds.
 
     Args:
-        name: what log messages call the model.
-        load: returns the model, or None if this replica will never have it. Raises StorageError during an outage.
-        retry_s: seconds between attempts.
+        name: What log messages call the model.
+        load: Returns the model, or None if this replica will never have it. Raises StorageError during an outage.
+        retry_s: Seconds between attempts.
     """
 
     def __init__(self, name: str, load: Callable[[], Model | None], *, retry_s: float = _RETRY_S) -> None:
@@ -39,7 +39,7 @@ class OptionalModel(Generic[Model]):
 
     @classmethod
     def wrap(cls, model: OptionalModel[Model] | Model | None) -> OptionalModel[Model]:
-        """Wrap a model that is already loaded, or None. Return an `OptionalModel` unchanged."""
+        """Wrap an already loaded model, or None, in an `OptionalModel`. If it is already wrapped, return it as is."""
         return model if isinstance(model, OptionalModel) else cls(type(model).__name__, lambda: model)
 
     @property
@@ -48,15 +48,15 @@ class OptionalModel(Generic[Model]):
         return self._is_retrying
 
     def preload(self) -> None:
-        """Load the model now instead of at its first use. An outage is not an error."""
+        """Load the model now instead of at its first use. If its storage is unavailable, retry in the background."""
         with suppress(ModelUnavailable):
             self.get()
 
     def get(self) -> Model | None:
-        """Return the model, or None if this replica will never have it. The first call blocks while it is loaded.
+        """Return the model, or None if this replica will never have it. The first call blocks until loading ends.
 
         Raises:
-            ModelUnavailable: its storage did not respond, and no retry has succeeded yet.
+            ModelUnavailable: The model's storage did not respond, and no retry has succeeded yet.
         """
         with self._lock:
             if not self._is_loaded and not self._is_retrying:

@@ -1,10 +1,12 @@
-"""Continuous batching: videos join and leave a batch whose rows are denoised together, one step at a time.
+"""Continuous batching: videos are denoised together one step at a time, and may join or leave between steps.
 
-Each row has its own prompt, adapters, guidance, seed, step count and progress. Rows with the same latent shape share a
-forward pass of the transformer; in a two-expert model, they must also need the same expert. A row's result does not
-depend on the other rows. It equals that of `PipelineBackbone.sample`, with the same noise, scheduler and true
-classifier-free guidance. A video with several people is an ordinary row: the linear layers still process the whole
-batch, and only attention needs extra calls.
+Each video is one row of the batch, with its own prompt, adapters, guidance, seed, step count and progress. Rows with
+the same latent shape share a forward pass of the transformer. In a model with two experts, such as Wan 2.2, they must
+also need the same expert.
+
+A row's result does not depend on the other rows. It equals the result of `PipelineBackbone.sample` with the same noise,
+scheduler and classifier-free guidance. A video with several people is an ordinary row: the linear layers still process
+the whole batch, and only attention needs extra calls.
 """
 
 from __future__ import annotations
@@ -33,7 +35,10 @@ _NEGATIVE = "negative_"  # `encode_prompts` gives the negative prompt's embeddin
 
 @dataclass(frozen=True)
 class Sample:
-    """The result of a row that left the batch: its float32 latents (1, C, F, H, W), or its error."""
+    """The result of denoising one video: either its latents or the error that stopped it.
+
+    The latents are float32 and have the shape (1, channels, frames, height, width).
+    """
 
     key: str
     latents: Tensor | None = None
@@ -60,7 +65,7 @@ class _Row:
 
 
 class BatchFull(GenerationError):
-    """The batch has no free row. One becomes free when a video finishes."""
+    """The batch already holds its maximum number of videos. Room becomes free when a video finishes."""
 
 
 class BatchSampler:
@@ -70,8 +75,8 @@ class BatchSampler:
 
     Args:
         backbone: A backbone with all components loaded and no adapter. The sampler must be its only user.
-        compiler: The `torch.compile` backend for the transformer; empty disables compilation. Switching identities
-            does not recompile. A new batch size, a new shape or a higher rank than before recompiles once.
+        compiler: The `torch.compile` backend for the transformer; empty disables compilation. Switching adapters
+            does not trigger recompilation. Each new batch size, new shape or new highest LoRA rank triggers it once.
     """
 
     def __init__(self, backbone: PipelineBackbone, *, max_batch: int, compiler: str = "") -> None:
@@ -99,9 +104,9 @@ class BatchSampler:
     ) -> None:
         """Encode the prompt and add a video to the batch. Denoising starts with the next `step`.
 
-        As in the diffusers pipeline, a negative prompt applies only with true classifier-free guidance: for Wan when
-        the guidance scale exceeds 1, and for HunyuanVideo when the recipe's `true_cfg_scale` does. If the request has
-        no negative prompt, the recipe's is used.
+        As in the diffusers pipeline, a negative prompt has an effect only with classifier-free guidance. Wan uses that
+        guidance if the guidance scale exceeds 1. HunyuanVideo uses it if the recipe's `true_cfg_scale` exceeds 1. If
+        the request has no negative prompt, the recipe's negative prompt is used.
 
         Args:
             lora: The first adapter, whose scale is multiplied by `request.lora_scale`; None for the base model.
@@ -162,10 +167,10 @@ class BatchSampler:
 
     @torch.inference_mode()
     def step(self) -> list[Sample]:
-        """Run one denoising step of every row. Remove and return the rows that finished or failed.
+        """Run one denoising step for every video in the batch. Remove and return the videos that finished or failed.
 
-        Rows with true classifier-free guidance need a second forward pass with their negative prompts. If a forward
-        pass runs out of memory, its rows are retried one at a time.
+        Videos with classifier-free guidance need a second forward pass with their negative prompts. If a forward pass
+        runs out of memory, its videos are retried one at a time.
         """
         groups: dict[tuple[int, ...], list[_Row]] = defaultdict(list)
         for row in list(self._rows.values()):
@@ -189,7 +194,7 @@ class BatchSampler:
         return [sample for row in rows for sample in self._step([row])]
 
     def _advance(self, row: _Row, velocity: Tensor) -> list[Sample]:
-        """Take one Euler step of a row. Return its sample if it is finished or has failed."""
+        """Apply one Euler step to a video. Return `[sample]` if it finished or failed, and otherwise an empty list."""
         try:
             with explained("generation", self._backbone.recipe):
                 if not velocity.isfinite().all():
@@ -206,12 +211,14 @@ class BatchSampler:
         return self._remove_row(row, Sample(row.key, row.latents)) if row.done == row.steps else []
 
     def _locate_and_steer(self, row: _Row, velocity: Tensor) -> None:
-        """Locate the people in the clip that the model predicts, and steer the clip, if either is due.
+        """Locate the people in a video and steer it toward their faces, if either is scheduled at this noise level.
+
+        Both operations work on the model's current prediction of the clean clip.
 
         Raises:
-            PeopleNotFound: the clip shows too few people.
-            GenerationError: the predicted clip cannot be decoded.
-            GpuMemoryError: decoding or steering ran out of memory.
+            PeopleNotFound: The clip shows too few people.
+            GenerationError: The predicted clip cannot be decoded.
+            GpuMemoryError: Decoding or steering ran out of memory.
         """
         sigma, recipe = float(row.scheduler.sigmas[row.done]), self._backbone.recipe
         clean = row.latents - sigma * velocity
@@ -224,7 +231,10 @@ class BatchSampler:
                 row.latents = row.steering.move(row.latents, clean, sigma)
 
     def _fail(self, row: _Row, error: MagicIDError) -> list[Sample]:
-        """Remove a failed row. Drop the error's traceback, whose frames would keep tensors alive."""
+        """Remove a failed video from the batch and return its error as a `Sample` in a list.
+
+        The error's traceback is cleared, because its stack frames would keep tensors in memory.
+        """
         if isinstance(error, GpuMemoryError):
             smaller = "request a smaller video" + (" or steering 0" if row.steering else "")
             error = GpuMemoryError(
@@ -235,14 +245,17 @@ class BatchSampler:
         return self._remove_row(row, Sample(row.key, error=error))
 
     def _remove_row(self, row: _Row, sample: Sample) -> list[Sample]:
-        """Remove a row and return its sample in a list. The list is empty if the row was dropped in the meantime."""
+        """Remove a video from the batch and return `[sample]`. Return an empty list if it was already dropped."""
         if self._rows.get(row.key) is not row:
             return []
         self.drop(row.key)
         return [sample]
 
     def _guided_velocity(self, rows: Sequence[_Row]) -> Tensor:
-        """Return the float32 velocity (B, C, F, H, W) of rows of one shape, with true guidance where it is enabled."""
+        """Predict the velocity for videos of the same shape, with classifier-free guidance for those that use it.
+
+        The result is float32 and has the shape (videos, channels, frames, height, width).
+        """
         velocity = self._velocity(rows, [row.text for row in rows])
         guided = [number for number, row in enumerate(rows) if row.negative]
         if guided:
@@ -276,18 +289,18 @@ class BatchSampler:
 
     @property
     def swaps(self) -> int:
-        """The total number of times that a row of the batch switched to other adapters."""
+        """The total number of times that a row of the batch has switched to different adapters."""
         return self._lora.swaps
 
     def decode_all(self, finished: Sequence[tuple[Tensor, VideoRequest]]) -> list[np.ndarray]:
-        """Decode finished latents into uint8 RGB videos (F, H, W, 3).
+        """Decode finished latents into uint8 RGB videos of shape (frames, height, width, 3).
 
         On a CPU, videos of one shape are decoded together, which halves the time. On a GPU they are decoded one at a
         time, because batching would gain little and memory limits the batch size.
 
         Raises:
-            GenerationError: a video is not finite or does not have the requested size.
-            GpuMemoryError: decoding ran out of memory.
+            GenerationError: A video contains NaN or infinite values, or does not have the requested size.
+            GpuMemoryError: Decoding ran out of memory.
         """
         groups: dict[tuple[int, ...], list[int]] = defaultdict(list)
         for number, (latents, _) in enumerate(finished):

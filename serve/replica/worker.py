@@ -1,7 +1,8 @@
 """One replica's worker: claims jobs from the database and runs the threads that turn them into videos.
 
-There are three threads, so that none waits for another: the `DenoisingLoop`, the `Finisher`, and one that renews
-leases. `Claims` tracks the jobs in between.
+The work is split across three threads, so that they do not wait for each other. `DenoisingLoop` runs the denoising
+steps, `Finisher` decodes and stores the clips, and a third thread renews the leases. They share the jobs' state through
+`Claims`.
 """
 
 from __future__ import annotations
@@ -37,16 +38,16 @@ class Worker:
     """Generates videos. Call `start`, then `take` once for each video, then `stop`.
 
     Args:
-        name: unique among all workers of the database.
-        clips: stores the finished videos.
-        lease_s: a claim lapses if it is not renewed for this many seconds.
-        gpus: the number of GPUs that the tenants are charged for; a replica without a GPU counts as one.
-        run: the absolute location of the run whose adapters are served.
-        judge: rates the likeness of clips; None if this replica cannot.
-        steerer: moves clips toward their people; None if this replica cannot.
+        name: The worker's name, which must be unique among all workers that share the database.
+        clips: Stores the finished videos.
+        lease_s: A claim lapses if it is not renewed for this many seconds.
+        gpus: The number of GPUs that the tenants are charged for; a replica without a GPU counts as one.
+        run: The absolute location of the run whose adapters are served.
+        judge: Scores the face similarity of clips; None if this replica has no recogniser for scoring.
+        steerer: Guides clips toward their people's faces during denoising; None if this replica cannot steer.
 
     Attributes:
-        failure: the error that broke the sampler, after which the replica must be replaced.
+        failure: The error that broke the sampler, after which the replica must be replaced.
     """
 
     def __init__(
@@ -99,7 +100,7 @@ class Worker:
         self._lease_thread = threading.Thread(target=self._keep_leases, daemon=True)
 
     def start(self) -> None:
-        """Start the threads."""
+        """Start the denoising thread and the thread that renews leases."""
         self._loop_thread.start()
         self._lease_thread.start()
 
@@ -115,10 +116,11 @@ class Worker:
         self._gpu_time.save()
 
     def take(self) -> ClaimOutcome | None:
-        """Claim the next job, load its adapters and queue it for the batch. Blocks while adapters are loaded.
+        """Claim the next job, load its adapters and queue it for the batch. Blocks until the adapters have loaded.
 
         Returns:
-            The future outcome; None if the batch is full or no queued job is one that this replica can run now.
+            A future for the outcome of the attempt. None if the batch is full, or if this replica cannot run any of the
+            queued jobs now.
         """
         slots_in_use = sum(not claim.ending.slot_freed.done() for claim in self._claims.held().values())
         if slots_in_use >= self.sampler.max_batch or self._stopping.is_set():
@@ -174,7 +176,11 @@ class Worker:
             self._claims.requeue_all(broken=True)
 
     def _keep_leases(self) -> None:
-        """Renew the leases during long steps too, and save the GPU time, so that a killed replica loses little."""
+        """Renew the leases and save the GPU time four times per lease period, until the worker stops.
+
+        This keeps leases from expiring during a long denoising step. It also limits how much GPU time goes unrecorded
+        if the replica is killed.
+        """
         while not self._stopped.wait(self._lease_s / 4):
             self._claims.renew_leases()
             self._gpu_time.save()

@@ -1,4 +1,7 @@
-"""Mark the schema of the first release. New databases are created directly from the tables in `serve.database`."""
+"""The baseline revision, which stands for the schema of the first release and changes nothing.
+
+New databases are created directly from the table definitions in `serve.database`.
+"""
 
 from __future__ import annotations
 

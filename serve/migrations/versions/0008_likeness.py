@@ -1,4 +1,4 @@
-"""Add likeness scores, verification counts and several candidates per video."""
+"""Add face similarity scores, face verification counts, and support for several candidate clips per video."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Add retired keys and the work behind a tenant's GPU time, and keep open steered videos from old replicas."""
+"""Add the `retired_keys` table and the `usage.work` column, and stop old replicas from claiming steered videos.
+
+`retired_keys` records API keys that were rotated or whose tenant was removed. `usage.work` sums steps * frames * height
+* width over a tenant's clips. Old replicas would ignore the `steering` field of unfinished videos.
+"""
 
 from __future__ import annotations
 
