@@ -34,7 +34,8 @@ def load_backbone(
             transformer, because latents and text embeddings are read from storage.
         dtype: the dtype of the weights. None uses the recipe's `backbone.dtype`.
         expert: for a model with several transformers, the index of the only one to load. None loads all of them.
-        only_clips: whether the model is used for inference only, which enables `backbone.compile` and `backbone.cache`.
+        only_clips: whether the model is used for inference only, in which case the recipe's `backbone.compile` and
+            `backbone.cache` apply.
 
     Raises:
         BackboneError: the folder is missing, holds another pipeline class or unreadable weights, or its compression

@@ -71,7 +71,7 @@ def merge(transformer: Any, name: str) -> dict[Any, Tensor]:
 
 
 def unmerge(before: dict[Any, Tensor]) -> None:
-    """Restore the weights that `merge` returned, bit for bit, and empty `before`."""
+    """Undo `merge` by restoring the base weights saved in `before`, bit for bit. This empties `before`."""
     with torch.no_grad():
         for layer, weight in before.items():
             layer.get_base_layer().weight.copy_(weight)
@@ -80,13 +80,17 @@ def unmerge(before: dict[Any, Tensor]) -> None:
 
 
 def module_name(key: str, transformer: Any = None) -> str:
-    """Return the name of the module that a published tensor adapts. For `Experts`, it starts with the expert's name."""
+    """Return the name of the module that the LoRA tensor named `key` in an adapter file applies to.
+
+    The prefix `transformer.` is removed. If `transformer` is an `Experts` module, the prefix stays, because it names
+    the expert.
+    """
     name = key.rsplit(".lora_", 1)[0]
     return name if isinstance(transformer, Experts) else name.removeprefix(_PREFIX)
 
 
 def _parameters(transformer: Any, name: str) -> dict[str, Tensor]:
-    """Return one adapter's tensors, keyed by their names in a published adapter."""
+    """Return the tensors of the PEFT adapter `name`, keyed by the names that they have in an adapter file."""
     tensors = {}
     for path, module in transformer.named_modules():
         if isinstance(module, BaseTunerLayer):

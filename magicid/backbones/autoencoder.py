@@ -1,4 +1,4 @@
-"""Safeguards around a call of the video autoencoder (VAE): its cache of frames and the limits of float16."""
+"""Safeguards for calls of the video autoencoder (VAE): clears its frame cache and handles float16's narrow range."""
 
 from __future__ import annotations
 
@@ -61,12 +61,16 @@ def finite_result(vae: Any, compute: Callable[[Any], Tensor], given: Tensor, par
 
 
 def _is_finite(tensor: Tensor) -> bool:
-    """Check finiteness through the sum, because an element-wise test would allocate video-sized tensors."""
+    """Return whether a tensor is finite. This tests its sum, which avoids allocating video-sized temporaries."""
     return bool(tensor.sum(dtype=torch.float32).isfinite())
 
 
 def keep_small_gradients(latents: Tensor, video: Tensor) -> None:
-    """Prevent float16 underflow: scale the gradient of `video` to a maximum of 1, and undo that at `latents`."""
+    """Prevent gradients from underflowing in the backward pass of a float16 decoder.
+
+    A hook scales the gradient of the decoder's output `video` to a maximum magnitude of 1. A second hook undoes the
+    scaling at the decoder's input `latents`.
+    """
     peaks: list[Tensor] = []
 
     def normalize(gradient: Tensor) -> Tensor:

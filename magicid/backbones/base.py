@@ -56,11 +56,15 @@ def velocity_target(latents_BCFHW: Tensor, noise_BCFHW: Tensor) -> Tensor:
 
 
 def shifted_sigma(uniform: Tensor, shift: float, noise_range: tuple[float, float] = (0.0, 1.0)) -> Tensor:
-    """Map uniform draws in (0, 1) to training noise levels: logit-normal(0, 1), shifted like the sampler's levels.
+    """Map uniform random numbers in (0, 1) to training noise levels, which follow a shifted logit-normal distribution.
 
-    sigma = shift * u' / (1 + (shift - 1) * u'), where u' = sigmoid(normal_icdf(u)). With a `noise_range`, the
-    distribution is truncated to that range. Source: Stable Diffusion 3 report, sections 3.1 and 5.3.2. The shift is
-    that of FlowMatchEulerDiscreteScheduler.
+    The formula is
+
+        u = sigmoid(normal_icdf(uniform))
+        sigma = shift * u / (1 + (shift - 1) * u)
+
+    With a `noise_range`, the distribution is truncated to that range. Source: Stable Diffusion 3 report, sections 3.1
+    and 5.3.2. The shift is that of FlowMatchEulerDiscreteScheduler.
     """
     if noise_range != (0.0, 1.0):
         ends = torch.tensor(noise_range, dtype=torch.float64)

@@ -27,9 +27,10 @@ class EncodingMixin(LoadedPipeline):
     def encode_prompts(self, prompts: Sequence[str]) -> TextEmbeddings:
         """Return the text embeddings of B prompts, on the CPU, batch first. Each prompt is encoded once and cached.
 
-        With true classifier-free guidance, the result also holds the negative prompt's embeddings as `negative_<name>`,
-        so training and sampling need no other text input. A prompt that exceeds the model's limit is truncated, with a
-        warning that does not quote it. Use `prompt_length` to check beforehand.
+        If sampling uses classifier-free guidance with a negative prompt, the result also holds the negative prompt's
+        embeddings as `negative_<name>`, so training and sampling need no other text input. A prompt that exceeds the
+        model's limit is truncated, with a warning that does not quote it. Use `prompt_length` to check a prompt's
+        length beforehand.
 
         Raises:
             BackboneError: a prompt is not cached and the text encoders are not loaded.
@@ -53,7 +54,10 @@ class EncodingMixin(LoadedPipeline):
 
     @torch.no_grad()
     def encode_video(self, frames_BFHWC: np.ndarray) -> Tensor:
-        """Encode uint8 RGB clips (B, F, H, W, 3) as float32 latents (B, C, F', H', W'), the posterior's mode.
+        """Encode uint8 RGB clips (B, F, H, W, 3) as float32 latents (B, C, F', H', W').
+
+        F', H' and W' are the sizes after the VAE's compression. The result is deterministic, because it is the mode of
+        the VAE's posterior rather than a sample.
 
         Raises:
             GenerationError: the encoder's result is not finite, even in float32.
@@ -73,7 +77,8 @@ class EncodingMixin(LoadedPipeline):
         """Decode latents (B, C, F', H', W') as uint8 RGB clips (B, F, H, W, 3).
 
         Raises:
-            GenerationError: the latents are not finite, or the decoder's result is not, even in float32.
+            GenerationError: the latents contain NaN or infinite values, or the decoder returns such values even in
+                float32.
         """
         latents = latents_BCFHW.to(self.device)
         video = autoencoder.finite_result(self._require("vae"), partial(self._decode_with, latents), latents, "decoder")
@@ -81,11 +86,14 @@ class EncodingMixin(LoadedPipeline):
         return pixels.permute(0, 2, 3, 4, 1).cpu().numpy()
 
     def pixels(self, latents_BCFHW: Tensor) -> Tensor:
-        """Decode latents as float32 RGB clips (B, 3, F, H, W), 0..255, with a gradient. NaN is passed on."""
+        """Decode latents differentiably into float32 RGB clips (B, 3, F, H, W) with values in 0..255.
+
+        Unlike `decode`, this method does not check the result for NaN.
+        """
         return (self._decode_with(latents_BCFHW, self._require("vae")) / 2 + 0.5).clamp(0, 1) * 255
 
     def _decode_with(self, latents_BCFHW: Tensor, vae: Any) -> Tensor:
-        """Return the decoder's output, float32 (B, 3, F, H, W), about -1..1."""
+        """Decode latents with `vae`, and return its raw output: float32 (B, 3, F, H, W), with values in about -1..1."""
         latents = self.model.to_vae_scale(latents_BCFHW.float(), self._config("vae"))
         scaled = latents.to(vae.dtype)
         with convolutions_for(scaled), offload.saved_activations(self.recipe), autoencoder.releasing_cache(vae):

@@ -30,7 +30,7 @@ class Experts(nn.Module):
         return getattr(self, self.names[0]).dtype
 
     def forward(self, hidden_states: Tensor, timestep: Tensor, **inputs: Any) -> Any:
-        """Run the expert for this timestep. Raises ValueError if the batch has rows on both sides of the boundary."""
+        """Run the expert that handles this timestep. Raises ValueError if the batch's timesteps need both experts."""
         high = (timestep >= 1000 * self.boundary).flatten()
         if high.any() != high.all():
             raise ValueError("these rows need both experts: pass the rows above and below the boundary separately")

@@ -23,8 +23,9 @@ _QUERY_AND_KEY_NORMS = (".norm_q", ".norm_k", ".norm_added_q", ".norm_added_k")
 def apply(transformer: Any, settings: recipe.Backbone, *, only_clips: bool) -> None:
     """Apply the recipe's `storage_dtype`, `attention` and `compile` settings to a transformer.
 
-    Compilation and forward-only attention backends apply only with `only_clips` (inference). Call this before moving
-    the transformer to the GPU, which may be too small for the unquantized weights.
+    `only_clips` means that the model is used for inference only. Otherwise, compilation and attention backends that may
+    lack a backward pass are skipped. Call this before moving the transformer to the GPU, which may be too small for the
+    unquantized weights.
 
     Raises:
         BackboneError: the attention backend cannot be used here.
@@ -51,8 +52,8 @@ def apply(transformer: Any, settings: recipe.Backbone, *, only_clips: bool) -> N
 def _keep_attention_dtype(transformer: nn.Module) -> None:
     """Make the norms of queries and keys return the dtype of their input.
 
-    CUDA's autocast runs `RMSNorm` in float32, which would leave queries and keys in float32 beside bfloat16 values.
-    FlashAttention rejects that, and the other backends spend twice the memory on the rotary embedding.
+    CUDA's autocast runs `RMSNorm` in float32, which would leave queries and keys in float32 while the attention values
+    are in bfloat16. FlashAttention rejects that, and the other backends spend twice the memory on the rotary embedding.
     """
     for name, module in transformer.named_modules():
         if name.endswith(_QUERY_AND_KEY_NORMS):
@@ -67,11 +68,11 @@ def compile_blocks(transformer: Any) -> None:
     """Compile the transformer's repeated blocks lazily, on their first forward pass.
 
     Blocks of the same kind share the compiled code. Loading the first adapter, or one with different modules or rank,
-    triggers recompilation. An adapter with the same layout is copied in place and does not.
+    triggers recompilation. An adapter with the same layout is copied in place, without recompilation.
 
     Only `forward` is compiled, whereas diffusers' `compile_repeated_blocks` compiles the module with its hooks. The
-    step cache adds a different hook to each block, so each would compile separately and hit the limit of eight
-    recompilations.
+    recipe's `backbone.cache` adds a different hook to each block, so each block would then compile separately and
+    exceed torch's limit of eight recompilations.
     """
     for block in transformer.modules():
         if type(block).__name__ in transformer._repeated_blocks:
@@ -82,8 +83,9 @@ def begin_clip(transformer: Any, cache: str) -> None:
     """Enable or disable the step cache for the next clip, and clear any state from the previous clip.
 
     Args:
-        cache: the recipe's `backbone.cache`. With "first-block", a step reuses the previous step's residual of the
-            remaining blocks if the first block's residual has barely changed.
+        cache: the recipe's `backbone.cache`. With "first-block", a sampling step always runs the first block. If that
+            block's residual has barely changed, the step skips the other blocks and reuses their cached residual. An
+            empty string disables the cache.
     """
     if transformer.is_cache_enabled != bool(cache):
         if cache:

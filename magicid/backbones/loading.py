@@ -31,7 +31,8 @@ class LoadedPipeline:
     """Loads parts of a video model's diffusers pipeline, and provides its components and latent sizes.
 
     Attributes:
-        expert: the index of the transformer whose weights are in memory, or None if all experts are loaded.
+        expert: the index of the expert in memory, or None if all experts are loaded. Experts are the separate
+            transformers that some models use for high and low noise levels.
         boundary: the noise level (0..1) at and above which the first expert is used.
         only_clips: whether the model is used for inference only, which enables `backbone.compile` and `backbone.cache`.
     """
@@ -74,7 +75,7 @@ class LoadedPipeline:
 
     @property
     def transformer(self) -> Any:
-        """The denoising transformer. For a model with experts, this is the loaded expert or an `Experts` module."""
+        """The denoising transformer. If several experts are loaded, this is an `Experts` module that wraps them."""
         return self._require(self._transformer_name) if self._experts is None else self._experts
 
     def _load(self) -> Any:
@@ -134,10 +135,13 @@ class LoadedPipeline:
         return component
 
     def hold(self, expert: int) -> None:
-        """Load another expert's weights into the transformer in memory, leaving its adapters unchanged.
+        """Switch the transformer in memory to another expert by loading that expert's weights into it.
+
+        Experts are the separate transformers that some models use for high and low noise levels. The adapters are
+        unchanged.
 
         Raises:
-            BackboneError: the expert's files are incomplete. `expert` is then None until a later call succeeds.
+            BackboneError: the expert's files are incomplete. `self.expert` is then None until a later call succeeds.
         """
         if expert == self.expert:
             return
@@ -190,7 +194,7 @@ class LoadedPipeline:
         )
 
     def token_grid(self) -> Grid:
-        """Return the token grid of a clip of the recipe's size."""
+        """Return the grid (frames, rows, columns) of transformer tokens for a clip of the recipe's size."""
         temporal, spatial = self.compression()
         _, frames, height, width = self.latent_shape()
         side = self._patch_size()
@@ -228,5 +232,5 @@ class LoadedPipeline:
 
 
 def part_dtypes(model: VideoModel, dtype: torch.dtype) -> dict[str, torch.dtype]:
-    """The dtype of each of a pipeline's parts, `default` for those not named, where the transformer's is `dtype`."""
+    """Return the dtype for each pipeline part when the transformer uses `dtype`. `default` covers unlisted parts."""
     return {part: DTYPES[name] for part, name in model.dtypes(str(dtype).removeprefix("torch.")).items()}

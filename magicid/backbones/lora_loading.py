@@ -13,7 +13,7 @@ class LoraMixin(LoadedPipeline):
     """The methods of `PipelineBackbone` that select, export and load LoRA tensors."""
 
     def lora_target_modules(self) -> str:
-        """Return a regular expression for the modules that the recipe's `lora` adapts. PEFT matches it in full."""
+        """Return a regular expression that matches the full names of the modules that the recipe's LoRA adapts."""
         modules = self.model.lora_target_modules(self.recipe.lora)
         return f"({'|'.join(self.model.experts)})\\.{modules}" if self._experts else modules
 
@@ -31,7 +31,8 @@ class LoraMixin(LoadedPipeline):
     def load_adapter(self, lora_state: dict[str, Tensor] | None, name: str = "default") -> None:
         """Make a published LoRA the only active adapter for sampling. None selects the base model.
 
-        Alpha comes from the recipe. An adapter with the same modules and rank as the loaded one is copied in place.
+        The LoRA's alpha is the recipe's `lora.alpha`. If the new adapter has the same modules and rank as the loaded
+        adapter, its weights are copied in place.
 
         Raises:
             AdapterError: the tensors do not fit this transformer.

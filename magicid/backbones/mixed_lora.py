@@ -1,9 +1,9 @@
 """Applies different LoRAs to each row of a batch, without modifying the transformer.
 
-Forward hooks add each row's scale * (B A x + bias) to the outputs of the linear layers, so module names and weights do
-not change. The LoRAs are copied into persistent buffers, so a swap allocates, renames and recompiles nothing. Several
-LoRAs on one row are concatenated along the rank axis, which equals the sum of their products. Lower ranks are padded
-with zeros.
+For a linear layer with input x, a forward hook adds scale * (B @ A @ x + bias) to the output, where A and B are the
+matrices of that row's LoRA. Module names and weights do not change. The LoRAs are copied into persistent buffers, so
+swapping a LoRA needs no allocation, renaming or recompilation. Several LoRAs on one row are concatenated along the rank
+axis, which is equivalent to summing their outputs. Lower ranks are padded with zeros.
 
 For clips with several people, a row can also weight each of its LoRAs per video token.
 """
@@ -36,7 +36,8 @@ class LoraWeights:
         tensors: module name -> (A (r, in), B (out, r)), on the transformer's device and in its dtype.
         scale: the multiplier for the LoRA's output, which is alpha / r as trained.
         biases: module name -> bias (out,). Few LoRAs have biases, such as those extracted from full fine-tunes.
-        source: a token that identifies the tensors, so that buffers can track their content without keeping it alive.
+        source: a unique object that stands for these tensors. `MixedLora` uses it to remember which LoRA a buffer
+            holds, without keeping the tensors in memory.
     """
 
     tensors: Mapping[str, tuple[Tensor, Tensor]]
@@ -49,11 +50,11 @@ class LoraWeights:
         """Create the weights from the tensors of an adapter file.
 
         Args:
-            state: published names, `transformer.<module>.lora_A.weight` (r, in), `lora_B.weight` (out, r) and, where
-                there is one, `lora_B.bias` (out,).
+            state: the file's tensors. Each adapted module has `transformer.<module>.lora_A.weight` (rank, in),
+                `lora_B.weight` (out, rank) and optionally `lora_B.bias` (out,).
 
         Raises:
-            AdapterError: the tensors do not fit this transformer, or they or `alpha` are not finite numbers.
+            AdapterError: the tensors do not fit this transformer, or a tensor or `alpha` is not finite.
         """
         if not isinstance(alpha, int | float) or not math.isfinite(alpha):  # Alpha comes from an untrusted file too.
             raise AdapterError(f"alpha is {alpha!r}, which is not a finite number", "publish the adapter again")
@@ -87,7 +88,10 @@ class LoraWeights:
 
 @dataclass
 class _Site:
-    """The LoRA buffers of one linear layer, laid out as (rows, rank, width) so that used parts are leading slices."""
+    """The buffers that hold one linear layer's LoRA matrices for every row of the batch.
+
+    Their shape is (rows, rank, width), so a smaller batch or rank uses a leading slice of the same buffers.
+    """
 
     a: Tensor  # (rows, rank, in)
     b: Tensor  # (rows, rank, out): B transposed, times the scale
@@ -115,7 +119,7 @@ class MixedLora:
     Args:
         target_modules: a regular expression that fully matches the names of the linear layers that may be adapted.
         keep_ranks: whether to pad to the highest rank seen so far, so that compiled code sees constant shapes.
-        text_layers: a regular expression that is searched in module names to find the layers without video tokens.
+        text_layers: a regular expression that matches part of the name of each layer that receives no video tokens.
 
     Raises:
         AdapterError: `target_modules` matches no linear layer.
@@ -153,11 +157,14 @@ class MixedLora:
 
     @torch.no_grad()
     def set_rows(self, rows: Sequence[Sequence[LoraWeights]], shares: Sequence[Tensor | None] = ()) -> None:
-        """Set each row's LoRAs for subsequent forward passes. Their outputs are summed, and an empty row gets no LoRA.
+        """Set the LoRAs that each row of the batch uses in subsequent forward passes.
+
+        The outputs of a row's LoRAs are summed. A row with an empty list uses the base model.
 
         Args:
-            shares: for each row, multipliers (N, LoRAs) for its LoRAs' scales on each of the N video tokens. None or an
-                empty sequence means 1. Text tokens and the timestep embedding always use 1.
+            shares: for each row, a tensor (video tokens, LoRAs) that multiplies each LoRA's scale at each token. The
+                multiplier is 1 if a row's entry is None or `shares` is empty. Text tokens and the timestep embedding
+                always use 1.
 
         Raises:
             AdapterError: a LoRA adapts a module outside `target_modules`. The rows are then unchanged.
@@ -187,9 +194,10 @@ class MixedLora:
         self.swaps += swaps
 
     def _add(self, site: _Site, module: nn.Module, inputs: tuple[Tensor, ...], output: Tensor) -> Tensor:
-        """Add each row's LoRAs to the layer's output (B, N, out), in place, before any other code sees it.
+        """Add each row's LoRA output to a linear layer's output, in place. This is the layer's forward hook.
 
-        Timestep layers output (B, out), or (B * N, out) if every token has its own timestep.
+        The output has shape (batch, tokens, out). For timestep layers it is (batch, out), or (batch * tokens, out) if
+        every token has its own timestep.
         """
         rank, x = site.rank, inputs[0]
         if not rank:
@@ -216,7 +224,7 @@ def _key(loras: Sequence[LoraWeights]) -> tuple[tuple[object, float], ...]:
 
 
 def _fill(site: _Site, name: str, rows: Sequence[Sequence[LoraWeights]]) -> int:
-    """Copy the rows' LoRAs into the buffers where they differ, and return the number of rows copied."""
+    """Copy each row's LoRAs into a layer's buffers, skipping unchanged rows. Return the number of rows copied."""
     copied = 0
     if len(rows) > len(site.held) or site.rank > site.a.shape[1]:
         size = (max(len(rows), len(site.held)), max(site.rank, site.a.shape[1]))

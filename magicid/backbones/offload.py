@@ -15,7 +15,11 @@ from magicid.recipe import Recipe
 
 
 def move_to_device(pipeline: Any, recipe: Recipe, device: torch.device) -> None:
-    """Move a pipeline's models to the device. An offloaded text encoder is instead loaded layer by layer as it runs."""
+    """Move a pipeline's models to the device.
+
+    With `memory.offload_text_encoder`, the text encoders stay in host memory, and each layer is moved to the device
+    only while it runs.
+    """
     for name, component in pipeline.components.items():
         if not isinstance(component, nn.Module):
             continue
@@ -28,8 +32,8 @@ def move_to_device(pipeline: Any, recipe: Recipe, device: torch.device) -> None:
 def saved_activations(recipe: Recipe) -> AbstractContextManager[Any]:
     """Return a forward-pass context that saves activations in host memory if `memory.offload_activations` is set.
 
-    Unlike `torch.autograd.graph.save_on_cpu`, it makes no host copy of the weights, and only one of a tensor that
-    every block receives. For Wan 2.2 5B these copies would double the host memory.
+    Unlike `torch.autograd.graph.save_on_cpu`, it does not copy the weights to the host, and it copies a tensor that
+    every block receives only once. For Wan 2.2 5B, the extra copies would double the host memory.
     """
     if recipe.memory.offload_activations and torch.is_grad_enabled():
         return torch.autograd.graph.saved_tensors_hooks(partial(_to_host, WeakTensorKeyDictionary()), _to_device)

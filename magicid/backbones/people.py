@@ -1,11 +1,11 @@
 """Region-wise adapters and attention for clips that show several people, each with a separately trained adapter.
 
-At high noise levels, all tokens use the mean of the adapters, which agree on where people stand. Faces are then
-detected in the model's prediction of the clean clip. From then on, the tokens of a head and its body use only that
-person's adapter and do not attend to other people's tokens, which keeps the identities from blending. All tokens attend
-to the background and the text, and those attend to all tokens. A step therefore takes one forward pass, as for one
-person. The extra cost is three VAE decodes, estimated from FLOP counts at 0.6% of a clip for wan-480p, 4% for
-hunyuan-480p and 15% for wan22-5b.
+At high noise levels, all tokens use the mean of the adapters, because the adapters agree on where people stand. Faces
+are then detected in the model's prediction of the clean clip. From then on, the tokens of a head and its body use only
+that person's adapter and do not attend to other people's tokens, which keeps the identities from blending. All tokens
+still attend to the background and the text, and background and text tokens attend to all tokens. A step therefore takes
+one forward pass, as for one person. The extra cost is three VAE decodes for face detection. By FLOP count, they add
+0.6% to the cost of a clip for the recipe wan-480p, 4% for hunyuan-480p and 15% for wan22-5b.
 
 Only face positions are used, without face recognition. People are assigned from left to right in request order.
 """
@@ -42,7 +42,8 @@ class PeopleNotFound(GenerationError):
 class Call(NamedTuple):
     """One attention call: indices of the query tokens (`asking`) and of the video tokens that they attend to (`seen`).
 
-    The queries also attend to the text. `turn` is an optional rotary offset (see `Origins`).
+    The queries also attend to the text. `turn` is an optional extra rotation of the rotary position embedding, which
+    shifts the tokens' horizontal positions (see `Origins`).
     """
 
     asking: Tensor
@@ -55,9 +56,11 @@ class Apart:
     """The assignment of video tokens to people, as per-token LoRA weights and attention groups.
 
     Attributes:
-        shares: (N, people) multipliers for each person's LoRA on each token. They average to 1 over the people.
+        shares: (N, people) multipliers for each person's LoRA on each of the N video tokens. They average to 1 over the
+            people.
         calls: the attention calls. Each token is a query in exactly one of them.
-        turns: (N, width / 2) rotary offsets for the video keys when text tokens attend to them, or None for no offset.
+        turns: (N, attention head size / 2) extra rotations of the rotary position embedding, or None. They are applied
+            to the video keys when text tokens attend to them.
     """
 
     shares: Tensor
@@ -65,12 +68,18 @@ class Apart:
     turns: Tensor | None = None
 
     def shares_of(self, loras: int) -> Tensor:
-        """Return `shares` padded to (N, loras) with ones, for additional LoRAs that apply to the whole clip."""
+        """Return the per-token multipliers (video tokens, loras) for a clip that uses `loras` LoRAs in total.
+
+        The people's LoRAs come first. Any further LoRAs apply to the whole clip, so their multipliers are 1.
+        """
         return torch.nn.functional.pad(self.shares, (0, loras - self.shares.shape[1]), value=1)
 
     @classmethod
     def of(cls, whose: NDArray[np.int64], count: int, device: torch.device, origins: Origins | None = None) -> Apart:
-        """Build the assignment for `count` people from the token owners (N,) that `regions.regions` returns."""
+        """Build the LoRA multipliers and attention groups for a clip with `count` people.
+
+        `whose` gives the owner of each video token: 0 for the background, and 1 to `count` for the people.
+        """
         owner = torch.from_numpy(whose)
         is_owner = owner[:, None] == torch.arange(1, count + 1)
         shares = torch.where(owner[:, None] == 0, 1.0, count * is_owner.float())
@@ -91,12 +100,13 @@ class Apart:
 class Origins(NamedTuple):
     """Rotary offsets that present a wide clip as side-by-side tiles to a model trained on single-person images.
 
-    Attention between video tokens depends on their distance, but the text sees their absolute positions and draws
-    little beyond the training width. Each tile's positions are therefore rotated back onto those of the first tile.
+    Attention between video tokens depends only on their distance, but attention between text and video depends on
+    absolute positions. The model therefore draws little beyond the width that it was trained on. To avoid this, each
+    tile's rotary position embeddings are rotated to match those of the first tile.
 
     Attributes:
-        part: (N,) the tile of each token.
-        turns: (parts, width / 2) complex rotations that map each tile onto the first.
+        part: the tile index of each video token.
+        turns: (tiles, attention head size / 2) complex rotations that map each tile onto the first.
     """
 
     part: Tensor
@@ -141,10 +151,12 @@ class People:
         return bool(self._pending_levels) and sigma <= self._pending_levels[0]
 
     def look(self, frames: NDArray[np.uint8], sigma: float) -> None:
-        """Detect the faces in the predicted clip, uint8 RGB (F, H, W, 3), and update `apart`.
+        """Detect the faces in the predicted clip, and update the assignment of tokens to people (`apart`).
+
+        `frames` is uint8 RGB (F, H, W, 3), and `sigma` is the current noise level.
 
         Raises:
-            PeopleNotFound: this was the last detection, and none of them found enough people.
+            PeopleNotFound: this was the clip's last scheduled detection, and no detection has found all the people.
         """
         self._pending_levels = [level for level in self._pending_levels if level < sigma]
         detections = [self._find(frame) for frame in frames]
@@ -166,9 +178,9 @@ def attending(transformer: Any, rows: Sequence[Apart | None]) -> Iterator[None]:
 
     `rows` holds the token assignment for each row of the batch, or None for ordinary attention.
 
-    A full token-by-token mask would take a gigabyte at full size and force a slow kernel, so each person's tokens get a
-    separate attention call. diffusers has no hook between the projections and the attention, so its attention function
-    is patched in the transformer's Python module. This is not thread-safe.
+    A full token-by-token mask would take a gigabyte for a full-size clip and force a slow kernel, so each person's
+    tokens get a separate attention call. diffusers has no hook between the projections and the attention, so its
+    attention function is patched in the transformer's Python module. This is not thread-safe.
     """
     first = getattr(transformer, transformer.names[0]) if isinstance(transformer, Experts) else transformer
     module: Any = sys.modules[type(first).__module__]
@@ -189,7 +201,12 @@ def _attend(
     attn_mask: Tensor | None = None,
     **kwargs: Any,
 ) -> Tensor:
-    """Replace diffusers' `dispatch_attention_fn` for inputs (B, tokens, heads, width) with the video tokens first."""
+    """Compute attention in which different people's tokens do not attend to each other.
+
+    This replaces diffusers' `dispatch_attention_fn`, which is passed as `plain`. The inputs have shape (batch, tokens,
+    heads, head size), with the video tokens first. `rows` holds each batch row's token assignment, or None for ordinary
+    attention.
+    """
     count = next((len(row.shares) for row in rows if row is not None), 0)
     if not count or key.shape[1] != query.shape[1]:  # Different lengths mean cross-attention to the text.
         return plain(query, key, value, attn_mask=attn_mask, **kwargs)
@@ -218,7 +235,10 @@ def _attend(
 
 
 def _turned(tokens: Tensor, turn: Tensor, video: int | None = None) -> Tensor:
-    """Apply an extra rotary offset to the first `video` of the tokens (1, N, heads, width), or to all of them."""
+    """Shift the positions of queries or keys (1, tokens, heads, head size) by the rotary rotation `turn`.
+
+    Only the first `video` tokens are rotated, or all tokens if `video` is None.
+    """
     pairs = torch.view_as_complex(tokens[:, :video].float().unflatten(-1, (-1, 2)).contiguous())
     turned = torch.view_as_real(pairs * turn).flatten(-2).to(tokens)
     return turned if video is None else torch.cat([turned, tokens[:, video:]], 1)

@@ -1,9 +1,9 @@
-"""`PipelineBackbone`, the interface to every supported video model, and its sampling of one or several people.
+"""Defines `PipelineBackbone`, the common interface to all supported video models.
 
-The class is assembled from `loading`, `encoding`, `sampling` and `lora_loading`. Model-specific code is in
-`magicid.video_models`. Prompt encoding, sampling and LoRA loading use the diffusers pipeline's own code, so a published
-adapter has the same effect here as in a plain `pipeline(...)` call. The module `scheduler` lists the cases in which
-sampling follows the model's authors instead.
+It samples clips of one or several people. Its other methods come from the modules `loading`, `encoding`, `sampling` and
+`lora_loading`. Model-specific code is in `magicid.video_models`. Prompt encoding, sampling and LoRA loading use the
+diffusers pipeline's own code, so a published adapter has the same effect here as in a plain `pipeline(...)` call. The
+module `scheduler` lists the cases in which sampling deviates from diffusers to match the model authors' code.
 """
 
 from __future__ import annotations
@@ -95,7 +95,8 @@ class PipelineBackbone(EncodingMixin, SamplingMixin, LoraMixin):
         """Create a tracker for `count` people in a clip of the recipe's size.
 
         Raises:
-            BackboneError: a clip of this size cannot show several people.
+            BackboneError: the clip has exactly as many video tokens as there are text tokens, so the attention code
+                could not distinguish them.
             RewardError: there is no face detector in the recipe's `rewards.identity`.
         """
         grid, columns = self.token_grid(), self.recipe.backbone.person_width

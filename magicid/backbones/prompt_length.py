@@ -36,7 +36,8 @@ def prompt_length(recipe: Recipe, text: str) -> PromptLength:
     """Count the tokens of a prompt, negative prompt or caption as the recipe's video model does. This is thread-safe.
 
     The limit is `backbone.max_sequence_length` minus the tokens that the model adds around every text. HunyuanVideo's
-    second encoder, CLIP, pools only the first 75 tokens, but the first encoder reads the rest, so they still count.
+    second text encoder, CLIP, reads only the first 75 tokens. This does not lower the limit, because its main text
+    encoder also reads the later tokens.
 
     Raises:
         BackboneError: the model folder does not exist.

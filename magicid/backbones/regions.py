@@ -36,16 +36,17 @@ class Grid:
 
 
 def follow(found: Sequence[Floats], count: int, before: Floats | None = None) -> NDArray[np.int64] | None:
-    """Track `count` people through a clip, and return each one's face index per frame as (count, F), or -1 if unseen.
+    """Track `count` people through a clip by matching the faces detected in consecutive frames.
 
     People are numbered from left to right in the first frame that shows them all.
 
     Args:
-        found: boxes with scores (N, 5) of the faces in each of F frames.
+        found: for each of the F frames, the detected faces as rows of x1, y1, x2, y2 and score.
         before: boxes (count, F, 4) from an earlier detection in the same clip, so that people keep their numbers.
 
     Returns:
-        None if no frame shows `count` faces.
+        An array (count, F) with the index of each person's face in each frame's `found`, or -1 where the person is not
+        visible. The result is None if no frame shows `count` faces.
     """
     from scipy.optimize import linear_sum_assignment
 
@@ -65,7 +66,11 @@ def follow(found: Sequence[Floats], count: int, before: Floats | None = None) ->
 
 
 def boxes_of(found: Sequence[Floats], seen: NDArray[np.int64]) -> Floats:
-    """Return the boxes (K, F, 4) of the tracks from `follow`, interpolated linearly where a person is not visible."""
+    """Return each person's face box in each frame, as (people, frames, 4).
+
+    `found` holds each frame's detected boxes, and `seen` holds the indices into them that `follow` returns. Where a
+    person is not visible, their box is interpolated linearly.
+    """
     tracks = []
     for person in seen:
         visible_frames = np.flatnonzero(person >= 0).tolist()
@@ -75,9 +80,13 @@ def boxes_of(found: Sequence[Floats], seen: NDArray[np.int64]) -> Floats:
 
 
 def regions(tracks: Floats, grid: Grid) -> NDArray[np.int64]:
-    """Return each token's owner (N,): 0 for the background, and 1 to K for the people of `tracks` (K, F, 4).
+    """Return the owner of each video token: 0 for the background, or the person's number, counted from 1.
 
-    A token in two people's regions goes to the nearer one, measured in face sizes. Heads take priority over bodies.
+    `tracks` (people, frames, 4) holds the face boxes in pixels. A person's region covers their head and the body below
+    it.
+
+    A token in two people's regions goes to the nearer person, with distances measured in units of each person's face
+    size. Heads take priority over bodies.
     """
     reach = [(max(0, grid.temporal * (f - 1) + 1), grid.temporal * f + 1) for f in range(grid.frames)]
     boxes = np.stack([tracks[:, start:end].mean(1) for start, end in reach], 1)[..., None, None]  # (K, F', 4, 1, 1)

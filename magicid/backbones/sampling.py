@@ -25,8 +25,8 @@ class SamplingMixin(LoadedPipeline):
     ) -> Tensor:
         """Predict the float32 velocity (B, C, F, H, W) at noise level sigma (0..1), using the active adapters.
 
-        The result is differentiable. The timestep is 1000 * sigma. `guidance_scale` is the embedded guidance, as a
-        scalar or a tensor (B,), and models without embedded guidance ignore it.
+        The result is differentiable. The timestep is 1000 * sigma. `guidance_scale` is a scalar or a tensor (B,). Only
+        models that take the guidance scale as an input, such as HunyuanVideo, use it.
         """
         latents = latents_BCFHW.to(self.transformer.dtype)
         positive = {name: tensor.to(latents) for name, tensor in text.items() if not name.startswith(NEGATIVE_PREFIX)}
@@ -49,12 +49,13 @@ class SamplingMixin(LoadedPipeline):
     ) -> Tensor:
         """Sample float32 latents (B, C, F, H, W) from text embeddings, with the active adapter and no text encoder.
 
-        Each seed has its own CPU generator, so the noise is the same on every device and in every batch. With
-        `only_clips`, the recipe's `backbone.cache` applies to batches of one prompt.
+        Each seed has its own CPU generator, so the noise is the same on every device and in every batch. If the model
+        was loaded for inference only (`only_clips`), the recipe's `backbone.cache` applies to batches of one prompt.
 
         Args:
             after_step: the pipeline's `callback_on_step_end`. Passing one disables the step cache.
-            steering: one object per clip, which replaces `after_step`, or empty for no steering.
+            steering: one object per clip that adjusts its latents between steps, or empty for no steering. If it is
+                given, `after_step` is ignored.
 
         Raises:
             ValueError: the number of seeds differs from the number of rows in `text`.
@@ -88,7 +89,11 @@ class SamplingMixin(LoadedPipeline):
         on_prediction: Callable[[float, Tensor], None] = lambda sigma, clean: None,
         steering: Sequence[Steers] = (),
     ) -> Callable[..., dict[str, Tensor]]:
-        """Return an `after_step` callback that reports the noise level and the predicted clean clips, then steers."""
+        """Return a callback for the pipeline to run after each sampling step.
+
+        The callback passes the noise level and the predicted clean latents to `on_prediction`. It then lets `steering`
+        adjust the noisy latents.
+        """
         previous_latents = self._initial_noise(seeds)
 
         def after_step(pipeline: Any, step: int, timestep: Tensor, tensors: dict[str, Tensor]) -> dict[str, Tensor]:

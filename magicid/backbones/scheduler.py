@@ -14,10 +14,11 @@ from magicid.video_models.base import unshifted_sigmas
 
 
 class EvenStepsScheduler(FlowMatchEulerDiscreteScheduler):
-    """Flow-match Euler whose default noise levels are `unshifted_sigmas`, followed by the shift.
+    """A flow-match Euler scheduler whose default noise levels, before the shift, are 1, 1 - 1/steps, ..., 1/steps.
 
-    Wan's pipeline passes only the number of steps. The base class then spaces the levels down to its smallest training
-    level, which is already shifted, and shifts them again: four steps at shift 5 end at timestep 24 instead of 625.
+    Wan's pipeline passes only the number of steps. The base class would then space the levels down to its smallest
+    training level, which is already shifted, and shift them a second time. For example, with four steps and shift 5,
+    its last step would start at timestep 24 instead of 625.
     """
 
     def set_timesteps(

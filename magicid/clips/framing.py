@@ -1,7 +1,7 @@
 """Crops photos for training in their own aspect ratio, so that hair and chin are not cut off to fit a wide clip.
 
-The video models accept any height and width that are multiples of 16 px (32 px for some). A photo loses only the few
-pixels needed to reach the nearest such shape. Only a panorama loses more, and is cropped around the head.
+The video models accept any height and width that are multiples of 16 px (32 px for some models). A photo loses only the
+few pixels needed to reach the nearest such shape. Only a panorama loses more, and is cropped around the head.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ class Framed:
     """A photo that was cropped and resized for training.
 
     Attributes:
-        pixels: uint8 RGB (H, W, 3), no larger than needed.
+        pixels: the cropped photo as uint8 RGB (H, W, 3). A large photo is downscaled.
         left_out: the fraction of the photo's area that was cropped away, 0..1.
         head_is_whole: whether the crop contains all of the head that the photo shows.
-        scale: clip pixels per photo pixel.
+        scale: the clip's height divided by the crop's height in the original photo.
     """
 
     pixels: NDArray[np.uint8]
@@ -45,10 +45,12 @@ class Framed:
 def clip_size(photo_height: int, photo_width: int, height: int, width: int, step: int = 16) -> tuple[int, int]:
     """Return the height and width, in pixels, of a photo's clips, given the recipe's `height` and `width`.
 
-    Both are multiples of `step`, the video model's `pixel_step`. The result is the shape closest to the photo's aspect
-    ratio whose area is near the recipe's but not larger, so that a training step needs no more memory or time. A photo
-    within one pixel of the recipe's aspect ratio gets exactly the recipe's size. Earlier versions cropped all photos to
-    that ratio, so their runs resume with the same clips.
+    Both results are multiples of `step`, the video model's `pixel_step`. The size matches the photo's aspect ratio as
+    closely as possible. Its area is close to `height` * `width` but never larger, so that a training step needs no
+    extra memory or time.
+
+    A photo within one pixel of the recipe's aspect ratio gets exactly the recipe's size. This lets runs from earlier
+    versions, which cropped all photos to that ratio, resume with the same clips.
     """
     if abs(photo_height - photo_width * height / width) < 1 or abs(photo_width - photo_height * width / height) < 1:
         return height, width
@@ -71,12 +73,12 @@ def clip_size(photo_height: int, photo_width: int, height: int, width: int, step
 def frame(
     pixels_HWC: NDArray[np.uint8], face_box: NDArray[np.float32], height: int, width: int, step: int = 16
 ) -> Framed:
-    """Crop a photo to its clips' aspect ratio, centred on the head, and downscale it if it is larger than they are.
+    """Crop a photo to its clips' aspect ratio, centred on the head, and downscale it if it is too large.
 
     Args:
-        face_box: x1, y1, x2, y2 of the face, px.
+        face_box: the face's x1, y1, x2, y2, in pixels.
         height, width: the size of the recipe's clips, in pixels.
-        step: see `clip_size`.
+        step: the clips' height and width must be multiples of this number of pixels.
     """
     photo_height, photo_width = pixels_HWC.shape[:2]
     clip_height, clip_width = clip_size(photo_height, photo_width, height, width, step)
@@ -95,7 +97,10 @@ def frame(
 
 
 def _crop_axis(length: int, wanted: float, head_from: float, head_to: float) -> tuple[slice, bool]:
-    """Return a slice of `wanted` out of `length` pixels, centred on the head, and whether it contains the head."""
+    """Crop one axis of a photo from `length` to `wanted` pixels, centred on the head.
+
+    The head spans `head_from` to `head_to`. Return the slice to keep, and whether it contains the whole head.
+    """
     kept = min(length, round(wanted))
     head_from, head_to = max(0.0, head_from), min(float(length), head_to)
     first = int(np.clip(round((head_from + head_to - kept) / 2), 0, length - kept))
@@ -103,7 +108,7 @@ def _crop_axis(length: int, wanted: float, head_from: float, head_to: float) -> 
 
 
 def _downscaled(pixels: NDArray[np.uint8], height: int, width: int) -> NDArray[np.uint8]:
-    """Downscale an image to its clips' size, keeping at least `_MIN_VIEWING_SIZE` pixels on the longer side."""
+    """Downscale an image to `height` x `width`, but not below `_MIN_VIEWING_SIZE` pixels on its longer side."""
     factor = max(1.0, _MIN_VIEWING_SIZE / max(height, width))
     height, width = round(height * factor), round(width * factor)
     if pixels.shape[0] <= height:

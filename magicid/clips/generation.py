@@ -1,8 +1,8 @@
-"""Generates a run's clips: samples them or encodes a photo, then writes the MP4, latents and text embeddings.
+"""Generates a run's clips by sampling or by encoding a photo, and stores their MP4, latents and text embeddings.
 
-Outputs are content-addressed, so a finished clip is never generated twice. A failed clip is retried, and after
-`repository.attempts` attempts within one job its row carries the error. Each attempt is recorded before it starts, so a
-clip that crashes the process is also abandoned eventually.
+Outputs are content-addressed, so a finished clip is never generated twice. A failed clip is retried. After
+`repository.attempts` attempts within one job, the clip is returned with its `error` field set. Each attempt is recorded
+before it starts, so a clip that crashes the process is also abandoned eventually.
 """
 
 from __future__ import annotations
@@ -51,7 +51,10 @@ class Generator:
         self._texts: dict[str, str] = {}  # prompt -> URI of its embeddings, once written
 
     def make(self, wanted: Sequence[Clip]) -> Iterator[Clip]:
-        """Yield one row per requested clip, in order. A failing clip gets an error row and does not stop the others.
+        """Generate the requested clips, and yield each in order with its file locations and hashes filled in.
+
+        Finished clips are reused. A clip that fails is yielded with its `error` field set, and does not stop the
+        others.
 
         Raises:
             StorageError: the run's storage is full or unavailable, which does not count as a clip's failure.
@@ -67,7 +70,10 @@ class Generator:
             yield row
 
     def _finished(self, clip: Clip) -> Clip | None:
-        """Return the row of a clip whose files exist and are intact, or else None. The MP4 is always written last."""
+        """Return the clip with its file locations and hashes if its files exist and are intact, or else None.
+
+        The MP4 is always written last, so a clip without an MP4 is unfinished.
+        """
         video_uri, latents_uri = files(clip)
         try:
             if not storage.exists(self.run.path(video_uri)):
@@ -179,8 +185,8 @@ class Generator:
     def _stored_text_uri(self, clip: Clip) -> str:
         """Write a clip's text embeddings for training, unless they exist, and return their URI.
 
-        A photo's embeddings are stored per clip, because its caption may describe the person and must be deleted with
-        it.
+        A photo's embeddings are stored per clip, because its caption may describe the person and must be deleted
+        together with the photo.
         """
         if clip.kind == STATIC_CLIP:
             return self._write_embeddings(caption_uri(clip.clip_id), clip.prompt)

@@ -1,7 +1,8 @@
 """Encodes and decodes clips as H.264 MP4, and turns a photo into a clip.
 
-Frames are uint8 RGB (F, H, W, 3). Rewards are measured on small clips, so the encoding is nearly lossless. At CRF 8,
-the larger error comes from the chroma subsampling of yuv420p, the only format that every browser plays.
+Frames are uint8 RGB (F, H, W, 3). Rewards are measured on small clips, so the encoding is nearly lossless. At the
+quality setting used (CRF 8), most of the error comes from the chroma subsampling of yuv420p. That pixel format is used
+because it is the only one that every browser plays.
 """
 
 from __future__ import annotations
@@ -33,10 +34,10 @@ _BT709 = 1  # AVCOL_SPC_BT709, AVCOL_PRI_BT709 and AVCOL_TRC_BT709 share this nu
 def encode_mp4(frames_FHWC: Frames, fps: int) -> bytes:
     """Encode uint8 RGB frames (F, H, W, 3), with even H and W, as an H.264 MP4 that plays at `fps`.
 
-    The index is written last, so a truncated file cannot be mistaken for a complete one.
+    The MP4's frame index is written last, so a truncated file cannot be mistaken for a complete one.
 
     Raises:
-        ValueError: not uint8 (F, H, W, 3), no frame, an odd height or width, or fps < 1.
+        ValueError: the frames are empty or not uint8 (F, H, W, 3), their height or width is odd, or `fps` is below 1.
     """
     frames = np.asarray(frames_FHWC)
     if frames.dtype != np.uint8 or frames.ndim != 4 or frames.shape[-1] != 3 or len(frames) == 0:
@@ -94,7 +95,7 @@ def read_clip(location: str) -> tuple[Frames, int]:
 
 
 def inflate_photo(image_HWC: NDArray[np.uint8], frames: int, height: int, width: int) -> Frames:
-    """Turn a photo into a static uint8 clip (F, height, width, 3), as the paper does for SFT and V_id.
+    """Turn a photo into a static uint8 clip (frames, height, width, 3), as the paper does for SFT and static pairs.
 
     The photo is centre-cropped to the clip's aspect ratio, resized with antialiasing and repeated.
     """
@@ -111,8 +112,8 @@ def inflate_photo(image_HWC: NDArray[np.uint8], frames: int, height: int, width:
 def pan_photo(image_HWC: NDArray[np.uint8], frames: int, height: int, width: int, seed: int) -> Frames:
     """Turn a photo into a uint8 clip (F, height, width, 3) that smoothly pans, rotates and zooms.
 
-    The transform oscillates by up to a tenth of the image in each direction, 8 degrees and 8% in scale, with 0.5 to 1.5
-    periods per clip. Areas beyond the border are mirrored.
+    The photo shifts by up to a tenth of its size in each direction, rotates by up to 8 degrees and zooms by up to 8%.
+    Each of these motions oscillates 0.5 to 1.5 times per clip. Areas beyond the border are mirrored.
 
     Args:
         seed: the seed for the phases and periods.

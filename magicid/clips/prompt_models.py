@@ -23,8 +23,8 @@ def openai_model(settings: recipe.Prompts) -> Ask:
     """Return a function that queries an OpenAI-compatible server, with OPENAI_API_KEY if it is set.
 
     Raises:
-        RecipeError: `url` or `model` is empty. The returned function raises it if the server is unreachable or rejects
-            the request.
+        RecipeError: `url` or `model` is empty. The returned function also raises RecipeError if the server is
+            unreachable or rejects the request.
     """
     if not settings.url or not settings.model:
         raise RecipeError("prompts.source = openai needs prompts.url and prompts.model", "set both")

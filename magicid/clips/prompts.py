@@ -1,7 +1,8 @@
 """Loads action prompts from a bundled set or samples them from a language model.
 
 The paper uses 20 prompts for training and 40 others for evaluation. A stored prompt contains the placeholder
-`{class_word}`, which `for_class` fills in. All people with the same class word therefore share their base clips.
+`{class_word}`, which `for_class` fills in. All people with the same class word therefore share the same base model
+clips.
 """
 
 from __future__ import annotations
@@ -54,14 +55,17 @@ def load_prompts(settings: recipe.Prompts) -> list[Prompt]:
 
 
 def for_class(prompt_text: str, class_word: str) -> str:
-    """Fill a class word into a prompt, and adjust the article before it, as in "an old man"."""
+    """Replace a prompt's `{class_word}` placeholder with a noun for the person, such as "woman".
+
+    An "a" before the placeholder becomes "an" if the noun starts with a vowel, as in "an old man".
+    """
     if class_word[:1].lower() in "aeiou":
         prompt_text = re.sub(r"\b([Aa]) (?=\{class_word\})", r"\1n ", prompt_text)
     return prompt_text.replace(TOKEN, class_word)
 
 
 def for_people(prompt_text: str, class_words: Sequence[str], *, together: bool = True) -> str:
-    """Fill several people's class words into a prompt's `{class_word}` placeholders, in order.
+    """Replace a prompt's `{class_word}` placeholders, in order, with nouns for several people, such as "woman".
 
     Args:
         together: whether a single placeholder expands to all people ("a woman and a man"). Pass False for a model

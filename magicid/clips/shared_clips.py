@@ -18,7 +18,9 @@ _log = logging.getLogger(__name__)
 
 
 class SharedClips:
-    """Copies clips to and from the folder `fleet.shared_clips`. Storage errors are logged and treated as cache misses.
+    """Copies base model clips between a run and the cache folder that runs share (`fleet.shared_clips`).
+
+    Storage errors are logged and treated as cache misses.
 
     Args:
         location: any fsspec URL. An empty string disables sharing.

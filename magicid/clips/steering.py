@@ -5,7 +5,7 @@ decoded again with a gradient, which gives the direction of greater likeness. Th
 the clean clip had moved in that direction. The gradient passes through the VAE and the recogniser but not through the
 transformer, so it costs little compared with sampling.
 
-Part of the gain in the steering recogniser's score is adversarial, so a different recogniser should measure likeness.
+Steering partly exploits flaws of the recogniser that it uses, so measure the result with a different recogniser.
 
 Source: Bansal et al., Universal Guidance for Diffusion Models, arXiv:2302.07121.
 """
@@ -39,7 +39,8 @@ class Steering:
 
     Args:
         find: a face detector.
-        people: the unit embeddings (K, D) of the clip's people, from left to right, from the recogniser of `likeness`.
+        people: one unit face embedding per person, ordered left to right. They must come from the recogniser that
+            `likeness` uses.
         strength: the root-mean-square change of the clean latents in each steering step.
         seed: the seed for the random augmentations of the faces.
 
@@ -120,6 +121,10 @@ class Steerer:
     def clip(
         self, people: Sequence[Sequence[Sequence[float]] | NDArray[np.float32]], strength: float, seed: int
     ) -> Steering:
-        """Create the steering for one clip, from each person's photo embeddings (N, D), ordered left to right."""
+        """Create the steering for one clip.
+
+        `people` holds each person's face embeddings, one row per photo, with the people ordered left to right.
+        `strength` is the root-mean-square change of the clean latents in each steering step.
+        """
         known = torch.stack([person_of(photos) for photos in people])
         return Steering(self._likeness, self._detector.boxes, known, strength, seed)

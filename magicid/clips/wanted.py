@@ -1,7 +1,9 @@
-"""Lists the clips that a run needs: those for preference pairs (V_t, V_s and V_id) and those for evaluation.
+"""Lists the clips that a run needs for preference pairs and for evaluation.
 
-These are pure functions from identities, prompts and adapters to clip requests. A clip's id is a hash of everything
-that determines its pixels, so the same request finds the finished clip after a crash or in another run.
+Preference pairs use the base model's clips, the SFT adapter's clips and static clips of the photos.
+
+The functions here are pure: they map identities, prompts and adapters to clip requests. A clip's id is a hash of
+everything that determines its pixels, so the same request finds the finished clip after a crash or in another run.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ AdapterRef = AdapterFile
 
 
 def base_clips(recipe: Recipe, base_sha256: str, prompts: Sequence[Prompt], class_word: str) -> list[Clip]:
-    """Return the requests for the base model's clips (V_s), which all identities with this class word share."""
+    """Return the requests for the base model's clips. All people with this class word (such as "woman") share them."""
     return _sampled(
         recipe, base_sha256, schema.BASE_CLIP, "base", prompts, class_word, recipe.repository.base_clips, None, None,
         recipe.repository.seed,
@@ -42,7 +44,10 @@ def base_clips(recipe: Recipe, base_sha256: str, prompts: Sequence[Prompt], clas
 def trained_clips(
     recipe: Recipe, base_sha256: str, prompts: Sequence[Prompt], identity: Identity, adapter: AdapterFile
 ) -> list[Clip]:
-    """Return the requests for the SFT adapter's clips (V_t), with a `still_uri` if selection needs V_still."""
+    """Return the requests for the clips of a person's SFT adapter.
+
+    If pair selection needs still copies, which repeat a clip's first frame, each request also has a `still_uri`.
+    """
     clips = _sampled(
         recipe, base_sha256, schema.TRAINED_CLIP, "sft", prompts, identity.class_word, recipe.repository.trained_clips,
         identity.identity_id, adapter, recipe.repository.seed,
@@ -63,9 +68,10 @@ def evaluation_clips(
     step: int = 0,
     kind: str = schema.EVALUATION_CLIP,
 ) -> list[Clip]:
-    """Return the requests for one method's held-out clips. All methods and identities get the same prompts and seeds.
+    """Return the requests for the clips that evaluate one method, such as "sft" or "hpo", on held-out prompts.
 
-    `step` is the number of steps that the adapter was trained for. Intermediate adapters use the kind CURVE_CLIP.
+    All methods and identities get the same prompts and seeds. `step` is the number of steps that the adapter was
+    trained for. Intermediate adapters use the kind CURVE_CLIP.
     """
     return _sampled(
         recipe, base_sha256, kind, method, prompts, class_word, recipe.evaluation.clips,
@@ -74,7 +80,7 @@ def evaluation_clips(
 
 
 def static_clips(recipe: Recipe, base_sha256: str, identity: Identity) -> list[Clip]:
-    """Return the requests for one static clip per photo (V_id), with the photo's caption or else `sft.prompt`."""
+    """Return the requests for one static clip per photo. The prompt is the photo's caption, or else `sft.prompt`."""
     captions = identity.captions if recipe.sft.captions else []
     pixels = {key: getattr(recipe.sampling, key) for key in ("frames", "height", "width", "fps")}
     # These ids omit the model's revision. Photo clips are not sampled and never leave their run, and an SFT checkpoint
@@ -101,9 +107,9 @@ def static_clips(recipe: Recipe, base_sha256: str, identity: Identity) -> list[C
 def candidate_clips(
     recipe: Recipe, base_sha256: str, prompts: Sequence[Prompt], identity: Identity, adapter: AdapterFile, step: int
 ) -> list[Clip]:
-    """Return the requests that validate a candidate adapter, which was trained for `step` steps in total.
+    """Return the requests for the clips that validate an HPO checkpoint, which was trained for `step` steps in total.
 
-    They repeat the prompts and seeds of the first `hpo.validation_clips` V_t clips.
+    They use the same prompts and seeds as the first `hpo.validation_clips` clips of the SFT adapter.
     """
     return _sampled(
         recipe, base_sha256, schema.CANDIDATE_CLIP, "hpo", prompts, identity.class_word,
@@ -113,14 +119,18 @@ def candidate_clips(
 
 
 def sampling_steps(recipe: Recipe, kind: str) -> int:
-    """Return the number of sampling steps for a kind of clip. Clips used only for comparisons may have fewer."""
+    """Return the number of sampling steps for a kind of clip.
+
+    Clips for choosing pairs or checkpoints use `repository.sampling_steps` if it is set. All other clips use
+    `sampling.steps`.
+    """
     compared = (schema.BASE_CLIP, schema.TRAINED_CLIP, schema.CANDIDATE_CLIP)
     override = recipe.repository.sampling_steps if kind in compared else 0
     return override or recipe.sampling.steps
 
 
 def text_settings_sha256(recipe: Recipe, base_sha256: str) -> str:
-    """Return a hash of everything besides the prompt that decides a prompt's stored text embeddings."""
+    """Return a hash of the model and settings that, together with a prompt, determine its text embeddings."""
     backbone, revision = recipe.backbone, video_models.get(recipe.backbone.kind).revision
     settings = [base_sha256, backbone.prompt_template, backbone.max_sequence_length]
     return sha256_json([*settings, revision] if revision else settings)
@@ -129,7 +139,8 @@ def text_settings_sha256(recipe: Recipe, base_sha256: str) -> str:
 def earlier_ids(recipe: Recipe, base_sha256: str, clip: Clip) -> list[str]:
     """Return the ids that a clip had under earlier revisions of the video model (`VideoModel.revision`).
 
-    Such clips are never reused, but an older run may still hold them, and deleting a person has to find them.
+    Clips from earlier revisions are never reused, but an older run may still hold them, and deleting a person has to
+    find them.
     """
     if clip.kind == schema.STATIC_CLIP:
         return []
@@ -140,7 +151,10 @@ def earlier_ids(recipe: Recipe, base_sha256: str, clip: Clip) -> list[str]:
 
 
 def _settings(recipe: Recipe, kind: str, revision: int) -> dict[str, object]:
-    """Return the settings that decide a sampled clip. Revision 0 is left out, because its ids predate revisions."""
+    """Return the settings that are hashed into a sampled clip's id.
+
+    The model's `revision` is omitted if it is 0, so that ids from before revisions existed stay the same.
+    """
     sampling = recipe.sampling.model_dump(mode="json") | {"steps": sampling_steps(recipe, kind)}
     return {**sampling, **recipe.backbone.of_clips(), **({"revision": revision} if revision else {})}
 

@@ -1,4 +1,7 @@
-"""The three rewards of a clip: identity (R_id), motion (R_dy) and prompt following (R_sem)."""
+"""The three rewards that rank clips: identity (face similarity), motion (optical flow) and prompt following.
+
+The MagicID paper calls them R_id, R_dy and R_sem.
+"""
 
 FACE_PIXELS = 9 * 256 * 256  # The most pixels, summed over frames, that are decoded with a gradient around one face.
 # Limits RAFT's correlation volume to 1 GiB in float32 per forward pass. A single frame pair may exceed it.

@@ -1,4 +1,4 @@
-"""The motion reward R_dy: the mean magnitude of RAFT's optical flow between consecutive frames.
+"""The motion reward (R_dy in the paper): the mean magnitude of RAFT's optical flow between consecutive frames.
 
 Jitter also earns this reward. `rewards.motion_window = 3` first averages the flow over three frame pairs, so that
 jitter cancels out (see docs/results.md).
@@ -33,8 +33,8 @@ class MotionReward:
     Args:
         model: torchvision's `raft_small` or `raft_large`.
         updates: the number of RAFT's refinement steps.
-        window: the number of frame pairs whose flow is averaged per pixel before taking its magnitude. 1 is the paper's
-            R_dy. Larger values cancel back-and-forth jitter.
+        window: the number of frame pairs whose flow is averaged per pixel before taking its magnitude. A window of 1
+            gives the paper's motion reward. Larger values cancel back-and-forth jitter.
     """
 
     def __init__(self, model: nn.Module, updates: int = 12, window: int = 1) -> None:
@@ -45,10 +45,11 @@ class MotionReward:
     def from_pretrained(cls, folder: str | Path, device: str = "cpu", window: int = 1) -> MotionReward:
         """Load RAFT from a folder with `model.safetensors`, or with one .pth file from torchvision or RAFT's authors.
 
-        A `config.json` may name the `architecture`, raft_small or raft_large, and `num_flow_updates` (12).
+        A `config.json` in the folder may set `architecture` (raft_small or raft_large) and `num_flow_updates` (default
+        12).
 
         Raises:
-            RewardError: a missing file, an unknown architecture, or weights that do not fit it.
+            RewardError: a file is missing, the architecture is unknown, or the weights do not fit the architecture.
         """
         from torchvision.models import optical_flow
 
@@ -104,15 +105,16 @@ class MotionReward:
         return result
 
     def score(self, frames: NDArray[np.uint8]) -> float:
-        """Return R_dy, the mean flow magnitude over all pixels and frame pairs, in pixels per frame.
+        """Return the motion reward: the mean flow magnitude over all pixels and frame pairs, in pixels per frame.
 
-        The flow is first averaged over every `window` consecutive pairs, or over all pairs of a shorter clip.
+        The flow is first averaged over a sliding window of `self.window` frame pairs. If the clip has fewer pairs, all
+        of them are averaged.
         """
         return float(mean_length(torch.from_numpy(self.flow(frames))[None], self.window)[0])
 
     @torch.no_grad()
     def score_many(self, clips_NFHWC: NDArray[np.uint8], batch: int = 32) -> list[float]:
-        """Return `score` for each of several equally sized clips, running `batch` clips at once to keep a GPU busy."""
+        """Return the motion reward of each of several equally sized clips, running `batch` clips at a time."""
         clips, frames, height, width, _ = clips_NFHWC.shape
         device, scores = next(self.model.parameters()).device, []
         for start in range(0, clips, batch):
@@ -151,7 +153,10 @@ def _with_group_norm(module: nn.Module) -> nn.Module:
 
 
 def mean_length(flow: Tensor, window: int) -> Tensor:
-    """Return the mean magnitude (N,), in float64, of flow (N, T, 2, H, W) averaged over `window` consecutive pairs."""
+    """Return each clip's mean flow magnitude in float64, given flow of shape (clips, frame pairs, 2, H, W).
+
+    The flow vectors are first averaged over a sliding window of `window` frame pairs, which cancels jitter.
+    """
     window = min(window, flow.shape[1])
     averaged = flow.double()
     if window > 1:  # a window of 1 would copy a gigabyte of a large clip's flow for nothing

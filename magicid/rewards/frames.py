@@ -25,7 +25,10 @@ def checked_frames(frames: NDArray[Any], least: int = 1) -> NDArray[np.uint8]:
 
 
 def evenly_spaced(total: int, count: int) -> NDArray[np.int64]:
-    """Return the indices of up to `count` evenly spaced frames, from first to last. A count of 1 gives the middle."""
+    """Return the indices of up to `count` evenly spaced frames out of `total`, including the first and the last.
+
+    If `count` is 1, the result is the middle frame.
+    """
     if count == 1:
         return np.array([total // 2])
     return np.round(np.linspace(0, total - 1, min(count, total))).astype(np.int64)

@@ -1,4 +1,6 @@
-"""The identity reward R_id: the cosine similarity of face embeddings, from insightface's SCRFD and ArcFace models.
+"""The identity reward (R_id in the paper): the cosine similarity between the faces in a clip and in a person's photos.
+
+Faces are detected with insightface's SCRFD and embedded with its ArcFace.
 
 Source: MagicID, the identity reward; Deng et al., ArcFace, CVPR 2019, arXiv:1801.07698.
 """
@@ -70,7 +72,8 @@ class IdentityReward:
         """Load an SCRFD detector and an ArcFace recogniser from a folder of ONNX files, without downloading anything.
 
         Args:
-            folder: the files may have any names and may be one level deeper. insightface identifies them by shape.
+            folder: the files may have any names and may be in a subfolder. insightface identifies each model by its
+                input and output shapes.
             detection_size: the side of the detector's square input, in pixels. A detector with a fixed input ignores
                 it.
             detection_threshold: faces with a lower score are ignored.
@@ -111,7 +114,11 @@ class IdentityReward:
         return cls(analysis.det_model, analysis.models["recognition"])
 
     def detect(self, image_HWC: NDArray[np.uint8]) -> list[Face]:
-        """Return all faces in a uint8 RGB image (H, W, 3), largest first. Raises RewardError as `embed` does."""
+        """Return all faces in a uint8 RGB image (H, W, 3), largest first.
+
+        Raises:
+            RewardError: the image has the wrong shape or dtype, or a model fails or returns non-finite values.
+        """
         image = checked_frames(image_HWC[None])[0]
         boxes, landmarks = self._faces.boxes(image)
         if not len(boxes):
@@ -123,7 +130,9 @@ class IdentityReward:
         ]
 
     def embed(self, frames: NDArray[np.uint8]) -> FloatArray:
-        """Return the unit embedding of each frame's largest face as float32 (F, D), with NaN rows for no face.
+        """Return the unit embedding of each frame's largest face, as float32 (frames, embedding size).
+
+        A frame without a face gets a row of NaN.
 
         Args:
             frames: uint8 RGB (F, H, W, 3).
@@ -134,7 +143,11 @@ class IdentityReward:
         return self.largest(frames)[0]
 
     def largest(self, frames: NDArray[np.uint8]) -> tuple[FloatArray, FloatArray]:
-        """Return the embeddings (F, D) and pixel landmarks (F, 5, 2) of each frame's largest face, NaN for no face."""
+        """Return the embedding and the five landmarks of each frame's largest face.
+
+        The shapes are (frames, embedding size) and (frames, 5, 2), with landmarks in pixels. Both are NaN for a frame
+        without a face.
+        """
         frames = checked_frames(frames)
         landmarks = np.full((len(frames), 5, 2), np.nan, dtype=np.float32)
         for number, frame in enumerate(frames):
@@ -178,26 +191,35 @@ class IdentityReward:
 
 
 def references_of(photos: Sequence[NDArray[np.uint8]], faces: IdentityReward) -> FloatArray | None:
-    """Return the embeddings (N, D) of the largest face in each photo that has one, or None if no photo has a face."""
+    """Return one embedding per photo, for its largest face.
+
+    Photos without a face are skipped. The result is None if no photo has a face.
+    """
     embeddings = [faces.embed(photo[None])[0] for photo in photos]
     valid = [embedding for embedding in embeddings if np.isfinite(embedding).all()]
     return np.stack(valid) if valid else None
 
 
 def by_frame(faces: FloatArray) -> list[list[float] | None]:
-    """Convert per-frame embeddings or landmarks (F, ...) for a table: one flat list per frame, or None for no face."""
+    """Convert per-frame embeddings or landmarks to one flat list per frame, for storage in a table.
+
+    A frame without a face (NaN) becomes None.
+    """
     return [None if np.isnan(face).any() else face.ravel().tolist() for face in faces]
 
 
 def identity_reward(embeddings: NDArray[Any], references: NDArray[Any]) -> float | None:
-    """Return R_id, the mean cosine (-1..1) between all detected faces and all references, or None for no face.
+    """Return the identity reward: the mean cosine (-1..1) between a clip's faces and a person's reference faces.
+
+    The result is None if no frame has a face.
 
     Args:
-        embeddings: unit rows (F, D); NaN rows where no face was found.
-        references: unit rows (N, D).
+        embeddings: one unit face embedding per frame, as (frames, D). A frame without a face has a row of NaN.
+        references: one unit face embedding per photo of the person, as (photos, D).
 
     Raises:
-        RewardError: the references are empty or not finite, or come from a recogniser with a different D.
+        RewardError: the references are empty or not finite, or come from a recogniser with a different embedding size
+            D.
     """
     frames, known_faces = np.asarray(embeddings, dtype=np.float64), np.asarray(references, dtype=np.float64)
     if known_faces.ndim != 2 or not known_faces.size or not np.isfinite(known_faces).all():

@@ -35,7 +35,7 @@ class Look:
     """The faces of a clip that were selected for one comparison with a person.
 
     Attributes:
-        latent: the last latent frame to decode.
+        latent: the index of the last latent frame to decode.
         frames: the indices of the faces' frames among the decoded frames. Negative indices count from the end.
         landmarks: the faces' landmarks (N, 5, 2) in pixels, with random jitter applied.
         random: the generator for the remaining augmentations.
@@ -48,10 +48,11 @@ class Look:
 
 
 def look(landmarks_F52: NDArray[np.float32], temporal: int, random: torch.Generator) -> Look:
-    """Choose uniformly among the latent frames that show a face, and return the faces in the chosen one.
+    """Pick a random latent frame that shows a face, and return the faces of the video frames that it covers.
 
     Args:
-        landmarks_F52: the landmarks of a clip's first frames, NaN for no face. At least one frame must have a face.
+        landmarks_F52: five face landmarks (x, y) for each of a clip's first frames, with NaN where there is no face. At
+            least one frame must have a face.
         temporal: the number of video frames per latent frame. The first latent frame holds a single frame.
     """
     faces = _frames_with_face(landmarks_F52)
@@ -113,11 +114,14 @@ class Likeness:
         self.temporal, self.spatial = autoencoder.compression()
 
     def look(self, clip_id: str, landmarks_F52: NDArray[np.float32], seed: int, number: int) -> Look | None:
-        """Choose the faces of a clip to compare at its visit `number`. This is a pure function of its arguments.
+        """Choose the faces of a clip that one training step compares with the person.
+
+        The choice is random, but the same arguments always give the same result. `number` is how many times training
+        has used this clip before.
 
         Returns:
-            None, for every seed and visit, if no face can be decoded within `FACE_PIXELS`. That happens for a close-up
-            that appears late, because all frames before it have to be decoded too.
+            None if no face can be decoded within the pixel limit `FACE_PIXELS`, which does not depend on `seed` or
+            `number`. This happens for a close-up that appears late, because all earlier frames have to be decoded too.
         """
         landmarks = self._affordable(landmarks_F52)
         if not len(_frames_with_face(landmarks)):
@@ -125,7 +129,9 @@ class Likeness:
         return look(landmarks, self.temporal, generator(seed, "face", clip_id, number))
 
     def look_through(self, landmarks_F52: NDArray[np.float32], random: torch.Generator) -> Look | None:
-        """Choose every third face of a clip, from its start and as far as `FACE_PIXELS` allows.
+        """Choose faces from across a clip for steering, by taking every third frame that shows a face.
+
+        Later frames are dropped until the region to decode fits the pixel limit `FACE_PIXELS`.
 
         Returns:
             None if the clip has no face, or only a close-up that appears late.
@@ -142,18 +148,18 @@ class Likeness:
         return -(-frame // self.temporal)
 
     def _fits(self, landmarks_F52: NDArray[np.float32], frames: list[int]) -> bool:
-        """Return whether the faces of these frames, in ascending order, can be decoded within `FACE_PIXELS`.
+        """Return whether the faces in `frames` (ascending indices) can be decoded within the limit `FACE_PIXELS`.
 
-        Frame 0 always counts as fitting, because `_window` trims it to the limit.
+        Frame 0 always counts as fitting, because `_window` trims its region to the limit.
         """
         x1, y1, x2, y2 = self.recogniser.region(landmarks_F52[frames])
         decoded_frames, margin = self._latent_frame(frames[-1]) * self.temporal + 1, 2 * MARGIN * self.spatial
         return frames[-1] == 0 or decoded_frames * (x2 - x1 + margin) * (y2 - y1 + margin) <= FACE_PIXELS
 
     def _affordable(self, landmarks_F52: NDArray[np.float32]) -> NDArray[np.float32]:
-        """Return the landmarks with NaN for the faces that cannot be decoded within `FACE_PIXELS`.
+        """Return a copy of the landmarks with NaN for faces that cannot be decoded within the limit `FACE_PIXELS`.
 
-        The faces of one latent frame share a window, so a face that moves quickly needs a larger one.
+        The faces of one latent frame are decoded in one region, so a face that moves quickly needs a larger region.
         """
         kept = np.full_like(landmarks_F52, np.nan)
         for _, frames in itertools.groupby(_frames_with_face(landmarks_F52).tolist(), self._latent_frame):
@@ -165,7 +171,10 @@ class Likeness:
         return kept
 
     def __call__(self, clean_BCFHW: Tensor, looks: Sequence[Look], person_BD: Tensor) -> Tensor:
-        """Return the mean cosine (B,) between each clip's selected faces and that clip's unit person embedding.
+        """Return, for each clip, the mean cosine similarity between its selected faces and its person.
+
+        `clean_BCFHW` holds the clips' latents, `looks` the faces selected in each clip, and `person_BD` one unit face
+        embedding per clip. The result has shape (B,).
 
         Only the latents around the face are decoded, starting from the first frame because the VAEs are causal.
         """
@@ -196,7 +205,10 @@ class Likeness:
         return torch.stack([cosines[row] for row in range(len(looks))])
 
     def _window(self, selected: Look, height: int, width: int) -> tuple[slice, slice, slice]:
-        """Return the frames, rows and columns of the latents to decode, which never exceed `FACE_PIXELS`."""
+        """Return the frame, row and column slices of the latents that must be decoded to see the selected faces.
+
+        The region is trimmed so that it decodes to at most `FACE_PIXELS` pixels.
+        """
         x1, y1, x2, y2 = (side / self.spatial for side in self.recogniser.region(selected.landmarks))
 
         def within(first: float, last: float, size: int) -> range:
@@ -215,7 +227,7 @@ class Likeness:
 
 @contextmanager
 def _untiled(vae: Any) -> Iterator[None]:
-    """Switch off the VAE's spatial and temporal tiles, which overlap and would all be kept for the backward pass."""
+    """Temporarily disable the VAE's tiling, because all its overlapping tiles would be saved for the backward pass."""
     switches = {name: getattr(vae, name) for name in ("use_tiling", "use_framewise_decoding") if hasattr(vae, name)}
     for name in switches:
         setattr(vae, name, False)

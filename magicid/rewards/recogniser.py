@@ -59,14 +59,15 @@ class Recogniser(torch.nn.Module):
         return cls(IdentityReward.from_pretrained(folder).recogniser).to(device)
 
     def forward(self, pictures_NCHW: Tensor, landmarks_N52: ArrayLike) -> Tensor:
-        """Return the unit embeddings, float32 (N, D), of one face per image, differentiably in the images.
+        """Return the unit embeddings, float32 (N, D), of one face in each of N images. Gradients flow to the images.
 
-        As in insightface, a face larger than the recogniser's input is sampled without smoothing: the gradient is zero
-        at the pixels in between.
+        As in insightface, a face larger than the recogniser's input is downsampled without antialiasing, so the pixels
+        between the sampled positions get no gradient.
 
         Args:
-            pictures_NCHW: RGB, 0..255.
-            landmarks_N52: (x, y) in px: eyes, nose and corners of the mouth, as `IdentityReward` finds them.
+            pictures_NCHW: RGB images with values in 0..255.
+            landmarks_N52: the (x, y) pixel positions of each face's eyes, nose and mouth corners, as `IdentityReward`
+                detects them.
 
         Raises:
             RewardError: the landmarks have the wrong shape, are not finite, or all coincide.
@@ -75,7 +76,10 @@ class Recogniser(torch.nn.Module):
             return F.normalize(self.embed_crops(self.align(pictures_NCHW.float(), landmarks_N52)))
 
     def align(self, pictures_NCHW: Tensor, landmarks_N52: ArrayLike) -> Tensor:
-        """Return the aligned face crops (N, 3, S, S) at the recogniser's size, black where they leave the image."""
+        """Return one aligned face crop per image, as (N, 3, S, S), where S is the recogniser's input size.
+
+        Parts of a crop that fall outside the image are black.
+        """
         coordinates, (height, width) = self._source_coordinates(landmarks_N52), pictures_NCHW.shape[-2:]
         if len(coordinates) != len(pictures_NCHW):
             raise RewardError(
@@ -91,7 +95,7 @@ class Recogniser(torch.nn.Module):
         return (*coordinates.min(0).tolist(), *coordinates.max(0).tolist())
 
     def _source_coordinates(self, landmarks_N52: ArrayLike) -> NDArray[np.float64]:
-        """Return the image coordinates (x, y) of each pixel of each aligned crop, as (N, S, S, 2)."""
+        """Return the image position (x, y) of each pixel in each aligned face crop, as (faces, rows, columns, 2)."""
         from insightface.utils import face_align
 
         landmarks = np.asarray(landmarks_N52, dtype=np.float32)
@@ -113,7 +117,10 @@ class Recogniser(torch.nn.Module):
 
     @torch.no_grad()
     def _difference(self, recogniser: Any) -> float:
-        """Return the relative difference from onnxruntime on a test image, to detect unsupported operator options."""
+        """Return the relative difference between this module's and onnxruntime's embeddings of two test images.
+
+        A large difference reveals an ONNX operator option that this module does not support.
+        """
         blocks = np.random.default_rng(0).uniform(0, 255, (2, 3, self._side // 16, self._side // 16))
         pictures = blocks.repeat(16, axis=2).repeat(16, axis=3).astype(np.float32)
         expected = np.concatenate([recogniser.forward(picture[None]) for picture in pictures])

@@ -28,7 +28,7 @@ def to_scale(raw: float | None, limits: tuple[float, float]) -> float | None:
 def scaled_rewards(
     identity: float | None, motion: float | None, semantics: float | None, settings: Rewards
 ) -> dict[str, float | None]:
-    """Return a clip's three rewards on the 1..10 scale, keyed by `schema.REWARD_NAMES`, with None if missing.
+    """Return a clip's three rewards on the 1..10 scale, keyed by reward name. A missing reward is None.
 
     Args:
         identity: the mean cosine, -1..1, which is scaled by `settings.identity_range`.
@@ -44,7 +44,7 @@ def scaled_rewards(
 
 
 def reward_rows(scored: Sequence[ScoredClip], selected: Selection, settings: Rewards) -> list[RewardRow]:
-    """Return one table row per clip, with its raw rewards, its scaled rewards and its Pareto front membership.
+    """Return one table row per clip, with its raw and scaled rewards and whether it is on each Pareto front.
 
     Args:
         scored: one identity's clips, with `identity_reward` set by `selection.with_identity_reward`.

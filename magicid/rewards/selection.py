@@ -1,19 +1,34 @@
-"""Selects preference pairs from clips by their three rewards, following section 3.4 of the MagicID paper.
+"""Selects preference pairs from scored clips, following section 3.4 of the MagicID paper.
 
-1. Static pairs (P_id) prefer a photo held still (V_id) to a base model clip (V_s) with a lower identity reward R_id,
-   unless that would lose too much motion R_dy.
+Each clip has three rewards: identity (face similarity), motion and prompt following. There are two kinds of pair:
 
-2. Dynamic pairs (P_dy) use Pareto fronts. A clip dominates another if it is better in all of R_id, R_dy and the prompt
-   reward R_sem. The upper front holds the clips that no clip dominates, and the lower front those that dominate no
-   clip. Winners come from the upper front and losers from the lower one, largest R_id gap first.
+1. In a static pair, a photo repeated as a still clip wins against a base model clip with a lower identity reward. The
+   loser's motion reward may exceed the winner's by at most `selection.motion_tolerance`.
+2. Dynamic pairs come from Pareto fronts. A clip dominates another if it is better in all three rewards. Winners come
+   from the upper front, which holds the clips that no clip dominates. Losers come from the lower front, which holds the
+   clips that dominate no clip.
 
-`selection.fronts = "prompt"` goes beyond the paper. Each prompt then has its own fronts, because the prompt determines
-how much a clip moves, and the frozen first frame (V_still) of each SFT clip (V_t) also competes. Selection uses raw,
-continuous rewards, and records a reason for everything that it drops.
+Pairs with the largest difference in identity reward are taken first. Selection uses raw, continuous rewards, and
+records a reason for everything that it drops.
 
-Measured on the eight people of docs/results.md with 36 clips each: with fronts over all prompts, 7% of the pairs share
-a prompt, and in 38% the winner moves more than the clips of its own prompt. With per-prompt fronts, V_still is the
-loser in 71% of the pairs, and a person has about 30 pairs.
+The paper compares clips across all prompts, but the prompt determines how much a clip moves, so such pairs teach little
+about motion. With `selection.fronts = "prompt"`, only clips of the same prompt are compared. Each clip of the SFT
+adapter then also gets a still copy, which repeats its first frame and competes with the other clips.
+
+Both settings were measured on the eight test people of docs/results.md, with 36 clips per person:
+
+- Across all prompts, winner and loser have the same prompt in only 7% of the pairs. In 38% of the pairs, the winner
+  moves more than is usual for clips of its own prompt.
+- Within each prompt, a person gets about 30 pairs. In 71% of them the loser is a still copy, so winner and loser differ
+  in little but motion.
+
+Stored tables and messages use these symbols:
+
+    R_id, R_dy, R_sem    the identity, motion and prompt rewards
+    V_id, V_s, V_t       photo clips, the base model's clips and the SFT adapter's clips
+    V_still              still copies of the SFT adapter's clips
+    P_id, P_dy           static and dynamic pairs
+    P_still              pairs of an SFT clip and its own still copy, which only older recipes use
 """
 
 from __future__ import annotations
@@ -56,9 +71,14 @@ LOOKED_AT = 9
 
 @dataclass(frozen=True)
 class Selection:
-    """One identity's selected pairs, the reasons for dropped clips and pairs, and the clip ids of both fronts.
+    """The result of pair selection for one identity.
 
-    `pairs` lists P_id and then P_dy, each by descending R_id gap, followed by the P_still pairs of older recipes.
+    Attributes:
+        pairs: the static pairs and then the dynamic pairs, each sorted by descending difference in identity reward.
+            Older recipes append pairs of a clip and its own still copy.
+        dropped: the excluded clips and pairs, with the reasons.
+        upper: the ids of the clips that no other clip beats in every reward (the upper Pareto front).
+        lower: the ids of the clips that beat no other clip in every reward (the lower Pareto front).
     """
 
     pairs: list[Pair] = field(default_factory=list)
@@ -73,7 +93,7 @@ class Selection:
 def with_identity_reward(
     clips: Sequence[ScoredClip], references: Sequence[Sequence[float]] | NDArray[Any]
 ) -> list[ScoredClip]:
-    """Return copies of the clips with R_id computed from their stored face embeddings, without running a model.
+    """Return copies of the clips with their identity reward, computed from stored face embeddings without a model.
 
     Args:
         clips: a clip without embeddings gets a reward of None and a reason in `identity_error`.
@@ -96,9 +116,10 @@ def with_identity_reward(
 
 
 def with_stills(clips: Sequence[ScoredClip]) -> list[ScoredClip]:
-    """Return the clips, followed by a V_still clip (the first frame held still) for each one that has a `still_uri`.
+    """Return the clips, followed by a still copy of each clip that has a `still_uri`.
 
-    A still clip has R_dy = 0. `with_identity_reward` computes its R_id from the first frame's embedding.
+    A still copy repeats the clip's first frame, so its motion reward is 0. `with_identity_reward` computes its identity
+    reward from the first frame's face embedding.
     """
     return [*clips, *(_still(clip) for clip in clips if clip.still_uri)]
 
@@ -123,29 +144,36 @@ def _still(clip: ScoredClip) -> ScoredClip:
 
 
 def dominates(a: NDArray[Any], b: NDArray[Any]) -> NDArray[np.bool_]:
-    """Return whether `a` strictly exceeds `b` in every reward (the last axis, broadcast). A NaN gives False."""
+    """Return whether `a` is strictly greater than `b` in every reward.
+
+    The rewards are on the last axis, and the other axes are broadcast. A NaN reward gives False.
+    """
     return np.asarray((np.asarray(a) > np.asarray(b)).all(axis=-1))
 
 
 def upper_front(rewards: NDArray[Any]) -> NDArray[np.bool_]:
-    """Return which rows are not dominated by any other row.
+    """Return a mask of the clips that no other clip beats in every reward (the upper Pareto front).
 
-    Args:
-        rewards: (N, R) float, NaN for a missing reward.
-
-    Returns:
-        A bool array (N,). A row with a missing reward is on neither front and dominates no row.
+    `rewards` has shape (clips, rewards), with NaN for a missing reward. A clip with a missing reward is never on the
+    front and beats no other clip.
     """
     return ~_beats(rewards).any(axis=0) & ~np.isnan(rewards).any(axis=1)
 
 
 def lower_front(rewards: NDArray[Any]) -> NDArray[np.bool_]:
-    """Return which rows dominate no other row. Shapes and missing rewards are as in `upper_front`."""
+    """Return a mask of the clips that beat no other clip in every reward (the lower Pareto front).
+
+    `rewards` has shape (clips, rewards), with NaN for a missing reward. A clip with a missing reward is never on the
+    front, and no other clip beats it.
+    """
     return ~_beats(rewards).any(axis=1) & ~np.isnan(rewards).any(axis=1)
 
 
 def _beats(rewards: NDArray[Any]) -> NDArray[np.bool_]:
-    """Return a matrix (N, N) whose entry (i, j) says whether row i of `rewards` (N, R) dominates row j."""
+    """Return a matrix whose entry (i, j) is True if clip i is better than clip j in every reward.
+
+    `rewards` has shape (clips, rewards).
+    """
     if np.ndim(rewards) != 2 or (len(rewards) and not rewards.shape[1]):
         raise ValueError(f"rewards must have shape (N, R), not {np.shape(rewards)}")
     beats = np.ones((len(rewards), len(rewards)), bool)
@@ -160,20 +188,25 @@ def _beats(rewards: NDArray[Any]) -> NDArray[np.bool_]:
 def select_pairs(identity_id: str, scored: Sequence[ScoredClip], settings: recipe.Selection) -> Selection:
     """Select the preference pairs of one identity.
 
-    P_id takes winners from V_id and losers from V_s, if R_dy(loser) - R_dy(winner) is within `motion_tolerance`. The
-    pair uses the loser's prompt, unless `static_prompt` selects the winner's.
+    In a static pair, a photo clip wins against a base model clip whose motion reward is at most `motion_tolerance`
+    higher. The pair trains with the loser's prompt, unless `static_prompt` selects the winner's prompt.
 
-    P_dy takes winners from the upper front and losers from the lower front, and uses the winner's prompt. With `fronts
-    = "all"`, the fronts span all V_s and V_t clips, and `same_prompt` prefers pairs that share a prompt. With "prompt",
-    each prompt's V_s, V_t and V_still clips form separate fronts, and the winner must dominate the loser.
+    In a dynamic pair, the winner is a clip that no other clip beats in every reward, and the loser is a clip that beats
+    no other clip in every reward. The pair trains with the winner's prompt. With `fronts = "all"`, all clips of the
+    base model and the SFT adapter are compared, and `same_prompt` gives priority to pairs that share a prompt. With
+    `fronts = "prompt"`, only clips of the same prompt are compared, including the still copies, and the winner must
+    beat the loser in every reward.
 
-    Both kinds take the largest gaps R_id(winner) - R_id(loser). A gap must exceed `min_identity_gap`, and for P_dy also
-    0. Only the rewards in `settings.rewards` count, and clips that lack one are dropped. Without the motion reward,
-    P_id ignores `motion_tolerance`. With the identity reward alone, P_dy may pair any two clips.
+    For both kinds, the pairs with the largest gap (winner's identity reward - loser's identity reward) are taken. The
+    gap must exceed `min_identity_gap`, and for dynamic pairs it must also be positive.
+
+    Only the rewards in `settings.rewards` count, and clips that lack one of them are dropped. Without the motion
+    reward, static pairs ignore `motion_tolerance`. With the identity reward alone, any clip can be the winner or the
+    loser of a dynamic pair.
 
     Args:
-        scored: the identity's clips and the V_s clips, after `with_stills` and then `with_identity_reward`. Other
-            identities' clips are ignored.
+        scored: the identity's clips and the base model's clips, after `with_stills` and then `with_identity_reward`.
+            Other identities' clips are ignored.
         settings: the recipe's `selection` section.
 
     Returns:
@@ -196,7 +229,7 @@ def select_pairs(identity_id: str, scored: Sequence[ScoredClip], settings: recip
 
 
 def with_faces(clips: Sequence[ScoredClip]) -> list[FaceClip]:
-    """Return the SFT clips (V_t) that show a face in their first frames, for use in the face-identity loss."""
+    """Return the SFT adapter's clips that show a face in their first frames, for use in the face-identity loss."""
     return [
         FaceClip(clip.clip_id, clip.latents_uri, clip.text_uri, clip.landmarks[:LOOKED_AT])
         for clip in sorted(clips, key=lambda clip: clip.clip_id)
@@ -238,7 +271,7 @@ class _Pairing:
         return complete
 
     def static_pairs(self, winners: Sequence[ScoredClip], losers: Sequence[ScoredClip]) -> list[Pair]:
-        """Return the P_id pairs, which prefer a photo clip to a base model clip."""
+        """Return the static pairs, in which a photo clip from `winners` beats a base model clip from `losers`."""
         settings = self.settings
         if not settings.static_pairs:
             return []
@@ -273,7 +306,11 @@ class _Pairing:
     def dynamic_pairs(
         self, clips: Sequence[ScoredClip], names: Sequence[str]
     ) -> tuple[list[Pair], list[str], list[str]]:
-        """Return the P_dy pairs for the named rewards, and the clip ids of the upper and lower fronts."""
+        """Compare the clips by the rewards in `names`, and pair the best clips with the worst.
+
+        Return the pairs, the clip ids of the upper Pareto front (possible winners), and those of the lower front
+        (possible losers).
+        """
         settings = self.settings
         if not settings.dynamic_pairs:
             return [], [], []
@@ -309,7 +346,10 @@ class _Pairing:
         return pairs, ids[upper].tolist(), ids[lower].tolist()
 
     def still_pairs(self, trained: Sequence[ScoredClip], stills: Sequence[ScoredClip]) -> list[Pair]:
-        """Return the P_still pairs of older recipes: the V_t clips that move most, each against its own V_still."""
+        """Pair the SFT adapter's clips that move most with their own still copies, which are the losers.
+
+        A still copy repeats the clip's first frame. Only older recipes use these pairs (`selection.still_pairs`).
+        """
         if not self.settings.still_pairs:
             return []
         still_by_source = {still.source_id: still for still in stills}
@@ -359,7 +399,7 @@ def _rewards(clip: ScoredClip) -> list[float | None]:
 
 
 def _gaps(winners: Sequence[ScoredClip], losers: Sequence[ScoredClip]) -> NDArray[np.float64]:
-    """Return the matrix (winners, losers) of R_id(winner) - R_id(loser)."""
+    """Return a matrix whose entry (i, j) is the identity reward of `winners[i]` minus that of `losers[j]`."""
     first = np.array([c.identity_reward for c in winners], dtype=np.float64)
     return first[:, None] - np.array([c.identity_reward for c in losers], dtype=np.float64)[None, :]
 
@@ -371,6 +411,6 @@ def _gap_message(min_gap: float) -> str:
 def _ranked(
     gap: NDArray[np.float64], fits: NDArray[np.bool_], winners: Sequence[ScoredClip], losers: Sequence[ScoredClip]
 ) -> list[tuple[int, int]]:
-    """Return the (winner, loser) index pairs that fit, by descending gap. Clip ids break ties deterministically."""
+    """Return the (winner, loser) indices where `fits` is True, sorted by descending `gap` and then by clip id."""
     candidates = [(int(i), int(j)) for i, j in np.argwhere(fits)]
     return sorted(candidates, key=lambda pair: (-gap[pair], winners[pair[0]].clip_id, losers[pair[1]].clip_id))

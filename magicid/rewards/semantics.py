@@ -1,10 +1,14 @@
-"""The prompt reward R_sem: a vision-language model's rating, from 1 to 10, of how well a clip follows its prompt.
+"""The prompt reward (R_sem in the paper): a vision-language model's rating of how well a clip follows its prompt.
 
-Source: MagicID, the semantics reward. The paper asks the model for a number. Generated integers would tie most clips,
-so this module takes the expectation over the model's probabilities for the ten ratings. Small models cannot rate, but
-can say whether a video shows something, so `rewards.semantics_question = "shows"` uses the probability of "yes". On
-four photographs and their labels, SmolVLM-256M ranks the correct label first in 12 of 12 comparisons that way, and in 4
-with ratings. Qwen2.5-VL-7B has not been measured, so it uses ratings, as in the paper.
+The paper asks the model for a number from 1 to 10. Most clips would tie on such integers, so this module computes the
+expected rating from the model's probabilities for the ten possible answers.
+
+Small models cannot give useful ratings, but they can say whether a video shows something. With
+`rewards.semantics_question = "shows"`, the reward is therefore based on the probability of "yes". In a test with four
+photographs and their labels, SmolVLM-256M preferred the correct label in 12 of 12 comparisons with the yes/no question,
+but in only 4 of 12 with ratings. Qwen2.5-VL-7B has not been tested, so it uses ratings, as in the paper.
+
+Source: MagicID, the semantics reward.
 """
 
 from __future__ import annotations
@@ -72,10 +76,10 @@ class SemanticsReward:
         """Load the model from a transformers folder with safetensors weights, without downloading anything.
 
         Args:
-            folder: read by AutoProcessor and AutoModelForImageTextToText.
-            frames: frames shown to the model, evenly spaced.
-            dtype: None is bfloat16 on a GPU and float32 on a CPU.
-            question: see `SemanticsReward`.
+            folder: a folder that AutoProcessor and AutoModelForImageTextToText can load.
+            frames: the maximum number of evenly spaced frames to show the model.
+            dtype: the dtype of the weights. None selects bfloat16 on a GPU and float32 on a CPU.
+            question: `rating` asks for a number from 1 to 10, and `shows` asks for yes or no.
 
         Raises:
             RewardError: the folder cannot be loaded, or its processor passes no images to the model.
@@ -103,7 +107,9 @@ class SemanticsReward:
 
     @torch.no_grad()
     def score(self, frames_FHWC: NDArray[np.uint8], prompt: str, fps: float) -> float:
-        """Return R_sem in 1..10: the expected rating, or the probability of "yes" mapped to that range.
+        """Return how well a clip follows its prompt, from 1 to 10.
+
+        This is the model's expected rating or, for a yes/no question, 1 + 9 * P("yes").
 
         Args:
             frames_FHWC: uint8 RGB (F, H, W, 3).
@@ -150,10 +156,11 @@ class SemanticsReward:
             raise RewardError(f"the vision-language model failed: {error}", "check its folder and the clip") from error
 
     def _log_probs(self, inputs: Mapping[str, Tensor]) -> dict[Tokens, NDArray[np.float64]]:
-        """Return the next-token log-probabilities (V,) after each proper prefix of an answer.
+        """Return the next-token log-probabilities that are needed to score every possible answer.
 
-        Each longest prefix is appended to the question and takes one forward pass, which also yields the logits of its
-        shorter prefixes. For ratings there is one such prefix, the "1" of "10".
+        The result maps each incomplete answer (a token prefix, including the empty one) to log-probabilities over the
+        vocabulary. Only the longest prefixes need a forward pass, because that pass also yields the logits of their
+        shorter prefixes. Ratings need one pass, for the "1" of "10".
         """
         device = next(self.model.parameters()).device
         result: dict[Tokens, NDArray[np.float64]] = {}
@@ -268,11 +275,14 @@ def answer_probabilities(log_probs: Mapping[Tokens, NDArray[Any]], answers: Sequ
     """Return the probability of each complete answer, normalised over `answers`.
 
     An answer's probability is the product of its tokens' conditional probabilities, minus the probability of continuing
-    into a longer answer. If "10" is two tokens, P("10") = P("1") P("0" | "1"), and the answer "1" gets P("1") (1 -
-    P("0" | "1")). If "10" is one token, nothing is subtracted.
+    into a longer answer. If "10" is one token, nothing is subtracted. If it is two tokens:
+
+        P(answer 10) = P("1") * P("0" | "1")
+        P(answer 1) = P("1") * (1 - P("0" | "1"))
 
     Args:
-        log_probs: the next-token log-probabilities (V,) after each proper prefix of an answer, including the empty one.
+        log_probs: maps each incomplete answer (a token prefix, including the empty one) to the next token's
+            log-probabilities over the vocabulary.
         answers: distinct token sequences.
 
     Raises:
@@ -299,7 +309,10 @@ def answer_probabilities(log_probs: Mapping[Tokens, NDArray[Any]], answers: Sequ
 
 
 def expected_rating(log_probs: Mapping[Tokens, NDArray[Any]], answers: Sequence[Tokens]) -> float:
-    """Return the expected rating under `answer_probabilities`. `answers` must be in the order 1 to 10."""
+    """Return the mean of the ratings 1 to 10, weighted by the model's probability of answering with each.
+
+    `answers` must hold the tokens of the ratings in ascending order. `answer_probabilities` describes `log_probs`.
+    """
     return float(answer_probabilities(log_probs, answers) @ np.array(RATINGS, dtype=np.float64))
 
 
@@ -308,7 +321,10 @@ def _is_prefix(short: Tokens, long: Tokens) -> bool:
 
 
 def _longest_prefixes(answers: Sequence[Tokens]) -> list[Tokens]:
-    """Return the answers' proper prefixes that are not themselves a prefix of another such prefix."""
+    """Return the fewest token sequences whose prefixes include every incomplete answer.
+
+    For example, the answers (1,), (2,) and (1, 0) give [(1,)].
+    """
     prefixes = {answer[:length] for answer in answers for length in range(len(answer))}
     return sorted(b for b in prefixes if not any(b != other and _is_prefix(b, other) for other in prefixes))
 

@@ -1,4 +1,4 @@
-"""The identity reward R_id for a clip with several people, which matches each face to the best-fitting person."""
+"""The identity reward for a clip with several people, which matches faces to people one-to-one by similarity."""
 
 from __future__ import annotations
 
@@ -19,8 +19,9 @@ class Likenesses:
     """The face similarities of one clip's K people, in the order in which the people were given.
 
     Attributes:
-        right: (K,) the mean cosine between each person's photos and their matched face, or 0 if none was matched.
-        wrong: (K,) the mean cosine between that face and the other people's photos, or NaN if none was matched.
+        right: (K,) the mean cosine between each person's photos and their matched face, or 0 for an unmatched person.
+        wrong: (K,) the mean cosine between each person's matched face and the other people's photos, or NaN if no face
+            was matched to them.
         seen: the fraction of frames that show at least as many faces as there are people.
     """
 
@@ -30,12 +31,15 @@ class Likenesses:
 
     @property
     def reward(self) -> float:
-        """R_id (-1..1) of the least similar person, so that one person's likeness cannot compensate for another's."""
+        """The lowest face similarity (-1..1) among the people, so that a good match cannot hide a poor one."""
         return float(self.right.min())
 
 
 def likenesses(frames: Sequence[Sequence[Face]], people: Sequence[NDArray[Any]]) -> Likenesses | None:
-    """Score a clip from the faces in each frame and the unit embeddings (N, D) of each person's photos.
+    """Return how closely a clip's faces resemble each of several people.
+
+    `frames` holds the faces detected in each frame. `people` holds each person's unit face embeddings, one row per
+    photo.
 
     Each face is tracked and matched to one person for the whole clip, so a face that changes identity scores low.
 

@@ -1,8 +1,10 @@
-"""Training checkpoints: one safetensors file per identity, stage and step, independent of the number of workers.
+"""Stores training checkpoints, as one safetensors file per identity, stage and step.
 
-A checkpoint holds the LoRA and AdamW's moments in float32 (never the base model), the step, hashes
-of the reference, settings and pairs, and the cached reference errors. The last two checkpoints are kept. If the newest
-is truncated or corrupt, it is removed and the previous one is used.
+A checkpoint can be resumed with any number of workers. It holds the LoRA and AdamW's moments in float32, but never the
+base model. It also holds the step number, the cached errors of the frozen reference model, and hashes of the reference
+LoRA, the settings and the pairs.
+
+The last two checkpoints are kept. If the newest is truncated or corrupt, it is removed and the previous one is used.
 """
 
 from __future__ import annotations
@@ -37,7 +39,8 @@ class Checkpoint:
     Attributes:
         reference_sha256: hash of the frozen reference LoRA, or "" in SFT.
         settings_sha256: hash of the settings and data that determine the training. It must match on resume.
-        reference_errors: cached errors of the reference model, as float32 values.
+        reference_errors: the frozen reference model's cached float32 errors. Maps "<pair id>/<noise draw>" to the
+            errors on the pair's winner and loser.
         history: the log rows so far.
     """
 
@@ -59,7 +62,7 @@ class CheckpointStore:
     stage: str
 
     def save(self, checkpoint: Checkpoint) -> str:
-        """Write a checkpoint atomically, verify it, delete all but the last two, and return its location.
+        """Write a checkpoint atomically, verify it, delete all but the last two checkpoints, and return its location.
 
         Raises:
             StorageError: the storage is unwritable or full, or the file reads back with different content.
@@ -77,8 +80,9 @@ class CheckpointStore:
     def load(self) -> Checkpoint | None:
         """Return the newest intact checkpoint, or None if there is none.
 
-        A corrupt checkpoint is removed, because its higher step number would cause newer checkpoints to be deleted. A
-        checkpoint that cannot be read may still be intact, so it is kept and the previous one is used.
+        A corrupt checkpoint is removed, because `save` keeps the highest step numbers and would delete valid new
+        checkpoints in its place. A checkpoint that cannot be read may still be intact, so it is kept and the previous
+        one is used.
 
         Raises:
             StorageError: no checkpoint is usable and at least one could not be read, or a corrupt checkpoint could not
@@ -103,7 +107,10 @@ class CheckpointStore:
         return None
 
     def resume(self, reference_sha256: str, settings_sha256: str) -> Checkpoint | None:
-        """Return the newest intact checkpoint, after checking that its reference and settings match.
+        """Return the checkpoint to resume from, or None if there is none.
+
+        This is the newest intact checkpoint. Its hashes of the frozen reference LoRA and of the settings must equal the
+        arguments.
 
         Raises:
             ReferenceMovedError: the checkpoint was trained against a different reference.

@@ -1,10 +1,10 @@
 """A training engine that uses DeepSpeed ZeRO, stages 0 to 3, for the optimizer step.
 
-Gradients are accumulated locally, as in `Engine`. DeepSpeed then receives one surrogate loss per step, sum(parameter *
-gradient) over the LoRA, whose gradient equals the accumulated one. DeepSpeed performs the reduction, partitioning,
-clipping and update. Under ZeRO 0, 1 and 2, every worker holds the full frozen base model, so DeepSpeed receives only
-the float32 LoRA and never casts or traverses the base model. Under ZeRO-3 it receives the transformer and partitions
-its parameters.
+Gradients are accumulated locally, as in `Engine`. DeepSpeed then receives one surrogate loss per step: sum(parameter *
+gradient) over all LoRA tensors. Differentiating this loss gives exactly the accumulated gradients. DeepSpeed performs
+the reduction, partitioning, clipping and update. Under ZeRO 0, 1 and 2, every worker holds the full frozen base model,
+so DeepSpeed receives only the float32 LoRA and never casts or traverses the base model. Under ZeRO-3 it receives the
+transformer and partitions its parameters.
 """
 
 from __future__ import annotations
@@ -106,7 +106,10 @@ class DeepSpeedEngine(Engine):
         return float(norm)
 
     def _gathered(self, parameters: list[nn.Parameter], writer: int | None = None) -> Any:
-        """Return a context that gathers the parameters under ZeRO-3 and broadcasts the changes of rank `writer`."""
+        """Return a context in which the parameters are unpartitioned. It has an effect only under ZeRO-3.
+
+        If `writer` is given, the changes that this rank makes inside the context are broadcast to all workers on exit.
+        """
         if self.zero_stage == 3:
             # The post-backward hook does not run for a module whose inputs need no gradient, nor for any module after
             # an aborted step. Release the parameters that such modules still hold.

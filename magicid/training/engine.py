@@ -4,8 +4,8 @@ An engine is created once per worker and reused for many identities, in both SFT
 the optimizer state, while the base model stays in memory.
 
 Each worker accumulates the LoRA's gradients in a float32 buffer of the LoRA's size, and the workers synchronize once
-per step. A step can therefore have any number of backward passes, each pair's gradient can be weighted after it is
-computed, and the optimizer runs only after every worker has confirmed that its losses are finite.
+per step. A step can therefore have any number of backward passes, and each gradient can be weighted after it is
+computed. The optimizer runs only after every worker has confirmed that its losses are finite.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class AdamState:
 
 
 class Engine:
-    """Trains the policy LoRA with AdamW in plain PyTorch, averaging gradients over the default process group.
+    """Trains a LoRA (the "policy") with AdamW in plain PyTorch, averaging gradients over the default process group.
 
     All workers must call the same methods in the same order. `step` communicates between workers. `gradients`,
     `accumulate` and `backward` do not, apart from the parameter gathering of ZeRO-3.
@@ -53,7 +53,10 @@ class Engine:
     """
 
     def __init__(self, transformer: nn.Module, *, precision: Literal["float32", "bfloat16"], device: torch.device):
-        """Wrap a transformer that has both adapters attached (`lora.attach`). See `create_engine`."""
+        """Wrap a transformer to which `lora.attach` has added the trainable and the frozen reference adapter.
+
+        `engines.create_engine` attaches the adapters and creates the engine in one call.
+        """
         self.transformer = transformer
         self.device = device
         self.distributed = dist.is_available() and dist.is_initialized()
@@ -78,7 +81,7 @@ class Engine:
     # --- forward -----------------------------------------------------------------------------------------------
 
     def use(self, adapter: lora.AdapterName) -> None:
-        """Activate one adapter. Gradients stay enabled for the policy and disabled for the reference."""
+        """Activate either the trainable adapter ("policy") or the frozen adapter ("reference")."""
         lora.activate(self.transformer, adapter)
 
     def autocast(self) -> AbstractContextManager[Any]:
@@ -90,7 +93,8 @@ class Engine:
     def gradients(self, value: Tensor) -> list[Tensor]:
         """Return this worker's gradient of a scalar for each LoRA tensor, and free the graph.
 
-        A tensor that the scalar does not depend on gets zeros. If that is true of all of them, `step` raises an error.
+        The gradient is zero for a tensor that the scalar does not depend on. If all gradients of a step are zero,
+        `step` raises an error.
         """
         gradients: Sequence[Tensor | None] = [None] * len(self._policy)
         if value.requires_grad:
@@ -102,7 +106,7 @@ class Engine:
         ]
 
     def accumulate(self, gradients: Sequence[Tensor], weight: float = 1.0) -> None:
-        """Add weighted gradients to this worker's sum. `step` averages the sums over the workers."""
+        """Add `weight` * `gradients` to this worker's accumulated gradients, which `step` averages over the workers."""
         self._has_gradient = self._has_gradient or any(bool(gradient.any()) for gradient in gradients)
         if self._sum is None:
             self._sum = [gradient * weight for gradient in gradients]
@@ -111,7 +115,7 @@ class Engine:
                 total.add_(gradient, alpha=weight)
 
     def backward(self, loss: Tensor, weight: float = 1.0) -> None:
-        """Add the gradient of a scalar loss to this worker's sum."""
+        """Differentiate a scalar loss, and add `weight` times its gradient to this worker's accumulated gradients."""
         self.accumulate(self.gradients(loss), weight)
 
     def discard(self) -> None:
@@ -125,15 +129,17 @@ class Engine:
     # --- update ------------------------------------------------------------------------------------------------
 
     def step(self, rate: float = 1.0, *, saturated: bool = False) -> float:
-        """Average the gradients over the workers, clip them and update the LoRA. Return their norm before clipping.
+        """Average the gradients over the workers, clip them and update the LoRA. Return the unclipped gradient norm.
 
         Args:
             rate: multiplier for the learning rate.
-            saturated: whether the loss is so flat that its gradient may underflow. A zero gradient is then no error.
+            saturated: whether the loss is so flat that its gradient may underflow. A zero gradient is then not treated
+                as an error.
 
         Raises:
             TrainingError: the gradient is zero for every LoRA tensor on every worker. All workers raise it together,
-                and nothing is updated. Single tensors may have none: A has none while B is still zero.
+                and nothing is updated. Individual tensors may have a zero gradient, as `lora_A` does while `lora_B` is
+                still zero.
         """
         if self._sum is None:
             raise TrainingError("step was called without gradients", "call backward first")
@@ -193,7 +199,7 @@ class Engine:
         self.use(POLICY)
 
     def lora_state(self) -> LoraState:
-        """Return a full copy of the policy's weights, in float32 on the CPU, regardless of the number of workers."""
+        """Return a full copy of the trained LoRA's weights, in float32 on the CPU, for any number of workers."""
         return {name: parameter.detach().cpu().float().clone() for name, parameter in self._policy.items()}
 
     def adam_state(self) -> AdamState:

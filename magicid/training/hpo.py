@@ -1,14 +1,14 @@
 """The training loop of Hybrid Preference Optimization (HPO), a variant of Diffusion-DPO.
 
-HPO moves the policy toward the winners and away from the losers of preference pairs, relative to the frozen SFT model.
-The paper uses AdamW for 5000 steps.
+HPO moves the trained LoRA (the policy) toward the winners and away from the losers of preference pairs, relative to the
+frozen SFT model. The paper uses AdamW for 5000 steps.
 
-Winner and loser share the prompt and the noise level, and also the noise if they have the same shape. Each pair has
-`noise_draws` fixed draws. The reference's errors for a draw are cached on first use, so later visits need only the
-policy's passes.
+The winner and loser of a pair share the prompt and the noise level. If they have the same shape, they also share the
+noise. Each pair cycles through `hpo.noise_draws` fixed samples of noise and noise level. The frozen model's errors for
+each sample are cached on first use, so only the policy runs when that sample comes up again.
 
-A step can also apply the face-identity loss (`training.likeness`) to one SFT clip per pair. The pairs preserve motion,
-while the face recogniser's gradient improves likeness.
+A step can also apply the face-identity loss (`training.likeness`) to as many of the SFT adapter's clips as it has
+pairs. The pairs preserve motion, while the face recogniser's gradient improves likeness.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class Pairs(Protocol):
 
     @property
     def kinds(self) -> dict[str, str]:
-        """The kind of each pair, keyed by pair id."""
+        """Maps each pair id to the pair's kind, such as "P_id" (static pair) or "P_dy" (dynamic pair)."""
 
     @property
     def sha256(self) -> str:
@@ -97,19 +97,20 @@ def train_hpo(
     on_step: Callable[[int], None] = lambda step: None,
     validate: Callable[[int], None] = lambda step: None,
 ) -> TrainingResult:
-    """Train the policy with HPO, starting from the SFT LoRA, which also serves as the frozen reference.
+    """Train a LoRA on preference pairs with HPO. The SFT LoRA is both its starting point and the frozen reference.
 
     All workers must call this function with the same arguments. Up to rounding, the result does not depend on the
     number of workers.
 
     Args:
         reference: the SFT LoRA. Checkpoints record its hash.
-        guidance_scale: the embedded guidance with which the pairs were sampled.
+        guidance_scale: the guidance scale with which the pairs' clips were sampled. Only models that take it as an
+            input use it.
         followed: the inputs of the face-identity loss, if `settings.likeness` is set.
         on_log: called on rank 0 with a log row every `trainer.log_every` steps.
         on_step: called on every worker after each step, with the number of steps done.
-        validate: called on every worker every `settings.validate_every` steps, with the policy active and before that
-            step's checkpoint. After a crash, a call may be repeated but is never skipped.
+        validate: called on every worker every `settings.validate_every` steps, before that step's checkpoint is saved.
+            The trained LoRA is active during the call. After a crash, a call may be repeated but is never skipped.
 
     Raises:
         NonFiniteLossError: a loss or gradient is not finite. All workers raise it, and the last checkpoint is kept.
@@ -196,7 +197,10 @@ def _face_micro_batches(
 def load_batch(
     engine: Engine, pairs: Pairs, part: list[tuple[Visit, float]], settings: recipe.Hpo, trainer: recipe.Trainer
 ) -> PairBatch:
-    """Load the pairs for a micro-batch of visits, draw their noise, and move them to the engine's device."""
+    """Load a micro-batch of pairs, sample their noise, and move them to the engine's device.
+
+    `part` lists the pairs to load, each with its loss weight. The weight is 0 for repeats that only pad the batch.
+    """
     loaded, device = [pairs[visit.pair_id] for visit, _ in part], engine.device
     keys = [(visit.pair_id, draw_number(visit.number, settings.noise_draws)) for visit, _ in part]
     levels = (trainer.shift, trainer.noise_range)
@@ -224,13 +228,16 @@ def reference_errors(
     *,
     short_of_memory: bool = False,
 ) -> tuple[Tensor, Tensor]:
-    """Return the reference's errors on the winners (B,) and losers (B,). Missing ones are computed and added to `kept`.
+    """Return the frozen reference model's velocity errors on a batch's winners (B,) and losers (B,).
+
+    `kept` is the cache of these errors. Errors that it lacks are computed and added to it.
 
     If any worker has a cache miss, all workers run the same number of forward passes, as ZeRO-3 requires.
 
     Args:
-        short_of_memory: the value that `pair_gradients` gets. The reference must see the clips in the same batches as
-            the policy, because rounding depends on the batch, and beta turns that difference into a random preference.
+        short_of_memory: whether winners and losers run in separate forward passes. Pass the same value as to
+            `pair_gradients`. Rounding errors depend on how clips are batched, and the loss's large beta would amplify
+            any difference between reference and policy into a random preference.
     """
     # Errors from one batch layout, such as those in an older checkpoint, are not valid for the other layout.
     keys = [f"{key}/alone" for key in batch.keys] if short_of_memory else batch.keys
@@ -259,11 +266,16 @@ def pair_gradients(
     *,
     short_of_memory: bool,
 ) -> HpoLoss:
-    """Accumulate the gradient of HPO loss + anchor * beta * winner error for a micro-batch, and return the HPO loss.
+    """Accumulate the gradient of a micro-batch of pairs in the engine, and return its HPO loss.
 
-    With `short_of_memory`, the batch holds one pair, and winner and loser are differentiated in turn, so that only one
-    clip's activations are alive at a time. If g is the gradient of an error, the gradient of the pair's loss is 0.5
-    beta sigma(-inside) (g_winner - g_loser), so the weight can be applied after both backward passes.
+    The objective is HPO loss + anchor * beta * (the policy's error on the winner), with anchor and beta from
+    `settings`. `reference` holds the frozen reference model's errors on the winners and on the losers.
+
+    With `short_of_memory`, the batch must hold one pair. Winner and loser are then differentiated one after the other,
+    so that only one clip's activations are in memory at a time. The gradients of their errors, g_winner and g_loser,
+    are combined afterwards:
+
+        gradient of the HPO loss = 0.5 * beta * HpoLoss.gradient_factor * (g_winner - g_loser)
     """
     scale = engine.world_size / settings.batch_size
     anchor = settings.anchor * settings.beta
@@ -297,7 +309,7 @@ def _both_errors(
 ) -> tuple[Tensor, Tensor]:
     """Return the velocity errors (B,) of the winners and of the losers under the active adapter.
 
-    This takes one forward pass over 2 B clips, or two passes if `apart` is set.
+    Winners and losers run together in one forward pass, or in two separate passes if `apart` is set.
     """
     if apart:
         winner, loser = (_error(engine, backbone, batch, guidance_scale, winner=side) for side in (True, False))
@@ -310,7 +322,7 @@ def _both_errors(
 
 
 def _weighted_log_sums(loss: HpoLoss, weights: Tensor) -> Tensor:
-    """Return the weighted sums of the `LOGGED` quantities over a micro-batch, in float64 on the CPU."""
+    """Return each logged metric (`LOGGED`) as a weighted sum over a micro-batch's pairs, in float64 on the CPU."""
     columns = [loss.per_pair if name == "loss" else getattr(loss, name) for name in LOGGED]
     return (torch.stack([column.detach().double() for column in columns]) * weights.double()).sum(1).cpu()
 

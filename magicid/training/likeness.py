@@ -6,11 +6,12 @@ backward pass and a small decode, rather than sampling a clip. The loss of a cli
 
     likeness * (1 - cosine) + hold * |velocity - velocity of the SFT adapter|^2,
 
-where the second term preserves what the prompt asks for. Only the ratios between these weights and the pairs' weight
-matter, because AdamW normalizes the gradient's scale.
+where `likeness` and `hold` are weights from the recipe's `hpo` section. The second term keeps the clip close to the SFT
+adapter's, and so preserves what the prompt asks for. Only the size of these weights relative to the preference loss
+matters, because AdamW normalizes the gradient's scale.
 
-The decoded frames are among the first nine, which are the cheapest. Wan 2.2 A14B applies the loss to its low-noise
-expert only, because no face is recognisable at high noise.
+Only the first nine frames are used, because decoding a frame requires decoding all earlier frames. Wan 2.2 A14B applies
+the loss to its low-noise expert only, because no face is recognisable at high noise.
 
 Source: Xu et al., ImageReward (reward feedback learning), arXiv:2304.05977; Li et al., PersonalVideo, arXiv:2411.17048.
 """
@@ -50,8 +51,9 @@ _log = logging.getLogger(__name__)
 class OwnClip:
     """A clip sampled with the person's SFT adapter, loaded for the face-identity loss.
 
-    `latents` is float32 (C, F', H, W), and `text` has batch dimension 1. `landmarks` (F, 5, 2) holds the face landmarks
-    of the first frames in pixels, with NaN where no face was found.
+    `latents` is float32 (channels, latent frames, height, width). `text` holds the prompt's embeddings, with batch size
+    1. `landmarks` (F, 5, 2) holds five face landmarks (x, y), in pixels, for each of the first F video frames, with NaN
+    where no face was found.
     """
 
     clip_id: str
@@ -88,7 +90,7 @@ class OwnClips(Mapping[str, OwnClip]):
 
 
 def landmarks_of(clip: FaceClip) -> NDArray[np.float32]:
-    """Return a clip's face landmarks (F, 5, 2) in pixels, with NaN for frames without a face."""
+    """Return the five face landmarks (x, y) of each frame in pixels, as (frames, 5, 2), with NaN for no face."""
     return np.array([face or [math.nan] * 10 for face in clip.landmarks], np.float32).reshape(-1, 5, 2)
 
 
@@ -122,7 +124,10 @@ def with_decodable_faces(followed: Followed) -> Followed | None:
 
 
 def levels_with_faces(trainer: recipe.Trainer) -> tuple[float, float] | None:
-    """Return the range of training noise levels at which a face is recognisable, or None if it spans at most 0.1."""
+    """Return the part of `trainer.noise_range` in which the predicted clip shows a recognisable face.
+
+    Noise levels above `MOST_NOISE` are cut off. The result is None if the remaining range is at most 0.1 wide.
+    """
     low, high = trainer.noise_range[0], min(trainer.noise_range[1], MOST_NOISE)
     return (low, high) if high - low > 0.1 else None
 
@@ -140,14 +145,17 @@ def likeness_gradients(
     """Accumulate the gradient of the face-identity loss for one micro-batch in the engine.
 
     Args:
-        part: the visits and their weights. All clips must have the same shape.
+        followed: the face scorer, the person's clips and the person's face embedding.
+        part: the clips of the micro-batch, each with its loss weight. All clips must have the same shape.
         levels, shift: the range and the shift of the noise levels.
 
     Returns:
-        Weighted sums of the cosine and of the squared distance to the reference's velocity, (2,) float64 on the CPU.
+        Two weighted sums over the clips, as a float64 CPU tensor: the face similarity (cosine), and the mean squared
+        difference from the frozen reference model's velocity.
 
     Raises:
-        TrainingError: a clip is one that `with_decodable_faces` leaves out.
+        TrainingError: a clip has no face that can be decoded within the memory limit. Filter the clips with
+            `with_decodable_faces` first.
     """
     device = engine.device
     clips = [followed.clips[visit.pair_id] for visit, _ in part]

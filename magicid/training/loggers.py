@@ -1,8 +1,8 @@
 """Optional export of training curves to TensorBoard, MLflow and Weights & Biases.
 
-Enable it with, for example, `training.loggers = ["tensorboard"]`. `log.parquet` and report.html always contain the
-curves. No account is needed. Files are written to `training.folder` if it is set, and otherwise to
-`training/<id>/<stage>/logs/<logger>/` in the run directory, where deleting a person also deletes them.
+Enable the export with, for example, `training.loggers = ["tensorboard"]`. `log.parquet` and report.html always contain
+the curves. No account is needed. Files are written to `training.folder` if it is set. Otherwise they go to
+`training/<id>/<stage>/logs/<logger>/` in the run directory, and are deleted together with the person.
 
     tensorboard   pip install tensorboardX. View with: tensorboard --logdir RUN/training
     mlflow        pip install mlflow-skinny. View with: mlflow ui --backend-store-uri FOLDER
@@ -61,7 +61,7 @@ class Curves:
         names: the loggers to use. If it is empty, nothing is logged.
         place: the destination for their files, as any fsspec URL. Each logger gets a subfolder.
         title: the name of the training, such as `ada/hpo`.
-        run: the run's location, by which the tools group trainings.
+        run: the location of the run directory. The logging tools use it to group the trainings of one run.
     """
 
     def __init__(self, names: Sequence[str], place: str, title: str, run: str) -> None:
@@ -72,7 +72,7 @@ class Curves:
         self._uploaded_at = time.monotonic()
 
     def log(self, row: Row) -> None:
-        """Send a row to every logger. Its `step` counts from 1."""
+        """Send one step's metrics to every logger. `row["step"]` is the step number, counted from 1."""
         if not self._names:
             return
         step = int(row["step"])

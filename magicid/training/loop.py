@@ -34,7 +34,10 @@ class TrainingResult:
 
 
 def noise_levels(trainer: recipe.Trainer) -> dict[str, object]:
-    """Return the noise settings for a checkpoint's settings hash. The default noise range is omitted."""
+    """Return the noise settings that go into a checkpoint's settings hash.
+
+    These are `shift` and, unless it has its default value, `noise_range`.
+    """
     is_default = trainer.noise_range == (0.0, 1.0)
     return {"shift": trainer.shift} | ({} if is_default else {"noise_range": trainer.noise_range})
 
@@ -84,7 +87,8 @@ class Progress:
         `call` must not wait for other workers before it fails. With one worker, this is a plain call.
 
         Raises:
-            Exception: the error of the lowest failing rank, or a TrainingError with its text if it cannot be pickled.
+            Exception: the error of the lowest rank that failed. An error that cannot be pickled is replaced by a
+                TrainingError with the same text.
         """
         if self.engine.world_size == 1:
             return call()
@@ -104,17 +108,22 @@ class Progress:
         return value  # type: ignore[return-value]  # no worker has a problem, so there is a value
 
     def shares(self, visits: Sequence[Visit], shape: Callable[[Visit], object]) -> list[list[tuple[Visit, float]]]:
-        """Return this worker's micro-batches for a step, as visits with weights (see `rank_slice`).
+        """Split a step's global batch over the workers, and return this worker's micro-batches.
 
-        All clips in a micro-batch have the same shape. With gradient checkpointing, a micro-batch holds one visit, to
-        save memory. Visits are grouped by shape before they are divided, so all workers get equally many micro-batches.
+        A micro-batch is a list of (visit, loss weight). A visit names one pair or clip, and `shape` returns the shape
+        of its latents. The weight is 1, or 0 for repeats that only pad the batch.
+
+        Visits are grouped by shape before they are divided, so each micro-batch has a single shape and all workers get
+        the same number of micro-batches. With gradient checkpointing, each micro-batch holds one visit, to save memory.
         """
         if self.trainer.gradient_checkpointing:
             return [[visit] for visit in rank_slice(visits, self.engine.rank, self.engine.world_size)]
         return [rank_slice(group, self.engine.rank, self.engine.world_size) for group in by_shape(visits, shape)]
 
     def agree(self, means: Tensor, step: int) -> Tensor:
-        """Sum the workers' contributions to a step's logged means, and check that all values and gradients are finite.
+        """Sum a step's metrics over all workers, and check that the metrics and the gradients are finite.
+
+        `means` is this worker's contribution to each metric's mean over the global batch. The result holds the means.
 
         Raises:
             NonFiniteLossError: a loss or gradient is NaN or infinite. All workers raise it and discard the step.
@@ -178,7 +187,10 @@ def velocity_errors(
     text: TextEmbeddings,
     guidance_scale: float,
 ) -> Tensor:
-    """Return the velocity errors (B,) for the latents `clean` noised with `noise`, both (B, C, F, H, W)."""
+    """Add noise to the latents `clean`, and return the mean squared error (B,) of the model's predicted velocity.
+
+    `clean` and `noise` have shape (B, C, F, H, W), and `sigma` (B,) holds the noise levels.
+    """
     with engine.autocast():
         velocity = backbone.predict_velocity(add_noise(clean, noise, sigma), sigma, text, guidance_scale)
     return velocity_error(velocity, velocity_target(clean, noise))

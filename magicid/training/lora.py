@@ -28,7 +28,9 @@ LoraState = dict[str, Tensor]  # name -> float32 CPU tensor
 
 
 def attach(transformer: nn.Module, target_modules: list[str] | str, rank: int, alpha: float) -> None:
-    """Freeze the base model, add both adapters in float32 and activate the policy. A second call has no effect.
+    """Freeze the base model, and add the trainable "policy" and frozen "reference" LoRAs in float32.
+
+    The policy is activated. A second call adds no further adapters.
 
     Raises:
         TrainingError: no module matches `target_modules`.
@@ -61,9 +63,9 @@ def parameters(transformer: nn.Module, adapter: str) -> dict[str, nn.Parameter]:
 
 
 def activate(transformer: nn.Module, adapter: AdapterName) -> None:
-    """Make one adapter the only active one, with gradients enabled for the policy only.
+    """Activate only the given adapter. Gradients stay enabled for "policy" and disabled for "reference".
 
-    PEFT's own switch would enable gradients for whichever adapter is active, even the reference.
+    PEFT's `set_adapter` alone would enable gradients for whichever adapter is active, even the reference.
     """
     for module in transformer.modules():
         if isinstance(module, BaseTunerLayer):
@@ -74,7 +76,10 @@ def activate(transformer: nn.Module, adapter: AdapterName) -> None:
 
 
 def initial_state(shapes: dict[str, tuple[int, ...]], seed: int) -> LoraState:
-    """Return a new LoRA that leaves the model unchanged: A is Kaiming-uniform as in PEFT (a = sqrt 5), B is zero."""
+    """Return the weights of a new LoRA that leaves the model's output unchanged.
+
+    As in PEFT, `lora_A` is Kaiming-uniform with a = sqrt(5), and `lora_B` is zero.
+    """
     state = {}
     for name, shape in shapes.items():
         if ".lora_A." in name:

@@ -1,18 +1,22 @@
 """The preference loss of Hybrid Preference Optimization (HPO), a variant of Diffusion-DPO.
 
-The MagicID paper prints its objective (equations 9 and 27) as E[beta log sigma(+z)] with
+Let e_w and e_l be the trained policy's squared velocity errors on a pair's winner and loser, and let e_w_ref and
+e_l_ref be the frozen reference model's errors. This module implements
 
-    z = (e_w - e_w_ref) - (e_l - e_l_ref),      e = squared error of the predicted velocity.
+    z = (e_w - e_w_ref) - (e_l - e_l_ref)
+    inside = -0.5 * beta * z
+    loss = -log sigmoid(inside)
 
-That cannot be meant literally: it has no lower bound, and its slope is largest for pairs that are already ranked
-correctly. The paper's own derivation (equations 5 to 8, as in Diffusion-DPO) gives
+The loss is ln 2 when policy and reference agree. Each pair's gradient is weighted by sigmoid(-inside), so wrongly
+ranked pairs count most.
 
-    loss = -log sigma(inside),      inside = -0.5 beta z,
+This follows the derivation in the MagicID paper (equations 5 to 8, as in Diffusion-DPO). The paper prints its final
+objective (equations 9 and 27) as E[beta * log sigmoid(+z)], which cannot be meant literally. That expression has no
+lower bound, and its slope is largest for pairs that are already ranked correctly.
 
-which this module implements. Here beta is inside the sigmoid, and a wrongly ranked pair gets the larger weight
-sigma(-inside). The paper's norm is a sum over millions of latent values, which would saturate the sigmoid immediately.
-As in public implementations of Diffusion-DPO, e is instead the *mean* over C, F, H and W in float32, with a large beta.
-The loss is ln 2 when policy and reference agree.
+The paper sums each error over millions of latent values, which would saturate the sigmoid immediately. Like public
+implementations of Diffusion-DPO, this module instead takes the *mean* over all latent values in float32, and uses a
+large beta.
 """
 
 from __future__ import annotations
@@ -32,12 +36,14 @@ class HpoLoss:
     gradient.
 
     Attributes:
-        loss: scalar, mean over pairs of -log sigma(inside); exactly ln 2 where policy and reference agree.
+        loss: the mean of -log sigmoid(inside) over the pairs, as a scalar. It is ln 2 if policy and reference agree.
         per_pair: the loss of each pair.
-        inside: -0.5 beta z; positive where the policy prefers the winner more than the reference does.
+        inside: the argument of the sigmoid in the loss. It is positive where the policy prefers the winner more than
+            the reference does.
         accuracy: 1 where inside > 0, else 0.
-        gradient_factor: sigma(-inside), the weight of the pair in the gradient, 0..1.
-        policy_winner, policy_loser, reference_winner, reference_loser: the four errors, mean squared velocity error.
+        gradient_factor: sigmoid(-inside), which is the pair's weight (0..1) in the gradient.
+        policy_winner, policy_loser, reference_winner, reference_loser: each model's mean squared velocity error on the
+            winner and on the loser.
     """
 
     loss: Tensor
@@ -72,8 +78,9 @@ def hpo_loss(
     equations 9 and 27 are not used as printed.
 
     Args:
-        beta: how strongly the policy is tied to the reference, scaled for mean errors. The gradient of one pair is 0.5
-            beta sigma(-inside) (d e_w - d e_l).
+        beta: how strongly the policy is tied to the reference. It must be large, because the errors are means rather
+            than sums. The gradient of one pair's loss is 0.5 * beta * HpoLoss.gradient_factor * grad(winner's error -
+            loser's error).
     """
     return hpo_loss_from_errors(
         velocity_error(policy_winner, target_winner),
@@ -87,7 +94,10 @@ def hpo_loss(
 def hpo_loss_from_errors(
     policy_winner: Tensor, policy_loser: Tensor, reference_winner: Tensor, reference_loser: Tensor, *, beta: float
 ) -> HpoLoss:
-    """Compute the HPO loss of B pairs from four `velocity_error` results, each (B,), which may be cached values."""
+    """Compute the HPO loss of B pairs from the policy's and the reference's errors on the winners and losers.
+
+    Each argument holds mean squared velocity errors of shape (B,). The reference's errors may come from a cache.
+    """
     reference_winner, reference_loser = reference_winner.detach(), reference_loser.detach()
     inside = -0.5 * beta * ((policy_winner - reference_winner) - (policy_loser - reference_loser))
     per_pair = F.softplus(-inside)  # -log sigma(x) = softplus(-x), without overflow

@@ -1,4 +1,4 @@
-"""Preference pairs as tensors, and the seeded order in which training visits them.
+"""Loads preference pairs as tensors, and decides which pairs and noise each training step uses.
 
 The pairs and the noise of a step are pure functions of the seed and the step number, so they are the same after a
 restart and for any number of workers. A pair has named `winner` and `loser` fields, so no code relies on positions in a
@@ -26,7 +26,7 @@ from magicid.storage import join, read_arrays, sha256_json
 class PairTensors:
     """A loaded pair. `winner` and `loser` are float32 latents (C, F, H, W), and `text` has batch dimension 1.
 
-    A photo clip keeps its photo's aspect ratio, so the two sides of a P_id pair may differ in H and W.
+    If the winner was made from a photo, it has that photo's aspect ratio, so winner and loser may differ in H and W.
     """
 
     pair_id: str
@@ -46,7 +46,10 @@ class Draw:
 
 @dataclass(frozen=True)
 class Visit:
-    """One use of a pair or clip in training. `number` counts its earlier uses."""
+    """One use of a pair or clip in a training batch.
+
+    `pair_id` is the id of the pair or clip, and `number` is how many times training has used it before.
+    """
 
     pair_id: str
     number: int
@@ -71,7 +74,7 @@ class PairStore:
 
     @property
     def kinds(self) -> dict[str, str]:
-        """The kind of each pair, keyed by pair id, in the order of selection."""
+        """Maps each pair id to the pair's kind, such as "P_id" (static) or "P_dy" (dynamic), in selection order."""
         return {pair_id: pair.kind for pair_id, pair in self._by_id.items()}
 
     @property
@@ -80,7 +83,12 @@ class PairStore:
         return sha256_json(self.kinds)
 
     def __getitem__(self, pair_id: str) -> PairTensors:
-        """Return a pair. Raises StorageError if it is unreadable, or TrainingError if its sides are incompatible."""
+        """Return the pair with this id.
+
+        Raises:
+            StorageError: a file of the pair cannot be read.
+            TrainingError: the winner's and loser's latents differ in their number of channels or frames.
+        """
         return self._cached_load(pair_id)
 
 
@@ -106,10 +114,14 @@ def _load(run: str, pairs: Mapping[str, Pair], pair_id: str) -> PairTensors:
 class PairOrder:
     """Decides which pairs each step trains on.
 
-    Static pairs (P_id) and dynamic pairs (P_dy) are shuffled separately in seeded epochs, so no pair is repeated before
-    all pairs of its kind were used. P_id gets a share of the visits proportional to its number of pairs, capped at
-    `static_share`. The share is counted over all steps so far, so it also holds for batch size 1. If there is only one
-    kind of pair, it gets every visit.
+    Static pairs (a photo against a generated clip) and dynamic pairs (all others) are shuffled separately, using
+    `seed`. No pair is repeated until all pairs of its kind have been used. The fraction of training samples that are
+    static pairs is
+
+        min(number of static pairs / number of pairs, static_share).
+
+    This fraction is maintained across steps rather than within each batch, so it also holds for batch size 1. If there
+    is only one kind of pair, that kind fills every batch. `kinds` maps each pair id to its kind.
     """
 
     kinds: dict[str, str]
@@ -122,7 +134,10 @@ class PairOrder:
             raise TrainingError("there are no pairs to train on", "check why pair selection dropped the clips")
 
     def batch(self, step: int) -> list[Visit]:
-        """Return the global batch of a step (counted from 0), which does not depend on the number of workers."""
+        """Return the pairs that all workers together train on at `step` (counted from 0).
+
+        The result does not depend on the number of workers.
+        """
         static = [pair_id for pair_id, kind in self.kinds.items() if kind == STATIC_PAIR]
         dynamic = [pair_id for pair_id, kind in self.kinds.items() if kind != STATIC_PAIR]
         share = Fraction(len(static), len(self.kinds))
@@ -136,12 +151,15 @@ class PairOrder:
 
 
 def visits_of_step(clip_ids: Sequence[str], batch_size: int, seed: int, step: int) -> list[Visit]:
-    """Return the global batch of a step that trains on single clips, which are reshuffled in seeded epochs."""
+    """Return the clips that all workers together train on at `step`. Each epoch reshuffles the clips using `seed`."""
     return _visits(clip_ids, seed, "clips", range(step * batch_size, (step + 1) * batch_size))
 
 
 def _visits(ids: Sequence[str], seed: int, stream: str, indices: range) -> list[Visit]:
-    """Return the visits at `indices` in an endless sequence of seeded permutations of `ids`."""
+    """Return the items at positions `indices` of an endless sequence that repeats `ids`, reshuffled in each epoch.
+
+    The shuffling is determined by `seed` and by `stream`, a name that gives each sequence its own order.
+    """
     visits = []
     for index in indices:
         epoch, position = divmod(index, len(ids))
@@ -151,7 +169,7 @@ def _visits(ids: Sequence[str], seed: int, stream: str, indices: range) -> list[
 
 
 def rank_slice(visits: Sequence[Visit], rank: int, world_size: int) -> list[tuple[Visit, float]]:
-    """Return one worker's share of a batch as (visit, weight) pairs. All workers get equally many.
+    """Return one worker's share of a batch, as (item, loss weight) tuples. All workers get the same number of items.
 
     If the batch does not divide evenly, it is padded with repeats of weight 0, because under ZeRO-3 every worker must
     run the same number of forward passes.
@@ -162,7 +180,7 @@ def rank_slice(visits: Sequence[Visit], rank: int, world_size: int) -> list[tupl
 
 
 def by_shape(visits: Sequence[Visit], shape: Callable[[Visit], object]) -> list[list[Visit]]:
-    """Group visits by shape, so that each group can be stacked. The order of the visits is preserved."""
+    """Group a batch's pairs or clips by their latents' shape, so that each group can be stacked. Order is preserved."""
     groups: dict[object, list[Visit]] = {}
     for visit in visits:
         groups.setdefault(shape(visit), []).append(visit)
@@ -172,13 +190,15 @@ def by_shape(visits: Sequence[Visit], shape: Callable[[Visit], object]) -> list[
 def draw(
     seed: int, key: str, number: int, shape: Sequence[int], shift: float, noise_range: tuple[float, float] = (0.0, 1.0)
 ) -> Draw:
-    """Return draw `number` of the noise level and noise for the pair or clip `key`. This is a pure function.
+    """Sample a noise level and a noise tensor for the pair or clip with the id `key`.
 
-    The noise level does not depend on the shape, so both sides of a pair always share it.
+    The same arguments always give the same result, and each `number` gives a different sample for that id.
+
+    The noise level does not depend on the shape, so the winner and loser of a pair always share it.
 
     Args:
         shape: the shape (C, F, H, W) of the latents.
-        shift, noise_range: see `shifted_sigma`.
+        shift, noise_range: the timestep shift and the range (within 0..1) of the noise level's distribution.
     """
     random = generator(seed, "draw", key, number)
     uniform = torch.rand((), generator=random, dtype=torch.float64)
@@ -192,11 +212,14 @@ def draws(
     shift: float,
     noise_range: tuple[float, float] = (0.0, 1.0),
 ) -> Draw:
-    """Stack the results of `draw` for several (key, number) pairs into sigma (B,) and noise (B, C, F, H, W)."""
+    """Sample noise levels (B,) and noise (B, C, F, H, W) for a batch, by calling `draw` for each (id, number) key."""
     drawn = [draw(seed, key, number, shape, shift, noise_range) for key, number in keys]
     return Draw(torch.stack([item.sigma for item in drawn]), torch.stack([item.noise for item in drawn]))
 
 
 def draw_number(visit_number: int, noise_draws: int) -> int:
-    """Return the draw that a visit uses: cycle through `noise_draws` fixed draws, or take a new one if that is 0."""
+    """Return which noise sample to use for a pair that training has already used `visit_number` times.
+
+    A pair cycles through `noise_draws` fixed samples. If `noise_draws` is 0, every use gets a new sample.
+    """
     return visit_number % noise_draws if noise_draws else visit_number

@@ -37,7 +37,7 @@ def train_sft(
     on_log: Callable[[LogRow], None] = lambda row: None,
     on_step: Callable[[int], None] = lambda step: None,
 ) -> TrainingResult:
-    """Train a new LoRA to reconstruct static clips from their captions, by the mean squared velocity error.
+    """Train a new LoRA to generate each photo's static clip from its caption, with the flow-matching loss.
 
     All workers must call this function with the same arguments. Up to rounding, the result does not depend on the
     number of workers.
@@ -87,14 +87,15 @@ def train_sft(
 def shown_in_step(clips: Mapping[K, Tensor], settings: recipe.Sft, step: int) -> Mapping[K, Tensor]:
     """Return the latents that a step trains on.
 
-    An evenly spread fraction `sft.pictures` of the steps uses only the first latent frame of each clip.
+    Some steps train on single images, and get only the first latent frame of each clip. `settings.pictures` is the
+    fraction of such steps, which are spread evenly over the training.
     """
     pictures = int((step + 1) * settings.pictures) > int(step * settings.pictures)
     return {name: latents[..., :1, :, :] for name, latents in clips.items()} if pictures else clips
 
 
 def first_frames(latents: Tensor, frames: int) -> Tensor:
-    """Return the latents (C, F', H, W) of a photo clip's first `frames` frames, or all latents if `frames` is 0.
+    """Shorten a photo clip's latents (C, F, H, W) to those of its first `frames` video frames. 0 keeps all frames.
 
     The VAEs are causal and a photo clip is static, so the result equals the latents of a shorter photo clip.
     """
@@ -102,7 +103,7 @@ def first_frames(latents: Tensor, frames: int) -> Tensor:
 
 
 def batch_of_step(clip_ids: list[str], settings: recipe.Sft, step: int) -> list[Visit]:
-    """Return the global batch of an SFT step."""
+    """Return the photo clips that all workers together train on at `step`."""
     return visits_of_step(clip_ids, settings.batch_size, settings.seed, step)
 
 

@@ -20,7 +20,7 @@ from magicid.video_models.base import VideoModel
 
 @lru_cache(maxsize=1)
 def known() -> dict[str, VideoModel]:
-    """Return the `MODEL` of each module in this package, keyed by its `backbone.kind` in recipes."""
+    """Return all supported video models, keyed by the name that recipes use in `backbone.kind`."""
     names = sorted({module.name for module in pkgutil.iter_modules(__path__)} - {"base", "whole_text"})
     models = [importlib.import_module(f"{__name__}.{name}").MODEL for name in names]
     return {model.kind: model for model in models}
@@ -34,12 +34,12 @@ def get(kind: str) -> VideoModel:
 
 
 def check_folder(folder: Path, kind: str) -> None:
-    """Raise BackboneError unless the folder is a diffusers pipeline of that kind of model."""
+    """Raise BackboneError unless `folder` holds a diffusers pipeline of the video model named `kind`."""
     check_index(read_index(folder), kind, str(folder))
 
 
 def check_index(index: Mapping[str, Any], kind: str, folder: str) -> None:
-    """Raise BackboneError unless a folder's model_index.json is of that kind of model."""
+    """Raise BackboneError unless `index`, a parsed model_index.json, describes the video model named `kind`."""
     expected = get(kind)
     if expected.holds(index):
         return

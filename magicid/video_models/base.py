@@ -22,7 +22,8 @@ Layers = Mapping[str, tuple[str, ...]]
 def unshifted_sigmas(steps: int) -> list[float]:
     """Return the noise levels at which the sampling steps begin, before the shift: 1, 1 - 1/steps, ..., 1/steps.
 
-    The authors of Wan and of HunyuanVideo both space their steps like this, and few-step LoRAs are trained for it.
+    The authors of Wan and of HunyuanVideo both space their steps like this, and few-step LoRAs are trained for this
+    spacing.
     """
     return [1 - step / steps for step in range(steps)]
 
@@ -56,7 +57,7 @@ class AdaptedLayers(Protocol):
 
 @dataclass(frozen=True)
 class Parameters:
-    """The parameter counts of a video model's parts. For a model with experts, `transformer` counts one expert."""
+    """The parameter counts of a video model's parts. If it has several transformers, `transformer` counts only one."""
 
     transformer: float
     vae: float
@@ -88,10 +89,10 @@ class MemoryProfile:
     The defaults are HunyuanVideo's.
 
     Attributes:
-        forward: peak of a forward pass without gradients, per token and hidden dimension, in 16 bits.
-        backward: peak of recomputing and differentiating one block, likewise.
-        decoding: peak of the VAE, per pixel of a frame or tile, in the dtype in which the authors run it.
-        tile_pixels: the pixels of a tile.
+        forward: the peak of a 16-bit forward pass without gradients, per token and hidden dimension.
+        backward: the peak of recomputing and differentiating one block in 16 bits, per token and hidden dimension.
+        decoding: peak of the VAE, per pixel of a frame or tile, in the dtype in which the model's authors run the VAE.
+        tile_pixels: the number of pixels in one VAE tile.
         always_tiled: whether the VAE uses tiles regardless of `backbone.tile_vae`.
         first_frame_gradient: peak of decoding only the first frame with a gradient, per pixel.
         frames_gradient: peak of decoding five or more frames with a gradient, per pixel and frame.
@@ -134,18 +135,19 @@ class VideoModel(ABC):
         text_parts: the pipeline's text encoder and tokenizer folders. The first is an encoder.
         vae_dtype, text_dtype: the dtypes in which the authors run the VAE and the text encoders, if not bfloat16.
         configuration: the default values of the transformer settings that `forward_flops` reads.
-        blocks: the configuration keys that give the number of blocks of each kind.
+        blocks: the transformer's configuration keys that give its number of blocks, one key per block type.
         in_8_bits: the fraction of the transformer's weights that `backbone.storage_dtype = "float8"` stores in 8 bits.
         published: the known checkpoints, with the default first.
         licence: the licence of those checkpoints, which a user must accept.
         text_tokens: the maximum text length, in tokens, that the model was trained on.
         sampling: the authors' sampling settings, which are the defaults for recipes.
-        revision: counts the corrections that changed this model's clips or text embeddings by more than rounding. It is
-            part of their ids, so that cached results of an earlier revision are not reused.
+        revision: a version number that increases whenever a fix changes this model's clips or text embeddings by more
+            than rounding. It is part of their ids, so that cached results of an earlier revision are not reused.
         frame_step, pixel_step: a clip has k * `frame_step` + 1 frames, and its sides are multiples of `pixel_step` px.
-        comfyui: maps each diffusers block list to its original name and layers, which ComfyUI uses.
-        text_layers: a regular expression that is searched in the transformer's layer names to find the text-only
-            layers. In all other layers, the video tokens come first.
+        comfyui: maps the name of each list of blocks in diffusers to the block and layer names of the authors' original
+            model. ComfyUI uses the original names.
+        text_layers: a regular expression that matches part of the name of each text-only transformer layer. In all
+            other layers, the video tokens come first.
     """
 
     kind: str
@@ -171,16 +173,19 @@ class VideoModel(ABC):
     text_layers: str
 
     def width(self, transformer: Mapping[str, Any]) -> int:
-        """Return the hidden size of a transformer whose settings override the defaults in `configuration`."""
+        """Return the transformer's hidden size. Settings missing from `transformer` default to the model's own."""
         settings = {**self.configuration, **transformer}
         return int(settings["num_attention_heads"] * settings["attention_head_dim"])
 
     def holds(self, index: Mapping[str, Any]) -> bool:
-        """Return whether a pipeline folder with this model_index.json contains this model."""
+        """Return whether `index`, a pipeline folder's parsed model_index.json, describes this model."""
         return index.get("_class_name") == self.pipeline
 
     def published_as(self, location: str) -> Published:
-        """Return the checkpoint whose repository is named like this folder, or else the default checkpoint."""
+        """Return the published checkpoint whose Hub repository has the same name as the folder `location`.
+
+        If no name matches, return the model's default checkpoint.
+        """
         name = location.rstrip("/").rsplit("/", 1)[-1]
         return next(
             (checkpoint for checkpoint in self.published if checkpoint.repository.endswith(f"/{name}")),
@@ -215,7 +220,11 @@ class VideoModel(ABC):
         return self.true_guidance(sampling) > 1
 
     def boundary(self, index: Mapping[str, Any]) -> float:
-        """Return the noise level (0..1) at and above which the first expert is used, given model_index.json."""
+        """Return the noise level (0..1) at which a model with two transformers (experts) switches between them.
+
+        The first expert is used at and above this level. `index` is the parsed model_index.json. A model with one
+        transformer returns 0.
+        """
         return 0.0
 
     @abstractmethod
@@ -223,15 +232,18 @@ class VideoModel(ABC):
         """Return random float32 text embeddings with batch size 1, for a transformer with this configuration."""
 
     def guidance_inputs(self, config: Any, guidance_scale: float | Tensor, latents: Tensor) -> dict[str, Tensor]:
-        """Return the transformer's embedded-guidance arguments in the latents' dtype. By default there are none."""
+        """Return the keyword arguments that pass the guidance scale to a guidance-distilled transformer.
+
+        The tensors have the latents' dtype. The default implementation returns no arguments.
+        """
         return {}
 
     def timesteps(self, timesteps: Tensor, latents: Tensor) -> Tensor:
-        """Convert the timesteps (B,), in 0..1000, of latents (B, C, F, H, W) to the shape the transformer expects."""
+        """Convert timesteps (B,), with values in 0..1000, to the shape that the transformer expects for `latents`."""
         return timesteps
 
     def set_steps(self, scheduler: Any, steps: int) -> None:
-        """Give a flow-match scheduler the authors' noise levels for this number of steps."""
+        """Set a flow-match scheduler to the noise levels that the model's authors use for this number of steps."""
         scheduler.set_timesteps(sigmas=unshifted_sigmas(steps))
 
     # ---- latents -------------------------------------------------------------------------------------------------
@@ -249,7 +261,7 @@ class VideoModel(ABC):
 
     @abstractmethod
     def to_vae_scale(self, latents: Tensor, vae: Any) -> Tensor:
-        """Invert `to_transformer_scale`."""
+        """Scale latents from the transformer's range back to the VAE's, given the VAE's configuration."""
 
     # ---- cost ----------------------------------------------------------------------------------------------------
 
@@ -257,7 +269,8 @@ class VideoModel(ABC):
     def forward_flops(self, transformer: Mapping[str, Any], video_tokens: int, text_tokens: int) -> Flops:
         """Count the operations of one forward pass on one clip, given the transformer's configuration.
 
-        Only terms that grow with the clip and the number of blocks are counted. The rest is below 1% in a real model.
+        Only terms that grow with the clip and the number of blocks are counted. The other terms are below 1% of the
+        total in a full-size model.
         """
 
     def memory_profile(self, transformer: Mapping[str, Any]) -> MemoryProfile:

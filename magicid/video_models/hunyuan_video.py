@@ -1,7 +1,7 @@
 """HunyuanVideo (arXiv 2412.03603), with 13 billion parameters.
 
-Guidance is distilled into the transformer: `guidance_scale` is an embedded input (1000 times its value), so a step
-takes one forward pass. True classifier-free guidance (`true_cfg_scale` > 1) can be added, but is off by default, as the
+Guidance is distilled into the transformer: it receives 1000 * `guidance_scale` as an input, so a sampling step takes
+one forward pass. True classifier-free guidance (`true_cfg_scale` > 1) can be added, but is off by default, as the
 authors intend.
 """
 
@@ -104,7 +104,7 @@ class HunyuanVideo(VideoModel):
         return {"encoder_hidden_states": tokens, "encoder_attention_mask": mask, "pooled_projections": pooled}
 
     def call_arguments(self, text: TextEmbeddings, sampling: Guidance) -> dict[str, Any]:
-        """Return the pipeline's arguments for the prompt, the negative prompt and both kinds of guidance."""
+        """Return the pipeline's arguments for both prompts (positive and negative) and for the guidance scales."""
         names = _ARGUMENTS | {f"negative_{ours}": f"negative_{theirs}" for ours, theirs in _ARGUMENTS.items()}
         return {
             **{names[name]: tensor for name, tensor in text.items()},
@@ -113,7 +113,7 @@ class HunyuanVideo(VideoModel):
         }
 
     def true_guidance(self, sampling: Guidance, expert: int = 0) -> float:
-        """Return `true_cfg_scale`, which is separate from the embedded guidance."""
+        """Return the classifier-free guidance scale, `true_cfg_scale`. HunyuanVideo's `guidance_scale` is separate."""
         return sampling.true_cfg_scale
 
     def random_text(self, transformer: Mapping[str, Any], tokens: int, device: torch.device) -> TextEmbeddings:
@@ -127,7 +127,7 @@ class HunyuanVideo(VideoModel):
         }
 
     def guidance_inputs(self, config: Any, guidance_scale: float | Tensor, latents: Tensor) -> dict[str, Tensor]:
-        """Return the embedded guidance of each row, if the transformer takes one."""
+        """Return the transformer's `guidance` input, 1000 * `guidance_scale` per clip, if it has such an input."""
         import torch
 
         if not config["guidance_embeds"]:
@@ -161,8 +161,13 @@ class HunyuanVideo(VideoModel):
     def forward_flops(self, transformer: Mapping[str, Any], video_tokens: int, text_tokens: int) -> Flops:
         """Count the operations of one forward pass on one clip.
 
-        With hidden size h and MLP ratio r, every video and text token passes 4 h^2 attention weights and 2 r h^2
-        feed-forward weights in each block, and attends to all tokens. The text first passes the refiner, where r is 4.
+        With hidden size h, MLP ratio r, and tokens = video_tokens + text_tokens:
+
+            linear = 2 * (blocks * tokens * (4 + 2 * r) * h^2 + refiner blocks * text_tokens * 12 * h^2)
+            attention = 4 * blocks * tokens^2 * h
+
+        Each block has 4 * h^2 attention weights and 2 * r * h^2 feed-forward weights. The refiner blocks process only
+        the text, and have r = 4.
         """
         width = transformer["num_attention_heads"] * transformer["attention_head_dim"]
         blocks = transformer["num_layers"] + transformer["num_single_layers"]

@@ -1,8 +1,11 @@
 """Wan 2.1 text-to-video (arXiv 2503.20314), with 14 or 1.3 billion parameters.
 
-Wan has no embedded guidance: `guidance_scale` is classifier-free guidance (two forwards per step when above 1). It is
-sampled at its authors' timesteps, but with Euler steps instead of their default solver UniPC: steering changes the
-latents between steps, which a multistep solver's history does not allow for, and few-step LoRAs expect Euler.
+For Wan, `guidance_scale` is ordinary classifier-free guidance, which takes two forward passes per step if it is above
+1.
+
+Sampling uses the authors' timesteps, but takes Euler steps instead of using their default solver, UniPC. One reason is
+that steering changes the latents between steps, which would invalidate a multistep solver's history. The other is that
+few-step LoRAs expect Euler steps.
 """
 
 from __future__ import annotations
@@ -90,7 +93,10 @@ class Wan21(VideoModel):
     text_layers = r"condition_embedder|attn2\.to_[kv]"
 
     def holds(self, index: Mapping[str, Any]) -> bool:
-        """Return whether the index is Wan 2.1's. Wan 2.2 has the same class, plus experts or per-token timesteps."""
+        """Return whether `index`, a parsed model_index.json, describes Wan 2.1.
+
+        Wan 2.2 uses the same pipeline class, but its index also enables a second transformer or per-token timesteps.
+        """
         is_wan22 = index.get("boundary_ratio") is not None or index.get("expand_timesteps")
         return super().holds(index) and not is_wan22
 
@@ -143,8 +149,11 @@ class Wan21(VideoModel):
     def forward_flops(self, transformer: Mapping[str, Any], video_tokens: int, text_tokens: int) -> Flops:
         """Count the operations of one forward pass on one clip.
 
-        In each block, the video attends to itself and to the text. With hidden size h, six layers of h^2 weights and
-        the feed-forward layer process the video, and two layers of h^2 weights process the text.
+        In each block, the video attends to itself and to the text. Six attention projections and the feed-forward layer
+        process the video, and two projections process the text. With hidden size h:
+
+            linear = 2 * blocks * (video_tokens * (6 * h^2 + 2 * h * ffn_dim) + text_tokens * 2 * h^2)
+            attention = 4 * blocks * video_tokens * (video_tokens + text_tokens) * h
         """
         width = transformer["num_attention_heads"] * transformer["attention_head_dim"]
         blocks = transformer["num_layers"]

@@ -36,11 +36,11 @@ class Wan22(Wan21):
     }
 
     def holds(self, index: Mapping[str, Any]) -> bool:
-        """Return whether the index describes a WanPipeline with a boundary between two transformers."""
+        """Return whether `index`, a parsed model_index.json, describes a WanPipeline with two transformers."""
         return index.get("_class_name") == self.pipeline and index.get("boundary_ratio") is not None
 
     def boundary(self, index: Mapping[str, Any]) -> float:
-        """Return the noise level that separates the experts, which is 0.875 for the published weights."""
+        """Return the noise level below which the low-noise transformer takes over (0.875 for the published weights)."""
         return float(index["boundary_ratio"])
 
     def call_arguments(self, text: TextEmbeddings, sampling: Guidance) -> dict[str, Any]:

@@ -50,11 +50,15 @@ class Wan22Small(Wan21):
     pixel_step = 32  # 16 pixels per latent pixel, and 2 latent pixels per patch
 
     def holds(self, index: Mapping[str, Any]) -> bool:
-        """Return whether the index describes a WanPipeline with one timestep per token."""
+        """Return whether `index`, a parsed model_index.json, describes a WanPipeline with one timestep per token."""
         return index.get("_class_name") == self.pipeline and bool(index.get("expand_timesteps"))
 
     def memory_profile(self, transformer: Mapping[str, Any]) -> MemoryProfile:
-        """Return the activation memory. Each token has its own modulation, which Wan 2.1 has once per clip."""
+        """Return the model's activation memory.
+
+        The blocks need more memory than Wan 2.1's, because the timestep modulation is computed per token instead of per
+        clip.
+        """
         blocks = super().memory_profile(transformer)
         return replace(
             blocks,
@@ -67,7 +71,7 @@ class Wan22Small(Wan21):
         )
 
     def timesteps(self, timesteps: Tensor, latents: Tensor) -> Tensor:
-        """Expand timesteps from (B,) to (B, tokens). Without an input image, a row's tokens share one noise level."""
+        """Repeat each clip's timestep for all of its tokens, which expands (B,) to (B, tokens)."""
         frames, height, width = latents.shape[2:]
         return timesteps[:, None].expand(-1, frames * (height // 2) * (width // 2))
 

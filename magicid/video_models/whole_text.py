@@ -19,8 +19,8 @@ _HIDDEN, _MASK = "encoder_hidden_states", "encoder_attention_mask"
 class WholeTextRotary(NamedTuple):
     """Rotary embeddings whose type signals that the texts of this forward pass have no padding.
 
-    They are the only argument that reaches every block unchanged. The signal therefore stays correct when gradient
-    checkpointing recomputes a block after other forward passes.
+    The rotary embeddings carry this signal because they are the only argument that reaches every block unchanged. The
+    signal therefore stays correct when gradient checkpointing recomputes a block after other forward passes.
     """
 
     cos: Tensor
