@@ -26,7 +26,7 @@ def hook(module: str, name: str):
 
 @hook("magicid.planning.fitting", "_needs")
 def estimate_at_full_size(needs, instance, args, kwargs):
-    """Estimate memory for the published models and the shipped clip size. Narrow layers would need no savings."""
+    """Estimate memory for the published models and the shipped clip size. Scaled-down models need no savings."""
     from magicid import recipe as recipes
     from magicid.planning.sizes import published_sizes
 
@@ -50,8 +50,8 @@ def show_a_face(decode, backbone, args, kwargs):
     return (0.9 * picture + 0.1 * clips).astype(np.uint8)
 
 
-@hook("serve.replica.deployment", "own_device")
-def compute_on_the_cpu(own_device, instance, args, kwargs):
+@hook("serve.replica.deployment", "assigned_device")
+def compute_on_the_cpu(assigned_device, instance, args, kwargs):
     """A replica refuses to start if Ray gives it a GPU that torch cannot use."""
     return "cpu"
 
@@ -71,7 +71,7 @@ def observe(module: str, name: str, event: str) -> None:
 observe("ray_jobs.clips.stages", "GenerateClips.__init__", "generator")
 observe("ray_jobs.clips.stages", "ScoreSemantics.__init__", "scorer")
 observe("ray_jobs.training.worker", "TrainingWorker.__init__", "trainer")
-observe("serve.replica.deployment", "own_device", "replica")
+observe("serve.replica.deployment", "assigned_device", "replica")
 observe("magicid.backbones.offload", "apply_group_offloading", "offloaded_text_encoder")
 observe("magicid.backbones.offload", "_to_host", "offloaded_activations")
 observe("diffusers.models.autoencoders.autoencoder_kl_wan", "AutoencoderKLWan.tiled_decode", "tiled_decode")
