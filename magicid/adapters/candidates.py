@@ -3,7 +3,7 @@
 The best checkpoint is not always the last. Each saved checkpoint generates a few clips with the same prompts and seeds
 as the SFT adapter's clips, so that adapters are compared on matched clips.
 
-Matching needs about 1/40 of the clips that independent seeds would need, because a clip's face similarity has a
+Matching needs far fewer clips than independent prompts and seeds would, because a clip's face similarity has a
 standard deviation of 0.03 between two adapters but 0.16 between prompts. These figures were measured on eight people of
 the face world (the cartoon test setup), with the face recogniser used for the published results
 (docs/results/test-captions.parquet, steps 145 and 170).

@@ -43,8 +43,8 @@ class Sft(Section):
     moving: int = Field(
         0,
         ge=0,
-        description="Number of panned copies of each photo. Only the laboratory uses it; in a run it is without "
-        "effect.",
+        description="Number of panned copies of each photo. It has no effect in a run; only the experiments in "
+        "`magicid.laboratory` use it.",
     )
     frames: int = Field(
         0,
@@ -59,7 +59,10 @@ class Sft(Section):
         description="Fraction of the steps that train on single frames, which are much cheaper. The paper uses 0.",
     )
     tokens: int = Field(
-        0, ge=0, description="Must be 0 in a run. Only the laboratory trains MagicMe's extended tokens."
+        0,
+        ge=0,
+        description="Must be 0 in a run. The experiments in `magicid.laboratory` use it for the number of learned "
+        "identity tokens, as in the MagicMe method.",
     )
     seed: int = Field(0, description="Seed of the noise and of the data order.")
 

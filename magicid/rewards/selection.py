@@ -17,8 +17,7 @@ adapter then also gets a still copy, which repeats its first frame and competes 
 
 Both settings were measured on the eight test people of docs/results.md, with 36 clips per person:
 
-- Across all prompts, winner and loser have the same prompt in only 7% of the pairs. In 38% of the pairs, the winner
-  moves more than is usual for clips of its own prompt.
+- Across all prompts, winner and loser have the same prompt in only 7% of the pairs.
 - Within each prompt, a person gets about 30 pairs. In 71% of them the loser is a still copy, so winner and loser differ
   in little but motion.
 
