@@ -68,7 +68,7 @@ def test_it_runs_without_ray_and_reward_models(tmp_path: Path) -> None:
 def test_the_gpu_tests_run_without_ray_and_reward_models(tmp_path: Path) -> None:
     absent = ABSENT - {"onnx"} | {"hypothesis", "sqlalchemy"}
     said = run_without(absent, tmp_path, "pytest", "--collect-only", *gpu.arguments())
-    for tested in ("plain_pipeline", "attention_backends", "mixed_batch", "moves_the_adapter"):
+    for tested in ("plain_pipeline", "attention_backends", "mixed_batch", "updates_the_adapter"):
         assert tested in said
 
 

@@ -80,8 +80,8 @@ def test_a_close_portrait_is_detected_after_zooming_out(model, embeddings) -> No
     side = int(1.1 * max(x2 - x1, y2 - y1))
     close = picture[max(0, y1 - side // 20) :, max(0, x1 - side // 20) :][:side, :side]
     large = np.asarray(Image.fromarray(close).resize((1600, 1600)))
-    usual, _ = model._faces._usual_boxes(large)
-    boxes, landmarks = model._faces._close_boxes(large)
+    usual, _ = model._faces._detect(large)
+    boxes, landmarks = model._faces._detect_close_up(large)
     assert len(boxes) == 1
     assert np.abs(boxes[0, :4] - usual[0, :4]).max() < 160
     (embedding,) = model._recognise([large], landmarks)
