@@ -19,6 +19,7 @@ from pydantic.fields import FieldInfo
 from magicid import markdown
 from magicid import recipe as recipes
 from magicid.planning import fitting, plan
+from magicid.planning.costs import Costs
 from magicid.planning.sizes import published_sizes
 
 ROOT = Path(__file__).parent.parent
@@ -353,11 +354,13 @@ def gpu_details() -> str:
 
 def hours() -> str:
     kinds = (plan.PERSON, plan.EVALUATION, plan.CLASS_WORD)
-    rows = [
-        [f"`{recipe.name}`", *(f"{plan.plan(recipe).hours(kind):.1f}" for kind in kinds)] for recipe in _gpu_recipes()
-    ]
+    rows = []
+    for recipe in _gpu_recipes():
+        planned = plan.plan(recipe)
+        video_seconds = Costs(recipe, published_sizes(recipe)).clip() / planned.speed
+        rows.append([f"`{recipe.name}`", *(f"{planned.hours(kind):.1f}" for kind in kinds), f"{video_seconds:.0f} s"])
     heads = ["Recipe", "One person", "That person's evaluation", "Base-model clips, once per class word"]
-    return table(heads, rows, left=1)
+    return table([*heads, "One served video"], rows, left=1)
 
 
 def generated_files() -> dict[str, str]:

@@ -212,8 +212,15 @@ class Study:
     ) -> dict[int, list[LoraState]]:
         """Train and evaluate an SFT adapter for each person, or load the saved adapters if the results already exist.
 
-        The adapters are evaluated after the steps in `at` and `starts`. `starts` lists the steps from which preference
-        training continues. The result maps at least those steps to one adapter per person.
+        Args:
+            method: The method's name in the result tables. "magicme" trains identity tokens instead of a plain LoRA.
+            at: The steps after which the adapters are evaluated.
+            starts: The steps from which preference training will continue. They are evaluated too.
+            captions: Whether each photo has its own caption instead of one shared prompt.
+            pictures: The fraction of steps that train on single frames.
+
+        Returns:
+            For each step in `starts`, one adapter per person. Other evaluated steps may be included.
         """
         at = sorted({*at, *starts})
         setting = f"sft.pictures={pictures:g}" if pictures else ""

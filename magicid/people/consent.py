@@ -210,10 +210,10 @@ def _remove_rows_of_deleted_people(run: str) -> list[str]:
 
 
 def _anonymize(run: str, identity_id: str, *, withdraws: bool) -> int:
-    """Ensure that a deleted person's latest consent event is anonymous, and return its sequence number.
+    """Append a consent event without personal details for a deleted person, and return its sequence number.
 
-    If `withdraws` is true, that event is a withdrawal. Return 0 if the person has no events and `withdraws` is false,
-    because nothing has to be stored then.
+    The event records a withdrawal if `withdraws` is true or the person had already withdrawn. Nothing is appended if
+    such an event is already the latest. Return 0 if the person has no events and `withdraws` is false.
     """
     person = tombstone(identity_id)
     while True:

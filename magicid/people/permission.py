@@ -185,10 +185,11 @@ def is_deleted(run: str, identity_id: str) -> bool:
 def rows_as_known(
     rows: Iterable[ManifestRow], known: Iterable[str], deleted: Collection[str] = ()
 ) -> list[ManifestRow]:
-    """Give the ids in manifest rows the spelling that the run uses, so that a change of case creates no new person.
+    """Give the ids in manifest rows the spelling that the run uses, so that another spelling creates no new person.
 
-    Earlier versions of magicid read a spreadsheet cell that displays 0007 as the id 7. If the run already knows the id
-    7, that row continues to use it, unless another row in the manifest has the id 7.
+    Spellings can differ in letter case or in leading zeros. Zeros matter because earlier versions of magicid read a
+    spreadsheet cell that displays 0007 as the id 7. If the run knows the id 7 or has deleted that person, the row 0007
+    gets the id 7, unless another row in the manifest has it.
 
     Args:
         known: The ids in the run.

@@ -49,8 +49,8 @@ class Rewards(Section):
     """The three reward models."""
 
     identity: str = Field(
-        description="Face models for the identity reward: an insightface folder (detector and ArcFace), or "
-        "`world:identity`."
+        description="Face models for the identity reward: a folder with a detector and a recogniser in ONNX "
+        "format, such as `models/auraface`, or `world:identity`."
     )
     motion: str = Field(description="Optical-flow model for the motion reward: a RAFT folder, or `world:motion`.")
     semantics: str = Field(

@@ -19,7 +19,9 @@ class Evaluation(Section):
 
     clips: int = Field(40, ge=0, description="Held-out clips per identity and training stage. 0 skips the evaluation.")
     identity: str = Field(
-        "", description="Face models for the metrics: an insightface folder that differs from `rewards.identity`."
+        "",
+        description="Face models for the metrics: a folder with a detector and a recogniser in ONNX format, such as "
+        "`models/sface`. The recogniser must differ from that of `rewards.identity`.",
     )
     verified: float | None = Field(
         None,

@@ -28,7 +28,7 @@ class Identities(Section):
         ge=-1,
         le=1,
         description="A photo is skipped if the cosine similarity between its face and the person's other photos is "
-        "below this.",
+        "below this. The report also warns about an adapter whose clips have a lower face similarity than this.",
     )
     caption_question: str = Field(
         "Describe this picture in one short sentence.",

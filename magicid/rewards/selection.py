@@ -2,8 +2,8 @@
 
 Each clip has three rewards: identity (face similarity), motion and prompt following. There are two kinds of pair:
 
-1. In a static pair, a photo repeated as a still clip wins against a base model clip with a lower identity reward. The
-   loser's motion reward may exceed the winner's by at most `selection.motion_tolerance`.
+1. In a static pair, a clip that only repeats one of the person's photos wins against a base model clip with a lower
+   identity reward. The loser's motion reward may exceed the winner's by at most `selection.motion_tolerance`.
 2. Dynamic pairs come from Pareto fronts. A clip dominates another if it is better in all three rewards. Winners come
    from the upper front, which holds the clips that no clip dominates. Losers come from the lower front, which holds the
    clips that dominate no clip.
@@ -13,9 +13,9 @@ records a reason for everything that it drops.
 
 The paper compares clips across all prompts, but the prompt determines how much a clip moves, so such pairs teach little
 about motion. With `selection.fronts = "prompt"`, only clips of the same prompt are compared. Each clip of the SFT
-adapter then also gets a still copy, which repeats its first frame and competes with the other clips.
+adapter then also gets a still copy, which repeats its first frame and competes in the dynamic pairs.
 
-Both settings were measured on the eight test people of docs/results.md, with 36 clips per person:
+The two ways of comparing were measured on the eight test people of docs/results.md, with 36 clips per person:
 
 - Across all prompts, winner and loser have the same prompt in only 7% of the pairs.
 - Within each prompt, a person gets about 30 pairs. In 71% of them the loser is a still copy, so winner and loser differ

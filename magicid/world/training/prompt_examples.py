@@ -29,6 +29,9 @@ POSE_SPREAD = np.array([3.5, 2.2, 0.39, 0.23, 0.11, 0.1, 0.21], dtype=np.float32
 class Examples:
     """A training batch of B clips, each with three questions, their answers and the clip's ground truth.
 
+    The questions are for the prompt rating model. Each asks it either to rate how well the clip matches a prompt, or
+    to describe the clip.
+
     ``pose`` (B, F, 7) holds each frame's head pose, standardized with POSE_MEAN and POSE_SPREAD. ``asked`` (B, 3, 2)
     holds the action index and the place index that each question names. The action index is STILL_CLASS if the question
     names no action. Both indices are IGNORE if the question asks for a description instead of a rating.
