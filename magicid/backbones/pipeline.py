@@ -45,8 +45,8 @@ class PipelineBackbone(EncodingMixin, SamplingMixin, LoraMixin):
         """Sample float32 latents (B, C, F, H, W) with the recipe's sampling settings and the active adapter.
 
         Args:
-            people: the published adapters of the people that every clip shows, from left to right. The active adapter
-                is then unloaded, and `Recipe.width_for` determines the clips' width.
+            people: the published adapters of the people that every clip shows, from left to right. If any are given,
+                they replace the active adapter, and `Recipe.width_for` determines the clips' width.
             steering: one object per clip, such as `magicid.clips.steering.Steering`, or empty for no steering.
 
         Raises:

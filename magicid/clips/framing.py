@@ -73,12 +73,14 @@ def clip_size(photo_height: int, photo_width: int, height: int, width: int, step
 def frame(
     pixels_HWC: NDArray[np.uint8], face_box: NDArray[np.float32], height: int, width: int, step: int = 16
 ) -> Framed:
-    """Crop a photo to its clips' aspect ratio, centred on the head, and downscale it if it is too large.
+    """Crop a photo around the head, and downscale it if it is too large, to prepare it for training.
+
+    Training repeats the photo as a clip. `clip_size` chooses that clip's size, and the crop gets its aspect ratio.
 
     Args:
         face_box: the face's x1, y1, x2, y2, in pixels.
-        height, width: the size of the recipe's clips, in pixels.
-        step: the clips' height and width must be multiples of this number of pixels.
+        height, width: the size at which the recipe generates videos, in pixels.
+        step: the clip's height and width must be multiples of this number of pixels.
     """
     photo_height, photo_width = pixels_HWC.shape[:2]
     clip_height, clip_width = clip_size(photo_height, photo_width, height, width, step)

@@ -159,10 +159,10 @@ def of_usual_length(rows: Sequence[MetricRow]) -> list[MetricRow]:
 
 
 def last_steps(rows: Sequence[MetricRow]) -> list[MetricRow]:
-    """Return the rows of the last checkpoint of each method and setting.
+    """Return the rows of each method's last checkpoint, separately for each variant in the `setting` column.
 
-    To compare methods at equal training cost, checkpoints after HPO's last step are ignored, unless a method has no
-    earlier checkpoint. Only clips of the most common length are included.
+    So that methods are compared after equally many steps, this is the last checkpoint up to HPO's final step. A method
+    that has only later checkpoints gets its latest one. Rows of clips with an unusual length are left out.
     """
     usual = of_usual_length(rows)
     hpo_step = max((row.step for row in usual if row.method == "hpo"), default=None)

@@ -17,14 +17,18 @@ class Pool(Section):
         1, ge=1, description="Accepted for older recipes, but without effect: pools scale with their work."
     )
     max_size: int = Field(
-        1, ge=0, description="Maximum number of generators, or of processes that check photos. 0 means no limit."
+        1,
+        ge=0,
+        description="Under `generator`, the maximum number of generators and of each kind of scorer; 0 means no limit. "
+        "Under `identity`, the maximum number of processes that check photos. It has no effect in the other sections.",
     )
     cpus: float = Field(1, gt=0, description="CPUs that each process requests from Ray.")
     gpus: float = Field(
         0,
         ge=0,
-        description="Fraction of a GPU that each process requests from Ray. 0 runs it on the CPU. Unless you set "
-        "it, the job raises it to the fraction of the GPU's memory that the process needs.",
+        description="Fraction of a GPU that each process requests from Ray. 0 runs it on the CPU. If a generator, "
+        "motion scorer or prompt scorer uses a GPU and you did not set this key, the job raises it to the fraction of "
+        "the GPU's memory that the process needs.",
     )
 
 

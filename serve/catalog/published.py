@@ -44,7 +44,7 @@ class Version:
 
 @dataclass(frozen=True)
 class PublishedIdentity:
-    """One identity's aliases and those of its adapter versions that a tenant may use, oldest first.
+    """The adapter versions of one identity that a tenant may use, oldest first, and the identity's aliases.
 
     `aliases` is None if the aliases file cannot be read.
     """
