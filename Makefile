@@ -16,7 +16,7 @@ export TOKENIZERS_PARALLELISM := false
 export RAY_USAGE_STATS_ENABLED := 0
 export HF_HUB_OFFLINE := 1
 
-.PHONY: setup demo serve test test-simulated-gpu test-jobs test-slow test-studies test-all test-gpu soak lint docs bench lab lab-full world clean help
+.PHONY: setup demo serve test test-simulated-gpu test-gpu-memory test-jobs test-slow test-studies test-all test-gpu soak lint docs bench lab lab-full world clean help
 
 help:  ## List the targets.
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/' | expand -t 20
@@ -47,8 +47,12 @@ serve: $(READY)  ## Serve the demo's adapters at http://127.0.0.1:8000.
 test: $(READY)  ## Run the tests that need neither Ray nor training. PYTEST="-k name" selects some.
 	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest $(SHARED) $(PYTEST)
 
-test-simulated-gpu: $(READY)  ## Test GPU behaviour and memory on a simulated device. Needs a C++ compiler.
-	@OMP_NUM_THREADS=1 $(BIN)/python -m tests.simulated_gpu $(SHARED) $(PYTEST)
+test-simulated-gpu: $(READY)  ## Test GPU behaviour on a simulated device. Needs a C++ compiler.
+	@OMP_NUM_THREADS=1 $(BIN)/python -m tests.simulated_gpu -k "not test_memory_estimates" $(SHARED) $(PYTEST)
+
+test-gpu-memory: $(READY)  ## Compare the memory estimates with full-size models on the simulated device.
+	@OMP_NUM_THREADS=1 $(BIN)/python -m tests.simulated_gpu -k test_memory_estimates $(SHARED) $(PYTEST)
+	@$(if $(PYTEST),,$(BIN)/python -m tests.memory_counts)
 
 test-jobs: $(READY)  ## Run the slow tests: whole jobs, some with injected faults.
 	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m slow $(SHARED) $(PYTEST)
@@ -59,7 +63,7 @@ test-studies: $(READY)  ## Measure the shipped networks and repeat the small stu
 	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m studies $(SHARED) $(PYTEST)
 	@$(if $(PYTEST),,$(BIN)/python -m tests.studies)
 
-test-all: lint test-studies test test-simulated-gpu test-jobs  ## Run all of the above, before a release.
+test-all: lint test-studies test test-simulated-gpu test-gpu-memory test-jobs  ## Run all of the above, before a release.
 
 test-gpu: $(READY)  ## Test this machine's GPU, and measure its speed on RECIPE=wan-480p.
 	@$(BIN)/python -m tests.gpu && $(BIN)/magicid rehearse --recipe $(RECIPE)

@@ -1,22 +1,16 @@
 """A fingerprint of everything that decides the results of the studies.
 
 `make test-studies` measures the shipped networks and repeats small studies, which takes minutes. When they pass, this
-program records the fingerprint, and CI skips them for as long as it stays the same. Docstrings, comments and formatting
-are not part of it, and it is the same on every supported Python version.
+program records the fingerprint, and CI skips them for as long as it stays the same.
 """
 
 from __future__ import annotations
 
-import ast
-import hashlib
-import json
-import re
 import sys
-import tomllib
-from collections.abc import Iterator
 from pathlib import Path
 
-ROOT = Path(__file__).parent.parent
+from tests.fingerprints import ROOT, digest, with_imports
+
 PASSED = Path(__file__).with_suffix(".sha256")
 CHANGED = "The code or models behind the studies changed. Run `make test-studies` and commit tests/studies.sha256."
 
@@ -27,106 +21,20 @@ DATA_FILES = (
     "magicid/clips/prompt_sets/face-world.json",
     "cluster/requirements.lock",
 )
-INFRASTRUCTURE = (
-    "magicid/errors.py", "magicid/extras.py", "magicid/markdown.py", "magicid/moved.py", "magicid/storage",
-    "magicid/runs/", "magicid/models/download/", "magicid/models/inspection/", "magicid/recipe/cluster.py",
-)  # fmt: skip
-"""Path prefixes of modules that the studies import but that compute none of their numbers."""
 
 
 def sources() -> list[Path]:
-    """Return the studies, `FOLDERS`, `DATA_FILES`, and every module that they import except `INFRASTRUCTURE`."""
+    """Return the studies, `FOLDERS`, `DATA_FILES`, and the modules that they import."""
     tests = [path for path in (ROOT / "tests").rglob("test_*.py") if "pytest.mark.studies" in path.read_text()]
-    pending = tests + [ROOT / name for name in DATA_FILES]
-    pending += [path for folder in FOLDERS for path in (ROOT / folder).rglob("*") if path.is_file()]
-    found = set()
-    while pending:
-        path = pending.pop()
-        if path in found or path.suffix in (".md", ".pyc") or _name(path).startswith(INFRASTRUCTURE):
-            continue
-        found.add(path)
-        if path.suffix == ".py":
-            pending += _imported_files(path)
-    return sorted(found)
-
-
-def significant_content(name: str, content: bytes) -> bytes:
-    """Return the part of a file that can change a result. The suffix of `name` selects the file's format."""
-    if name.endswith(".py"):
-        return json.dumps(_syntax(ast.parse(content))).encode()
-    if name.endswith(".toml"):
-        return json.dumps(tomllib.loads(content.decode()), sort_keys=True).encode()
-    if name.endswith(".lock"):
-        return b"\n".join(re.findall(rb"^[\w.\[\],-]+==\S+", content, re.MULTILINE))
-    return content
-
-
-def digest() -> str:
-    """Return one SHA-256 hash of the names and significant contents of all sources."""
-    hashes = {
-        _name(path): hashlib.sha256(significant_content(path.name, path.read_bytes())).hexdigest() for path in sources()
-    }
-    return hashlib.sha256(json.dumps(hashes, sort_keys=True).encode()).hexdigest()
+    return with_imports([*tests, *DATA_FILES, *FOLDERS])
 
 
 def passed() -> bool:
     """Return whether the studies passed with the current sources."""
-    return PASSED.read_text().strip() == digest()
-
-
-def _name(path: Path) -> str:
-    return path.relative_to(ROOT).as_posix()
-
-
-def _imported_files(path: Path) -> Iterator[Path]:
-    """Yield the project's files that a module imports, also inside functions, and the packages that contain them."""
-    for node in ast.walk(ast.parse(path.read_bytes())):
-        if not isinstance(node, ast.Import | ast.ImportFrom):
-            continue
-        parent = []
-        if isinstance(node, ast.ImportFrom):
-            package = path.relative_to(ROOT).parts[: -node.level] if node.level else ()
-            parent = [*package, *(node.module.split(".") if node.module else ())]
-        for alias in node.names:
-            location = ROOT
-            for part in [*parent, *alias.name.split(".")]:
-                location /= part
-                yield from (file for file in (location / "__init__.py", Path(f"{location}.py")) if file.is_file())
-
-
-def _syntax(node: object) -> object:
-    """Convert a syntax tree to plain lists, without documentation.
-
-    `ast.dump` and `ast.unparse` differ between Python versions. This form does not, because it leaves out the empty
-    fields that new versions add and the empty strings that some versions put into f-strings.
-    """
-    if isinstance(node, list):
-        return [_syntax(child) for child in node]
-    if isinstance(node, ast.Constant):
-        return ["Constant", ascii(node.value)]
-    if not isinstance(node, ast.AST):
-        return node
-    fields = {}
-    for field, value in ast.iter_fields(node):
-        if isinstance(value, list):
-            value = [child for child in value if not _is_insignificant(child, node)]
-        if value is not None and value != []:
-            fields[field] = _syntax(value)
-    return [type(node).__name__, sorted(fields.items())]
-
-
-def _is_insignificant(node: object, parent: ast.AST) -> bool:
-    match parent, node:
-        case _, ast.Expr(value=ast.Constant(value=str())):  # The docstring of a module, class, function or attribute.
-            return True
-        case ast.Call(func=ast.Name(id="Field")), ast.keyword(arg="description"):  # The documentation of a setting.
-            return True
-        case ast.JoinedStr(), ast.Constant(value=""):
-            return True
-    return False
+    return PASSED.read_text().strip() == digest(sources())
 
 
 if __name__ == "__main__":
     if sys.argv[1:] == ["--check"]:
         sys.exit(0 if passed() else CHANGED)
-    PASSED.write_text(digest() + "\n")
+    PASSED.write_text(digest(sources()) + "\n")

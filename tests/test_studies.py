@@ -1,4 +1,4 @@
-"""The studies, which `make test` leaves out, must run again when the code or models behind them change."""
+"""The studies and the memory counts, which `make test` leaves out, must run again when their sources change."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import hashlib
 
 import pytest
 
-from tests import studies
+from tests import fingerprints, memory_counts, studies
 
 MODULE = b'''
 """A module."""
@@ -21,12 +21,12 @@ def loss(error, weight=None):
 
 
 def fingerprint(name: str, content: bytes) -> str:
-    return hashlib.sha256(studies.significant_content(name, content)).hexdigest()
+    return hashlib.sha256(fingerprints.significant_content(name, content)).hexdigest()
 
 
 @pytest.fixture(scope="module")
 def source_names() -> set[str]:
-    return {path.relative_to(studies.ROOT).as_posix() for path in studies.sources()}
+    return {path.relative_to(fingerprints.ROOT).as_posix() for path in studies.sources()}
 
 
 def test_the_studies_passed_with_the_current_sources() -> None:
@@ -55,14 +55,27 @@ def test_code_that_computes_no_result_is_not_covered(source_names: set[str]) -> 
     assert [name for name in source_names if name.startswith(unrelated)] == []
 
 
+def test_the_memory_counts_cover_the_estimates_and_the_code_that_allocates() -> None:
+    assert {path.relative_to(fingerprints.ROOT).as_posix() for path in memory_counts.sources()} >= {
+        "magicid/planning/memory.py",
+        "magicid/planning/fitting.py",
+        "magicid/recipes/wan22-5b.toml",
+        "magicid/video_models/wan22_5b.py",
+        "magicid/backbones/offload.py",
+        "magicid/training/hpo.py",
+        "magicid/rewards/semantics.py",
+        "serve/replica/sampler.py",
+        "tests/simulated_gpu/device.cpp",
+    }
+
+
 def test_the_digest_follows_the_content_of_a_source(tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
     source = tmp_path / "loss.py"
-    monkeypatch.setattr(studies, "ROOT", tmp_path)
-    monkeypatch.setattr(studies, "sources", lambda: [source])
+    monkeypatch.setattr(fingerprints, "ROOT", tmp_path)
     digests = []
     for content in (MODULE, MODULE + b"# A comment.", MODULE + b"WIDTH = 9"):
         source.write_bytes(content)
-        digests.append(studies.digest())
+        digests.append(fingerprints.digest([source]))
     assert digests[0] == digests[1] != digests[2]
 
 
