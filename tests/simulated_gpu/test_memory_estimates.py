@@ -39,7 +39,7 @@ def check_estimate(process, need, counted):
     assert counted.host_gib <= need.host - PROCESS_HOST_GIB, process
 
 
-# Each case takes about half a minute, so the test workers share them.
+# Each case takes about a minute, so the test workers share them.
 @pytest.mark.parametrize("case", [pytest.param(case, marks=pytest.mark.xdist_group(case)) for case in CASES])
 @pytest.mark.usefixtures("deepspeed_on_device")
 def test_each_estimate_is_at_most_a_quarter_above_the_count(folders, scorers, case):
