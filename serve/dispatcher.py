@@ -70,7 +70,7 @@ class Dispatcher:
         is_alive: Callable[[str], bool] = lambda _: False,
     ) -> None:
         self.settings, self.jobs, self.work, self.is_alive = settings, jobs, work, is_alive
-        self.seen_alive: set[str] = set()  # Workers that hold jobs and were seen alive.
+        self.seen_alive: set[str] = set()  # Workers that were seen alive while they held a job.
         self.warned: set[tuple[str, str]] = set()  # The (identity, version) pairs that were already reported.
         maintenance = (
             self.update_job_duration,
@@ -163,10 +163,11 @@ class Dispatcher:
         """Return the names of the workers that still hold jobs but whose process has died.
 
         A worker counts as dead only if this dispatcher saw it alive earlier. Workers of another Ray cluster that shares
-        the database are never visible from here, so they are not mistaken for dead ones.
+        the database are never visible from here, so they are not mistaken for dead ones. An idle worker is remembered,
+        because it may claim a job and die between two checks.
         """
         holders = self.jobs.workers()
-        alive = {worker for worker in holders if self.is_alive(worker)}
+        alive = {worker for worker in holders | self.seen_alive if self.is_alive(worker)}
         self.seen_alive = alive | (self.seen_alive & holders)
         return self.seen_alive - alive
 
