@@ -166,6 +166,19 @@ def test_a_lost_workers_video_is_queued_again(bench: Bench) -> None:
     assert (again.status, again.attempt) == (QUEUED, 2)
 
 
+def test_an_idle_worker_that_claims_a_video_and_dies_between_two_checks_is_noticed(bench: Bench) -> None:
+    bench.alive = {"worker"}
+    job = make_job(bench.jobs)
+    claimed = bench.jobs.claim("worker")
+    bench.dispatcher.reclaim()
+    assert bench.jobs.release(job.id, claimed.fence)
+    bench.dispatcher.reclaim()
+    assert bench.jobs.claim("worker").id == job.id
+    bench.alive = set()
+    bench.dispatcher.reclaim()
+    assert bench.jobs.get(job.id, None).status == QUEUED
+
+
 def test_a_dead_workers_videos_are_queued_before_their_leases_lapse(bench: Bench) -> None:
     jobs = [make_job(bench.jobs) for _ in range(4)]
     held = {worker: bench.jobs.claim(worker) for worker in ("here", "other", "elsewhere")}
