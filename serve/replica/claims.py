@@ -63,6 +63,7 @@ class Claim:
         candidates: The number of candidates whose denoising has finished or failed.
         best: The frames and scores of the candidate with the highest face similarity so far. The frames have the shape
             (frames, height, width, 3).
+        is_ending: Whether a thread is writing the job's final state to the database, and will then close the claim.
     """
 
     job: Job
@@ -74,6 +75,7 @@ class Claim:
     percent: int = 0
     candidates: int = 0
     best: tuple[np.ndarray, GenerationResult] | None = None
+    is_ending: bool = False
 
     @property
     def next_request(self) -> VideoRequest:
@@ -170,13 +172,15 @@ class Claims:
             try:
                 for job_id in self._jobs.heartbeat(self._worker, report):
                     was_cancelled = self._jobs.fail(job_id, held[job_id].job.fence, CANCELLED)
-                    self.close(held[job_id], CANCELLED if was_cancelled else LOST)
+                    if was_cancelled or not held[job_id].is_ending:  # A job that this worker just ended is not lost.
+                        self.close(held[job_id], CANCELLED if was_cancelled else LOST)
             except OUTAGE as error:  # the database may be back before the leases lapse
                 _log.warning("leases could not be renewed: %s", type(error).__name__, extra={"error": describe(error)})
 
     def fail(self, claim: Claim, code: str, error: Exception, made: GenerationResult | None = None) -> None:
         """Fail the job permanently. The client sees only the code, because the error's text may name folders."""
         _log.warning("job %s failed: %s", claim.job.id, code, extra=claim.log_context(error) | {"code": code})
+        claim.is_ending = True
         try:
             self._jobs.fail(claim.job.id, claim.job.fence, code, made=made)
         except OUTAGE as outage:  # the lease lapses, and the job is retried

@@ -27,7 +27,7 @@ from serve.replica.gpu_time import GpuTime
 from serve.replica.job_adapters import JobAdapters
 from serve.replica.optional_model import OptionalModel
 from serve.replica.sampler import BatchSampler
-from serve.schema import COMPLETED, LIKENESS_UNKNOWN, NOT_VERIFIED, PEOPLE_NOT_FOUND, GenerationResult, Job, Likeness
+from serve.schema import COMPLETED, LIKENESS_UNKNOWN, NOT_VERIFIED, PEOPLE_NOT_FOUND, GenerationResult, Likeness
 
 if TYPE_CHECKING:
     from serve.replica.clip_writer import ClipWriter
@@ -212,15 +212,17 @@ class Finisher:
             error = RewardError(f"the best likeness is {made.likeness}", "request more candidates")
             self._claims.fail(claim, code, error, made)
         else:
-            self._claims.close(claim, COMPLETED if self._store(claim.job, frames, made) else LOST)
+            self._claims.close(claim, COMPLETED if self._store(claim, frames, made) else LOST)
 
-    def _store(self, job: Job, frames: np.ndarray, made: GenerationResult) -> bool:
+    def _store(self, claim: Claim, frames: np.ndarray, made: GenerationResult) -> bool:
         """Write the video file and then mark the job as completed.
 
         If the job was deleted, cancelled or reassigned in the meantime, remove the file and return False.
         """
+        job = claim.job
         uri, digest = self._clips.write(job, frames)
         self._gpu_time.save()  # a client that sees the completed video also sees its usage
+        claim.is_ending = True
         is_wanted = self._jobs.complete(job.id, job.fence, video_uri=uri, video_sha256=digest, made=made)
         if not is_wanted:
             self._clips.remove(uri)

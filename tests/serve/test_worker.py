@@ -597,3 +597,16 @@ def test_a_short_database_outage_does_not_break_the_worker(
     if call != "heartbeat":
         until(lambda: bench.jobs.reclaim() or bench.job_row(job).status == QUEUED)
         assert bench.take().result(30) == ("completed" if call == "complete" else "adapter_unusable")
+
+
+def test_a_lease_renewal_just_after_completion_does_not_report_the_video_as_lost(bench, monkeypatch):
+    complete = bench.jobs.complete
+
+    def complete_and_wait_for_a_renewal(*args, **kwargs):
+        is_wanted = complete(*args, **kwargs)
+        time.sleep(LEASE_S)
+        return is_wanted
+
+    monkeypatch.setattr(bench.jobs, "complete", complete_and_wait_for_a_renewal)
+    bench.create_job(steps=2)
+    assert bench.take().result(30) == "completed"
