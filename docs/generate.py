@@ -53,6 +53,7 @@ def cli_page() -> str:
     from serve import local
 
     blocks = []
+    # Typer returns a group of commands here, but annotates it as a single command.
     for name, command in sorted(typer.main.get_command(app).commands.items()):  # type: ignore[attr-defined]
         if name == "serve":
             blocks += _argparse_command("magicid serve", local.parser())

@@ -32,6 +32,7 @@ class EvenStepsScheduler(FlowMatchEulerDiscreteScheduler):
         """Set the schedule. Explicit `sigmas` or `timesteps` are used as in the base class."""
         if sigmas is None and timesteps is None and num_inference_steps is not None:
             sigmas = unshifted_sigmas(num_inference_steps)
+        # diffusers accepts these values, but its annotations are narrower.
         super().set_timesteps(num_inference_steps, device, sigmas, mu, timesteps)  # type: ignore[arg-type]
 
 

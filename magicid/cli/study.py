@@ -23,7 +23,7 @@ def build(
     out: str = typer.Option("study", help="The folder for the study's page and its key file."),
     sets: int = typer.Option(20, min=1, help="The number of clip sets that each participant sees."),
     seed: int = typer.Option(0, help="The random seed for choosing the sets."),
-    others: list[str] = typer.Option(  # noqa: B008
+    others: list[str] = typer.Option(  # noqa: B008 -- Typer's API
         [], "--results", help="The output of `magicid evaluate` for another tool's clips. May be repeated."
     ),
 ) -> None:
@@ -42,7 +42,7 @@ def build(
 
 
 def score(
-    answers: list[str] = typer.Argument(..., help="The response files that the study's page saved."),  # noqa: B008
+    answers: list[str] = typer.Argument(..., help="The response files that the study's page saved."),  # noqa: B008 -- Typer's API
     key: str = typer.Option("study/key.json", help="The key file that `magicid study build` wrote."),
     out: str = typer.Option("", help="Also write the scores to this JSON file."),
 ) -> None:

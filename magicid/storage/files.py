@@ -147,6 +147,7 @@ def remove(location: str | Path) -> None:
             if not fs.exists(path):
                 return
             try:
+                # fsspec has no type annotations.
                 return fs.rm(path, recursive=True)  # type: ignore[no-any-return]
             except FileNotFoundError:  # another process removes it too, file by file
                 if not attempts_left:

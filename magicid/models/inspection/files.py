@@ -114,6 +114,7 @@ class Files:
             length = int.from_bytes(stream.read(8), "little")
             try:
                 header = json.loads(stream.read(length)) if length <= size else None
+                # A header that is no mapping raises AttributeError, which is reported below.
                 entries = {key: value for key, value in header.items() if key != "__metadata__"}  # type: ignore[union-attr]
                 expected_size = 8 + length + max((entry["data_offsets"][1] for entry in entries.values()), default=0)
             except (ValueError, AttributeError, KeyError, TypeError) as error:

@@ -54,6 +54,7 @@ def train(out: Path, work: Path, device: str, steps: int) -> dict[str, Any]:
     """
     torch.manual_seed(0)
     torch_device = choose_device(device)
+    # torch's annotations of `to` omit `memory_format`.
     model = ActionPlaceClassifier().to(torch_device, memory_format=torch.channels_last_3d)  # type: ignore[call-overload]
     pool = clip_pool(6000, seed=41)
 

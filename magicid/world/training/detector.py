@@ -253,6 +253,7 @@ def train(out: Path, work: Path, device: str, steps: int) -> dict[str, Any]:
     """
     torch.manual_seed(0)
     torch_device = choose_device(device)
+    # torch's annotations of `to` omit `memory_format`.
     model = FaceDetector().to(torch_device, memory_format=torch.channels_last)  # type: ignore[call-overload]
     pool = picture_pool(1200, seed=21)
 

@@ -251,6 +251,7 @@ def _train(recipe: Recipe, out: Path, work: Path, device: str, steps: int) -> di
     torch.manual_seed(recipe.seed)
     model = Recogniser(recipe.widths, recipe.depths)
     modules = nn.ModuleDict({"model": model, "head": ArcFaceHead(recipe.people)})
+    # torch's annotations of `to` omit `memory_format`.
     modules.to(torch_device, memory_format=torch.channels_last)  # type: ignore[call-overload]
     pool = face_images(recipe.people, recipe.seed, clips=1, frames_per_clip=8, photos=3)
 
