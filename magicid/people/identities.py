@@ -10,6 +10,7 @@ import io
 import itertools
 import os
 import re
+from collections.abc import Collection
 from dataclasses import dataclass
 
 import numpy as np
@@ -51,7 +52,12 @@ class _Photo:
 
 
 def check_identity(
-    row: ManifestRow, recipe: Recipe, faces: FaceReader, metric_faces: FaceReader | None, run: str
+    row: ManifestRow,
+    recipe: Recipe,
+    faces: FaceReader,
+    metric_faces: FaceReader | None,
+    run: str,
+    copies_in_use: Collection[str] = (),
 ) -> Identity:
     """Check one person's photos and write normalised PNG copies to `<run>/identities/<id>/photo-<n>.png`.
 
@@ -64,6 +70,7 @@ def check_identity(
         metric_faces: The face recogniser that evaluation uses. Its embeddings are stored as `metric_references`. If it
             is None, that list stays empty.
         run: The run directory, as a path or fsspec URL.
+        copies_in_use: The paths, relative to `run`, of earlier copies that must not be overwritten.
 
     Raises:
         IdentityError: The row does not grant consent, the recipe rejects an override, or too few photos are usable. The
@@ -97,13 +104,12 @@ def check_identity(
         + _class_word_warnings(usable, row.class_word)
         + _caption_length_warnings(usable, row.class_word, recipe)
     )
-    uris = []
-    for number, photo in enumerate(usable, start=1):
-        uri = f"identities/{row.id}/photo-{number}.png"
+    numbered = (f"identities/{row.id}/photo-{number}.png" for number in itertools.count(1))
+    uris = list(itertools.islice((uri for uri in numbered if uri not in copies_in_use), len(usable)))
+    for uri, photo in zip(uris, usable):
         if photo.framed.left_out > _CROP_WARNING_FRACTION:
             warnings.append(_crop_warning(photo))
         write_bytes(join(run, uri), _encode_png(photo.framed.pixels))
-        uris.append(uri)
     return Identity(
         identity_id=row.id,
         owner=row.owner,

@@ -100,8 +100,12 @@ class PhotoChecker:
             MagicIDError: the person cannot be used; the message lists all reasons.
         """
         limit = process_limits.time_limit(self.recipe.fleet.clip_limit_s)
+        # The stored identity stays valid until the new one replaces it, which may never happen if captioning fails.
+        in_use = self.run.identity(row.id).photos if self.run.has(identity_uri(row.id)) else []
         with self.attempts.trying(f"PhotoChecker-{row.id}-photos"), limit:
-            person = identities.check_identity(row, self.recipe, self.faces, self.metric_faces, self.run.location)
+            person = identities.check_identity(
+                row, self.recipe, self.faces, self.metric_faces, self.run.location, in_use
+            )
         if captioning.is_needed(person, self.recipe):
             _remove_if_deleted(self.run, row.id)
             return person

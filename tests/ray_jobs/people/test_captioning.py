@@ -63,6 +63,15 @@ def test_a_missing_model_fails_only_the_people_who_need_it(tmp_path: Path, pools
     assert not run.has(identity_uri("ada"))
 
 
+def test_new_photos_that_cannot_be_captioned_leave_the_earlier_copies_unchanged(tmp_path: Path, pools: list) -> None:
+    run, broken = Run(str(tmp_path)), RECIPE.with_overrides({"rewards.semantics": "models/none"})
+    assert dict(checks.check(RECIPE, run, "job", [ADA])) == {"ada": None}
+    before = {uri: (tmp_path / uri).read_bytes() for uri in run.identity("ada").photos}
+    replaced = dataclasses.replace(ENROLLED, photos=ADA.photos[::-1])
+    assert "cannot be captioned" in str(dict(checks.check(broken, run, "job", [replaced]))["ada"])
+    assert {uri: (tmp_path / uri).read_bytes() for uri in run.identity("ada").photos} == before
+
+
 @pytest.mark.parametrize(
     ("name", "overrides", "share"),
     [
