@@ -63,23 +63,24 @@ _NONE_PUBLISHED, _ERROR, _INTERRUPTED, _SOME_FAILED = 1, 2, 3, 4  # exit codes
 _NAMED_FAILURES = 5
 
 
-def train(identities: str, out: str, recipe_name: str, overrides: dict[str, Any]) -> api.TrainResult:
+def train(identities: str | None, out: str, recipe_name: str, overrides: dict[str, Any]) -> api.TrainResult:
     """Connect to Ray and run the whole job. `magicid.api.train` documents the arguments and errors.
 
-    If `identities` is empty, only enrolled people are trained, and `recipe_name` applies only to a new run. An existing
+    If `identities` is None, only enrolled people are trained, and `recipe_name` applies only to a new run. An existing
     run uses its whole stored recipe, including the resources, because no operator is there to repeat them.
     """
     run = Run(run_location(out))
-    if identities:
-        check_manifest_location(identities)
-    if identities or not run.has("recipe.toml"):
+    people = "" if identities is None else identities or os.curdir  # an empty path names the current folder
+    if people:
+        check_manifest_location(people)
+    if people or not run.has("recipe.toml"):
         settings, explicit = run.recipe_for(recipe_name, overrides), recipe.explicit_keys(recipe_name, overrides)
     else:
         settings, explicit = run.recipe().with_overrides(overrides), set(overrides)
     with _keeping_sigterm_handler():
         connect(settings)
     try:
-        return customize(settings, identities, out, explicit=explicit)
+        return customize(settings, people, out, explicit=explicit)
     except ray.exceptions.RayError as error:
         raise MagicIDError(cause(error), "run the same command again to resume") from error
 
@@ -235,14 +236,14 @@ def main(
 
     Repeat the command to resume. Override any recipe key with --section.key=value.
     """
-    if bool(identities) == enrolled_only:
-        context.fail(
-            "Give only one of --identities and --enrolled-only." if identities else "Missing option '--identities'."
-        )
+    if identities is None and not enrolled_only:
+        context.fail("Missing option '--identities'.")
+    if identities is not None and enrolled_only:
+        context.fail("Give only one of --identities and --enrolled-only.")
     console, code = Console(), _ERROR
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # `ray job stop` sends it
     try:
-        result = api.train(identities or "", out, recipe=recipe_name, overrides=recipe.parse_overrides(context.args))
+        result = train(identities, out, recipe_name, recipe.parse_overrides(context.args))
     except MagicIDError as error:
         console.print(Text(f"error {error}", style="red"), soft_wrap=True)
     except KeyboardInterrupt:

@@ -134,6 +134,12 @@ def test_the_exit_code_of_run(monkeypatch, published, failed, options, code):
     assert CliRunner().invoke(ray_jobs.customize.app, ["--identities", "a", "--out", "b", *options]).exit_code == code
 
 
+def test_an_empty_path_names_the_current_folder(monkeypatch, tmp_path):
+    monkeypatch.setattr(ray_jobs.customize, "connect", lambda settings: None)
+    monkeypatch.setattr(ray_jobs.customize, "customize", lambda settings, people, out, explicit: people)
+    assert api.train("", tmp_path) == "."
+
+
 def test_importing_the_api_loads_neither_ray_nor_torch():
     script = "import sys; from magicid import api; assert not {'ray', 'torch'} & set(sys.modules)"
     subprocess.run([sys.executable, "-c", script], check=True)
