@@ -46,7 +46,6 @@ def set_environment(recipe: Recipe) -> None:
     os.environ.setdefault("RAY_BACKEND_LOG_LEVEL", "fatal")  # Ray's logs would break up the progress bars
     os.environ.setdefault("LOG_NAME_UPDATE_INTERVAL_S", "10")  # worker logs are not streamed to the driver
     os.environ.setdefault("REPORTER_UPDATE_INTERVAL_MS", "30000")  # collecting process statistics is costly
-    os.environ.setdefault("RAY_worker_maximum_startup_concurrency", "8")  # small machines run more actors than cores
     if recipe.resources.threads:
         os.environ.setdefault("OMP_NUM_THREADS", str(recipe.resources.threads))
 

@@ -50,6 +50,8 @@ def start_ray(*, jobs_api: bool = False) -> None:
         _join(address)
         return
     print("starting Ray ...", file=sys.stderr, flush=True)
+    # A small machine runs more actors than it has cores, about which Ray would otherwise warn.
+    os.environ.setdefault("RAY_worker_maximum_startup_concurrency", "8")
     for number in range(1, TRIES + 1):
         others = psutil.Process().children()
         try:
