@@ -203,6 +203,8 @@ def run_waves(job: Job) -> None:
         for wave in finished:
             arrivals.finish_wave(waves.pop(wave))
             wave.result()
+        if finished and not waves:  # the job may end now, and commands may have waited for these people
+            arrivals.refresh()
         accounts.report()
 
 

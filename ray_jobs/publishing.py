@@ -27,13 +27,13 @@ def publish_preview(job: Job, person: WaveMember) -> None:
 def comparison_clips(job: Job, person: WaveMember) -> list[Clip]:
     """List the clips that compare a further version with the served one, and store their ids in `person.comparison`.
 
-    None are needed if HPO continued the served version, because its validation clips have made that comparison. Without
-    HPO, the run has no reward models for a comparison.
+    None are needed if the last accepted HPO round started from the served version, because its validation clips have
+    made that comparison. Without HPO, the run has no reward models for a comparison.
     """
     if person.revision.number == 1 or person.revision.published or not person.recipe.hpo.steps:
         return []
     served = job.call(short_tasks.served_adapter, person.id)
-    if served is None or (served.sha256 == person.revision.continues and person.scores):
+    if served is None or (person.scores and person.reference and person.reference.sha256 == served.sha256):
         return []
     recipe = person.validation_recipe(decides_promotion=True)
     old, new = (

@@ -156,6 +156,24 @@ def retrain(out: Path, revision: int, **arguments):
     return start(manifest(out.parent, [person("ada", training_revision=revision)]), out, **arguments)
 
 
+def test_small_losses_of_several_rounds_add_up_against_the_served_version(tmp_path: Path) -> None:
+    out, two_rounds = tmp_path / "run", settings(hpo__rounds=2, hpo__target_likeness=0.55)
+    retrain(out, 1, run_recipe=two_rounds, likeness=by_folder(hpo=0.56))
+    first = served(out)
+    outcome = retrain(out, 2, run_recipe=two_rounds, likeness=by_folder(published=0.56, hpo_2=0.52, hpo_3=0.48))
+    assert (outcome.trained, outcome.records["ada"].promoted, served(out)) == (["ada/hpo-2", "ada/hpo-3"], False, first)
+
+
+def test_a_request_that_waits_for_the_last_wave_is_applied_before_the_job_ends(tmp_path: Path) -> None:
+    def fail_and_retrain(accounts, name: str) -> None:
+        accounts.failed(name, IdentityError("a stage failed", "retrain"))
+        accounts.ledger.flush()
+        commands.send(accounts.run, commands.RETRAIN, [name])
+
+    outcome = retrain(tmp_path / "run", 1, run_recipe=settings(fleet__manifest_s=600), at={"hpo": fail_and_retrain})
+    assert (outcome.states(), outcome.records["ada"].revision) == ({"ada": ledger.DONE}, 2)
+
+
 def test_a_version_is_compared_with_the_one_that_a_rollback_has_restored_meanwhile(out: Path) -> None:
     first = served(out)
     retrain(out, 2)
