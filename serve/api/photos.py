@@ -46,7 +46,7 @@ async def upload_photo(
 
     A rejected photo also has the status 200: `accepted` is false, and `code` and `message` say why.
     """
-    run_id, others = await run_in_threadpool(_prepare_upload, call, identity_id, name)
+    run_id, others = await run_in_threadpool(prepare_upload, call, identity_id, name)
     data, caption = await request.body(), caption.strip()
     verdict = await call.context.parts.photo_checks.check(data, others)
     if verdict.accepted and not await run_in_threadpool(_store, call, run_id, name, caption, data, verdict.fingerprint):
@@ -73,8 +73,13 @@ def delete_photo(call: Authorized, identity_id: IdentityId, name: PhotoName) -> 
     return PhotoDeleted(name=name)
 
 
-def _prepare_upload(call: Call, requested_id: str, name: str) -> tuple[str, list[str]]:
-    """Check that a photo may be added. Return the identity's id in the run, and its other photos' fingerprints."""
+def prepare_upload(call: Call, requested_id: str, name: str) -> tuple[str, list[str]]:
+    """Check that a photo may be added. Return the identity's id in the run, and its other photos' fingerprints.
+
+    Raises:
+        ApiError: Enrolment is disabled.
+        EnrolmentError: The identity is unknown, lacks consent, is being trained or has the maximum number of photos.
+    """
     enrolled.require_enabled(call)
     enrolment = enrolled.with_current_consent(call, enrolled.find(call, requested_id))
     check_consent(enrolment)

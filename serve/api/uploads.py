@@ -1,32 +1,49 @@
-"""Decide from a request's headers whether the endpoint reads an uploaded photo."""
+"""Decide from a request's headers and path whether the endpoint reads an uploaded photo."""
 
 from __future__ import annotations
 
 from fastapi import Request
-from fastapi.security import HTTPBearer
+from fastapi.security import HTTPAuthorizationCredentials, HTTPBearer
 from starlette.concurrency import run_in_threadpool
 from starlette.types import Scope
 
-from serve.api.call import Context, authenticate
-from serve.api.errors import ApiError
-from serve.middleware.uploads import Allowance
+from serve.api.call import Call, Context, authenticate, enforce_rate_limit
+from serve.api.errors import ApiError, from_exception
+from serve.api.photos import prepare_upload
+from serve.middleware.uploads import PHOTO_PATH, Allowance
+from serve.records.enrolment_rows import EnrolmentError
 
 
 async def allow_upload(scope: Scope) -> Allowance:
-    """Return the caller's allowance for one photo. The route counts the request toward the rate limit, not this check.
+    """Return the caller's allowance for one photo. The route counts an allowed request toward the rate limit.
 
     Raises:
-        ApiError: 401 for an invalid API key, or 413 if `Content-Length` exceeds the `max_photo_bytes` setting. The
-            response closes the connection, because the body will not be read.
+        ApiError: The key is invalid (401), `Content-Length` exceeds the `max_photo_bytes` setting (413), the rate limit
+            is reached (429), or the identity cannot take this photo. The body is then not read.
     """
     request = Request(scope)
-    context: Context = request.app.state.context
-    limit = context.settings.max_photo_bytes
     try:
-        tenant = await run_in_threadpool(authenticate, context, await HTTPBearer(auto_error=False)(request))
-        if int(request.headers.get("content-length", "0")[:20]) > limit:
-            raise ApiError(413, "body_too_large", f"the body is larger than {limit} bytes: send a smaller photo")
-    except ApiError as error:
-        error.headers["Connection"] = "close"
+        return await run_in_threadpool(_allow, request, await HTTPBearer(auto_error=False)(request))
+    except (ApiError, EnrolmentError) as error:
+        response = from_exception(error)
+        # Many clients miss a response if the connection closes while they send, so the server discards a body of
+        # acceptable length instead.
+        if response.status in (401, 413) or "content-length" not in request.headers:
+            response.headers["Connection"] = "close"
+        raise response from None
+
+
+def _allow(request: Request, bearer: HTTPAuthorizationCredentials | None) -> Allowance:
+    context: Context = request.app.state.context
+    tenant, limit = authenticate(context, bearer), context.settings.max_photo_bytes
+    if int(request.headers.get("content-length", "0")[:20]) > limit:
+        raise ApiError(413, "body_too_large", f"the body is larger than {limit} bytes: send a smaller photo")
+    if context.parts.tenants.remaining(tenant) < 1:
+        enforce_rate_limit(request, tenant)
+    ((requested_id, name),) = PHOTO_PATH.findall(request.scope["path"])
+    try:
+        prepare_upload(Call(context, tenant, request.state.request_id, ""), requested_id, name)
+    except (ApiError, EnrolmentError):
+        enforce_rate_limit(request, tenant)  # The route will not see this request.
         raise
     return Allowance(tenant.name, limit)

@@ -27,7 +27,7 @@ UPLOAD_S = 120.0  # The time for a whole photo. A photo of 12 MB needs 96 s at 1
 UPLOADS_PER_TENANT = 8  # This many photos of one tenant are in a process's memory at once. Further uploads wait.
 WAIT_S = 30.0  # The time that an upload may wait for the probe's response, and again for its turn.
 RETRY_S = 5
-_PHOTO_PATH = re.compile(r"/v1/identities/[^/]+/photos/[^/]+/*")
+PHOTO_PATH = re.compile(r"/v1/identities/([^/]+)/photos/([^/]+)/*")
 _PROBE_HEADER = (b"x-magicid-upload-probe", b"1")
 
 
@@ -53,7 +53,7 @@ class _UploadBounds(ABC):
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle one ASGI request."""
-        if scope["type"] != "http" or scope["method"] != "PUT" or not _PHOTO_PATH.fullmatch(scope["path"]):
+        if scope["type"] != "http" or scope["method"] != "PUT" or not PHOTO_PATH.fullmatch(scope["path"]):
             await self._ordinary(scope, receive, send)
         elif allowance := await self._admit(scope, receive, send):
             await self._upload(allowance, scope, receive, send)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import uuid
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -14,6 +15,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from serve.middleware import proxy, uploads
 from tests.serve.endpoint import Endpoint
+from tests.serve.enrolment_bench import CONSENT, Bench
 
 ROUTE, ORIGIN = "/v1/identities/42/photos/a.jpg", "https://app.example.com"
 CHUNK, LIMIT = 100_000, 12_000_000
@@ -54,7 +56,12 @@ def behind_proxy(api: ASGIApp) -> ASGIApp:
 @pytest.fixture(scope="module")
 def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Endpoint:
     """An API whose photo route returns the hash of the body, so that these tests need no face model."""
-    endpoint = Endpoint(Path(tmp_path_factory.mktemp("uploads")), max_photo_bytes=LIMIT, allowed_origins=ORIGIN)
+    bench = Bench(Path(tmp_path_factory.mktemp("uploads")), max_photo_bytes=LIMIT, allowed_origins=ORIGIN)
+    endpoint = bench.endpoint
+    for tenant in (bench.a, bench.b):
+        bench.create(tenant, photos=0)
+    bench.create(bench.a, "full", photos=endpoint.app.state.context.parts.recipe.identities.max_photos)
+    bench.enrol(bench.a, "queued")
 
     async def digest(request: Request) -> str:
         return hashlib.sha256(await request.body()).hexdigest()
@@ -92,6 +99,24 @@ def test_the_headers_reject_an_upload_before_it_is_read(
     response = asyncio.run(client.put(ROUTE, content=upload, headers=headers))
     assert (response.status_code, response.json()["error"]["code"], upload.read) == (status, code, 0)
     assert (response.headers["connection"], response.headers["access-control-allow-origin"]) == ("close", ORIGIN)
+
+
+@pytest.mark.parametrize(
+    ("name", "code"), [("full", "too_many_photos"), ("queued", "training_in_progress"), ("43", "identity_not_found")]
+)
+def test_a_photo_that_the_identity_cannot_take_is_not_read(client: httpx.AsyncClient, name: str, code: str) -> None:
+    upload, headers = Upload(LIMIT), {"Content-Length": str(LIMIT)}
+    response = asyncio.run(client.put(ROUTE.replace("42", name), content=upload, headers=headers))
+    assert (response.json()["error"]["code"], upload.read, response.headers.get("connection")) == (code, 0, None)
+
+
+def test_a_photo_beyond_the_rate_limit_is_not_read(endpoint: Endpoint, client: httpx.AsyncClient) -> None:
+    name, upload = f"tenant-{uuid.uuid4().hex}", Upload(LIMIT)
+    endpoint.tenants.add(name, key=name, requests_per_minute=1)
+    client.headers["Authorization"] = f"Bearer {name}"
+    assert asyncio.run(client.post("/v1/identities", json={"id": "42", **CONSENT})).status_code == 200
+    response = asyncio.run(client.put(ROUTE, content=upload))
+    assert (response.json()["error"]["code"], upload.read) == ("rate_limit_exceeded", 0)
 
 
 def test_an_upload_of_unknown_length_is_cut_off_at_the_limit(client: httpx.AsyncClient) -> None:
