@@ -192,11 +192,15 @@ class Arrivals:
         self._fingerprint = fingerprint  # set last, so that a read that a storage error interrupted is repeated
 
     def _read_queue(self) -> None:
-        """Register the new rows of the enrolment queue, and cancel the people whose row was removed or replaced."""
+        """Register the new rows of the enrolment queue, and cancel the people whose row was removed or replaced.
+
+        A row that is replaced after its training has published waits instead, so that the evaluation is not lost.
+        """
         rows, unreadable = self._queue.read()
         self.accounts.reject_rows(unreadable)
         for name, record in list(self.ledger.records.items()):
-            is_wanted = name in rows and rows[name].training_revision <= record.revision
+            has_published = record.published_revision == record.revision
+            is_wanted = name in rows and (rows[name].training_revision <= record.revision or has_published)
             if record.state in UNFINISHED_STATES and not is_wanted and enrolment_queue.is_enrolled(name):
                 self._cancel(name)
         self.rows = {

@@ -5,6 +5,8 @@ Only the report and the manifests need these clips, so they are generated after 
 
 from __future__ import annotations
 
+import ray
+
 from magicid.clips import wanted
 from magicid.clips.wanted import AdapterFile
 from magicid.schema import CURVE_CLIP, EVALUATION_CLIP, Clip, Identity
@@ -56,11 +58,16 @@ def _heldout_clips(
     """List the clips to generate from the held-out prompts for `method`, which is "base", "sft" or "hpo".
 
     If `identity` is None, the clips belong to no person and no metrics are computed for them. The list is empty if the
-    evaluation is disabled.
+    evaluation is disabled, or would block the endpoint's videos.
     """
     settings, class_word = job.recipe.evaluation, person.identity.class_word
-    if not (settings.clips and settings.identity and job.heldout):
+    if not (settings.clips and settings.identity and job.heldout) or _would_block_videos(job):
         return []
     return wanted.evaluation_clips(
         job.recipe, job.base_sha256, job.heldout, class_word, method, identity, adapter, step, kind
     )
+
+
+def _would_block_videos(job: Job) -> bool:
+    """Return whether this is the endpoint's job on a single GPU, where a new person's videos would wait for hours."""
+    return not job.arrivals.people and ray.cluster_resources().get("GPU") == 1

@@ -104,7 +104,7 @@ def retry(
             return
     _reject_enrolled(names)
     commands.send(directory, commands.RETRY, names)
-    _print_confirmation("retried", names, current)
+    _print_confirmation("retried", names, directory, current)
 
 
 @exits_on_error
@@ -122,7 +122,7 @@ def retrain(run: str = RUN, identities: list[str] = ENDED) -> None:
     directory = Run(run)
     current = _read_status(directory)
     commands.send(directory, commands.RETRAIN, identities)
-    _print_confirmation("retrained", identities, current)
+    _print_confirmation("retrained", identities, directory, current)
 
 
 @exits_on_error
@@ -137,7 +137,7 @@ def cancel(run: str = RUN, identities: list[str] = THESE) -> None:
     directory = Run(run)
     current = _read_status(directory)
     commands.send(directory, commands.CANCEL, identities)
-    _print_confirmation("cancelled", identities, current)
+    _print_confirmation("cancelled", identities, directory, current)
 
 
 @exits_on_error
@@ -175,11 +175,18 @@ def _read_status(run: Run) -> Status:
     return read(run)
 
 
-def _print_confirmation(past_tense: str, names: list[str], current: Status) -> None:
+def _print_confirmation(past_tense: str, names: list[str], run: Run, current: Status) -> None:
     from magicid.operations.status import DRIVING
+    from magicid.people.enrolment_queue import is_enrolled
+    from magicid.runs.handover import is_held_for_enrolments
 
     listed = ", ".join(names[:10]) + (f" and {len(names) - 10} more" if len(names) > 10 else "")
-    if current.driver.state == DRIVING:
+    if not all(map(is_enrolled, names)) and is_held_for_enrolments(run):
+        typer.echo(
+            f"{listed}: will be {past_tense} when the job is submitted again; the running driver trains only the "
+            "people who were enrolled over HTTP"
+        )
+    elif current.driver.state == DRIVING:
         typer.echo(
             f"{listed}: will be {past_tense} within half a minute (fleet.manifest_s) by the driver on "
             f"{current.driver.host}"

@@ -28,9 +28,9 @@ def wait_for_enrolments(run: Run, report: Callable[[str], None]) -> None:
     Raises:
         StorageError: The run cannot be read or written.
     """
-    if _is_held_for_enrolments(run):
+    if is_held_for_enrolments(run):
         report("the endpoint's job is training enrolled people in this run; waiting for its running waves to finish")
-        while _is_held_for_enrolments(run):
+        while is_held_for_enrolments(run):
             storage.write_json(_request_file(run), {"at": time.time()})
             time.sleep(POLL_S)
 
@@ -43,7 +43,8 @@ def is_requested(run: Run) -> bool:
         return False
 
 
-def _is_held_for_enrolments(run: Run) -> bool:
+def is_held_for_enrolments(run: Run) -> bool:
+    """Return whether the running driver is the endpoint's job. Raises StorageError."""
     newest = lease.newest(run)
     return bool(newest and lease.alive(newest) and _ENROLMENT_JOB.fullmatch(newest.get("submission", "")))
 

@@ -20,6 +20,7 @@ from ray_jobs.monitoring.progress import Display
 from ray_jobs.monitoring.tracing import Traces
 
 PROGRESS_STEP = 0.02  # the ledger is updated when a stage has advanced by this fraction
+RECORDING_INTERVAL_S = 60.0  # a running training's time reaches the ledger in steps of this length
 MAX_LOGGED_ROWS = 20  # bad manifest rows logged per read; one misnamed column makes every row bad
 MAX_PROGRESS_BARS = 8  # runs with at most this many identities show a progress bar for each
 FLAGGED_KINDS = ("adapter", "prompt")  # reported, but still published or used
@@ -55,6 +56,7 @@ class Accounts:
         self.begun: set[str] = set()
         self._rejected_clips: defaultdict[str, set[str]] = defaultdict(set)  # clip ids by identity id
         self._devices = devices(recipe)
+        self._running_seconds: dict[str, float] = {}  # the elapsed time of each identity's running training
         self._lock = threading.Lock()  # guards `rejected`
         self._logged_ledger_error: MagicIDError | None = None  # avoids logging the same error twice
 
@@ -109,20 +111,25 @@ class Accounts:
     # ---- costs ------------------------------------------------------------------------------------------------
 
     def add_training(self, identity_id: str, stage: str, tries: int, seconds: float) -> None:
-        """Record the attempts and the device-seconds of a finished training stage."""
+        """Record the attempts of a finished training stage, and the part of its `seconds` that is not recorded yet."""
+        recorded = self._running_seconds.pop(identity_id, 0.0) // RECORDING_INTERVAL_S * RECORDING_INTERVAL_S
         if (record := self.ledger.records.get(identity_id)) is None:
             return
         self.ledger.update(identity_id, attempts={**record.attempts, stage: float(tries)})
-        self.ledger.add_seconds(identity_id, **{stage: seconds * self._devices[stage]})
+        self.ledger.add_seconds(identity_id, **{stage: max(0.0, seconds - recorded) * self._devices[stage]})
         self.metrics.tried(stage, tries)
         self.traces.attempts(identity_id, stage, tries)
 
     def add_training_time(self, identity_id: str, stage: str, seconds: float) -> None:
-        """Add elapsed training time to the Prometheus counter while a training is still running.
+        """Add the elapsed time of a running training to the Prometheus counter, and its whole minutes to the ledger.
 
-        The ledger is not updated here. It receives the total time when the training ends.
+        The time is then charged even if the driver dies or the person is deleted before the training ends.
         """
         self.metrics.spent(identity_id, {stage: seconds * self._devices[stage]})
+        before = self._running_seconds.get(identity_id, 0.0)
+        self._running_seconds[identity_id] = before + seconds
+        if intervals := (before + seconds) // RECORDING_INTERVAL_S - before // RECORDING_INTERVAL_S:
+            self.ledger.add_seconds(identity_id, **{stage: intervals * RECORDING_INTERVAL_S * self._devices[stage]})
 
     def add_clips(self, made: Sequence[Made]) -> None:
         """Record the device-seconds and the generation attempts of finished clips."""

@@ -5,7 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from typer.testing import CliRunner
 
+from magicid import adapters
+from magicid.cli import app
 from magicid.people import enrolment_queue
 from magicid.runs import commands, handover, ledger
 from magicid.runs.directory import Run
@@ -58,6 +61,44 @@ def test_removing_a_row_cancels_the_training_and_the_same_revision_does_not_resu
     enqueue(run, FIRST, training_revision=2)
     resumed = start("", Path(run.location))
     assert (states(resumed), resumed.trained, resumed.records[FIRST].revision) == ({FIRST: "done"}, [f"{FIRST}/hpo"], 2)
+
+
+def test_a_further_training_waits_for_the_evaluation_of_the_published_version(run):
+    enqueue(run, FIRST)
+    outcome = start("", Path(run.location), at={"evaluation": lambda *_: enqueue(run, FIRST, training_revision=2)})
+    assert (states(outcome), outcome.published) == ({FIRST: "done"}, [FIRST, FIRST])
+    assert [bool(manifest["metrics"]) for _, manifest in adapters.list_manifests(run.location, FIRST)] == [True, True]
+
+
+@pytest.mark.parametrize(("gpus", "is_evaluated"), [(0, True), (1, False), (2, True)])
+def test_the_endpoints_job_leaves_a_single_gpu_to_the_videos_after_publication(run, gpus, is_evaluated):
+    enqueue(run, FIRST)
+    outcome = start("", Path(run.location), gpus=gpus)
+    assert (states(outcome), outcome.events[-1] != "publish") == ({FIRST: "done"}, is_evaluated)
+
+
+def test_a_command_for_a_manifests_person_does_not_count_on_the_endpoints_job(run, tmp_path):
+    start(manifest(tmp_path, [person("ada")]), Path(run.location))
+    lease = Lease.take(run, 60, submission="run-0123abcd-enrolments")
+    output = CliRunner().invoke(app, ["retrain", run.location, "ada"]).output
+    lease.release()
+    assert "when the job is submitted again; the running driver trains only" in output
+
+
+def test_training_time_is_recorded_while_the_training_runs_and_only_once(run):
+    seconds = []
+
+    def train_for_150_s(accounts, name):
+        before = accounts.ledger.records[name].device_seconds
+        for _ in range(140):  # the driver's polls miss some of the time
+            accounts.add_training_time(name, "hpo", 1.0)
+        seconds.append(accounts.ledger.records[name].device_seconds - before)
+        accounts.add_training(name, "hpo", 1, 150.0)
+        seconds.append(accounts.ledger.records[name].device_seconds - before)
+
+    enqueue(run, FIRST)
+    start("", Path(run.location), at={"pairs": train_for_150_s})
+    assert seconds == [120, 150]
 
 
 def test_a_damaged_row_stops_no_other_enrolment(run):
