@@ -20,6 +20,7 @@ from magicid.clips.mp4 import decode_mp4
 from magicid.models.locations import model_locations
 from magicid.runs.directory import Run, training_uri
 from magicid.schema import TRAINED_CLIP, MetricRow, ScoredClip
+from tests.distillation import write_stand_in
 from tests.hub_server import hub_server
 from tests.models.download.layouts import publish
 from tests.models.download.test_fetch import magicid
@@ -39,6 +40,7 @@ SHORT_JOB = {
     "repository.sampling_steps": 0, "selection.still_pairs": 2, "sft.steps": 2, "hpo.steps": 2, "hpo.validate_every": 0,
     "trainer.log_every": 1, "evaluation.clips": 1,
 }  # fmt: skip
+FAST_CLIPS = {"repository.quality": "fast", "evaluation.quality": "both"}
 
 
 @pytest.fixture(scope="module")
@@ -52,6 +54,11 @@ def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
     # The test hub has no real AuraFace, so the real SFace takes its place.
     shutil.rmtree(folder / "models" / "auraface")
     shutil.copytree(folder / "models" / "sface", folder / "models" / "auraface")
+    # Nor does it have the distillation LoRA.
+    shipped = recipe.load("wan22-5b")
+    write_stand_in(
+        shipped.with_overrides({"backbone.path": str(folder / shipped.backbone.path)}), folder / shipped.fast.lora
+    )
     (folder / "events").mkdir()
     return folder
 
@@ -78,8 +85,8 @@ def job_output(head: dict[str, str], home: Path) -> str:
     (home / "people.jsonl").write_text(json.dumps(row) + "\n")
     arguments = ["--recipe", "wan22-5b", "--identities", str(home / "people.jsonl"), "--out", str(home / "run")]
     # The job runs in Ray's copy of the checkout, so it needs absolute paths to the models.
-    models = {key: str(home / path) for key, path in model_locations(recipe.load("wan22-5b")).items()}
-    arguments += [f"--{key}={json.dumps(value)}" for key, value in (SHORT_JOB | models).items()]
+    models = {key: str(home / path) for key, path in model_locations(recipe.load("wan22-5b", FAST_CLIPS)).items()}
+    arguments += [f"--{key}={json.dumps(value)}" for key, value in (SHORT_JOB | FAST_CLIPS | models).items()]
     submitted = job.submit(["python", "-m", "ray_jobs.customize", *arguments], head)
     assert submitted.returncode == 0, submitted.stdout[-4000:] + submitted.stderr[-2000:]
     return submitted.stdout
@@ -123,7 +130,7 @@ def test_every_stage_of_the_method_ran(home: Path) -> None:
     assert [row["step"] for row in hpo_log if -1 <= row["likeness"] <= 1] == [1, 2], "HPO used the face gradient"
     assert job.adapter_sha256(home / "run", "alex") != job.sft_sha256(run, "alex")
     evaluated = run.read_parts("evaluation/alex", MetricRow)
-    assert {row.method for row in evaluated if row.error is None} == {"base", "sft", "hpo"}
+    assert {row.method for row in evaluated if row.error is None} == {"base", "sft", "sft_fast", "hpo", "hpo_fast"}
 
 
 @pytest.mark.usefixtures("job_output")
@@ -132,10 +139,10 @@ def test_the_endpoint_serves_the_adapter_on_the_same_gpu(head: dict[str, str], h
     with deployed(head, home / "head.log", tmp_path, "team-a", recipe="wan22-5b", adapters=run) as endpoint:
         video, content = endpoint.generate(
             model="wan22-5b:alex", prompt="a {class_word} walks on the beach", size=f"{WIDTH}x{HEIGHT}",
-            num_frames=FRAMES, num_inference_steps=2,
+            num_frames=FRAMES, quality="fast",
         )  # fmt: skip
     (published,) = adapters.list_versions(run, "alex")
-    assert video["lora_version"] == published.version
+    assert (video["lora_version"], video["num_inference_steps"]) == (published.version, 3)
     frames, fps = decode_mp4(content)
     assert (frames.shape, fps) == ((FRAMES, HEIGHT, WIDTH, 3), 24)
     assert processes(home, "replica") <= processes(home, "offloaded_text_encoder") & processes(home, "tiled_decode")
