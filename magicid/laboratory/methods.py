@@ -95,8 +95,9 @@ class Plan:
 
 ONE_ROUND: Mapping[str, Any] = {
     "repository.base_clips": 20, "hpo.rounds": 1, "hpo.target_likeness": 1.0, "hpo.validation_clips": 1,
+    "hpo.steps": 60, "hpo.validate_every": 30,
 }  # fmt: skip
-"""Overrides for one HPO round and 20 base model clips, with which all plans but two were measured.
+"""Overrides for one HPO round of 60 steps and 20 base model clips, with which all plans but two were measured.
 
 The exceptions are `dev-rounds` and `recipe`.
 """
@@ -204,16 +205,30 @@ DEV_LIKENESS = Plan(
     overrides={**ONE_ROUND, **STILL_PAIRS, "selection.fronts": "all"},
 )
 
-# Compares a second HPO round with a first round that is twice as long.
+# Compares a second HPO round with a first round that is twice as long, and tries two changes to the long round.
 DEV_ROUNDS = Plan(
-    variants=(Variant("hpo"), Variant("two_rounds", rounds=2), Variant("one_long_round", steps=(120,))),
+    variants=(
+        Variant("hpo"),
+        Variant("two_rounds", rounds=2),
+        Variant("one_long_round", steps=(120,)),
+        Variant("stronger_face_loss", {"hpo.likeness": 5.0}, named=False, steps=(120,)),
+        Variant("higher_learning_rate", {"hpo.learning_rate": 2e-3}, named=False, steps=(120,)),
+    ),
     hpo_steps=(60,),
     prompts=20,
 )
 
+# Repeats the first variant of DEV_ROUNDS with 20 base model clips instead of 4.
+DEV_BASE_CLIPS = Plan(variants=(Variant("hpo"),), hpo_steps=(60,), prompts=20, overrides=ONE_ROUND)
+
 # The main result: the recipe as a run trains it, with checkpoint selection and further rounds.
 RECIPE = Plan(
-    variants=(Variant("hpo", validated=True),), hpo_steps=(), group="test", people=8, prompts=20, steered=True
+    variants=(Variant("hpo", validated=True), Variant("one_round", {"hpo.rounds": 1}, named=False, validated=True)),
+    hpo_steps=(),
+    group="test",
+    people=8,
+    prompts=20,
+    steered=True,
 )
 
 CHEAPER = Plan(
@@ -311,6 +326,7 @@ PLANS = {
     "dev-cheaper": DEV_CHEAPER,
     "dev-likeness": DEV_LIKENESS,
     "dev-rounds": DEV_ROUNDS,
+    "dev-base-clips": DEV_BASE_CLIPS,
     "recipe": RECIPE,
     "cheaper": CHEAPER,
     "likeness": LIKENESS,
