@@ -5,6 +5,8 @@ Only the report and the manifests need these clips, so they are generated after 
 
 from __future__ import annotations
 
+from typing import Any
+
 import ray
 
 from magicid.clips import wanted
@@ -69,5 +71,8 @@ def _heldout_clips(
 
 
 def _would_block_videos(job: Job) -> bool:
-    """Return whether this is the endpoint's job on a single GPU, where a new person's videos would wait for hours."""
-    return not job.arrivals.people and ray.cluster_resources().get("GPU") == 1
+    """Return whether this is the endpoint's job, and shares a single GPU with videos that would wait for hours."""
+    if job.arrivals.people or ray.cluster_resources().get("GPU") != 1:
+        return False
+    actors: list[Any] = ray.util.list_named_actors(all_namespaces=True)
+    return any(actor["namespace"] == "serve" for actor in actors)  # Ray Serve runs on this cluster

@@ -180,18 +180,18 @@ def _print_confirmation(past_tense: str, names: list[str], run: Run, current: St
     from magicid.people.enrolment_queue import is_enrolled
     from magicid.runs.handover import is_held_for_enrolments
 
-    listed = ", ".join(names[:10]) + (f" and {len(names) - 10} more" if len(names) > 10 else "")
-    if not all(map(is_enrolled, names)) and is_held_for_enrolments(run):
-        typer.echo(
-            f"{listed}: will be {past_tense} when the job is submitted again; the running driver trains only the "
-            "people who were enrolled over HTTP"
-        )
-    elif current.driver.state == DRIVING:
-        typer.echo(
-            f"{listed}: will be {past_tense} within half a minute (fleet.manifest_s) by the driver on "
-            f"{current.driver.host}"
-        )
+    def confirm(group: list[str], when: str) -> None:
+        if group:
+            listed = ", ".join(group[:10]) + (f" and {len(group) - 10} more" if len(group) > 10 else "")
+            typer.echo(f"{listed}: will be {past_tense} {when}")
+
+    soon = f"within half a minute (fleet.manifest_s) by the driver on {current.driver.host}"
+    later = "when the job is submitted again"
+    if current.driver.state != DRIVING:
+        confirm(names, f"{later}; no driver is running ({current.driver})")
+    elif is_held_for_enrolments(run):
+        confirm([name for name in names if is_enrolled(name)], soon)
+        others = [name for name in names if not is_enrolled(name)]
+        confirm(others, f"{later}; the running driver trains only the people who were enrolled over HTTP")
     else:
-        typer.echo(
-            f"{listed}: will be {past_tense} when the job is submitted again; no driver is running ({current.driver})"
-        )
+        confirm(names, soon)

@@ -21,9 +21,8 @@ from serve.records.enrolment_photos import Photo
 from serve.records.enrolment_rows import EnrolmentError, UnknownIdentity
 from serve.records.enrolments import check_consent
 
-PhotoName = Annotated[
-    str, Path(pattern=r"^[^\x00-\x1f\x7f]{1,100}$", description="Your name for the photo, of up to 100 characters.")
-]
+NAME_PATTERN = r"^[^\x00-\x1f\x7f]{1,100}$"
+PhotoName = Annotated[str, Path(pattern=NAME_PATTERN, description="Your name for the photo, of up to 100 characters.")]
 Caption = Annotated[
     Text,
     Query(

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 from fastapi import Request
 from fastapi.security import HTTPAuthorizationCredentials, HTTPBearer
 from starlette.concurrency import run_in_threadpool
@@ -9,7 +11,7 @@ from starlette.types import Scope
 
 from serve.api.call import Call, Context, authenticate, enforce_rate_limit
 from serve.api.errors import ApiError, from_exception
-from serve.api.photos import prepare_upload
+from serve.api.photos import NAME_PATTERN, prepare_upload
 from serve.middleware.uploads import PHOTO_PATH, Allowance
 from serve.records.enrolment_rows import EnrolmentError
 
@@ -25,12 +27,12 @@ async def allow_upload(scope: Scope) -> Allowance:
     try:
         return await run_in_threadpool(_allow, request, await HTTPBearer(auto_error=False)(request))
     except (ApiError, EnrolmentError) as error:
-        response = from_exception(error)
-        # Many clients miss a response if the connection closes while they send, so the server discards a body of
-        # acceptable length instead.
-        if response.status in (401, 413) or "content-length" not in request.headers:
-            response.headers["Connection"] = "close"
-        raise response from None
+        api_error = from_exception(error)
+        # The connection stays open if the declared size is within the limit, because many clients miss a response
+        # when it closes during an upload.
+        if api_error.status in (401, 413) or "content-length" not in request.headers:
+            api_error.headers["Connection"] = "close"
+        raise api_error from None
 
 
 def _allow(request: Request, bearer: HTTPAuthorizationCredentials | None) -> Allowance:
@@ -42,7 +44,8 @@ def _allow(request: Request, bearer: HTTPAuthorizationCredentials | None) -> All
         enforce_rate_limit(request, tenant)
     ((requested_id, name),) = PHOTO_PATH.findall(request.scope["path"])
     try:
-        prepare_upload(Call(context, tenant, request.state.request_id, ""), requested_id, name)
+        if re.fullmatch(NAME_PATTERN, name):  # The route rejects any other name, which a database may not accept.
+            prepare_upload(Call(context, tenant, request.state.request_id, ""), requested_id, name)
     except (ApiError, EnrolmentError):
         enforce_rate_limit(request, tenant)  # The route will not see this request.
         raise

@@ -70,8 +70,12 @@ def test_a_further_training_waits_for_the_evaluation_of_the_published_version(ru
     assert [bool(manifest["metrics"]) for _, manifest in adapters.list_manifests(run.location, FIRST)] == [True, True]
 
 
-@pytest.mark.parametrize(("gpus", "is_evaluated"), [(0, True), (1, False), (2, True)])
-def test_the_endpoints_job_leaves_a_single_gpu_to_the_videos_after_publication(run, gpus, is_evaluated):
+@pytest.mark.parametrize(
+    ("gpus", "namespace", "is_evaluated"),
+    [(0, "serve", True), (1, "serve", False), (1, "other", True), (2, "serve", True)],
+)
+def test_the_endpoints_job_leaves_a_shared_gpu_to_the_videos(run, monkeypatch, gpus, namespace, is_evaluated):
+    monkeypatch.setattr("ray.util.list_named_actors", lambda all_namespaces: [{"name": "a", "namespace": namespace}])
     enqueue(run, FIRST)
     outcome = start("", Path(run.location), gpus=gpus)
     assert (states(outcome), outcome.events[-1] != "publish") == ({FIRST: "done"}, is_evaluated)

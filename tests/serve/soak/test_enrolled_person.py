@@ -1,4 +1,4 @@
-"""One enrolled person's whole life in a bucket, with real jobs: from the death of the cluster to the deletion."""
+"""Tests cluster failure, further versions, rollback and deletion for one enrolled person, with real jobs and S3."""
 
 from __future__ import annotations
 
