@@ -15,7 +15,10 @@ collect_ignore = ["simulated_gpu"]
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Keep each file on one worker, so that its fixtures run once. Tests that start Ray share a worker and go first."""
+    """Keep each file on one worker, so that its fixtures run once.
+
+    Tests that start Ray form two groups, one for each worker. The longer group, "ray", starts first.
+    """
     for item in items:
         if not item.get_closest_marker("xdist_group"):
             item.add_marker(pytest.mark.xdist_group(item.nodeid.split("::")[0]))

@@ -67,7 +67,7 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     group = item.get_closest_marker("xdist_group")
     fixtures = [definitions[-1].func for definitions in item._fixtureinfo.name2fixturedefs.values()]
     package = item.module.__name__.partition(".")[0]
-    starts_ray = group is not None and group.args == ("ray",)
+    starts_ray = group is not None and group.args in (("ray",), ("ray-2",))
     if starts_ray or item.nodeid.startswith(TIMING_FILES) or depends_on_timing([item.function, *fixtures], package):
         item.add_marker(MARKER)
 

@@ -16,7 +16,7 @@ from tests.ray_jobs import job
 from tests.real_faces import PHOTOS, identity_folder
 from tests.real_vision import vision_folder
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("ray")]
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("ray-2")]
 
 PEOPLE = {"ann": ("a1", "a2"), "bea": ("b1", "b2")}
 
