@@ -55,7 +55,7 @@ def test_only_people_below_the_target_get_further_rounds_and_the_others_are_publ
     assert outcome.events.index("publish") < outcome.events.index("hpo-2")
     references = [task.reference_uri.split("/")[2] for task in outcome.trainings[2:] if task.identity_id == "ada"]
     assert references == ["sft", "hpo", "hpo-2"]
-    assert adapters.read_manifest(adapters.find(str(out), "ada").location)["steps"] == 60 + 3 * 60
+    assert adapters.read_manifest(adapters.find(str(out), "ada").location)["steps"] == 60 + 3 * 120
 
 
 def test_a_round_that_makes_the_adapter_worse_is_discarded_also_after_a_restart(tmp_path: Path) -> None:
