@@ -16,7 +16,7 @@ from serve.records.enrolments import EnrolmentStore
 JOB, TURN, GPU, RETRY = "job", "turn", "gpu", "retry"
 WAIT_REASONS = {
     JOB: "The training job is starting, or is waiting for a machine.",
-    TURN: "Earlier trainings are being finished first.",
+    TURN: "The job is finishing earlier trainings first.",
     GPU: "No GPU is free for training. Training continues when video generation releases one, or when one is added.",
     RETRY: "The training job stopped or could not start, and is being started again.",
 }

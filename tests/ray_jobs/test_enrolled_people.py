@@ -81,7 +81,7 @@ def test_the_endpoints_job_leaves_a_shared_gpu_to_the_videos(run, monkeypatch, g
     assert (states(outcome), outcome.events[-1] != "publish") == ({FIRST: "done"}, is_evaluated)
 
 
-def test_a_command_for_a_manifests_person_does_not_count_on_the_endpoints_job(run, tmp_path):
+def test_retrain_reports_that_the_endpoints_job_ignores_a_manifests_people(run, tmp_path):
     start(manifest(tmp_path, [person("ada")]), Path(run.location))
     lease = Lease.take(run, 60, submission="run-0123abcd-enrolments")
     output = CliRunner().invoke(app, ["retrain", run.location, "ada"]).output

@@ -137,12 +137,15 @@ def test_every_stage_of_the_method_ran(home: Path) -> None:
 def test_the_endpoint_serves_the_adapter_on_the_same_gpu(head: dict[str, str], home: Path, tmp_path: Path) -> None:
     run = str(home / "run")
     with deployed(head, home / "head.log", tmp_path, "team-a", recipe="wan22-5b", adapters=run) as endpoint:
-        video, content = endpoint.generate(
-            model="wan22-5b:alex", prompt="a {class_word} walks on the beach", size=f"{WIDTH}x{HEIGHT}",
-            num_frames=FRAMES, quality="fast",
-        )  # fmt: skip
+        request = {
+            "model": "wan22-5b:alex", "prompt": "a {class_word} walks on the beach", "size": f"{WIDTH}x{HEIGHT}",
+            "num_frames": FRAMES,
+        }  # fmt: skip
+        standard = endpoint.generate(**request, num_inference_steps=2)
+        fast = endpoint.generate(**request, quality="fast")
     (published,) = adapters.list_versions(run, "alex")
-    assert (video["lora_version"], video["num_inference_steps"]) == (published.version, 3)
-    frames, fps = decode_mp4(content)
-    assert (frames.shape, fps) == ((FRAMES, HEIGHT, WIDTH, 3), 24)
+    for (video, content), steps in ((standard, 2), (fast, 3)):
+        assert (video["lora_version"], video["num_inference_steps"]) == (published.version, steps)
+        frames, fps = decode_mp4(content)
+        assert (frames.shape, fps) == ((FRAMES, HEIGHT, WIDTH, 3), 24)
     assert processes(home, "replica") <= processes(home, "offloaded_text_encoder") & processes(home, "tiled_decode")

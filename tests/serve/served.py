@@ -8,7 +8,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -68,6 +68,16 @@ class Served:
             assert time.monotonic() < end, self.log.read_text()[-3000:]
             time.sleep(0.2)
         assert self.process.poll() is None, self.log.read_text()[-3000:]
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[Served]:
+        """Start the server, and end all of its processes after the block."""
+        try:
+            self.start()
+            yield self
+        finally:
+            self.stop()
+            self.kill_all()
 
     def add_tenant(self, name: str) -> str:
         """Add a tenant to the running server, and return its API key."""

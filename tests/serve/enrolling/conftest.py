@@ -25,9 +25,5 @@ def served(tmp_path_factory):
     (folder / "tiny.toml").write_text(TINY_RECIPE)
     server = Served(folder / "run", folder, recipe=folder / "tiny.toml", min_replicas=0)
     del server.settings["enrolment"]  # It must be the default.
-    try:
-        server.start()
+    with server.running():
         yield server
-    finally:
-        server.stop()
-        server.kill_all()

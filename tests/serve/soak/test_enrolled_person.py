@@ -20,12 +20,8 @@ def served(tmp_path):
     (tmp_path / "tiny.toml").write_text(TINY_RECIPE + "sft.preview = true\n")
     with s3_bucket(tmp_path / "s3.log") as bucket:
         server = Served(f"{bucket}/run", tmp_path, recipe=tmp_path / "tiny.toml", min_replicas=0, enrolment=True)
-        try:
-            server.start()
+        with server.running():
             yield server
-        finally:
-            server.stop()
-            server.kill_all()
 
 
 def versions_when_ready(tenant):
