@@ -1,16 +1,16 @@
 """magicid's Python API: train adapters, submit a run to a cluster, read its status and generate a video.
 
-The commands `magicid run`, `submit`, `status` and `generate` call these functions. Each function imports Ray or torch
-only when it needs them. docs/python-api.md has an example of each.
+These functions do the same as the commands `magicid run`, `submit`, `status` and `generate`. Each function imports Ray
+or torch only when it needs them. docs/python-api.md has an example of each.
 """
 
 from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
-from importlib import import_module
 from typing import TYPE_CHECKING, Any, Literal
+
+from magicid.outcomes import Submission, TrainResult
 
 if TYPE_CHECKING:
     from magicid.operations.status import Status
@@ -19,34 +19,6 @@ __all__ = ["Submission", "TrainResult", "generate", "status", "submit", "train"]
 
 Location = str | os.PathLike[str]
 """A local path or an fsspec URL."""
-
-
-@dataclass(frozen=True)
-class TrainResult:
-    """The outcome of `train`.
-
-    Attributes:
-        adapters: the folder of each finished identity's adapter, by identity id.
-        failed: the reason for each identity or manifest row that failed or was rejected, by its id or name.
-    """
-
-    adapters: Mapping[str, str]
-    failed: Mapping[str, str]
-
-
-@dataclass(frozen=True)
-class Submission:
-    """The outcome of `submit`.
-
-    Attributes:
-        job_id: Ray's submission id, as `ray job logs` and `ray job stop` take it.
-        state: `unfinished` if the call did not wait or lost its connection, and otherwise how the job ended.
-        exit_code: the exit code of the job's driver, as for `magicid run`; None if it is not known.
-    """
-
-    job_id: str
-    state: Literal["unfinished", "succeeded", "failed", "stopped"]
-    exit_code: int | None = None
 
 
 def train(
@@ -66,9 +38,9 @@ def train(
     Raises:
         MagicIDError: the run cannot start or continue, or no identity of the manifest can be used.
     """
-    job = import_module("ray_jobs.customize")  # by name, because the library itself does not depend on Ray
-    result: TrainResult = job.train(os.fspath(identities), os.fspath(out), os.fspath(recipe), dict(overrides or {}))
-    return result
+    from ray_jobs import customize
+
+    return customize.train(os.fspath(identities), os.fspath(out), os.fspath(recipe), dict(overrides or {}))
 
 
 def submit(
@@ -100,11 +72,12 @@ def submit(
     Raises:
         MagicIDError: the job could not be submitted. A job that fails is reported in the result instead.
     """
-    result: Submission = import_module("ray_jobs.submit").submit_run(
+    from ray_jobs.submit import submit_run
+
+    return submit_run(
         os.fspath(identities), os.fspath(out), os.fspath(recipe), dict(overrides or {}),
         address=address, working_dir=working_dir, wait=wait, strict=strict, log=log,
     )  # fmt: skip
-    return result
 
 
 def status(run: Location, *, check_consent: bool = True) -> Status:

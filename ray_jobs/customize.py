@@ -29,13 +29,14 @@ import typer
 from rich.console import Console
 from rich.text import Text
 
-from magicid import api, recipe, storage
+from magicid import recipe, storage
 from magicid.backbones import base_sha256
 from magicid.backbones.prompt_length import prompt_length
 from magicid.clips import distillation, prompts
 from magicid.errors import MagicIDError, cause
 from magicid.models.inspection.loaders import check_model
 from magicid.models.locations import is_remote, model_locations, require, resolve
+from magicid.outcomes import TrainResult
 from magicid.people.manifests import ManifestRow
 from magicid.planning import plan
 from magicid.recipe import Recipe
@@ -63,7 +64,7 @@ _NONE_PUBLISHED, _ERROR, _INTERRUPTED, _SOME_FAILED = 1, 2, 3, 4  # exit codes
 _NAMED_FAILURES = 5
 
 
-def train(identities: str | None, out: str, recipe_name: str, overrides: dict[str, Any]) -> api.TrainResult:
+def train(identities: str | None, out: str, recipe_name: str, overrides: dict[str, Any]) -> TrainResult:
     """Connect to Ray and run the whole job. `magicid.api.train` documents the arguments and errors.
 
     If `identities` is None, only enrolled people are trained, and `recipe_name` applies only to a new run. An existing
@@ -96,7 +97,7 @@ def _keeping_sigterm_handler() -> Iterator[None]:
 
 def customize(
     settings: Recipe, people: str, out: str, console: Console | None = None, explicit: Collection[str] = ()
-) -> api.TrainResult:
+) -> TrainResult:
     """Run the whole job on the connected Ray cluster.
 
     Args:
@@ -141,7 +142,7 @@ def _load_prompts(settings: Recipe) -> list[Prompt]:
         raise (error.cause or error) from None
 
 
-def _drive(settings: Recipe, run: Run, people: str, display: Display, lease: Lease) -> api.TrainResult:
+def _drive(settings: Recipe, run: Run, people: str, display: Display, lease: Lease) -> TrainResult:
     """Process all identities, then write the report and print the summary. The caller must hold the run's lease."""
     start_id, writer = uuid.uuid4().hex[:12], Ledger(run, lease.fence, may_write=lease.check)
     accounts = Accounts(settings, run, writer, display, FleetMetrics(), Traces(run.location, provider()))
@@ -166,7 +167,7 @@ def _drive(settings: Recipe, run: Run, people: str, display: Display, lease: Lea
     return _result(accounts)
 
 
-def _result(accounts: Accounts) -> api.TrainResult:
+def _result(accounts: Accounts) -> TrainResult:
     records = accounts.ledger.records.values()
     adapters = {
         record.identity_id: accounts.run.path("adapters", record.identity_id, record.adapter or "")
@@ -175,7 +176,7 @@ def _result(accounts: Accounts) -> api.TrainResult:
     }
     failed = {row.name: row.problem for row in accounts.rejected if row.kind == "identity"}  # rows without a record too
     failed |= {record.identity_id: record.problem or "" for record in records if record.state == ledger.FAILED}
-    return api.TrainResult(adapters, failed)
+    return TrainResult(adapters, failed)
 
 
 def run_waves(job: Job) -> None:

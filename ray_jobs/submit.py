@@ -33,10 +33,11 @@ from ray.job_submission import JobDetails, JobSubmissionClient
 from rich.console import Console
 from rich.text import Text
 
-from magicid import api, recipe, storage
+from magicid import recipe, storage
 from magicid.errors import BackboneError, MagicIDError, StorageError, cause
 from magicid.models.locations import is_remote, model_folders
 from magicid.operations.status import GO_ON
+from magicid.outcomes import Submission
 from magicid.people import sending
 from magicid.recipe import Identities, Recipe
 from magicid.runs.directory import Run
@@ -227,7 +228,7 @@ def _upload(people: str, run: str, limits: Identities, report: Report) -> str:
 def submit_run(
     identities: str, out: str, recipe_name: str, overrides: dict[str, Any], *,
     address: str | None, working_dir: str | None, wait: bool, strict: bool, log: Callable[[str], object],
-) -> api.Submission:  # fmt: skip
+) -> Submission:  # fmt: skip
     """Check, upload and submit a run, and follow its job. `magicid.api.submit` documents the arguments and errors."""
 
     def report(line: str) -> None:
@@ -254,7 +255,7 @@ def submit_run(
         report(
             f"follow it with `{ray_job} logs {job_id} --follow`, or `magicid status {storage.public_name(run)} --watch`"
         )
-        return api.Submission(job_id, "unfinished")
+        return Submission(job_id, "unfinished")
     continues = f"{job_id} continues; the same command follows it again, `{ray_job} stop {job_id}` ends it"
     try:
         with ThreadPoolExecutor(1) if _in_event_loop() else nullcontext() as thread:
@@ -265,10 +266,10 @@ def submit_run(
         raise
     except (RuntimeError, OSError) as error:
         report(f"the connection is lost ({cause(error)}): {continues}")
-        return api.Submission(job_id, "unfinished")
+        return Submission(job_id, "unfinished")
     state = cast(Literal["succeeded", "failed", "stopped"], ended.status.value.lower())
     report(f"{job_id} {state}" + ("" if ended.driver_exit_code in _NORMAL_EXITS else f": {GO_ON}"))
-    return api.Submission(job_id, state, ended.driver_exit_code)
+    return Submission(job_id, state, ended.driver_exit_code)
 
 
 def _in_event_loop() -> bool:
@@ -307,9 +308,9 @@ def main(
     Repeat the command to resume. Override any recipe key with --section.key=value.
     """
     try:
-        job = api.submit(
-            identities, out, recipe=recipe_name, overrides=recipe.parse_overrides(context.args),
-            address=address, working_dir=working_dir, wait=wait, strict=strict,
+        job = submit_run(
+            identities, out, recipe_name, recipe.parse_overrides(context.args), address=address,
+            working_dir=working_dir, wait=wait, strict=strict, log=lambda text: print(text, end="", flush=True),
         )  # fmt: skip
     except MagicIDError as error:
         Console(highlight=False).print(Text(f"error {error}", style="red"), soft_wrap=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import subprocess
 import sys
+from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
 
@@ -14,9 +15,9 @@ ROOT = Path(__file__).parent.parent
 
 ORDER = {
     "magicid": """
-        moved extras ids storage_errors errors storage schema markdown terminal devices
+        moved extras ids outcomes storage_errors errors storage schema markdown terminal devices
         video_models recipe recipes out_of_memory models runs backbones lora_formats rewards clips training world
-        people adapters evaluation planning operations study report laboratory api cli
+        people adapters evaluation planning operations study report laboratory
     """,
     "ray_jobs": """
         imports ray_data process_limits ray_start cluster gpus people clips short_tasks monitoring training
@@ -29,18 +30,47 @@ ORDER = {
 }
 """Each package's components, lowest layer first. `serve` may import `ray_jobs`, and both import `magicid`."""
 
-PARTS = [f"{package}.{part}" for package, parts in ORDER.items() for part in parts.split()]
+ENTRY_POINTS = ["magicid.api", "magicid.cli"]
+"""These start the job and the endpoint, so they are above all three packages."""
+
+PARTS = [*(f"{package}.{part}" for package, parts in ORDER.items() for part in parts.split()), *ENTRY_POINTS]
+MODULES = {
+    ".".join(file.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): file
+    for package in ORDER
+    for file in sorted((ROOT / package).rglob("*.py"))
+}
+IMPORT_FUNCTIONS = {"import_module", "__import__", "preload"}
+OLD_NAMES = ROOT / "magicid" / "moved.py"
+"""It imports modules by name only on behalf of other people's programs, so these are no dependencies of its own."""
 
 
+@cache
+def nodes_of(file: Path) -> list[ast.AST]:
+    return list(ast.walk(ast.parse(file.read_text())))
+
+
+@cache
 def imported(file: Path) -> set[str]:
-    """Return everything that a file imports, also inside functions and for type checking."""
-    names = set()
-    for node in ast.walk(ast.parse(file.read_text())):
+    """Return everything that a file imports, also inside functions, for type checking and by name."""
+    names = set() if file == OLD_NAMES else imported_by_name(file)
+    for node in nodes_of(file):
         if isinstance(node, ast.Import):
             names |= {alias.name for alias in node.names}
         elif isinstance(node, ast.ImportFrom) and node.level == 0:
             names |= {f"{node.module}.{alias.name}" for alias in node.names}
     return names
+
+
+def imported_by_name(file: Path) -> set[str]:
+    """Return the project's modules that a file may pass to one of `IMPORT_FUNCTIONS`.
+
+    The name often comes from a table, so every string in such a file counts if it is the name of a module.
+    """
+    nodes = nodes_of(file)
+    called = {ast.unparse(node.func).rpartition(".")[2] for node in nodes if isinstance(node, ast.Call)}
+    if not called & IMPORT_FUNCTIONS:
+        return set()
+    return {node.value for node in nodes if isinstance(node, ast.Constant) and node.value in MODULES}
 
 
 def parts_of(file: Path) -> set[str]:
@@ -60,22 +90,26 @@ def test_each_component_imports_only_earlier_ones(package: str) -> None:
 
 
 def test_there_are_no_import_cycles() -> None:
-    files = {
-        ".".join(file.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): file
-        for package in ORDER
-        for file in (ROOT / package).rglob("*.py")
-    }
     needs = {
-        module: {name if name in files else name.rpartition(".")[0] for name in imported(file)}
-        & files.keys() - {module}
-        for module, file in files.items()
+        module: {name if name in MODULES else name.rpartition(".")[0] for name in imported(file)}
+        & MODULES.keys() - {module}
+        for module, file in MODULES.items()
     }
     TopologicalSorter(needs).prepare()  # raises CycleError, which names them
 
 
-def test_the_job_and_the_endpoint_do_not_import_the_cli() -> None:
-    files = [file for package in ("ray_jobs", "serve") for file in (ROOT / package).rglob("*.py")]
-    assert [str(file) for file in files if "magicid.cli" in parts_of(file)] == []
+@pytest.mark.parametrize(
+    ("source", "is_import"),
+    [
+        ('import_module("ray_jobs.submit").submit_run()', True),
+        ('PROGRAMS = {"submit": "ray_jobs.submit"}\nimportlib.import_module(PROGRAMS[name])', True),
+        ('preload("ray_jobs.submit")', True),
+        ('subprocess.run(["python", "-m", "ray_jobs.submit"])', False),
+    ],
+)
+def test_imports_by_name_are_seen(source: str, is_import: bool, tmp_path: Path) -> None:
+    (tmp_path / "module.py").write_text(source)
+    assert parts_of(tmp_path / "module.py") == ({"ray_jobs.submit"} if is_import else set())
 
 
 def test_only_the_permission_module_decides_whether_a_person_may_be_used() -> None:
@@ -84,13 +118,13 @@ def test_only_the_permission_module_decides_whether_a_person_may_be_used() -> No
     deletion = ("magicid/runs/", "magicid/operations/erasure", "magicid/people/same_photos.py")
     allowed = {"magicid.runs.tombstones": (*permission, *deletion), "magicid.people.consent_log": permission}
     wrong = []
-    for file in (file for package in ORDER for file in (ROOT / package).rglob("*.py")):
+    for file in MODULES.values():
         name = file.relative_to(ROOT).as_posix()
         for module, users in allowed.items():
             if not name.startswith(users) and any(f"{each}.".startswith(f"{module}.") for each in imported(file)):
                 wrong.append(f"{name} imports {module}")
         if not name.startswith(allowed["magicid.runs.tombstones"]):  # erasure exports these names too
-            nodes = list(ast.walk(ast.parse(file.read_text())))
+            nodes = nodes_of(file)
             used = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
             used |= {node.name for node in nodes if isinstance(node, ast.alias)}
             wrong += [f"{name} uses {each}" for each in used & {"erased", "TOMBSTONES"}]
@@ -101,7 +135,7 @@ def test_the_library_imports_neither_ray_nor_a_web_framework() -> None:
     frameworks = {"ray", "fastapi", "starlette", "flask"}
     found = []
     for file in (ROOT / "magicid").rglob("*.py"):
-        for node in ast.walk(ast.parse(file.read_text())):
+        for node in nodes_of(file):
             names = [alias.name for alias in node.names] if isinstance(node, ast.Import) else []
             if isinstance(node, ast.ImportFrom) and node.level == 0:
                 names = [node.module or ""]

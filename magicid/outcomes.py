@@ -1,0 +1,35 @@
+"""The values that a job or a submission returns to the caller of `magicid.api`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Literal
+
+
+@dataclass(frozen=True)
+class TrainResult:
+    """The outcome of `train`.
+
+    Attributes:
+        adapters: the folder of each finished identity's adapter, by identity id.
+        failed: the reason for each identity or manifest row that failed or was rejected, by its id or name.
+    """
+
+    adapters: Mapping[str, str]
+    failed: Mapping[str, str]
+
+
+@dataclass(frozen=True)
+class Submission:
+    """The outcome of `submit`.
+
+    Attributes:
+        job_id: Ray's submission id, as `ray job logs` and `ray job stop` take it.
+        state: `unfinished` if the call did not wait or lost its connection, and otherwise how the job ended.
+        exit_code: the exit code of the job's driver, as for `magicid run`; None if it is not known.
+    """
+
+    job_id: str
+    state: Literal["unfinished", "succeeded", "failed", "stopped"]
+    exit_code: int | None = None
