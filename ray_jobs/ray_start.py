@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import inspect
 import logging
 import os
 import re
@@ -21,6 +22,10 @@ from magicid.errors import MagicIDError
 TRIES = 4
 _WARM_UP_TIMEOUT_S = 300
 _TOKEN_ERROR = re.compile(r"Failed to create /|authentication token|home directory")  # they have no own type
+_DEFAULT_PORT_WARNING = (
+    "Ray {version} does not let magicid choose a port for its job agent; if trainings do not start, stop the other Ray "
+    "instances on this machine, or set ray_jobs_address to one of them"
+)
 # The imports of Ray's agents. Running them once puts their files into the page cache.
 _IMPORTS = """
 from ray.dashboard import agent, utils
@@ -83,15 +88,24 @@ def _any_agent_port() -> Iterator[None]:
     """Let the Ray instance that is started meanwhile choose a free port for the agent that runs submitted jobs.
 
     `ray start` has an option for this, but `ray.init` always uses port 52365. If another Ray instance on this machine
-    holds that port, no job can be submitted.
+    holds that port, no job can be submitted. The only way to change it is an internal class of Ray, which is why
+    pyproject.toml bounds Ray's version. If that class has changed, Ray starts with its default port.
     """
-    parameter = import_module("ray._private.parameter")
-    original = parameter.RayParams
-    vars(parameter)["RayParams"] = partial(original, dashboard_agent_listen_port=0)
+    try:
+        module = import_module("ray._private.parameter")
+        original = module.RayParams
+        inspect.signature(original).bind_partial(dashboard_agent_listen_port=0)
+    except (ImportError, AttributeError, TypeError):
+        module = None
+    if module is None:
+        print(_DEFAULT_PORT_WARNING.format(version=ray.__version__), file=sys.stderr, flush=True)
+        yield
+        return
+    vars(module)["RayParams"] = partial(original, dashboard_agent_listen_port=0)
     try:
         yield
     finally:
-        vars(parameter)["RayParams"] = original
+        vars(module)["RayParams"] = original
 
 
 def _permanent_error(error: Exception) -> RayStartError | None:

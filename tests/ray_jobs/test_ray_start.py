@@ -10,9 +10,12 @@ from typing import Any
 
 import psutil
 import pytest
+from ray._private import parameter
 
 from ray_jobs import ray_start
 from ray_jobs.ray_start import TRIES, RayStartError, start_ray
+
+pytestmark = pytest.mark.process_timing
 
 LATE = "The current node timed out during startup. This could happen because the GCS has become overloaded."
 
@@ -56,6 +59,29 @@ def test_a_slow_start_is_cleaned_up_and_retried(fake: Any, capfd: pytest.Capture
     bystander.wait()
     lines = capfd.readouterr().err.splitlines()
     assert lines == ["starting Ray ...", f"Ray was not up in time, trying again (2 of {TRIES}) ..."]
+
+
+def test_the_job_agent_gets_a_free_port_only_during_the_start(fake, monkeypatch, capfd):
+    fake(0, Exception())
+    ports = []
+    monkeypatch.setattr(ray_start.ray, "init", lambda **_: ports.append(parameter.RayParams()))
+    start_ray(jobs_api=True)
+    assert [options.dashboard_agent_listen_port for options in (*ports, parameter.RayParams())] == [0, 52365]
+    assert capfd.readouterr().err == "starting Ray ...\n"
+
+
+@pytest.mark.parametrize("change", ["module removed", "class removed", "argument removed"])
+def test_ray_starts_with_a_warning_if_its_internals_have_changed(change, fake, monkeypatch, capfd):
+    started = fake(0, Exception())
+    if change == "module removed":
+        monkeypatch.setitem(sys.modules, parameter.__name__, None)
+    elif change == "class removed":
+        monkeypatch.delattr(parameter, "RayParams")
+    else:
+        monkeypatch.setattr(parameter, "RayParams", lambda: None)
+    start_ray(jobs_api=True)
+    assert started.asked == ["local"]
+    assert "does not let magicid choose a port" in capfd.readouterr().err
 
 
 def test_a_start_that_never_succeeds_is_one_sentence_with_the_next_action(fake: Any) -> None:
