@@ -47,12 +47,15 @@ serve: $(READY)  ## Serve the demo's adapters at http://127.0.0.1:8000.
 test: $(READY)  ## Run the tests that need neither Ray nor training. PYTEST="-k name" selects some.
 	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest $(SHARED) $(PYTEST)
 
+.PHONY: simulated-gpu
+simulated-gpu: $(READY)  # Compile the device ahead of the tests, which otherwise do it themselves.
+	@$(BIN)/python -c 'from tests.simulated_gpu.build import load_library; load_library()'
+
 test-simulated-gpu: $(READY)  ## Test GPU behaviour on a simulated device. Needs a C++ compiler.
 	@OMP_NUM_THREADS=1 $(BIN)/python -m tests.simulated_gpu -k "not test_memory_estimates" $(SHARED) $(PYTEST)
 
 test-gpu-memory: $(READY)  ## Compare the memory estimates with full-size models on the simulated device.
-	@OMP_NUM_THREADS=1 $(BIN)/python -m tests.simulated_gpu -k test_memory_estimates $(SHARED) $(PYTEST)
-	@$(if $(PYTEST),,$(BIN)/python -m tests.memory_counts)
+	@OMP_NUM_THREADS=1 $(BIN)/python -m tests.memory_counts $(PYTEST)
 
 test-jobs: $(READY)  ## Run the slow tests: whole jobs, some with injected faults.
 	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m slow $(SHARED) $(PYTEST)
@@ -60,8 +63,7 @@ test-jobs: $(READY)  ## Run the slow tests: whole jobs, some with injected fault
 test-slow: test-jobs
 
 test-studies: $(READY)  ## Measure the shipped networks and repeat the small studies.
-	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m studies $(SHARED) $(PYTEST)
-	@$(if $(PYTEST),,$(BIN)/python -m tests.studies)
+	@OMP_NUM_THREADS=1 $(BIN)/python -m tests.studies $(PYTEST)
 
 test-all: lint test-studies test test-simulated-gpu test-gpu-memory test-jobs  ## Run all of the above, before a release.
 
@@ -69,7 +71,7 @@ test-gpu: $(READY)  ## Test this machine's GPU, and measure its speed on RECIPE=
 	@$(BIN)/python -m tests.gpu && $(BIN)/magicid rehearse --recipe $(RECIPE)
 
 soak: $(READY)  ## Run the fault-injection and load tests, which take hours.
-	@$(BIN)/python -m pytest -m soak --timeout 3600
+	@$(BIN)/python -m pytest -m soak --timeout 3600 $(PYTEST)
 
 lint: lint-style lint-types  ## Run the formatter, the linter and the type checker.
 

@@ -8,17 +8,68 @@ from __future__ import annotations
 import ast
 import hashlib
 import json
+import os
 import re
+import subprocess
+import sys
 import tomllib
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 ROOT = Path(__file__).parent.parent
+TWO_WORKERS = ("-n", "2", "--dist", "loadgroup")
 INFRASTRUCTURE = (
     "magicid/errors.py", "magicid/extras.py", "magicid/markdown.py", "magicid/moved.py", "magicid/storage",
     "magicid/runs/", "magicid/models/download/", "magicid/models/inspection/", "magicid/recipe/cluster.py",
 )  # fmt: skip
 """Path prefixes of modules that the long tests import but that compute none of their numbers."""
+
+
+@dataclass(frozen=True)
+class LongTests:
+    """Tests that need not run again while their sources have the fingerprint with which they last passed.
+
+    Attributes:
+        target: the make target that runs them.
+        command: Python's arguments that run all of them. pytest's options can be appended.
+        sources: returns the files that decide their results.
+        record: the file that holds the fingerprint.
+    """
+
+    target: str
+    command: Sequence[str]
+    sources: Callable[[], list[Path]]
+    record: Path
+
+    @property
+    def advice(self) -> str:
+        """The message for an outdated fingerprint."""
+        return f"The sources of `make {self.target}` have changed. Run it, and commit tests/{self.record.name}."
+
+    def passed(self) -> bool:
+        """Return whether the tests passed with the current sources."""
+        return self.record.read_text().strip() == digest(self.sources())
+
+    def main(self, options: Sequence[str]) -> int | str:
+        """Run the tests, record the fingerprint if they pass, and return the value for `sys.exit`.
+
+        `--if-changed` skips the run if the fingerprint is current. Other options go to pytest. They might leave tests
+        out, so such a run records nothing.
+        """
+        if list(options) == ["--if-changed"]:
+            if self.passed():
+                print(f"Skipping `make {self.target}`, which passed with the current sources.")
+                return 0
+            options = []
+        tested = digest(self.sources())
+        exit_code = subprocess.run([sys.executable, *self.command, *options], cwd=ROOT).returncode
+        if exit_code or options or os.environ.get("PYTEST_ADDOPTS"):
+            return exit_code
+        if digest(self.sources()) != tested:
+            return self.advice
+        self.record.write_text(f"{tested}\n")
+        return 0
 
 
 def with_imports(names: Iterable[str | Path]) -> list[Path]:

@@ -1,7 +1,7 @@
 """A fingerprint of everything that decides whether the memory estimates match the simulated GPU's counts.
 
-`make test-gpu-memory` runs every GPU recipe at its published size, which takes minutes. When it passes, this program
-records the fingerprint, and CI skips it for as long as the fingerprint stays the same.
+`make test-gpu-memory` runs this program, which simulates every GPU recipe at its published size. That takes minutes.
+When the tests pass, it records the fingerprint, and CI skips them for as long as the fingerprint stays the same.
 """
 
 from __future__ import annotations
@@ -9,10 +9,8 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from tests.fingerprints import digest, with_imports
+from tests.fingerprints import TWO_WORKERS, LongTests, with_imports
 
-PASSED = Path(__file__).with_suffix(".sha256")
-CHANGED = "The code behind the memory counts changed. Run `make test-gpu-memory` and commit tests/memory_counts.sha256."
 ROOTS = (
     "tests/simulated_gpu/test_memory_estimates.py", "tests/simulated_gpu/conftest.py", "tests/simulated_gpu/device.cpp",
     "magicid/video_models", "magicid/recipes", "cluster/requirements.lock",
@@ -24,8 +22,8 @@ def sources() -> list[Path]:
     return with_imports(ROOTS)
 
 
+COMMAND = ("-m", "pytest", "tests/simulated_gpu/test_memory_estimates.py", *TWO_WORKERS)
+TESTS = LongTests("test-gpu-memory", COMMAND, sources, Path(__file__).with_suffix(".sha256"))
+
 if __name__ == "__main__":
-    current = digest(sources())
-    if sys.argv[1:] == ["--check"]:
-        sys.exit(0 if PASSED.read_text().strip() == current else CHANGED)
-    PASSED.write_text(current + "\n")
+    sys.exit(TESTS.main(sys.argv[1:]))

@@ -1,7 +1,7 @@
 """A fingerprint of everything that decides the results of the studies.
 
-`make test-studies` measures the shipped networks and repeats small studies, which takes minutes. When they pass, this
-program records the fingerprint, and CI skips them for as long as it stays the same.
+`make test-studies` runs this program, which measures the shipped networks and repeats small studies. That takes
+minutes. When they pass, it records the fingerprint, and CI skips them for as long as the fingerprint stays the same.
 """
 
 from __future__ import annotations
@@ -9,10 +9,7 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from tests.fingerprints import ROOT, digest, with_imports
-
-PASSED = Path(__file__).with_suffix(".sha256")
-CHANGED = "The code or models behind the studies changed. Run `make test-studies` and commit tests/studies.sha256."
+from tests.fingerprints import ROOT, TWO_WORKERS, LongTests, with_imports
 
 FOLDERS = ("magicid/world", "magicid/laboratory", "magicid/video_models")
 """Folders that count as a whole, because they hold weights or modules that are imported by name."""
@@ -29,12 +26,8 @@ def sources() -> list[Path]:
     return with_imports([*tests, *DATA_FILES, *FOLDERS])
 
 
-def passed() -> bool:
-    """Return whether the studies passed with the current sources."""
-    return PASSED.read_text().strip() == digest(sources())
-
+COMMAND = ("-m", "pytest", "-m", "studies", *TWO_WORKERS)
+TESTS = LongTests("test-studies", COMMAND, sources, Path(__file__).with_suffix(".sha256"))
 
 if __name__ == "__main__":
-    if sys.argv[1:] == ["--check"]:
-        sys.exit(0 if passed() else CHANGED)
-    PASSED.write_text(digest(sources()) + "\n")
+    sys.exit(TESTS.main(sys.argv[1:]))

@@ -30,7 +30,46 @@ def source_names() -> set[str]:
 
 
 def test_the_studies_passed_with_the_current_sources() -> None:
-    assert studies.passed(), studies.CHANGED
+    assert studies.TESTS.passed(), studies.TESTS.advice
+
+
+@pytest.fixture
+def long_tests(tmp_path, monkeypatch):
+    """Return a function that makes long tests from a script, with one source and an outdated fingerprint."""
+    monkeypatch.setattr(fingerprints, "ROOT", tmp_path)
+    monkeypatch.delenv("PYTEST_ADDOPTS", raising=False)
+    (tmp_path / "loss.py").write_text("WIDTH = 8")
+    (tmp_path / "record").write_text("outdated")
+    return lambda script: fingerprints.LongTests(
+        "test-long", ("-c", script), lambda: [tmp_path / "loss.py"], tmp_path / "record"
+    )
+
+
+@pytest.mark.parametrize("options", [[], ["--if-changed"]])
+def test_a_passing_run_renews_the_fingerprint(options, long_tests, tmp_path) -> None:
+    tests = long_tests("open('ran', 'w')")
+    assert tests.main(options) == 0
+    assert (tmp_path / "ran").exists()
+    assert tests.passed()
+    assert long_tests("exit(1)").main(options) == (0 if options else 1), "only --if-changed skips the next run"
+
+
+@pytest.mark.parametrize(
+    ("script", "options", "added_options", "fails"),
+    [
+        ("exit(1)", [], "", True),
+        ("exit(1)", ["--if-changed"], "", True),
+        ("open('loss.py', 'w').write('WIDTH = 9')", [], "", True),
+        ("pass", ["-k", "one"], "", False),
+        ("pass", [], "--collect-only", False),
+    ],
+    ids=["a test fails", "a test fails in CI", "a source changes meanwhile", "options", "options in the environment"],
+)
+def test_no_other_run_renews_the_fingerprint(script, options, added_options, fails, long_tests, monkeypatch) -> None:
+    monkeypatch.setenv("PYTEST_ADDOPTS", added_options)
+    tests = long_tests(script)
+    assert bool(tests.main(options)) == fails
+    assert tests.record.read_text() == "outdated"
 
 
 def test_everything_that_computes_a_result_is_covered(source_names: set[str]) -> None:

@@ -1,4 +1,4 @@
-"""CI retries the tests that depend on process timing, and no others."""
+"""CI retries the tests that are marked `process_timing`, and no others."""
 
 from __future__ import annotations
 
@@ -11,44 +11,30 @@ import pytest
 
 ROOT = Path(__file__).parent.parent
 SUITE = """
-import subprocess, sys, threading
+import time
 import pytest
 
-class Server:
-    def start(self):
-        self.thread = threading.Thread(target=print)
-
-@pytest.fixture
-def server():
-    return Server()
-
-def start_child():
-    return subprocess.Popen([sys.executable, "-c", ""])
-
-def test_with_a_fixture(server):
-    assert False
-
-@pytest.mark.parametrize("text", ["a b@c"])
-def test_with_a_helper(text):
-    assert start_child().wait() == 1
-
+@pytest.mark.process_timing
 @pytest.mark.xdist_group("ray")
-def test_with_ray():
+def test_in_a_group():
     assert False
 
 @pytest.mark.process_timing
-def test_with_the_marker():
+@pytest.mark.parametrize("text", ["a b@c"])
+def test_with_a_parameter(text):
     assert False
 
-def test_arithmetic():
-    assert 1 + 1 == 3
+def test_unmarked():
+    time.sleep(0)
+    assert False
 """
-TIMING_TESTS = ["test_with_a_fixture", "test_with_a_helper[a b@c]", "test_with_ray", "test_with_the_marker"]
+TIMING_TESTS = ["test_in_a_group", "test_with_a_parameter[a b@c]"]
 
 
 def run_pytest(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     environment = {**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     command = [sys.executable, "-m", "pytest", "-p", "tests.timing", "-p", "xdist", *arguments]
+    command.append(f"--basetemp={folder}/temporary")  # Otherwise pytest spends time on removing earlier runs' files.
     return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
 
 
@@ -59,18 +45,18 @@ def suite(tmp_path: Path) -> Path:
 
 
 def test_failed_timing_tests_are_listed_and_can_be_run_again(suite: Path) -> None:
-    first = run_pytest(suite, "--retry-list=retry.txt", "-n", "1", "--dist", "loadgroup", "-k", "not arithmetic")
+    first = run_pytest(suite, "--retry-list=retry.txt", "-n", "1", "--dist", "loadgroup", "-k", "not unmarked")
     assert first.returncode == 1, first.stdout + first.stderr
     assert (suite / "retry.txt").read_text().splitlines() == [f"test_suite.py::{name}" for name in TIMING_TESTS]
-    assert "4 failed in" in run_pytest(suite, "@retry.txt").stdout
+    assert "2 failed in" in run_pytest(suite, "@retry.txt").stdout
 
 
 @pytest.mark.parametrize(
     "arguments",
     [
         [],
-        ["-k", "not arithmetic", "-x"],
-        ["-k", "not arithmetic", "--continue-on-collection-errors", "-o", "python_files=*.py"],
+        ["-k", "not unmarked", "-x"],
+        ["-k", "not unmarked", "--continue-on-collection-errors", "-o", "python_files=*.py"],
     ],
     ids=["another test fails", "the run stops early", "a file cannot be imported"],
 )

@@ -1,4 +1,4 @@
-"""A pytest plugin that marks the tests that depend on process timing, and lists them for a retry when they fail.
+"""A pytest plugin that lists the failed tests for a retry, if all of them are marked `process_timing`.
 
 A test that waits for processes, threads, servers or browsers can fail on an overloaded machine, so `.ci/run` gives it a
 second attempt. Any other test fails for a reason, and a retry could only hide that reason.
@@ -6,70 +6,11 @@ second attempt. Any other test fails for a reason, and a retry could only hide t
 
 from __future__ import annotations
 
-import inspect
-from collections.abc import Iterator
 from pathlib import Path
-from types import CodeType
 
 import pytest
 
 MARKER = "process_timing"
-TIMING_NAMES = {
-    "Popen", "Process", "Pool", "ProcessPoolExecutor", "Thread", "Timer", "ThreadPoolExecutor",
-    "kill", "killpg", "send_signal", "sleep", "monotonic", "sync_playwright",
-}  # fmt: skip
-"""Code that uses one of these names starts something concurrent, signals it or waits for it."""
-TIMING_FILES = ("tests/ray_jobs/test_process_limits.py", "tests/ray_jobs/test_ray_start.py")
-"""These tests wait only inside the product or inside scripts for child processes, where the names cannot be seen."""
-
-
-def _names_in(code: CodeType) -> set[str]:
-    """Return the global and attribute names that a function uses, including those of its nested functions."""
-    nested = (constant for constant in code.co_consts if isinstance(constant, CodeType))
-    return set(code.co_names).union(*map(_names_in, nested))
-
-
-def _functions_of(value: object, package: str, used_names: set[str]) -> Iterator[object]:
-    """Yield a function, the methods of a class or the used members of a module, if `package` defines it."""
-    if inspect.ismodule(value):
-        if value.__name__.partition(".")[0] == package:
-            for name in used_names & vars(value).keys():
-                if not inspect.ismodule(member := vars(value)[name]):
-                    yield from _functions_of(member, package, used_names)
-    elif inspect.isclass(value):
-        for base in value.__mro__:
-            if base.__module__.partition(".")[0] == package:
-                yield from filter(inspect.isfunction, vars(base).values())
-    elif inspect.isfunction(value) and (value.__module__ or "").partition(".")[0] == package:
-        yield value
-
-
-def depends_on_timing(functions: list[object], package: str) -> bool:
-    """Return whether these functions, or the helpers in `package` that they refer to, use one of `TIMING_NAMES`."""
-    pending, seen = [found for function in functions for found in _functions_of(function, package, set())], set()
-    while pending:
-        function = inspect.unwrap(pending.pop())
-        if function in seen or not inspect.isfunction(function):
-            continue
-        seen.add(function)
-        names = _names_in(function.__code__)
-        if names & TIMING_NAMES:
-            return True
-        for name in names & function.__globals__.keys():
-            pending += _functions_of(function.__globals__[name], package, names)
-    return False
-
-
-def pytest_itemcollected(item: pytest.Item) -> None:
-    """Mark a test that starts Ray, or whose code, fixtures or helpers depend on timing."""
-    if not isinstance(item, pytest.Function):
-        return
-    group = item.get_closest_marker("xdist_group")
-    fixtures = [definitions[-1].func for definitions in item._fixtureinfo.name2fixturedefs.values()]
-    package = item.module.__name__.partition(".")[0]
-    starts_ray = group is not None and group.args in (("ray",), ("ray-2",))
-    if starts_ray or item.nodeid.startswith(TIMING_FILES) or depends_on_timing([item.function, *fixtures], package):
-        item.add_marker(MARKER)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
