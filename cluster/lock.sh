@@ -12,10 +12,11 @@ image=cluster/requirements.lock dev=cluster/requirements-dev.lock
 
 # insightface depends on opencv-python, which needs desktop libraries (libGL). opencv-python-headless provides the same
 # module. The locks are installed with --no-deps, so omitting opencv-python here keeps it out of the environment.
+# `--fork-strategy fewest` locks one version of each package for all Python versions.
 compile() {
   .venv/bin/uv pip compile pyproject.toml cluster/requirements.in --extra s3 --extra gcs --extra postgres --extra tracing \
-    --extra tensorboard --universal --python-version 3.11 --no-emit-package opencv-python --generate-hashes --no-annotate \
-    --custom-compile-command "bash cluster/lock.sh" --quiet "$@"
+    --extra tensorboard --universal --python-version 3.11 --fork-strategy fewest --no-emit-package opencv-python \
+    --generate-hashes --no-annotate --custom-compile-command "bash cluster/lock.sh" --quiet "$@"
 }
 
 compile --output-file "$image" "$@"
