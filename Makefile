@@ -16,7 +16,7 @@ export TOKENIZERS_PARALLELISM := false
 export RAY_USAGE_STATS_ENABLED := 0
 export HF_HUB_OFFLINE := 1
 
-.PHONY: setup demo serve test test-simulated-gpu test-gpu-memory test-jobs test-slow test-studies test-all test-gpu soak lint lint-style lint-types docs bench lab lab-full world clean help
+.PHONY: setup demo serve test test-simulated-gpu test-gpu-memory test-jobs test-slow test-studies test-all test-gpu soak lint lint-style lint-types docs site bench lab lab-full world clean help
 
 help:  ## List the targets.
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/' | expand -t 20
@@ -83,6 +83,10 @@ lint-types: $(READY)
 
 docs: $(READY)  ## Regenerate docs/reference/ and the GPU tables.
 	@$(BIN)/python -m docs.generate
+
+site: $(READY)  ## Build the manual as a searchable site in build/site. Any warning fails the build.
+	@rm -rf build/site && $(BIN)/sphinx-build --quiet --fail-on-warning --fresh-env --conf-dir docs --doctree-dir build/doctrees . build/site
+	@echo "Open build/site/index.html"
 
 bench: $(READY)  ## Run the benchmarks.
 	@for file in benchmarks/bench_*.py; do echo "== $$file"; $(BIN)/python $$file || exit 1; done

@@ -20,7 +20,7 @@ from magicid import recipe
 from magicid.runs.layout import RUN_FILES
 
 ROOT = Path(__file__).parent.parent
-FILES = (ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "magicid/world/README.md", *ROOT.glob("docs/**/*.md"))
+FILES = (*ROOT.glob("*.md"), ROOT / "magicid/world/README.md", *ROOT.glob("docs/**/*.md"))
 PAGES = {file.relative_to(ROOT).as_posix(): file.read_text() for file in sorted(FILES)}
 FENCED_BLOCK = re.compile(r"^ *```(\w*)\n(.*?)^ *```$", re.M | re.S)
 PROGRAMS = {  # Longer names come first: `magicid` passes the arguments of these commands on without parsing them.
@@ -58,10 +58,11 @@ def test_every_link_resolves(name: str) -> None:
     assert broken == []
 
 
-def test_the_readme_links_to_every_page() -> None:
-    linked = {file for file, _ in links("README.md")}
-    linked |= {file for file, _ in links("docs/results.md") if file.parent.name == "results"}
-    assert [name for name in PAGES if ROOT / name not in linked and name != "README.md"] == []
+def test_the_readme_lists_every_page() -> None:
+    """The README's table of pages is also the site's navigation."""
+    table = PAGES["README.md"].partition("\n## Documentation\n")[2].partition("\n## ")[0]
+    listed = set(re.findall(r"\]\((.+?)\)", table))
+    assert PAGES.keys() - listed == {"README.md"}
 
 
 @pytest.mark.parametrize("name", PAGES)
