@@ -55,13 +55,13 @@ def home(installed: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="package")
 def head(installed: Path, home: Path) -> Iterator[dict[str, str]]:
-    """Start a head with four logical GPUs, and yield the environment of a user who submits to it."""
+    """Start a head without GPUs, and yield the environment of a user who submits to it."""
     with ExitStack() as stack:
         with pytest.MonkeyPatch.context() as patch:
             patch.chdir(home)
             patch.setenv("PYTHONPATH", str(installed))
             patch.setenv("PATH", f"{installed / 'bin'}{os.pathsep}{os.environ['PATH']}")
-            environment = stack.enter_context(nodes.alone(home, "--num-cpus=16", "--num-gpus=4"))
+            environment = stack.enter_context(nodes.alone(home, "--num-cpus=16", "--num-gpus=0"))
         yield environment
 
 

@@ -34,7 +34,7 @@ def test_a_second_submit_follows_the_running_job_or_resumes_an_ended_one(head: d
     first = submit(head, people, out, "--no-wait")
     assert first.returncode == 0, first.stdout + first.stderr
     assert f"submitted {name}" in first.stdout
-    again = submit(head, people, out, "--hpo.steps=7")
+    again = submit(head, people, out, "--strict")
     assert f"{name} is pending already" in again.stdout or f"{name} is running already" in again.stdout
     assert "another command" in again.stdout
     assert again.returncode == 1  # no identity is usable, and the following command reports the job's failure

@@ -5,7 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-import torch
 
 from magicid import backbones, recipe
 from magicid.clips.mp4 import decode_mp4
@@ -19,8 +18,7 @@ def test_the_shipped_config_serves_a_video(head: dict[str, str], home: Path, tmp
     run = str(tmp_path / "run")
     base = backbones.base_sha256(recipe.load("hunyuan-480p", {"backbone.path": str(home / "models" / "HunyuanVideo")}))
     adapter = people.publish(run, "ada", 1, "team-a", base=base)
-    settings = {} if torch.cuda.is_available() else {"replica_gpus": "0"}  # This head's GPUs are only logical.
-    with deployed(head, home / "head.log", tmp_path, "team-a", adapters=run, **settings) as endpoint:
+    with deployed(head, home / "head.log", tmp_path, "team-a", adapters=run, replica_gpus="0") as endpoint:
         assert endpoint.get("/readyz").json()["replicas"] == 0, "the endpoint is ready while it is scaled to zero"
         video, content = endpoint.generate(
             model="hunyuan-480p:ada", prompt="a {class_word} jumps on the beach", seed=7, size="48x48", num_frames=5,

@@ -21,6 +21,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -56,12 +57,10 @@ class Place:
     proxy: FaultProxy | None = None  # in front of the object store
     mount: Path | None = None  # a small dedicated file system
 
-    def files(self) -> dict[str, str]:
-        """Return the modification time of each of the run's files, by relative path."""
+    def files(self, folder: str = "") -> dict[str, str]:
+        """Return the modification time of each file in a folder of the run, by its path relative to the run."""
         fs, path = storage.open_fs(self.out)
-        if not fs.exists(path):
-            return {}
-        found = fs.find(path, detail=True)
+        found = fs.find(f"{path}/{folder}".rstrip("/"), detail=True)
         return {
             name[len(path.rstrip("/")) + 1 :]: str(info.get("mtime") or info.get("LastModified"))
             for name, info in found.items()
@@ -120,6 +119,7 @@ class Trial:
         self.outcome = Outcome(kind, seed, round(self.random.uniform(0.1, 0.9), 2))
         self.driver: subprocess.Popen[bytes] | None = None
         self.log = folder / "driver.log"
+        self.before: dict[str, str] = {}  # the modification times of the files that were final at a fault
 
     def submit(self) -> None:
         """Start any missing nodes, and then the driver."""
@@ -147,7 +147,14 @@ class Trial:
         while not condition():
             assert self.running, f"the job ended early:\n{self.log.read_text()[-3000:]}"
             assert time.monotonic() < end, f"timed out:\n{self.log.read_text()[-3000:]}"
-            time.sleep(0.5 if self.place.proxy else 0.1)
+            time.sleep(0.5 if "://" in self.place.out else 0.1)  # listing a bucket takes CPU time from the job
+
+    def inject(self, fault: Callable[[Trial], str]) -> None:
+        """Inject a fault, and remember the files that were final by then."""
+        self.outcome.what = "; ".join(filter(None, [self.outcome.what, fault(self)]))
+        files = self.place.files()
+        self.outcome.in_flight += in_flight(files)
+        self.before = {name: at for name, at in files.items() if whole(name, files)} | self.before
 
     def to_the_end(self) -> None:
         """Wait for the driver, and resubmit until all identities are done."""
@@ -197,6 +204,12 @@ def kill_trainer(trial: Trial) -> str:
     found = [item for node in trial.cluster.nodes() for item in node.processes().items()]
     os.kill(next(pid for pid, line in found if "RayTrainWorker" in line), signal.SIGKILL)
     return "the process that trains"
+
+
+def kill_trainers_node(trial: Trial) -> str:
+    """Kill all processes of the node on which a Ray Train worker runs."""
+    next(node for node in trial.cluster.workers if "RayTrainWorker" in str(node.processes())).kill()
+    return "the node that trains"
 
 
 def kill_raylet(trial: Trial) -> str:
@@ -352,11 +365,9 @@ def run_trial(kind: str, seed: int, reference: Reference, folder: Path) -> Outco
         try:
             trial.submit()
             trial.wait_for(round(trial.outcome.share * reference.files))
-            trial.outcome.what = FAULTS[kind](trial)
-            before = place.files()
-            trial.outcome.in_flight = in_flight(before)
+            trial.inject(FAULTS[kind])
             trial.to_the_end()
-            judge(trial, reference, before)
+            judge(trial, reference)
         finally:
             if trial.driver is not None and trial.running:
                 trial.kill_driver()
@@ -365,34 +376,47 @@ def run_trial(kind: str, seed: int, reference: Reference, folder: Path) -> Outco
     return trial.outcome
 
 
-def run_with_four_faults(reference: Reference, folder: Path, place: Place, arguments: Sequence[str]) -> Outcome:
-    """In one run, kill the driver during generation, a worker node, the HPO worker, and the driver during HPO."""
+def is_generating(trial: Trial) -> bool:
+    """Return whether the run has its first clips. It must not have got as far as the pairs."""
+    assert not trial.place.files("pairs")
+    return len(clip_names(trial.place)) >= 4
+
+
+def has_finished_sft(trial: Trial) -> bool:
+    return any("/sft/pytorch_lora_weights." in name for name in trial.place.files("training"))
+
+
+def has_new_hpo_checkpoint(trial: Trial) -> bool:
+    """Return whether HPO has stored a checkpoint since the last fault."""
+    return any("/hpo/checkpoints/" in name for name in trial.place.files("training").keys() - trial.before.keys())
+
+
+TWO_FAULTS = ((is_generating, kill_driver), (has_new_hpo_checkpoint, kill_trainers_node))
+FOUR_FAULTS = (
+    (is_generating, kill_driver),
+    (has_finished_sft, kill_raylet),
+    (has_new_hpo_checkpoint, kill_trainer),
+    (has_new_hpo_checkpoint, kill_driver),
+)
+
+
+def run_with_faults(
+    faults: Sequence[tuple[Callable[[Trial], bool], Callable[[Trial], str]]],
+    reference: Reference,
+    folder: Path,
+    place: Place,
+    arguments: Sequence[str],
+) -> Outcome:
+    """Inject several faults into one run, each as soon as its condition holds, and return the outcome."""
     trial = Trial("in turn", 1, folder, place, arguments)
-    before: dict[str, str] = {}
-
-    def inject(fault: Callable[[Trial], str]) -> None:
-        trial.outcome.what += f"{fault(trial)}; "
-        files = trial.place.files()
-        before.update({name: at for name, at in files.items() if name not in before and whole(name, files)})
-
-    def checkpoints() -> set[str]:
-        return {name for name in trial.place.files() if "/hpo/checkpoints/" in name}
-
     try:
-        trial.submit()
-        trial.wait_until(lambda: len(clip_names(trial.place)) >= 4)
-        inject(kill_driver)
-        assert not any(name.startswith("pairs/") for name in before)
-        trial.submit()
-        trial.wait_until(lambda: any("/sft/pytorch_lora_weights." in name for name in trial.place.files()))
-        inject(kill_raylet)
-        trial.wait_until(lambda: bool(checkpoints()))
-        inject(kill_trainer)
-        seen = checkpoints()
-        trial.wait_until(lambda: bool(checkpoints() - seen))
-        inject(kill_driver)
+        for condition, fault in faults:
+            if not trial.running:
+                trial.submit()
+            trial.wait_until(partial(condition, trial))
+            trial.inject(fault)
         trial.to_the_end()
-        judge(trial, reference, before)
+        judge(trial, reference)
     finally:
         if trial.running:
             trial.kill_driver()
@@ -400,9 +424,10 @@ def run_with_four_faults(reference: Reference, folder: Path, place: Place, argum
     return trial.outcome
 
 
-def judge(trial: Trial, reference: Reference, before: dict[str, str]) -> None:
+def judge(trial: Trial, reference: Reference) -> None:
     """Record in the trial's outcome every difference from the undisturbed run."""
-    place, outcome = trial.place, trial.outcome
+    place = trial.place
+    outcome = trial.outcome
     found = published(place)
     outcome.adapters = sum(len(hashes) for hashes in found.values())
     if found != {name: [sha] for name, sha in reference.adapters.items()}:
@@ -410,7 +435,7 @@ def judge(trial: Trial, reference: Reference, before: dict[str, str]) -> None:
     if (names := clip_names(place)) != reference.clips:
         outcome.problems.append(f"{len(names - reference.clips)} other clips, {len(reference.clips - names)} missing")
     after = place.files()
-    changed = sorted(n for n, at in before.items() if _UNCHANGED.search(n) and whole(n, before) and after.get(n) != at)
+    changed = sorted(name for name, at in trial.before.items() if _UNCHANGED.search(name) and after.get(name) != at)
     outcome.again = sum(name.endswith(".mp4") for name in changed)
     if changed:
         outcome.problems.append(f"made again: {', '.join(changed[:5])}")

@@ -1,4 +1,4 @@
-"""The fault-injection trials of `chaos.py`. `tests/head/test_harms.py` injects four faults into a single run."""
+"""The fault-injection trials of `chaos.py`. `tests/head/test_faults.py` injects several faults into a single run."""
 
 from __future__ import annotations
 

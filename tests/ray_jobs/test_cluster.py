@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 import ray
 
+from magicid import recipe
 from magicid.errors import MagicIDError, StorageError
 from ray_jobs import cluster
 from ray_jobs.cluster import run_location, submission
@@ -41,3 +42,12 @@ def test_a_worker_whose_gpu_cuda_cannot_use_does_not_fall_back_to_the_cpu(monkey
     (tmp_path / "nvidia0").touch()
     with pytest.raises(MagicIDError, match="CUDA does not work on node"):
         cluster.own_device()
+
+
+@pytest.mark.parametrize(("gpus", "share"), [(0, 0), (1, 0.333), (2, 0.5), (4, 1)])
+def test_a_cpu_recipe_shares_the_gpus_between_its_generator_and_two_trainers(gpus, share, monkeypatch) -> None:
+    monkeypatch.setattr(ray, "cluster_resources", lambda: {"GPU": gpus})
+    resources = cluster.with_shared_gpus(recipe.load("face-world")).resources
+    assert resources.generator.gpus == resources.worker_gpus == share
+    on_gpus = recipe.load("wan22-5b")
+    assert cluster.with_shared_gpus(on_gpus) == on_gpus

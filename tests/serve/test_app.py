@@ -162,19 +162,16 @@ def test_a_damaged_adapter_fails_only_its_own_video(served: Served, run: Path) -
     assert str(run) not in str(ended)
 
 
-def test_kills_of_replica_proxy_and_everything_lose_nothing(served: Served, published: dict[str, AdapterRef]) -> None:
+def test_a_killed_replica_loses_no_video(served: Served, published: dict[str, AdapterRef]) -> None:
+    """soak/test_kills.py also kills the proxy, the dispatcher and the whole server."""
     requested = {served.post(NAMES[n % 4], 200 + n, num_inference_steps=40)["id"]: n for n in range(4)}
     served.wait(lambda: any((served.get(video_id) or {}).get("progress", 0) > 0 for video_id in requested))
     assert served.kill("ServeReplica:magicid:Engine") >= 1
     killed = time.monotonic()
     served.wait(lambda: any((served.get(video_id) or {}).get("attempt") == 2 for video_id in requested))
     assert time.monotonic() - killed < LEASE_S / 2, "the videos are requeued before their leases expire"
-    served.wait(lambda: all(served.get(video_id) for video_id in requested))
-    served.kill("ProxyActor")
     first = next(iter(requested))
     assert served.finished(first, 400)["attempt"] >= 2  # another replica has started
-    served.kill_all()
-    served.start()
     for video_id, number in requested.items():
         assert served.finished(video_id)["status"] == "completed"
         ref = published[NAMES[number % 4]]

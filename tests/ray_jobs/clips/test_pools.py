@@ -30,8 +30,8 @@ EVERY_STAGE = {stage.name for stage in probes.STAGES}
 
 
 @pytest.fixture(scope="module")
-def grow_to():
-    """Start a head without resources, and return a function that adds nodes of one GPU until there are so many."""
+def cluster():
+    """Start a head without resources, and connect to it."""
     with pytest.MonkeyPatch.context() as patch:
         for name, value in {**NOT_AHEAD, "PYTHONPATH": str(ROOT)}.items():
             patch.setenv(name, value)
@@ -40,17 +40,23 @@ def grow_to():
         cluster = Cluster(
             initialize_head=True, head_node_args={"num_cpus": 0, "num_gpus": 0, "include_dashboard": False}
         )
-
-        def grow(gpus):
-            while len(cluster.worker_nodes) < gpus:
-                cluster.add_node(num_cpus=4, num_gpus=1)
-
         try:
             ray.init(address=cluster.address, log_to_driver=False)
-            yield grow
+            yield cluster
         finally:
             ray.shutdown()
             cluster.shutdown()
+
+
+@pytest.fixture
+def grow_to(cluster):
+    """Return a function that adds nodes of one GPU until there are so many."""
+
+    def grow(gpus):
+        while len(cluster.worker_nodes) < gpus:
+            cluster.add_node(num_cpus=4, num_gpus=1)
+
+    return grow
 
 
 def make(settings, run, owner="ada", clips=8):
@@ -159,3 +165,19 @@ def test_a_local_prompt_model_runs_in_a_task_that_requested_a_gpu(grow_to, monke
     monkeypatch.setattr(customize.prompts, "load_prompts", lambda settings: ray.get_gpu_ids())
     settings = recipe.load("wan22-5b", {"prompts.source": "transformers", "prompts.model": "models/writer"})
     assert len(customize._load_prompts(settings)) == 1
+
+
+def test_a_pass_on_two_gpus_finishes_on_one_when_the_other_is_lost(cluster, grow_to, tmp_path, monkeypatch):
+    grow_to(2)
+    monkeypatch.setattr(stages, "STAGES", (probes.Generate,))
+    run, hold = Run(str(tmp_path)), tmp_path / "Generate-waits"
+    hold.touch()
+    with ThreadPoolExecutor() as threads:
+        running = threads.submit(make, recipe.load("hunyuan-480p"), run)
+        try:
+            wait_until(lambda: len(probes.loads(run)) == 2)
+            cluster.remove_node(next(iter(cluster.worker_nodes)), allow_graceful=False)
+        finally:
+            hold.unlink()
+        assert [set(clip.seconds) for clip in running.result()] == [{"Generate"}] * 8
+    assert ray.cluster_resources()["GPU"] == 1

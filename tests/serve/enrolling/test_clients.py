@@ -17,7 +17,9 @@ import pytest
 from PIL import Image
 from playwright.sync_api import Browser, Page, expect
 
+from magicid import storage
 from magicid.clips.mp4 import decode_mp4
+from magicid.runs import layout
 from magicid.runs.directory import Run
 from magicid.world.language import caption
 from magicid.world.renderer import photo_places, render_crowd, render_photos, sample_people
@@ -91,10 +93,16 @@ def test_the_page_and_the_example_client_take_a_person_from_upload_to_video(
     assert example.returncode == 0
     assert f"3.png: accepted\ngroup.png: {MESSAGES['several_faces']}\n" in output
 
-    run, example_video = Run(str(served.settings["adapters"])), (tmp_path / "clip.mp4").read_bytes()
+    run = Run(str(served.settings["adapters"]))
+    example_video = (tmp_path / "clip.mp4").read_bytes()
+    served.wait(lambda: not storage.list_files(run.path("queue")), TIMEOUT_S)
+    assert layout.undeclared(storage.list_relative(run.location)) == []
     for key, seed, downloaded in ((page_key, PAGE_SEED, page_video), (example_key, EXAMPLE_SEED, example_video)):
         with httpx.Client(base_url=address, headers={"Authorization": f"Bearer {key}"}, timeout=60) as client:
-            identity, (video,) = client.get("/v1/identities/42").json(), client.get("/v1/videos").json()["data"]
+            identity = client.get("/v1/identities/42").json()
+            (video,) = client.get("/v1/videos").json()["data"]
+            (usage,) = client.get("/v1/usage").json()["data"]
+        assert usage["training_gpu_seconds"] > 0
         assert [version["model"] for version in identity["versions"]] == [video["model"]]
         assert decode_mp4(downloaded)[0].shape == (13, 48, 48, 3)
         true_captions = [caption(None, int(place), class_word="{class_word}") for place in photo_places(3, seed)]

@@ -13,7 +13,7 @@ from magicid.runs import layout, lease, ledger
 from magicid.runs.directory import Run
 from tests.serve.enrolling.tenant import PAUSE_S, PERSON, TIMEOUT_S, Tenant
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("ray-2")]
+pytestmark = pytest.mark.soak
 
 
 def test_no_enrolment_is_lost(served):
