@@ -3,7 +3,7 @@
 It processes one group of people (a wave) at a time. Each stage checks which of its outputs are missing from the run
 directory, computes them, and writes them there. Resuming therefore needs no extra logic. Ray Data generates and scores
 the clips. Ray Train runs SFT and HPO, which is a variant of Diffusion-DPO. If a person fails, the reason is recorded
-and the others continue.
+and the others continue. `magicid.clips.wanted` lists the clips, and `magicid.adapters.rounds` decides each round.
 """
 
 from __future__ import annotations
@@ -11,11 +11,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from magicid.adapters import candidates
+from magicid.adapters import rounds
 from magicid.clips import wanted
 from magicid.errors import SelectionError
 from magicid.people.manifests import ManifestRow
-from magicid.recipe.needed import needs_base
 from magicid.runs.directory import hpo_folder
 from magicid.schema import BASE_CLIP, Clip
 from ray_jobs import measuring, publishing, short_tasks
@@ -52,9 +51,9 @@ def photo_clips(job: Job, person: WaveMember) -> list[Clip]:
 
 
 def photo_examples(person: WaveMember) -> list[dict[str, Any]]:
-    """Return the id and the tensor locations of each of a person's photo clips, sorted by id, for a training worker."""
-    columns, clips = ("clip_id", "latents_uri", "text_uri"), person.made["photo clips"]
-    return [{name: getattr(clip, name) for name in columns} for clip in sorted(clips, key=lambda clip: clip.clip_id)]
+    """Return the id and the tensor locations of each of a person's photo clips, for a training worker."""
+    columns = ("clip_id", "latents_uri", "text_uri")
+    return [{name: getattr(clip, name) for name in columns} for clip in person.made["photo clips"]]
 
 
 def clips_for_pairs(job: Job, person: WaveMember) -> list[Clip]:
@@ -64,10 +63,7 @@ def clips_for_pairs(job: Job, person: WaveMember) -> list[Clip]:
     """
     if not person.in_hpo:
         return []
-    clips = wanted.trained_clips(person.recipe, job.base_sha256, job.prompts, person.identity, person.adapter)
-    if needs_base(person.recipe.selection):
-        clips += wanted.base_clips(job.recipe, job.base_sha256, job.prompts, person.identity.class_word)
-    return clips
+    return wanted.round_clips(person.recipe, job.base_sha256, job.prompts, person.identity, person.adapter, job.recipe)
 
 
 def choose_pairs(job: Job, person: WaveMember) -> None:
@@ -88,8 +84,9 @@ def choose_pairs(job: Job, person: WaveMember) -> None:
 
 def candidate_clips(job: Job, person: WaveMember) -> list[Clip]:
     """List the validation clips of the round's HPO checkpoints, and store the checkpoints in `person.candidates`."""
-    hpo, person.candidates = person.recipe.hpo, {}
-    if not (person.in_hpo and hpo.validate_every and hpo.validation_clips):
+    hpo = person.recipe.hpo
+    person.candidates = {}
+    if not (person.in_hpo and hpo.validates):
         return []
     kept = job.call(short_tasks.kept_adapters, person.id, hpo_folder(person.hpo_round), hpo.validate_every)
     recipe = person.validation_recipe(decides_promotion=bool(person.revision.continues))
@@ -107,16 +104,15 @@ def choose_adapter(job: Job, person: WaveMember) -> None:
     """
     if not person.in_hpo:
         return
-    hpo, person.in_hpo = person.recipe.hpo, False
+    person.in_hpo = False
     own_clips = [clip.clip_id for clip in person.made["trained clips"] if clip.kind != BASE_CLIP]
     clip_ids = {step: [clip.clip_id for clip in clips] for step, (_, clips) in person.candidates.items()}
     choice = job.call(short_tasks.choose_adapter, person.id, own_clips, clip_ids, person.hpo_round)
-    if choice is None:  # validation is off, or its clips show no face
-        if person.is_first_round:
-            person.accept(person.trained["hpo"], hpo.steps)
-    elif person.is_first_round or not choice.is_worse:
-        person.accept(person.candidates[choice.best.step][0], choice.best.step, choice.best)
-        person.is_worse = choice.is_worse and bool(person.revision.continues)  # published, but not promoted
-        wants_more = candidates.needs_another_round(choice.best, person.rounds_started, hpo.rounds, hpo.target_likeness)
-        if wants_more and not person.is_worse:
-            person.hpo_round, person.in_hpo = person.hpo_round + 1, True
+    continues_served = bool(person.revision.continues)
+    if accepted := rounds.accept(choice, person.recipe.hpo, person.rounds_started, continues_served=continues_served):
+        checkpoint = person.candidates[accepted.step][0] if choice else person.trained["hpo"]
+        person.accept(checkpoint, accepted.step, accepted.scores)
+        person.is_worse = accepted.is_held_back
+        if accepted.needs_another_round:
+            person.hpo_round += 1
+            person.in_hpo = True

@@ -50,8 +50,8 @@ def publish(job: Job, person: WaveMember) -> None:
     rounds = range(person.revision.first_round, person.last_accepted_round + 1)
     revision = job.call(short_tasks.publish, person.id, person.adapter, manifest, rounds)
     job.accounts.published(person.id, revision.published, revision.number, promoted=revision.promoted)
-    hpo, least = person.recipe.hpo, person.recipe.identities.outlier_similarity
-    was_validated = hpo.steps and hpo.validate_every and hpo.validation_clips
+    least = person.recipe.identities.outlier_similarity
+    was_validated = person.recipe.hpo.steps and person.recipe.hpo.validates
     if not revision.promoted:
         problem = f"version {revision.published} is kept but not served, because it validates worse than the served one"
         action = f"to serve it anyway, run `magicid adapters alias RUN {person.id}@{revision.published} prod`"

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 
 from magicid import adapters, storage
 from magicid.adapters import AdapterManifest, candidates
+from magicid.adapters.rounds import Choice, choose, training_data
 from magicid.adapters.versions import VERSION_LENGTH
 from magicid.clips.wanted import AdapterFile
 from magicid.errors import SelectionError
@@ -21,27 +22,12 @@ from magicid.operations import revisions
 from magicid.operations.revisions import Revision
 from magicid.recipe import Recipe
 from magicid.rewards.scale import reward_rows
-from magicid.rewards.selection import (
-    DYNAMIC_PAIR,
-    STATIC_PAIR,
-    select_pairs,
-    with_faces,
-    with_identity_reward,
-    with_stills,
-)
+from magicid.rewards.selection import DYNAMIC_PAIR, STATIC_PAIR, with_identity_reward
 from magicid.runs.directory import Run, candidates_uri, dropped_uri, faces_uri, pairs_uri, rewards_uri, training_uri
 from magicid.schema import Candidate, FaceClip, MetricRow, Pair, Rejected, RewardRow, ScoredClip
 from ray_jobs.clips.rows import best
 
 CPUS = 0.1  # small, so that these tasks fit beside the actor pools on two cores
-
-
-@dataclass(frozen=True)
-class Choice:
-    """The best checkpoint of an HPO round, and whether it is worse than the adapter from which the round started."""
-
-    best: Candidate
-    is_worse: bool
 
 
 def choose_pairs(run: str, recipe: Recipe, identity_id: str, clip_ids: list[str], hpo_round: int = 1) -> Counter[str]:
@@ -58,21 +44,21 @@ def choose_pairs(run: str, recipe: Recipe, identity_id: str, clip_ids: list[str]
         SelectionError: no pair could be made.
         StorageError: rows cannot be read or written.
     """
-    directory, name = Run(run), pairs_uri(identity_id, hpo_round)
+    directory = Run(run)
+    name = pairs_uri(identity_id, hpo_round)
     pairs = directory.read(name, Pair) if directory.has(name) else []
     if not pairs:
         rows = best(
             [row for part in ("_shared", identity_id) for row in directory.read_parts(f"scored/{part}", ScoredClip)]
         )
-        clips = with_stills([rows[clip_id] for clip_id in clip_ids])
-        scored = with_identity_reward(clips, directory.identity(identity_id).references)
-        selected = select_pairs(identity_id, scored, recipe.selection)
-        directory.write(rewards_uri(identity_id, hpo_round), reward_rows(scored, selected, recipe.rewards), RewardRow)
-        directory.write(dropped_uri(identity_id, hpo_round), selected.dropped, Rejected)
-        if recipe.hpo.likeness and (faces := with_faces(scored)):
-            directory.write(faces_uri(identity_id, hpo_round), faces, FaceClip)
-        directory.write(name, selected.pairs, Pair)
-        pairs = selected.pairs
+        data = training_data(recipe, directory.identity(identity_id), [rows[clip_id] for clip_id in clip_ids])
+        rewards = reward_rows(data.clips, data.selection, recipe.rewards)
+        directory.write(rewards_uri(identity_id, hpo_round), rewards, RewardRow)
+        directory.write(dropped_uri(identity_id, hpo_round), data.selection.dropped, Rejected)
+        if data.faces:
+            directory.write(faces_uri(identity_id, hpo_round), data.faces, FaceClip)
+        pairs = data.selection.pairs
+        directory.write(name, pairs, Pair)
     if not pairs:
         raise SelectionError("no preference pair could be made", f"see {dropped_uri(identity_id, hpo_round)}")
     counts = Counter({STATIC_PAIR: 0, DYNAMIC_PAIR: 0})  # always report the paper's two kinds, even if 0
@@ -94,22 +80,20 @@ def choose_adapter(
     Raises:
         StorageError: rows cannot be read or written.
     """
-    directory, name = Run(run), candidates_uri(identity_id, hpo_round)
-    # An earlier choice is kept, because that adapter may already have been published.
-    judged = directory.read(name, Candidate) if directory.has(name) else []
+    directory = Run(run)
+
+    def stored(number: int) -> list[Candidate]:
+        name = candidates_uri(identity_id, number)
+        return directory.read(name, Candidate) if directory.has(name) else []
+
+    judged = stored(hpo_round)
     if kept and not judged:
         scored = _clip_reader(directory, identity_id)
         judged = candidates.judge(scored(trained), {step: scored(names) for step, names in kept.items()})
-    if not judged:
-        return None
-    # The limits also hold against the SFT adapter, so that small losses cannot add up over the rounds.
-    first_round = candidates_uri(identity_id)
-    sft = directory.read(first_round, Candidate)[0] if directory.has(first_round) else judged[0]
-    chosen = next((candidate for candidate in judged if candidate.chosen), None)
-    if chosen is None:
-        chosen = replace(candidates.best(sft, judged[1:], judged[0]), chosen=True)
-        directory.write(name, [chosen if c.step == chosen.step else c for c in judged], Candidate)
-    return Choice(chosen, candidates.is_worse(chosen, judged[0], sft))
+    choice = choose(judged, stored(1))
+    if choice and not any(candidate.chosen for candidate in judged):
+        directory.write(candidates_uri(identity_id, hpo_round), choice.candidates, Candidate)
+    return choice
 
 
 def is_worse(run: str, identity_id: str, served: list[str], new: list[str]) -> bool:

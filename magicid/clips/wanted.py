@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from magicid import schema, video_models
 from magicid.clips.prompts import for_class
 from magicid.recipe import FAST, STANDARD, Quality, Recipe
-from magicid.recipe.needed import needs_still
+from magicid.recipe.needed import needs_base, needs_still
 from magicid.runs.directory import STILL_SUFFIX, clip_uri
 from magicid.schema import Clip, Identity, Prompt
 from magicid.storage import sha256_json
@@ -59,6 +59,28 @@ def trained_clips(
     )  # fmt: skip
     if needs_still(recipe.selection):
         clips = [replace(clip, still_uri=clip_uri(clip.clip_id, STILL_SUFFIX)) for clip in clips]
+    return clips
+
+
+def round_clips(
+    recipe: Recipe,
+    base_sha256: str,
+    prompts: Sequence[Prompt],
+    identity: Identity,
+    adapter: AdapterFile,
+    run_recipe: Recipe | None = None,
+) -> list[Clip]:
+    """Return the requests for the sampled clips from which an HPO round's preference pairs are chosen.
+
+    These are the clips of the adapter from which the round starts and, if pair selection uses them, the base model's.
+
+    Args:
+        recipe: the recipe with the person's overrides.
+        run_recipe: the recipe without them, if it differs. It decides the base model's clips, which people share.
+    """
+    clips = trained_clips(recipe, base_sha256, prompts, identity, adapter)
+    if needs_base(recipe.selection):
+        clips += base_clips(run_recipe or recipe, base_sha256, prompts, identity.class_word)
     return clips
 
 

@@ -3,8 +3,8 @@
     python -m magicid.laboratory runs/lab                 a small study that takes minutes
     python -m magicid.laboratory runs/lab --plan full     eight people, three training seeds, every method
 
-A study trains adapters sequentially in one process, without Ray, and keeps the training data in memory. It uses the
-same training, pair selection, reward and metric code as a production run.
+A study trains adapters sequentially in one process, without Ray. It lists, generates and scores its training clips,
+selects pairs and checkpoints, and trains with the code of a production run, so that both give the same adapter.
 
     people.py        creates cartoon people and photos that no shipped network was trained on
     methods.py       the study plans: which methods, settings and training steps are compared
@@ -12,8 +12,8 @@ same training, pair selection, reward and metric code as a production run.
     training.py      SFT and preference training (HPO) on in-memory data
     rounds.py        one person's HPO rounds, with the checkpoint selection of a run
     tokens.py        the MagicMe baseline, which learns extra text tokens
-    clips.py         generates clips with an adapter
-    repositories.py  generates and scores the clips from which preference pairs are selected
+    clips.py         generates the evaluation clips with an adapter
+    repositories.py  generates and scores the clips from which pairs and checkpoints are chosen
     measuring.py     computes rewards and metrics in worker processes
     rows.py          stores each clip's metrics in Parquet files
     ceiling.py       measures the highest face similarity that the VAE allows

@@ -4,74 +4,57 @@ from __future__ import annotations
 
 import multiprocessing
 import os
-from collections.abc import Iterator, Sequence
-from concurrent.futures import Future, ProcessPoolExecutor
+from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import Executor, Future, ProcessPoolExecutor
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from magicid.errors import RewardError
 from magicid.evaluation.metrics import Metrics, Sample
 from magicid.models.locations import resolve
 from magicid.recipe import Recipe
-from magicid.rewards.identity import IdentityReward
+from magicid.rewards.identity import IdentityReward, references_of
+from magicid.rewards.scoring import with_embeddings, with_semantics
 from magicid.rewards.semantics import SemanticsReward
+from magicid.schema import ScoredClip
 
 Frames = NDArray[np.uint8]
+Video = tuple[Frames, int]  # A clip's frames (F, H, W, 3) and its frame rate.
+Kinds = Mapping[str, Sequence[str]]  # The kinds of clip that get each reward, from `magicid.recipe.needed.rewarded`.
 _BATCH = 16  # The number of clips per worker task.
 
-_recipe: Recipe | None = None
 _identity: IdentityReward | None = None
 _semantics: SemanticsReward | None = None
 _metrics: Metrics | None = None
 
 
-@dataclass(frozen=True)
-class Rewarded:
-    """The reward inputs that a worker computes for one clip. The motion reward is computed in the main process.
-
-    Attributes:
-        embeddings: One face embedding per frame, with NaN rows for frames without a face.
-        landmarks: Face landmarks (F, 5, 2), with NaN rows for frames without a face.
-        semantics: A vision-language model's rating of how well the clip matches its prompt.
-        still_semantics: The same rating for a still clip that repeats the first frame, or None if that rating was not
-            requested.
-    """
-
-    embeddings: NDArray[np.float32]
-    landmarks: NDArray[np.float32]
-    semantics: float
-    still_semantics: float | None
-
-
 class Measuring:
     """A pool of worker processes that each hold the reward and metric networks. Create it with `measuring`."""
 
-    def __init__(self, pool: ProcessPoolExecutor) -> None:
+    def __init__(self, pool: Executor) -> None:
         self._pool = pool
 
     def references(self, photos: Sequence[Frames]) -> list[tuple[NDArray[np.float32], NDArray[np.float32]]]:
         """Embed the faces in each person's photos, and return two arrays of unit-length embeddings per person.
 
         The first array comes from the face recogniser used for the reward, and the second from the one used for
-        evaluation. Each has one row per photo with a detected face.
+        evaluation. Each has one row per photo with a detected face. Raises RewardError if a person has no such photo.
         """
         return list(self._pool.map(_embed_photos, photos))
 
-    def rewards(
-        self, frames: Frames, prompts: Sequence[str], stills: Sequence[bool], fps: float
-    ) -> list[Future[list[Rewarded]]]:
-        """Submit clips (N, F, H, W, 3) for reward scoring, and return one future per batch of clips, in order.
+    def rewards(self, clips: Sequence[ScoredClip], videos: Sequence[Video], kinds: Kinds) -> Iterator[ScoredClip]:
+        """Submit clips for scoring, and yield them in order with their face embeddings and prompt rewards.
 
-        Args:
-            stills: For each clip, whether to also rate its first frame repeated as a still clip.
+        The caller computes the motion reward, whose network may need the GPU.
         """
-        return [
-            self._pool.submit(_score_rewards, frames[batch], prompts[batch], stills[batch], fps)
-            for batch in _batch_slices(len(frames))
+        futures = [
+            self._pool.submit(_score_rewards, clips[batch], videos[batch], kinds) for batch in _batch_slices(len(clips))
         ]
+        return (clip for future in futures for clip in future.result())
 
     def metrics(self, samples: Sequence[Sample]) -> list[Future[list[dict[str, Any]]]]:
         """Submit clips for evaluation in batches. Each returned future yields the metrics of one batch's clips."""
@@ -95,12 +78,11 @@ def _batch_slices(count: int) -> list[slice]:
 
 
 def _load_networks(recipe: Recipe) -> None:
-    global _recipe, _identity, _semantics, _metrics
+    global _identity, _semantics, _metrics
     import torch
 
     torch.set_num_threads(1)
     os.environ["CUDA_VISIBLE_DEVICES"] = ""
-    _recipe = recipe
     _identity = IdentityReward.from_pretrained(
         resolve(recipe.rewards.identity),
         detection_size=recipe.rewards.detection_size,
@@ -118,19 +100,23 @@ def _embed_photos(photos: Frames) -> tuple[NDArray[np.float32], NDArray[np.float
     assert _identity is not None
     assert _metrics is not None
     assert _metrics.faces is not None
-    embeddings = [faces.embed(photos) for faces in (_identity, _metrics.faces)]
-    detected = [rows[~np.isnan(rows).any(1)] for rows in embeddings]
-    return detected[0], detected[1]
+    for_reward, for_metric = (references_of(list(photos), faces) for faces in (_identity, _metrics.faces))
+    if for_reward is None or for_metric is None:
+        raise RewardError("no face was found in a person's photos", "use a recipe with the face world's recognisers")
+    return for_reward, for_metric
 
 
-def _score_rewards(frames: Frames, prompts: Sequence[str], stills: Sequence[bool], fps: float) -> list[Rewarded]:
+def _score_rewards(clips: Sequence[ScoredClip], videos: Sequence[Video], kinds: Kinds) -> list[ScoredClip]:
     assert _identity is not None
     assert _semantics is not None
-    rewarded = []
-    for clip, prompt, still in zip(frames, prompts, stills):
-        still_score = _semantics.score(np.repeat(clip[:1], len(clip), axis=0), prompt, fps) if still else None
-        rewarded.append(Rewarded(*_identity.largest(clip), _semantics.score(clip, prompt, fps), still_score))
-    return rewarded
+    scored = []
+    for clip, (frames, fps) in zip(clips, videos):
+        rated = with_semantics(clip, frames, fps, _semantics) if clip.kind in kinds.get("semantics", ()) else clip
+        try:
+            scored.append(with_embeddings(rated, frames, _identity))
+        except RewardError as error:
+            scored.append(replace(rated, identity_error=str(error)))
+    return scored
 
 
 def _compute_metrics(samples: Sequence[Sample]) -> list[dict[str, Any]]:

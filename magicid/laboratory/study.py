@@ -5,6 +5,7 @@ The stages are SFT, clip generation, pair selection, preference training and eva
 
 from __future__ import annotations
 
+import tempfile
 import time
 from collections.abc import Sequence
 from dataclasses import asdict
@@ -27,18 +28,17 @@ from magicid.laboratory.clips import Sampler
 from magicid.laboratory.measuring import Measuring
 from magicid.laboratory.methods import TOKENS_COUNT, TOKENS_RATE, Plan, Variant
 from magicid.laboratory.people import CLASS_WORD, StudySubject, acting, heldout_prompts, people
-from magicid.laboratory.repositories import Repositories, Start, captions_of
+from magicid.laboratory.repositories import Repositories, captions_of
 from magicid.laboratory.rounds import Rounds
 from magicid.laboratory.rows import Asked, Rows
 from magicid.laboratory.tokens import LearningTokens, first_tokens
-from magicid.laboratory.training import Say, Trainer, stacked
-from magicid.models import locations
+from magicid.laboratory.training import Examples, Say, Start, Trainer, stacked
 from magicid.recipe import Recipe, Sft
-from magicid.recipe.needed import needs_base
-from magicid.rewards.dynamics import MotionReward
-from magicid.schema import MetricRow, ScoredClip
+from magicid.runs.directory import Run
+from magicid.schema import Identity, MetricRow
 from magicid.training.engine import Engine
 from magicid.training.lora import LoraState
+from magicid.training.sft import read_examples
 
 STEERED = "_steered"  # The method name suffix for clips generated with steering.
 SEEDED = ("repository", "sft", "hpo")  # The recipe sections whose seed changes with the training seed.
@@ -72,12 +72,14 @@ class Study:
         device: str = "cpu",
         say: Say = print,
     ) -> None:
-        self.plan, self.seed, self.recipe, self._log = plan, seed, recipe, say
+        self.plan = plan
+        self.seed = seed
+        self.recipe = recipe
+        self._measuring = measuring
+        self._log = say
         self.device = torch.device(device)
         torch.set_float32_matmul_precision("high")  # Enable TF32 on GPUs. CPUs are unaffected.
         self.sampler = Sampler(load_backbone(recipe, device=device))
-        rewards = recipe.rewards
-        motion = MotionReward.from_pretrained(locations.resolve(rewards.motion), device, rewards.motion_window)
         self.training = [for_class(p.text, CLASS_WORD) for p in load_prompts(recipe.prompts) if p.split == "training"]
         heldout = heldout_prompts(recipe, plan.group)
         if len(heldout) < plan.prompts:
@@ -87,11 +89,6 @@ class Study:
         self.people = people(plan.group, plan.people)
         embeddings = measuring.references([person.photos for person in self.people])
         self.references = {person.name: pair for person, pair in zip(self.people, embeddings)}
-        self.repositories = Repositories(
-            recipe, self.sampler, motion, measuring, self.training,
-            {name: reward for name, (reward, _) in self.references.items()}, self.people, seed, say,
-            compared=any(needs_base(self._settings(variant).selection) for variant in plan.variants),
-        )  # fmt: skip
         self.rows = Rows(
             out, measuring, {name: metric for name, (_, metric) in self.references.items()}, fps=recipe.sampling.fps,
             base_sha256=self.sampler.backbone.base_sha256, suffix=f"seed{seed}",
@@ -108,21 +105,14 @@ class Study:
         self.rows.folder.mkdir(parents=True, exist_ok=True)
         self._check_folder_settings()
         self._evaluate_references()
-        static = [self.sampler.static(person.photos) for person in self.people]
-        trained = self._train_sft_starts(static)
-        if self.plan.frames_steps:
-            self._train_sft("dreambooth", [latents[:, :, :1] for latents in static], self.plan.frames_steps)
-        if self.plan.tokens_steps:
-            self._train_sft("magicme", static, self.plan.tokens_steps)
-        if self.plan.true_steps:
-            self._train_on_true_clips(self.plan.true_steps)
-        missing = [variant for variant in self.plan.variants if not self._is_measured(variant)]
-        needs_photos = any(self._settings(variant).selection.static_pairs for variant in missing)
-        photos = static if needs_photos else [latents[:0] for latents in static]
-        repositories = {start: self.repositories.make(start, trained[start], photos) for start in self._starts(missing)}
-        for variant in missing:
-            start = self._start(variant)
-            self._train_preferences(variant, trained[start], repositories[start])
+        with tempfile.TemporaryDirectory(prefix="magicid-study-") as scratch:
+            repositories = Repositories(Run(scratch), self.sampler.backbone, self._measuring, self._log)
+            identities = [repositories.add(person, self.references[person.name][0].tolist()) for person in self.people]
+            trained = self._train_sft_starts(repositories, identities)
+            self._train_baselines()
+            for variant in self.plan.variants:
+                if not self._is_measured(variant):
+                    self._train_preferences(variant, trained[self._start(variant)], repositories, identities)
         return self.rows.read()
 
     def _check_folder_settings(self) -> None:
@@ -181,26 +171,61 @@ class Study:
             for method, clips in (("base", frames), ("renderer", acting(person, self.prompts, self.seeds))):
                 self.rows.measure(method, "", 0, self._clips_to_evaluate(person, 0, clips), person.name)
 
-    def _train_sft_starts(self, static: Sequence[Tensor]) -> dict[Start, list[LoraState]]:
+    def _train_sft_starts(
+        self, repositories: Repositories, identities: Sequence[Identity]
+    ) -> dict[Start, list[LoraState]]:
         """Train the SFT adapters from which preference training starts, plus the paper's plain SFT as a baseline.
 
-        `static` holds the latents of each person's photos as still clips. The result maps each combination of SFT
-        settings to one adapter per person.
+        The result maps each combination of SFT settings to one adapter per person.
         """
-        starts, adapters = self._starts(self.plan.variants), dict[Start, list[LoraState]]()
+        starts = self._starts(self.plan.variants)
+        adapters: dict[Start, list[LoraState]] = {}
         # Starts with the same training data share one SFT. The paper's is measured even if no variant starts from it.
         by_data: dict[tuple[int, bool, float], list[Start]] = {(0, False, 0.0): []} if self.plan.sft_steps else {}
         for start in starts:
             by_data.setdefault((start.moving, start.captions, start.pictures), []).append(start)
         for (moving, captions, pictures), sharing in sorted(by_data.items()):
-            clips = [
-                torch.cat([still, self.sampler.moving(person.photos, moving)]) if moving else still
-                for person, still in zip(self.people, static)
-            ]
-            method, steps = Start(captions, 0, moving=moving).method, [start.steps for start in sharing]
-            trained = self._train_sft(method, clips, self.plan.sft_steps, steps, captions, pictures=pictures)
+            if moving:
+                examples = [self._moving_examples(person, captions, moving) for person in self.people]
+            else:
+                examples = [self._photo_examples(repositories, identity, captions) for identity in identities]
+            method = Start(captions, 0, moving=moving).method
+            steps = [start.steps for start in sharing]
+            trained = self._train_sft(method, examples, self.plan.sft_steps, steps, pictures)
             adapters |= {start: trained[start.steps] for start in sharing}
         return adapters
+
+    def _photo_examples(self, repositories: Repositories, identity: Identity, captions: bool) -> Examples:
+        """Return the SFT data that a run makes from a person's photos."""
+        settings = self.recipe.with_overrides({"sft.captions": captions})
+        photo_clips = repositories.photo_clips(settings, identity)
+        clips, texts = read_examples(repositories.run.location, map(vars, photo_clips), settings.sft)
+        return Examples(torch.stack(list(clips.values())), list(texts.values()), list(clips))
+
+    def _moving_examples(self, person: StudySubject, captions: bool, copies: int) -> Examples:
+        """Return a person's photos as still clips, followed by `copies` moving copies of each."""
+        clips = torch.cat([self.sampler.static(person.photos), self.sampler.moving(person.photos, copies)])
+        # The copies use the plain prompt, because a caption describes a person who stands still.
+        prompts = captions_of(self.recipe, person, captions) + captions_of(self.recipe, person, False) * copies
+        return self._examples(clips, prompts)
+
+    def _examples(self, clips: Tensor, prompts: Sequence[str]) -> Examples:
+        return Examples(clips, [self.sampler.text(prompt) for prompt in prompts])
+
+    def _train_baselines(self) -> None:
+        """Train and evaluate those of DreamBooth, MagicMe and the SFT on ground-truth clips that the plan has."""
+        for method, at, latent_frames in (
+            ("dreambooth", self.plan.frames_steps, 1),
+            ("magicme", self.plan.tokens_steps, None),
+        ):
+            if at:
+                examples = []
+                for person in self.people:
+                    clips = self.sampler.static(person.photos)[:, :, :latent_frames]
+                    examples.append(self._examples(clips, captions_of(self.recipe, person, False)))
+                self._train_sft(method, examples, at)
+        if self.plan.true_steps:
+            self._train_on_true_clips(self.plan.true_steps)
 
     def _train_on_true_clips(self, at: Sequence[int]) -> None:
         """Run SFT on ground-truth rendered clips of each person, and evaluate it after the steps in `at`.
@@ -213,25 +238,23 @@ class Study:
         first = self.recipe.repository.seed + TRUE_SEED + self.seed * count
         seeds = range(first, first + count)
         clips = [self.sampler.backbone.encode_video(acting(person, prompts, seeds)) for person in self.people]
-        self._train_sft("true_clips", clips, at, prompts=prompts)
+        self._train_sft("true_clips", [self._examples(latents, prompts) for latents in clips], at)
 
     def _train_sft(
         self,
         method: str,
-        clips: Sequence[Tensor],
+        examples: Sequence[Examples],
         at: Sequence[int],
         starts: Sequence[int] = (),
-        captions: bool = False,
-        prompts: Sequence[str] = (),
         pictures: float = 0.0,
     ) -> dict[int, list[LoraState]]:
         """Train and evaluate an SFT adapter for each person, or load the saved adapters if the results already exist.
 
         Args:
             method: The method's name in the result tables. "magicme" trains identity tokens instead of a plain LoRA.
+            examples: Each person's training data.
             at: The steps after which the adapters are evaluated.
             starts: The steps from which preference training will continue. They are evaluated too.
-            captions: Whether each photo has its own caption instead of one shared prompt.
             pictures: The fraction of steps that train on single frames.
 
         Returns:
@@ -249,14 +272,12 @@ class Study:
                 return {
                     s: [{key: stack[key][k] for key in stack} for k in person_indices] for s, stack in saved.items()
                 }
-        settings, trained = self.recipe.sft.model_copy(update={"pictures": pictures}), []
-        for person, person_clips in zip(self.people, clips):
-            clip_prompts = list(prompts or captions_of(self.recipe, person, captions))
-            # Moving copies come last and use the plain prompt, because a caption describes a person who stands still.
-            clip_prompts += [for_class(self.recipe.sft.prompt, CLASS_WORD)] * (len(person_clips) - len(clip_prompts))
-            texts = [self.sampler.text(prompt) for prompt in clip_prompts]
-            train = self._train_tokens if method == "magicme" else self._trainer.sft
-            trained.append(train(f"{method} of {person.name}", person_clips, texts, settings, at))
+        settings = self.recipe.sft.model_copy(update={"pictures": pictures})
+        train = self._train_tokens if method == "magicme" else self._trainer.sft
+        trained = [
+            train(f"{method} of {person.name}", clips, texts, settings, at, ids)
+            for person, (clips, texts, ids) in zip(self.people, examples)
+        ]
         adapters = {step: [snapshots[step] for snapshots in trained] for step in at}
         flat = {f"{s:04d}/{name}": stack for s in starts for name, stack in stacked(adapters[s]).items()}
         safetensors.torch.save_file(flat, adapter_file)
@@ -270,7 +291,13 @@ class Study:
         return Trainer.load(self.recipe, self.device, self._log)
 
     def _train_tokens(
-        self, name: str, clips: Tensor, texts: Sequence[TextEmbeddings], settings: Sft, at: Sequence[int]
+        self,
+        name: str,
+        clips: Tensor,
+        texts: Sequence[TextEmbeddings],
+        settings: Sft,
+        at: Sequence[int],
+        ids: Sequence[str],
     ) -> dict[int, LoraState]:
         """Train the MagicMe baseline, which learns extra text tokens while the base model stays frozen.
 
@@ -281,7 +308,7 @@ class Study:
         tokens = LearningTokens(self.sampler.backbone, initial)
         engine = Engine(tokens, precision=self.recipe.trainer.precision, device=self.device)
         settings = settings.model_copy(update={"learning_rate": TOKENS_RATE})
-        snapshots = Trainer(engine, tokens, self.recipe, self._log).sft(name, clips, texts, settings, at)
+        snapshots = Trainer(engine, tokens, self.recipe, self._log).sft(name, clips, texts, settings, at, ids)
         return {step: tokens.adapter(trained) for step, trained in snapshots.items()}
 
     @cached_property
@@ -289,21 +316,29 @@ class Study:
         return Steerer(self.sampler.backbone)
 
     def _train_preferences(
-        self, variant: Variant, adapters: Sequence[LoraState], repositories: Sequence[Sequence[ScoredClip]]
+        self,
+        variant: Variant,
+        adapters: Sequence[LoraState],
+        repositories: Repositories,
+        identities: Sequence[Identity],
     ) -> None:
-        """Run preference training for each person from their SFT adapter and scored clips, and evaluate the results.
+        """Run preference training for each person from their SFT adapter, and evaluate the results.
 
-        For a validated variant, the outcome of each person's rounds is written to a JSON file next to the metrics.
+        A person without preference pairs is left out. For a validated variant, the outcome of each person's rounds is
+        written to a JSON file next to the metrics.
         """
-        settings, steps = self._settings(variant), self._total_steps(variant)
+        settings = self._settings(variant)
+        steps = self._total_steps(variant)
         trained: dict[str, list[LoraState]] = {}  # Each person's adapter for each of `steps`.
         outcomes: dict[str, list[dict[str, object]]] = {}
-        for person, adapter, clips in zip(self.people, adapters, repositories):
+        for person, identity, adapter in zip(self.people, identities, adapters):
             name = " ".join(filter(None, [variant.method, variant.setting, "of", person.name]))
-            rounds = Rounds(name, person, settings, adapter, clips, self._trainer, self.repositories)
+            rounds = Rounds(name, identity, settings, adapter, self._trainer, repositories)
             if variant.validated:
                 published, history = rounds.validated()
-                trained[person.name], outcomes[person.name] = [published], [asdict(outcome) for outcome in history]
+                outcomes[person.name] = [asdict(outcome) for outcome in history]
+                if published:
+                    trained[person.name] = [published]
             elif snapshots := rounds.fixed(variant.rounds, self._hpo_steps(variant)):
                 trained[person.name] = [snapshots[step] for step in self._hpo_steps(variant)]
         if outcomes:

@@ -1,4 +1,4 @@
-"""Runs the production SFT and HPO training loops in one process, on in-memory data, one adapter at a time."""
+"""Runs the production SFT and HPO training loops in one process, one adapter at a time."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -25,6 +26,41 @@ from magicid.training.sft import train_sft
 
 Say = Callable[[str], None]
 Stack = dict[str, Tensor]  # Maps each LoRA tensor name to the stacked tensors (K, ...) of K people, as saved in files.
+
+
+class Start(NamedTuple):
+    """The settings of the SFT adapter from which preference training starts. Variants with equal settings share it.
+
+    Attributes:
+        captions: Whether SFT uses a separate caption for each photo.
+        steps: The number of SFT steps.
+        pictures: The fraction of SFT steps that train on single frames.
+        moving: The number of additional SFT clips made from each photo by panning, rotating and zooming.
+    """
+
+    captions: bool
+    steps: int
+    pictures: float = 0.0
+    moving: int = 0
+
+    @classmethod
+    def of(cls, settings: recipe.Recipe) -> Start:
+        """Extract the SFT settings from a recipe."""
+        sft = settings.sft
+        return cls(sft.captions, sft.steps, sft.pictures, sft.moving)
+
+    @property
+    def method(self) -> str:
+        """Return the name of this SFT method in the result tables."""
+        return "sft" + "_moving" * bool(self.moving) + "_captions" * self.captions
+
+
+class Examples(NamedTuple):
+    """One person's SFT data, with the meaning of the arguments of `Trainer.sft`."""
+
+    clips: Tensor
+    texts: Sequence[TextEmbeddings]
+    ids: Sequence[str] = ()
 
 
 class Pairs(dict[str, PairTensors]):
@@ -71,14 +107,22 @@ class Trainer:
         return cls(engine, backbone, settings, say)
 
     def sft(
-        self, name: str, clips: Tensor, texts: Sequence[TextEmbeddings], sft: recipe.Sft, at: Sequence[int]
+        self,
+        name: str,
+        clips: Tensor,
+        texts: Sequence[TextEmbeddings],
+        sft: recipe.Sft,
+        at: Sequence[int],
+        ids: Sequence[str] = (),
     ) -> dict[int, LoraState]:
         """Run SFT on the latents (N, C, F, H, W) of N clips, with one text embedding per clip.
+
+        The clips' `ids` decide their training noise. By default, they are made from `name`.
 
         Returns:
             A snapshot of the adapter after each step in `at`, keyed by step.
         """
-        ids = [f"{name}/{number}" for number in range(len(clips))]
+        ids = ids or [f"{name}/{number}" for number in range(len(clips))]
         sft = sft.model_copy(update={"steps": max(at)})
         data = dict(zip(ids, clips)), dict(zip(ids, texts))
         return self._train_with_snapshots(

@@ -32,6 +32,7 @@ from magicid.people.photo_rules import check_photo
 from magicid.people.photos import Copies, check_size
 from magicid.recipe import Recipe
 from magicid.recipe.needed import rewarded
+from magicid.runs.directory import photo_uri
 from magicid.schema import Identity
 from magicid.storage import file_size, join, public_name, public_text, read_bytes, sha256_bytes, write_bytes
 
@@ -104,7 +105,7 @@ def check_identity(
         + _class_word_warnings(usable, row.class_word)
         + _caption_length_warnings(usable, row.class_word, recipe)
     )
-    numbered = (f"identities/{row.id}/photo-{number}.png" for number in itertools.count(1))
+    numbered = (photo_uri(row.id, number) for number in itertools.count(1))
     uris = list(itertools.islice((uri for uri in numbered if uri not in copies_in_use), len(usable)))
     for uri, photo in zip(uris, usable):
         if photo.framed.left_out > _CROP_WARNING_FRACTION:

@@ -33,7 +33,7 @@ def rewarded(recipe: Recipe) -> dict[str, tuple[str, ...]]:
         return {"identity": ()}
     used = USED[settings.rewards] if needs_base(settings) else ()
     kinds: dict[str, tuple[str, ...]] = {"identity": (*REWARDED, CANDIDATE_CLIP)}
-    if "motion" in used or settings.still_pairs or (hpo.validate_every and hpo.validation_clips):
+    if "motion" in used or settings.still_pairs or hpo.validates:
         kinds["motion"] = kinds["identity"]
     if "semantics" in used and settings.dynamic_pairs:
         kinds["semantics"] = (BASE_CLIP, TRAINED_CLIP, CANDIDATE_CLIP)  # A photo has no prompt to follow.

@@ -148,6 +148,11 @@ class Hpo(Section):
         "further round. With 1, everyone gets all rounds.",
     )
 
+    @property
+    def validates(self) -> bool:
+        """Whether a round's checkpoints are compared on validation clips."""
+        return bool(self.validate_every and self.validation_clips)
+
 
 class Trainer(Section):
     """Settings that SFT and HPO share."""

@@ -168,6 +168,11 @@ class Run:
         return [schema.from_row(cls, row) for file in files for row in storage.read_table(file, columns)]
 
 
+def photo_uri(identity_id: str, number: int) -> str:
+    """Return the path of the normalised copy of a person's photo. `number` counts from 1."""
+    return f"identities/{identity_id}/photo-{number}.png"
+
+
 def identity_uri(identity_id: str) -> str:
     """Return the run-relative path of the one-row table that describes a person and their validated photos."""
     return f"identities/{identity_id}/identity.parquet"

@@ -6,8 +6,8 @@ The paper trains for 1000 steps.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
-from typing import TypeVar
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
@@ -19,7 +19,7 @@ from magicid.storage import sha256_bytes, sha256_json
 from magicid.training.checkpoint import CheckpointStore
 from magicid.training.engine import Engine
 from magicid.training.loop import LogRow, Progress, TrainingResult, noise_levels, to_device, velocity_errors
-from magicid.training.pairs import Visit, draws, visits_of_step
+from magicid.training.pairs import Visit, draws, read_latents, read_text, visits_of_step
 
 K = TypeVar("K")
 FRAMES_PER_LATENT = 4  # True for every supported model. `Sampling` accepts only clip lengths that match it.
@@ -82,6 +82,27 @@ def train_sft(
         progress.after_step(step + 1, settings.steps, row, on_log)
         on_step(step + 1)
     return progress.result(settings.steps)
+
+
+def read_examples(
+    run: str, examples: Iterable[Mapping[str, Any]], settings: recipe.Sft
+) -> tuple[dict[str, Tensor], dict[str, TextEmbeddings]]:
+    """Read a person's photo clips from a run directory, and return the `clips` and `texts` for `train_sft`.
+
+    Both are sorted by clip id, because their order decides the batches.
+
+    Args:
+        examples: the `clip_id`, `latents_uri` and `text_uri` of each photo clip.
+
+    Raises:
+        StorageError: a file cannot be read.
+    """
+    clips = {}
+    texts = {}
+    for example in sorted(examples, key=lambda example: example["clip_id"]):
+        clips[example["clip_id"]] = first_frames(read_latents(run, example["latents_uri"]), settings.frames)
+        texts[example["clip_id"]] = read_text(run, example["text_uri"])
+    return clips, texts
 
 
 def shown_in_step(clips: Mapping[K, Tensor], settings: recipe.Sft, step: int) -> Mapping[K, Tensor]:

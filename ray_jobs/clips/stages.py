@@ -40,7 +40,7 @@ from magicid.models.locations import resolve
 from magicid.people.photos import read_image
 from magicid.recipe import Recipe
 from magicid.recipe.needed import rewarded
-from magicid.rewards.identity import by_frame
+from magicid.rewards import scoring
 from magicid.runs.attempts import Attempts
 from magicid.runs.directory import Run
 from magicid.schema import STATIC_CLIP, Clip, ScoredClip
@@ -203,11 +203,7 @@ class ScoreIdentity(Scorer):
         self.model = face_reader(self.recipe, self.recipe.rewards.identity, self.recipe.rewards.detection_size)
 
     def score(self, clip: ScoredClip, frames: np.ndarray, fps: int) -> ScoredClip:
-        faces = self.model.largest(frames[:1] if clip.kind == STATIC_CLIP else frames)  # its frames are all equal
-        if np.isnan(faces[0]).all():
-            raise RewardError("no face was found in any frame", "nothing to do: the clip is not used")
-        embeddings, landmarks = map(by_frame, faces)
-        return dataclasses.replace(clip, embeddings=embeddings, landmarks=landmarks)
+        return scoring.with_embeddings(clip, frames, self.model)
 
 
 class ScoreMotion(Scorer):
@@ -223,7 +219,7 @@ class ScoreMotion(Scorer):
         self.model = MotionReward.from_pretrained(resolve(rewards.motion), self.device, rewards.motion_window)
 
     def score(self, clip: ScoredClip, frames: np.ndarray, fps: int) -> ScoredClip:
-        return dataclasses.replace(clip, motion_reward=self.model.score(frames))
+        return scoring.with_motion(clip, frames, self.model)
 
 
 class ScoreSemantics(Scorer):
@@ -244,12 +240,7 @@ class ScoreSemantics(Scorer):
         )
 
     def score(self, clip: ScoredClip, frames: np.ndarray, fps: int) -> ScoredClip:
-        still = np.repeat(frames[:1], len(frames), axis=0)
-        return dataclasses.replace(
-            clip,
-            semantics_reward=self.model.score(frames, clip.prompt, fps),
-            still_semantics=self.model.score(still, clip.prompt, fps) if clip.still_uri else None,
-        )
+        return scoring.with_semantics(clip, frames, fps, self.model)
 
 
 class MeasureClips(Scorer):

@@ -14,6 +14,7 @@ import pyarrow as pa
 import torch
 
 from magicid import adapters, storage
+from magicid.adapters.rounds import checkpoint_steps
 from magicid.backbones import load_backbone
 from magicid.models.locations import resolve
 from magicid.out_of_memory import explained
@@ -28,8 +29,8 @@ from magicid.training.likeness import Followed, Likeness, OwnClips, person_of
 from magicid.training.loggers import Curves
 from magicid.training.loop import LogRow, TrainingResult
 from magicid.training.lora import LoraState
-from magicid.training.pairs import PairStore, read_latents, read_text
-from magicid.training.sft import first_frames, train_sft
+from magicid.training.pairs import PairStore
+from magicid.training.sft import read_examples, train_sft
 from ray_jobs import process_limits
 from ray_jobs.training.turns import Training
 
@@ -121,10 +122,7 @@ class TrainingWorker:
     def _sft(
         self, task: Training, recipe: Recipe, checkpoints: CheckpointStore, monitor: _StepMonitor
     ) -> TrainingResult:
-        examples = task.examples
-        clips = {example["clip_id"]: read_latents(self.run.location, example["latents_uri"]) for example in examples}
-        clips = {clip_id: first_frames(latents, recipe.sft.frames) for clip_id, latents in clips.items()}
-        texts = {example["clip_id"]: read_text(self.run.location, example["text_uri"]) for example in examples}
+        clips, texts = read_examples(self.run.location, task.examples, recipe.sft)
         return train_sft(
             self.engine, self.backbone, clips, texts, recipe.sft, recipe.trainer, checkpoints,
             on_log=monitor.log, on_step=monitor.step,
@@ -183,7 +181,7 @@ class TrainingWorker:
             every = 0
 
         def keep(step: int) -> None:
-            if every and step % every == 0 and step < task.steps:
+            if step in checkpoint_steps(task.steps, every):
                 state = self.engine.lora_state()
                 if self.engine.rank == 0:
                     place = self._path(task, f"steps/step-{step:06d}.safetensors")

@@ -8,7 +8,7 @@ import pytest
 
 from magicid import recipe
 from magicid.laboratory.rounds import Rounds
-from magicid.schema import TRAINED_CLIP, ScoredClip
+from magicid.schema import TRAINED_CLIP, Identity, ScoredClip
 
 SETTINGS = {"hpo.steps": 4, "hpo.validate_every": 2, "hpo.rounds": 3, "hpo.target_likeness": 0.6}
 
@@ -20,21 +20,20 @@ def scripted(rewards, overrides=None, trainable=("sft", "sft+2", "sft+4", "sft+4
     of the adapters in `trainable` yield pairs.
     """
 
-    def clips(adapter):
+    def clips(settings, person, adapter):
         likeness, motion, semantics = rewards.get(adapter, (None, 1.0, 9.0))
-        scores = {"identity_reward": likeness, "motion_reward": motion, "semantics_reward": semantics}
+        face = likeness and [likeness, (1 - likeness**2) ** 0.5]
+        scores = {"embeddings": [face], "motion_reward": motion, "semantics_reward": semantics}
         return [ScoredClip(adapter, TRAINED_CLIP, "ada", "sft", "p", "a person nods", 0, **scores)]
 
     class Scripted(Rounds):
-        def _train(self, adapter, clips, at):
-            assert [clip.clip_id for clip in clips] == [adapter], "a round trains on its starting adapter's clips"
+        def _train(self, adapter, at):
             return {step: f"{adapter}+{step}" for step in at} if adapter in trainable else {}
 
-    repositories = mock.Mock()
-    repositories.renew = lambda start, person, repository, adapter, number: clips(adapter)
-    repositories.validation_clips = lambda start, person, adapter, count: clips(adapter)
+    repositories = mock.Mock(round_clips=clips, validation_clips=clips)
     settings = recipe.load("face-world", SETTINGS | (overrides or {}))
-    return Scripted("hpo of ada", mock.Mock(), settings, "sft", clips("sft"), mock.Mock(), repositories)
+    ada = Identity("ada", "team", [], references=[[1.0, 0.0]])
+    return Scripted("hpo of ada", ada, settings, "sft", mock.Mock(), repositories)
 
 
 WEAK = {"sft": (0.3, 1.0, 9.0), "sft+4": (0.4, 0.85, 9.0)}
@@ -61,6 +60,10 @@ def test_rounds_end_at_the_target_at_the_limit_or_at_a_worse_round(rewards, publ
 def test_a_further_round_without_pairs_keeps_the_current_adapter() -> None:
     adapter, history = scripted(WEAK, trainable=("sft",)).validated()
     assert (adapter, [outcome.discarded for outcome in history]) == ("sft+4", [False, True])
+
+
+def test_nothing_is_published_if_the_first_round_has_no_pairs() -> None:
+    assert scripted(WEAK, trainable=()).validated()[0] is None
 
 
 def test_without_validation_clips_the_last_step_of_one_round_is_published() -> None:

@@ -1,0 +1,121 @@
+"""The decisions of one HPO round: what it trains on, which checkpoint it keeps, and whether another round follows.
+
+A round generates clips with the person's current adapter, selects preference pairs from them, trains the adapter with a
+frozen copy of itself as the reference, and validates its checkpoints. The training job (`ray_jobs/method.py`) and the
+laboratory schedule this work differently, but both take every decision from these functions and list their clips with
+`magicid.clips.wanted`. The functions are pure, and this module does not import torch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from magicid.adapters import candidates
+from magicid.recipe import Hpo, Recipe
+from magicid.rewards.selection import Selection, select_pairs, with_faces, with_identity_reward, with_stills
+from magicid.schema import Candidate, FaceClip, Identity, ScoredClip
+
+
+@dataclass(frozen=True)
+class TrainingData:
+    """The data on which one round trains.
+
+    Attributes:
+        clips: The round's clips and their still copies, with the person's identity reward.
+        selection: The preference pairs, and the reasons for everything that was dropped.
+        faces: The clips for the face-identity loss. The list is empty if that loss is off or no clip shows a face.
+    """
+
+    clips: list[ScoredClip]
+    selection: Selection
+    faces: list[FaceClip]
+
+
+@dataclass(frozen=True)
+class Choice:
+    """The result of validating a round's checkpoints.
+
+    Attributes:
+        best: The best checkpoint.
+        is_worse: Whether it validates worse than the adapter from which the round started.
+        candidates: That adapter (step 0) and the checkpoints, with the best one marked as chosen.
+    """
+
+    best: Candidate
+    is_worse: bool
+    candidates: list[Candidate]
+
+
+@dataclass(frozen=True)
+class Accepted:
+    """A checkpoint that becomes the person's adapter, and the reference of the next round if there is one.
+
+    Attributes:
+        step: The step of the round after which the checkpoint was saved.
+        scores: Its validation scores, or None if it could not be validated.
+        is_held_back: Whether it is published without being served, because it made the served adapter worse.
+        needs_another_round: Whether the person gets a further round.
+    """
+
+    step: int
+    scores: Candidate | None = None
+    is_held_back: bool = False
+    needs_another_round: bool = False
+
+
+def training_data(recipe: Recipe, identity: Identity, clips: Sequence[ScoredClip]) -> TrainingData:
+    """Select a round's preference pairs and its clips for the face-identity loss.
+
+    Args:
+        recipe: The recipe with the person's overrides.
+        clips: The person's photo clips and the clips of `wanted.round_clips`, with their raw rewards.
+    """
+    scored = with_identity_reward(with_stills(clips), identity.references)
+    selection = select_pairs(identity.identity_id, scored, recipe.selection)
+    return TrainingData(scored, selection, with_faces(scored) if recipe.hpo.likeness else [])
+
+
+def checkpoint_steps(steps: int, every: int) -> range:
+    """Return the steps before the last of `steps` after which the adapter is saved. With `every` = 0 there are none."""
+    return range(every, steps, every) if every else range(0)
+
+
+def choose(judged: Sequence[Candidate], first_round: Sequence[Candidate]) -> Choice | None:
+    """Choose a round's best checkpoint, or return None if `judged` is empty.
+
+    A checkpoint that is already marked as chosen stays chosen, because it may have been published.
+
+    Args:
+        judged: The round's result of `candidates.judge`.
+        first_round: The candidates of the person's first round, or an empty list during that round. Its step 0 is the
+            SFT adapter, against which the limits also hold, so that small losses cannot add up over the rounds.
+    """
+    if not judged:
+        return None
+    current = judged[0]
+    sft = first_round[0] if first_round else current
+    best = next((candidate for candidate in judged if candidate.chosen), None)
+    best = best or replace(candidates.best(sft, judged[1:], current), chosen=True)
+    marked = [best if candidate.step == best.step else candidate for candidate in judged]
+    return Choice(best, candidates.is_worse(best, current, sft), marked)
+
+
+def accept(choice: Choice | None, hpo: Hpo, number: int, *, continues_served: bool = False) -> Accepted | None:
+    """Return the checkpoint that a round contributes, or None if the round is discarded, which ends the training.
+
+    The first round always counts; without validation, its last step does. A further round counts only if it was
+    validated and did not make the adapter worse.
+
+    Args:
+        choice: The result of `choose`. It is None if validation is off or its clips show no face.
+        number: The round's number within this training, from 1.
+        continues_served: Whether the training started from a version that is being served.
+    """
+    if choice is None:
+        return Accepted(hpo.steps) if number == 1 else None
+    if number > 1 and choice.is_worse:
+        return None
+    is_held_back = choice.is_worse and continues_served
+    wants_more = candidates.needs_another_round(choice.best, number, hpo.rounds, hpo.target_likeness)
+    return Accepted(choice.best.step, choice.best, is_held_back, wants_more and not is_held_back)
