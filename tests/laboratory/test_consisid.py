@@ -24,7 +24,7 @@ from magicid.evaluation.folder import list_clips
 from magicid.laboratory.consisid import PACKAGES, ConsisID, Face, held_out, load_faces, load_pipeline, main, make_clips
 from magicid.people.manifests import ManifestRow
 
-SIZES = {"height": 16, "width": 16, "num_frames": 9, "num_inference_steps": 2, "max_sequence_length": 16}
+SIZES = {"height": 16, "width": 16, "num_frames": 9, "num_inference_steps": 1, "max_sequence_length": 16}
 
 
 def tiny_faces(photo: np.ndarray) -> Face:

@@ -36,7 +36,7 @@ SMALLEST = {
     "repository.base_clips": 2, "selection.static_pairs": 2, "selection.motion_tolerance": 9.0, "sft.steps": 2,
     "sft.batch_size": 2, "hpo.steps": 2, "hpo.learning_rate": 1e-4, "hpo.validate_every": 1, "hpo.validation_clips": 1,
     "hpo.rounds": 2, "hpo.target_likeness": 1.0, "evaluation.clips": 0, "resources.threads": 0,
-    "fleet.memory_limit_gib": 0,
+    "rewards.semantics_frames": 5, "fleet.memory_limit_gib": 0,
 }  # fmt: skip
 
 

@@ -52,8 +52,8 @@ def test_the_face_identity_loss_alone_raises_the_likeness() -> None:
     messages: list[str] = []
     trainer = make_trainer(messages)
     start = trainer.sft("ann", CLIPS, TEXTS, SFT, [1])[1]
-    for steps in (1, 24):
-        trainer.follow("ann", start, followed(), hpo_settings(steps=steps, likeness=30.0, hold=0.1))
+    for steps in (1, 8):
+        trainer.follow("ann", start, followed(), hpo_settings(steps=steps, likeness=30.0, hold=0.1, learning_rate=3e-2))
     first, last = (float(line.split()[2]) for line in messages[1:])
     assert messages[1].startswith("ann: likeness ")
     assert last > first + 0.1
