@@ -1,12 +1,18 @@
-"""Keeps the import paths of earlier releases working, by redirecting each old module path to its current one."""
+"""The one list of import paths and names from earlier releases, and the import hook that keeps them working for good.
+
+`PLACES` has the modules that moved, `NAMES` the modules that became packages, and `ALIASES` the functions, classes and
+constants that were renamed or moved. Add an entry here instead of leaving an alias in the module. New code uses the
+current names, which are the only ones that type checkers see.
+"""
 
 from __future__ import annotations
 
 import importlib.util
+import pkgutil
 import sys
 from collections.abc import Callable, Sequence
 from importlib.abc import InspectLoader, MetaPathFinder
-from importlib.machinery import ModuleSpec
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import CodeType, ModuleType
 from typing import Any, cast
 
@@ -109,6 +115,49 @@ NAMES = {
 }
 """For each module that became a package: its submodules, with the top-level names that moved into each."""
 
+_ERASURE_SEARCH = "magicid.operations.erasure_search"
+ALIASES = {
+    "magicid.backbones.pipeline": {
+        "HunyuanBackbone": "PipelineBackbone",
+        "WanBackbone": "PipelineBackbone",
+        "part_dtypes": "magicid.backbones.loading:part_dtypes",
+    },
+    _CLI: {"tell_version": "print_version"},
+    f"{_CLI}.adapters": {"told_alias": "print_alias"},
+    "magicid.clips.wanted": {"AdapterRef": "AdapterFile"},
+    "magicid.evaluation.folder": {"Person": "PersonReferences"},
+    "magicid.evaluation.metrics.sample": {"each": "map_samples"},
+    "magicid.laboratory.people": {"Person": "StudySubject"},
+    "magicid.laboratory.repositories": {"Start": "magicid.laboratory.training:Start"},
+    "magicid.models.inspection.files": {"Files.told": "Files.display_name"},
+    "magicid.operations.erasure": {
+        **{
+            name: f"{_ERASURE_SEARCH}:{name}"
+            for name in ["HEX", "files", "mentions", "named", "names_in_path", "row_of"]
+        },
+        "AT_ONCE": "magicid.operations.erasure_traces:AT_ONCE",
+        "PERSONAL": "magicid.runs.layout:PERSONAL_FOLDERS",
+        "TOMBSTONES": "magicid.runs.tombstones:TOMBSTONES",
+        "erased": "magicid.runs.tombstones:erased",
+    },
+    "magicid.people.lists.columns": {"Columns.tell": "Columns.log_ignored"},
+    "magicid.people.permission": {"Refusals.said": "Refusals.denial_reason", "told": "format_denial_reason"},
+    "magicid.planning.costs": {"sizes": "magicid.planning.sizes:sizes"},
+    "magicid.planning.memory": {
+        "parameter_count": "magicid.planning.sizes:parameter_count",
+        "parameters": "magicid.planning.sizes:parameters",
+    },
+    "magicid.report.reading": {"Person": "IdentityData"},
+    "magicid.rewards.selection": {"USED": "magicid.recipe.needed:USED"},
+    "magicid.storage": {"T": "magicid.storage.connection:T", "told": "wrap_storage_errors"},
+    "magicid.terminal": {"told_plainly": "exits_on_error"},
+    "magicid.training": {"FACE_PIXELS": "magicid.rewards:FACE_PIXELS"},
+    "magicid.training.likeness": {
+        name: f"magicid.rewards.likeness:{name}" for name in ("FaceNetwork", "Look", "look", "person_of")
+    },
+}
+"""For each module: its old names, each with the current name in that module, or with `module:name` in another one."""
+
 
 def place(name: str) -> str | None:
     """Return the current import path for an old one, or None if that module never moved."""
@@ -138,10 +187,30 @@ def names(package: str) -> Callable[[str], Any]:
     return get
 
 
+class _LoaderWithOldNames(SourceFileLoader):
+    """Runs a module, and then adds its old names from `NAMES` and `ALIASES`."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        super().exec_module(module)
+        if self.name in NAMES:
+            vars(module)["__getattr__"] = names(self.name)
+        for old, current in ALIASES.get(self.name, {}).items():
+            class_name, _, name = old.rpartition(".")
+            value = pkgutil.resolve_name(current if ":" in current else f"{self.name}:{current}")
+            setattr(getattr(module, class_name) if class_name else module, name, value)
+            if not class_name and "__all__" in vars(module):
+                module.__all__.append(name)
+
+
 class _Moved(MetaPathFinder, InspectLoader):
     def find_spec(
         self, fullname: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
+        if fullname in NAMES or fullname in ALIASES:
+            spec = PathFinder.find_spec(fullname, path)
+            if spec and isinstance(spec.loader, SourceFileLoader):
+                spec.loader = _LoaderWithOldNames(fullname, spec.loader.path)
+            return spec
         current_name = place(fullname)
         spec = importlib.util.find_spec(current_name) if current_name else None
         if spec is None:
@@ -170,7 +239,7 @@ class _Moved(MetaPathFinder, InspectLoader):
 
 
 def install() -> None:
-    """Register the import hook that redirects old module paths.
+    """Register the import hook that redirects old module paths and adds old names.
 
     It goes first in `sys.meta_path`, because Python's own path finder would load a moved package a second time.
     """

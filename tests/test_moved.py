@@ -1,14 +1,15 @@
-"""Modules that moved can still be imported by their old paths."""
+"""Modules that moved and names that changed can still be imported as before."""
 
 from __future__ import annotations
 
 import importlib
-import subprocess
+import pkgutil
+import runpy
 import sys
 
 import pytest
 
-from magicid.moved import NAMES, PLACES
+from magicid.moved import ALIASES, NAMES, PLACES
 
 
 @pytest.mark.parametrize("earlier", PLACES)
@@ -16,6 +17,19 @@ def test_an_old_path_imports_the_same_module(earlier: str) -> None:
     module = importlib.import_module(PLACES[earlier])
     assert importlib.import_module(earlier) is module
     assert module.__spec__.name == module.__name__ == PLACES[earlier]
+
+
+@pytest.mark.parametrize("module", ALIASES)
+def test_an_old_name_is_the_current_object(module: str) -> None:
+    for old, current in ALIASES[module].items():
+        expected = pkgutil.resolve_name(current if ":" in current else f"{module}:{current}")
+        assert pkgutil.resolve_name(f"{module}:{old}") is expected
+
+
+def test_a_star_import_includes_old_names() -> None:
+    imported = {}
+    exec("from magicid.storage import *", imported)
+    assert imported["told"] is imported["wrap_storage_errors"]
 
 
 def test_a_moved_package_s_submodule_is_loaded_once(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -27,10 +41,12 @@ def test_a_moved_package_s_submodule_is_loaded_once(monkeypatch: pytest.MonkeyPa
     assert below.__spec__.name == below.__name__ == "magicid.training.loss"
 
 
-def test_a_program_runs_from_its_old_path() -> None:
-    done = subprocess.run([sys.executable, "-m", "magicid.world.measure", "--help"], capture_output=True, text=True)
-    assert (done.returncode, done.stderr) == (0, "")
-    assert "usage: " in done.stdout
+def test_a_program_runs_from_its_old_path(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    monkeypatch.delitem(sys.modules, "magicid.world.measure", raising=False)  # `python -m` starts without it
+    monkeypatch.setattr(sys, "argv", ["measure", "--help"])
+    with pytest.raises(SystemExit, match="0"):
+        runpy.run_module("magicid.world.measure", run_name="__main__")
+    assert "usage: " in capsys.readouterr().out
 
 
 def test_names_can_be_imported_from_an_old_path() -> None:
@@ -63,7 +79,6 @@ def test_cli_functions_are_importable_from_the_package() -> None:
 
 
 def test_released_constants_are_importable_from_their_released_modules() -> None:
-    """Both are defined elsewhere now, so removing an import that looks unused would break programs that use them."""
     from magicid.erasure import TOMBSTONES
     from magicid.selection import USED
 

@@ -16,7 +16,6 @@ from torch import Tensor
 
 from magicid.backbones.base import Steers, TextEmbeddings
 from magicid.backbones.encoding import EncodingMixin
-from magicid.backbones.loading import part_dtypes
 from magicid.backbones.lora_loading import LoraMixin
 from magicid.backbones.mixed_lora import LoraWeights, MixedLora
 from magicid.backbones.people import Apart, Origins, People, attending
@@ -25,7 +24,7 @@ from magicid.errors import BackboneError
 from magicid.models.face_detector import FaceDetector
 from magicid.models.locations import resolve
 
-__all__ = ["HunyuanBackbone", "PipelineBackbone", "WanBackbone", "part_dtypes"]
+__all__ = ["PipelineBackbone"]
 
 
 class PipelineBackbone(EncodingMixin, SamplingMixin, LoraMixin):
@@ -112,6 +111,3 @@ class PipelineBackbone(EncodingMixin, SamplingMixin, LoraMixin):
 @lru_cache(maxsize=1)
 def _face_detector(folder: Path, size: int, threshold: float) -> FaceDetector:
     return FaceDetector.from_pretrained(folder, detection_size=size, detection_threshold=threshold)
-
-
-HunyuanBackbone = WanBackbone = PipelineBackbone  # Earlier names, which programs may still import.

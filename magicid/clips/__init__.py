@@ -1,5 +1,1 @@
 """Clips: planning which ones a run needs, their prompts, their generation and their MP4 encoding."""
-
-from magicid import moved
-
-__getattr__ = moved.names(__name__)

@@ -34,10 +34,6 @@ class AdapterFile:
     sha256: str
 
 
-# An earlier name, which programs may still import. It is unrelated to the class of that name in `magicid.adapters`.
-AdapterRef = AdapterFile
-
-
 def base_clips(recipe: Recipe, base_sha256: str, prompts: Sequence[Prompt], class_word: str) -> list[Clip]:
     """Return the requests for the base model's clips. All people with this class word (such as "woman") share them."""
     return _sampled(

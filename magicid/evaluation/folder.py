@@ -69,9 +69,6 @@ class PersonReferences:
     further: tuple[NDArray[np.float32], ...] = ()
 
 
-Person = PersonReferences  # The released name.
-
-
 def list_clips(folder: str, *, of_people: bool = True) -> list[ForeignClip]:
     """List the clips in a folder, using its `clips.jsonl` index or, without an index, the paths of its video files.
 

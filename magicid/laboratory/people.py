@@ -37,9 +37,6 @@ class StudySubject:
     look: NDArray[np.float32]
 
 
-Person = StudySubject  # The name in earlier releases.
-
-
 def people(group: str, count: int, photos: int = 6) -> list[StudySubject]:
     """Create `count` cartoon people with `photos` photos each.
 

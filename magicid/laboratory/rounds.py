@@ -12,10 +12,11 @@ from magicid.laboratory.repositories import Repositories
 from magicid.laboratory.training import Trainer
 from magicid.models import locations
 from magicid.recipe import Recipe
+from magicid.rewards.likeness import Likeness, person_of
 from magicid.rewards.recogniser import Recogniser
 from magicid.rewards.selection import with_identity_reward
 from magicid.schema import TRAINED_CLIP, Candidate, Identity, ScoredClip
-from magicid.training.likeness import Followed, Likeness, OwnClips, person_of
+from magicid.training.likeness import Followed, OwnClips
 from magicid.training.lora import LoraState
 from magicid.training.pairs import PairStore
 

@@ -47,10 +47,11 @@ from magicid.markdown import table
 from magicid.models import locations
 from magicid.recipe import Recipe
 from magicid.rewards.identity import IdentityReward
+from magicid.rewards.likeness import Likeness, person_of
 from magicid.rewards.recogniser import Recogniser
 from magicid.rewards.selection import LOOKED_AT
 from magicid.rewards.several import likenesses
-from magicid.training.likeness import Followed, Likeness, OwnClip, person_of
+from magicid.training.likeness import Followed, OwnClip
 from magicid.world import SAME_PERSON
 
 WAYS = {

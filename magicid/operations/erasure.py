@@ -19,7 +19,6 @@ from contextlib import suppress
 
 from magicid import adapters, ids, storage
 from magicid.errors import AdapterError, IdentityError, StorageError
-from magicid.operations.erasure_search import HEX, files, mentions, named, names_in_path, row_of
 from magicid.operations.erasure_tables import SharedTable, rewriting
 from magicid.operations.erasure_traces import AT_ONCE, list_folders, own_entries, traces_of
 from magicid.people import consent, same_photos
@@ -27,13 +26,11 @@ from magicid.runs import layout, tombstones
 from magicid.runs.directory import SENT_LIST, Run, caption_uri, clip_uri, revision_uri
 from magicid.runs.layout import PERSONAL_FOLDERS as PERSONAL
 from magicid.runs.layout import Deletion, Match
-from magicid.runs.tombstones import TOMBSTONES, erased, tombstone
+from magicid.runs.tombstones import tombstone
 
-# The list includes the names of other modules that released programs import from here.
 __all__ = [
-    "AT_ONCE", "HEX", "PERSONAL", "TOMBSTONES", "check_spelling", "delete", "delete_adapters", "erase_person", "erased",
-    "files", "find_runs", "keep_in_hand", "mentions", "named", "names_in_path", "pushed_to", "remove_metrics",
-    "remove_training_data", "row_of", "sweep", "tombstone", "traces_of",
+    "check_spelling", "delete", "delete_adapters", "erase_person", "find_runs", "keep_in_hand", "pushed_to",
+    "remove_metrics", "remove_training_data", "sweep", "tombstone", "traces_of",
 ]  # fmt: skip
 
 _ADAPTERS = "adapters"

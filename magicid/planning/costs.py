@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from magicid import schema, video_models
 from magicid.clips.wanted import passes
 from magicid.planning.sizes import Sizes
-from magicid.planning.sizes import sizes as sizes  # released under this module's name
 from magicid.recipe import Quality, Recipe
 from magicid.video_models.base import Flops
 

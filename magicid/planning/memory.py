@@ -14,8 +14,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from magicid.planning.sizes import Sizes
-from magicid.planning.sizes import parameter_count as parameter_count  # released under this module's name
-from magicid.planning.sizes import parameters as parameters
 from magicid.recipe import Recipe
 from magicid.rewards import CORRELATION_VALUES, FACE_PIXELS, MAX_FLOW_BATCH
 

@@ -15,8 +15,9 @@ from magicid import schema, video_models
 from magicid.errors import MagicIDError
 from magicid.planning import cards, fitting
 from magicid.planning.cards import Card
-from magicid.planning.costs import Costs, new_draws, sizes
+from magicid.planning.costs import Costs, new_draws
 from magicid.planning.memory import MemoryNeed
+from magicid.planning.sizes import sizes
 from magicid.recipe import Quality, Recipe
 from magicid.recipe.needed import needs_base
 

@@ -20,8 +20,9 @@ from concurrent.futures.process import BrokenProcessPool
 from typing import Any
 
 from magicid.planning import plan
-from magicid.planning.costs import Costs, sizes
+from magicid.planning.costs import Costs
 from magicid.planning.rehearsal_rows import Row, keep, prepare, read
+from magicid.planning.sizes import sizes
 from magicid.recipe import Recipe
 
 __all__ = ["PARTS", "Row", "hours_of_a_person", "keep", "prepare", "read", "rehearse"]

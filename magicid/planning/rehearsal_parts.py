@@ -19,10 +19,11 @@ from torch.profiler import ProfilerActivity, profile
 from torch.utils.flop_counter import FlopCounterMode, conv_flop_count
 
 from magicid import video_models
-from magicid.planning.costs import Costs, sizes
+from magicid.planning.costs import Costs
 from magicid.planning.memory import GIB
 from magicid.planning.random_weights import RandomBackbone
 from magicid.planning.rehearsal_rows import Row
+from magicid.planning.sizes import sizes
 from magicid.recipe import Recipe
 from magicid.rewards.selection import LOOKED_AT
 from magicid.training import lora

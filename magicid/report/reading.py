@@ -46,9 +46,6 @@ class IdentityData:
     rounds: dict[int, tuple[Candidate, Candidate]] = field(default_factory=dict)
 
 
-Person = IdentityData  # The released name.
-
-
 @dataclass(frozen=True)
 class Contents:
     """All data that a run's report shows.

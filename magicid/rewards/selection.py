@@ -56,9 +56,8 @@ from magicid.schema import (
 )
 from magicid.storage import sha256_json
 
-# USED is defined in magicid.recipe.needed, and was released under this module's name.
 __all__ = [
-    "DYNAMIC_PAIR", "LOOKED_AT", "STATIC_PAIR", "STILL_PAIR", "USED", "Selection", "dominates", "lower_front",
+    "DYNAMIC_PAIR", "LOOKED_AT", "STATIC_PAIR", "STILL_PAIR", "Selection", "dominates", "lower_front",
     "select_pairs", "upper_front", "with_faces", "with_identity_reward", "with_stills",
 ]  # fmt: skip
 

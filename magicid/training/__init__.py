@@ -4,7 +4,3 @@ HPO is a variant of Diffusion-DPO. `sft` and `hpo` contain the two training loop
 the data and its seeded order, `lora` the policy and reference adapters, `engine` the optimizer step (plain PyTorch or
 DeepSpeed), and `checkpoint` the stored training state.
 """
-
-from magicid import rewards
-
-FACE_PIXELS = rewards.FACE_PIXELS  # Released under this module's name.

@@ -31,11 +31,7 @@ from torch import Tensor
 from magicid import recipe
 from magicid.backbones.base import TextEmbeddings, VideoBackbone, add_noise, stack_text
 from magicid.errors import TrainingError
-from magicid.rewards.likeness import FaceNetwork as FaceNetwork
 from magicid.rewards.likeness import Likeness
-from magicid.rewards.likeness import Look as Look
-from magicid.rewards.likeness import look as look
-from magicid.rewards.likeness import person_of as person_of
 from magicid.schema import FaceClip
 from magicid.training.engine import Engine
 from magicid.training.loop import to_device

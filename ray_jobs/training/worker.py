@@ -19,13 +19,14 @@ from magicid.backbones import load_backbone
 from magicid.models.locations import resolve
 from magicid.out_of_memory import explained
 from magicid.recipe import Fleet, Recipe
+from magicid.rewards.likeness import Likeness, person_of
 from magicid.rewards.recogniser import Recogniser
 from magicid.runs.directory import Run, faces_uri, pairs_uri, training_uri
 from magicid.schema import FaceClip, Pair
 from magicid.training.checkpoint import CheckpointStore
 from magicid.training.engines import create_engine
 from magicid.training.hpo import train_hpo
-from magicid.training.likeness import Followed, Likeness, OwnClips, person_of
+from magicid.training.likeness import Followed, OwnClips
 from magicid.training.loggers import Curves
 from magicid.training.loop import LogRow, TrainingResult
 from magicid.training.lora import LoraState

@@ -61,9 +61,6 @@ def map_samples(function: Callable[[Sample], T], samples: Sequence[Sample], thre
         return list(pool.map(function, samples))
 
 
-each = map_samples  # The released name.
-
-
 def batched(network: Callable[[NDArray[np.uint8]], Iterable[T]], samples: Sequence[Sample]) -> list[T]:
     """Run `network` on the samples' frames, and return one output per sample in the original order.
 

@@ -76,8 +76,6 @@ class Files:
         """Return the location of the folder, or of a file in it, for use in messages."""
         return storage.public_name(f"{self.location}/{name}".rstrip("/"))
 
-    told = display_name  # The released name.
-
     def open(self, name: str) -> BinaryIO:
         """Open a file for reading. Raises BackboneError if it is missing or is a git-lfs pointer."""
         if name not in self.sizes:

@@ -129,8 +129,6 @@ class Columns:
         if self._ignored_cells:
             _log.warning("%s: ignored values: %s", self.shown, _join_names(self._ignored_cells))
 
-    tell = log_ignored  # released name
-
     def _resolve_header(self, given: str) -> str | None:
         """Resolve and cache a header that is seen for the first time. Return None if the column is ignored."""
         name = self.known(given)
