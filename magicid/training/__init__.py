@@ -4,3 +4,5 @@ HPO is a variant of Diffusion-DPO. `sft` and `hpo` contain the two training loop
 the data and its seeded order, `lora` the policy and reference adapters, `engine` the optimizer step (plain PyTorch or
 DeepSpeed), and `checkpoint` the stored training state.
 """
+
+__all__: list[str] = []  # Import from the submodules.

@@ -20,7 +20,7 @@ from magicid.laboratory.methods import Plan, Variant
 from magicid.laboratory.people import CLASS_WORD, people
 from magicid.laboratory.study import Study
 from magicid.people.manifests import ManifestRow
-from magicid.runs.directory import Run
+from magicid.runs.directory import Run, faces_uri
 from ray_jobs import method
 from ray_jobs.clips import passes, stages
 from ray_jobs.job import Job
@@ -32,11 +32,11 @@ from ray_jobs.wave_member import WaveMember
 
 # Two rounds with two checkpoints each, both kinds of pair, still copies and the face-identity loss.
 SMALLEST = {
-    "sampling.frames": 5, "sampling.steps": 2, "repository.sampling_steps": 4, "repository.trained_clips": 2,
-    "repository.base_clips": 2, "selection.static_pairs": 2, "selection.motion_tolerance": 9.0, "sft.steps": 2,
-    "sft.batch_size": 2, "hpo.steps": 2, "hpo.learning_rate": 1e-4, "hpo.validate_every": 1, "hpo.validation_clips": 1,
-    "hpo.rounds": 2, "hpo.target_likeness": 1.0, "evaluation.clips": 0, "resources.threads": 0,
-    "rewards.semantics_frames": 5, "fleet.memory_limit_gib": 0,
+    "sampling.frames": 5, "rewards.semantics_frames": 5, "repository.sampling_steps": 4, "repository.trained_clips": 2,
+    "repository.base_clips": 1, "selection.static_pairs": 2, "selection.motion_tolerance": 9.0, "sft.steps": 2,
+    "sft.batch_size": 1, "hpo.steps": 2, "hpo.batch_size": 1, "hpo.static_share": 0.5, "hpo.learning_rate": 1e-4,
+    "hpo.validate_every": 1, "hpo.validation_clips": 1, "hpo.rounds": 2, "hpo.target_likeness": 1.0,
+    "identities.min_photos": 2, "evaluation.clips": 0, "resources.threads": 0, "fleet.memory_limit_gib": 0,
 }  # fmt: skip
 
 
@@ -81,14 +81,16 @@ def adapter_of_a_run(settings, person, folder):
     job = JobWithoutRay(settings, Run(str(folder / "run")))
     with mock.patch.object(passes, "_pass", job.pass_here):
         method.customize(job, [ManifestRow(person.name, photos, class_word=CLASS_WORD, captions=list(person.captions))])
+    assert job.run.has(faces_uri(person.name)), "the comparison must cover the face-identity loss"
     assert job.person.last_accepted_round == 2, "the comparison must cover a further round"
     return adapters.load(adapters.served(job.run.location, person.name).location + "/" + adapters.WEIGHTS_NAME)
 
 
-def adapter_of_a_study(settings, folder):
+def adapter_of_a_study(settings, person, folder):
     plan = Plan(variants=(Variant("hpo", validated=True),), hpo_steps=(), people=1, prompts=1)
     with (
         ThreadPoolExecutor(1, initializer=measuring._load_networks, initargs=(settings,)) as pool,
+        mock.patch("magicid.laboratory.study.people", return_value=[person]),
         mock.patch.object(Study, "_evaluate_references"),
         mock.patch.object(Study, "_evaluate_adapters") as evaluate,
         mock.patch("magicid.laboratory.rows.Rows.read"),
@@ -117,7 +119,7 @@ def one_cpu_thread(monkeypatch):
 @pytest.mark.usefixtures("one_cpu_thread")
 def test_a_study_and_a_run_train_identical_weights_over_two_rounds(tmp_path) -> None:
     settings = recipe.load("face-world", SMALLEST)
-    (person,) = people("dev", 1)
+    (person,) = people("dev", 1, photos=2)
     from_run = adapter_of_a_run(settings, person, tmp_path)
-    from_study = adapter_of_a_study(settings, tmp_path)
+    from_study = adapter_of_a_study(settings, person, tmp_path)
     torch.testing.assert_close(from_study, from_run, rtol=0, atol=0)
