@@ -17,11 +17,13 @@ NOT_VERIFIED = "not_verified"
 LIKENESS_UNKNOWN = "likeness_unknown"
 FAST_UNAVAILABLE = "fast_unavailable"
 ATTEMPTS_EXHAUSTED = "attempts_exhausted"
+MODERATION_BLOCKED = "moderation_blocked"
 VIDEO_ERRORS: dict[str, str] = {
     CANCELLED: "A client or an operator cancelled the video before it was finished.",
     ATTEMPTS_EXHAUSTED: "The video was interrupted `max_attempts` times by a lost replica or a storage outage.",
     "adapter_unusable": "An adapter version that the video needs was deleted, is damaged or does not fit the model.",
-    "not_consented": "A person in the video was deleted, has not consented or has withdrawn consent.",
+    "not_consented": "A person in the video was deleted, is blocked, has not consented or has withdrawn consent.",
+    MODERATION_BLOCKED: "The operator's moderation policy rejected the generated clip, which was not stored.",
     "generation_failed": "Denoising or decoding failed, for example because the GPU ran out of memory.",
     PEOPLE_NOT_FOUND: "The generated clip shows fewer people than the request's `people` lists.",
     NOT_VERIFIED: "The request set `require_verified`, and no candidate passed face verification.",
@@ -209,6 +211,8 @@ class Job:
         further: The adapters applied in addition to `target`. A video has at most `MAX_ADAPTERS` adapters in total.
         made: The chosen clip's seed and scores. It is set if the video completed, or if it failed because of its
             content, for example because no clip passed face verification.
+        end_user: The request's `user`, which is the tenant's id for the user who asked for the video.
+        blocked_category: The moderation category for which the clip was rejected, if it was.
     """
 
     id: str
@@ -235,6 +239,8 @@ class Job:
     takes: int = 1
     further: tuple[ScaledTarget, ...] = ()
     made: GenerationResult | None = None
+    end_user: str | None = None
+    blocked_category: str | None = None
 
     @property
     def adapters(self) -> tuple[ScaledTarget, ...]:

@@ -2,12 +2,15 @@
 
 A manifest can give a person's first grant, and it can withdraw consent. It cannot reverse a withdrawal, because a
 manifest that was edited back to `granted` is identical to a stale copy. Only `grant` reverses a withdrawal.
+
+Each event records its actor. A tenant's grant reverses an operator's withdrawal only if it names new evidence.
 """
 
 from __future__ import annotations
 
 import functools
 import re
+import unicodedata
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -25,26 +28,44 @@ from magicid.runs.directory import SENT_PHOTOS
 from magicid.runs.tombstones import tombstone
 
 __all__ = [
+    "OPERATOR",
     "ConsentEvent",
+    "RevokedReference",
+    "actor_of_key",
+    "check_arguments",
     "forget",
     "grant",
     "history",
     "known_people",
     "record_manifest",
+    "reference_key",
+    "revoked_references",
     "with_recorded_grant",
     "withdraw",
 ]
 
+OPERATOR = "operator"  # The actor of commands, manifests and calls from Python.
+_TENANT_PREFIX = "tenant:"
 _ID = re.compile(r"[A-Za-z0-9_-]+")
 
 
-def withdraw(run: str, identity_id: str, reference: str = "") -> ConsentEvent | None:
+class RevokedReference(IdentityError):
+    """A tenant's grant repeats a reference from before an operator's withdrawal."""
+
+
+def actor_of_key(tenant: str, *, admin: bool) -> str:
+    """Return the actor to record for a tenant's API key. An admin key has the authority of the operator."""
+    return f"admin:{tenant}" if admin else f"{_TENANT_PREFIX}{tenant}"
+
+
+def withdraw(run: str, identity_id: str, reference: str = "", *, actor: str = OPERATOR) -> ConsentEvent | None:
     """Record that a person has withdrawn consent. This works even if the person is not in the run yet.
 
     An event is stored even if consent is already withdrawn, so that a concurrent `grant` fails.
 
     Args:
         reference: The evidence, such as the name of a letter.
+        actor: Who records the withdrawal: `OPERATOR`, or a result of `actor_of_key`.
 
     Returns:
         The stored event, or None if the person was deleted. For a deleted person, the withdrawal is stored without the
@@ -54,32 +75,40 @@ def withdraw(run: str, identity_id: str, reference: str = "") -> ConsentEvent | 
         IdentityError: The id or the reference is invalid.
         StorageError: The run cannot be read or written.
     """
-    _check_arguments(identity_id, reference)
+    check_arguments(identity_id, reference)
     while not tombstones.exists(run, identity_id):
         snapshot = consent_log.read(run, only=[identity_id])
-        if event := _append(run, snapshot, identity_id, WITHDRAWN, COMMAND, reference.strip()):
+        if event := _append(run, snapshot, identity_id, WITHDRAWN, COMMAND, reference.strip(), actor):
             return event
     _anonymize(run, identity_id, withdraws=True)
     return None
 
 
-def grant(run: str, identity_id: str, reference: str) -> ConsentEvent:
-    """Grant a person's consent, which reverses all withdrawals that were recorded before this call.
+def grant(run: str, identity_id: str, reference: str, *, actor: str = OPERATOR) -> ConsentEvent:
+    """Grant a person's consent, which reverses all withdrawals that were recorded before this call. A block remains.
 
     Args:
         reference: The evidence, such as a form number or URL. It is stored and not interpreted.
+        actor: Who records the grant: `OPERATOR`, or a result of `actor_of_key`.
 
     Raises:
+        RevokedReference: The actor is a tenant, and the reference is among the person's `revoked_references`.
         IdentityError: The id or the reference is invalid, the person was deleted, or a withdrawal was recorded during
             this call.
         StorageError: The run cannot be read or written.
     """
-    _check_arguments(identity_id, reference)
+    check_arguments(identity_id, reference)
     if is_missing(reference):
         raise IdentityError(f"the grant for {identity_id} has no reference", "name the evidence, such as a form number")
     snapshot = consent_log.read(run, only=[identity_id])
     while not tombstones.exists(run, identity_id):
-        if event := _append(run, snapshot, identity_id, GRANTED, COMMAND, reference.strip()):
+        # The history is read after the snapshot, so a withdrawal that this check misses makes `_append` fail.
+        if actor.startswith(_TENANT_PREFIX) and reference_key(reference) in revoked_references(run, identity_id):
+            raise RevokedReference(
+                "the operator withdrew this person's consent after this reference was recorded",
+                "if the person consents again, send a reference to the new evidence",
+            )
+        if event := _append(run, snapshot, identity_id, GRANTED, COMMAND, reference.strip(), actor):
             return event
         snapshot = consent_log.read(run, only=[identity_id])
         current = snapshot.current(tombstone(identity_id))
@@ -89,6 +118,31 @@ def grant(run: str, identity_id: str, reference: str) -> ConsentEvent:
                 f"see magicid identities history {identity_id} --run {storage.public_name(run)}",
             )
     raise IdentityError(f"{identity_id} was deleted from {storage.public_name(run)}", "enrol the person with a new id")
+
+
+def revoked_references(run: str, identity_id: str) -> set[str]:
+    """Return the `reference_key` of every reference up to and including the operator's latest withdrawal.
+
+    A withdrawal without a recorded actor counts as the operator's. The operator's own later grant restores all
+    references.
+
+    Raises:
+        StorageError: The run cannot be read.
+    """
+    seen: set[str] = set()
+    revoked: set[str] = set()
+    for event in history(run, identity_id):
+        seen.add(reference_key(event.reference))
+        if event.status == WITHDRAWN and not event.actor.startswith(_TENANT_PREFIX):
+            revoked = set(seen)
+        elif event.status == GRANTED and event.actor and not event.actor.startswith(_TENANT_PREFIX):
+            revoked = set()
+    return revoked
+
+
+def reference_key(reference: str) -> str:
+    """Reduce a reference to its case-folded letters and digits, so that `Form 17.` and `form-17` compare equal."""
+    return "".join(filter(str.isalnum, unicodedata.normalize("NFKC", reference).casefold()))
 
 
 def history(run: str, identity_id: str | None = None) -> list[ConsentEvent]:
@@ -130,14 +184,14 @@ def record_manifest(run: str, rows: Iterable[ManifestRow], limits: Identities) -
     def record(person: str) -> None:
         row, state = rows_by_hash[person], snapshot
         while (status := pending_status(person, state)) and not tombstones.exists(run, row.id):
-            if _append(run, state, row.id, status, MANIFEST, _evidence(row)):
+            if _append(run, state, row.id, status, MANIFEST, _evidence(row), OPERATOR):
                 return
             state = consent_log.read(run, only=[row.id])
 
     changed = {person for person in rows_by_hash if pending_status(person, snapshot)}
     consent_log.in_parallel(record, changed)  # withdrawals come first, in case the caller is interrupted
     new_grants = [
-        ConsentEvent(row.id, 0, GRANTED, MANIFEST, row.consent or "", _now())
+        ConsentEvent(row.id, 0, GRANTED, MANIFEST, row.consent or "", _now(), actor=OPERATOR)
         for person, row in rows_by_hash.items()
         if person not in first_grants and person not in changed and snapshot.current(person) is None
         if row.declared_status(required=True) == GRANTED
@@ -173,6 +227,7 @@ def forget(run: str, identity_id: str) -> list[str]:
         StorageError: The run cannot be read or written.
     """
     changed = consent_log.remove_events(run, identity_id, _anonymize(run, identity_id, withdraws=False))
+    changed += consent_log.anonymize_block_events(run, identity_id)
     # Concurrent deletions rewrite the same shared files and can restore each other's rows. Each of them therefore
     # removes the rows of all deleted people, and checks again after every write.
     while rewritten := _remove_rows_of_deleted_people(run):
@@ -181,12 +236,14 @@ def forget(run: str, identity_id: str) -> list[str]:
 
 
 def known_people(run: str) -> set[str]:
-    """Return the lower-cased ids of everyone who has appeared in a manifest or has data in the run.
+    """Return the lower-cased ids of everyone who has appeared in a manifest, was enrolled or has data in the run.
 
     Raises:
         StorageError: The run cannot be read.
     """
-    named = {event.identity_id for event in history(run) if event.source != COMMAND}
+    named = {
+        event.identity_id for event in history(run) if event.source != COMMAND or event.actor not in ("", OPERATOR)
+    }
     return {ids.key(name) for name in named | _people_with_data(run) if name}
 
 
@@ -268,7 +325,7 @@ def _next_status(
 
 
 def _append(
-    run: str, snapshot: Snapshot, identity_id: str, status: str, source: str, reference: str
+    run: str, snapshot: Snapshot, identity_id: str, status: str, source: str, reference: str, actor: str
 ) -> ConsentEvent | None:
     """Store a person's next consent event after those in `snapshot`, and return it.
 
@@ -276,7 +333,9 @@ def _append(
     """
     person = tombstone(identity_id)
     position = snapshot.position(person)
-    event = ConsentEvent(identity_id, status=status, source=source, reference=reference, recorded_at=_now(), **position)
+    event = ConsentEvent(
+        identity_id, status=status, source=source, reference=reference, recorded_at=_now(), actor=actor, **position
+    )
     if not consent_log.append(run, person, event):
         return None
     if tombstones.exists(run, identity_id):  # the deletion may not have seen this event
@@ -293,7 +352,8 @@ def _evidence(row: ManifestRow) -> str:
     )
 
 
-def _check_arguments(identity_id: str, reference: str) -> None:
+def check_arguments(identity_id: str, reference: str) -> None:
+    """Raise IdentityError if an event cannot have this id or this reference."""
     if not _ID.fullmatch(identity_id):
         raise IdentityError(f"{short(identity_id)} is not an identity's id", "use letters, digits, - and _")
     if len(reference) > LONGEST_TEXT:

@@ -1,8 +1,9 @@
-"""The files in which a run stores consent events. Only `consent` and `permission` use this module.
+"""The files in which a run stores consent events. Only `consent`, `blocks` and `permission` use this module.
 
     consent/events/<hash>/<sequence>.json   one event of one person; the event with the highest sequence is in force
     consent/first-grants/<random>.jsonl     the first grants that one manifest gave, one row per person
     consent/<time>-<random>.jsonl           events written by earlier magicid versions, ordered by file name
+    consent/blocks/<hash>/<sequence>.json   an operator's block of one person (odd sequence), or its lifting (even)
 
 `<hash>` is the SHA-256 of the person's lower-cased id. An event file is created exclusively and never changes. If
 several processes try to write the same sequence number, only one succeeds, so all processes see one order without using
@@ -30,7 +31,9 @@ from magicid.people.lists.consent import GRANTED, UNCONFIRMED, WITHDRAWN, is_pla
 from magicid.runs.tombstones import tombstone
 
 FOLDER = "consent"
-EVENTS, FIRST_GRANTS = f"{FOLDER}/events", f"{FOLDER}/first-grants"
+EVENTS = f"{FOLDER}/events"
+FIRST_GRANTS = f"{FOLDER}/first-grants"
+BLOCKS = f"{FOLDER}/blocks"
 
 ERASED = "erased"  # status of the event that a deletion leaves when no withdrawal was in force
 COMMAND, MANIFEST, EARLIER_VERSION, DELETION, DAMAGED = (
@@ -58,6 +61,8 @@ class ConsentEvent:
         recorded_at: ISO 8601 time on the writer's clock. It is for display and never orders events.
         legacy_file: The newest old-format consent file that mentioned the person when this event was written. It is
             used to detect denials that an earlier version of magicid wrote afterwards.
+        actor: Who made the change: `operator` for a command or a manifest, and `admin:NAME` or `tenant:NAME` for an API
+            key. It is empty if an earlier version of magicid wrote the event, or if the person was deleted.
     """
 
     identity_id: str
@@ -67,6 +72,7 @@ class ConsentEvent:
     reference: str = ""
     recorded_at: str = ""
     legacy_file: str = ""
+    actor: str = ""
 
     @property
     def denies(self) -> bool:
@@ -76,15 +82,17 @@ class ConsentEvent:
 
 @dataclass(frozen=True)
 class Snapshot:
-    """The latest consent event of each person in a run. Both mappings are keyed by the hash of the person's id.
+    """The latest consent event of each person in a run. All mappings are keyed by the hash of the person's id.
 
     Attributes:
         events: Each person's event with the highest sequence number.
         legacy: Each person's latest event in the old-format files that earlier versions of magicid wrote.
+        blocks: The sequence number of each person's latest block event. See `is_block`.
     """
 
     events: Mapping[str, ConsentEvent] = field(default_factory=dict)
     legacy: Mapping[str, ConsentEvent] = field(default_factory=dict)
+    blocks: Mapping[str, int] = field(default_factory=dict)
 
     def current(self, person: str) -> ConsentEvent | None:
         """Return the consent event that is in force for `person` (the hash of an id), or None if there is none.
@@ -117,7 +125,7 @@ def read(run: str, before: Snapshot | None = None, only: Collection[str] | None 
     """
     people = None if only is None else {tombstone(identity_id) for identity_id in only}
     cached_events = before.events if before else {}
-    last_sequences = {person: max(sequences) for person, sequences in _sequences(run, people).items() if sequences}
+    last_sequences = latest_sequences(run, people, EVENTS)
     events = {
         person: cached_events[person]
         for person in last_sequences
@@ -131,7 +139,61 @@ def read(run: str, before: Snapshot | None = None, only: Collection[str] | None 
             events[person] = event
     legacy = _legacy_events(run)
     named = legacy.keys() if people is None else [person for person in people if person in legacy]
-    return Snapshot(events, {person: legacy[person][-1] for person in named})
+    return Snapshot(events, {person: legacy[person][-1] for person in named}, latest_sequences(run, people, BLOCKS))
+
+
+def latest_sequences(run: str, people: Collection[str] | None, folder: str) -> dict[str, int]:
+    """Return the highest sequence number in `EVENTS` or `BLOCKS` for each id hash in `people`, or for everyone.
+
+    People without an event in that folder are omitted. Raises StorageError.
+    """
+    return {person: max(sequences) for person, sequences in _sequences(run, people, folder).items() if sequences}
+
+
+def is_block(sequence: int) -> bool:
+    """Return whether a block event's sequence number means that the person is blocked.
+
+    Blocks and their liftings alternate. A listing therefore shows who is blocked, and a damaged file lifts no block.
+    """
+    return sequence % 2 == 1
+
+
+def append_block_event(run: str, person: str, sequence: int, fields: Mapping[str, Any]) -> bool:
+    """Store a block event for `person` (the hash of an id). Return False if its sequence number is already taken.
+
+    Raises:
+        StorageError: The run cannot be written.
+    """
+    return storage.create_bytes(_event_file(run, person, sequence, BLOCKS), json.dumps(fields).encode())
+
+
+def read_block_event(run: str, person: str, sequence: int) -> dict[str, Any]:
+    """Return the fields of a block event, or {} if its file is missing or damaged. Raises StorageError."""
+    try:
+        return dict(json.loads(_read_if_present(_event_file(run, person, sequence, BLOCKS)) or "{}"))
+    except (ValueError, TypeError):
+        return {}
+
+
+def anonymize_block_events(run: str, identity_id: str) -> list[str]:
+    """Remove a person's id and the references from their block events. A block stays in force.
+
+    Returns:
+        The rewritten files, relative to the run.
+
+    Raises:
+        StorageError: The run cannot be read or written.
+    """
+    person = tombstone(identity_id)
+    changed = []
+    for sequence in sorted(_sequences(run, {person}, BLOCKS)[person]):
+        fields = read_block_event(run, person, sequence)
+        kept = {name: value for name, value in fields.items() if name not in ("identity_id", "reference")}
+        if kept != fields:
+            file = _event_file(run, person, sequence, BLOCKS)
+            storage.write_json(file, kept)
+            changed.append(_relative(run, file))
+    return changed
 
 
 def append(run: str, person: str, event: ConsentEvent) -> bool:
@@ -152,7 +214,11 @@ def first_grants(run: str) -> dict[str, ConsentEvent]:
     batches = in_parallel(_rows, _files(run, FIRST_GRANTS))
     return {
         tombstone(row["identity_id"]): ConsentEvent(
-            row["identity_id"], 0, GRANTED, MANIFEST, row.get("reference", ""), row.get("recorded_at", "")
+            row["identity_id"],
+            0,
+            GRANTED,
+            MANIFEST,
+            **{name: row.get(name, "") for name in ("reference", "recorded_at", "actor")},
         )
         for rows in batches
         for row in rows
@@ -233,19 +299,19 @@ def _line(event: ConsentEvent) -> str:
     return json.dumps({name: value for name, value in asdict(event).items() if value != ""}, sort_keys=True) + "\n"
 
 
-def _event_file(run: str, person: str, sequence: int) -> str:
-    return storage.join(run, EVENTS, person, f"{sequence:08d}.json")
+def _event_file(run: str, person: str, sequence: int, folder: str = EVENTS) -> str:
+    return storage.join(run, folder, person, f"{sequence:08d}.json")
 
 
-def _sequences(run: str, people: Collection[str] | None) -> dict[str, list[int]]:
+def _sequences(run: str, people: Collection[str] | None, folder: str = EVENTS) -> dict[str, list[int]]:
     """Return the stored event sequence numbers for each id hash in `people`, or for everyone if it is None."""
     names: dict[str, list[str]] = {}
     if people is None:
-        for file in storage.file_sizes(storage.join(run, EVENTS)):
+        for file in storage.file_sizes(storage.join(run, folder)):
             person, _, name = file.partition("/")
             names.setdefault(person, []).append(name)
     else:
-        listings = in_parallel(lambda person: storage.list_folder(storage.join(run, EVENTS, person))[0], people)
+        listings = in_parallel(lambda person: storage.list_folder(storage.join(run, folder, person))[0], people)
         names = dict(zip(people, listings))
     return {
         person: [int(match[1]) for name in files if (match := _EVENT_FILE.fullmatch(name))]
@@ -270,7 +336,8 @@ def _read_event(run: str, person: str, sequence: int) -> ConsentEvent | None:
         return None
     try:
         row = json.loads(data)
-        texts = {name: str(row.get(name, "")) for name in ("identity_id", "reference", "recorded_at", "legacy_file")}
+        names = ("identity_id", "reference", "recorded_at", "legacy_file", "actor")
+        texts = {name: str(row.get(name, "")) for name in names}
         return ConsentEvent(sequence=sequence, status=str(row["status"]), source=str(row["source"]), **texts)
     except (ValueError, KeyError, AttributeError):
         return ConsentEvent("", sequence, WITHDRAWN, DAMAGED)

@@ -3,7 +3,8 @@
 All code that does one of these things calls this module. Each of these sources can deny permission:
 
     erased/      the person was deleted (runs/tombstones.py)
-    consent/     the person's last consent event is a withdrawal, or consent was never confirmed (consent.py)
+    consent/     the person's last consent event is a withdrawal, or consent was never confirmed (consent.py),
+                 or an operator has blocked the person (blocks.py)
     a manifest   the person's row does not grant consent, or the consent text in their adapter's manifest is a denial
                  and no grant was recorded since
 
@@ -32,6 +33,7 @@ from magicid.runs.tombstones import TOMBSTONES, tombstone
 
 FOLDER = consent_log.FOLDER
 DELETED = "was deleted from this run"
+BLOCKED = "an operator has blocked the person"
 _WITHDRAWN_BY = {
     consent_log.COMMAND: "consent was withdrawn by command",
     consent_log.DELETION: "the person withdrew consent and was deleted",
@@ -47,7 +49,7 @@ _PERSON_DATA_FOLDERS = {
 
 @dataclass(frozen=True)
 class Refusals:
-    """A snapshot of the people in a run who were deleted or have no consent. Its methods do not read storage.
+    """A snapshot of the people in a run who are deleted, blocked or without consent. Its methods do not read storage.
 
     Attributes:
         deleted: The hashes of the deleted people's ids.
@@ -67,6 +69,14 @@ class Refusals:
         """Return whether the person was deleted from the run."""
         return tombstone(identity_id) in self.deleted
 
+    def block_sequence(self, identity_id: str) -> int:
+        """Return how often the person was blocked or unblocked. The number is odd while they are blocked."""
+        return self.snapshot.blocks.get(tombstone(identity_id), 0)
+
+    def is_blocked(self, identity_id: str) -> bool:
+        """Return whether an operator's block of the person is in force."""
+        return consent_log.is_block(self.block_sequence(identity_id))
+
     def latest_event(self, identity_id: str) -> consent_log.ConsentEvent | None:
         """Return the person's consent event that is in force, or None if they have none."""
         return self.snapshot.current(tombstone(identity_id))
@@ -74,7 +84,7 @@ class Refusals:
     def denial_reason(self, identity_id: str, consent: str = "") -> str | None:
         """Return why a person's data may not be used, or None if it may be used.
 
-        The reason is either the constant `DELETED` or a raw text, which `format_denial_reason` turns into a message.
+        The reason is `DELETED`, `BLOCKED` or a raw text, which `format_denial_reason` turns into a message.
 
         Args:
             consent: The consent reference stored in the adapter's manifest. It is empty if there is none, as for a
@@ -83,6 +93,8 @@ class Refusals:
         person = tombstone(identity_id)
         if person in self.deleted:
             return DELETED
+        if self.is_blocked(identity_id):
+            return BLOCKED
         event = self.snapshot.current(person)
         if event and event.denies:
             return _denial_reason(event)
@@ -112,6 +124,9 @@ class Refusals:
             allow = f"to allow the id again, remove {TOMBSTONES}/{tombstone(identity_id)}.json there"
             action = f"remove any restored data: {delete}; {allow}"
             return IdentityError(f"{identity_id} was deleted from {run}", action)
+        if self.is_blocked(identity_id):
+            unblock = f"magicid identities unblock {identity_id} --run {run}"
+            return IdentityError(f"an operator has blocked {identity_id}", f"{delete}; to lift the block: {unblock}")
         grant = f"magicid identities grant {identity_id} --run {run} --reference REFERENCE"
         problem = f"{identity_id} has not consented: {format_denial_reason(reason)}"
         return IdentityError(problem, f"{delete}; if they consent: {grant}")
@@ -128,7 +143,7 @@ class Refusals:
 
 def format_denial_reason(said: str) -> str:
     """Turn a raw denial reason, such as the text of a manifest's consent cell, into a phrase for an error message."""
-    if said in _WITHDRAWN_BY.values():
+    if said == BLOCKED or said in _WITHDRAWN_BY.values():
         return said
     return f"the manifest said {short(said)}" if said else "the manifest gave no consent reference"
 
@@ -168,13 +183,13 @@ def read_deletions(run: str) -> Refusals:
 
 
 def check(run: str, identity_id: str, consent: str = "") -> None:
-    """Raise an error if a person was deleted or has no consent.
+    """Raise an error if a person was deleted, is blocked or has no consent.
 
     `consent` is the consent reference stored in the person's adapter, if any. The number of storage requests does not
     grow with the size of the run.
 
     Raises:
-        IdentityError: The person was deleted or has no consent.
+        IdentityError: The person was deleted, is blocked or has no consent.
         StorageError: The run cannot be read.
     """
     if error := read(run, only=[identity_id]).why(identity_id, consent):

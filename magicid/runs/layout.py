@@ -182,6 +182,7 @@ RUN_FILES = (
     StoredFile("report.html", Deletion.SUMMARY),
     # Permission. A tombstone holds hashes instead of the id.
     StoredFile("consent/events/*/*.json", Deletion.CONSENT, people=_IDENTITY_ID),
+    StoredFile("consent/blocks/*/*.json", Deletion.CONSENT, people=_IDENTITY_ID),
     StoredFile("consent/first-grants/*.jsonl", Deletion.CONSENT, people=_IDENTITY_ID),
     StoredFile("consent/*.jsonl", Deletion.CONSENT, people=_IDENTITY_ID),  # Written by earlier versions.
     StoredFile("erased/*.json", Deletion.KEEP),
