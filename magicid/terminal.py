@@ -37,9 +37,6 @@ def exits_on_error(command: F) -> F:
     return wrapped  # type: ignore[return-value]
 
 
-told_plainly = exits_on_error  # its released name
-
-
 def show(heads: list[str], rows: list[list[str]], styles: dict[str, str] | None = None) -> None:
     """Print a table. `styles` maps a cell's text, such as "error", to the colour of any row that contains that cell."""
     from rich.console import Console

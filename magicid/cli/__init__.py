@@ -8,7 +8,6 @@ import sys
 import typer
 
 import magicid
-from magicid import moved
 from magicid.cli import (
     adapters,
     captions,
@@ -33,7 +32,6 @@ app = typer.Typer(
     rich_markup_mode="markdown",  # wraps the paragraphs of docstrings to the terminal's width
     help="Train, inspect and serve per-person video LoRAs. To try it on a CPU, start with `magicid examples`.",
 )
-__getattr__ = moved.names(__name__)
 
 
 def print_version(wanted: bool) -> None:
@@ -41,9 +39,6 @@ def print_version(wanted: bool) -> None:
     if wanted:
         typer.echo(f"magicid {magicid.__version__}")
         raise typer.Exit
-
-
-tell_version = print_version  # its released name
 
 
 @app.callback()

@@ -366,6 +366,3 @@ def print_alias(alias: Alias, name: str) -> None:
     canary = f", {alias.canary_version} for {alias.canary_share:.0%} of the requests" if alias.canary_version else ""
     past = f"; previously {alias.previous[-1]}" if alias.previous else ""
     typer.echo(f"{name} is {alias.version}{canary}{past}")
-
-
-told_alias = print_alias  # its released name

@@ -102,8 +102,6 @@ class Refusals:
             return None
         return self.withdrawn.get(ids.key(identity_id), consent if is_refusal(consent) else None)
 
-    said = denial_reason  # released name
-
     def may_be_served(self, identity_id: str, consent: str) -> bool:
         """Return whether a published adapter may generate videos, and whether its videos may be shown.
 
@@ -146,9 +144,6 @@ def format_denial_reason(said: str) -> str:
     if said == BLOCKED or said in _WITHDRAWN_BY.values():
         return said
     return f"the manifest said {short(said)}" if said else "the manifest gave no consent reference"
-
-
-told = format_denial_reason  # released name
 
 
 def read(run: str, before: Refusals | None = None, *, only: Collection[str] | None = None) -> Refusals:
