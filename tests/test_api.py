@@ -64,7 +64,8 @@ def test_the_generate_example_writes_the_adapter_s_video(run):
     assert (marked.state, marked.ai_generated, marked.claim.adapter_version) == ("valid", True, adapter.version)
 
 
-def test_the_generate_command_takes_overrides_and_steers_toward_the_photos(run):
+def test_the_generate_command_takes_overrides_and_steers_toward_the_photos(run, monkeypatch):
+    monkeypatch.setattr("magicid.clips.steering.LEVELS", (0.6,))  # Each level costs a backward pass through the VAE.
     run.write(identity_uri("ada"), [Identity("ada", "team", [], references=[[1.0] * 128])], Identity)
     for name, strength in (("plain", 0), ("steered", 0.2)):
         options = ["--out", f"{name}.mp4", "--sampling.steps=8", f"--sampling.steering={strength}"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 from dataclasses import replace
 from pathlib import Path
@@ -49,6 +50,11 @@ def trained(model: HunyuanVideoTransformer3DModel, seed: int = 0) -> lora.LoraSt
     return state
 
 
+@functools.cache
+def trained_weights(seed: int = 0) -> bytes:
+    return weights_file(trained(transformer(), seed))
+
+
 def output(model: HunyuanVideoTransformer3DModel) -> torch.Tensor:
     random = torch.Generator().manual_seed(3)
     with torch.no_grad():
@@ -65,7 +71,7 @@ def output(model: HunyuanVideoTransformer3DModel) -> torch.Tensor:
 
 @pytest.fixture
 def published(tmp_path: Path) -> AdapterRef:
-    return publish(str(tmp_path), "anna", weights_file(trained(transformer())), MANIFEST)
+    return publish(str(tmp_path), "anna", trained_weights(), MANIFEST)
 
 
 def test_the_pipelines_own_loader_reads_it_with_rank_and_alpha(tmp_path: Path) -> None:
@@ -93,7 +99,7 @@ def test_publishing_twice_changes_nothing(tmp_path: Path, published: AdapterRef)
     again = publish(str(tmp_path), "anna", weights_file(trained(transformer())), MANIFEST)
     assert again == published
     assert {f: f.stat().st_mtime_ns for f in tmp_path.rglob("*") if f.is_file()} == files
-    other = publish(str(tmp_path), "anna", weights_file(trained(transformer(), seed=1)), MANIFEST)
+    other = publish(str(tmp_path), "anna", trained_weights(seed=1), MANIFEST)
     assert {ref.version for ref in list_versions(str(tmp_path), "anna")} == {published.version, other.version}
     assert list_versions(str(tmp_path), "nobody") == []
 
@@ -173,7 +179,7 @@ def test_damage_is_refused_and_publishing_repairs_it(tmp_path: Path, published: 
         manifest.write_text("[]")
     with pytest.raises(AdapterError, match="publish it again"):
         verify(published.location)
-    publish(str(tmp_path), "anna", weights_file(trained(transformer())), MANIFEST)
+    publish(str(tmp_path), "anna", trained_weights(), MANIFEST)
     verify(published.location, "b" * 64)
 
 

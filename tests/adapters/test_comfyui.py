@@ -6,6 +6,7 @@ which rows of an original layer belong to which module.
 
 from __future__ import annotations
 
+import functools
 import json
 from typing import Any
 
@@ -33,8 +34,9 @@ MODELS = {
 }
 
 
+@functools.cache
 def published(name: str, **changes: str) -> dict[str, torch.Tensor]:
-    """Return random LoRA tensors for every module that the recipe adapts."""
+    """Return random LoRA tensors for every module that the recipe adapts. Tests share them and must not change them."""
     make, _ = MODELS[name]
     settings = recipe.load(name, {f"lora.{key}": value for key, value in changes.items()})
     with torch.device("meta"):

@@ -24,7 +24,7 @@ from serve.records.tenants import Tenant
 from serve.replica.adapter_cache import load_adapter
 from serve.replica.sampler import BatchSampler
 from serve.schema import VideoRequest
-from tests.backbones.test_adapters import trained_lora
+from tests.backbones.test_adapters import published_lora
 from tests.backbones.test_backbones import PROMPTS, SEEDS, plain_call, plain_pipeline
 from tests.serve.test_sampler import finish
 from tests.tiny_models import tiny_folder, tiny_recipe
@@ -64,7 +64,7 @@ def test_a_file_of_several_ranks_and_alphas_acts_as_in_diffusers(
     folders: dict[str, Path], tmp_path: Path, name: str
 ) -> None:
     recipe = tiny_recipe(name, folders[name])
-    _, state = trained_lora(recipe, rank=4)
+    state = published_lora(recipe, rank=4)
     module = min(changes(state)).removeprefix("transformer.")
     for half, rows in (("A", slice(0, 2)), ("B", (slice(None), slice(0, 2)))):
         key = f"transformer.{module}.lora_{half}.weight"
@@ -75,13 +75,15 @@ def test_a_file_of_several_ranks_and_alphas_acts_as_in_diffusers(
     ref = lora_files.add(str(tmp_path / "run"), "style", [file], recipe, owner="team-a")
     manifest = adapters.verify(ref.location, base_sha256(recipe))
     assert (manifest["owner"], manifest["identity_id"], manifest["rank"]) == ("team-a", "style", 4)
+    pipeline = plain_pipeline(recipe)
+    plain = plain_call(pipeline, recipe)
     clips = []
     for source in (file, ref.weights):
-        pipeline = plain_pipeline(recipe)
         pipeline.load_lora_weights(source)
         clips.append(plain_call(pipeline, recipe))
+        pipeline.unload_lora_weights()
     torch.testing.assert_close(clips[1], clips[0], atol=1e-5, rtol=0)
-    assert (clips[0] - plain_call(plain_pipeline(recipe), recipe)).abs().max() > 1e-2
+    assert (clips[0] - plain).abs().max() > 1e-2
 
 
 @pytest.mark.parametrize("name", [*RECIPES[:2], "wan22-5b"])
@@ -103,6 +105,7 @@ def test_a_lora_of_all_layers_with_biases_acts_in_a_batch_as_in_diffusers(
                 state[f"transformer.{module}.lora_{half}"] = 0.1 * torch.randn(shape, generator=random)
     modules = sorted(key.removeprefix("transformer.") for key in changes(state))
     file = write(tmp_path / "fast.safetensors", state, r=2, lora_alpha=3, target_modules=modules, lora_bias=True)
+    plain = plain_call(pipeline, recipe)
     pipeline.load_lora_weights(file, adapter_name="fast")
     pipeline.set_adapters(["fast"], [0.5])
     expected = plain_call(pipeline, recipe)
@@ -121,7 +124,6 @@ def test_a_lora_of_all_layers_with_biases_acts_in_a_batch_as_in_diffusers(
             sampler.admit("base", requests[0])
         result = finish(sampler)
         torch.testing.assert_close(torch.cat([result["0"], result["1"]]), expected, atol=1e-5, rtol=0)
-    plain = plain_call(plain_pipeline(recipe), recipe)
     torch.testing.assert_close(result["base"], plain[:1], atol=1e-5, rtol=0)
     assert (plain - expected).abs().max() > 1e-2
 
@@ -158,7 +160,7 @@ def test_a_comfyui_export_can_be_imported_again(
     folders: dict[str, Path], tmp_path: Path, name: str, layers: str, names: Callable[..., dict[str, Tensor]]
 ) -> None:
     recipe = tiny_recipe(name, folders[name], lora__layers=layers)
-    _, state = trained_lora(recipe, rank=4)
+    state = published_lora(recipe, rank=4)
     exported = safetensors.torch.load(comfyui.to_bytes(state, 4, 8, "v1"))
     file = write(tmp_path / "comfyui.safetensors", names(exported))
     ref = lora_files.add(str(tmp_path / "run"), "style", [file], recipe)
@@ -170,9 +172,7 @@ def test_a_comfyui_export_can_be_imported_again(
 def test_a_file_for_wan_21_acts_in_both_experts_of_wan_22(folders: dict[str, Path], tmp_path: Path) -> None:
     recipe, run = tiny_recipe("wan22-480p", folders["wan22-480p"]), str(tmp_path / "run")
     files = [
-        write(
-            tmp_path / f"{seed}.safetensors", trained_lora(tiny_recipe("wan-480p", folders["wan-480p"]), seed=seed)[1]
-        )
+        write(tmp_path / f"{seed}.safetensors", published_lora(tiny_recipe("wan-480p", folders["wan-480p"]), seed=seed))
         for seed in (0, 1)
     ]
     high, low = (changes(safetensors.torch.load(Path(file).read_bytes())) for file in files)
@@ -190,7 +190,7 @@ def test_a_file_for_wan_21_acts_in_both_experts_of_wan_22(folders: dict[str, Pat
 
 def test_the_command_publishes_for_the_recipe_that_it_is_given(tmp_path: Path) -> None:
     shipped = recipe.load("face-world")
-    file, run = write(tmp_path / "ink.safetensors", trained_lora(shipped)[1]), str(tmp_path / "run")
+    file, run = write(tmp_path / "ink.safetensors", published_lora(shipped)), str(tmp_path / "run")
     added = CliRunner().invoke(app, ["adapters", "add", run, "ink", file, "--recipe", "face-world", "--owner", "*"])
     (ref,) = adapters.list_versions(run, "ink")
     assert added.output == f"ink@{ref.version} was published in {run}\n"
@@ -208,7 +208,7 @@ def test_the_command_publishes_for_the_recipe_that_it_is_given(tmp_path: Path) -
 
 def test_invalid_requests_are_rejected_and_nothing_is_published(folders: dict[str, Path], tmp_path: Path) -> None:
     recipe, run = tiny_recipe("wan-480p", folders["wan-480p"]), str(tmp_path / "run")
-    _, state = trained_lora(recipe)
+    state = published_lora(recipe)
     with pytest.raises(AdapterError, match="there is no LoRA in it"):
         lora_files.add(run, "style", [write(tmp_path / "empty.safetensors", {})], recipe)
     good = write(tmp_path / "good.safetensors", state)

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import json
-import os
 import shutil
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -21,7 +18,8 @@ from magicid.people import consent
 from magicid.runs.directory import Run
 from magicid.storage import sha256_file
 from serve.catalog.class_words import ClassWords
-from tests.hub_server import HubServer, hub_server
+from tests.hub_server import HubServer
+from tests.models.download.conftest import hub  # noqa: F401
 
 cli = CliRunner()
 
@@ -39,26 +37,18 @@ def run(tmp_path: Path) -> Run:
     return run
 
 
-def on_hub(server: HubServer, home: Path, *arguments: str, fails: bool = False) -> str:
-    """Run `magicid adapters` with the test server as the Hub, and return its output."""
-    environment = {
-        **os.environ, "HF_ENDPOINT": server.url, "HF_HUB_OFFLINE": "0", "HF_HOME": str(home), "HF_TOKEN": "hf_test",
-        "HF_HUB_DISABLE_TELEMETRY": "1", "COLUMNS": "300",
-    }  # fmt: skip
-    command = [sys.executable, "-m", "magicid.cli", "adapters", *arguments]
-    completed = subprocess.run(command, env=environment, capture_output=True, text=True)
-    assert bool(completed.returncode) == fails, completed.stderr
-    return completed.stderr if fails else completed.stdout
+def invoke(*arguments: str, fails: bool = False) -> str:
+    """Run `magicid adapters` with a Hub token, and return its output."""
+    result = cli.invoke(app, ["adapters", *arguments], env={"HF_TOKEN": "hf_test"})
+    assert bool(result.exit_code) == fails, result.output
+    return result.stderr if fails else result.stdout
 
 
-def test_a_team_shares_an_adapter_on_the_hub(run: Run, tmp_path: Path) -> None:
+def test_a_team_shares_an_adapter_on_the_hub(run: Run, hub: HubServer, tmp_path: Path) -> None:  # noqa: F811
     (ref,) = adapters.list_versions(run.location, "ada")
-    with hub_server(tmp_path / "hub") as server:
-        assert f"ada@{ref.version} was pushed to hf://team/ada" in on_hub(
-            server, tmp_path, "push", run.location, "ada", "hf://team/ada"
-        )
-        assert server.private == {"team/ada": True}
-        on_hub(server, tmp_path, "pull", "hf://team/ada", str(tmp_path / "other"), "--owner", "agency")
+    assert f"ada@{ref.version} was pushed to hf://team/ada" in invoke("push", run.location, "ada", "hf://team/ada")
+    assert hub.private == {"team/ada": True}
+    invoke("pull", "hf://team/ada", str(tmp_path / "other"), "--owner", "agency")
     (copy,) = adapters.list_versions(str(tmp_path / "other"), "ada")
     assert copy.sha256 == ref.sha256
     manifest = adapters.verify(copy.location, "b" * 64)
@@ -118,14 +108,11 @@ def test_pull_rejects_damaged_and_invalid_adapters(run: Run, tmp_path: Path) -> 
     assert not (tmp_path / "other").exists()
 
 
-def test_pushing_to_a_public_repository_requires_the_public_flag(run: Run, tmp_path: Path) -> None:
-    with hub_server(tmp_path / "hub") as server:
-        server.private["team/ada"] = False
-        assert "is a public repository" in on_hub(
-            server, tmp_path, "push", run.location, "ada", "hf://team/ada", fails=True
-        )
-        assert not (tmp_path / "hub" / "team" / "ada" / "README.md").exists()
-        on_hub(server, tmp_path, "push", run.location, "ada", "hf://team/ada", "--public")
+def test_pushing_to_a_public_repository_requires_the_public_flag(run: Run, hub: HubServer) -> None:  # noqa: F811
+    hub.private["team/ada"] = False
+    assert "is a public repository" in invoke("push", run.location, "ada", "hf://team/ada", fails=True)
+    assert not (hub.root / "team" / "ada" / "README.md").exists()
+    invoke("push", run.location, "ada", "hf://team/ada", "--public")
 
 
 def test_pulling_under_another_name_does_not_get_around_a_withdrawal(run: Run, tmp_path: Path) -> None:

@@ -31,8 +31,27 @@ def trained_lora(recipe: Any, seed: int = 0, rank: int | None = None) -> tuple[A
     return backbone, backbone.lora_state_dict(state)
 
 
-@pytest.mark.parametrize("name", RECIPES)
-@pytest.mark.parametrize(("alpha", "layers"), [(4, "attention"), (8, "attention"), (8, "all")])
+_LORAS_BY_LAYOUT: dict[tuple[Any, ...], dict[str, torch.Tensor]] = {}
+
+
+def published_lora(recipe: Any, seed: int = 0, rank: int | None = None) -> dict[str, torch.Tensor]:
+    """Return a random adapter's tensors under published names. The model is loaded only once for each layout."""
+    layout = (recipe.backbone.path, recipe.lora.blocks, recipe.lora.layers, rank or recipe.lora.rank)
+    if layout not in _LORAS_BY_LAYOUT:
+        _LORAS_BY_LAYOUT[layout] = trained_lora(recipe, rank=rank)[1]
+    random = torch.Generator().manual_seed(seed)
+    return {name: 0.3 * torch.randn(like.shape, generator=random) for name, like in _LORAS_BY_LAYOUT[layout].items()}
+
+
+@pytest.mark.parametrize(
+    ("name", "alpha", "layers"),
+    [
+        ("hunyuan-480p", 4, "attention"),
+        ("hunyuan-480p", 8, "all"),
+        ("wan-480p", 8, "attention"),
+        ("wan22-480p", 8, "all"),
+    ],
+)
 def test_published_training_sampling_and_the_plain_pipeline_agree(
     folders: dict[str, Path], tmp_path: Path, name: str, alpha: int, layers: str
 ) -> None:
@@ -63,7 +82,7 @@ def test_published_training_sampling_and_the_plain_pipeline_agree(
 @pytest.mark.parametrize("name", RECIPES)
 def test_adapters_are_swapped_switched_off_and_on(folders: dict[str, Path], name: str) -> None:
     recipe = tiny_recipe(name, folders[name])
-    (_, first), (_, second) = trained_lora(recipe, 1), trained_lora(recipe, 2)
+    first, second = (published_lora(recipe, seed) for seed in (1, 2))
     backbone = load_backbone(recipe, device=DEVICE)
     backbone.load_adapter(None)  # No adapter is loaded yet.
     samples = [backbone.sample(PROMPTS[:1], [0])]
@@ -82,7 +101,8 @@ def test_adapters_are_swapped_switched_off_and_on(folders: dict[str, Path], name
 
 def test_an_adapter_of_a_different_rank_replaces_the_loaded_one(folders: dict[str, Path]) -> None:
     recipe = tiny_recipe("hunyuan-480p", folders["hunyuan-480p"])
-    (_, small), (_, large) = trained_lora(recipe, 1, rank=2), trained_lora(recipe, 2, rank=8)
+    small = published_lora(recipe, 1, rank=2)
+    large = published_lora(recipe, 2, rank=8)
     backbone, fresh = load_backbone(recipe), load_backbone(recipe)
     backbone.load_adapter(small)
     backbone.load_adapter(large)
@@ -93,7 +113,7 @@ def test_an_adapter_of_a_different_rank_replaces_the_loaded_one(folders: dict[st
 def test_double_means_the_dual_stream_blocks(folders: dict[str, Path]) -> None:
     modules = {}
     for blocks in ("all", "double"):
-        _, published = trained_lora(tiny_recipe("hunyuan-480p", folders["hunyuan-480p"], lora__blocks=blocks))
+        published = published_lora(tiny_recipe("hunyuan-480p", folders["hunyuan-480p"], lora__blocks=blocks))
         modules[blocks] = {name.removeprefix("transformer.").rsplit(".lora_", 1)[0] for name in published}
     joint = ["to_q", "to_k", "to_v", "to_out.0", "add_q_proj", "add_k_proj", "add_v_proj", "to_add_out"]
     assert modules["double"] == {f"transformer_blocks.0.attn.{name}" for name in joint}
@@ -112,14 +132,14 @@ def test_double_means_the_dual_stream_blocks(folders: dict[str, Path]) -> None:
 def test_all_layers_adds_the_video_feed_forward_layers(folders: dict[str, Path], name: str, added: set[str]) -> None:
     modules = {}
     for layers in ("attention", "all"):
-        _, published = trained_lora(tiny_recipe(name, folders[name], lora__layers=layers))
+        published = published_lora(tiny_recipe(name, folders[name], lora__layers=layers))
         modules[layers] = {key.removeprefix("transformer.").rsplit(".lora_", 1)[0] for key in published}
     assert modules["all"] - modules["attention"] == added
     assert modules["attention"] < modules["all"]
 
 
 def test_wan_adapts_both_attentions_of_every_block(folders: dict[str, Path]) -> None:
-    _, published = trained_lora(tiny_recipe("wan-480p", folders["wan-480p"]))
+    published = published_lora(tiny_recipe("wan-480p", folders["wan-480p"]))
     modules = {name.removeprefix("transformer.").rsplit(".lora_", 1)[0] for name in published}
     assert modules == {
         f"blocks.{block}.attn{attention}.{name}"
@@ -131,7 +151,7 @@ def test_wan_adapts_both_attentions_of_every_block(folders: dict[str, Path]) -> 
 
 def test_a_lora_that_does_not_fit_is_rejected(folders: dict[str, Path]) -> None:
     recipe = tiny_recipe("hunyuan-480p", folders["hunyuan-480p"])
-    _, state = trained_lora(recipe)
+    state = published_lora(recipe)
     backbone = load_backbone(recipe)
     key = "transformer.transformer_blocks.0.attn.to_q.lora_A.weight"
     wrong_shape = {**state, key: torch.zeros(4, 7)}

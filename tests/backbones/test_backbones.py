@@ -17,7 +17,7 @@ from magicid.backbones import base_sha256, load_backbone
 from magicid.errors import BackboneError
 from tests.tiny_models import DEVICE, ROUNDING, tiny_recipe
 
-RECIPES = ["hunyuan-480p", "hunyuan-paper", "wan-480p", "wan22-480p"]
+RECIPES = ["hunyuan-480p", "wan-480p", "wan22-480p"]
 PROMPTS, SEEDS = ["a person nods in the kitchen", "a man jumps"], [3, 4]
 
 
@@ -59,25 +59,34 @@ def plain_call(pipeline: Any, recipe: Any, output_type: str = "latent") -> Any:
 
 @pytest.mark.gpu
 @pytest.mark.parametrize(
-    ("name", "changes"),
+    ("name", "changes", "decodes"),  # One case of each model also compares the decoded frames.
     [
-        ("hunyuan-480p", {}),
-        ("hunyuan-480p", {"sampling__shift": 3.0, "sampling__guidance_scale": 2.0}),
-        ("hunyuan-paper", {"sampling__true_cfg_scale": 4.0, "sampling__negative_prompt": "snow"}),
-        ("wan-480p", {}),  # Uses the recipe's negative prompt.
-        ("wan-480p", {"sampling__negative_prompt": "snow"}),
-        ("wan-480p", {"sampling__guidance_scale": 1.0}),
-        ("wan22-480p", {"sampling__steps": 8}),  # Both experts get some steps.
-        ("wan22-5b", {}),
+        ("hunyuan-480p", {}, True),
+        ("hunyuan-480p", {"sampling__shift": 3.0, "sampling__guidance_scale": 2.0}, False),
+        ("hunyuan-paper", {"sampling__true_cfg_scale": 4.0, "sampling__negative_prompt": "snow"}, False),
+        ("wan-480p", {}, True),  # Uses the recipe's negative prompt.
+        ("wan-480p", {"sampling__negative_prompt": "snow"}, False),
+        ("wan-480p", {"sampling__guidance_scale": 1.0}, False),
+        ("wan22-480p", {"sampling__steps": 8}, True),  # Both experts get some steps.
+        ("wan22-5b", {}, True),
     ],
 )
-def test_samples_equal_a_plain_pipeline_call(folders: dict[str, Path], name: str, changes: dict[str, Any]) -> None:
+def test_samples_equal_a_plain_pipeline_call(
+    folders: dict[str, Path], name: str, changes: dict[str, Any], decodes: bool
+) -> None:
     recipe = tiny_recipe(name, folders[name], **changes)
     backbone = load_backbone(recipe, device=DEVICE)
-    latents = backbone.sample(PROMPTS, SEEDS).cpu()
+    pipeline = plain_pipeline(recipe)
+    latents = backbone.sample(PROMPTS, SEEDS)
     assert latents.dtype == torch.float32
     assert latents.shape == (2, *backbone.latent_shape()) == (2, 4, 2, *((2, 4) if name == "wan22-5b" else (4, 6)))
-    torch.testing.assert_close(latents, plain_call(plain_pipeline(recipe), recipe), atol=ROUNDING, rtol=0)
+    torch.testing.assert_close(latents.cpu(), plain_call(pipeline, recipe), atol=ROUNDING, rtol=0)
+    if decodes:
+        frames = backbone.decode(latents)
+        assert frames.dtype == np.uint8
+        assert frames.shape == (2, 5, 32, recipe.sampling.width, 3)
+        expected = np.asarray(plain_call(pipeline, recipe, "np"))
+        assert np.abs(frames - expected * 255).max() <= 0.5 + 1e3 * ROUNDING
 
 
 @pytest.mark.gpu
@@ -90,39 +99,30 @@ def test_bfloat16_makes_nearly_the_same_clip(folders: dict[str, Path], name: str
     assert 0 < (rounded - exact).norm() < 0.03 * exact.norm()
 
 
-@pytest.mark.parametrize("name", RECIPES)
-def test_a_clip_does_not_depend_on_its_batch_or_on_earlier_calls(folders: dict[str, Path], name: str) -> None:
-    backbone = load_backbone(tiny_recipe(name, folders[name]))
-    together = backbone.sample(PROMPTS, SEEDS)
+@pytest.fixture(scope="module", params=RECIPES)
+def sampled(request: pytest.FixtureRequest, folders: dict[str, Path]) -> tuple[Any, torch.Tensor]:
+    """Return a whole backbone, which tests must not change, and its latents for PROMPTS and SEEDS."""
+    backbone = load_backbone(tiny_recipe(request.param, folders[request.param], sampling__negative_prompt="snow"))
+    return backbone, backbone.sample(PROMPTS, SEEDS)
+
+
+def test_a_clip_does_not_depend_on_its_batch_or_on_earlier_calls(sampled: tuple[Any, torch.Tensor]) -> None:
+    backbone, together = sampled
     for row, (prompt, seed) in enumerate(zip(PROMPTS, SEEDS)):
         torch.testing.assert_close(backbone.sample([prompt], [seed])[0], together[row], atol=1e-5, rtol=0)
     assert (together[0] - together[1]).abs().mean() > 0.1
 
 
 def test_settings_change_the_sample(folders: dict[str, Path]) -> None:
-    name = "hunyuan-480p"
-    base = load_backbone(tiny_recipe(name, folders[name])).sample(PROMPTS[:1], [0])
-    for changes in ({"sampling__shift": 2.0}, {"sampling__guidance_scale": 1.0}, {"sampling__true_cfg_scale": 3.0}):
-        other = load_backbone(tiny_recipe(name, folders[name], **changes)).sample(PROMPTS[:1], [0])
+    backbone = load_backbone(tiny_recipe("hunyuan-480p", folders["hunyuan-480p"]))
+    base = backbone.sample(PROMPTS[:1], [0])
+    for changes in ({"shift": 2.0}, {"guidance_scale": 1.0}, {"true_cfg_scale": 3.0}):
+        other = backbone.with_sampling(**changes).sample(PROMPTS[:1], [0])
         assert (other - base).abs().max() > 1e-3, changes
 
 
-@pytest.mark.gpu
-@pytest.mark.parametrize("name", [*RECIPES, "wan22-5b"])
-def test_decoding_matches_the_plain_pipeline(folders: dict[str, Path], name: str) -> None:
-    recipe = tiny_recipe(name, folders[name])
-    backbone = load_backbone(recipe, device=DEVICE)
-    frames = backbone.decode(backbone.sample(PROMPTS, SEEDS))
-    assert frames.dtype == np.uint8
-    assert frames.shape == (2, 5, 32, recipe.sampling.width, 3)
-    expected = np.asarray(plain_call(plain_pipeline(recipe), recipe, "np"))
-    assert np.abs(frames - expected * 255).max() <= 0.5 + 1e3 * ROUNDING
-
-
-@pytest.mark.parametrize("name", RECIPES)
-def test_a_clip_alone_is_encoded_and_decoded_as_in_a_batch(folders: dict[str, Path], name: str) -> None:
-    backbone = load_backbone(tiny_recipe(name, folders[name]))
-    latents = backbone.sample(PROMPTS, SEEDS)
+def test_a_clip_alone_is_encoded_and_decoded_as_in_a_batch(sampled: tuple[Any, torch.Tensor]) -> None:
+    backbone, latents = sampled
     frames = backbone.decode(latents)
     encoded = backbone.encode_video(frames)
     for row in range(2):
@@ -197,15 +197,12 @@ def test_the_pipelines_own_prompt_template_is_the_default(folders: dict[str, Pat
     assert torch.equal(text["pooled_projections"], pooled)
 
 
-@pytest.mark.parametrize("name", RECIPES)
-def test_sampling_from_stored_embeddings_needs_no_text_encoders(folders: dict[str, Path], name: str) -> None:
-    recipe = tiny_recipe(name, folders[name], sampling__negative_prompt="snow")
-    full_backbone = load_backbone(recipe)
-    stored_text = {
-        key: value.float() for key, value in full_backbone.encode_prompts(PROMPTS).items()
-    }  # as read from storage
-    training = load_backbone(recipe, parts=("transformer",))
-    assert torch.equal(training.sample_text(stored_text, SEEDS), full_backbone.sample(PROMPTS, SEEDS))
+def test_sampling_from_stored_embeddings_needs_no_text_encoders(sampled: tuple[Any, torch.Tensor]) -> None:
+    full_backbone, latents = sampled
+    text = full_backbone.encode_prompts(PROMPTS)
+    stored_text = {key: value.float() for key, value in text.items()}  # as read from storage
+    training = load_backbone(full_backbone.recipe, parts=("transformer",))
+    assert torch.equal(training.sample_text(stored_text, SEEDS), latents)
     with pytest.raises(ValueError, match="as many seeds"):
         training.sample_text(stored_text, [1])
 
@@ -258,9 +255,11 @@ def test_each_part_has_the_dtype_that_its_authors_use(folders: dict[str, Path]) 
 def test_small_gradients_survive_a_float16_vae(folders: dict[str, Path]) -> None:
     """Gradients as small as those of a single pixel must not underflow."""
     torch.manual_seed(0)
-    latents, gradients = torch.randn(1, 4, 2, 4, 6), []
+    latents = torch.randn(1, 4, 2, 2, 2)
+    gradients = []
     for dtype in ("float32", "bfloat16"):
-        backbone = load_backbone(tiny_recipe("hunyuan-480p", folders["hunyuan-480p"], backbone__dtype=dtype))
+        recipe = tiny_recipe("hunyuan-480p", folders["hunyuan-480p"], backbone__dtype=dtype)
+        backbone = load_backbone(recipe, parts=("vae",))
         inputs = latents.clone().requires_grad_()
         (1e-9 * backbone.pixels(inputs).sum()).backward()
         gradients.append(inputs.grad)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+import math
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +17,7 @@ from magicid.backbones.mixed_lora import LoraWeights, MixedLora
 from magicid.errors import BackboneError, RecipeError
 from magicid.recipe.video import ATTENTION
 from magicid.training import lora
-from tests.backbones.test_adapters import trained_lora
+from tests.backbones.test_adapters import published_lora
 from tests.tiny_models import DEVICE, ROUNDING, tiny_recipe
 
 PROMPT = ["a man jumps"]
@@ -29,35 +31,35 @@ def test_a_cached_clip_takes_fewer_blocks_and_differs_little(
     """Random weights change more from step to step than trained ones, so HunyuanVideo gets another threshold here."""
     monkeypatch.setattr(faster, "CACHE_THRESHOLD", threshold)
 
-    def sampled(cache: str, prompts: list[str], **options: Any) -> tuple[torch.Tensor, int]:
-        """Return the sampled latents and how often the last block's attention ran."""
-        settings = tiny_recipe(name, folders[name], sampling__steps=50, backbone__cache=cache)
-        backbone, calls = load_backbone(settings, device=DEVICE, **options), []
+    def sampled(cache: str, steps: int, **options: Any) -> tuple[torch.Tensor, float]:
+        """Return the sampled latents and how often the last block's attention ran per step."""
+        settings = tiny_recipe(name, folders[name], sampling__steps=steps, backbone__cache=cache)
+        backbone = load_backbone(settings, parts=("transformer", "text"), device=DEVICE, **options)
+        backbone.with_sampling(steps=2).sample(PROMPT, [1])  # An earlier clip must leave no cached state.
+        calls = []
         for expert in backbone.model.experts:
             last = list(getattr(backbone.pipeline, expert).children())
             blocks = [part for part in last if isinstance(part, torch.nn.ModuleList)][-1]
             next(blocks[-1].children() if name.startswith("hun") else iter([blocks[-1].attn1])).register_forward_hook(
                 lambda *_: calls.append(1)
             )
-        backbone.sample(prompts, list(range(1, len(prompts) + 1)))
-        once = len(calls)
-        latents = backbone.sample(prompts, list(range(len(prompts))))  # The earlier clip must leave no cached state.
-        return latents, len(calls) - once
+        return backbone.sample(PROMPT, [0]), len(calls) / steps
 
-    exact, blocks = sampled("", PROMPT, only_clips=True)
-    cached, fewer = sampled("first-block", PROMPT, only_clips=True)
+    exact, blocks = sampled("", 50, only_clips=True)
+    cached, fewer = sampled("first-block", 50, only_clips=True)
     assert fewer < 0.9 * blocks
     assert 0 < (cached - exact).norm() < 0.05 * exact.norm()
-    assert sampled("first-block", PROMPT)[1] == blocks  # A trainable backbone does not cache.
+    monkeypatch.setattr(faster, "CACHE_THRESHOLD", math.inf)  # A cache would now skip every step that it can.
+    assert sampled("first-block", 4)[1] == blocks  # A trainable backbone does not cache.
 
 
 @pytest.mark.gpu
 @pytest.mark.parametrize(
     ("name", "others"),
     [
-        ("hunyuan-480p", {}),
-        ("hunyuan-480p", {"backbone__cache": "first-block"}),
-        ("wan-480p", {"backbone__storage_dtype": "float8"}),
+        pytest.param("hunyuan-480p", {}, marks=pytest.mark.soak),
+        pytest.param("hunyuan-480p", {"backbone__cache": "first-block"}, marks=pytest.mark.slow),
+        pytest.param("wan-480p", {"backbone__storage_dtype": "float8"}, marks=pytest.mark.slow),
     ],
 )
 def test_compiled_blocks_make_the_same_clip_with_one_adapter_after_another(
@@ -80,10 +82,17 @@ def test_compiled_blocks_make_the_same_clip_with_one_adapter_after_another(
     counts = []
     for seed in (1, 2):
         for backbone in (plain, compiled):
-            backbone.load_adapter(trained_lora(plain.recipe, seed=seed, rank=4)[1])
+            backbone.load_adapter(published_lora(plain.recipe, seed=seed, rank=4))
         torch.testing.assert_close(compiled.sample(PROMPT, [5]), plain.sample(PROMPT, [5]), atol=10 * ROUNDING, rtol=0)
         counts.append(len(graphs))
     assert counts[0] == counts[1] > 0
+
+
+@functools.cache
+def sample_with_attention(attention: str) -> torch.Tensor:
+    changes = {"backbone.dtype": "bfloat16", "sampling.steps": 3, "sampling.frames": 5, "rewards.semantics_frames": 5}
+    settings = recipe.load("face-world", {**changes, "backbone.attention": attention})
+    return load_backbone(settings, parts=("transformer", "text"), device=DEVICE, only_clips=True).sample(PROMPT, [5])
 
 
 @pytest.mark.gpu
@@ -92,18 +101,13 @@ def test_attention_backends_make_nearly_the_same_clip(attention: str) -> None:
     """Use the bundled model, whose head size is supported by all kernels."""
     if DEVICE.type == "cpu" and attention not in ("native", "_native_math", "flex"):
         pytest.skip("this attention backend needs a GPU")  # These kernels are CUDA-only.
-    changes = {"backbone.dtype": "bfloat16", "sampling.steps": 3}
     try:
-        clip, usual = (
-            load_backbone(
-                recipe.load("face-world", {**changes, "backbone.attention": name}), device=DEVICE, only_clips=True
-            ).sample(PROMPT, [5])
-            for name in (attention, "")
-        )
+        clip = sample_with_attention(attention)
     except BackboneError as error:
         if attention.startswith(("native", "_native", "flex")):  # PyTorch's own backends are always installed.
             raise
         pytest.skip(str(error))  # its package is not installed; `make test-gpu` prints which
+    usual = sample_with_attention("")
     assert (clip - usual).norm() < 0.05 * usual.norm()
 
 
@@ -137,14 +141,14 @@ def test_a_float8_base_model_trains_and_serves(folders: dict[str, Path], name: s
         gradients.append(torch.cat([p.grad.flatten() for p in lora.parameters(transformer, lora.POLICY).values()]))
 
         backbone = load_backbone(variant, parts=("transformer", "text"), device=DEVICE)
-        state = trained_lora(settings[0], seed=1, rank=4)[1]
+        state = published_lora(settings[0], seed=1, rank=4)
         rows = MixedLora(backbone.transformer, ".*")
         rows.set_rows([[LoraWeights.from_published(state, 8, backbone.transformer)]])
         with torch.no_grad():
             velocities.append(backbone.predict_velocity(latents, torch.tensor([0.95]), text, 6.0))
         backbone = load_backbone(variant, parts=("transformer", "text"), device=DEVICE)
         for seed in (2, 3):  # Load a new adapter, then copy another one over it.
-            backbone.load_adapter(trained_lora(settings[0], seed=seed, rank=4)[1])
+            backbone.load_adapter(published_lora(settings[0], seed=seed, rank=4))
             clips.append(backbone.sample(PROMPT, [7]))
     assert sizes[1] < 0.8 * sizes[0]
     for exact, rounded in (gradients, velocities, clips[::2], clips[1::2]):

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from magicid.backbones import load_backbone
 from magicid.backbones.mixed_lora import LoraWeights, MixedLora
 from magicid.errors import AdapterError
-from tests.backbones.test_adapters import trained_lora
+from tests.backbones.test_adapters import published_lora
 from tests.tiny_models import tiny_recipe
 
 RECIPES = ["hunyuan-480p", "wan-480p"]
@@ -25,8 +25,9 @@ class Case:
 
     def __init__(self, name: str, folder: Path) -> None:
         recipe = tiny_recipe(name, folder)
-        self.states = [trained_lora(recipe, seed=rank, rank=rank)[1] for rank in (2, 4, 8)]
-        self.mixed, self.peft = load_backbone(recipe), load_backbone(recipe)
+        self.states = [published_lora(recipe, seed=rank, rank=rank) for rank in (2, 4, 8)]
+        self.mixed = load_backbone(recipe, parts=("transformer", "text"))
+        self.peft = load_backbone(recipe, parts=("transformer",))
         self.alpha = recipe.lora.alpha
         transformer = self.mixed.transformer
         self.names = [key for key, _ in transformer.named_modules()]
@@ -70,7 +71,7 @@ def test_rows_of_different_adapters_ranks_and_guidance_equal_peft(case: Case) ->
 
 def test_buffers_are_refilled_in_any_order(case: Case) -> None:
     small, middle, large = case.loras
-    expected = {(row, n): case.alone(row, state) for row in range(3) for n, state in enumerate([*case.states, None])}
+    expected = {(row, n): case.alone(row, state) for n, state in enumerate([*case.states, None]) for row in range(3)}
     choice: list[LoraWeights | None] = [small, middle, large, None]
     for rows in ([2, 2, 2], [0, 3, 1], [3, 3, 3], [0, 0], [1, 0, 2], [1], [3, 2], [2, 0, 1]):
         actual = case.together([choice[n] for n in rows])
@@ -116,7 +117,7 @@ def test_a_broken_adapter_breaks_its_row_only_and_leaves_no_trace(case: Case) ->
 def test_an_adapter_of_some_modules_leaves_the_others(folders: dict[str, Path]) -> None:
     name = "hunyuan-480p"
     case = Case(name, folders[name])
-    _, double = trained_lora(tiny_recipe(name, folders[name], lora__blocks="double"), seed=9)
+    double = published_lora(tiny_recipe(name, folders[name], lora__blocks="double"), seed=9)
     lora = LoraWeights.from_published(double, case.alpha, case.mixed.transformer)
     actual = case.together([lora, case.loras[2], None])
     for row, state in enumerate([double, case.states[2], None]):
@@ -155,7 +156,7 @@ def test_loras_that_do_not_fit_are_rejected(case: Case, folders: dict[str, Path]
 
 def test_weights_take_the_models_precision_and_count_their_bytes(folders: dict[str, Path]) -> None:
     recipe = tiny_recipe("wan-480p", folders["wan-480p"], backbone__dtype="bfloat16")
-    _, state = trained_lora(tiny_recipe("wan-480p", folders["wan-480p"]))
+    state = published_lora(tiny_recipe("wan-480p", folders["wan-480p"]))
     backbone = load_backbone(recipe)
     lora = LoraWeights.from_published(state, 8, backbone.transformer)
     assert lora.scale == 2

@@ -22,11 +22,12 @@ from magicid.backbones.regions import Grid, boxes_of, follow, regions
 from magicid.errors import BackboneError, RewardError
 from magicid.models.face_detector import FaceDetector
 from magicid.models.locations import resolve
-from tests.backbones.test_adapters import trained_lora
+from tests.backbones.test_adapters import published_lora
 from tests.tiny_models import DEVICE, ROUNDING, tiny_recipe
 
 RECIPES = ["hunyuan-480p", "wan-480p", "wan22-480p", "wan22-5b"]
 SIZE = {"sampling__height": 96, "sampling__width": 128}
+SMALL = {"sampling__height": 32, "sampling__width": 96}  # for tests that decode clips, which takes most of their time
 TWO = "a man talks and a woman talks"
 
 
@@ -53,6 +54,16 @@ def detector(monkeypatch: pytest.MonkeyPatch) -> Detector:
     return fake
 
 
+def two_adapters(recipe: recipes.Recipe) -> list[dict[str, Tensor]]:
+    states = [published_lora(recipe, seed=seed) for seed in (1, 2)]
+    if recipe.name != "wan22-480p":
+        return states
+    return [  # both experts have a LoRA
+        {**state, **{key.replace("transformer.", "transformer_2."): value for key, value in state.items()}}
+        for state in states
+    ]
+
+
 class Case:
     """A model with two adapters, and a batch of three rows: two people, one person, and two people in other places."""
 
@@ -60,13 +71,7 @@ class Case:
         recipe = tiny_recipe(name, folder, **SIZE)
         self.backbone = load_backbone(recipe, device=DEVICE)
         transformer = self.backbone.transformer
-        states = [trained_lora(recipe, seed=seed)[1] for seed in (1, 2)]
-        if "wan22-480p" in name:  # both experts have a LoRA
-            states = [
-                {**state, **{key.replace("transformer.", "transformer_2."): value for key, value in state.items()}}
-                for state in states
-            ]
-        self.states = states
+        states = two_adapters(recipe)
         self.loras = [LoraWeights.from_published(state, recipe.lora.alpha, transformer) for state in states]
         self.mixed = MixedLora(transformer, ".*", text_layers=self.backbone.model.text_layers)
         self.grid = self.backbone.token_grid()
@@ -137,34 +142,36 @@ def test_text_sees_each_part_of_a_wide_clip_as_the_first_one() -> None:
 
 @pytest.mark.parametrize("name", RECIPES)
 def test_clips_of_two_people_are_sampled(name: str, folders: dict[str, Path], detector: Detector) -> None:
-    case = Case(name, folders[name])
-    case.mixed.remove()
-    backbone = load_backbone(tiny_recipe(name, folders[name], **SIZE, sampling__steps=6, sampling__shift=3.0))
+    recipe = tiny_recipe(name, folders[name], **SMALL, sampling__steps=6, sampling__shift=3.0)
+    backbone = load_backbone(recipe)
+    states = two_adapters(recipe)
+    detector.faces = np.array([face(80, 16), face(16, 16)])
     plain = backbone.sample([TWO], [1])
-    backbone.load_adapter(case.states[0])
+    backbone.load_adapter(states[0])
     alone = backbone.sample([TWO], [1])
-    both = backbone.sample([TWO, TWO], [1, 2], people=case.states)
+    both = backbone.sample([TWO, TWO], [1, 2], people=states)
     assert both.shape == (2, *backbone.latent_shape())
     assert detector.looks == 2 * 3 * 5  # clips * detections * frames
     assert both.isfinite().all()
     for other in (plain, alone):
         assert (both[:1] - other).abs().max() > 1e-3
-    torch.testing.assert_close(both[1:], backbone.sample([TWO], [2], people=case.states), atol=ROUNDING, rtol=0)
-    swapped = backbone.sample([TWO], [1], people=case.states[::-1])
+    torch.testing.assert_close(both[1:], backbone.sample([TWO], [2], people=states), atol=ROUNDING, rtol=0)
+    swapped = backbone.sample([TWO], [1], people=states[::-1])
     assert (both[:1] - swapped).abs().max() > 1e-4  # The first adapter belongs to the left person.
     torch.testing.assert_close(backbone.sample([TWO], [1]), plain, atol=ROUNDING, rtol=0)  # No adapter stays loaded.
 
 
 def test_a_missing_person_is_reported(folders: dict[str, Path], detector: Detector) -> None:
-    case = Case("wan-480p", folders["wan-480p"])
-    case.mixed.remove()
+    recipe = tiny_recipe("wan-480p", folders["wan-480p"], **SMALL)
+    backbone = load_backbone(recipe, device=DEVICE)
+    states = two_adapters(recipe)
     detector.faces = detector.faces[:1]
     with pytest.raises(PeopleNotFound, match="should show 2 people, but shows 1 — name each"):
-        case.backbone.sample([TWO], [1], people=case.states)
+        backbone.sample([TWO], [1], people=states)
     detector.faces = detector.faces[:0]
     with pytest.raises(PeopleNotFound, match="shows none"):
-        case.backbone.sample([TWO], [1], people=case.states)
-    small = case.backbone.with_sampling(width=32, height=64)
+        backbone.sample([TWO], [1], people=states)
+    small = backbone.with_sampling(width=32, height=64)
     assert len(small.token_grid()) == 16  # The text also has 16 tokens, so attention could not distinguish them.
     with pytest.raises(BackboneError, match="16 tokens cannot show several people"):
         small.people(2)

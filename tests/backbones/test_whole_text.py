@@ -22,6 +22,21 @@ SHORT, LONG = "a man jumps", "a woman walks in the snow"
 SIZE = {"sampling__height": 48, "sampling__width": 64}  # 24 tokens of video: more than the text has
 
 
+@pytest.fixture(scope="module")
+def recipe(folders: dict[str, Path]) -> Any:
+    return tiny_recipe("hunyuan-480p", folders["hunyuan-480p"], **SIZE)
+
+
+@pytest.fixture(scope="module")
+def backbone(recipe: Any) -> Any:
+    return load_backbone(recipe)
+
+
+@pytest.fixture(scope="module")
+def plain(recipe: Any) -> Any:
+    return plain_pipeline(recipe).transformer
+
+
 @pytest.fixture
 def masks(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
     """Record whether each attention call over video and text has a mask."""
@@ -44,10 +59,8 @@ def masks(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
     [([SHORT], False), ([LONG], False), ([SHORT, SHORT], False), ([SHORT, "a woman walks"], False), (PROMPTS, True)],
 )
 def test_velocity_matches_the_plain_transformer(
-    folders: dict[str, Path], masks: list[bool], prompts: list[str], masked: bool
+    backbone: Any, plain: Any, masks: list[bool], prompts: list[str], masked: bool
 ) -> None:
-    recipe = tiny_recipe("hunyuan-480p", folders["hunyuan-480p"], **SIZE)
-    backbone, plain = load_backbone(recipe), plain_pipeline(recipe).transformer
     text = backbone.encode_prompts(prompts)
     assert text["encoder_attention_mask"].shape[1] == 16  # Stored embeddings keep their padding.
     masks.clear()  # Ignore the text encoders' calls.
@@ -62,19 +75,16 @@ def test_velocity_matches_the_plain_transformer(
     torch.testing.assert_close(actual, expected, atol=1e-5, rtol=0)
 
 
-def test_a_clip_of_one_prompt_is_sampled_without_a_mask(folders: dict[str, Path], masks: list[bool]) -> None:
-    # The negative prompt has a different length.
-    changes = {**SIZE, "sampling__true_cfg_scale": 4.0, "sampling__negative_prompt": "snow"}
-    backbone = load_backbone(tiny_recipe("hunyuan-480p", folders["hunyuan-480p"], **changes))
-    text = backbone.encode_prompts([LONG])
+def test_a_clip_of_one_prompt_is_sampled_without_a_mask(backbone: Any, masks: list[bool]) -> None:
+    guided = backbone.with_sampling(true_cfg_scale=4.0, negative_prompt="snow")  # The prompts differ in length.
+    text = guided.encode_prompts([LONG])
     masks.clear()
-    backbone.sample_text(text, [0])
+    guided.sample_text(text, [0])
     assert masks == [False] * (3 * 2 * 2)  # steps, prompts, blocks
 
 
-def test_gradients_are_correct_when_a_block_is_recomputed_after_another_forward_pass(folders: dict[str, Path]) -> None:
-    recipe = tiny_recipe("hunyuan-480p", folders["hunyuan-480p"], **SIZE)
-    backbone, plain = load_backbone(recipe), plain_pipeline(recipe).transformer
+def test_gradients_are_correct_when_a_block_is_recomputed_after_another_forward_pass(recipe: Any, plain: Any) -> None:
+    backbone = load_backbone(recipe)
     checkpoint_function = partial(checkpoint, use_reentrant=False)
     backbone.transformer.enable_gradient_checkpointing(checkpoint_function)
     texts = [backbone.encode_prompts([prompt] * 2) for prompt in (SHORT, LONG)]

@@ -10,6 +10,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from typer.testing import CliRunner
 
 from magicid.cli import app
@@ -58,6 +59,7 @@ def test_a_missing_photo_folder_is_reported(tmp_path: Path) -> None:
     assert f"there is no folder {tmp_path}/bruno" in output
 
 
+@pytest.mark.slow
 def test_photos_are_checked_before_a_run(tmp_path: Path) -> None:
     people = tmp_path / "people"
     shutil.copytree(EXAMPLES / "ada", people / "ada")

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 import time
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from typer.testing import CliRunner
 
 from magicid.cli import app
-from magicid.operations import status
+from magicid.operations import status, status_view
 from magicid.runs import commands, ledger
 from magicid.runs.directory import Run
 from magicid.runs.lease import Lease
@@ -65,17 +64,18 @@ def test_status_of_a_run_with_a_running_driver(run: Run) -> None:
     assert json.loads(output_of("status", run.location, "--json"))["driver"]["state"] == "stopped"
 
 
-def test_watch_ends_with_the_run(run: Run) -> None:
+def test_watch_ends_with_the_run(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     lease = Lease.take(run, 3600)
-    watching = subprocess.Popen(
-        [sys.executable, "-m", "magicid.cli", "status", run.location, "--watch"], stdout=subprocess.PIPE, text=True
-    )
-    with pytest.raises(subprocess.TimeoutExpired):
-        watching.wait(8)  # long enough for a command that does not watch to exit
-    lease.release()
-    output, _ = watching.communicate(timeout=120)
-    assert watching.returncode == 0
-    assert "stopped" in output
+    pauses = []
+
+    def release_in_the_third_pause(seconds: float) -> None:
+        pauses.append(seconds)
+        if len(pauses) == 3:
+            lease.release()
+
+    monkeypatch.setattr(status_view, "time", SimpleNamespace(sleep=release_in_the_third_pause))
+    assert "stopped" in output_of("status", run.location, "--watch")
+    assert len(pauses) == 3
 
 
 def test_watch_waits_for_a_run_that_was_just_submitted(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:

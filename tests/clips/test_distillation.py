@@ -22,7 +22,7 @@ from magicid.planning import fitting, memory
 from magicid.planning.costs import Costs
 from magicid.planning.sizes import published_sizes, sizes
 from magicid.runs.directory import Run
-from tests.backbones.test_adapters import trained_lora
+from tests.backbones.test_adapters import published_lora
 from tests.distillation import reference_latents, with_fast, write_stand_in
 from tests.tiny_models import tiny_folder, tiny_recipe
 
@@ -116,7 +116,7 @@ def test_costs_count_the_passes_of_each_mode():
 
 def test_a_run_generates_both_modes(wan, tmp_path):
     settings, run = distillation.pinned(wan.with_overrides(BOTH)), Run(str(tmp_path))
-    state = trained_lora(settings)[1]
+    state = published_lora(settings)
     digest = storage.write_bytes(run.path(ADAPTER.uri), adapters.to_bytes(state, 4, 8))
     made = Generator(settings, run, job="1").make(evaluated(settings, replace(ADAPTER, sha256=digest)))
     standard, fast = (torch.from_numpy(storage.read_arrays(run.path(clip.latents_uri))["latents"]) for clip in made)
@@ -182,7 +182,7 @@ def test_the_size_of_a_local_lora_is_read_from_its_file(wan):
 
 
 def test_generate_makes_a_fast_video_with_an_existing_adapter(wan, tmp_path):
-    run, state, out = Run(str(tmp_path / "run")), trained_lora(wan)[1], str(tmp_path / "ada.mp4")
+    run, state, out = Run(str(tmp_path / "run")), published_lora(wan), str(tmp_path / "ada.mp4")
     run.open(wan.with_overrides({"fast.lora": "models/Wan2.1-Distill-Loras"}), base_sha256(wan))
     manifest = adapters.AdapterManifest(base_sha256(wan), "", 4, 8, owner="t", consent="form")
     adapters.publish(run.location, "ada", adapters.to_bytes(state, 4, 8), manifest)

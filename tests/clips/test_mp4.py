@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import os
+import platform
 import subprocess
 import sys
 from pathlib import Path
@@ -12,7 +12,7 @@ import pytest
 
 from magicid.clips.mp4 import decode_mp4, encode_mp4, inflate_photo, pan_photo, read_clip
 from magicid.errors import StorageError
-from magicid.storage import write_bytes
+from magicid.storage import sha256_bytes, write_bytes
 
 
 def moving_square(frames: int = 13, size: int = 48) -> np.ndarray:
@@ -44,27 +44,23 @@ def test_flat_colours_round_trip_within_three_levels() -> None:
         assert np.abs(decoded.astype(int) - frames).max() <= 3
 
 
+def round_trip_hashes() -> list[str]:
+    """Return the hashes of three encoded clips and of their decoded frames."""
+    encoded = [encode_mp4(moving_square(13, size), 8) for size in (48, 64, 96)]
+    return [sha256_bytes(content) for data in encoded for content in (data, decode_mp4(data)[0].tobytes())]
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc can fill fresh memory with a pattern")
 def test_encoding_and_decoding_are_deterministic_across_processes() -> None:
-    """glibc's MALLOC_PERTURB_ varies fresh memory, which exposes an encoder's reads of uninitialized memory."""
+    """glibc's option M_PERTURB (-6) varies fresh memory, which exposes an encoder's reads of uninitialized memory."""
     code = (
-        "from hashlib import sha256; from magicid.clips.mp4 import *; from tests.clips.test_mp4 import moving_square\n"
-        "for size in (48, 64, 96):\n"
-        "    data = encode_mp4(moving_square(13, size), 8)\n"
-        "    print(sha256(data).hexdigest(), sha256(decode_mp4(data)[0].tobytes()).hexdigest())"
+        "import ctypes; from tests.clips.test_mp4 import round_trip_hashes\n"
+        "for pattern in (85, 170, 255):\n"
+        "    assert ctypes.CDLL(None).mallopt(-6, pattern) == 1\n"
+        "    print(*round_trip_hashes())"
     )
-    printed = [
-        subprocess.run(
-            [sys.executable, "-c", code],
-            env={**os.environ, "MALLOC_PERTURB_": str(perturb)},
-            cwd=Path(__file__).parents[2],
-            capture_output=True,
-            text=True,
-            check=True,
-        ).stdout
-        for perturb in (0, 85, 170, 255)
-    ]
-    assert len(printed[0].split()) == 6
-    assert len(set(printed)) == 1
+    printed = subprocess.check_output([sys.executable, "-c", code], cwd=Path(__file__).parents[2], text=True)
+    assert printed.split() == round_trip_hashes() * 3
 
 
 def test_one_frame_is_a_clip() -> None:

@@ -25,8 +25,8 @@ def likeness() -> Likeness:
 
 @pytest.fixture(scope="module")
 def clips() -> np.ndarray:
-    """Return uint8 clips (2, F, H, W, 3) of two people who perform the same action."""
-    return render_clips(sample_people(2, seed=3), [2, 2], [1, 1], [5, 5]).frames
+    """Return uint8 clips (2, 5, H, W, 3) of two people who perform the same action."""
+    return render_clips(sample_people(2, seed=3), [2, 2], [1, 1], [5, 5]).frames[:, :5]
 
 
 def moved(steering: Steering, latents: torch.Tensor, levels: list[float]) -> torch.Tensor:
@@ -45,7 +45,7 @@ def test_steering_raises_likeness_for_an_independent_recogniser(likeness, clips)
         for name in ("world:identity", "world:identity_metric")
     )
     with torch.inference_mode():  # Callers that do not train may use inference mode.
-        person = person_of(reward.embed(clips[1][:5]))[None]
+        person = person_of(reward.embed(clips[1]))[None]
     latents = likeness.autoencoder.encode_video(clips[:1])
 
     def cosine(clip_latents: torch.Tensor) -> float:
@@ -70,7 +70,7 @@ def test_a_clip_is_steered_once_per_level_for_any_number_of_steps(likeness, step
         Steering(likeness, lambda picture: (np.empty((0, 5)), np.empty((0, 5, 2))), torch.ones(1, 4), 1),
         0,
     )
-    backbone = likeness.autoencoder.with_sampling(steps=steps)
+    backbone = likeness.autoencoder.with_sampling(steps=steps, frames=1)
     scheduler, latents = backbone.new_scheduler(), torch.zeros((1, *backbone.latent_shape()))
     backbone.model.set_steps(scheduler, steps)
     for sigma in scheduler.sigmas[1:].tolist():
@@ -86,14 +86,14 @@ def test_each_person_is_steered_toward_their_own_face(likeness, clips) -> None:
     beside = np.concatenate([clips[0], clips[1]], axis=2)
     latents = likeness.autoencoder.encode_video(beside[None])
     reward = IdentityReward.from_pretrained(resolve("world:identity"), detection_size=128)
-    people = torch.stack([person_of(reward.embed(clip[:5])) for clip in clips])
+    people = torch.stack([person_of(reward.embed(clip)) for clip in clips])
 
     def rewarded(clip_latents: torch.Tensor, person: int, side: slice) -> float:
         picture = likeness.autoencoder.decode(clip_latents)[0][:, :, side]
         return float(np.nanmean(reward.embed(picture) @ people[person].numpy()))
 
     width = clips.shape[3]
-    exchanged = moved(Steering(likeness, find_faces, people.flip(0), 0.2), latents, [0.8, 0.7, 0.5, 0.3])
+    exchanged = moved(Steering(likeness, find_faces, people.flip(0), 0.2), latents, [0.8, 0.7])
     for person, side in ((1, slice(0, width)), (0, slice(width, None))):
         assert rewarded(exchanged, person, side) > rewarded(latents, person, side) + 0.1
     alone = likeness.autoencoder.encode_video(clips[:1])

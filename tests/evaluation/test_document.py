@@ -6,6 +6,7 @@ import dataclasses
 import json
 import re
 import xml.etree.ElementTree as ElementTree
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -97,7 +98,16 @@ def test_ablation_tables_show_each_row_minus_the_previous_row() -> None:
     )
 
 
-def test_only_figures_with_data_are_drawn() -> None:
+@pytest.fixture(scope="module")
+def written(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, list[str]]:
+    """Write the document of `curve_rows`, and return its folder and the names of its files."""
+    folder = tmp_path_factory.mktemp("document")
+    rows = curve_rows()
+    return folder, document.write(rows, str(folder), [r for r in rows if r.method == "base"])
+
+
+def test_only_figures_with_data_are_drawn(written) -> None:
+    folder, _ = written
     plotted = figures.draw_all(curve_rows())
     assert set(plotted) == {
         "identity_against_motion_dynamic_magnitude", "identity_against_motion_head_motion", "motion_by_step",
@@ -105,7 +115,8 @@ def test_only_figures_with_data_are_drawn() -> None:
     picture = plotted["identity_against_motion_head_motion"]
     assert ElementTree.fromstring(picture["svg"]).tag.endswith("svg")
     assert picture["png"].startswith(b"\x89PNG")
-    assert figures.draw_all(curve_rows()) == plotted  # The output is deterministic.
+    for name, pictures in plotted.items():  # The output is deterministic.
+        assert {kind: (folder / f"{name}.{kind}").read_bytes() for kind in pictures} == pictures
     assert figures.draw_all([r for r in curve_rows() if r.step == 0]) == {}
 
 
@@ -135,11 +146,11 @@ def test_a_line_joins_rows_that_differ_in_only_one_setting() -> None:
     assert line == (("hpo", ("frozen",)), [(50.0, [rows[1]]), (500.0, [rows[0]])])
 
 
-def test_the_table_holds_the_last_step_of_each_method(tmp_path) -> None:
+def test_the_table_holds_the_last_step_of_each_method(written) -> None:
     rows = curve_rows()
-    files = document.write(rows, str(tmp_path), [r for r in rows if r.method == "base"])
+    folder, files = written
     assert {"results.md", "results.json", "motion_by_step.svg", "motion_by_step.png"} <= set(files)
-    text = (tmp_path / "results.md").read_text()
+    text = (folder / "results.md").read_text()
     lines = [line for line in text.splitlines() if line.startswith("| ")]
     assert [line.split("|")[1].strip() for line in lines[:5]] == ["method", "---", "base model", "SFT only", "HPO"]
     cells = [cell.strip() for cell in lines[3].split("|")]
@@ -157,7 +168,7 @@ def test_the_table_holds_the_last_step_of_each_method(tmp_path) -> None:
     assert f"| 0.6 | {face.mean:.3f} [{face.low:.3f}, {face.high:.3f}] | 14.42 | " in line
     assert " | 0.9933 | 26.28 | 1.00 [1.00, 1.00] | 78.83 | 1228.33 | " in line, "the prompt score stands for CLIP-T"
     assert "| DreamBooth-LoRA | – | 0.276 | – | 5.69 | – |" in text, "this method was not measured"
-    content = json.loads((tmp_path / "results.json").read_text())
+    content = json.loads((folder / "results.json").read_text())
     by_key = {(m["method"], m["step"]): m for m in content["methods"]}
     expected = results.estimate([r for r in rows if (r.method, r.step) == ("hpo", 100)], "face_sim")
     assert by_key["hpo", 100]["measures"]["face_sim"]["mean"] == expected.mean

@@ -58,6 +58,7 @@ def test_a_folder_is_measured_once_and_merged(workspace) -> None:
     result = CliRunner().invoke(app, ["results", out, "--out", str(workspace / "merged")])
     assert result.exit_code == 0, result.output
     assert "2 clips of 1 methods" in result.output
+    assert "| ID-Animator |" in (workspace / "merged" / "results.md").read_text()
 
 
 def test_a_clip_of_two_people_gets_the_lower_face_similarity(workspace) -> None:
@@ -75,7 +76,6 @@ def test_a_clip_of_two_people_gets_the_lower_face_similarity(workspace) -> None:
     assert both.identity_id == "ann+bob"
     assert both.face_sim > 0.5 > copies.face_sim + 0.2
     assert both.face_detect_rate == copies.face_detect_rate == 1
-    assert "| ID-Animator |" in (workspace / "merged" / "results.md").read_text()
 
 
 def test_an_index_assigns_identities_and_unknown_identities_get_null_metrics(workspace) -> None:

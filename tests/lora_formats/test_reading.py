@@ -114,7 +114,16 @@ def hunyuan_changes(changes):
     return single_file_utils.convert_hunyuan_video_transformer_to_diffusers(changes) | split
 
 
-@pytest.mark.parametrize("case", ["wan", "wan with a timestep per token", "wan compiled", "hunyuan", "hunyuan comfyui"])
+@pytest.mark.parametrize(
+    "case",
+    [
+        "wan",
+        "wan with a timestep per token",
+        pytest.param("wan compiled", marks=pytest.mark.slow),
+        "hunyuan",
+        "hunyuan comfyui",
+    ],
+)
 @torch.no_grad()
 def test_an_extracted_lora_acts_on_its_row_as_if_it_were_merged(recipes, tmp_path, case) -> None:
     is_wan = case.startswith("wan")

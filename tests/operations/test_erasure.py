@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import json
 import re
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 
 import fsspec
 import numpy as np
+import pyarrow.parquet as parquet
 import pytest
 from typer.testing import CliRunner
 
@@ -34,6 +36,8 @@ from tests.report.fake_run import fill
 
 cli = CliRunner()
 LIMITS = Identities()
+# A deletion looks for every clip that the recipe plans.
+FEW_CLIPS = {"repository.trained_clips": 2, "evaluation.clips": 2, "hpo.validation_clips": 2}
 
 
 @pytest.fixture(scope="module")
@@ -42,10 +46,11 @@ def bucket(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         yield url
 
 
-def finished_run(location: str, names: tuple[str, ...] = ("ada", "ada-2", "bruno")) -> Run:
+def write_finished_run(location: str, names: tuple[str, ...]) -> Run:
     """Create a run of several people, with every kind of file that can name them."""
     run = fill(location, names, takes=1)
-    settings = recipe.load("face-world")
+    settings = recipe.load("face-world", FEW_CLIPS)
+    storage.write_bytes(run.path("recipe.toml"), settings.to_toml().encode())
     texts = [Prompt("p1", "a {class_word} walks", "training"), Prompt("p2", "a {class_word} nods", "heldout")]
     run.write("prompts.parquet", texts, Prompt)
     writer = ledger.Ledger(run, 1)
@@ -74,6 +79,30 @@ def finished_run(location: str, names: tuple[str, ...] = ("ada", "ada-2", "bruno
     return run
 
 
+@pytest.fixture(scope="module")
+def finished_run(tmp_path_factory: pytest.TempPathFactory) -> Callable[..., Run]:
+    """Return a function that copies a finished run to a folder. Each group of people is written only once."""
+
+    @functools.cache
+    def original(names: tuple[str, ...]) -> str:
+        return write_finished_run(str(tmp_path_factory.mktemp("finished")), names).location
+
+    return lambda location, names: Run(shutil.copytree(original(names), location, dirs_exist_ok=True))
+
+
+def shrink(run: Run) -> None:
+    """Keep only two rows of each table of clips and pairs, because the S3 server needs long for each request."""
+    folder = Path(run.location)
+    shutil.rmtree(folder / "attempts")
+    for table in folder.glob("scored/*/*.parquet"):
+        for clip_id in parquet.read_table(table)["clip_id"].to_pylist()[2:]:
+            for suffix in CLIP_SUFFIXES:
+                (folder / clip_uri(clip_id, suffix)).unlink(missing_ok=True)
+    for pattern in ("scored/*/*.parquet", "rewards/*.parquet", "pairs/*.parquet"):
+        for table in folder.glob(pattern):
+            parquet.write_table(parquet.read_table(table).slice(0, 2), table)
+
+
 def contents(run: Run) -> dict[str, bytes]:
     """Read all files of a run, by their run-relative paths."""
     names = storage.list_relative(run.location)
@@ -81,17 +110,19 @@ def contents(run: Run) -> dict[str, bytes]:
         return dict(zip(names, pool.map(lambda name: storage.read_bytes(run.path(name)), names)))
 
 
-@pytest.mark.parametrize("where", ["local", "s3"])
-def test_deletion_removes_all_of_a_person_and_keeps_everyone_else(where: str, bucket: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("where", ["local", pytest.param("s3", marks=pytest.mark.slow)])
+def test_deletion_removes_all_of_a_person_and_keeps_everyone_else(
+    finished_run, where: str, bucket: str, tmp_path: Path
+) -> None:
     others = ["ada-2", "bruno"] if where == "local" else ["bruno"]
     run = finished_run(str(tmp_path / "run"), ("ada", *others))
     if where == "s3":
-        shutil.rmtree(Path(run.location, "attempts"))  # too many small files for the slow mock server
+        shrink(run)
         fsspec.filesystem("s3").put(run.location, bucket.removeprefix("s3://"), recursive=True)
         run = Run(f"{bucket}/run")
     before = contents(run)
     marks = erasure.traces_of(run, "ada")
-    assert len(scan(run.location, "ada", marks).found) > 50
+    assert len(scan(run.location, "ada", marks).found) > (50 if where == "local" else 20)
 
     removed = erasure.delete(run.location, "ada")
     assert {"identities/ada", "training/ada", "scored/ada", "pairs/ada.parquet", "report.html"} <= set(removed)
@@ -131,8 +162,10 @@ def test_a_tombstone_holds_only_the_hash_of_the_id_and_the_time(tmp_path: Path) 
         erasure.delete(str(tmp_path), "../ada")
 
 
-def test_repeating_an_interrupted_deletion_completes_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    run = finished_run(str(tmp_path))
+def test_repeating_an_interrupted_deletion_completes_it(
+    finished_run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = finished_run(str(tmp_path), ("ada", "bruno"))
     marks = erasure.traces_of(run, "ada")
     remove, calls = storage.remove, []
 
@@ -154,7 +187,7 @@ def test_repeating_an_interrupted_deletion_completes_it(tmp_path: Path, monkeypa
     assert scan(run.location, "ada", marks).found == []
 
 
-def test_clips_of_intermediate_adapters_are_deleted(tmp_path: Path) -> None:
+def test_clips_of_intermediate_adapters_are_deleted(finished_run, tmp_path: Path) -> None:
     run, made = finished_run(str(tmp_path), ("ada", "bruno")), {}
     for name in ("ada", "bruno"):  # a worker generated the clips and was killed before it wrote their rows
         uri = training_uri(name, "hpo", "steps/step-000020.safetensors")
@@ -175,7 +208,7 @@ def test_clips_of_intermediate_adapters_are_deleted(tmp_path: Path) -> None:
     assert [[run.has(uri) for uri in made[name]] for name in ("ada", "bruno")] == [[False] * 6, [True] * 6]
 
 
-def test_unrecorded_moving_photos_of_an_earlier_version_are_deleted(tmp_path: Path) -> None:
+def test_unrecorded_moving_photos_of_an_earlier_version_are_deleted(finished_run, tmp_path: Path) -> None:
     run, made = finished_run(str(tmp_path), ("ada", "bruno")), {}
     for name in ("ada", "bruno"):  # a killed worker generated the clip with a per-identity override
         person = replace(run.identity(name), overrides={"sft.moving": "3"})
@@ -189,7 +222,7 @@ def test_unrecorded_moving_photos_of_an_earlier_version_are_deleted(tmp_path: Pa
     assert [run.has(made[name]) for name in ("ada", "bruno")] == [False, True]
 
 
-def test_caption_embeddings_are_deleted(tmp_path: Path) -> None:
+def test_caption_embeddings_are_deleted(finished_run, tmp_path: Path) -> None:
     run, made = finished_run(str(tmp_path), ("ada", "bruno")), {}
     for name in ("ada", "bruno"):  # equal captions and an override; no row names the clips yet
         captions = ["a {class_word} in the snow"] * 9
@@ -208,7 +241,7 @@ def test_caption_embeddings_are_deleted(tmp_path: Path) -> None:
     assert not run.has(again)
 
 
-def test_an_id_that_equals_a_folder_name_deletes_no_other_data(tmp_path: Path) -> None:
+def test_an_id_that_equals_a_folder_name_deletes_no_other_data(finished_run, tmp_path: Path) -> None:
     run = finished_run(str(tmp_path), ("hpo", "manifest", "bruno"))
     brunos_files = {n for n in storage.list_relative(run.location) if "/bruno" in n}
     for name in ("hpo", "manifest"):
@@ -221,7 +254,7 @@ def test_an_id_that_equals_a_folder_name_deletes_no_other_data(tmp_path: Path) -
     assert adapters.list_identities(run.location) == ["bruno"]
 
 
-def test_the_proof_finds_what_an_erasure_missed(tmp_path: Path) -> None:
+def test_the_proof_finds_what_an_erasure_missed(finished_run, tmp_path: Path) -> None:
     run = finished_run(str(tmp_path), ("ada",))
     marks = erasure.traces_of(run, "ada")
     erasure.delete(run.location, "ada")
@@ -253,7 +286,7 @@ def test_runs_are_found_below_a_folder(tmp_path: Path, bucket: str) -> None:
     fsspec.filesystem("memory").rm("/team", recursive=True)
 
 
-def test_the_command_confirms_deletes_and_writes_a_proof(tmp_path: Path) -> None:
+def test_the_command_confirms_deletes_and_writes_a_proof(finished_run, tmp_path: Path) -> None:
     first, second = (str(tmp_path / name) for name in ("one", "two"))
     finished_run(first, ("ada", "bruno"))
     shutil.copytree(first, second)
@@ -273,7 +306,7 @@ def test_the_command_confirms_deletes_and_writes_a_proof(tmp_path: Path) -> None
     assert "found no data of ada to delete" in again.output
 
 
-def test_the_command_fails_when_something_is_left(tmp_path: Path) -> None:
+def test_the_command_fails_when_something_is_left(finished_run, tmp_path: Path) -> None:
     run = finished_run(str(tmp_path / "one"), ("ada",))
     storage.write_bytes(run.path("notes.html"), b"<p>This is ada.")
     result = cli.invoke(app, ["identities", "delete", "ada", "--run", run.location, "--yes"])
@@ -281,7 +314,7 @@ def test_the_command_fails_when_something_is_left(tmp_path: Path) -> None:
     assert "notes.html still names ada: its content" in result.output
 
 
-def test_an_id_that_an_earlier_version_stored_as_a_number_is_rejected(tmp_path: Path) -> None:
+def test_an_id_that_an_earlier_version_stored_as_a_number_is_rejected(finished_run, tmp_path: Path) -> None:
     run = finished_run(str(tmp_path / "run"), ("7",))
     arguments = [
         "identities",
@@ -300,7 +333,7 @@ def test_an_id_that_an_earlier_version_stored_as_a_number_is_rejected(tmp_path: 
     assert cli.invoke(app, arguments).exit_code == 0
 
 
-def test_repeated_proofs_report_shared_photos_and_pushed_copies(tmp_path: Path) -> None:
+def test_repeated_proofs_report_shared_photos_and_pushed_copies(finished_run, tmp_path: Path) -> None:
     run = finished_run(str(tmp_path / "run"), ("ada", "twin"))
     shared = {"originals": ["a" * 64, "b" * 64]}
     for name in ("ada", "twin"):  # given the same photos
@@ -331,7 +364,7 @@ def test_repeated_proofs_report_shared_photos_and_pushed_copies(tmp_path: Path) 
         assert proof["pushed_to"] == ["hf://team/a-person"]
 
 
-def test_a_deletion_leaves_no_empty_folder_or_consent_entry(tmp_path: Path) -> None:
+def test_a_deletion_leaves_no_empty_folder_or_consent_entry(finished_run, tmp_path: Path) -> None:
     run = finished_run(str(tmp_path), ("ada", "bruno"))
     (tmp_path / "sent" / "ada").mkdir(parents=True)
     permission.note(
@@ -342,7 +375,9 @@ def test_a_deletion_leaves_no_empty_folder_or_consent_entry(tmp_path: Path) -> N
     assert permission.read(run.location).withdrawn == {"bruno": "no"}
 
 
-def test_a_deletion_does_not_list_other_peoples_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_deletion_does_not_list_other_peoples_files(
+    finished_run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     run, listed = finished_run(str(tmp_path), ("ada", "bruno")), []
     file_sizes = storage.file_sizes
     monkeypatch.setattr(storage, "file_sizes", lambda place: listed.append(place) or file_sizes(place))

@@ -101,17 +101,18 @@ def test_a_photo_that_lost_its_exif_is_reported_as_rotated(tmp_path: Path, faces
 def test_face_size_is_also_checked_at_clip_size(tmp_path: Path, faces: IdentityReward) -> None:
     for number, name in enumerate(("a1", "a2")):
         photo = real_faces.photo(name)
-        around = np.full((photo.shape[0] * 14, photo.shape[1] * 14, 3), 128, np.uint8)
+        around = np.full((photo.shape[0] * 3, photo.shape[1] * 3, 3), 128, np.uint8)
         around[: photo.shape[0], : photo.shape[1]] = photo
         Image.fromarray(around).save(tmp_path / f"{number}.png")
     row = ManifestRow("ada", [str(tmp_path / "0.png"), str(tmp_path / "1.png")], consent="form-1")
 
     @dataclass
     class CornerFaceReader:
-        """Searches only the corner with the face, because the detector would shrink the whole photo too much."""
+        """Searches only the corner with the face, which the detector then sees at its original size."""
 
         def detect(self, image_HWC: NDArray[np.uint8]) -> Sequence[FakeFace]:
             return faces.detect(image_HWC[:360, :289])
 
+    small_clips = recipes.load("hunyuan-480p", {"sampling.height": 96, "sampling.width": 176})
     with pytest.raises(IdentityError, match=r"0\.png shows a face of only \d+ px at the clip size, 24 are needed"):
-        check_identity(row, recipes.load("hunyuan-480p"), CornerFaceReader(), None, str(tmp_path / "run"))
+        check_identity(row, small_clips, CornerFaceReader(), None, str(tmp_path / "run"))

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import json
 import shutil
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 
 import pyarrow.parquet as parquet
+import pytest
 from typer.testing import CliRunner
 
 from magicid.cli import app
-from magicid.people import same_photos
+from magicid.people import contact_sheet, same_photos
 from magicid.runs.directory import identity_uri
 from magicid.schema import Identity
 from tests.report.fake_run import fill
@@ -31,7 +33,9 @@ def test_each_group_gets_one_warning() -> None:
     assert same_photos.remarks({}) == []
 
 
-def test_shared_photos_are_found_by_path_and_by_content(tmp_path: Path) -> None:
+def test_shared_photos_are_found_by_path_and_by_content(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    # A worker process takes seconds to start. tests/cli/test_identities.py starts a real one.
+    monkeypatch.setattr(contact_sheet, "ProcessPoolExecutor", lambda workers, context: ThreadPoolExecutor(workers))
     people = tmp_path / "people.csv"
     people.write_text("id,photos\nada,1.png;2.png;3.png\nbob,1.png;2.png;3.png\n")
     output = cli.invoke(app, ["identities", str(people)], env={"COLUMNS": "200"}).output

@@ -23,16 +23,19 @@ ABSENT = {"ray", "deepspeed", "insightface", "av", "onnx", "onnxruntime", "cv2",
 ROOT = Path(__file__).parents[2]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("part", rehearsal.PARTS)
-def test_a_small_model_runs_at_full_size(part: str) -> None:
-    row = measure(part, recipe.load("face-world"))
+def assert_measured_at_full_size(row: Row) -> None:
     assert row.problem == ""
     assert row.ran == ""
     assert row.seconds == pytest.approx(row.measured_s)
     assert row.tflops > 0
     assert row.peak_gib > 0
-    assert part == "vae" or row.attention
+    assert row.part == "vae" or row.attention
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("part", [part for part in rehearsal.PARTS if part != "hpo"])  # The command runs HPO below.
+def test_a_small_model_runs_at_full_size(part: str) -> None:
+    assert_measured_at_full_size(measure(part, recipe.load("face-world")))
 
 
 @pytest.mark.parametrize("name", ["hunyuan-paper", "wan-480p"])
@@ -62,9 +65,12 @@ def test_it_runs_without_ray_and_reward_models(tmp_path: Path) -> None:
     file = tmp_path / "rows.jsonl"
     command = ["magicid.cli", "rehearse", "--recipe", "face-world", "--part", "hpo", "--out", str(file)]
     assert "TFLOP/s" in run_without(ABSENT, tmp_path, *command)
-    assert [row.part for row in rehearsal.read(file)] == ["hpo"]
+    (row,) = rehearsal.read(file)
+    assert row.part == "hpo"
+    assert_measured_at_full_size(row)
 
 
+@pytest.mark.slow
 def test_the_gpu_tests_run_without_ray_and_reward_models(tmp_path: Path) -> None:
     absent = ABSENT - {"onnx"} | {"hypothesis", "sqlalchemy"}
     said = run_without(absent, tmp_path, "pytest", "--collect-only", *gpu.arguments())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import pytest
@@ -32,13 +33,20 @@ def served(out: Path) -> str:
     return adapters.served(str(out), "ada").version
 
 
-@pytest.fixture
-def out(tmp_path: Path) -> Path:
-    """A run in which ada has one finished version, made from the photo x.png."""
+@pytest.fixture(scope="module")
+def first_version(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A folder with two photos, a manifest, and a run in which ada has one finished version, made from x.png."""
+    folder = tmp_path_factory.mktemp("first-version")
     for name in ("x.png", "y.png"):
-        (tmp_path / name).write_text(name)
-    start(manifest(tmp_path, [person("ada")]), tmp_path / "run", likeness=by_folder(hpo=0.5))
-    return tmp_path / "run"
+        (folder / name).write_text(name)
+    start(manifest(folder, [person("ada")]), folder / "run", likeness=by_folder(hpo=0.5))
+    return folder
+
+
+@pytest.fixture
+def out(first_version: Path, tmp_path: Path) -> Path:
+    """Copy `first_version` to `tmp_path`, and return the run's folder."""
+    return shutil.copytree(first_version, tmp_path, dirs_exist_ok=True) / "run"
 
 
 # ---- rounds -------------------------------------------------------------------------------------------------------

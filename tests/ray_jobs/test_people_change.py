@@ -90,12 +90,14 @@ def test_a_published_early_checkpoint_is_evaluated_and_left_out_of_the_curve(tmp
 
 
 def test_a_resume_trains_only_new_rows_and_missing_adapters(tmp_path: Path) -> None:
-    out, rows = tmp_path / "run", [person(f"p{number}") for number in range(20)]
-    assert len(start(manifest(tmp_path, rows[:19]), out).published) == 19
-    late = start(manifest(tmp_path, rows), out, at={"sft": lambda *_: manifest(tmp_path, [*rows, person("later")])})
-    assert sorted(late.published) == ["later", "p19"]
-    shutil.rmtree(out / "adapters" / "p3")
-    assert start(manifest(tmp_path, rows), out).published == ["p3"], "its adapter is gone"
+    out = tmp_path / "run"
+    rows = [person(f"p{number}") for number in range(4)]
+    pairwise = settings(fleet__window=2)  # The first three people need two waves.
+    assert len(start(manifest(tmp_path, rows[:3]), out, pairwise).published) == 3
+    at = {"sft": lambda *_: manifest(tmp_path, [*rows, person("later")])}
+    assert sorted(start(manifest(tmp_path, rows), out, pairwise, at).published) == ["later", "p3"]
+    shutil.rmtree(out / "adapters" / "p1")
+    assert start(manifest(tmp_path, rows), out, pairwise).published == ["p1"], "its adapter is gone"
 
 
 def test_an_identity_whose_overrides_train_no_adapter_fails_alone(tmp_path: Path) -> None:

@@ -125,7 +125,7 @@ def test_the_gradient_raises_the_likeness(world) -> None:
     latents = clip.latents[None].clone().requires_grad_()
     cosines = []
     for step in range(6):
-        cosine = likeness(latents, [likeness.look(clip.clip_id, clip.landmarks, 0, step)], person)
+        cosine = likeness(latents, [likeness.look(clip.clip_id, clip.landmarks[:5], 0, step)], person)
         (gradient,) = torch.autograd.grad(cosine.sum(), latents)
         latents = (latents + 4 * gradient / gradient.norm()).detach().requires_grad_()
         cosines.append(float(cosine.detach()))

@@ -119,9 +119,9 @@ def test_photos_of_strangers_two_faces_or_no_face_are_flagged(model, tmp_path) -
 
 
 def test_face_metrics_of_a_clip_of_a_real_person(model, embeddings) -> None:
-    clip = panned(photo("b1"), 7, 4.0)
+    clip = panned(photo("b1"), 3, 12.0)
     hidden = clip.copy()
-    hidden[4:] = 127  # the face is gone in three of seven frames
+    hidden[2] = 127  # the face is gone in one of three frames
     same_person, stranger = embeddings["b2"][None], embeddings["a2"][None]
     metrics = Metrics([FaceMetrics(model)], model)
     right, wrong, gone = metrics.measure_many(
@@ -133,16 +133,17 @@ def test_face_metrics_of_a_clip_of_a_real_person(model, embeddings) -> None:
         == right["face_sim"]
         == pytest.approx(identity_reward(model.embed(clip), same_person))
     )
-    assert gone["face_detect_rate"] == pytest.approx(4 / 7)
+    assert gone["face_detect_rate"] == pytest.approx(2 / 3)
     assert gone["face_sim"] == pytest.approx(right["face_sim"], abs=0.1)
-    assert gone["face_sim_missing0"] == pytest.approx(gone["face_sim"] * 4 / 7)
+    assert gone["face_sim_missing0"] == pytest.approx(gone["face_sim"] * 2 / 3)
 
 
 def test_head_motion_of_a_known_pan(model) -> None:
     """The head moves 4 px per frame. Half a head is 1.5 times the distance between the eyes and the mouth."""
-    clip = panned(photo("b1"), 9, 4.0)
-    eyes, mouth = (model.detect(photo("b1"))[0].landmarks[rows].mean(0) for rows in ([0, 1], [3, 4]))
+    clip = panned(photo("b1"), 5, 4.0)
+    landmarks = model.detect(photo("b1"))[0].landmarks
+    eyes, mouth = (landmarks[rows].mean(0) for rows in ([0, 1], [3, 4]))
     half = 1.5 * float(np.linalg.norm(mouth - eyes))
-    moving, still = PoseMetrics(LandmarkPose(model)).measure([Sample(clip, 8), Sample(clip[:1].repeat(9, 0), 8)])
+    moving, still = PoseMetrics(LandmarkPose(model)).measure([Sample(clip, 8), Sample(clip[:1].repeat(5, 0), 8)])
     assert moving["head_motion"] == pytest.approx(4 / half * 8, rel=0.25)
     assert still["head_motion"] == pytest.approx(0, abs=1e-4)

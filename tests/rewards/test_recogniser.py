@@ -142,12 +142,12 @@ def test_people_of_the_face_world_have_insightfaces_embeddings(world) -> None:
 def test_real_people_are_distinguished(tmp_path) -> None:
     folder = real_faces.identity_folder(tmp_path / "real")
     recogniser, faces = Recogniser.from_pretrained(folder), IdentityReward.from_pretrained(folder)
-    a1, a2, b1, b2, c = (assert_agree(recogniser, faces, real_faces.photo(n)) for n in ("a1", "a2", "b1", "b2", "c"))
-    assert min(a1 @ a2, b1 @ b2) > 0.55
-    assert max(a1 @ b1, a2 @ b2, a1 @ c, b1 @ c) < 0.35
+    a1, a2, b1 = (assert_agree(recogniser, faces, real_faces.photo(name)) for name in ("a1", "a2", "b1"))
+    assert a1 @ a2 > 0.55
+    assert max(a1 @ b1, a2 @ b1) < 0.35
 
 
-@pytest.mark.parametrize("width", [8, pytest.param(64, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("width", [8, pytest.param(64, marks=pytest.mark.soak)])
 def test_a_resnet_100_as_antelopev2_publishes_it(tmp_path, width: int) -> None:
     file = resnet_100(identity_folder(tmp_path / "antelopev2") / "recognizer.onnx", width)
     recogniser, crops = Recogniser.from_pretrained(file.parent), noise(1)

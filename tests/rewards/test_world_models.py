@@ -59,19 +59,19 @@ def test_the_recognisers_distinguish_unseen_people(name: str, people, clips) -> 
 
 
 @shipped("motion")
-def test_the_motion_reward_is_the_true_motion(clips) -> None:
+def test_the_motion_reward_is_the_true_motion_alone_and_in_a_batch(clips) -> None:
     model = MotionReward.from_pretrained(resolve("world:motion"))
-    frames, flow, valid = clips.frames[:3], clips.flow[:3], clips.flow_valid[:3]
-    errors, scores = [], []
-    for clip, true, seen in zip(frames, flow, valid):
+    frames = clips.frames[:3, :4]
+    scores = [model.score(clip) for clip in frames]
+    errors = []
+    for clip, score, true, seen in zip(frames, scores, clips.flow[:, :3], clips.flow_valid[:, :3]):
         predicted = model.flow(clip).transpose(0, 2, 3, 1)
         errors.append(np.linalg.norm(predicted - true, axis=-1)[seen].mean())
-        scores.append((model.score(clip), np.linalg.norm(true.astype(float), axis=-1).mean()))
-        assert model.score(clip) == pytest.approx(np.linalg.norm(predicted, axis=-1).mean(), rel=1e-5)
+        assert score == pytest.approx(np.linalg.norm(predicted, axis=-1).mean(), rel=1e-5)
+        assert score == pytest.approx(np.linalg.norm(true.astype(float), axis=-1).mean(), abs=0.5)
     assert np.mean(errors) < 1
-    for measured, true in scores:
-        assert measured == pytest.approx(true, abs=0.5)
-    assert model.score(frames[0][:1].repeat(3, 0)) < 0.2
+    assert model.score_many(frames, batch=2) == pytest.approx(scores, rel=1e-4)
+    assert model.score(frames[0][:1].repeat(2, 0)) < 0.2
 
 
 def test_the_metrics_flow_is_the_true_motion(clips) -> None:
@@ -134,10 +134,3 @@ def test_the_recipes_metrics_score_the_right_person_higher(people, clips) -> Non
     assert same_person["face_detect_rate"] >= 0.8
     assert same_person["dynamic_magnitude"] > 1
     assert same_person["error"] is None
-
-
-@pytest.mark.parametrize("name", [pytest.param("motion", marks=shipped("motion"))])
-def test_batched_motion_scores_match_single_scores(name: str, clips) -> None:
-    model = MotionReward.from_pretrained(resolve(f"world:{name}"))
-    few = clips.frames[:3]
-    assert model.score_many(few, batch=2) == pytest.approx([model.score(clip) for clip in few], rel=1e-4)

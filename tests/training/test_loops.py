@@ -148,19 +148,33 @@ def test_hpo_learns_to_prefer_winners_and_logs_all_metrics() -> None:
 
 def test_face_identity_loss_raises_likeness_and_resumes_exactly(tmp_path: Path) -> None:
     engine, backbone, trainer = make_engine()
-    settings, reference = hpo_settings(steps=24, likeness=30.0, hold=0.1), reference_of(engine)
-    uninterrupted = train_hpo(engine, backbone, MemoryPairs(), reference, settings, trainer, 6.0, followed=followed())
-    cosines = [row["likeness"] for row in uninterrupted.history]
-    assert sum(cosines[-6:]) > sum(cosines[:6]) + 0.3
-    assert uninterrupted.history[0]["held"] == 0 < uninterrupted.history[-1]["held"]
+    reference = reference_of(engine)
     store = CheckpointStore(str(tmp_path), "hpo")
+
+    def train(steps: int, checkpoints: CheckpointStore | None = None, **options):
+        settings = hpo_settings(steps=steps, likeness=30.0, hold=0.1)
+        return train_hpo(
+            engine,
+            backbone,
+            MemoryPairs(),
+            reference,
+            settings,
+            trainer,
+            6.0,
+            checkpoints,
+            followed=followed(),
+            **options,
+        )
+
+    uninterrupted = train(4)
     with pytest.raises(Killed):
-        train_hpo(
-            engine, backbone, MemoryPairs(), reference, settings, trainer, 6.0, store, followed=followed(),
-            on_step=kill_at(5),
-        )  # fmt: skip
-    resumed = train_hpo(engine, backbone, MemoryPairs(), reference, settings, trainer, 6.0, store, followed=followed())
-    assert equal(resumed.lora_state, uninterrupted.lora_state)
+        train(4, store, on_step=kill_at(3))
+    assert equal(train(4, store).lora_state, uninterrupted.lora_state)
+
+    history = train(24, store).history
+    cosines = [row["likeness"] for row in history]
+    assert sum(cosines[-6:]) > sum(cosines[:6]) + 0.3
+    assert history[0]["held"] == 0 < history[-1]["held"]
 
 
 def test_the_learning_rate_decays_over_the_last_steps() -> None:

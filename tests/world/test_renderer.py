@@ -96,14 +96,16 @@ def test_landmarks_and_boxes_match_the_face_geometry(clips: RenderedClips) -> No
 
 
 def test_poses_follow_their_action() -> None:
+    size = 12  # Poses scale with the frame, and their pixels are not needed.
+
     def path(action: str, name: str) -> np.ndarray:
-        rendered = render_clips(sample_people(12, 1), [ACTIONS.index(action)] * 12, [0] * 12, np.arange(12))
+        rendered = render_clips(sample_people(12, 1), [ACTIONS.index(action)] * 12, [0] * 12, np.arange(12), size=size)
         return rendered.pose[..., POSE.index(name)]
 
     walked = path("walks across", "x")
-    assert (np.abs(walked[:, -1] - walked[:, 0]) > 0.4 * 48).all()
-    assert (np.abs(np.diff(walked, axis=1)) > 1.0).mean() > 0.95
-    assert (np.ptp(path("jumps", "y"), axis=1) > 0.15 * 48).all()
+    assert (np.abs(walked[:, -1] - walked[:, 0]) > 0.4 * size).all()
+    assert (np.abs(np.diff(walked, axis=1)) > size / 48).mean() > 0.95
+    assert (np.ptp(path("jumps", "y"), axis=1) > 0.15 * size).all()
     assert (np.ptp(path("nods", "pitch"), axis=1) > 1.0).all()
     assert (np.ptp(path("shakes the head", "yaw"), axis=1) > 1.0).all()
     turned = np.diff(path("turns around", "yaw"), axis=1)
@@ -124,10 +126,10 @@ def test_equal_seeds_give_equal_clips_in_any_batch(clips: RenderedClips) -> None
 
 
 def test_every_person_parameter_changes_the_image() -> None:
-    people = sample_people(12, 3)
+    people = sample_people(5, 3)
     # Give every person hair so that the other hair parameters are visible.
     people[:, PARAMETERS.index("hair_length")] = 0.5
-    still = {"actions": [STILL] * 12, "places": [0] * 12, "seeds": [3] * 12, "frames": 1, "size": 96}
+    still = {"actions": [STILL] * 5, "places": [0] * 5, "seeds": [3] * 5, "frames": 1, "size": 96}
     pictures = render_clips(people, **still).frames.astype(int)
     for i, name in enumerate(PARAMETERS):
         changed = people.copy()

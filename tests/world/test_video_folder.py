@@ -74,7 +74,8 @@ def test_paraphrases_are_closer_than_other_actions(pipeline: HunyuanVideoPipelin
 
 def test_the_seed_determines_the_clip(pipeline: HunyuanVideoPipeline) -> None:
     prompt = language.caption(2, 1)
-    first, again, other = (sample_clips(pipeline, [prompt], seed=seed, num_inference_steps=3)[0] for seed in (5, 5, 6))
+    # Each batch has the seeds 5 and 6. PyTorch decodes a batch faster than a single clip.
+    (first, other), (again, _) = (sample_clips(pipeline, [prompt] * 2, seed=5, num_inference_steps=2) for _ in range(2))
     assert first.shape == (13, 48, 48, 3)
     assert np.array_equal(first, again)
     assert np.abs(first.astype(int) - other).mean() > 2

@@ -6,16 +6,21 @@ import json
 import os
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
+import pytest
+from typer.testing import CliRunner, Result
 
 from magicid.backbones import load_backbone
+from magicid.cli import app
+from magicid.models.download import sources
 from magicid.models.record import RECORD
 from magicid.rewards.dynamics import MotionReward
 from magicid.rewards.identity import IdentityReward
 from magicid.rewards.semantics import SemanticsReward
-from tests.hub_server import COMMIT, HubServer, hub_server
+from tests.hub_server import COMMIT, HubServer
 from tests.models.download.layouts import publish
 from tests.tiny_models import tiny_recipe
 
@@ -47,39 +52,42 @@ def magicid(server: HubServer, raft: str, folder: Path, *arguments: str) -> subp
     return subprocess.run(command, env=environment, cwd=folder, capture_output=True, text=True, timeout=600)
 
 
-def test_fetched_models_are_ready(tmp_path: Path) -> None:
-    root, work = tmp_path / "publishers", tmp_path / "work"
-    work.mkdir()
-    raft = publish(root)
-    with hub_server(root) as server:
-        unconfirmed = magicid(server, raft, work, "models", "fetch", "--recipe", "hunyuan-480p")
-        assert unconfirmed.returncode == 2, unconfirmed
-        assert "add --yes" in unconfirmed.stderr
-        for part in ("South Korea", "models/HunyuanVideo", "hunyuanvideo-community/HunyuanVideo"):
-            assert part in unconfirmed.stdout
-        assert all(path.endswith(".json") for path in server.downloads()), "weights need accepted licences"
+def run_here(*arguments: str) -> Result:
+    """Run a command that must succeed in this process, which has already imported the model libraries."""
+    result = CliRunner().invoke(app, arguments)
+    assert result.exit_code == 0, result.output
+    return result
 
-        fetched = magicid(server, raft, work, "models", "fetch", "--recipe", "hunyuan-480p", "--yes")
-        assert fetched.returncode == 0, fetched
-        assert not any("README" in path for path in server.downloads())
-        lost = "transformer/diffusion_pytorch_model-00001-of-00002.safetensors"
-        (work / "models" / "HunyuanVideo" / lost).unlink()
-        server.requests.clear()
-        repaired = magicid(server, raft, work, "models", "fetch", "--recipe", "hunyuan-480p", "--yes")
-        assert repaired.returncode == 0, repaired
-        large = [path for path in server.downloads() if path.endswith(".safetensors")]
-        assert [path.partition(COMMIT)[2] for path in large] == [f"/{lost}"]
-        server.requests.clear()
-        override = "--rewards.identity=models/antelopev2"
-        second_recipe = magicid(server, raft, work, "models", "fetch", "--recipe", "wan-480p", "--yes", override)
-        assert second_recipe.returncode == 0, second_recipe
-        assert "fast mode is unavailable" in second_recipe.stderr, "this Hub lacks the optional LoRA"
-        assert "models/raft is already complete" in second_recipe.stdout
-        assert {"/".join(path.split("/")[:2]) for path in server.downloads()} == {
-            "Wan-AI/Wan2.1-T2V-14B-Diffusers", "packs/antelopev2.zip",
-        }  # fmt: skip
 
-    models = work / "models"
+def test_fetched_models_are_ready(hub: HubServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    raft = publish(hub.root)
+    unconfirmed = magicid(hub, raft, tmp_path, "models", "fetch", "--recipe", "hunyuan-480p")
+    assert unconfirmed.returncode == 2, unconfirmed
+    assert "add --yes" in unconfirmed.stderr
+    for part in ("South Korea", "models/HunyuanVideo", "hunyuanvideo-community/HunyuanVideo"):
+        assert part in unconfirmed.stdout
+    assert all(path.endswith(".json") for path in hub.downloads()), "weights need accepted licences"
+
+    monkeypatch.setenv("MAGICID_PACKS_URL", f"{hub.url}/packs")
+    known = tuple(replace(source, file=raft) if source.name == "raft" else source for source in sources.known())
+    monkeypatch.setattr(sources, "known", lambda: known)
+    run_here("models", "fetch", "--recipe", "hunyuan-480p", "--yes")
+    assert not any("README" in path for path in hub.downloads())
+    lost = "transformer/diffusion_pytorch_model-00001-of-00002.safetensors"
+    (tmp_path / "models" / "HunyuanVideo" / lost).unlink()
+    hub.requests.clear()
+    run_here("models", "fetch", "--recipe", "hunyuan-480p", "--yes")
+    large = [path for path in hub.downloads() if path.endswith(".safetensors")]
+    assert [path.partition(COMMIT)[2] for path in large] == [f"/{lost}"]
+    hub.requests.clear()
+    second_recipe = run_here("models", "fetch", "--recipe", "wan-480p", "--yes", "--rewards.identity=models/antelopev2")
+    assert "fast mode is unavailable" in second_recipe.stderr, "this Hub lacks the optional LoRA"
+    assert "models/raft is already complete" in second_recipe.stdout
+    assert {"/".join(path.split("/")[:2]) for path in hub.downloads()} == {
+        "Wan-AI/Wan2.1-T2V-14B-Diffusers", "packs/antelopev2.zip",
+    }  # fmt: skip
+
+    models = tmp_path / "models"
     assert sorted(folder.name for folder in models.iterdir() if not folder.name.startswith(".")) == [
         "HunyuanVideo", "Qwen2.5-VL-7B-Instruct", "Wan2.1-T2V-14B-Diffusers", "antelopev2", "auraface", "raft", "sface",
     ]  # fmt: skip
@@ -87,12 +95,11 @@ def test_fetched_models_are_ready(tmp_path: Path) -> None:
     record = json.loads((models / "HunyuanVideo" / RECORD).read_text())
     assert record["revision"] == COMMIT
     assert "vae/diffusion_pytorch_model.safetensors" in record["sha256"]
-    with hub_server(tmp_path / "nothing") as empty_hub:  # Checking local models sends no requests.
-        for name in ("hunyuan-480p", "wan-480p"):
-            checked = magicid(empty_hub, raft, work, "check", "--recipe", name, "--cpus", "64", "--gpu-gib", "80")
-            assert checked.returncode == 0, checked
-            assert f"recipe {name} is ready to run" in checked.stdout
-        assert empty_hub.requests == []
+    hub.requests.clear()
+    for name in ("hunyuan-480p", "wan-480p"):
+        checked = run_here("check", "--recipe", name, "--cpus", "64", "--gpu-gib", "80")
+        assert f"recipe {name} is ready to run" in checked.stdout
+    assert hub.requests == [], "checking local models sends no requests"
 
     for name, folder in (("hunyuan-480p", "HunyuanVideo"), ("wan-480p", "Wan2.1-T2V-14B-Diffusers")):
         backbone = load_backbone(tiny_recipe(name, models / folder))

@@ -21,7 +21,8 @@ def server(tmp_path: Path) -> Iterator[HubServer]:
         yield started
 
 
-def test_an_interrupted_download_resumes(server: HubServer, tmp_path: Path) -> None:
+def test_an_interrupted_download_resumes(server: HubServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(packs, "_PAUSE_S", 0)
     data = bytes(range(256)) * 12_000  # 3 MB
     name = f"weights-{hashlib.sha256(data).hexdigest()[:8]}.pth"
     (server.root / name).write_bytes(data)

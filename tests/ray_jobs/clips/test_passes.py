@@ -68,6 +68,7 @@ def test_only_a_pass_of_photos_leaves_out_the_transformer() -> None:
 
 def test_a_failing_pass_is_restarted_until_it_stops_making_progress(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ray_data, "PAUSE_S", 0)
+    monkeypatch.setattr(ray_data.gc, "collect", lambda: 0)  # There are no actors to free, and it takes a second.
     todo, passes = list(range(8)), list[int]()
 
     def work(missing: object) -> None:

@@ -24,6 +24,7 @@ from ray_jobs.ray_data import packed, unpacked
 SETTINGS = {
     "repository.base_clips": 2, "sampling.steps": 1, "repository.sampling_steps": 1, "selection.rewards": "id+dy",
     "resources.generator.gpus": 1, "resources.motion.gpus": 0.3, "resources.threads": 0,
+    "sampling.frames": 5, "rewards.semantics_frames": 5,
 }  # fmt: skip
 
 
@@ -40,6 +41,7 @@ def started(monkeypatch):
 
     monkeypatch.setattr(passes, "_pass", in_process)
     monkeypatch.setattr(ray_data, "PAUSE_S", 0)
+    monkeypatch.setattr(ray_data.gc, "collect", lambda: 0)  # There are no actors to free, and it takes a second.
     return names
 
 
