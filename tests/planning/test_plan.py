@@ -25,6 +25,7 @@ from magicid.video_models.base import Flops
 cli = CliRunner()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", list(video_models.known()))
 def test_counted_operations_are_those_of_the_real_transformer(kind: str) -> None:
     """Full width and a real clip with one block of each kind; fake tensors have shapes and no values."""
