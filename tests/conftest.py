@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gc
+
 import pytest
 from hypothesis import settings
 
@@ -12,6 +14,22 @@ pytest_plugins = ["tests.timing"]
 
 # The simulated GPU needs a C++ compiler and changes torch for the whole process, so it is collected only by name.
 collect_ignore = ["simulated_gpu"]
+
+
+def pytest_collection() -> None:
+    """Pause the garbage collector, which would scan the objects of torch and the other libraries many times."""
+    gc.disable()
+
+
+def pytest_collection_finish() -> None:
+    """Exclude the imported libraries from later collections, each of which would otherwise take up to a second."""
+    gc.freeze()
+    gc.enable()
+
+
+def pytest_unconfigure() -> None:
+    gc.unfreeze()  # Otherwise Triton reports its frozen objects as leaks.
+    gc.enable()
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

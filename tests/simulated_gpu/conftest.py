@@ -22,7 +22,7 @@ UNSUPPORTED = {
     "[flex]": "FlexAttention does not support the simulated GPU",
     "test_a_process_group": "the test's child process has no simulated GPU",
 }
-"""Parts of test names, with the reason for skipping them. `make test` runs these tests on the CPU."""
+"""Parts of test names, with the reason for skipping them. The other test targets run them on the CPU."""
 
 
 @pytest.hookimpl(tryfirst=True)  # The markers must be there before `-m` selects tests.
