@@ -12,7 +12,8 @@ from tests.serve.endpoint import Endpoint, Server
 
 def as_tenant(server: Server, endpoint: Endpoint, name: str) -> httpx.Client:
     headers = {"Authorization": f"Bearer {endpoint.keys[name]}"}
-    return httpx.Client(base_url=server.address, headers=headers, trust_env=False, timeout=20)
+    # The server speaks plain HTTP. With `verify`, every client would still load all root certificates.
+    return httpx.Client(base_url=server.address, headers=headers, trust_env=False, timeout=20, verify=False)
 
 
 def error_of(response: httpx.Response, status: int) -> dict[str, Any]:

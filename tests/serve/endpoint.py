@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import functools
 import io
@@ -15,6 +16,7 @@ import numpy as np
 import torch
 import uvicorn
 from PIL import Image
+from starlette.routing import BaseRoute
 from starlette.types import ASGIApp
 
 from magicid import adapters, recipe, storage
@@ -26,7 +28,6 @@ from magicid.schema import Identity
 from serve.api import Parts, create_api
 from serve.api.links import Links
 from serve.catalog import Catalog
-from serve.database import Database
 from serve.enrolment.photo_check import InProcessPhotoChecks, PhotoChecks
 from serve.parts import open_signer
 from serve.readiness import EngineStatus, ReadinessChecks
@@ -38,10 +39,12 @@ from serve.records.jobs import JobStore
 from serve.records.tenants import TenantStore
 from serve.schema import GenerationResult, Job
 from serve.settings import ServeSettings
+from tests.serve.job_records import migrated_database
 
 BASE = "face-world"
 BASE_SHA256 = "b" * 64
 FRAMES, SIDE, FPS = 13, 48, 8
+_ROUTES: dict[int, BaseRoute] = {}  # The first app's routes by position, which all later apps share.
 
 
 def publish(run: str, identity_id: str, owner: str, value: float = 1.0) -> AdapterRef:
@@ -62,6 +65,7 @@ def store_identity(run: str, name: str, photos: Iterable[np.ndarray] = ()) -> No
     Run(run).write(identity_uri(name), [Identity(name, "team-a", uris)], Identity)
 
 
+@functools.cache
 def colour_clip(seed: int) -> bytes:
     """Return an MP4 clip of moving colours that depends on the seed."""
     x, y, t = np.meshgrid(np.arange(SIDE), np.arange(SIDE), np.arange(FRAMES), indexing="xy")
@@ -83,8 +87,7 @@ class Endpoint:
             {"recipe": BASE, "adapters": self.run, "data": str(folder / "data"), **values}
         )
         self.ada, self.bruno = publish(self.run, "ada", "team-a"), publish(self.run, "bruno", "team-b")
-        self.database = Database(self.settings.database_url)
-        self.database.migrate()
+        self.database = migrated_database(self.settings.database_url)
         self.jobs = JobStore(
             self.database,
             lease_s=self.settings.lease_s,
@@ -117,6 +120,8 @@ class Endpoint:
             photo_checks=self.photo_checks,
         )
         self.app = create_api(self.settings, self.parts)
+        # FastAPI prepares each route at its first request, which is slower than most tests. Routes hold no state.
+        self.app.routes[:] = [_ROUTES.setdefault(position, route) for position, route in enumerate(self.app.routes)]
 
     def file(self, job: Job) -> str:
         """Return the path of a finished job's video."""
@@ -132,7 +137,7 @@ class Endpoint:
         """Write a clip for a claimed job and complete it."""
         uri = f"{job.id[-2:]}/{job.id}-{job.fence}.mp4"
         claim = Claim(BASE, BASE_SHA256, job.target.version, "2030-01-01T00:00:00+00:00")
-        video = sign(colour_clip(job.request.seed), claim, self.signer)
+        video = sign(colour_clip(job.request.seed % 6), claim, self.signer)
         digest = storage.write_bytes(storage.join(self.settings.clips_location, uri), video)
         assert self.jobs.complete(job.id, job.fence, video_uri=uri, video_sha256=digest, made=made)
         return self.jobs.get(job.id, None)
@@ -158,20 +163,35 @@ class Endpoint:
 
 
 class Server(uvicorn.Server):
-    """A context manager that runs uvicorn in a thread and serves at `address`."""
+    """A context manager that runs uvicorn in a thread and serves at `address`.
+
+    It replaces uvicorn's main loop and shutdown, whose sleeps would add up to 0.2 s to every test.
+    """
 
     def __init__(self, app: ASGIApp) -> None:
-        super().__init__(uvicorn.Config(app, log_level="critical", lifespan="off", timeout_graceful_shutdown=1))
+        super().__init__(uvicorn.Config(app, log_level="critical", lifespan="off"))
         self._up = threading.Event()
+        self._leaving = asyncio.Event()
         self._socket = socket.create_server(("127.0.0.1", 0))
         self.port: int = self._socket.getsockname()[1]
         self.address = f"http://127.0.0.1:{self.port}"
         self._thread = threading.Thread(target=self.run, kwargs={"sockets": [self._socket]})
 
-    async def startup(self, sockets: list[socket.socket] | None = None) -> None:
-        """Start the server and signal that it accepts connections."""
-        await super().startup(sockets)
+    async def main_loop(self) -> None:
+        """Signal that the server accepts connections, and serve until the context is left."""
+        await self.on_tick(0)  # This sets the default response headers.
+        self._loop = asyncio.get_running_loop()
         self._up.set()
+        await self._leaving.wait()
+
+    async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
+        """Close the connections, and give running requests a second to finish."""
+        for server in self.servers:
+            server.close()
+        for connection in list(self.server_state.connections):
+            connection.shutdown()
+        if self.server_state.tasks:
+            await asyncio.wait(self.server_state.tasks, timeout=1)
 
     def __enter__(self) -> Server:
         self._thread.start()
@@ -179,6 +199,6 @@ class Server(uvicorn.Server):
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.should_exit = True
+        self._loop.call_soon_threadsafe(self._leaving.set)
         self._thread.join()
         self._socket.close()

@@ -1,11 +1,15 @@
-"""Helpers for tests of the job store: a sample request, a fake clock, and functions to create and claim a job."""
+"""Helpers for tests of the job store: a database, a sample request, a fake clock, and functions to create a job."""
 
 from __future__ import annotations
 
+import functools
 import os
+import tempfile
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
+
+import sqlalchemy as sa
 
 from serve.database import Database
 from serve.records.jobs import JobStore
@@ -23,6 +27,26 @@ class Clock:
 
     def __call__(self) -> float:
         return self.now
+
+
+def migrated_database(url: str) -> Database:
+    """Open a database with all tables. A new SQLite file is a copy of a template, and does not wait for the disk."""
+    database = Database(url)
+    if database.file is None or database.file.exists():
+        database.migrate()
+    else:
+        database.file.write_bytes(_migrated_sqlite())
+        sa.event.listen(database.engine, "connect", lambda sqlite, _: sqlite.execute("pragma synchronous = off"))
+    return database
+
+
+@functools.cache
+def _migrated_sqlite() -> bytes:
+    with tempfile.TemporaryDirectory() as folder:
+        template = Database(f"sqlite:///{folder}/records.sqlite")
+        template.migrate()
+        template.close()
+        return template.file.read_bytes()
 
 
 def open_store(database: Database, clock: Callable[[], float] | None = None, *, max_queued: int = 1000) -> JobStore:

@@ -17,6 +17,7 @@ import psycopg
 import pytest
 
 from serve.database import Database
+from tests.serve.job_records import migrated_database
 
 _OPTIONS = "-c listen_addresses= -c fsync=off -c max_connections=200"
 
@@ -68,31 +69,44 @@ def postgres_server() -> Iterator[str]:
 
 
 @pytest.fixture(scope="session")
-def make_postgres(postgres_server: str) -> Callable[[], str]:
-    """Return a function that creates an empty database and returns its SQLAlchemy URL."""
+def make_postgres(postgres_server: str) -> Callable[..., str]:
+    """Return a function that creates an empty database, or a copy of `template`, and returns its SQLAlchemy URL."""
 
-    def create_database() -> str:
+    def create_database(template: str = "template1") -> str:
         name = f"test_{uuid.uuid4().hex}"
         with psycopg.connect(postgres_server, autocommit=True) as connection:
-            connection.execute(f"create database {name}".encode())
+            connection.execute(f"create database {name} template {template} strategy file_copy".encode())
         host = psycopg.conninfo.conninfo_to_dict(postgres_server)["host"]
         return f"postgresql+psycopg://postgres@/{name}?host={host}"
 
     return create_database
 
 
+@pytest.fixture(scope="session")
+def postgres_template(make_postgres: Callable[..., str]) -> str:
+    """Return the name of a migrated database, which is quicker to copy than to migrate."""
+    template = migrated_database(make_postgres())
+    template.close()
+    return template.engine.url.database
+
+
 @pytest.fixture(params=["sqlite", "postgresql"])
 def database_url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
-    """Return the URL of an empty database, once for SQLite and once for PostgreSQL."""
+    """Return the URL of a new database, once for SQLite and once for PostgreSQL.
+
+    The database is empty, unless the test also uses the fixture `database`.
+    """
     if request.param == "sqlite":
         return f"sqlite:///{tmp_path / 'records.sqlite'}"
-    return request.getfixturevalue("make_postgres")()
+    create_database = request.getfixturevalue("make_postgres")
+    if "database" in request.fixturenames:
+        return create_database(request.getfixturevalue("postgres_template"))
+    return create_database()
 
 
 @pytest.fixture
 def database(database_url: str) -> Iterator[Database]:
     """Yield a migrated database, once for SQLite and once for PostgreSQL."""
-    database = Database(database_url)
-    database.migrate()
+    database = migrated_database(database_url)
     yield database
     database.close()

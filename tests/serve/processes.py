@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 # The fork server imports these modules once, because each process would need seconds for them.
 IMPORTS = ["tests.serve.test_database", "tests.serve.test_jobs", "tests.serve.test_tenants"]
+IMPORTS += ["psycopg", "sqlalchemy.dialects.postgresql", "sqlalchemy.dialects.sqlite"]
 
 
 def in_processes(count: int, function: Callable[..., None], *arguments: object) -> None:
