@@ -8,9 +8,18 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 import pytest
-from playwright.sync_api import Browser, Page, sync_playwright
+from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 BROWSERS = ("chromium", "chromium-browser", "google-chrome", "chrome")
+DISABLED_FEATURES = [
+    # Chromium draws its address bar as web pages and starts a spare renderer, which costs each test a second.
+    "InitialWebUI", "PreloadTopChromeWebUI", "SpareRendererForSitePerProcess", "WebUIOmniboxAimPopup",
+    "WebUIOmniboxFullPopup", "WebUIOmniboxPopup",
+    # This list replaces Playwright's own, so it repeats the entries that prevent outside requests and flaky tests.
+    "AimEnabled", "AvoidCorsURLLoaderRestartOnRedirect", "AvoidUnnecessaryBeforeUnloadCheckSync",
+    "DestroyProfileOnBrowserClose", "HttpsFirstBalancedModeAutoEnable", "HttpsUpgrades", "LensOverlay", "MediaRouter",
+    "NetworkTimeServiceQuerying", "OptimizationHints", "PaintHolding", "PreconnectToSearch",
+]  # fmt: skip
 ARGUMENTS = [
     "--no-sandbox",
     "--disable-gpu",
@@ -19,7 +28,16 @@ ARGUMENTS = [
     "--disable-background-networking",
     "--disable-component-update",
     "--disable-sync",
+    f"--disable-features={','.join(DISABLED_FEATURES)}",
+    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost",
 ]
+# The page's short timers run five times as fast. Its idle polls stay slow, so that they hide no missing refresh.
+QUICK_TIMERS = """{
+    const realTimeout = setTimeout;
+    window.setTimeout = (call, ms) => realTimeout(call, ms <= 1000 ? ms / 5 : ms);
+}"""
+
+expect.set_options(timeout=30_000)  # In milliseconds. A busy machine can delay the browser.
 
 
 @pytest.fixture(scope="module")
@@ -35,9 +53,11 @@ def browser() -> Iterator[Browser]:
 
 
 @contextmanager
-def open_page(browser: Browser, address: str) -> Iterator[Page]:
+def open_page(browser: Browser, address: str, *, quick_timers: bool = False) -> Iterator[Page]:
     """Open the page, signed out. A script error, CSP violation or external request fails the test."""
-    context = browser.new_context(viewport={"width": 1280, "height": 900})
+    context = browser.new_context(viewport={"width": 1280, "height": 900}, reduced_motion="reduce")
+    if quick_timers:
+        context.add_init_script(QUICK_TIMERS)
     opened = context.new_page()
     problems: list[str] = []
     opened.on("pageerror", lambda error: problems.append(str(error)))

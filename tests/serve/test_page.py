@@ -28,7 +28,7 @@ __all__ = ["browser"]
 
 @pytest.fixture
 def page(browser: Browser, server: Server) -> Iterator[Page]:
-    with open_page(browser, server.address) as opened:
+    with open_page(browser, server.address, quick_timers=True) as opened:
         yield opened
 
 
@@ -228,7 +228,7 @@ def test_fast_quality_is_selected_shown_and_restored(browser: Browser, tmp_path:
     settings = with_fast(recipe.load(BASE), tmp_path / "lora")
     (tmp_path / "recipe.toml").write_text(settings.to_toml())
     endpoint = Endpoint(tmp_path, recipe=str(tmp_path / "recipe.toml"), base=BASE)
-    with Server(endpoint.app) as server, open_page(browser, server.address) as page:
+    with Server(endpoint.app) as server, open_page(browser, server.address, quick_timers=True) as page:
         sign_in(page, endpoint.keys["team-a"])
         quality, steps = page.get_by_label("Quality"), page.get_by_label("Steps")
         expect(quality).to_have_value("standard")
@@ -337,26 +337,22 @@ def test_many_people_can_be_searched(endpoint: Endpoint, page: Page) -> None:
     expect(page.locator(".card")).to_contain_text("person-7")
 
 
-def test_page_reports_that_the_endpoint_and_model_are_starting(endpoint: Endpoint, page: Page) -> None:
+def test_page_reports_the_start_of_the_endpoint_and_why_videos_are_delayed(endpoint: Endpoint, page: Page) -> None:
     error = {"error": {"message": "starting", "type": "server_error", "param": None, "code": "starting"}}
     starting = {"status": 503, "json": error, "headers": {"Retry-After": "1"}}
-    page.route(re.compile(".*/v1/models$"), lambda route: route.fulfill(**starting), times=1)
-    page.route(re.compile(".*/readyz$"), lambda route: route.fulfill(**starting), times=2)
+    for path in ("**/v1/models", "**/readyz"):
+        page.route(path, lambda route: route.fulfill(**starting))
     sign_in(page, endpoint.keys["team-a"])
     expect(page.locator("#load")).to_have_text("The endpoint is starting. This page will continue automatically.")
     screenshot(page, "starting")
+    page.unroute("**/v1/models")
     page.get_by_label("Prompt", exact=True).fill("a person nods")
     page.get_by_role("button", name="Generate video").click()
     expect(page.locator("#screen")).to_have_text("The model is not loaded yet. Generation starts as soon as it is.")
     screenshot(page, "loading")
+    page.unroute("**/readyz")
     expect(page.locator("#screen")).to_have_text("")
-
-
-def test_page_reports_why_videos_are_delayed(endpoint: Endpoint, page: Page) -> None:
     endpoint.engine = EngineStatus(0, MACHINE, "no node has a GPU")
-    sign_in(page, endpoint.keys["team-a"])
-    page.get_by_label("Prompt", exact=True).fill("a person nods")
-    page.get_by_role("button", name="Generate video").click()
     expect(page.locator("#screen")).to_contain_text("Videos are delayed: " + FAILURE_DESCRIPTIONS[MACHINE])
     screenshot(page, "trouble")
 

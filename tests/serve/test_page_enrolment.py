@@ -29,7 +29,7 @@ def bench(tmp_path: Path) -> Bench:
 
 @pytest.fixture
 def page(browser: Browser, bench: Bench) -> Iterator[Page]:
-    with Server(bench.endpoint.app) as server, open_page(browser, server.address) as opened:
+    with Server(bench.endpoint.app) as server, open_page(browser, server.address, quick_timers=True) as opened:
         opened.on("dialog", lambda dialog: dialog.accept())
         yield opened
 
@@ -106,10 +106,14 @@ def test_a_person_is_created_and_each_photo_gets_its_feedback(bench: Bench, page
 def test_an_upload_is_retried_and_a_lasting_failure_is_shown(bench: Bench, page: Page) -> None:
     bench.create(bench.a, photos=0)
     open_people(page, bench.endpoint.keys["team-a"])
-    page.route("**/photos/once.jpg", lambda route: route.abort(), times=1)
+    held = []
+    page.route("**/photos/once.jpg", lambda route: held.append(route), times=1)
     page.route("**/photos/always.jpg", lambda route: route.fulfill(status=413, body="<h1>from a gateway</h1>"))
     drop(page, [("once.jpg", "one"), ("always.jpg", "two")])
     expect(page.locator("#photos .tag")).to_have_text(["Checking", "Waiting"])
+    while not held:
+        page.wait_for_timeout(10)
+    held[0].abort()
     expect(page.locator("#photos .tag")).to_have_text(["Accepted", "Not uploaded"])
     expect(page.locator("#photos .feedback")).to_have_text("The endpoint returned HTTP 413.")
     screenshot(page, "people-not-uploaded")

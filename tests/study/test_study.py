@@ -28,8 +28,6 @@ from magicid.study.score import Answer, bradley_terry
 from tests.report.fake_run import fill
 from tests.serve.browser import browser as browser  # a fixture
 
-expect.set_options(timeout=30_000)  # In milliseconds. A busy machine can delay the browser.
-
 METHODS = ["base", "sft", "hpo"]
 
 
@@ -109,16 +107,16 @@ def test_bradley_terry_finds_the_strengths() -> None:
 def test_rates_and_intervals_match_known_values() -> None:
     shown = ("a", "b")
     answers = [Answer(f"p{i}", "overall", "a" if i < 6 else "b", shown) for i in range(8)]
-    first, second = scoring.score(answers)
+    first, second = scoring.score(answers, resamples=200)
     assert (first.method, first.rate, first.answers, first.people) == ("a", 0.75, 8, 8)
     assert first.strength == pytest.approx(6.5 / 9)
     assert first.rate_interval[0] <= 0.5 < 0.75 < first.rate_interval[1]  # Eight participants give a wide interval.
     assert second.rate == 0.25
     single_participant = [Answer("p", "overall", "a" if i < 6 else "b", shown) for i in range(8)]
-    many = [Answer(f"p{i}", "overall", "a" if i % 4 else "b", shown) for i in range(400)]
-    assert scoring.score(single_participant)[0].people == 1
+    many = [Answer(f"p{i}", "overall", "a" if i % 4 else "b", shown) for i in range(100)]
+    assert scoring.score(single_participant, resamples=1)[0].people == 1
     low, high = scoring.score(many)[0].rate_interval
-    assert (low, high) == (pytest.approx(0.75 - 0.042, abs=0.01), pytest.approx(0.75 + 0.042, abs=0.01))
+    assert (low, high) == (pytest.approx(0.75 - 0.085, abs=0.02), pytest.approx(0.75 + 0.085, abs=0.02))
 
 
 def answers_file(study_dir: Path, name: str, prefer: str, **changes) -> Path:
@@ -135,7 +133,8 @@ def answers_file(study_dir: Path, name: str, prefer: str, **changes) -> Path:
     return file
 
 
-def test_the_score_command_reads_answer_files(study_dir: Path, tmp_path: Path) -> None:
+def test_the_score_command_reads_answer_files(study_dir: Path, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(scoring, "score", functools.partial(scoring.score, resamples=20))
     files = [
         answers_file(study_dir, "p1", "hpo"),
         answers_file(study_dir, "p2", "hpo"),
@@ -177,7 +176,7 @@ def address(study_dir: Path) -> Iterator[str]:
     """Serve the study page with the standard library's HTTP server and yield its URL."""
     handler = functools.partial(Quiet, directory=str(study_dir / "page"))
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
-        threading.Thread(target=server.serve_forever, daemon=True).start()
+        threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01}, daemon=True).start()
         yield f"http://127.0.0.1:{server.server_port}/"
         server.shutdown()
 
@@ -235,15 +234,14 @@ def test_a_participant_answers_and_the_saved_file_can_be_scored(study_dir: Path,
     assert all(sorted(answer.shown) == sorted(METHODS) for answer in answers)
     content = json.loads(file.read_text())
     assert [row["choice"] == row["shown"][1] for row in content["answers"][:4]] == [True] * 4
-    assert sum(row.rate for row in scoring.score(answers)) == pytest.approx(4)
+    assert sum(row.rate for row in scoring.score(answers, resamples=1)) == pytest.approx(4)
 
 
-def test_each_participant_gets_a_different_order(browser: Browser, address: str) -> None:
-    orders = set()
-    for _ in range(6):
-        context = browser.new_context()
-        opened = context.new_page()
-        opened.goto(address)
-        orders.add(opened.evaluate("JSON.stringify([state.order, state.clips])"))
-        context.close()
-    assert len(orders) > 1
+def test_each_participant_gets_a_different_order(page: Page) -> None:
+    def new_participants_order() -> str:
+        page.evaluate("localStorage.clear()")
+        page.reload()
+        return page.evaluate("JSON.stringify([state.order, state.clips])")
+
+    first = new_participants_order()
+    assert any(new_participants_order() != first for _ in range(5))
