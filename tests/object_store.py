@@ -43,14 +43,15 @@ def s3_server(log: Path) -> Iterator[dict[str, str]]:
         )
     try:
         end = time.monotonic() + 60
-        while True:
-            assert server.poll() is None, log.read_text()[-2000:]
-            assert time.monotonic() < end, "the S3 server does not answer"
-            try:
-                httpx.put(f"{url}/{BUCKET}", timeout=5).raise_for_status()
-                break
-            except httpx.TransportError:
-                time.sleep(0.2)
+        with httpx.Client(timeout=60) as client:
+            while True:
+                assert server.poll() is None, log.read_text()[-2000:]
+                assert time.monotonic() < end, "the S3 server does not answer"
+                try:
+                    client.put(f"{url}/{BUCKET}").raise_for_status()
+                    break
+                except httpx.TransportError:
+                    time.sleep(0.05)
         yield environment
     finally:
         os.killpg(server.pid, signal.SIGKILL)

@@ -279,7 +279,7 @@ def test_an_outage_is_distinguished_from_a_bad_file(tmp_path: Path, monkeypatch:
 
 def test_a_web_server_s_status_is_reported() -> None:
     with ThreadingHTTPServer(("127.0.0.1", 0), BaseHTTPRequestHandler) as server:  # it implements neither GET nor HEAD
-        Thread(target=server.serve_forever, daemon=True).start()
+        Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01}, daemon=True).start()
         address = f"http://127.0.0.1:{server.server_port}/1.png"
         with pytest.raises(StorageError, match=rf"^cannot read {address}: 501 Unsupported method"):
             storage.file_size(f"{address}?X-Amz-Signature=5ec2e7")

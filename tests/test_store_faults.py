@@ -8,9 +8,9 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
-import fsspec
 import pytest
 
 from magicid import storage
@@ -32,15 +32,22 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]
         yield environment
 
 
-@pytest.fixture
-def proxy(server: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> Iterator[FaultProxy]:
+@pytest.fixture(scope="module")
+def shared_proxy(server: dict[str, str]) -> Iterator[FaultProxy]:
     """The server behind a proxy; botocore's retries are off, so that magicid's are visible."""
-    monkeypatch.setattr(storage.connection, "_PAUSE_S", 0.05)
-    with fault_proxy(server["AWS_ENDPOINT_URL"]) as proxy:
+    with pytest.MonkeyPatch.context() as patch, fault_proxy(server["AWS_ENDPOINT_URL"]) as proxy:
+        patch.setattr(storage.connection, "_PAUSE_S", 0.001)
         for name, value in {**server, "AWS_ENDPOINT_URL": proxy.url, "AWS_MAX_ATTEMPTS": "1"}.items():
-            monkeypatch.setenv(name, value)
+            patch.setenv(name, value)
         with forgotten("s3"):
             yield proxy
+
+
+@pytest.fixture
+def proxy(shared_proxy: FaultProxy) -> FaultProxy:
+    """The proxy without an earlier test's faults. Its address stays, because a new S3 client is slow to create."""
+    shared_proxy.first(0, None)
+    return shared_proxy
 
 
 PASSING = [refusal(503, "SlowDown"), refusal(500, "InternalError"), RESET, LOSE]
@@ -88,8 +95,7 @@ LASTING = [
 def test_a_permanent_error_is_raised_at_once_with_advice(
     proxy: FaultProxy, fault: tuple[int, str], action: str
 ) -> None:
-    proxy.first(0, None)
-    fsspec.filesystem("s3").pipe_file(f"{BUCKET}/lasting", b"x")
+    storage.write_bytes(f"{URL}/lasting", b"x")
     for method, call in (
         ("PUT", lambda: storage.write_bytes(f"{URL}/lasting", b"x")),
         ("PUT", lambda: storage.create_bytes(f"{URL}/lasting", b"x")),
@@ -130,28 +136,35 @@ def test_a_create_whose_response_was_lost_still_succeeds(proxy: FaultProxy) -> N
     assert storage.create_bytes(f"{URL}/lease/2", b"me") is True
 
 
-def uploads() -> list[str]:
+def uploads(prefix: str) -> list[str]:
     """Multipart uploads that were started and neither completed nor aborted."""
-    fs = fsspec.filesystem("s3")
-    return [upload["Key"] for upload in fs.call_s3("list_multipart_uploads", Bucket=BUCKET).get("Uploads", [])]
+    fs, _ = storage.open_fs(URL)
+    listing = fs.call_s3("list_multipart_uploads", Bucket=BUCKET, Prefix=prefix)
+    return [upload["Key"] for upload in listing.get("Uploads", [])]
 
 
-LARGE = 101 << 20  # s3fs writes in parts from 100 MiB
+PART = 5 << 20  # This is the smallest part that S3 accepts. The default of s3fs is ten times as large.
+LARGE = 2 * PART  # s3fs writes an object in parts from this size.
 
 
-def test_a_multipart_upload_with_a_rejected_part_is_aborted(proxy: FaultProxy) -> None:
+def test_a_multipart_upload_with_a_rejected_part_is_aborted(proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch) -> None:
+    fs, _ = storage.open_fs(URL)  # fsspec caches it, so later calls get this instance
+    monkeypatch.setattr(fs, "pipe_file", partial(fs.pipe_file, chunksize=PART))
     storage.write_bytes(f"{URL}/large", b"old")
     proxy.first(1000, refusal(403, "AccessDenied"), "PUT", "partNumber=2")
     with pytest.raises(StorageError, match="let these credentials"):
         storage.write_bytes(f"{URL}/large", bytes(LARGE))
     proxy.first(0, None)
     assert storage.read_bytes(f"{URL}/large") == b"old"
-    assert uploads() == []
+    assert uploads("large") == []
 
 
 def test_a_writer_killed_within_a_large_object_leaves_no_half_of_it(proxy: FaultProxy) -> None:
     proxy.first(1000, RESET, "PUT", "partNumber=2")
-    script = f"from magicid import storage; storage.write_bytes('{URL}/killed', bytes({LARGE}))"
+    script = (
+        f"from functools import partial; from magicid import storage; fs, _ = storage.open_fs('{URL}');"
+        f"fs.pipe_file = partial(fs.pipe_file, chunksize={PART}); storage.write_bytes('{URL}/killed', bytes({LARGE}))"
+    )
     writer = subprocess.Popen([sys.executable, "-c", script], cwd=ROOT, stderr=subprocess.DEVNULL)
     try:
         end = time.monotonic() + 60
@@ -165,4 +178,4 @@ def test_a_writer_killed_within_a_large_object_leaves_no_half_of_it(proxy: Fault
     proxy.first(0, None)
     assert not storage.exists(f"{URL}/killed")
     assert storage.list_files(f"{URL}/killed") == []
-    assert uploads() == ["killed"]  # its parts cost money until a lifecycle rule of the bucket ends them
+    assert uploads("killed") == ["killed"]  # its parts cost money until a lifecycle rule of the bucket ends them
