@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 from collections.abc import Iterator
 from pathlib import Path
@@ -21,8 +22,13 @@ def documents(*names: str) -> list[Manifest]:
         file for folder in ("kuberay", "kueue", "monitoring") for file in (CLUSTER / folder).glob("*.yaml")
         if file.name != "job-patch.yaml"
     )  # fmt: skip
-    loaded = [item for file in files for item in yaml.safe_load_all(file.read_text())]
-    return [json.loads(json.dumps(item)) for item in loaded]  # copies the objects that YAML aliases share
+    return [item for file in files for item in json.loads(_as_json(file))]
+
+
+@functools.cache
+def _as_json(file: Path) -> str:
+    """Parse a YAML file once. Callers get their own copies from the JSON text, also of objects that aliases share."""
+    return json.dumps(list(yaml.safe_load_all(file.read_text())))
 
 
 def document(name: str) -> Manifest:

@@ -43,9 +43,14 @@ def _validator(api_version: str, kind: str) -> Draft202012Validator:
         group, _, version = api_version.rpartition("/")
         name = "-".join(part for part in (kind.lower(), group.split(".")[0], version) if part)
         schema = _kubernetes(f"{name}.json")
+    return Draft202012Validator(schema, registry=_definitions())
+
+
+@functools.cache
+def _definitions() -> Registry[Any]:
     definitions = Resource.from_contents(_kubernetes("_definitions.json"), default_specification=DRAFT202012)
-    registry: Registry[Any] = Registry().with_resource("/api/_definitions.json", definitions).crawl()
-    return Draft202012Validator(schema, registry=definitions @ registry)
+    registry: Registry[Any] = Registry().with_resource("/api/_definitions.json", definitions)
+    return (definitions @ registry).crawl()
 
 
 def _kubernetes(name: str) -> dict[str, Any]:

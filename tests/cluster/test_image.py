@@ -9,6 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from packaging.version import Version
 
 import magicid
@@ -104,6 +105,7 @@ def test_copied_paths_exist_and_are_not_ignored() -> None:
 # Installation
 
 
+@pytest.mark.slow
 def test_copied_files_install_a_complete_package(tmp_path: Path) -> None:
     """Run the Dockerfile's install step on only the copied files, and check that no data file is missing."""
     source, target = tmp_path / "src", tmp_path / "code"

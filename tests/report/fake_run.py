@@ -13,6 +13,7 @@ import math
 import sys
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pyarrow as pa
@@ -56,6 +57,7 @@ MOVES = {"base": 7.0, "sft": 1.0, "hpo": 4.0}
 PAIRS = {"selection.static_pairs": 20, "selection.dynamic_pairs": 40, "selection.motion_tolerance": 4}
 
 
+@mock.patch("os.fsync", mock.Mock())  # Waiting for the disk after each small file would take most of the time.
 def fill(location: str, names: tuple[str, ...] = ("ada", "bruno"), *, takes: int = 7, pairs: bool = True) -> Run:
     """Write a finished run with the given people, without report.html, and return it."""
     run, rng = Run(location), np.random.default_rng(3)
@@ -96,12 +98,20 @@ def fill(location: str, names: tuple[str, ...] = ("ada", "bruno"), *, takes: int
     return run
 
 
+@functools.cache
 def _photo(name: str) -> NDArray[np.uint8]:
     path = next(iter(sorted((PHOTOS / name).glob("*.png"))), None) if (PHOTOS / name).is_dir() else None
     if path is None:
         return np.full((64, 64, 3), 128, np.uint8)
     with Image.open(path) as image:
         return np.asarray(image.convert("RGB"))
+
+
+@functools.cache
+def _png(name: str, degrees: int) -> bytes:
+    buffer = io.BytesIO()
+    Image.fromarray(_photo(name)).rotate(degrees).save(buffer, "PNG")
+    return buffer.getvalue()
 
 
 @functools.cache
@@ -119,10 +129,8 @@ def _moving(name: str, amount: float) -> NDArray[np.uint8]:
 def _identity(run: Run, name: str, rng: np.random.Generator) -> Identity:
     photos = []
     for number in range(4):
-        buffer = io.BytesIO()
-        Image.fromarray(_photo(name)).rotate(3 * number).save(buffer, "PNG")
         photos.append(f"identities/{name}/photo-{number}.png")
-        storage.write_bytes(run.path(photos[-1]), buffer.getvalue())
+        storage.write_bytes(run.path(photos[-1]), _png(name, 3 * number))
     reference = _unit(rng.normal(size=16))
     return Identity(
         identity_id=name, owner="studio", photos=photos, consent="form-17", references=[reference.tolist()] * 2,
