@@ -328,10 +328,11 @@ class Lifecycle(RuleBasedStateMachine):
         assert not lost, lost
 
 
-def test_no_denied_person_is_trained_or_served_and_other_people_are_unchanged() -> None:
+@pytest.mark.parametrize("examples", [8, pytest.param(200, marks=pytest.mark.soak)])
+def test_no_denied_person_is_trained_or_served_and_other_people_are_unchanged(examples: int) -> None:
     run_state_machine_as_test(
         seed(0)(Lifecycle),
-        settings=settings(max_examples=40, stateful_step_count=25, suppress_health_check=list(HealthCheck)),
+        settings=settings(max_examples=examples, stateful_step_count=25, suppress_health_check=list(HealthCheck)),
     )
 
 

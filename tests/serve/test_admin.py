@@ -18,6 +18,12 @@ from serve.settings import ServeSettings
 from tests.serve.job_records import claim, make_job
 
 
+@pytest.fixture(autouse=True)
+def without_key_cache_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    """No API process runs here, so `remove` need not wait for its key cache to expire."""
+    monkeypatch.setattr(admin, "KEY_CACHE_S", 0)
+
+
 def test_a_tenant_is_added_used_granted_and_removed(tmp_path: Path) -> None:
     setting, run = f"data={tmp_path}", CliRunner().invoke
     added = run(app, ["add", "team-a", setting, "--weight", "2", "--max-open", "7"])

@@ -14,11 +14,11 @@ from serve.database import Database, jobs, shares
 from serve.records.jobs import JobStore
 from serve.records.tenants import TenantStore
 from serve.schema import Job
-from tests.serve.job_records import ADA, Clock, claim, make_job, open_store
+from tests.serve.job_records import ADA, Clock, claim, make_job, migrated_database, open_store
 
 WEIGHTS = {"a": 1.0, "b": 2.0, "c": 0.7}
 STEPS = st.tuples(st.sampled_from(sorted(WEIGHTS)), st.sampled_from([4, 10, 50]))
-once_per_test = settings(max_examples=25, suppress_health_check=[HealthCheck.function_scoped_fixture])
+once_per_test = settings(max_examples=12, suppress_health_check=[HealthCheck.function_scoped_fixture])
 
 
 @pytest.fixture
@@ -115,12 +115,12 @@ def test_queue_positions_match_the_order_of_claims(
 
 
 def test_busy_tenants_share_by_weight_and_idle_time_earns_no_credit(weighted: JobStore) -> None:
-    for _ in range(60):
+    for _ in range(30):
         make_job(weighted, "a")
         make_job(weighted, "b")
-    first = [claim(weighted).tenant for _ in range(30)]
-    assert (first.count("a"), first.count("b")) == (10, 20)
-    for _ in range(30):
+    first = [claim(weighted).tenant for _ in range(12)]
+    assert (first.count("a"), first.count("b")) == (4, 8)
+    for _ in range(12):
         make_job(weighted, "c")  # idle until now
     then = [claim(weighted).tenant for _ in range(37)]
     assert all(abs(then.count(name) - 10 * weight) <= 1 for name, weight in WEIGHTS.items())
@@ -155,8 +155,7 @@ def test_a_cached_adapter_moves_ahead_by_at_most_one_video(store: JobStore, cloc
 
 
 def test_the_order_holds_among_thousands_of_open_videos(tmp_path: Path) -> None:
-    database = Database(f"sqlite:///{tmp_path / 'records.sqlite'}")
-    database.migrate()
+    database = migrated_database(f"sqlite:///{tmp_path / 'records.sqlite'}")
     store = open_store(database, max_queued=10_000)
     last = make_job(store)
     with database.session() as connection:

@@ -14,14 +14,13 @@ from magicid import storage
 from magicid.errors import StorageError
 from serve import clips, dispatcher
 from serve.clips import clip_uri
-from serve.database import Database
 from serve.dispatcher import Dispatcher, target_concurrency
 from serve.readiness import CLIPS
 from serve.records.jobs import JobStore, NotFound
 from serve.records.queue_statistics import TenantQueue
 from serve.schema import IN_PROGRESS, QUEUED, Job
 from serve.settings import ServeSettings
-from tests.serve.job_records import Clock, make_job
+from tests.serve.job_records import Clock, make_job, migrated_database
 
 
 class Bench:
@@ -32,8 +31,7 @@ class Bench:
             {"data": str(folder), "max_batch": 4, "max_replicas": 3, **settings}
         )
         self.clock = Clock()
-        database = Database(self.settings.database_url)
-        database.migrate()
+        database = migrated_database(self.settings.database_url)
         self.jobs = JobStore(database, lease_s=30, max_attempts=3, retention_s=600, max_queued=1000, clock=self.clock)
         self.calls: list[asyncio.Future[None]] = []
         self.recorded_queues: list[list[TenantQueue]] = []

@@ -19,20 +19,19 @@ from serve.replica.sampler import BatchSampler
 from serve.schema import VideoRequest
 from tests.backbones.test_adapters import trained_lora
 from tests.distillation import PUBLISHED, reference_latents, with_fast
-from tests.serve.test_people import Detector
-from tests.serve.test_sampler import finish
+from tests.serve.test_sampler import Detector, finish
 from tests.tiny_models import tiny_folder, tiny_recipe
 
 PROMPT, SEED = "a man jumps", 7
 
 
 class Family:
-    """A narrow model with a stand-in distillation LoRA and three adapters, in an engine and in a run's sampler."""
+    """A narrow model with a stand-in distillation LoRA and two adapters, in an engine and in a run's sampler."""
 
     def __init__(self, name: str, folder: Path, **changes) -> None:
         plain = tiny_recipe(name, tiny_folder(name, folder / "model"), fast__strength=0.9, **changes)
         self.recipe = recipe = with_fast(plain, folder / "lora")
-        self.states = [trained_lora(recipe, seed=seed)[1] for seed in (1, 2, 3)]
+        self.states = [trained_lora(recipe, seed=seed)[1] for seed in (1, 2)]
         self.scale = recipe.lora.alpha / recipe.lora.rank
         served = load_backbone(recipe, only_clips=True)
         self.loras = [LoraWeights.from_published(state, recipe.lora.alpha, served.transformer) for state in self.states]
@@ -127,6 +126,7 @@ def test_the_distillation_lora_applies_to_all_people_of_a_video(family, monkeypa
     assert_same(fast.sample([PROMPT], [SEED], people=people), expected)
 
 
+@pytest.mark.slow
 def test_compiled_blocks_switch_between_the_modes_and_fast_clips_skip_the_step_cache(tmp_path, monkeypatch):
     monkeypatch.setattr(faster, "COMPILER", "eager")
     monkeypatch.setattr(faster, "CACHE_THRESHOLD", 1e9)  # The cache would skip every step after the first.

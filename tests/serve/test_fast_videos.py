@@ -154,6 +154,7 @@ def test_the_endpoint_says_that_it_ignores_the_step_cache(wan, tmp_path, caplog)
         assert ("backbone.cache has no effect in the endpoint" in caplog.text) == bool(cache)
 
 
+@pytest.mark.slow
 def test_a_real_replica_steers_and_verifies_fast_videos(tmp_path, start_replica):
     """The stand-in is weak and the schedule is the face world's own, so that the clip still shows a face."""
     schedule = {"fast.noise_levels": [1, 0.75, 0.5, 0.25], "fast.shift": 3, "fast.guidance_scale": 2.5}

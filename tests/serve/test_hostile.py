@@ -20,7 +20,6 @@ from schemathesis.specs.openapi.checks import (
 from serve.schema import Target, VideoRequest
 from tests.serve.endpoint import BASE, FPS, FRAMES, SIDE, Endpoint, Server
 
-EXAMPLES = 25  # for each operation
 OPERATIONS = [
     ("POST", "/v1/videos"),
     ("GET", "/v1/videos"),
@@ -89,14 +88,17 @@ def test_every_documented_operation_is_fuzzed(document: BaseSchema) -> None:
     assert {(operation.method.upper(), operation.path) for operation in operations} == set(OPERATIONS)
 
 
+@pytest.mark.parametrize("examples", [8, pytest.param(200, marks=pytest.mark.soak)])
 @pytest.mark.parametrize(("method", "path"), OPERATIONS)
-def test_no_request_makes_the_endpoint_fail(method: str, path: str, document: BaseSchema, endpoint: Endpoint) -> None:
+def test_no_request_makes_the_endpoint_fail(
+    method: str, path: str, examples: int, document: BaseSchema, endpoint: Endpoint
+) -> None:
     operation = document[path][method]
     headers = {"Authorization": f"Bearer {endpoint.keys['fuzz']}"}
     valid = operation.as_strategy(generation_mode=GenerationMode.POSITIVE)
     invalid = operation.as_strategy(generation_mode=GenerationMode.NEGATIVE)
 
-    @hypothesis.settings(max_examples=EXAMPLES, suppress_health_check=list(hypothesis.HealthCheck))
+    @hypothesis.settings(max_examples=examples, suppress_health_check=list(hypothesis.HealthCheck))
     @hypothesis.given(case=valid | invalid, use_real_video=st.booleans())
     def send(case: Case, use_real_video: bool) -> None:
         if use_real_video and "video_id" in case.path_parameters:  # a random id never names an existing video

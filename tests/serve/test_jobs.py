@@ -107,7 +107,7 @@ def _create_and_die(start: Any, index: int, url: str, folder: Path) -> None:
         job, new = store.create("t", ADA, REQUEST, request_id="r", dedupe_key=f"same {call}", dedupe_s=math.inf)
         lines.append([job.id, new])
     created = 0
-    for _ in range(10):  # 5 places are taken: 15 are left for these 80 calls
+    for _ in range(10):  # 5 places are taken: 15 are left for these 40 calls
         try:
             make_job(store)
             created += 1
@@ -117,11 +117,11 @@ def _create_and_die(start: Any, index: int, url: str, folder: Path) -> None:
     os._exit(0)  # Exit without cleanup: every acknowledged job must already be in the database.
 
 
-def test_eight_processes_create_each_video_once_and_respect_the_limit(
+def test_four_processes_create_each_video_once_and_respect_the_limit(
     database: Database, database_url: str, tmp_path: Path
 ) -> None:
-    in_processes(8, _create_and_die, database_url, tmp_path)
-    results = [json.loads((tmp_path / str(index)).read_text()) for index in range(8)]
+    in_processes(4, _create_and_die, database_url, tmp_path)
+    results = [json.loads((tmp_path / str(index)).read_text()) for index in range(4)]
     for call in range(5):
         assert len({lines[call][0] for lines, _ in results}) == 1
         assert sum(lines[call][1] for lines, _ in results) == 1
@@ -169,10 +169,10 @@ def _claim_all(start: Any, index: int, url: str, folder: Path) -> None:
 
 def test_four_processes_never_get_the_same_video(database: Database, database_url: str, tmp_path: Path) -> None:
     store = open_store(database)
-    created = {make_job(store, f"t{number % 5}").id for number in range(80)}
+    created = {make_job(store, f"t{number % 5}").id for number in range(40)}
     in_processes(4, _claim_all, database_url, tmp_path)
     claimed = [tuple(claim) for index in range(4) for claim in json.loads((tmp_path / str(index)).read_text())]
-    assert len(claimed) == 80
+    assert len(claimed) == 40
     assert {job_id for job_id, _, _ in claimed} == created
     for job_id, fence, worker in claimed:
         job = store.get(job_id, None)

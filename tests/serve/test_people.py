@@ -1,4 +1,4 @@
-"""Several people in one video: the API request, the stored job and the batch sampler."""
+"""Several people in one video: the API request and the stored job. `test_sampler.py` generates such videos."""
 
 from __future__ import annotations
 
@@ -7,30 +7,21 @@ from pathlib import Path
 from typing import Any
 
 import httpx
-import numpy as np
 import pytest
 import sqlalchemy as sa
-import torch
 
 from magicid import storage
-from magicid.backbones import faster, load_backbone, pipeline
-from magicid.backbones.people import PeopleNotFound
 from magicid.errors import BackboneError
 from magicid.models import locations
 from magicid.people.identities import Identity
 from magicid.runs.directory import Run, identity_uri
 from serve.database import Database, jobs
 from serve.records.jobs import JobStore
-from serve.replica.sampler import BatchSampler
 from serve.schema import IN_PROGRESS, PEOPLE_NOT_FOUND, QUEUED
 from tests.serve.calls import as_tenant, error_of, finished_job, post
 from tests.serve.endpoint import BASE, Endpoint, Server, publish
 from tests.serve.job_records import ADA, claim
 from tests.serve.job_records import REQUEST as RECORD
-from tests.serve.test_sampler import REQUEST, Model, finish, folders, hunyuan, model
-from tests.tiny_models import DEVICE, ROUNDING
-
-__all__ = ["folders", "hunyuan", "model"]
 
 
 @pytest.fixture
@@ -137,63 +128,3 @@ def test_a_replica_that_would_blend_the_people_claims_no_such_video(store: JobSt
     held = claim(store)
     assert held.request.people == 2
     assert store.complete(held.id, held.fence, video_uri="v", video_sha256="0")
-
-
-class Detector:
-    """A fake face detector that finds `count` faces side by side."""
-
-    def __init__(self, count: int) -> None:
-        self.count = count
-
-    def boxes(self, picture: np.ndarray) -> tuple[np.ndarray, None]:
-        height, width = picture.shape[:2]
-        middles = (np.arange(self.count) + 0.5) * width / max(1, self.count)
-        return np.array([[x - 8, height / 4, x + 8, height / 4 + 16, 0.9] for x in middles]).reshape(-1, 5), None
-
-
-def test_a_video_of_two_people_is_a_row_of_the_batch(model: Model, monkeypatch: pytest.MonkeyPatch) -> None:
-    detector = Detector(2)
-    monkeypatch.setattr(pipeline, "_face_detector", lambda folder, size, threshold: detector)
-    monkeypatch.setattr(pipeline, "resolve", Path)
-    both = replace(REQUEST, width=96, height=64, people=2, steps=4)
-    alone = replace(both, people=0, seed=3)
-    sampler = model.sampler()
-    sampler.admit("both", both, model.loras[0], model.loras[1])
-    sampler.admit("alone", alone, model.loras[2])
-    results = finish(sampler)
-    torch.testing.assert_close(results["alone"], model.alone(alone, model.loras[2]), atol=ROUNDING, rtol=0)
-    backbone, _ = model.plain(alone, None)
-    ranks = [len(next(iter(lora.tensors.values()))[0]) for lora in model.loras[:2]]
-    assert ranks == [2, 4]
-    expected = backbone.sample([both.prompt], [both.seed], people=model.states[:2])
-    torch.testing.assert_close(results["both"], expected, atol=ROUNDING, rtol=0)
-
-    detector.count = 1
-    sampler.admit("both", both, model.loras[0], model.loras[1])
-    sampler.admit("alone", alone, model.loras[2])
-    samples = {sample.key: sample for _ in range(4) for sample in sampler.step()}
-    assert isinstance(samples["both"].error, PeopleNotFound)
-    torch.testing.assert_close(samples["alone"].latents, results["alone"], atol=ROUNDING, rtol=0)
-
-    def too_large(latents: torch.Tensor) -> np.ndarray:
-        raise torch.OutOfMemoryError("tried to allocate too much")
-
-    monkeypatch.setattr(sampler._backbone, "decode", too_large)
-    sampler.admit("both", both, model.loras[0], model.loras[1])
-    (failed,) = [sample for _ in range(4) for sample in sampler.step()]
-    assert "video both does not fit into memory" in str(failed.error), "the replica survives"
-
-
-def test_a_compiled_model_gives_the_same_latents(hunyuan: Model, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pipeline, "_face_detector", lambda folder, size, threshold: Detector(2))
-    monkeypatch.setattr(pipeline, "resolve", Path)
-    monkeypatch.setattr(faster, "COMPILER", "eager")
-    both = replace(REQUEST, width=96, height=64, people=2, steps=3)
-    compiled = load_backbone(hunyuan.recipe.with_overrides({"backbone.compile": True}), device=DEVICE, only_clips=True)
-    results = []
-    for sampler in (hunyuan.sampler(), BatchSampler(compiled, max_batch=2)):
-        for request in (replace(both, people=0), both):
-            sampler.admit("one", request, *hunyuan.loras[:2])
-            results.append(finish(sampler)["one"])
-    for plain, actual in zip(results[:2], results[2:]):
-        torch.testing.assert_close(actual, plain, atol=ROUNDING, rtol=0)

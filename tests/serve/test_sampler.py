@@ -13,8 +13,9 @@ import torch
 from torch import Tensor
 
 from magicid.adapters import WEIGHTS_NAME, to_bytes
-from magicid.backbones import faster, load_backbone
+from magicid.backbones import faster, load_backbone, pipeline
 from magicid.backbones.mixed_lora import LoraWeights
+from magicid.backbones.people import PeopleNotFound
 from magicid.backbones.pipeline import PipelineBackbone
 from magicid.errors import AdapterError, BackboneError, GenerationError
 from serve.replica.sampler import BatchFull, BatchSampler, Sample
@@ -45,7 +46,8 @@ class Model:
     """A tiny backbone, and three adapters of ranks 2, 4 and 8 with their published tensors."""
 
     def __init__(self, name: str, folder: Path, changes: dict[str, Any]) -> None:
-        self.name, self.folder, self.changes = name, folder, changes
+        self.name = name
+        self.folder = folder
         self.recipe = tiny_recipe(name, folder, **changes)
         self.states = [trained_lora(self.recipe, seed=rank, rank=rank)[1] for rank in (2, 4, 8)]
         self.backbone = load_backbone(self.recipe, device=DEVICE)
@@ -53,24 +55,21 @@ class Model:
             LoraWeights.from_published(state, self.recipe.lora.alpha, self.backbone.transformer)
             for state in self.states
         ]
+        self._single = self.sampler(max_batch=1)
 
     def sampler(self, max_batch: int = 8) -> BatchSampler:
         return BatchSampler(load_backbone(self.recipe, device=DEVICE), max_batch=max_batch)
 
     def alone(self, request: VideoRequest, lora: LoraWeights | None) -> Tensor:
-        sampler = self.sampler(1)
-        sampler.admit("only", request, lora)
-        return finish(sampler)["only"]
+        self._single.admit("only", request, lora)
+        return finish(self._single)["only"]
 
     def plain(self, request: VideoRequest, state: dict[str, Tensor] | None) -> tuple[PipelineBackbone, Tensor]:
         """Generate the request with the plain backbone's `load_adapter` and `sample`; return it and the latents."""
-        numbers = {
-            f"sampling__{key}": getattr(request, key)
-            for key in ("frames", "height", "width", "steps", "guidance_scale")
-        }
+        numbers = {key: getattr(request, key) for key in ("frames", "height", "width", "steps", "guidance_scale")}
         if request.negative_prompt is not None:  # else the recipe's own
-            numbers["sampling__negative_prompt"] = request.negative_prompt
-        backbone = load_backbone(tiny_recipe(self.name, self.folder, **{**self.changes, **numbers}), device=DEVICE)
+            numbers["negative_prompt"] = request.negative_prompt
+        backbone = self.backbone.with_sampling(**numbers)
         if state is not None:
             state = {key: tensor * request.lora_scale if ".lora_B." in key else tensor for key, tensor in state.items()}
         backbone.load_adapter(state)
@@ -147,18 +146,19 @@ def test_a_steered_video_matches_the_pipeline_and_does_not_affect_others(model: 
 
 @pytest.mark.gpu
 def test_several_adapters_on_one_video_match_diffusers(model: Model, tmp_path: Path) -> None:
-    pipeline, sampling = plain_pipeline(model.recipe), model.recipe.sampling
+    reference = plain_pipeline(model.recipe)
+    sampling = model.recipe.sampling
     weights = {0: 0.7, 2: 1.3, 1: 0.0}  # number of the adapter -> its strength
     for number in weights:
         folder = tmp_path / str(number)
         folder.mkdir()
         rank = (2, 4, 8)[number]
         (folder / WEIGHTS_NAME).write_bytes(to_bytes(model.states[number], rank, model.recipe.lora.alpha))
-        pipeline.load_lora_weights(str(folder), adapter_name=f"lora {number}")
+        reference.load_lora_weights(str(folder), adapter_name=f"lora {number}")
         if len(model.backbone.model.experts) > 1:
             second = {"weight_name": WEIGHTS_NAME, "prefix": "transformer_2", "adapter_name": f"lora {number}"}
-            pipeline.transformer_2.load_lora_adapter(str(folder), **second)
-    pipeline.set_adapters([f"lora {number}" for number in weights], list(weights.values()))
+            reference.transformer_2.load_lora_adapter(str(folder), **second)
+    reference.set_adapters([f"lora {number}" for number in weights], list(weights.values()))
     numbers = {name: getattr(sampling, name) for name in ("frames", "height", "width", "fps", "steps")}
     requests = [
         VideoRequest(prompt, **numbers, guidance_scale=sampling.guidance_scale, seed=seed, lora_scale=weights[0])
@@ -172,7 +172,7 @@ def test_several_adapters_on_one_video_match_diffusers(model: Model, tmp_path: P
     sampler.step()
     sampler.admit("both later", requests[1], model.loras[first], *added)
     results = finish(sampler)
-    expected = plain_call(pipeline, model.recipe).to(DEVICE)
+    expected = plain_call(reference, model.recipe).to(DEVICE)
     torch.testing.assert_close(results["both"], expected[:1], atol=ROUNDING, rtol=0)
     torch.testing.assert_close(results["both later"], expected[1:], atol=ROUNDING, rtol=0)
     torch.testing.assert_close(results["one"], model.alone(requests[0], model.loras[first]), atol=ROUNDING, rtol=0)
@@ -180,6 +180,7 @@ def test_several_adapters_on_one_video_match_diffusers(model: Model, tmp_path: P
     assert (results["one"] - results["none"]).abs().max() > 1e-2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("blocks", [False, True])
 def test_switching_identities_does_not_recompile(hunyuan: Model, monkeypatch: pytest.MonkeyPatch, blocks: bool) -> None:
     """The `eager` backend traces and guards like every other backend, but needs no slow code generation."""
@@ -351,3 +352,67 @@ def test_prompt_embeddings_are_not_cached(hunyuan: Model) -> None:
     finish(sampler)
     assert sampler._backbone._texts == {}
     assert sampler._backbone.recipe == hunyuan.recipe
+
+
+# ---- several people ------------------------------------------------------------------------------------------------
+
+
+class Detector:
+    """A fake face detector that finds `count` faces side by side."""
+
+    def __init__(self, count: int) -> None:
+        self.count = count
+
+    def boxes(self, picture: np.ndarray) -> tuple[np.ndarray, None]:
+        height, width = picture.shape[:2]
+        middles = (np.arange(self.count) + 0.5) * width / max(1, self.count)
+        return np.array([[x - 8, height / 4, x + 8, height / 4 + 16, 0.9] for x in middles]).reshape(-1, 5), None
+
+
+def test_a_video_of_two_people_is_a_row_of_the_batch(model: Model, monkeypatch: pytest.MonkeyPatch) -> None:
+    detector = Detector(2)
+    monkeypatch.setattr(pipeline, "_face_detector", lambda folder, size, threshold: detector)
+    monkeypatch.setattr(pipeline, "resolve", Path)
+    both = replace(REQUEST, width=96, height=64, people=2, steps=4)
+    alone = replace(both, people=0, seed=3)
+    sampler = model.sampler()
+    sampler.admit("both", both, model.loras[0], model.loras[1])
+    sampler.admit("alone", alone, model.loras[2])
+    results = finish(sampler)
+    torch.testing.assert_close(results["alone"], model.alone(alone, model.loras[2]), atol=ROUNDING, rtol=0)
+    backbone, _ = model.plain(alone, None)
+    ranks = [len(next(iter(lora.tensors.values()))[0]) for lora in model.loras[:2]]
+    assert ranks == [2, 4]
+    expected = backbone.sample([both.prompt], [both.seed], people=model.states[:2])
+    torch.testing.assert_close(results["both"], expected, atol=ROUNDING, rtol=0)
+
+    detector.count = 1
+    sampler.admit("both", both, model.loras[0], model.loras[1])
+    sampler.admit("alone", alone, model.loras[2])
+    samples = {sample.key: sample for _ in range(4) for sample in sampler.step()}
+    assert isinstance(samples["both"].error, PeopleNotFound)
+    torch.testing.assert_close(samples["alone"].latents, results["alone"], atol=ROUNDING, rtol=0)
+
+    def too_large(latents: torch.Tensor) -> np.ndarray:
+        raise torch.OutOfMemoryError("tried to allocate too much")
+
+    monkeypatch.setattr(sampler._backbone, "decode", too_large)
+    sampler.admit("both", both, model.loras[0], model.loras[1])
+    (failed,) = [sample for _ in range(4) for sample in sampler.step()]
+    assert "video both does not fit into memory" in str(failed.error), "the replica survives"
+
+
+@pytest.mark.slow
+def test_a_compiled_model_gives_the_same_latents(hunyuan: Model, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pipeline, "_face_detector", lambda folder, size, threshold: Detector(2))
+    monkeypatch.setattr(pipeline, "resolve", Path)
+    monkeypatch.setattr(faster, "COMPILER", "eager")
+    both = replace(REQUEST, width=96, height=64, people=2, steps=3)
+    compiled = load_backbone(hunyuan.recipe.with_overrides({"backbone.compile": True}), device=DEVICE, only_clips=True)
+    results = []
+    for sampler in (hunyuan.sampler(), BatchSampler(compiled, max_batch=2)):
+        for request in (replace(both, people=0), both):
+            sampler.admit("one", request, *hunyuan.loras[:2])
+            results.append(finish(sampler)["one"])
+    for plain, actual in zip(results[:2], results[2:]):
+        torch.testing.assert_close(actual, plain, atol=ROUNDING, rtol=0)

@@ -395,7 +395,7 @@ def test_urls_that_must_not_be_called(url: str, problem: str) -> None:
 
 
 @pytest.mark.parametrize("secret", ["", "whsec_", "not base64!", base64.b64encode(bytes(23)).decode()])
-def test_an_invalid_secret_is_rejected(database: Database, secret: str) -> None:
+def test_an_invalid_secret_is_rejected(secret: str) -> None:
     with pytest.raises(RecipeError, match="webhook_secret") as caught:
-        WebhookSender(database, secret)
+        WebhookSender(Database("sqlite://"), secret)
     assert not secret or secret not in caught.value.problem

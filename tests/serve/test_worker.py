@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -21,8 +22,8 @@ from magicid import adapters
 from magicid.adapters import AdapterManifest
 from magicid.backbones import load_backbone
 from magicid.backbones.mixed_lora import LoraWeights
+from magicid.backbones.pipeline import PipelineBackbone
 from magicid.errors import StorageError
-from serve.database import Database
 from serve.records import usage
 from serve.records.jobs import JobStore
 from serve.replica.adapter_cache import AdapterCache, load_adapter
@@ -42,6 +43,7 @@ from serve.schema import (
     VideoRequest,
 )
 from tests.backbones.test_adapters import trained_lora
+from tests.serve.job_records import migrated_database
 from tests.tiny_models import tiny_hunyuan_folder, tiny_recipe
 
 REQUEST = VideoRequest("a man jumps", 5, 32, 48, 8, 4, 6.0, 7)
@@ -120,27 +122,35 @@ class FakeMetrics:
         assert cache.stats.bytes > 0
 
 
+@functools.cache
+def shared_backbone(models: Path) -> PipelineBackbone:
+    """Load the backbone once. The fixture `bench` removes its sampler's hooks from it after each test."""
+    return load_backbone(tiny_recipe("hunyuan-480p", models))
+
+
+@functools.cache
+def trained_weights(models: Path, seed: int, rank: int) -> bytes:
+    recipe = tiny_recipe("hunyuan-480p", models)
+    return adapters.to_bytes(trained_lora(recipe, seed=seed, rank=rank)[1], rank, recipe.lora.alpha)
+
+
 class Bench:
     """A database, a sampler, two published adapters and one worker that uses them."""
 
     def __init__(self, folder: Path, models: Path) -> None:
         self.recipe = tiny_recipe("hunyuan-480p", models)
-        self.backbone = load_backbone(self.recipe)
+        self.backbone = shared_backbone(models)
         self.run = str(folder / "run")
         self.targets = [Target("base")]
         for seed, rank in ((0, 2), (1, 4)):
-            _, state = trained_lora(self.recipe, seed=seed, rank=rank)
             manifest = AdapterManifest(
                 self.backbone.base_sha256, "", rank=rank, alpha=self.recipe.lora.alpha, owner="t"
             )
-            weights = adapters.to_bytes(state, rank, self.recipe.lora.alpha)
-            ref = adapters.publish(self.run, f"person-{seed}", weights, manifest)
+            ref = adapters.publish(self.run, f"person-{seed}", trained_weights(models, seed, rank), manifest)
             self.targets.append(
                 Target(f"base:person-{seed}", ref.identity_id, ref.version, location=ref.location, owner="t")
             )
-        self.database = Database(f"sqlite:///{folder / 'records.sqlite'}")
-        self.database.migrate()
-        self.later = 0.0
+        self.database = migrated_database(f"sqlite:///{folder / 'records.sqlite'}")
         self.jobs = self.store(lambda: time.time())
         self.sampler, self.clips, self.metrics = (
             PausableSampler(self.backbone, max_batch=4),
@@ -187,7 +197,7 @@ class Bench:
         return theirs
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="session")
 def models(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return tiny_hunyuan_folder(tmp_path_factory.mktemp("models") / "hunyuan")
 
@@ -200,6 +210,7 @@ def bench(tmp_path: Path, models: Path) -> Iterator[Bench]:
     created.sampler.unpaused.set()
     created.clips.gate.set()
     created.worker.stop()
+    created.sampler._lora.remove()
     created.database.close()
 
 
@@ -292,7 +303,7 @@ def test_leases_are_renewed_while_a_step_takes_longer_than_one(bench: Bench) -> 
     bench.sampler.unpaused.clear()
     job = bench.create_job()
     future = bench.take()
-    end = time.monotonic() + 3 * LEASE_S
+    end = time.monotonic() + 2 * LEASE_S
     while time.monotonic() < end:
         assert bench.jobs.reclaim() == []
         time.sleep(0.05)

@@ -21,14 +21,13 @@ from magicid.errors import GenerationError, GpuMemoryError, StorageError
 from magicid.models.download import hub
 from magicid.people import permission
 from magicid.people.manifests import ManifestRow
-from serve.database import Database
 from serve.records import usage
 from serve.replica import gpu_time, likeness
 from serve.replica.optional_model import OptionalModel
 from serve.replica.sampler import Sample
 from serve.replica.worker import Worker
 from serve.schema import FAILED, QUEUED, Likeness, Target
-from tests.serve.job_records import REQUEST, Clock, open_store
+from tests.serve.job_records import REQUEST, Clock, migrated_database, open_store
 from tests.serve.test_worker import FakeClipWriter, FakeMetrics, until
 
 OUTAGE = StorageError("503 Slow Down", "try again")
@@ -75,8 +74,7 @@ class Replica:
 
     def __init__(self, folder):
         self.run, self.clock = str(folder), Clock()
-        self.database = Database(f"sqlite:///{folder}/records.sqlite")
-        self.database.migrate()
+        self.database = migrated_database(f"sqlite:///{folder}/records.sqlite")
         self.jobs, self.sampler, self.clips = open_store(self.database, self.clock), Sampler(), FakeClipWriter()
         tensors = {f"transformer.proj.lora_{side}.weight": torch.ones(1, 2) for side in "AB"}
         manifest = AdapterManifest("b" * 64, "", 1, 1.0, consent="form 1")
