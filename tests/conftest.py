@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import os
 
 import pytest
 from hypothesis import settings
@@ -14,6 +15,14 @@ pytest_plugins = ["tests.timing"]
 
 # The simulated GPU needs a C++ compiler and changes torch for the whole process, so it is collected only by name.
 collect_ignore = ["simulated_gpu"]
+
+
+@pytest.fixture(scope="session", autouse=True)
+def without_fsync():
+    """Skip the wait for the disk, because no test cuts the power."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(os, "fsync", lambda _: None)
+        yield
 
 
 def pytest_collection() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 import time
 from collections.abc import Iterator
@@ -60,7 +59,6 @@ class Faults:
             (time, "time", lambda: seconds() + self.clock_offset_s),
             (time, "time_ns", lambda: nanoseconds() + self.clock_offset_s * 10**9),
             (ThreadPoolExecutor, "submit", _run_inline),
-            (os, "fsync", lambda _: None),  # Only processes die here, so waiting for the disk would test nothing.
         ]
         replacements += [
             (module, "datetime", SkewedDatetime)

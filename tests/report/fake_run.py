@@ -13,7 +13,6 @@ import math
 import sys
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import numpy as np
 import pyarrow as pa
@@ -57,7 +56,6 @@ MOVES = {"base": 7.0, "sft": 1.0, "hpo": 4.0}
 PAIRS = {"selection.static_pairs": 20, "selection.dynamic_pairs": 40, "selection.motion_tolerance": 4}
 
 
-@mock.patch("os.fsync", mock.Mock())  # Waiting for the disk after each small file would take most of the time.
 def fill(location: str, names: tuple[str, ...] = ("ada", "bruno"), *, takes: int = 7, pairs: bool = True) -> Run:
     """Write a finished run with the given people, without report.html, and return it."""
     run, rng = Run(location), np.random.default_rng(3)

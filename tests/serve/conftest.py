@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import gc
-import os
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -18,19 +16,6 @@ from tests.serve.job_records import Clock, open_store
 from tests.serve.postgres import database, database_url, make_postgres, postgres_server, postgres_template
 
 __all__ = ["database", "database_url", "make_postgres", "postgres_server", "postgres_template"]
-
-
-@pytest.fixture(scope="session", autouse=True)
-def frozen_heap() -> None:
-    """Hide the imported libraries' objects from the garbage collector, which would need a second for each pass."""
-    gc.collect()
-    gc.freeze()
-
-
-@pytest.fixture(autouse=True)
-def without_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Skip the wait for the disk, because no test here cuts the power."""
-    monkeypatch.setattr(os, "fsync", lambda _: None)
 
 
 @pytest.fixture

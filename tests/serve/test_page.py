@@ -25,6 +25,8 @@ from tests.serve.endpoint import BASE, Endpoint, Server, publish, store_identity
 
 __all__ = ["browser"]
 
+pytestmark = [pytest.mark.slow, pytest.mark.process_timing]
+
 
 @pytest.fixture
 def page(browser: Browser, server: Server) -> Iterator[Page]:

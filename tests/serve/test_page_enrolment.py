@@ -19,6 +19,8 @@ from tests.serve.enrolment_bench import Bench, ok
 
 __all__ = ["browser"]
 
+pytestmark = [pytest.mark.slow, pytest.mark.process_timing]
+
 MARKUP = "<img src=x onerror=alert(1)>"
 
 
