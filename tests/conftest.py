@@ -44,9 +44,10 @@ def pytest_unconfigure() -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Keep each file on one worker, so that its fixtures run once.
 
-    Tests that start Ray form two groups, one for each worker. The longer group, "ray", starts first.
+    Tests that start Ray form two groups, one for each worker. They start first, and the short files then even out
+    the workers' times.
     """
     for item in items:
         if not item.get_closest_marker("xdist_group"):
             item.add_marker(pytest.mark.xdist_group(item.nodeid.split("::")[0]))
-    items.sort(key=lambda item: item.get_closest_marker("xdist_group").args != ("ray",))
+    items.sort(key=lambda item: item.get_closest_marker("xdist_group").args not in (("ray",), ("ray-2",)))

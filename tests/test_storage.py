@@ -106,6 +106,7 @@ def test_a_run_rejects_another_recipe(tmp_path: Path) -> None:
         run.open(plain, "other")
 
 
+@pytest.mark.process_timing
 def test_one_of_two_concurrent_starts_sets_the_recipe(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     run, recipes = Run(str(tmp_path)), [recipe.load("face-world", {"hpo.beta": beta}) for beta in (100, 999)]
     exists, both = storage.exists, threading.Barrier(2)
@@ -277,6 +278,7 @@ def test_an_outage_is_distinguished_from_a_bad_file(tmp_path: Path, monkeypatch:
     assert not storage_errors.outage(ValueError("a clip of no frames"))
 
 
+@pytest.mark.process_timing
 def test_a_web_server_s_status_is_reported() -> None:
     with ThreadingHTTPServer(("127.0.0.1", 0), BaseHTTPRequestHandler) as server:  # it implements neither GET nor HEAD
         Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01}, daemon=True).start()

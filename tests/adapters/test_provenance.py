@@ -132,6 +132,7 @@ def test_a_damaged_clip_is_refused(video: bytes, signer: Signer) -> None:
         sign(video[:-50], CLAIM, signer)
 
 
+@pytest.mark.process_timing
 def test_many_threads_may_sign(video: bytes, signer: Signer) -> None:
     states: list[str] = []
     threads = [threading.Thread(target=lambda: states.append(read(sign(video, CLAIM, signer)).state)) for _ in range(6)]
@@ -154,6 +155,7 @@ def create_signer(folder: str, started: multiprocessing.synchronize.Barrier) -> 
     Signer.self_made(folder)
 
 
+@pytest.mark.process_timing
 def test_processes_that_start_at_once_share_one_key(tmp_path: Path) -> None:
     context = multiprocessing.get_context("fork")
     started = context.Barrier(3)
@@ -186,6 +188,7 @@ def self_signed(key: ec.EllipticCurvePrivateKey, until: datetime.timedelta) -> b
     return builder.sign(key, hashes.SHA256()).public_bytes(Encoding.PEM)
 
 
+@pytest.mark.process_timing
 @pytest.mark.parametrize(
     ("fault", "message"),
     [
@@ -234,6 +237,7 @@ def web_server() -> Iterator[tuple[str, list[str]]]:
     server.server_close()
 
 
+@pytest.mark.process_timing
 def test_a_remote_manifest_is_not_fetched(video: bytes, signer: Signer, web_server: tuple[str, list[str]]) -> None:
     address, paths = web_server
     credentials = c2pa.Signer.from_info(c2pa.C2paSignerInfo(signer.algorithm, signer.chain, signer.key, None))

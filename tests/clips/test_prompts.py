@@ -151,6 +151,7 @@ def chat() -> Iterator[tuple[str, type[ChatServer]]]:
     server.server_close()
 
 
+@pytest.mark.process_timing
 def test_prompts_come_from_an_openai_compatible_server(chat: tuple[str, type[ChatServer]]) -> None:
     url, handler = chat
     prompts = load_prompts(Prompts(source="openai", url=url, model="writer", training=20, heldout=3))
@@ -161,6 +162,7 @@ def test_prompts_come_from_an_openai_compatible_server(chat: tuple[str, type[Cha
     assert len(handler.seen) == 3  # One retried request, then two batches.
 
 
+@pytest.mark.process_timing
 def test_a_server_with_unusable_responses_is_reported(chat: tuple[str, type[ChatServer]]) -> None:
     url, handler = chat
     handler.answers = False

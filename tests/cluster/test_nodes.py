@@ -16,6 +16,7 @@ from ray._private import ray_constants
 from tests.cluster.manifests import CLUSTER, container, ray_clusters
 
 
+@pytest.mark.process_timing
 @pytest.mark.slow
 @pytest.mark.xdist_group("ray")
 def test_stopping_pod_finishes_its_work_accepts_no_new_work_and_exits() -> None:

@@ -10,7 +10,7 @@ import pytest
 import magicid
 from tests.head.shell import sh
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("ray")]
+pytestmark = [pytest.mark.process_timing, pytest.mark.slow, pytest.mark.xdist_group("ray")]
 
 
 def test_the_commands_run_from_the_installed_wheel(installed: Path, tmp_path: Path) -> None:

@@ -15,7 +15,7 @@ from magicid.runs.directory import Run
 from ray_jobs.submit import submission_id
 from tests.ray_jobs import job
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("ray")]
+pytestmark = [pytest.mark.process_timing, pytest.mark.slow, pytest.mark.xdist_group("ray")]
 
 
 def submit(head: dict[str, str], people: Path, out: Path, *more: str) -> subprocess.CompletedProcess[str]:

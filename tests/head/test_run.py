@@ -19,7 +19,7 @@ from tests.head.shell import sh
 from tests.ray_jobs import job
 from tests.runs.declared import check_declared
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("ray")]
+pytestmark = [pytest.mark.process_timing, pytest.mark.slow, pytest.mark.xdist_group("ray")]
 
 
 def test_usable_people_are_published_and_bad_inputs_are_reported(finished: Path) -> None:

@@ -11,7 +11,7 @@ from magicid.clips.mp4 import decode_mp4
 from tests.serve import people
 from tests.serve.deployed import deployed
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("ray")]
+pytestmark = [pytest.mark.process_timing, pytest.mark.slow, pytest.mark.xdist_group("ray")]
 
 
 def test_the_shipped_config_serves_a_video(head: dict[str, str], home: Path, tmp_path: Path) -> None:

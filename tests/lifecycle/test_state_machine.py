@@ -328,6 +328,7 @@ class Lifecycle(RuleBasedStateMachine):
         assert not lost, lost
 
 
+@pytest.mark.process_timing
 @pytest.mark.parametrize("examples", [8, pytest.param(200, marks=pytest.mark.soak)])
 def test_no_denied_person_is_trained_or_served_and_other_people_are_unchanged(examples: int) -> None:
     run_state_machine_as_test(

@@ -110,6 +110,7 @@ def contents(run: Run) -> dict[str, bytes]:
         return dict(zip(names, pool.map(lambda name: storage.read_bytes(run.path(name)), names)))
 
 
+@pytest.mark.process_timing
 @pytest.mark.parametrize("where", ["local", pytest.param("s3", marks=pytest.mark.slow)])
 def test_deletion_removes_all_of_a_person_and_keeps_everyone_else(
     finished_run, where: str, bucket: str, tmp_path: Path
@@ -273,6 +274,7 @@ def test_the_proof_finds_what_an_erasure_missed(finished_run, tmp_path: Path) ->
     }  # fmt: skip
 
 
+@pytest.mark.process_timing
 def test_runs_are_found_below_a_folder(tmp_path: Path, bucket: str) -> None:
     for top in (str(tmp_path), f"{bucket}/team", "memory://team"):
         for name in ("a/run-1", "a/deep/run-2"):

@@ -155,6 +155,7 @@ def test_a_withdrawal_wins_a_tie(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     assert not is_served(run)
 
 
+@pytest.mark.process_timing
 def test_concurrent_writers_lose_no_event(run: str) -> None:
     start = threading.Barrier(8)
 

@@ -33,6 +33,7 @@ def test_each_group_gets_one_warning() -> None:
     assert same_photos.remarks({}) == []
 
 
+@pytest.mark.process_timing
 def test_shared_photos_are_found_by_path_and_by_content(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     # A worker process takes seconds to start. tests/cli/test_identities.py starts a real one.
     monkeypatch.setattr(contact_sheet, "ProcessPoolExecutor", lambda workers, context: ThreadPoolExecutor(workers))

@@ -15,7 +15,7 @@ import pytest
 from tests.ray_jobs import nodes
 from tests.ray_jobs.job import ROOT, free_ports
 
-pytestmark = pytest.mark.xdist_group("ray")
+pytestmark = [pytest.mark.process_timing, pytest.mark.xdist_group("ray")]
 
 MACHINE = {"CPU": 14, "GPU": 1}  # as in cluster/kuberay
 COMMANDS = ("initialization", "setup", "head_setup", "worker_setup", "head_start_ray", "worker_start_ray")

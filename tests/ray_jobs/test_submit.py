@@ -76,6 +76,7 @@ def isolated_environment() -> Iterator[None]:
         yield
 
 
+@pytest.mark.process_timing
 def test_a_head_on_this_machine_is_reached_without_the_proxy() -> None:
     with http_server(200) as head, http_server(503) as proxy:
         os.environ.update(HTTP_PROXY=proxy, NO_PROXY="internal.example")
@@ -83,6 +84,7 @@ def test_a_head_on_this_machine_is_reached_without_the_proxy() -> None:
     assert "internal.example" in os.environ["no_proxy"]
 
 
+@pytest.mark.process_timing
 def test_a_proxy_that_does_not_reach_the_head_is_named() -> None:
     with http_server(503) as proxy:
         os.environ["HTTP_PROXY"] = proxy.replace("//", "//user:secret@")
@@ -91,6 +93,7 @@ def test_a_proxy_that_does_not_reach_the_head_is_named() -> None:
     assert "secret" not in str(raised.value)
 
 
+@pytest.mark.process_timing
 def test_a_failed_authentication_names_the_setting_for_clusters_without_tokens() -> None:
     with http_server(401) as head, pytest.raises(MagicIDError) as raised:
         connect(head)

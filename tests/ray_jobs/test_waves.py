@@ -178,6 +178,7 @@ def test_a_run_takes_little_longer_than_its_gpus_must_work(people: int, gpus: in
     assert 1 < outcome.hours / plan.plan(run_recipe).hours_on(gpus, people) < most
 
 
+@pytest.mark.process_timing
 def test_the_simulation_gives_a_free_gpu_to_an_actor_before_a_trainer_as_ray_does() -> None:
     gpus, order = Gpus(1), list[str]()
 

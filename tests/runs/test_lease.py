@@ -123,6 +123,7 @@ def test_a_driver_stops_after_several_others_took_over(run: Run) -> None:
         old.check()
 
 
+@pytest.mark.process_timing
 def test_only_one_of_many_simultaneous_drivers_gets_the_lease(run: Run) -> None:
     ready, taken, rejected = threading.Barrier(6), [], []
 

@@ -154,6 +154,7 @@ def test_the_background_thread_writes_changes(run: Run) -> None:
     assert list(ledger.read(run)) == ["ada"]
 
 
+@pytest.mark.process_timing
 def test_changes_made_together_are_seen_together(run: Run) -> None:
     writer = Ledger(run, 1, every_s=0)
     for name in ("ada", "bo"):

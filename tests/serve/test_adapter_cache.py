@@ -46,6 +46,7 @@ def until_waiting(cache: AdapterCache, count: int) -> None:
         time.sleep(0.001)
 
 
+@pytest.mark.process_timing
 def test_sixteen_waiters_cause_one_load() -> None:
     loads: Counter[str] = Counter()
     proceed = threading.Event()
@@ -87,6 +88,7 @@ def test_the_adapters_of_one_video_are_acquired_together_or_not_at_all() -> None
     assert len(cache.acquire_all(["d", "big"])) == 2
 
 
+@pytest.mark.process_timing
 def test_loads_of_different_adapters_do_not_wait_for_each_other() -> None:
     together = threading.Barrier(3)
 
@@ -140,6 +142,7 @@ def test_an_adapter_larger_than_the_cache_is_served_alone() -> None:
     assert cache.resident() == {"a"}
 
 
+@pytest.mark.process_timing
 def test_a_failed_load_is_raised_to_all_waiters_and_retried() -> None:
     attempts: Counter[str] = Counter()
     proceed = threading.Event()
@@ -167,6 +170,7 @@ def test_a_failed_load_is_raised_to_all_waiters_and_retried() -> None:
     assert cache.resident() == {"b"}
 
 
+@pytest.mark.process_timing
 def test_the_bounds_hold_under_many_threads() -> None:
     loading: Counter[str] = Counter()
     problems: list[str] = []

@@ -16,7 +16,7 @@ from serve.middleware import proxy
 from tests.serve import people
 from tests.serve.served import Served, difference, prompt
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("ray")]
+pytestmark = [pytest.mark.process_timing, pytest.mark.slow, pytest.mark.xdist_group("ray-2")]
 
 NAMES = [f"person-{number}" for number in range(4)]
 LEASE_S = 30

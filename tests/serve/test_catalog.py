@@ -265,6 +265,7 @@ def test_files_are_read_once(run: str, monkeypatch: pytest.MonkeyPatch) -> None:
     assert names == ["bea", "zoe"]
 
 
+@pytest.mark.process_timing
 def test_lookups_do_not_block_during_a_full_listing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     run, clock, real = str(tmp_path), Clock(), adapters.listing
     for person in ("ada", "zoe"):

@@ -47,6 +47,7 @@ def _migrate(start: Any, index: int, url: str) -> None:
     opened.migrate()
 
 
+@pytest.mark.process_timing
 def test_several_processes_migrate_at_once(database_url: str) -> None:
     in_processes(4, _migrate, database_url)
     opened = Database(database_url)
@@ -213,6 +214,7 @@ def test_an_exception_rolls_back(database: Database) -> None:
         assert [tuple(stored) for stored in connection.execute(sa.select(shares))] == [("ada", 0.0, 1.0)]
 
 
+@pytest.mark.process_timing
 def test_read_and_write_in_one_transaction_loses_no_update(database: Database) -> None:
     """Eight threads increment a counter five times each, and no increment is lost."""
     with database.session() as connection:

@@ -82,6 +82,7 @@ def test_concurrency_follows_the_time_to_drain_the_queue(open_jobs: int, job_s: 
     assert target_concurrency(open_jobs, job_s, settings) == expected
 
 
+@pytest.mark.process_timing
 def test_the_calls_in_flight_match_the_target_concurrency(bench: Bench) -> None:
     async def scenario() -> None:
         await bench.dispatcher.dispatch()
@@ -114,6 +115,7 @@ def test_the_calls_in_flight_match_the_target_concurrency(bench: Bench) -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.process_timing
 def test_a_restarted_dispatcher_scales_up_at_once(tmp_path: Path) -> None:
     bench = Bench(tmp_path, max_batch=1, max_replicas=8, drain_s=600)
     for _ in range(100):
@@ -139,6 +141,7 @@ def test_a_restarted_dispatcher_scales_up_at_once(tmp_path: Path) -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.process_timing
 def test_dispatching_pauses_while_clips_cannot_be_stored(bench: Bench) -> None:
     make_job(bench.jobs)
 
@@ -178,6 +181,7 @@ def test_an_idle_worker_that_claims_a_video_and_dies_between_two_checks_is_notic
     assert bench.jobs.get(job.id, None).status == QUEUED
 
 
+@pytest.mark.process_timing
 def test_a_dead_workers_videos_are_queued_before_their_leases_lapse(bench: Bench) -> None:
     jobs = [make_job(bench.jobs) for _ in range(4)]
     held = {worker: bench.jobs.claim(worker) for worker in ("here", "other", "elsewhere")}
@@ -267,6 +271,7 @@ async def _until(condition: Callable[[], Any]) -> None:
         await asyncio.sleep(0.01)
 
 
+@pytest.mark.process_timing
 def test_a_failing_periodic_task_does_not_stop_the_others(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dispatcher, "MAINTENANCE_S", 0.02)
     lost = make_job(bench.jobs, "a")

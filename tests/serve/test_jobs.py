@@ -83,6 +83,7 @@ def test_a_duplicate_request_returns_the_first_video(store: JobStore, clock: Clo
     assert make_job(store, dedupe_key="k").id != first.id
 
 
+@pytest.mark.process_timing
 def test_eight_threads_with_one_key_create_one_video(database: Database) -> None:
     store = open_store(database)
     for round_ in range(5):
@@ -117,6 +118,7 @@ def _create_and_die(start: Any, index: int, url: str, folder: Path) -> None:
     os._exit(0)  # Exit without cleanup: every acknowledged job must already be in the database.
 
 
+@pytest.mark.process_timing
 def test_four_processes_create_each_video_once_and_respect_the_limit(
     database: Database, database_url: str, tmp_path: Path
 ) -> None:
@@ -167,6 +169,7 @@ def _claim_all(start: Any, index: int, url: str, folder: Path) -> None:
     (folder / str(index)).write_text(json.dumps(claimed))
 
 
+@pytest.mark.process_timing
 def test_four_processes_never_get_the_same_video(database: Database, database_url: str, tmp_path: Path) -> None:
     store = open_store(database)
     created = {make_job(store, f"t{number % 5}").id for number in range(40)}
@@ -301,6 +304,7 @@ def test_a_finished_job_cannot_be_changed(store: JobStore, clock: Clock) -> None
         assert store.cancel(held.id, "t") == ended == store.get(held.id, None)
 
 
+@pytest.mark.process_timing
 def test_cancel_and_delete_race_with_the_worker(database: Database) -> None:
     """Whichever thread wins, the return values agree with the database and every job reaches a final state."""
     store = open_store(database)

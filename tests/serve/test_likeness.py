@@ -194,6 +194,7 @@ def test_a_candidate_without_its_people_is_followed_by_another(bench: Bench, mon
     )
 
 
+@pytest.mark.process_timing
 def test_a_requeued_video_restarts_with_its_first_candidate(bench: Bench) -> None:
     bench.restart(judge=(judge := FakeJudge(0.3, 0.6)))
     bench.sampler.unpaused.clear()

@@ -29,6 +29,7 @@ def test_a_failing_replica_makes_the_check_unavailable(
         asyncio.run(checks.check(b"a photo", []))
 
 
+@pytest.mark.process_timing
 def test_many_new_identities_send_one_warm_up_at_a_time() -> None:
     calls = []
 

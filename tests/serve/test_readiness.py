@@ -60,6 +60,7 @@ def _database_outage(monkeypatch: pytest.MonkeyPatch, endpoint: Endpoint) -> Non
     monkeypatch.setattr(endpoint.database, "reading", fail)
 
 
+@pytest.mark.process_timing
 @pytest.mark.parametrize(
     ("inject_fault", "failing", "cause"),
     [
@@ -103,6 +104,7 @@ def test_a_failing_database_or_disk_is_reported_everywhere(
     assert all(cause in record.problem for record in lines if record.levelno == logging.ERROR)
 
 
+@pytest.mark.process_timing
 def test_other_callers_do_not_wait_for_unresponsive_storage(
     endpoint: Endpoint, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -307,6 +307,7 @@ def test_a_batch_that_runs_out_of_memory_continues_row_by_row(hunyuan: Model) ->
     torch.testing.assert_close(results["b"], expected, atol=ROUNDING, rtol=0)
 
 
+@pytest.mark.process_timing
 def test_videos_join_from_other_threads_while_the_batch_runs(hunyuan: Model) -> None:
     sampler, results = hunyuan.sampler(), {}
     requests = {str(number): replace(REQUEST, seed=number, prompt=f"a man jumps {number}") for number in range(8)}

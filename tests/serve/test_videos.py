@@ -124,6 +124,7 @@ def test_development_webhooks_allow_only_loopback_among_private_addresses(tmp_pa
             assert error_of(response, 400)["param"] == "webhook_url"
 
 
+@pytest.mark.process_timing
 def test_identical_posts_create_separate_videos_unless_marked_as_retries(
     endpoint: Endpoint, client: httpx.Client
 ) -> None:

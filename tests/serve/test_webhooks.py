@@ -121,6 +121,7 @@ def waiting(database: Database) -> int:
         return connection.execute(sa.select(sa.func.count()).select_from(outbox)).scalar_one()
 
 
+@pytest.mark.process_timing
 def test_a_message_arrives_once_with_a_valid_signature(
     database: Database, clock: Clock, receiver: Receiver, finish: Callable[[str], str]
 ) -> None:
@@ -145,6 +146,7 @@ def test_a_message_arrives_once_with_a_valid_signature(
         Webhook(base64.b64encode(bytes(32))).verify(body, headers)
 
 
+@pytest.mark.process_timing
 def test_a_message_is_retried_with_backoff_and_then_dropped(
     database: Database, clock: Clock, receiver: Receiver, finish: Callable[[str], str]
 ) -> None:
@@ -161,6 +163,7 @@ def test_a_message_is_retried_with_backoff_and_then_dropped(
     assert [stamp - stamps[0] for stamp in stamps] == [0, 30, 330]
 
 
+@pytest.mark.process_timing
 def test_a_receiver_that_recovers_gets_the_message(
     database: Database, clock: Clock, receiver: Receiver, finish: Callable[[str], str]
 ) -> None:
@@ -184,6 +187,7 @@ def test_a_closed_port_and_an_unknown_host_are_retried(
     assert waiting(database) == 2
 
 
+@pytest.mark.process_timing
 def test_an_unresponsive_receiver_blocks_neither_other_messages_nor_the_sender(
     database: Database, clock: Clock, receiver: Receiver, finish: Callable[[str], str]
 ) -> None:
@@ -195,6 +199,7 @@ def test_an_unresponsive_receiver_blocks_neither_other_messages_nor_the_sender(
         assert (len(receiver.requests), len(other.requests), waiting(database)) == (1, 1, 1)
 
 
+@pytest.mark.process_timing
 def test_an_unresponsive_receiver_delays_only_its_own_tenant(
     database: Database, clock: Clock, receiver: Receiver, finish: Callable[..., str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -213,6 +218,7 @@ def test_an_unresponsive_receiver_delays_only_its_own_tenant(
         assert [path for path, _, _ in other.requests] == ["/hook?room=7"]
 
 
+@pytest.mark.process_timing
 def test_a_redirect_is_not_followed(
     database: Database, clock: Clock, receiver: Receiver, finish: Callable[[str], str]
 ) -> None:
@@ -222,6 +228,7 @@ def test_a_redirect_is_not_followed(
     assert [path for path, _, _ in receiver.requests] == ["/hook?room=7"]
 
 
+@pytest.mark.process_timing
 def test_status_410_stops_the_retries(
     database: Database, clock: Clock, receiver: Receiver, finish: Callable[[str], str]
 ) -> None:
@@ -231,6 +238,7 @@ def test_status_410_stops_the_retries(
     assert waiting(database) == 0
 
 
+@pytest.mark.process_timing
 def test_two_senders_at_once_send_a_message_once(
     database: Database, clock: Clock, receiver: Receiver, finish: Callable[[str], str]
 ) -> None:
@@ -251,6 +259,7 @@ def test_two_senders_at_once_send_a_message_once(
     assert sum(acknowledged) == len(receiver.requests) == 10
 
 
+@pytest.mark.process_timing
 def test_nothing_is_sent_to_an_address_that_is_not_public(
     database: Database, clock: Clock, receiver: Receiver, finish: Callable[[str], str]
 ) -> None:
@@ -262,6 +271,7 @@ def test_nothing_is_sent_to_an_address_that_is_not_public(
     assert waiting(database) == 0  # The messages are not retried either.
 
 
+@pytest.mark.process_timing
 def test_a_name_is_looked_up_once_and_all_its_addresses_are_checked(
     database: Database,
     clock: Clock,
@@ -291,6 +301,7 @@ def test_a_name_is_looked_up_once_and_all_its_addresses_are_checked(
     assert (len(receiver.requests), waiting(database)) == (1, 0)
 
 
+@pytest.mark.process_timing
 def test_a_slow_name_server_delays_no_other_tenant(database, clock, receiver, finish, monkeypatch):
     slow_lookups, release = [], threading.Event()
 

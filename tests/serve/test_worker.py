@@ -271,6 +271,7 @@ def test_a_video_with_two_adapters_applies_and_releases_both(bench: Bench) -> No
     assert bench.take().result(30) == "adapter_unusable", "the second one is gone"
 
 
+@pytest.mark.process_timing
 def test_videos_in_one_batch_share_its_gpu_time(bench: Bench) -> None:
     bench.sampler.unpaused.clear()
     for _ in range(4):
@@ -284,6 +285,7 @@ def test_videos_in_one_batch_share_its_gpu_time(bench: Bench) -> None:
     assert 0 < decoding < time.monotonic() - started
 
 
+@pytest.mark.process_timing
 def test_progress_is_steps_done(bench: Bench) -> None:
     bench.sampler.unpaused.clear()
     job = bench.create_job()
@@ -299,6 +301,7 @@ def test_progress_is_steps_done(bench: Bench) -> None:
     assert future.result(30) == "completed"
 
 
+@pytest.mark.process_timing
 def test_leases_are_renewed_while_a_step_takes_longer_than_one(bench: Bench) -> None:
     bench.sampler.unpaused.clear()
     job = bench.create_job()
@@ -323,6 +326,7 @@ def test_no_more_jobs_are_claimed_than_fit_the_batch(bench: Bench) -> None:
     assert bench.take().result(30) == "completed"
 
 
+@pytest.mark.process_timing
 def test_the_next_video_begins_while_a_clip_is_written(bench: Bench) -> None:
     bench.sampler.max_batch = 1
     first, second = bench.create_job(seed=1), bench.create_job(seed=2)
@@ -363,6 +367,7 @@ def test_a_video_that_finds_the_batch_full_goes_back_to_the_queue(bench: Bench) 
 # ---- fences --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.process_timing
 def test_a_reassigned_video_is_dropped_without_changing_its_row(bench: Bench) -> None:
     bench.sampler.unpaused.clear()
     job = bench.create_job(1)
@@ -375,6 +380,7 @@ def test_a_reassigned_video_is_dropped_without_changing_its_row(bench: Bench) ->
     assert bench.clips.kept == {}
 
 
+@pytest.mark.process_timing
 def test_the_clip_of_a_stale_claim_is_removed(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bench.worker._claims, "renew_leases", lambda: None)  # The worker notices only when it writes.
     bench.clips.gate.clear()
@@ -389,6 +395,7 @@ def test_the_clip_of_a_stale_claim_is_removed(bench: Bench, monkeypatch: pytest.
     assert bench.job_row(job).video_uri == "theirs"
 
 
+@pytest.mark.process_timing
 @pytest.mark.parametrize("until_written", [False, True])
 def test_a_worker_can_reclaim_a_video_whose_lease_it_lost(
     bench: Bench, monkeypatch: pytest.MonkeyPatch, until_written: bool
@@ -418,6 +425,7 @@ def test_swaps_are_counted(bench: Bench) -> None:
         assert bench.metrics.swaps == swaps
 
 
+@pytest.mark.process_timing
 def test_a_video_cancelled_while_its_adapter_is_loaded_keeps_none_in_memory(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -497,6 +505,7 @@ def test_an_adapter_load_that_runs_out_of_memory_is_retried_up_to_max_attempts(
     assert bench.take().result(30) == "completed"
 
 
+@pytest.mark.process_timing
 def test_a_video_waiting_for_cache_space_is_requeued_when_its_worker_stops(bench: Bench) -> None:
     bench.sampler.unpaused.clear()
     bench.worker.stop()
@@ -553,6 +562,7 @@ def test_a_broken_sampler_requeues_its_videos_up_to_max_attempts(bench: Bench) -
     assert (record.error_code, record.attempt) == (ATTEMPTS_EXHAUSTED, 3)
 
 
+@pytest.mark.process_timing
 def test_a_stopped_worker_requeues_its_unfinished_videos(bench: Bench) -> None:
     bench.sampler.unpaused.clear()
     job = bench.create_job(1)
@@ -576,6 +586,7 @@ def test_a_stopped_worker_requeues_its_unfinished_videos(bench: Bench) -> None:
     assert bench.job_row(job).attempt == 2
 
 
+@pytest.mark.process_timing
 def test_a_clip_that_cannot_be_stored_is_retried(bench: Bench) -> None:
     bench.clips.outage = StorageError("the bucket is unavailable", "wait")
     job, other = bench.create_job(seed=1), bench.create_job(seed=2)
@@ -588,6 +599,7 @@ def test_a_clip_that_cannot_be_stored_is_retried(bench: Bench) -> None:
     assert [bench.job_row(item).attempt for item in (job, other)] == [2, 2]
 
 
+@pytest.mark.process_timing
 @pytest.mark.parametrize("call", ["heartbeat", "complete", "fail"])
 def test_a_short_database_outage_does_not_break_the_worker(
     bench: Bench, monkeypatch: pytest.MonkeyPatch, call: str
@@ -610,6 +622,7 @@ def test_a_short_database_outage_does_not_break_the_worker(
         assert bench.take().result(30) == ("completed" if call == "complete" else "adapter_unusable")
 
 
+@pytest.mark.process_timing
 def test_a_lease_renewal_just_after_completion_does_not_report_the_video_as_lost(bench, monkeypatch):
     complete = bench.jobs.complete
 

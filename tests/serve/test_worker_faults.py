@@ -170,6 +170,7 @@ def test_every_attempt_and_candidate_is_counted_once_even_if_the_database_fails(
     assert replica.gpu_seconds() == 2 * 2 * 4, "attempts x candidates x (prompt, two steps and decoding)"
 
 
+@pytest.mark.process_timing
 def test_gpu_time_is_saved_while_a_video_runs_so_that_a_killed_replica_loses_little(replica):
     resume = threading.Event()
     replica.sampler.on_step = lambda: replica.sampler.clock == 3 and resume.wait(30) and None
@@ -210,6 +211,7 @@ def test_an_outage_while_the_face_detector_is_fetched_delays_the_video(replica):
     assert replica.lapse_leases() == [QUEUED]
 
 
+@pytest.mark.process_timing
 @pytest.mark.parametrize("outage", [OUTAGE, hub.HubUnavailable("503 from the hub", "try again")])
 def test_a_replica_leaves_videos_that_need_the_recogniser_to_others_until_it_is_loaded(replica, monkeypatch, outage):
     is_back = threading.Event()
@@ -233,6 +235,7 @@ def test_a_replica_leaves_videos_that_need_the_recogniser_to_others_until_it_is_
     assert [replica.worker.take().result(30) for _ in waiting] == ["completed"] * 2
 
 
+@pytest.mark.process_timing
 def test_an_outage_at_the_first_steered_video_does_not_switch_steering_off(replica):
     is_back = threading.Event()
 

@@ -325,6 +325,7 @@ class ThreadEngine:
         return values
 
 
+@pytest.mark.process_timing
 @pytest.mark.parametrize("error", [StorageError("cannot read x", "look"), UnpicklableError("cannot ", "read x")])
 def test_an_error_of_one_worker_is_raised_on_all(error: Exception) -> None:
     def work(rank: int) -> object:

@@ -57,6 +57,7 @@ def assert_close(trained: dict[str, Tensor], plain: dict[str, Tensor]) -> None:
         assert float(difference.max()) < MAX_TOLERANCE, key
 
 
+@pytest.mark.process_timing
 @pytest.mark.parametrize("name", [*STAGES, "torch"])
 def test_two_workers_equal_plain_torch(plain: dict[str, Tensor], two_workers: Path, name: str) -> None:
     """The case "torch" is the plain engine with gradient checkpointing, which processes one clip at a time."""

@@ -73,6 +73,7 @@ def test_a_missing_path_downloads_nothing(tmp_path: Path, cache: Path) -> None:
     assert not cache.exists()
 
 
+@pytest.mark.process_timing
 def test_other_processes_wait_for_the_download(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     folder, started, populated = tmp_path / "model", threading.Event(), []
 
@@ -108,6 +109,7 @@ def test_an_interrupted_fetch_resumes_and_the_folder_appears_only_when_complete(
     assert sorted(file.name for file in folder.iterdir()) == ["first", "second"]
 
 
+@pytest.mark.process_timing
 def test_processes_of_a_node_share_one_download_from_the_hub(tmp_path: Path, cache: Path) -> None:
     motion_folder(tmp_path / "hub" / "studio" / "flow")
     with hub_server(tmp_path / "hub") as server:

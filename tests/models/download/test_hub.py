@@ -145,6 +145,7 @@ def test_a_full_disk_is_reported(server: HubServer, monkeypatch: pytest.MonkeyPa
     assert caught.value.action == "free some space"
 
 
+@pytest.mark.process_timing
 def test_a_killed_fetch_leaves_one_partial_file_and_keeps_complete_files(server: HubServer, tmp_path: Path) -> None:
     published, target = server.root / "studio" / "flow", tmp_path / "models" / "flow"
     for name in ("later", "latest"):

@@ -51,6 +51,7 @@ open(out, "w").write(text)
 """
 
 
+@pytest.mark.process_timing
 @pytest.mark.slow
 @pytest.mark.xdist_group("ray")
 def test_prometheus_reads_every_figure(tmp_path: Path) -> None:

@@ -100,6 +100,7 @@ def test_a_missing_exporter_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
         tracing.provider()
 
 
+@pytest.mark.process_timing
 def test_spans_reach_a_collector(monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("opentelemetry.exporter.otlp.proto.http", reason="the extra `tracing` is not installed")
     got: list[tuple[str, bytes]] = []

@@ -62,6 +62,7 @@ def local_ray(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trainers, "ray", here)
 
 
+@pytest.mark.process_timing
 @pytest.mark.usefixtures("local_ray")
 def test_each_outcome_is_reported_once_and_a_crashed_trainer_raises(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -116,6 +117,7 @@ def train_stage(job_trainers: resident.JobTrainers, stage: str, *names: str) -> 
     return ended
 
 
+@pytest.mark.process_timing
 def test_one_resident_trainer_serves_every_stage_and_ends_with_the_job(started_workers, tmp_path: Path) -> None:
     with resident.JobTrainers(recipe.load("face-world"), Run(str(tmp_path))) as job_trainers:
         job_trainers.prepare(2)
@@ -127,6 +129,7 @@ def test_one_resident_trainer_serves_every_stage_and_ends_with_the_job(started_w
     assert not trainer.is_usable()
 
 
+@pytest.mark.process_timing
 def test_a_resident_trainer_is_replaced_when_it_is_too_small_or_broken(started_workers, tmp_path: Path) -> None:
     with resident.JobTrainers(recipe.load("face-world"), Run(str(tmp_path))) as job_trainers:
         assert train_stage(job_trainers, "sft", "ada") == ["ada"]
@@ -137,6 +140,7 @@ def test_a_resident_trainer_is_replaced_when_it_is_too_small_or_broken(started_w
     assert started_workers == [1, 2, 1]
 
 
+@pytest.mark.process_timing
 def test_a_trainer_that_holds_whole_cpus_exits_after_each_stage(started_workers, tmp_path: Path) -> None:
     settings = recipe.load("face-world", {"resources.worker_cpus": 1})
     with resident.JobTrainers(settings, Run(str(tmp_path))) as job_trainers:
@@ -153,6 +157,7 @@ def test_a_trainer_does_not_stay_if_another_stage_could_wait_for_its_resources(k
     )
 
 
+@pytest.mark.process_timing
 @pytest.mark.usefixtures("local_ray")
 def test_a_trainer_that_never_gets_resources_does_not_block_the_stage(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -183,6 +188,7 @@ def test_a_trainer_that_never_gets_resources_does_not_block_the_stage(
     threads.shutdown()
 
 
+@pytest.mark.process_timing
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.xdist_group("ray-2")

@@ -30,7 +30,7 @@ from tests.serve.served import Served
 
 __all__ = ["browser"]
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("ray-2")]
+pytestmark = [pytest.mark.process_timing, pytest.mark.slow, pytest.mark.xdist_group("ray-2")]
 PAGE_SEED, EXAMPLE_SEED = 9_000_036, 9_000_017  # No face-world model has seen these people.
 TIMEOUT_S = 900
 
