@@ -44,7 +44,7 @@ demo: $(READY)  ## Train adapters for two example people on the CPU.
 serve: $(READY)  ## Serve the demo's adapters at http://127.0.0.1:8000.
 	@$(BIN)/python -m serve.local adapters=$(RUN)
 
-test: $(READY)  ## Run the tests that need neither Ray nor training. PYTEST="-k name" selects some.
+test: $(READY)  ## Run the quick tests. PYTEST="-k name" selects some.
 	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest $(SHARED) $(PYTEST)
 
 .PHONY: simulated-gpu
@@ -57,7 +57,7 @@ test-simulated-gpu: $(READY)  ## Test GPU behaviour on a simulated device. Needs
 test-gpu-memory: $(READY)  ## Compare the memory estimates with full-size models on the simulated device.
 	@OMP_NUM_THREADS=1 $(BIN)/python -m tests.memory_counts $(PYTEST)
 
-test-jobs: $(READY)  ## Run the slow tests: whole jobs, some with injected faults.
+test-jobs: $(READY)  ## Run the slow tests: whole jobs, an enrolment and the web page.
 	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m slow $(SHARED) $(PYTEST)
 
 test-slow: test-jobs
