@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import re
 import sys
+import unicodedata
 from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -21,6 +22,24 @@ F = TypeVar("F", bound=Callable[..., Any])
 OVERRIDES = {"allow_extra_args": True, "ignore_unknown_options": True}  # recipe keys may follow: --section.key=value
 _PHOTO_OR_ROW = re.compile(r"[^\s'\"]+/[^\s'\"]+\.\w+|(?<=\brow )\d+")  # a photo's path or a row number in a reason
 STATES = {"error": "red", "warning": "yellow", "ok": "dim"}  # the colour of a row that has such a cell
+# Unicode's categories of control characters, format characters such as direction overrides, and line separators.
+_CONTROLLING = ("Cc", "Cf", "Zl", "Zp")
+_JOINERS = "\u200c\u200d"  # Persian, Indic scripts and emoji need these format characters.
+
+
+def plain(text: str) -> str:
+    """Replace the characters that a terminal would act on, including line breaks, with their Python escape sequences.
+
+    Use it for any text that a tenant or a file may have supplied.
+    """
+    if text.isprintable():
+        return text
+    return "".join(
+        ascii(character)[1:-1]
+        if unicodedata.category(character) in _CONTROLLING and character not in _JOINERS
+        else character
+        for character in text
+    )
 
 
 def exits_on_error(command: F) -> F:
@@ -31,7 +50,7 @@ def exits_on_error(command: F) -> F:
         try:
             return command(*arguments, **options)
         except MagicIDError as error:
-            typer.echo(f"error {' '.join(str(error).split())}", err=True)
+            typer.echo(f"error {plain(' '.join(str(error).split()))}", err=True)
             sys.exit(2)
 
     return wrapped  # type: ignore[return-value]
@@ -40,15 +59,15 @@ def exits_on_error(command: F) -> F:
 def show(heads: list[str], rows: list[list[str]], styles: dict[str, str] | None = None) -> None:
     """Print a table. `styles` maps a cell's text, such as "error", to the colour of any row that contains that cell."""
     from rich.console import Console
-    from rich.markup import escape
     from rich.table import Table
+    from rich.text import Text
 
     table = Table(box=None, header_style="bold", pad_edge=False, padding=(0, 3, 0, 0))
     for head in heads:
         table.add_column(head, overflow="fold")
     for row in rows:
         style = next((colour for key, colour in (styles or {}).items() if key in row), None)
-        table.add_row(*(escape(cell) for cell in row), style=style)
+        table.add_row(*(Text(plain(cell)) for cell in row), style=style)
     Console(highlight=False).print(table)
 
 

@@ -23,7 +23,7 @@ from typing import Annotated, NamedTuple
 import typer
 
 from magicid.errors import StorageError
-from magicid.terminal import exits_on_error, show
+from magicid.terminal import exits_on_error, plain, show
 from serve.database import Database
 from serve.records.audit import AuditLog
 from serve.records.enrolments import EnrolmentLimits, EnrolmentStore
@@ -259,7 +259,7 @@ def audit(
         for entry in entries:
             at = datetime.fromtimestamp(entry.at, UTC).isoformat(timespec="seconds")
             detail = json.dumps(entry.detail, sort_keys=True)
-            typer.echo(f"{at} {entry.action} {entry.subject} by {entry.tenant or 'the operator'} {detail}")
+            typer.echo(plain(f"{at} {entry.action} {entry.subject} by {entry.tenant or 'the operator'} {detail}"))
         last_id = entries[-1].id
 
 

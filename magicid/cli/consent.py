@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import typer
 
-from magicid.terminal import exits_on_error, show
+from magicid.terminal import exits_on_error, plain, show
 
 _IDENTITIES = typer.Argument(..., metavar="ID...", help="The ids of one or more people.")
 _RUNS = typer.Option(..., "--run", help="A run directory, or a folder of runs. May be repeated.")
@@ -28,8 +28,8 @@ def withdraw(
 ) -> None:
     """Withdraw a person's consent. No data is removed.
 
-    Runs stop training on the person, and their adapters can no longer be served or exported. Only `magicid identities
-    grant` reverses a withdrawal.
+    Runs stop training on the person, and their adapters can no longer be served or exported. `magicid identities grant`
+    reverses a withdrawal. So does the tenant of an enrolled person, but only with a new reference.
 
     The exit code is 1 if a withdrawal could not be recorded, or if an id appears in none of the runs. The withdrawal of
     such an unknown id is still recorded.
@@ -81,11 +81,11 @@ def history(
     runs: list[str] = _RUNS,
     as_json: bool = typer.Option(False, "--json", help="Print one JSON object per event."),
 ) -> None:
-    """List when consent was granted and withdrawn, for one person or for all people, oldest first."""
+    """List when and by whom consent was granted and withdrawn, for one person or for all people, oldest first."""
     from magicid import storage
     from magicid.people import consent, permission
 
-    columns = ("identity_id", "sequence", "status", "source", "recorded_at", "reference")
+    columns = ("identity_id", "sequence", "status", "source", "actor", "recorded_at", "reference")
     for run in _find_runs(runs):
         shown = storage.public_name(run)
         rows = [{name: getattr(event, name) for name in columns} for event in consent.history(run, identity or None)]
@@ -95,10 +95,10 @@ def history(
             continue
         typer.echo(f"{shown}: {len(rows)} consent event{'s' * (len(rows) != 1)}")
         if rows:
-            headers = ["identity", "sequence", "status", "source", "recorded at", "reference"]
+            headers = ["identity", "sequence", "status", "source", "actor", "recorded at", "reference"]
             show(headers, [[str(value) or "-" for value in row.values()] for row in rows])
         if identity and (denial := permission.read(run, only=[identity]).why(identity)):
-            typer.echo(denial.problem)
+            typer.echo(plain(denial.problem))
 
 
 def _find_runs(locations: list[str]) -> list[str]:

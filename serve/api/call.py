@@ -14,6 +14,7 @@ from fastapi.security import HTTPAuthorizationCredentials, HTTPBearer
 
 from magicid.adapters.provenance import Signer
 from magicid.errors import MagicIDError
+from magicid.people.consent import actor_of_key
 from magicid.recipe import Recipe
 from serve.api.errors import ApiError
 from serve.api.limits import Limits
@@ -96,6 +97,11 @@ class Call:
     def scope(self) -> str | None:
         """The tenant whose videos this API key may access. None for an admin key, which may access every video."""
         return None if self.tenant.admin else self.tenant.name
+
+    @property
+    def actor(self) -> str:
+        """The name under which the run's consent record lists this API key's changes."""
+        return actor_of_key(self.tenant.name, admin=self.tenant.admin)
 
     def authorize_tenant(self, name: str) -> str:
         """Return `name` if the caller is that tenant or an admin. Otherwise raise ApiError (403)."""

@@ -100,17 +100,20 @@ def set_consent(call: Authorized, identity_id: IdentityId, body: SetConsent) -> 
     """Record that the person has withdrawn consent, or has granted it again.
 
     A withdrawal cancels an unfinished training and blocks the person's videos. Their data stays until it is deleted.
+    After a withdrawal by the operator, a tenant's grant needs a reference that the person's record does not have yet.
     """
     run, enrolment = call.context.settings.adapters, enrolled.find(call, identity_id)
     if body.consent_status == GRANTED:
         _check_reference(body.consent)
         try:
-            consent.grant(run, enrolment.identity_id, body.consent)
+            consent.grant(run, enrolment.identity_id, body.consent, actor=call.actor)
+        except consent.RevokedReference as error:
+            raise NotConsented(error.problem, error.action) from None
         except IdentityError:  # Its message names the run's location.
             problem = "the person was deleted, or withdrew consent during this request"
             raise NotConsented(problem, "GET /v1/identities/{id} shows which") from None
     else:
-        consent.withdraw(run, enrolment.identity_id, body.consent)
+        consent.withdraw(run, enrolment.identity_id, body.consent, actor=call.actor)
     call.audit_log("identity.consent", enrolment.identity_id, status=body.consent_status)
     return enrolled.describe(call, enrolled.with_current_consent(call, enrolment))
 
@@ -154,7 +157,7 @@ def _create(call: Call, body: CreateIdentity) -> Identity:
 
     def record_consent(connection: sa.Connection) -> int:
         call.audit_log("identity.create", identity_id, connection, id=body.id)
-        return consent.grant(call.context.settings.adapters, identity_id, reference).sequence
+        return consent.grant(call.context.settings.adapters, identity_id, reference, actor=call.actor).sequence
 
     new = Enrolment(identity_id, row.owner, body.id, row.class_word, GRANTED, reference, webhook_url=body.webhook_url)
     return enrolled.describe(call, call.context.parts.enrolments.create(new, record_consent))

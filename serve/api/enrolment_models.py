@@ -7,9 +7,9 @@ from typing import Annotated, Literal
 from pydantic import BaseModel, ConfigDict, Field
 
 from magicid.people.lists.rows import LONGEST_TEXT
-from serve.api.texts import Name, Text
+from serve.api.texts import Name, PlainText, Text
 
-Reference = Annotated[Text, Field(max_length=LONGEST_TEXT)]
+Reference = Annotated[PlainText, Field(max_length=LONGEST_TEXT)]
 
 
 class CreateIdentity(BaseModel):

@@ -82,7 +82,7 @@ def delete_identity(
         adapters=removed,
         files=len(files),
         videos=videos,
-        photos_elsewhere=bool(kept),
+        photos_elsewhere=any(_is_visible(call, other) for other in kept),
         pushed_to=copies,
     )
 
@@ -133,6 +133,12 @@ def _authorize(call: Call, requested_id: str) -> tuple[str, set[str]]:
     if any(may_use(tenant, identity_id, owner) for owner in published):
         raise ApiError(403, "not_the_owner", "only the identity's owner or an admin may delete it", param="identity_id")
     raise unknown
+
+
+def _is_visible(call: Call, identity_id: str) -> bool:
+    """Return whether the API key may know that an identity of the run exists."""
+    owners = _recorded_owners(call.context.settings.adapters, identity_id) or {""}
+    return any(may_use(call.tenant, identity_id, owner) for owner in owners)
 
 
 def _recorded_owners(run: str, identity_id: str) -> set[str]:

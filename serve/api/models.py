@@ -412,8 +412,8 @@ class IdentityDeleted(BaseModel):
     files: int = Field(description="The number of photos, embeddings, training files and clips removed from the run.")
     videos: int = Field(description="The number of videos that were deleted, across all tenants.")
     photos_elsewhere: bool = Field(
-        description="Whether another identity was trained on the same photos. Its copies remain, and the audit log "
-        "names that identity."
+        description="Whether another identity that this key may use was trained on the same photos. Its copies remain. "
+        "The operator's audit log names all such identities, of any tenant."
     )
     pushed_to: list[str] = Field(description="The locations that the adapters were pushed to. Delete those copies too.")
 

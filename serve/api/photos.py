@@ -15,16 +15,16 @@ from serve.api import enrolled
 from serve.api.call import Authorized, Call
 from serve.api.enrolled import IdentityId
 from serve.api.enrolment_models import IdentityPhoto, PhotoDeleted
-from serve.api.texts import Text
+from serve.api.texts import PlainText
 from serve.enrolment.photo_check import MESSAGES, Verdict
 from serve.records.enrolment_photos import Photo
 from serve.records.enrolment_rows import EnrolmentError, UnknownIdentity
 from serve.records.enrolments import check_consent
 
-NAME_PATTERN = r"^[^\x00-\x1f\x7f]{1,100}$"
+NAME_PATTERN = r"^[^\x00-\x1f\x7f-\x9f]{1,100}$"
 PhotoName = Annotated[str, Path(pattern=NAME_PATTERN, description="Your name for the photo, of up to 100 characters.")]
 Caption = Annotated[
-    Text,
+    PlainText,
     Query(
         max_length=LONGEST_TEXT,
         description="What the photo shows, with the class word for the person. By default, the job writes a caption.",

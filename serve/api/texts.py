@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import json
+import re
 from typing import Annotated, Any
 
 from pydantic import AfterValidator, BeforeValidator, Field
+
+_CONTROL_CODE = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f]")  # all except tabs and line breaks
 
 
 def _storable(text: str) -> str:
@@ -15,7 +18,14 @@ def _storable(text: str) -> str:
     return text
 
 
+def _without_control_codes(text: str) -> str:
+    if found := _CONTROL_CODE.search(text):
+        raise ValueError(f"must not contain the control character U+{ord(found[0]):04X}")
+    return text
+
+
 Text = Annotated[str, AfterValidator(_storable)]
+PlainText = Annotated[str, AfterValidator(_without_control_codes)]  # a tenant's text that operators read
 Name = Annotated[Text, Field(min_length=1, max_length=300)]  # a model, identity or tenant name, or an id
 
 

@@ -84,10 +84,11 @@ def test_deleting_a_person_removes_all_their_data(tmp_path: Path) -> None:
 def test_response_reports_photos_that_another_person_shares(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(identities.same_photos, "kept_with", lambda run, name: {"bruno": 2})
     endpoint = Endpoint(tmp_path)
+    endpoint.tenants.grant("team-a", "bruno")
     with Server(endpoint.app) as server, as_tenant(server, endpoint, "team-a") as owner:
         response = owner.delete("/v1/identities/ada")
         assert response.json()["photos_elsewhere"] is True
-        assert "bruno" not in response.text, "the other person may belong to another tenant"
+        assert "bruno" not in response.text, "only the audit log names the other person"
 
 
 def test_owner_can_delete_a_person_whose_manifests_are_all_corrupt(tmp_path: Path) -> None:
