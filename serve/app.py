@@ -5,12 +5,14 @@ client ─▶ Api (FastAPI) ─▶ database (SQL) ◀─ Engine replicas: claim 
                                └── Dispatcher ───┘ triggers replicas; handles expired leases, retention and webhooks
 
 With the `enrolment` setting, a PhotoCheck deployment checks uploads, and the dispatcher submits the training job.
+With the `moderation` setting, the API and the engine replicas call a Moderation deployment.
 """
 
 from __future__ import annotations
 
 import asyncio
 import functools
+import logging
 import os
 import time
 from collections.abc import Callable
@@ -22,9 +24,13 @@ from ray.serve import Application
 from ray.serve.handle import DeploymentHandle
 from ray.serve.schema import DeploymentStatusOverview
 
+from magicid import recipe
 from serve import logs
 from serve.enrolment import photo_deployment
 from serve.middleware import proxy
+from serve.moderation import deployment as moderation_deployment
+from serve.moderation.checks import startup_warning
+from serve.moderation.deployment import RemoteChecks
 from serve.readiness import MACHINE, MODEL, EngineStatus
 from serve.replica.deployment import EngineReplica, is_alive
 from serve.settings import API_CPUS, DISPATCHER_CPUS, ServeSettings, load
@@ -38,10 +44,15 @@ class Api:
     """The HTTP API deployment. It is stateless, so any number of replicas can share the database."""
 
     def __init__(
-        self, settings: dict[str, Any], dispatcher: DeploymentHandle, photo_check: DeploymentHandle | None = None
+        self,
+        settings: dict[str, Any],
+        dispatcher: DeploymentHandle,
+        photo_check: DeploymentHandle | None = None,
+        moderation: DeploymentHandle | None = None,
     ) -> None:
         self.settings = ServeSettings.model_validate(settings)
         self.photo_checks = photo_deployment.RemotePhotoChecks(photo_check) if photo_check else None
+        self.content_checks = RemoteChecks(moderation) if moderation else None
 
     def __serve_build_asgi_app__(self) -> Any:
         from serve.api import create_api
@@ -49,7 +60,8 @@ class Api:
 
         logs.set_up(self.settings.log_level)
         wait_for_database(self.settings)
-        return create_api(self.settings, open_parts(self.settings, engine_status, self.photo_checks))
+        parts = open_parts(self.settings, engine_status, self.photo_checks, self.content_checks)
+        return create_api(self.settings, parts)
 
 
 def engine_status() -> EngineStatus:
@@ -82,7 +94,6 @@ def read_engine_status(status: DeploymentStatusOverview) -> EngineStatus:
 
 def open_reconciler(settings: ServeSettings) -> Callable[[], None]:
     """Return the function that makes one pass of the `Reconciler` for enrolments."""
-    from magicid import recipe
     from magicid.runs.directory import Run
     from serve.catalog.models import REFRESH_S
     from serve.enrolment.reconciler import Reconciler
@@ -110,14 +121,19 @@ class DispatcherReplica:
     The API deployment is given a handle to it only so that Ray Serve starts it as part of the application.
     """
 
-    def __init__(self, settings: dict[str, Any], replicas: DeploymentHandle) -> None:
+    def __init__(
+        self, settings: dict[str, Any], replicas: DeploymentHandle, moderation: DeploymentHandle | None = None
+    ) -> None:
         from serve.dispatcher import Dispatcher
         from serve.metrics import TenantMetrics
-        from serve.parts import open_jobs, open_outbox, open_readiness_checks, wait_for_database
+        from serve.parts import open_jobs, open_moderation, open_outbox, open_readiness_checks, wait_for_database
 
         self.settings = ServeSettings.model_validate(settings)
         logs.set_up(self.settings.log_level)
+        if warning := startup_warning(self.settings, recipe.load(self.settings.recipe)):
+            logging.getLogger("magicid.serve").warning(warning)
         wait_for_database(self.settings)
+        probed = open_moderation(self.settings, RemoteChecks(moderation)) if moderation else None
 
         async def work() -> None:
             await replicas.work.remote()
@@ -127,7 +143,7 @@ class DispatcherReplica:
             open_jobs(self.settings),
             work,
             open_outbox(self.settings),
-            open_readiness_checks(self.settings, engine_status).log_changes,
+            open_readiness_checks(self.settings, engine_status, probed).log_changes,
             TenantMetrics().queues,
             is_alive,
             open_reconciler(self.settings) if self.settings.enrolment else lambda: None,
@@ -177,4 +193,6 @@ def app(arguments: dict[str, Any]) -> Application:
         ray_actor_options={"num_cpus": API_CPUS},
     )(Api)
     photo_check = photo_deployment.bind(settings) if settings.enrolment else None
-    return api.bind(values, dispatcher.bind(values, replicas.bind(values)), photo_check)
+    moderation = moderation_deployment.bind(settings, values) if settings.moderation else None
+    engine = replicas.bind(values, moderation)
+    return api.bind(values, dispatcher.bind(values, engine, moderation), photo_check, moderation)

@@ -78,6 +78,9 @@ jobs = sa.Table(
     # The same for videos with candidates, require_verified or steering, which were all released together.
     sa.Column("candidates_fence", sa.Integer),
     sa.Column("fast_fence", sa.Integer),  # The same for fast videos.
+    sa.Column("safeguards_fence", sa.Integer),  # The same for videos with moderation, a visible label or a `user`.
+    sa.Column("end_user", sa.String),
+    sa.Column("blocked_category", sa.String),
     # The `GenerationResult`: which candidate was delivered, and its likeness scores.
     sa.Column("made", sa.JSON(none_as_null=True)),
     sa.CheckConstraint("status in ('queued', 'in_progress', 'completed', 'failed')", name="status_known"),
@@ -90,6 +93,9 @@ jobs = sa.Table(
         "candidates_fence is null or status <> 'in_progress' or candidates_fence = fence", name="candidates_read"
     ),
     sa.CheckConstraint("fast_fence is null or status <> 'in_progress' or fast_fence = fence", name="fast_read"),
+    sa.CheckConstraint(
+        "safeguards_fence is null or status <> 'in_progress' or safeguards_fence = fence", name="safeguards_read"
+    ),
     sa.Index("jobs_fair_order", "status", "start_tag", "created_at", "id"),
     sa.Index("jobs_of_tenant", "tenant", "created_at", "id"),
     sa.Index("jobs_by_age", "created_at", "id"),
@@ -124,6 +130,8 @@ tenants = sa.Table(
     # The rate limiter's token bucket: the number of tokens, and when they were counted.
     sa.Column("tokens", sa.Double, nullable=False),
     sa.Column("tokens_at", sa.Double, nullable=False),
+    sa.Column("verifier", sa.Boolean, nullable=False, server_default=sa.false()),
+    sa.Column("requires_verification", sa.Boolean, nullable=False, server_default=sa.false()),
     sa.CheckConstraint("weight > 0", name="weight_positive"),
 )
 
@@ -197,6 +205,7 @@ usage = sa.Table(
     sa.Column("work", sa.Double, nullable=False, server_default="0"),
     # Training time is not part of `gpu_seconds`, from which the cost of a video is estimated.
     sa.Column("training_seconds", sa.Double, nullable=False, server_default="0"),
+    sa.Column("moderation_blocked", sa.Integer, nullable=False, server_default="0"),
 )
 
 # The people who were enrolled over HTTP. `serve.records.enrolment_rows.Enrolment` describes the columns.
@@ -228,6 +237,7 @@ enrolments = sa.Table(
     sa.Column("attempts", sa.Integer, nullable=False),
     sa.Column("retry_at", sa.Double, nullable=False),
     sa.Column("trained_photos", sa.String),
+    sa.Column("block_sequence", sa.Integer, nullable=False, server_default="0"),
     sa.Index("enrolments_by_name", "tenant", "name_key", unique=True),
     sa.Index("enrolments_of_tenant", "tenant", "created_at", "identity_id"),
     sa.Index("enrolments_in_queue", "in_queue"),
@@ -246,6 +256,28 @@ enrolment_photos = sa.Table(
     sa.Column("caption", sa.String, nullable=False),
     sa.Column("fingerprint", sa.String, nullable=False),
     sa.Column("created_at", sa.Double, nullable=False),
+)
+
+# A verifier's attestation that an enrolled person is an adult. The selfie is in the run directory, at `uri`.
+attestations = sa.Table(
+    "attestations",
+    metadata,
+    sa.Column("identity_id", sa.String, sa.ForeignKey("enrolments.identity_id", ondelete="CASCADE"), primary_key=True),
+    sa.Column("verifier", sa.String, nullable=False),
+    sa.Column("reference", sa.String, nullable=False),
+    sa.Column("uri", sa.String, nullable=False),
+    sa.Column("fingerprint", sa.String, nullable=False),
+    sa.Column("min_similarity", sa.Double, nullable=False),
+    sa.Column("created_at", sa.Double, nullable=False),
+)
+
+# Hashes by which a recreated identity is recognised (`magicid.people.blocks.mark`), and the hash of the identity that
+# each came from. They outlive the identity, so that a deletion does not evade a block.
+marks = sa.Table(
+    "marks",
+    metadata,
+    sa.Column("mark", sa.String, primary_key=True),
+    sa.Column("id_hash", sa.String, primary_key=True),
 )
 
 # Per adapter version and tenant: the videos that were compared with the person's photos, and those that were verified.

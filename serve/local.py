@@ -25,9 +25,10 @@ from ray_jobs import ray_start
 from serve.enrolment.training_job import lacks_gpus
 from serve.local_access import set_up_access
 from serve.middleware import proxy
+from serve.moderation.checks import startup_warning
 from serve.parts import check
 from serve.replica.gpu import fit_to_gpu
-from serve.settings import API_CPUS, DISPATCHER_CPUS, ServeSettings, load
+from serve.settings import API_CPUS, DISPATCHER_CPUS, MODERATION_CPUS, ServeSettings, load
 
 HOST = "127.0.0.1"
 
@@ -60,6 +61,8 @@ def main() -> None:
             action = f"correct it, or give adapters={settings.adapters} for a run that does not exist yet"
             raise StorageError(f"there is no run {settings.adapters}", action)
         check(settings)
+        if warning := startup_warning(settings, load_recipe(settings.recipe)):
+            report_progress(f"warning {warning}")
         values = with_local_defaults(values)
         settings = load(values)
         if not ray_start.cluster_address():  # On a cluster, the new server replaces a running one.
@@ -134,7 +137,7 @@ def check_resources(settings: ServeSettings) -> None:
     """Raise MagicIDError if the replicas do not fit on this machine, because Ray Serve would wait forever."""
     import ray
 
-    other_cpus = API_CPUS * settings.api_replicas + DISPATCHER_CPUS
+    other_cpus = (API_CPUS + (MODERATION_CPUS if settings.moderation else 0)) * settings.api_replicas + DISPATCHER_CPUS
     for name, per_replica, reserved in (("CPU", settings.replica_cpus, other_cpus), ("GPU", settings.replica_gpus, 0)):
         setting, available = f"replica_{name.lower()}s", ray.cluster_resources().get(name, 0) - reserved
         if (needed := settings.min_replicas * per_replica) > available:

@@ -62,7 +62,8 @@ def queue_metrics(work: OpenWork | None, replicas: int, failures: Collection[str
     registry = CollectorRegistry()
     failing = Gauge(
         "magicid_trouble",
-        "1 while the readiness check named by `reason` (database, clips, machine or model) fails, otherwise 0.",
+        "1 while the readiness check named by `reason` (database, clips, machine, model or moderation) fails, "
+        "otherwise 0.",
         ["reason"],
         registry=registry,
     )

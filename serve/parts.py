@@ -12,6 +12,7 @@ from magicid import backbones, recipe
 from magicid.adapters.provenance import Signer
 from magicid.errors import RecipeError, StorageError
 from magicid.models import locations
+from magicid.moderation import labels, policy
 from magicid.recipe import Recipe
 from magicid.storage import check_writable
 from serve import webhooks
@@ -21,12 +22,14 @@ from serve.api.links import Links
 from serve.catalog import Catalog
 from serve.database import Database
 from serve.enrolment.photo_check import InProcessPhotoChecks, PhotoChecks
+from serve.moderation.checks import ContentChecks, Moderation, PolicyChecks, probe
 from serve.readiness import EngineStatus, ReadinessChecks
 from serve.records import usage
 from serve.records.audit import AuditLog
 from serve.records.enrolment_photos import PhotoStore
 from serve.records.enrolments import EnrolmentLimits, EnrolmentStore
 from serve.records.jobs import JobStore
+from serve.records.refusals import RefusalLog
 from serve.records.tenants import TenantStore
 from serve.settings import ServeSettings
 
@@ -44,6 +47,9 @@ def check(settings: ServeSettings) -> None:
         check_writable(settings.adapters)
     open_signer(settings)
     open_outbox(settings)
+    if settings.moderation:
+        for key, rule in labels.rules_by_key(policy.load(settings.moderation)):
+            labels.label_indices(rule, labels.folder_of(rule, key))
     if settings.compiler:
         import torch
 
@@ -122,24 +128,40 @@ def open_outbox(settings: ServeSettings) -> Callable[[], object]:
     return webhooks.WebhookSender(database, settings.webhook_secret, policy=policy).start_sending
 
 
-def open_readiness_checks(settings: ServeSettings, engine: Callable[[], EngineStatus]) -> ReadinessChecks:
-    """Return the readiness checks of the database, the clip storage and the engine replicas."""
-    return ReadinessChecks(open_database(settings.database_url), settings.clips_location, engine)
+def open_moderation(settings: ServeSettings, checks: ContentChecks | None = None) -> Moderation | None:
+    """Return the endpoint's moderation, or None if it is off. Without `checks`, content is checked in this process."""
+    if not settings.moderation:
+        return None
+    checks = checks or PolicyChecks(settings.moderation, recipe.load(settings.recipe).identities)
+    return Moderation(checks, RefusalLog(open_database(settings.database_url)))
+
+
+def open_readiness_checks(
+    settings: ServeSettings, engine: Callable[[], EngineStatus], moderation: Moderation | None = None
+) -> ReadinessChecks:
+    """Return the readiness checks of the database, the clip storage, moderation and the engine replicas."""
+    database = open_database(settings.database_url)
+    return ReadinessChecks(
+        database, settings.clips_location, engine, lambda: probe(moderation.checks) if moderation else None
+    )
 
 
 def open_parts(
     settings: ServeSettings,
     engine: Callable[[], EngineStatus] = lambda: EngineStatus(0),
     photo_checks: PhotoChecks | None = None,
+    content_checks: ContentChecks | None = None,
 ) -> Parts:
     """Build the components that the HTTP API depends on.
 
     Args:
         engine: Returns the status of the engine replicas.
         photo_checks: Checks uploaded photos. By default, they are checked in this process.
+        content_checks: Applies the moderation policy, if there is one. By default, that happens in this process.
     """
     database, loaded_recipe = open_database(settings.database_url), recipe.load(settings.recipe)
     enrolments, photos = open_enrolments(settings, loaded_recipe)
+    moderation = open_moderation(settings, content_checks)
     return Parts(
         jobs=open_jobs(settings),
         tenants=TenantStore(database),
@@ -150,8 +172,9 @@ def open_parts(
         links=Links(database),
         usage=functools.partial(usage.read, database),
         engine=engine,
-        readiness=open_readiness_checks(settings, engine),
+        readiness=open_readiness_checks(settings, engine, moderation),
         enrolments=enrolments,
         photos=photos,
         photo_checks=photo_checks or InProcessPhotoChecks(loaded_recipe),
+        moderation=moderation,
     )

@@ -16,19 +16,23 @@ from pathlib import Path
 from fsspec.implementations.local import LocalFileSystem
 
 from magicid.errors import StorageError
+from magicid.moderation.interface import ModerationUnavailable
 from magicid.storage import check_writable, open_fs
 from serve.database import UNAVAILABLE_ERRORS, Database, outage_reason
 
 DATABASE, CLIPS, MACHINE, MODEL = "database", "clips", "machine", "model"
+MODERATION = "moderation"
 FAILURE_DESCRIPTIONS = {  # These texts are public. The exact cause may name folders and hosts, so it is only logged.
     DATABASE: "videos cannot be accepted: the database is unavailable or its disk is full",
     CLIPS: "finished videos cannot be stored: their storage is unavailable or full",
     MACHINE: "no machine has the resources that a replica needs, such as a free GPU",
     MODEL: "no replica can start: the video model cannot be loaded",
+    MODERATION: "videos cannot be accepted or delivered: moderation is unavailable",
 }
 # The free disk space that the database and the clips need. A disk is full for clips once the next clip does not fit.
 _DATABASE_FREE_BYTES, _CLIP_FREE_BYTES = 1 << 20, 64 << 20
 _LOCAL_S, _REMOTE_S = 5.0, 60.0  # Seconds for which a result is cached. Object stores charge for each request.
+_MODERATION_S = 10.0
 
 _log = logging.getLogger("magicid.serve")
 
@@ -49,20 +53,28 @@ class EngineStatus:
 
 
 class ReadinessChecks:
-    """Checks the database, the clip storage and the replicas on demand, and caches the results. Thread-safe.
+    """Checks the database, clip storage, moderation and replicas on demand, and caches the results. Thread-safe.
 
     Args:
         clips: The location where videos are stored.
         engine: Returns the status of the engine replicas.
+        probe_moderation: Raises ModerationUnavailable during an outage of moderation.
     """
 
-    def __init__(self, database: Database, clips: str, engine: Callable[[], EngineStatus]) -> None:
+    def __init__(
+        self,
+        database: Database,
+        clips: str,
+        engine: Callable[[], EngineStatus],
+        probe_moderation: Callable[[], object] = lambda: None,
+    ) -> None:
         fs, path = open_fs(clips)
         is_local = isinstance(fs, LocalFileSystem)
         self._engine = engine
         self._checks: dict[str, tuple[float, Callable[[], object]]] = {
             DATABASE: (_LOCAL_S, lambda: _check_database(database)),
             CLIPS: (_LOCAL_S if is_local else _REMOTE_S, lambda: _check_clips(clips, Path(path) if is_local else None)),
+            MODERATION: (_MODERATION_S, probe_moderation),
         }
         self._lock = threading.Lock()
         self._results: dict[str, tuple[float, str]] = {}  # Per check: monotonic expiry time, and problem or "".
@@ -105,6 +117,8 @@ def _run_check(check: Callable[[], object]) -> str:
         check()
     except StorageError as error:
         return error.problem
+    except ModerationUnavailable as error:
+        return str(error)
     except UNAVAILABLE_ERRORS as error:
         return outage_reason(error)
     return ""

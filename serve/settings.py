@@ -18,6 +18,7 @@ from serve.middleware.proxy import MAX_BODY_BYTES
 
 SECRET_VARIABLE = "MAGICID_WEBHOOK_SECRET"
 API_CPUS, DISPATCHER_CPUS = 0.2, 0.1  # The CPUs that each of these actors reserves in Ray.
+MODERATION_CPUS = 0.2
 
 
 class ServeSettings(BaseModel):
@@ -142,6 +143,14 @@ class ServeSettings(BaseModel):
         ge=1,
         description="Number of submissions of the training job without progress after which an enrolment fails with "
         "`job_failed`. The pause between them doubles from 5 seconds to 10 minutes.",
+    )
+    moderation: str = Field(
+        "",
+        description="Moderation policy (local path or fsspec URL of a .toml file) that prompts, captions, photos and "
+        "clips must pass. If empty, nothing is checked. docs/safeguards.md describes the file.",
+    )
+    moderation_frames: int = Field(
+        8, ge=2, le=64, description="Number of evenly spaced frames of each clip that moderation checks."
     )
     allowed_origins: str = Field(
         "",

@@ -16,16 +16,16 @@ ROOT = Path(__file__).parent.parent
 ORDER = {
     "magicid": """
         moved extras ids outcomes storage_errors errors storage schema markdown terminal devices
-        video_models recipe recipes out_of_memory models runs backbones lora_formats rewards clips training world
-        people adapters evaluation planning operations study report laboratory
+        video_models recipe recipes out_of_memory models moderation runs backbones lora_formats rewards clips training
+        world people adapters evaluation planning operations study report laboratory
     """,
     "ray_jobs": """
         imports ray_data process_limits ray_start cluster gpus people clips short_tasks monitoring training
         waves wave_member arrivals job publishing measuring method customize evaluate submit
     """,
     "serve": """
-        database schema logs records middleware settings admin catalog enrolment clips page name_lookup webhooks
-        readiness metrics api parts replica dispatcher app local_access local migrations
+        database schema logs records middleware settings admin catalog enrolment moderation clips page name_lookup
+        webhooks readiness metrics api parts replica dispatcher app local_access local migrations
     """,
 }
 """Each package's components, lowest layer first. `serve` may import `ray_jobs`, and both import `magicid`."""

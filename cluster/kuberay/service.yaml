@@ -56,6 +56,9 @@ spec:
           enrolment: false
           ray_jobs_address: http://magicid-batch-head-svc:8265  # cluster.yaml; an endpoint upgrade leaves it running
           max_photo_bytes: 25000000  # every gateway in front of the endpoint must allow bodies of this size
+          # Enable moderation before others get an API key (docs/safeguards.md): copy cluster/moderation.toml to models/,
+          # run `magicid models fetch --moderation models/moderation.toml`, and name that file here.
+          moderation: ""  # models/moderation.toml
   rayClusterConfig:
     rayVersion: "2.61.0"
     authOptions:
@@ -105,6 +108,9 @@ spec:
                 - name: PGPASSWORD  # kept out of the database URL, so that it appears in no log or status
                   valueFrom:
                     secretKeyRef: {name: magicid-database, key: password}
+                - name: MAGICID_MODERATION_API_KEY  # only for a policy with a [service] that needs a key
+                  valueFrom:
+                    secretKeyRef: {name: magicid-moderation, key: api-key, optional: true}
               resources:
                 requests: &head-size {cpu: "4", memory: 16Gi, ephemeral-storage: 20Gi}
                 limits: *head-size
@@ -116,7 +122,7 @@ spec:
     workerGroupSpecs:
       - groupName: door
         # CPU nodes for the API and the dispatcher, which always run and would otherwise keep a GPU node alive. The
-        # memory also covers enrolment's photo check, which decodes one photo at a time.
+        # memory also covers enrolment's photo check and moderation, each of which decodes one photo at a time.
         replicas: 1
         minReplicas: 1
         maxReplicas: 2  # allows a second node while the first is being replaced

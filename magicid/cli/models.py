@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import sys
+from typing import TYPE_CHECKING
 
 import typer
 
 from magicid.cli.options import RECIPE, load_recipe
 from magicid.terminal import OVERRIDES, exits_on_error, show
+
+if TYPE_CHECKING:
+    from magicid.models.download.plan import Wanted
 
 
 def register(app: typer.Typer) -> None:
@@ -57,6 +61,9 @@ def fetch(
         "", "--to", help="Download all models to this folder or URL instead, such as s3://bucket/models."
     ),
     yes: bool = typer.Option(False, "--yes", help="Accept the licences without a prompt."),
+    moderation: str = typer.Option(
+        "", "--moderation", help="A moderation policy, as a path or an fsspec URL. Its classifiers are downloaded too."
+    ),
 ) -> None:
     """Download the published models that a recipe needs into the folders given in the recipe.
 
@@ -71,7 +78,9 @@ def fetch(
     from magicid.models.download import plan
     from magicid.models.locations import model_folders
 
-    required = plan.wanted(settings, to)
+    recipe_models = plan.wanted(settings, to)
+    classifiers = _classifiers(moderation, to) if moderation else []
+    required = recipe_models + classifiers
     missing = [model for model in required if not model.is_there()]
     for model in required:
         if model not in missing:
@@ -85,6 +94,7 @@ def fetch(
             continue
         try:
             need = model.need()
+            model = model.with_licence()
         except MagicIDError as error:  # continue with the other models
             failed.append(model)
             typer.echo(f"error {error}", err=True)
@@ -114,11 +124,23 @@ def fetch(
     if to:
         typer.echo(
             "pass these options to the run: "
-            + " ".join(f"--{key}={model.target}" for model in required for key in model.keys)
+            + " ".join(f"--{key}={model.target}" for model in recipe_models for key in model.keys)
         )
-    if needed := [model for model in failed if model.location in model_folders(settings)]:
+        for model in classifiers:
+            typer.echo(f'in the moderation policy, replace model = "{model.location}" with "{model.target}"')
+    essential = {*model_folders(settings), *(model.location for model in classifiers)}
+    if needed := [model for model in failed if model.location in essential]:
         typer.echo(f"{len(needed)} still missing", err=True)
         raise typer.Exit(1)
     for model in failed:
         typer.echo(f"warning {model.shown} is missing, so fast mode is unavailable. Runs work without it.", err=True)
     typer.echo(f"next: magicid check --recipe {recipe_name}")
+
+
+def _classifiers(policy_location: str, to: str) -> list[Wanted]:
+    """Return each classifier of a moderation policy once. Any one of the rules that share it may give its source."""
+    from magicid.models.download import plan
+    from magicid.moderation import labels, policy
+
+    rules = sorted(labels.rules_by_key(policy.load(policy_location)), key=lambda entry: bool(entry[1].source))
+    return list({rule.model: plan.wanted_classifier(key, rule.model, rule.source, to) for key, rule in rules}.values())

@@ -23,6 +23,7 @@ from serve.api.models import Video
 from serve.catalog import Catalog
 from serve.clips import Clips
 from serve.enrolment.photo_check import PhotoChecks
+from serve.moderation.checks import Moderation
 from serve.readiness import EngineStatus, ReadinessChecks
 from serve.records.audit import AuditLog
 from serve.records.enrolment_photos import PhotoStore
@@ -48,6 +49,7 @@ class Parts:
         engine: Returns the status of the GPU replicas.
         readiness: Reports failures that prevent videos from being generated.
         photo_checks: Accepts or rejects uploaded photos.
+        moderation: Applies the moderation policy; None if the endpoint has none.
     """
 
     jobs: JobStore
@@ -63,6 +65,7 @@ class Parts:
     enrolments: EnrolmentStore
     photos: PhotoStore
     photo_checks: PhotoChecks
+    moderation: Moderation | None = None
 
 
 class Context:

@@ -7,6 +7,7 @@ from typing import Annotated, Literal
 from pydantic import BaseModel, ConfigDict, Field
 
 from magicid.people.lists.rows import LONGEST_TEXT
+from serve.api.models import ModerationDetails
 from serve.api.texts import Name, PlainText, Text
 
 Reference = Annotated[PlainText, Field(max_length=LONGEST_TEXT)]
@@ -56,7 +57,7 @@ class Explanation(BaseModel):
     message: str = Field(description="A sentence that an app can show.")
 
 
-class IdentityPhoto(BaseModel):
+class IdentityPhoto(ModerationDetails):
     """A photo and the result of its check."""
 
     object: Literal["photo"] = Field("photo", description="Always `photo`.")

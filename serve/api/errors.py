@@ -33,6 +33,7 @@ ERROR_CODES: dict[str, tuple[int, str]] = {
     "missing_required_parameter": (400, "A required field is missing. `param` names it."),
     "invalid_json": (400, "The request body is not valid JSON in UTF-8."),
     "invalid_request": (400, "The request is malformed, for example because its multipart body cannot be parsed."),
+    "moderation_blocked": (400, "The operator's moderation policy rejected the prompt. `category` says why."),
     "invalid_api_key": (401, "The API key is missing, unknown or no longer valid."),
     "enrolment_disabled": (403, "The operator has not enabled the `enrolment` setting on this endpoint."),
     "invalid_link": (403, "The signed link is wrong or has expired, or its video or API key no longer exists."),
@@ -70,7 +71,7 @@ ERROR_CODES: dict[str, tuple[int, str]] = {
     "internal_error": (500, "The endpoint failed unexpectedly. Search its log for the response's `x-request-id`."),
     "unavailable": (
         503,
-        "The database, the storage or the photo check is unavailable. Retry after `Retry-After` seconds.",
+        "The database, the storage, the photo check or moderation is unavailable. Retry after `Retry-After` seconds.",
     ),
     "starting": (503, "The endpoint is starting. Retry after `Retry-After` seconds."),
     "interrupted": (503, "The API stopped before it responded. Check whether the request took effect before retrying."),
@@ -78,6 +79,7 @@ ERROR_CODES: dict[str, tuple[int, str]] = {
     "clips": (503, "From `/readyz` only: the clip storage is unavailable or full."),
     "machine": (503, "From `/readyz` only: no node has the resources that a replica needs."),
     "model": (503, "From `/readyz` only: replicas cannot load the video model."),
+    "moderation": (503, "From `/readyz` only: the moderation policy cannot be applied."),
     "no_replica": (503, "From `/readyz` only: a replica is needed, but none is running yet."),
 }
 """The HTTP status and the meaning of each error code. `serve.schema.VIDEO_ERRORS` has the codes of failed videos."""
@@ -104,6 +106,7 @@ class ApiError(Exception):
         param: The name of the invalid field.
         retry_after_s: The number of seconds after which the same request may succeed.
         headers: Additional response headers.
+        details: Additional fields of the error object.
     """
 
     def __init__(
@@ -115,10 +118,12 @@ class ApiError(Exception):
         param: str | None = None,
         retry_after_s: float | None = None,
         headers: dict[str, str] | None = None,
+        details: dict[str, str] | None = None,
     ) -> None:
         super().__init__(status, code)
         self.status, self.code, self.message, self.param = status, code, message, param
         self.headers = dict(headers or {})
+        self.details = details or {}
         if retry_after_s is not None:
             self.headers["Retry-After"] = str(max(1, math.ceil(retry_after_s)))
         if 400 <= status < 500 and status not in _RETRYABLE:
@@ -128,7 +133,7 @@ class ApiError(Exception):
         """Build the JSON error response."""
         kind = _TYPE_BY_STATUS.get(self.status, "server_error" if self.status >= 500 else "invalid_request_error")
         body = {"message": self.message, "type": kind, "param": self.param, "code": self.code}
-        return JSONResponse({"error": body}, self.status, self.headers)
+        return JSONResponse({"error": body | self.details}, self.status, self.headers)
 
 
 def from_exception(error: BaseException) -> ApiError:

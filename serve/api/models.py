@@ -10,9 +10,10 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validat
 
 from magicid.recipe import Quality
 from serve.api.lora import Lora, Loras, UsedLora, flatten_any_of
-from serve.api.texts import Name, Text, from_json
+from serve.api.texts import Name, PlainText, Text, from_json
 from serve.catalog import Model
 from serve.records.budget import TenantBudget
+from serve.records.refusals import Stage
 from serve.records.usage import TenantUsage
 from serve.schema import (
     FAILED,
@@ -23,6 +24,7 @@ from serve.schema import (
     MAX_PEOPLE,
     MAX_SEED,
     MAX_TAKES,
+    MODERATION_BLOCKED,
     NOT_VERIFIED,
     PEOPLE_NOT_FOUND,
     Job,
@@ -124,6 +126,11 @@ class CreateVideo(BaseModel):
     webhook_url: Annotated[Text, Field(min_length=1, max_length=2000)] | None = Field(
         None, description="A URL that receives a signed webhook when the video completes or fails."
     )
+    user: Annotated[PlainText, Field(min_length=1, max_length=256)] | None = Field(
+        None,
+        description="Your id for the user who asked for the video, by which the operator can trace misuse. It stays in "
+        "the audit log permanently, so send an opaque id and no name or email address.",
+    )
 
     @property
     def loras(self) -> list[Lora]:
@@ -145,7 +152,20 @@ class CreateVideo(BaseModel):
         return {name: item for name, item in value.items() if item is not None}
 
 
-class VideoError(BaseModel):
+class ModerationDetails(BaseModel):
+    """The fields that an object has only if its `code` is `moderation_blocked`."""
+
+    stage: Stage | None = Field(
+        None, description="Only with `moderation_blocked`: what was rejected.", exclude_if=lambda value: value is None
+    )
+    category: str | None = Field(
+        None,
+        description="Only with `moderation_blocked`: the category of the operator's policy.",
+        exclude_if=lambda value: value is None,
+    )
+
+
+class VideoError(ModerationDetails):
     """The reason why a video failed."""
 
     code: str = Field(description="A machine-readable code, such as `generation_failed` or `cancelled`.")
@@ -230,6 +250,7 @@ class Video(BaseModel):
         "for a new link. Append `&variant=thumbnail` to get an image.",
     )
     tenant: str | None = Field(None, description="The tenant that owns the video. Null except for admin keys.")
+    user: str | None = Field(None, description="The request's `user`, if it had one.")
     remixed_from_video_id: None = Field(None, description="Always null. It exists for the `openai` client.")
 
     @classmethod
@@ -246,7 +267,9 @@ class Video(BaseModel):
         error = None
         if job.status == FAILED:
             code = job.error_code or "internal_error"
-            error = VideoError(code=code, message=job.error_message or FAILURE_MESSAGES.get(code, "the video failed"))
+            message = job.error_message or FAILURE_MESSAGES.get(code, "the video failed")
+            stage: Stage | None = "clip" if job.blocked_category else None
+            error = VideoError(code=code, message=message, stage=stage, category=job.blocked_category)
         result, names = job.made, [f"{adapter.target.identity_id}@{adapter.target.version}" for adapter in job.adapters]
         steering_status = result.steering if result else None
         return cls.model_validate(
@@ -291,6 +314,7 @@ class Video(BaseModel):
                 "other_takes": list(other_takes),
                 "content_url": content_url,
                 "tenant": tenant,
+                "user": job.end_user,
             }
         )
 
@@ -298,7 +322,8 @@ class Video(BaseModel):
 FAILURE_MESSAGES = {
     "adapter_unusable": "an adapter version of this video was deleted or is damaged: retry without a version, or with "
     "another version from GET /v1/models",
-    "not_consented": "a person in the video was deleted, has not consented or has withdrawn consent",
+    "not_consented": "a person in the video was deleted, is blocked, has not consented or has withdrawn consent",
+    MODERATION_BLOCKED: "the generated clip was rejected by this endpoint's moderation policy: change the prompt",
     "generation_failed": "the video could not be generated: retry with fewer frames, steering 0 or another lora.scale",
     PEOPLE_NOT_FOUND: "the clip did not show as many people as were asked for: mention each of them in the prompt, as "
     "in 'a woman and a man', or try another seed",
@@ -451,7 +476,7 @@ class Ready(BaseModel):
     detail: str | None = Field(None, description="An explanation if the endpoint is ready without any replica.")
 
 
-class ErrorDetail(BaseModel):
+class ErrorDetail(ModerationDetails):
     """The details of a rejected or failed request."""
 
     message: str = Field(description="A description of the problem and the next action.")

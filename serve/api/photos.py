@@ -11,7 +11,7 @@ from magicid import storage
 from magicid.people import enrolment_queue, permission
 from magicid.people.lists.rows import LONGEST_TEXT
 from magicid.runs.directory import Run
-from serve.api import enrolled
+from serve.api import enrolled, moderation
 from serve.api.call import Authorized, Call
 from serve.api.enrolled import IdentityId
 from serve.api.enrolment_models import IdentityPhoto, PhotoDeleted
@@ -47,7 +47,8 @@ async def upload_photo(
     """
     run_id, others = await run_in_threadpool(prepare_upload, call, identity_id, name)
     data, caption = await request.body(), caption.strip()
-    verdict = await call.context.parts.photo_checks.check(data, others)
+    verdict = await moderation.reject_upload(call, run_id, data, caption)
+    verdict = verdict or await call.context.parts.photo_checks.check(data, others)
     if verdict.accepted and not await run_in_threadpool(_store, call, run_id, name, caption, data, verdict.fingerprint):
         verdict = Verdict(False, "duplicate_photo", MESSAGES["duplicate_photo"])
     return IdentityPhoto(
@@ -55,6 +56,8 @@ async def upload_photo(
         accepted=verdict.accepted,
         code=verdict.code or None,
         message=verdict.message or None,
+        stage=verdict.stage,
+        category=verdict.category,
         caption=caption or None,
         bytes=len(data),
     )

@@ -1,7 +1,6 @@
 """Routes that create, list, retrieve, cancel and delete videos.
 
-The routes are synchronous functions, which FastAPI runs in threads, so database and storage calls never block the event
-loop.
+Database and storage calls run in threads, so they never block the event loop.
 """
 
 from __future__ import annotations
@@ -15,6 +14,7 @@ from typing import Annotated, Literal
 
 import sqlalchemy as sa
 from fastapi import APIRouter, Depends, Header, Query, Response
+from fastapi.concurrency import run_in_threadpool
 
 from magicid.clips.prompts import TOKEN, for_people
 from magicid.errors import BackboneError
@@ -36,6 +36,7 @@ from serve.api.models import (
     VideoList,
     VideosCancelled,
 )
+from serve.api.moderation import check_prompt
 from serve.api.prompt_tags import read_tags, without_tags
 from serve.api.texts import Name
 from serve.clips import remove_all
@@ -80,7 +81,7 @@ RetryCount = Annotated[
 
 
 @router.post("/v1/videos", openapi_extra=SCHEMA, response_model=Video)
-def create_video(
+async def create_video(
     call: Authorized, body: Body, idempotency_key: IdempotencyKey = None, retry_count: RetryCount = None
 ) -> Response:
     """Queue a video for generation. If `n` is above 1, either all `n` videos are queued or the request is rejected.
@@ -88,6 +89,13 @@ def create_video(
     The response is sent once the videos are stored in the database. It describes the first video, and `other_takes`
     lists the ids of the others. Poll each video until its status is `completed` or `failed`.
     """
+    body, chosen, takes = await run_in_threadpool(_validate, call, body)
+    await check_prompt(call, takes[0].prompt, chosen[0].target.identity_id or call.context.base, body.user)
+    return await run_in_threadpool(_queue, call, body, chosen, takes, idempotency_key, retry_count)
+
+
+def _validate(call: Call, body: CreateVideo) -> tuple[CreateVideo, list[ScaledTarget], list[VideoRequest]]:
+    """Check a request, and return its body without `<lora:...>` tags, its adapters and its `n` complete videos."""
     body = read_tags(call, body)
     chosen = resolve_adapters(call, body)
     takes = call.context.limits.requests(_fill_class_words(call, body, chosen), chosen[0].scale)
@@ -97,6 +105,18 @@ def create_video(
     if body.require_verified:
         _check_verifiable(call, chosen, len(body.people or ()))
     call.check_webhook(body.webhook_url)
+    return body, chosen, takes
+
+
+def _queue(
+    call: Call,
+    body: CreateVideo,
+    chosen: list[ScaledTarget],
+    takes: list[VideoRequest],
+    idempotency_key: str | None,
+    retry_count: int | None,
+) -> Response:
+    """Store the videos of a valid request, or find the video of the request that it repeats."""
     body_hash = sha256_json(body.model_dump(mode="json", exclude_none=True))
     key = hashlib.sha256(idempotency_key.encode()).hexdigest() if idempotency_key else None
     job, created = call.jobs.create(
@@ -109,6 +129,8 @@ def create_video(
         others=takes[1:],
         further=chosen[1:],
         webhook_url=body.webhook_url,
+        end_user=body.user,
+        needs_safeguards=bool(call.context.settings.moderation),
         limit=call.tenant.max_open,
         gpu_seconds_per_month=call.tenant.gpu_seconds_per_month,
         note=lambda connection, job: _audit_creation(call, connection, job),
@@ -286,8 +308,8 @@ def _is_same_request(
     stored_adapters, requested_adapters = (
         [(adapter.target.identity_id, adapter.scale) for adapter in adapters] for adapters in (job.further, chosen[1:])
     )
-    stored = (job.target.identity_id, stored_adapters, job.request, job.takes)
-    return seed_matches and stored == (chosen[0].target.identity_id, requested_adapters, requested, body.n)
+    stored = (job.target.identity_id, stored_adapters, job.request, job.takes, job.end_user)
+    return seed_matches and stored == (chosen[0].target.identity_id, requested_adapters, requested, body.n, body.user)
 
 
 def _audit_creation(call: Call, connection: sa.Connection, job: Job) -> None:
@@ -295,7 +317,8 @@ def _audit_creation(call: Call, connection: sa.Connection, job: Job) -> None:
         {"model": target.model, "owner": target.owner, "consent": target.consent}
         for target in (job.target, *(adapter.target for adapter in job.further))
     ]
-    call.audit_log("video.create", job.id, connection, **first, **({"further": further} if further else {}))
+    optional = {name: value for name, value in (("further", further), ("user", job.end_user)) if value}
+    call.audit_log("video.create", job.id, connection, **first, **optional)
 
 
 def _log_prompt(call: Call, job: Job) -> None:

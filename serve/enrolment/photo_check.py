@@ -15,6 +15,7 @@ from typing import Protocol
 from magicid.errors import MagicIDError, PhotoError
 from magicid.people.photo_formats import READABLE
 from magicid.recipe import Recipe
+from serve.records.refusals import Stage
 
 MESSAGES = {
     "empty_file": "This file is empty. Upload the photo again.",
@@ -39,16 +40,19 @@ class Verdict:
     """The result of checking one photo.
 
     Attributes:
-        code: A key of `MESSAGES`, or "" if the photo is accepted without a warning.
+        code: A key of `MESSAGES`, `moderation_blocked`, or "" if the photo is accepted without a warning.
         message: The sentence for `code`, or "".
         fingerprint: An accepted photo's data for comparison with later uploads, as ASCII text. It contains the face's
             embedding, so it is personal data and must never appear in a response.
+        stage, category: What moderation rejected and why, if it did.
     """
 
     accepted: bool
     code: str = ""
     message: str = ""
     fingerprint: str = ""
+    stage: Stage | None = None
+    category: str | None = None
 
 
 class PhotoCheckUnavailable(MagicIDError):

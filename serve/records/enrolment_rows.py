@@ -38,6 +38,7 @@ class Enrolment:
         attempts: The number of times that the job was submitted since it last made progress.
         retry_at: The earliest time for the next submission.
         trained_photos: The `enrolment_photos.digest` of the photos of the last training that became ready.
+        block_sequence: The number of the person's latest block event that was seen in the run.
     """
 
     identity_id: str
@@ -64,6 +65,7 @@ class Enrolment:
     attempts: int = 0
     retry_at: float = 0.0
     trained_photos: str | None = None
+    block_sequence: int = 0
 
     @property
     def is_open(self) -> bool:

@@ -35,7 +35,7 @@ def enqueue_webhook(connection: sa.Connection, row: sa.RowMapping) -> None:
     """
     result = to_job(row).made
     scores = {"likeness": result.likeness, "verified": result.verified} if result else {}
-    data = {"id": row["id"], **scores}
+    data = {"id": row["id"], **scores} | ({"user": row["end_user"]} if row["end_user"] else {})
     events.enqueue(connection, row["webhook_url"], row["id"], f"video.{row['status']}", data, row["completed_at"])
 
 

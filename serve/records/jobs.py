@@ -67,7 +67,7 @@ from serve.schema import (
 
 _TAKES_APART_S = 1e-6  # Offsets the creation times of one request's takes, so that they keep their order.
 # A job that needs a feature has a value in the feature's column. Only versions with the feature copy the fence there.
-_FEATURE_FENCES = ("people_fence", "candidates_fence", "fast_fence")
+_FEATURE_FENCES = ("people_fence", "candidates_fence", "fast_fence", "safeguards_fence")
 _ID = re.compile(r"video_[0-9a-f]{32}")
 
 Jobs = list[Job]  # Inside JobStore, `list` names a method, so annotations use this alias.
@@ -122,6 +122,8 @@ class JobStore:
         others: Sequence[VideoRequest] = (),
         further: Sequence[ScaledTarget] = (),
         webhook_url: str | None = None,
+        end_user: str | None = None,
+        needs_safeguards: bool = False,
         limit: float = math.inf,
         gpu_seconds_per_month: float = math.inf,
         note: JobHook = lambda *_: None,
@@ -134,6 +136,8 @@ class JobStore:
                 `math.inf` for a client's idempotency key. Any existing job then counts, even one that has failed.
             others: The remaining videos of a request with `n` above 1. Either all videos are created or none is.
             further: The adapters that each video uses in addition to `target`.
+            end_user: The tenant's id for the user who asked for the videos.
+            needs_safeguards: Whether the clips must be moderated or labelled, which earlier versions cannot do.
             limit: The maximum number of open jobs of this tenant.
             gpu_seconds_per_month: The tenant's monthly budget.
             note: Called for each new job inside the transaction, so that its writes are committed with the job.
@@ -191,6 +195,8 @@ class JobStore:
                     "people_fence": 0 if take.people else None,
                     "candidates_fence": 0 if take.needs_rating or take.steering else None,
                     "fast_fence": 0 if take.is_fast else None,
+                    "safeguards_fence": 0 if needs_safeguards or end_user else None,
+                    "end_user": end_user,
                 }
                 start = finish
                 created.append(to_job(fetch_rows(connection, sa.insert(jobs).values(values).returning(jobs))[0]))
@@ -338,7 +344,14 @@ class JobStore:
         return self._end_claimed(job_id, fence, gpu_seconds, COMPLETED, made, **values) == COMPLETED
 
     def fail(
-        self, job_id: str, fence: int, code: str, *, made: GenerationResult | None = None, gpu_seconds: float = 0.0
+        self,
+        job_id: str,
+        fence: int,
+        code: str,
+        *,
+        made: GenerationResult | None = None,
+        gpu_seconds: float = 0.0,
+        blocked_category: str | None = None,
     ) -> bool:
         """Mark a job as failed with the error `code`. Return False if the caller no longer holds the job.
 
@@ -347,8 +360,10 @@ class JobStore:
         Args:
             fence: The fencing token of the caller's claim.
             gpu_seconds: GPU time of this attempt that was not passed to `record_gpu_time`.
+            blocked_category: The category for which moderation rejected the clip, if it did.
         """
-        return self._end_claimed(job_id, fence, gpu_seconds, FAILED, made, error_code=code) == FAILED
+        values = {"error_code": code, "blocked_category": blocked_category}
+        return self._end_claimed(job_id, fence, gpu_seconds, FAILED, made, **values) == FAILED
 
     def release(self, job_id: str, fence: int, *, broken: bool = False) -> bool:
         """Return a running job to the queue, where it starts over. Return False if the caller no longer holds it.

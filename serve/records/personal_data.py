@@ -11,7 +11,7 @@ from typing import Any
 import sqlalchemy as sa
 
 from magicid import ids
-from serve.database import audit, enrolment_photos, enrolments, grants, jobs, metadata, outbox, verified
+from serve.database import attestations, audit, enrolment_photos, enrolments, grants, jobs, metadata, outbox, verified
 from serve.schema import MAX_ADAPTERS
 
 VIDEO_PEOPLE: list[tuple[sa.ColumnElement[Any], sa.ColumnElement[Any]]] = [
@@ -52,6 +52,8 @@ TABLES: dict[str, TablePeople] = {
     "grants": TablePeople((grants.c.identity_id,)),
     "enrolments": TablePeople((enrolments.c.identity_id,)),
     "enrolment_photos": TablePeople((enrolment_photos.c.identity_id,)),
+    "attestations": TablePeople((attestations.c.identity_id,)),
+    "marks": TablePeople(retained="It holds only hashes, which keep a block in force after the person's deletion."),
     "audit": TablePeople(
         (audit.c.subject, audit.c.detail["identity"].as_string()),
         retained="The audit log is append-only, and it is the evidence of the deletion.",

@@ -23,6 +23,7 @@ class TenantUsage(BaseModel):
         "time."
     )
     training_gpu_seconds: float = Field(0.0, description="The part of `gpu_seconds` that trained enrolled identities.")
+    moderation_blocked: int = Field(0, description="Prompts, captions, photos and clips that moderation rejected.")
 
 
 def add(
@@ -34,6 +35,7 @@ def add(
     videos: int = 0,
     work: float = 0.0,
     training_seconds: float = 0.0,
+    moderation_blocked: int = 0,
 ) -> None:
     """Add GPU time and completed videos to a tenant's usage totals for one UTC day.
 
@@ -42,11 +44,13 @@ def add(
         gpu_seconds: The GPU time of videos. A replica without a GPU counts as one GPU.
         work: The sum of steps * frames * height * width over all clips that were generated for the completed videos.
         training_seconds: The GPU time of training.
+        moderation_blocked: The number of refusals by moderation.
     """
-    if not (videos or gpu_seconds or training_seconds):
+    if not (videos or gpu_seconds or training_seconds or moderation_blocked):
         return
     values = {"tenant": tenant, "day": datetime.fromtimestamp(at, UTC).date()}
     added = {"videos": videos, "gpu_seconds": gpu_seconds, "work": work, "training_seconds": training_seconds}
+    added["moderation_blocked"] = moderation_blocked
     insert = postgresql.insert if connection.dialect.name == "postgresql" else sqlite.insert
     sums = {name: usage.c[name] + value for name, value in added.items()}
     statement = insert(usage).values(values | added)
@@ -58,13 +62,19 @@ def read(database: Database, first: date, last: date, tenant: str | None) -> lis
 
     If `tenant` is None, return the totals of every tenant that has usage in that range.
     """
-    sums = (sa.func.sum(column) for column in (usage.c.videos, usage.c.gpu_seconds, usage.c.training_seconds))
+    sums = (sa.func.sum(usage.c[name]) for name in ("videos", "gpu_seconds", "training_seconds", "moderation_blocked"))
     query = sa.select(usage.c.tenant, *sums).where(usage.c.day.between(first, last))
     if tenant is not None:
         query = query.where(usage.c.tenant == tenant)
     with database.reading() as connection:
         rows = connection.execute(query.group_by(usage.c.tenant).order_by(usage.c.tenant)).all()
     return [
-        TenantUsage(tenant=name, videos=videos, gpu_seconds=generation + training, training_gpu_seconds=training)
-        for name, videos, generation, training in rows
+        TenantUsage(
+            tenant=name,
+            videos=videos,
+            gpu_seconds=generation + training,
+            training_gpu_seconds=training,
+            moderation_blocked=blocked,
+        )
+        for name, videos, generation, training, blocked in rows
     ]

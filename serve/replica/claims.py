@@ -63,6 +63,7 @@ class Claim:
         candidates: The number of candidates whose denoising has finished or failed.
         best: The frames and scores of the candidate with the highest face similarity so far. The frames have the shape
             (frames, height, width, 3).
+        waiting_since: The monotonic time at which the finished clip started to wait for moderation, if it has.
         is_ending: Whether a thread is writing the job's final state to the database, and will then close the claim.
     """
 
@@ -76,6 +77,7 @@ class Claim:
     candidates: int = 0
     best: tuple[np.ndarray, GenerationResult] | None = None
     is_ending: bool = False
+    waiting_since: float | None = None
 
     @property
     def next_request(self) -> VideoRequest:
@@ -177,12 +179,19 @@ class Claims:
             except OUTAGE as error:  # the database may be back before the leases lapse
                 _log.warning("leases could not be renewed: %s", type(error).__name__, extra={"error": describe(error)})
 
-    def fail(self, claim: Claim, code: str, error: Exception, made: GenerationResult | None = None) -> None:
+    def fail(
+        self,
+        claim: Claim,
+        code: str,
+        error: Exception,
+        made: GenerationResult | None = None,
+        blocked_category: str | None = None,
+    ) -> None:
         """Fail the job permanently. The client sees only the code, because the error's text may name folders."""
         _log.warning("job %s failed: %s", claim.job.id, code, extra=claim.log_context(error) | {"code": code})
         claim.is_ending = True
         try:
-            self._jobs.fail(claim.job.id, claim.job.fence, code, made=made)
+            self._jobs.fail(claim.job.id, claim.job.fence, code, made=made, blocked_category=blocked_category)
         except OUTAGE as outage:  # the lease lapses, and the job is retried
             _log.warning("the failure of job %s could not be recorded", claim.job.id, extra=claim.log_context(outage))
         self.close(claim, code)

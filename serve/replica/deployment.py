@@ -20,6 +20,8 @@ from serve.replica.optional_model import OptionalModel
 from serve.settings import ServeSettings
 
 if TYPE_CHECKING:
+    from ray.serve.handle import DeploymentHandle
+
     from magicid.backbones.mixed_lora import LoraWeights
     from magicid.backbones.pipeline import PipelineBackbone
     from magicid.clips.steering import Steerer
@@ -103,16 +105,19 @@ class EngineReplica:
 
     Args:
         settings: `ServeSettings` as plain values.
+        moderation: The Moderation deployment, if the endpoint has a policy.
     """
 
-    def __init__(self, settings: dict[str, Any]) -> None:
+    def __init__(self, settings: dict[str, Any], moderation: DeploymentHandle | None = None) -> None:
         started = time.monotonic()
         import torch
 
         from magicid.backbones import load_backbone
         from serve.catalog import absolute
-        from serve.parts import open_jobs, open_signer, wait_for_database
+        from serve.moderation.deployment import RemoteChecks
+        from serve.parts import open_jobs, open_moderation, open_signer, wait_for_database
         from serve.replica.adapter_cache import AdapterCache, load_adapter
+        from serve.replica.clip_moderation import ClipModeration
         from serve.replica.clip_writer import ClipWriter
         from serve.replica.gpu import fit_to_gpu
         from serve.replica.likeness import Judge
@@ -141,6 +146,7 @@ class EngineReplica:
         steerer = OptionalModel("recogniser for steering", functools.partial(_load_steerer, backbone))
         if recipe.sampling.steering:  # otherwise most replicas never need it
             steerer.preload()
+        moderated = open_moderation(self.settings, RemoteChecks(moderation) if moderation else None)
         self.worker = Worker(
             worker_name(),
             sampler,
@@ -153,6 +159,7 @@ class EngineReplica:
             run=run,
             judge=judge,
             steerer=steerer,
+            moderation=ClipModeration(moderated, self.settings.moderation_frames) if moderated else None,
         )
         self.worker.start()
         _log.info("the model was loaded in %.1f s", time.monotonic() - started)

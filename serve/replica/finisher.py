@@ -1,6 +1,7 @@
 """Turn denoised latents into finished videos.
 
-Each candidate clip is decoded and scored for face similarity. The best candidate of each video is stored.
+Each candidate clip is decoded and scored for face similarity. The best candidate of each video is moderated and
+stored.
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from __future__ import annotations
 import gc
 import logging
 import threading
+import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -20,16 +22,26 @@ from torch import Tensor
 
 from magicid import storage
 from magicid.backbones.people import PeopleNotFound
-from magicid.errors import GpuMemoryError, RewardError, StorageError
+from magicid.errors import GpuMemoryError, MagicIDError, RewardError, StorageError
+from magicid.moderation.interface import ModerationUnavailable
 from serve.records.jobs import JobStore
 from serve.replica.claims import LOST, Claim, Claims
 from serve.replica.gpu_time import GpuTime
 from serve.replica.job_adapters import JobAdapters
 from serve.replica.optional_model import OptionalModel
 from serve.replica.sampler import BatchSampler
-from serve.schema import COMPLETED, LIKENESS_UNKNOWN, NOT_VERIFIED, PEOPLE_NOT_FOUND, GenerationResult, Likeness
+from serve.schema import (
+    COMPLETED,
+    LIKENESS_UNKNOWN,
+    MODERATION_BLOCKED,
+    NOT_VERIFIED,
+    PEOPLE_NOT_FOUND,
+    GenerationResult,
+    Likeness,
+)
 
 if TYPE_CHECKING:
+    from serve.replica.clip_moderation import ClipModeration
     from serve.replica.clip_writer import ClipWriter
     from serve.replica.likeness import Judge
     from serve.replica.metrics import EngineMetrics
@@ -46,6 +58,8 @@ class Finisher:
 
     Args:
         generate_next: Asks the denoising loop to generate another candidate clip for a job.
+        moderation: Checks each clip before it is stored. A video then keeps its place in the batch until its clip is
+            checked, so that clips cannot pile up during an outage and Ray Serve does not stop the replica as idle.
 
     Attributes:
         gpu_turn: A lock that the denoising loop holds while it computes. The finisher acquires it when decoding needs
@@ -64,10 +78,12 @@ class Finisher:
         gpu_time: GpuTime,
         metrics: EngineMetrics,
         generate_next: Callable[[Claim], None],
+        moderation: ClipModeration | None = None,
     ) -> None:
         self._claims, self._jobs, self._sampler, self._adapters = claims, jobs, sampler, adapters
         self._judge, self._clips, self._gpu_time, self._metrics = judge, clips, gpu_time, metrics
         self._generate_next = generate_next
+        self._moderation = moderation
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="finish")
         self.gpu_turn = threading.Lock()
 
@@ -112,7 +128,7 @@ class Finisher:
     def _finish(self, denoised: Sequence[Denoised]) -> None:
         decoded = self._decode_all(denoised)
         for claim, _ in decoded:  # the batch need not wait until the clip is rated and stored
-            if claim.has_enough_candidates:
+            if claim.has_enough_candidates and not self._moderation:
                 claim.free_slot()
         for claim, frames in decoded:
             try:
@@ -190,7 +206,7 @@ class Finisher:
         The job fails instead if one of its people has withdrawn consent or was deleted.
         """
         is_last = claim.has_enough_candidates or not may_generate
-        if is_last:
+        if is_last and not self._moderation:
             claim.free_slot()
         try:
             self._adapters.check_permission(claim.job)
@@ -205,14 +221,48 @@ class Finisher:
         assert claim.best is not None, "a claim without a usable candidate has ended in `_survives`"
         frames, made = claim.best
         made = replace(made, candidates=claim.candidates)
-        if made.verified is not None:
+        if made.verified is not None and claim.waiting_since is None:
             self._metrics.verified(made.verified)
         if claim.job.request.require_verified and not made.verified:
             code = LIKENESS_UNKNOWN if made.verified is None else NOT_VERIFIED
             error = RewardError(f"the best likeness is {made.likeness}", "request more candidates")
             self._claims.fail(claim, code, error, made)
-        else:
+        elif self._passes_moderation(claim, frames, made):
+            claim.free_slot()
             self._claims.close(claim, COMPLETED if self._store(claim, frames, made) else LOST)
+
+    def _passes_moderation(self, claim: Claim, frames: np.ndarray, made: GenerationResult) -> bool:
+        """Return whether the clip may be stored now. If not, the job has failed, or its clip waits for a retry."""
+        if self._moderation is None:
+            return True
+        try:
+            category = self._moderation.check(claim.job, frames)
+        except ModerationUnavailable as error:
+            self._wait_for_moderation(claim, self._moderation, error)
+            return False
+        if category:
+            refusal = MagicIDError(f"moderation blocked the clip as {category}", "see the audit log")
+            unscored = GenerationResult(made.seed, made.candidates, ())
+            self._claims.fail(claim, MODERATION_BLOCKED, refusal, unscored, blocked_category=category)
+        return not category
+
+    def _wait_for_moderation(self, claim: Claim, moderation: ClipModeration, error: Exception) -> None:
+        """Keep the clip and its lease, and deliver it again after a pause. Other videos are finished meanwhile."""
+        if claim.waiting_since is None:
+            claim.waiting_since = time.monotonic()
+            _log.warning("the clip of job %s waits for moderation", claim.job.id, extra=claim.log_context(error))
+        if time.monotonic() - claim.waiting_since >= moderation.max_wait_s:
+            self._claims.requeue(claim, broken=True)
+            return
+
+        def retry() -> None:
+            with suppress(RuntimeError):  # The finisher has stopped, and the worker returns the job to the queue.
+                if self._claims.is_held(claim):
+                    self._thread.submit(self._continue, claim, may_generate=False)
+
+        timer = threading.Timer(moderation.retry_s, retry)
+        timer.daemon = True
+        timer.start()
 
     def _store(self, claim: Claim, frames: np.ndarray, made: GenerationResult) -> bool:
         """Write the video file and then mark the job as completed.

@@ -27,6 +27,7 @@ from serve.schema import LIKENESS_UNKNOWN, Job
 
 if TYPE_CHECKING:
     from magicid.clips.steering import Steerer
+    from serve.replica.clip_moderation import ClipModeration
     from serve.replica.clip_writer import ClipWriter
     from serve.replica.likeness import Judge
     from serve.replica.metrics import EngineMetrics
@@ -45,6 +46,7 @@ class Worker:
         run: The absolute location of the run whose adapters are served.
         judge: Scores the face similarity of clips; None if this replica has no recogniser for scoring.
         steerer: Guides clips toward their people's faces during denoising; None if this replica cannot steer.
+        moderation: Checks each clip before it is stored; None if the endpoint has no moderation policy.
 
     Attributes:
         failure: The error that broke the sampler, after which the replica must be replaced.
@@ -64,6 +66,7 @@ class Worker:
         run: str = "",
         judge: OptionalModel[Judge] | Judge | None = None,
         steerer: OptionalModel[Steerer] | Steerer | None = None,
+        moderation: ClipModeration | None = None,
     ) -> None:
         self.name, self.sampler, self.cache = name, sampler, cache
         self.failure: Exception | None = None
@@ -84,6 +87,7 @@ class Worker:
             gpu_time=self._gpu_time,
             metrics=metrics,
             generate_next=self._arrivals.put,
+            moderation=moderation,
         )
         self._loop = DenoisingLoop(
             arrivals=self._arrivals,

@@ -241,7 +241,8 @@ def test_secrets_are_referenced_but_never_embedded() -> None:
             [] if name == "submitter" else ["magicid-storage"]
         )
         database = {v["name"]: v["valueFrom"]["secretKeyRef"]["name"] for v in ray_container.get("env", [])}
-        assert database == ({"PGPASSWORD": "magicid-database"} if name.startswith("serve") else {}), name
+        expected = {"PGPASSWORD": "magicid-database", "MAGICID_MODERATION_API_KEY": "magicid-moderation"}
+        assert database == (expected if name.startswith("serve") else {}), name
     credentials = SERVE["applications"][0]["args"]["database"].split("//")[1].split("@")[0]
     assert ":" not in credentials  # the URL contains no password
 

@@ -171,15 +171,18 @@ def test_an_old_replica_cannot_claim_a_video_with_a_field_that_it_would_ignore(d
 
 def test_the_upgrade_keeps_steered_videos_that_are_already_open_from_old_replicas(database_url: str) -> None:
     opened = _database_at_revision(database_url, "0008")
-    with opened.session() as connection:  # Today's code needs this column to create the rows.
-        connection.execute(sa.text("alter table jobs add column fast_fence integer"))
+    later_columns = ("fast_fence", "safeguards_fence", "end_user", "blocked_category")
+    with opened.session() as connection:  # Today's code needs these columns to create the rows.
+        for column in later_columns:
+            connection.execute(sa.text(f"alter table jobs add column {column} {jobs.c[column].type}"))
     store = open_store(opened)
     running, steered, plain = (make_job(store) for _ in range(3))
     assert claim(store).id == running.id
     with opened.session() as connection:  # as the last release stored them: without a fence
         request = asdict(replace(REQUEST, steering=0.4))
         connection.execute(sa.update(jobs).where(jobs.c.id != plain.id).values(request=request))
-        connection.execute(sa.text("alter table jobs drop column fast_fence"))
+        for column in later_columns:
+            connection.execute(sa.text(f"alter table jobs drop column {column}"))
     opened.migrate()
     assert [_is_claimable_before_0008(opened, job.id) for job in (steered, plain)] == [False, True]
     assert store.complete(running.id, 1, video_uri="v", video_sha256="0")
@@ -261,7 +264,7 @@ def test_the_tables_of_a_newer_version_are_used_unchanged(database: Database) ->
 def test_migrations_only_add_so_that_old_and_new_versions_can_share_a_database() -> None:
     folder = Path(migrations.__file__).parent / "versions"
     used = {word for file in folder.glob("0*.py") for word in re.findall(r"\bop\.(\w+)", file.read_text())}
-    assert used <= {"add_column", "create_table", "create_index", "execute"}
+    assert used <= {"add_column", "create_table", "create_index", "execute", "get_bind", "bulk_insert"}
 
 
 def test_a_failed_statement_does_not_quote_its_values(database: Database) -> None:

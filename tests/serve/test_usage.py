@@ -56,7 +56,9 @@ def test_tenant_sees_its_own_usage_and_an_admin_sees_all(tmp_path: Path) -> None
         with as_tenant(server, endpoint, "team-a") as client, as_tenant(server, endpoint, "root") as admin:
             report = client.get("/v1/usage").json()
             seconds = {"gpu_seconds": 0.0, "training_gpu_seconds": 0.0}
-            assert report["data"] == [{"object": "usage", "tenant": "team-a", "videos": 1, **seconds}]
+            assert report["data"] == [
+                {"object": "usage", "tenant": "team-a", "videos": 1, "moderation_blocked": 0, **seconds}
+            ]
             assert (
                 date.fromisoformat(report["end_date"]) - date.fromisoformat(report["start_date"])
                 == date(1, 1, 30) - date.min

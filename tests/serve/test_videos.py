@@ -48,6 +48,7 @@ def test_post_returns_a_stored_queued_video(endpoint: Endpoint, client: httpx.Cl
         "steering_requested": 0.05,
         "steering_status": None,
         "steered_toward": [],
+        "user": None,
         "likeness": None,
         "verified": None,
         "likenesses": [],

@@ -7,11 +7,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from magicid import storage
-from magicid.models.download import hub, packs
+from magicid.errors import BackboneError
+from magicid.models.download import classifiers, hub, packs
 from magicid.models.download.filling import fill, place
 from magicid.models.download.sources import Source
 from magicid.models.inspection.files import UPLOADING, Files
-from magicid.models.inspection.loaders import check_model, is_whole
+from magicid.models.inspection.loaders import check_model
 from magicid.models.record import RECORD, file_hashes
 
 
@@ -44,7 +45,10 @@ def need(source: Source, folder: Path) -> Need:
         return Need(missing, missing)
     if source.repository:
         snapshots = [hub.look(source.repository)]
-        hub.check_kind(source.key, snapshots[0], source.kind)
+        if source.key in classifiers.KEYS:
+            classifiers.check_repository(source.repository)
+        else:
+            hub.check_kind(source.key, snapshots[0], source.kind)
     else:
         snapshots = [hub.look_at_file(file) for file in source.hub_files]
     missing = sum(hub.lacking(snapshot, working) for snapshot in snapshots)
@@ -65,9 +69,29 @@ def fetch(source: Source, folder: Path) -> None:
             _download_hub_files(source, working)
         else:
             _download_from_url(source, working)
-        check_model(source.key, working, source.kind)
+        _check(source.key, working, source.kind)
 
-    fill(folder, source.origin, lambda: is_whole(source.key, folder, source.kind), make)
+    fill(folder, source.origin, lambda: is_complete(source.key, folder, source.kind), make)
+
+
+def is_complete(key: str, location: str | Path, kind: str) -> bool:
+    """Return whether a folder holds the whole model that a recipe key, or one of `classifiers.KEYS`, needs.
+
+    Raises:
+        StorageError: The object store is unavailable.
+    """
+    try:
+        _check(key, location, kind)
+    except BackboneError:
+        return False
+    return True
+
+
+def _check(key: str, location: str | Path, kind: str) -> None:
+    if key in classifiers.KEYS:
+        classifiers.check_folder(key, location)
+    else:
+        check_model(key, location, kind)
 
 
 def from_hub(repository: str, working: Path, licence: str = "") -> None:

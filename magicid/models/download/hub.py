@@ -62,6 +62,15 @@ def look(location: str) -> Snapshot:
     return Snapshot(repository, commit, {name: int(entry.size) for name, entry in needed.items()})
 
 
+def licence_of(location: str) -> str:
+    """Return the licence that the model card of OWNER/NAME or OWNER/NAME@REVISION states. Raises BackboneError."""
+    repository, _, revision = location.partition("@")
+    with _wrap_hub_errors(repository):
+        card = HfApi().model_info(repository, revision=revision or "main").card_data
+    stated = card and (card.get("license_name") or card.get("license"))
+    return str(stated or "none stated: see its page on the hub")
+
+
 def look_at_file(location: str) -> Snapshot:
     """Look up the current commit and the size of one file on the Hub. `location` is OWNER/NAME/PATH.
 

@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from rich.filesize import decimal
 
 from magicid import storage
 from magicid.errors import BackboneError
-from magicid.models.download import cache, sources
-from magicid.models.download.fetch import Need, fetch, need, upload
+from magicid.models.download import cache, classifiers, hub, sources
+from magicid.models.download.fetch import Need, fetch, is_complete, need, upload
 from magicid.models.download.sources import Source
-from magicid.models.inspection.loaders import is_whole
 from magicid.models.locations import model_locations, optional_locations
 from magicid.recipe import Recipe
 
@@ -73,6 +72,16 @@ class Wanted:
         """
         return need(self.source, self.folder) if self.source and not self.own() else Need(0, 0)
 
+    def with_licence(self) -> Wanted:
+        """Return this model with the licence from its model card, if it is a classifier that will be downloaded.
+
+        Raises:
+            BackboneError: The Hub cannot be queried.
+        """
+        if self.source is None or self.source.key not in classifiers.KEYS or self.own():
+            return self
+        return replace(self, source=replace(self.source, licence=hub.licence_of(self.source.repository)))
+
     def size(self) -> int:
         """Return the number of bytes still to download. Raises BackboneError if the publisher cannot be queried."""
         return self.need().download
@@ -98,7 +107,7 @@ class Wanted:
 
     def _is_loadable(self, folder: Path | str) -> bool:
         """Return whether the folder is valid for every recipe key that refers to this model."""
-        return all(is_whole(key, folder, self.kind) for key in self.keys)
+        return all(is_complete(key, folder, self.kind) for key in self.keys)
 
 
 def wanted(recipe: Recipe, to: str = "") -> list[Wanted]:
@@ -117,11 +126,29 @@ def wanted(recipe: Recipe, to: str = "") -> list[Wanted]:
         if repository and (source is None or source.repository != repository):
             name = repository.partition("@")[0].rpartition("/")[2]
             source = Source(name, recipe_keys[0], "see its page on the hub", repository, kind=recipe.backbone.kind)
-        target = str(cache.folder_of(location)) if repository else location
-        if to:
-            target = storage.join(to, source.name if source else location.rstrip("/").rpartition("/")[2])
-        models.append(Wanted(location, tuple(recipe_keys), target, source, recipe.backbone.kind))
+        models.append(Wanted(location, tuple(recipe_keys), _target(location, source, to), source, recipe.backbone.kind))
     return models
+
+
+def wanted_classifier(key: str, location: str, repository: str = "", to: str = "") -> Wanted:
+    """Return one classifier of a moderation policy.
+
+    Args:
+        key: One of `classifiers.KEYS`.
+        location: The classifier's location in the policy.
+        repository: The Hub repository to download, if `location` does not name one.
+        to: A folder or URL to store the classifier in, instead of `location`.
+    """
+    repository = sources.hub_id(location) or repository
+    name = location.partition("@")[0].rstrip("/").rpartition("/")[2]
+    source = Source(name, key, "", repository) if repository else None
+    return Wanted(location, (key,), _target(location, source, to), source, "")
+
+
+def _target(location: str, source: Source | None, to: str) -> str:
+    if to:
+        return storage.join(to, source.name if source else location.rstrip("/").rpartition("/")[2])
+    return str(cache.folder_of(location)) if sources.hub_id(location) else location
 
 
 def check_room(models: Sequence[Wanted], needed: int) -> None:

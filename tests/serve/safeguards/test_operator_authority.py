@@ -14,15 +14,10 @@ from magicid.runs.directory import identity_uri
 from magicid.runs.tombstones import tombstone
 from magicid.schema import Identity
 from tests.serve.calls import error_of
-from tests.serve.enrolment_bench import CONSENT, Bench, ok
+from tests.serve.enrolment_bench import CONSENT, ok
 
 UP_AND_ERASE = "\x1b[1A\x1b[2K"
 WITHDRAWAL = {"consent_status": "withdrawn"}
-
-
-@pytest.fixture
-def bench(tmp_path):
-    return Bench(tmp_path)
 
 
 def grant(client, reference, name="42"):

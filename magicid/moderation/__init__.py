@@ -1,0 +1,1 @@
+"""Checks text and images against an operator's policy, with local classifiers or a moderation service."""

@@ -1,0 +1,81 @@
+"""Applies the moderation policy to the prompts, captions and photos of requests. Without a policy, all are allowed."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import TypeVar
+
+from fastapi.concurrency import run_in_threadpool
+
+from magicid.moderation.interface import ModerationUnavailable
+from serve.api.call import Call
+from serve.api.errors import ApiError
+from serve.enrolment.photo_check import MESSAGES, Verdict
+from serve.moderation.checks import Moderation
+from serve.records.refusals import Stage
+from serve.schema import MODERATION_BLOCKED
+
+TIMEOUT_S = 25.0  # This is shorter than the time that gateways usually allow.
+_RETRY_S = 5.0
+# Checks have threads of their own, so that a checker that hangs cannot occupy those of the other routes.
+_THREADS = ThreadPoolExecutor(16, thread_name_prefix="moderation")
+_log = logging.getLogger("magicid.serve")
+
+Content = TypeVar("Content")
+Result = TypeVar("Result")
+
+
+async def check_prompt(call: Call, prompt: str, subject: str, user: str | None) -> None:
+    """Raise ApiError if the policy blocks a video's final prompt (400), or if the prompt cannot be checked (503).
+
+    `subject` and `user` go into the audit log if the prompt is blocked.
+    """
+    moderation = call.context.parts.moderation
+    if moderation and (category := await _run(moderation.checks.check_text, prompt)):
+        await _record(call, moderation, "prompt", category, subject, user)
+        message = f"the prompt was rejected by this endpoint's moderation policy, as {category}: change the prompt"
+        details = {"stage": "prompt", "category": category}
+        raise ApiError(400, "moderation_blocked", message, param="prompt", details=details)
+
+
+async def reject_upload(call: Call, identity_id: str, data: bytes, caption: str = "") -> Verdict | None:
+    """Return the verdict that rejects an upload, or None if the policy allows its photo and caption.
+
+    Raises:
+        ApiError: 503 if the upload cannot be checked.
+    """
+    moderation = call.context.parts.moderation
+    if moderation is None:
+        return None
+    stage: Stage = "caption"
+    category = await _run(moderation.checks.check_text, caption) if caption else None
+    if not category:
+        finding = await _run(moderation.checks.check_photo, data)
+        if finding.decoding_error:
+            return Verdict(False, finding.decoding_error, MESSAGES[finding.decoding_error])
+        stage = "photo"
+        category = finding.category
+    if not category:
+        return None
+    await _record(call, moderation, stage, category, identity_id)
+    message = f"This {stage} is not allowed by the content policy. Use a different {stage}."
+    return Verdict(False, MODERATION_BLOCKED, message, stage=stage, category=category)
+
+
+async def _run(check: Callable[[Content], Result], content: Content) -> Result:
+    try:
+        async with asyncio.timeout(TIMEOUT_S):
+            return await asyncio.get_running_loop().run_in_executor(_THREADS, check, content)
+    except (ModerationUnavailable, TimeoutError) as error:
+        _log.warning("moderation is unavailable: %s", str(error) or f"no result within {TIMEOUT_S:g} s")
+        raise ApiError(503, "unavailable", "moderation is unavailable: retry later", retry_after_s=_RETRY_S) from None
+
+
+async def _record(
+    call: Call, moderation: Moderation, stage: Stage, category: str, subject: str, user: str | None = None
+) -> None:
+    caller = {"tenant": call.tenant.name, "request_id": call.request_id}
+    await run_in_threadpool(lambda: moderation.refusals.record(stage, category, subject=subject, user=user, **caller))

@@ -1,0 +1,1 @@
+"""Applies the operator's moderation policy to the endpoint's prompts, captions, photos and clips."""

@@ -1,0 +1,99 @@
+"""The Ray Serve deployment that moderates content, and the client that the other deployments call it with.
+
+It exists only if the `moderation` setting is given. It keeps the classifiers and image decoders out of the API process,
+and it never uses a GPU.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+from ray import serve
+from ray.exceptions import RayError
+from ray.serve import Application
+from ray.serve.exceptions import RayServeException
+from ray.serve.handle import DeploymentHandle
+
+from magicid import recipe
+from magicid.moderation.interface import ModerationUnavailable
+from serve import logs
+from serve.moderation.checks import PhotoFinding, PolicyChecks, probe
+from serve.settings import MODERATION_CPUS, ServeSettings
+
+NAME = "Moderation"
+TIMEOUT_S = 120.0  # This allows for the frames of a clip on one busy core. The API gives up on its own checks sooner.
+_log = logging.getLogger("magicid.serve")
+
+
+class ModerationReplica:
+    """One process with `PolicyChecks`.
+
+    It starts even if the policy cannot be loaded, because Ray Serve gives up on a deployment after three failed starts.
+    Its checks then fail, until a later attempt to load the policy succeeds.
+    """
+
+    def __init__(self, values: dict[str, Any]) -> None:
+        settings = ServeSettings.model_validate(values)
+        logs.set_up(settings.log_level)
+        self._checks = PolicyChecks(settings.moderation, recipe.load(settings.recipe).identities)
+        try:
+            probe(self._checks)  # This loads the classifiers before the first request.
+        except ModerationUnavailable as error:
+            _log.error("moderation is unavailable: %s", error)
+
+    async def check(self, method: str, content: object) -> object:
+        """Call a method of `PolicyChecks`. An outage is returned, because Ray logs a traceback for each exception."""
+        try:
+            return await asyncio.to_thread(getattr(self._checks, method), content)
+        except ModerationUnavailable as error:
+            return ModerationUnavailable(error.problem, error.action)
+
+
+def bind(settings: ServeSettings, values: dict[str, Any]) -> Application:
+    """Return the deployment. `values` are the same settings as plain values."""
+    deployment = serve.deployment(
+        name=NAME,
+        num_replicas=settings.api_replicas,
+        max_ongoing_requests=8,
+        graceful_shutdown_wait_loop_s=0.5,
+        ray_actor_options={"num_cpus": MODERATION_CPUS},
+    )(ModerationReplica)
+    return deployment.bind(values)
+
+
+class RemoteChecks:
+    """The `ContentChecks` that call the deployment. Its methods block, so they must not run on an event loop."""
+
+    def __init__(self, handle: DeploymentHandle) -> None:
+        self._handle = handle
+
+    def check_text(self, text: str) -> str | None:
+        """Check a text as `PolicyChecks.check_text` does."""
+        category: str | None = self._call("check_text", text)
+        return category
+
+    def check_photo(self, data: bytes) -> PhotoFinding:
+        """Check a photo as `PolicyChecks.check_photo` does."""
+        finding: PhotoFinding = self._call("check_photo", data)
+        return finding
+
+    def check_frames(self, frames: NDArray[np.uint8]) -> str | None:
+        """Check frames as `PolicyChecks.check_frames` does."""
+        category: str | None = self._call("check_frames", frames)
+        return category
+
+    def _call(self, method: str, content: object) -> Any:
+        response: Any = self._handle.check.remote(method, content)
+        try:
+            result = response.result(timeout_s=TIMEOUT_S)
+        except (RayError, RayServeException, TimeoutError) as error:
+            response.cancel()
+            problem = f"the deployment {NAME} failed with {type(error).__name__}"
+            raise ModerationUnavailable(problem, "see `serve status` and its log") from error
+        if isinstance(result, ModerationUnavailable):
+            raise result
+        return result

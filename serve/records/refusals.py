@@ -1,0 +1,36 @@
+"""Audits and counts the refusals by moderation. The blocked content itself is never stored."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from serve.database import Database
+from serve.records import usage
+from serve.records.audit import AuditLog
+
+Stage = Literal["prompt", "caption", "photo", "clip"]
+
+
+class RefusalLog:
+    """Writes each refusal to the audit log and to its tenant's usage, in one transaction."""
+
+    def __init__(self, database: Database) -> None:
+        self._database = database
+        self._audit = AuditLog(database)
+
+    def record(
+        self, stage: Stage, category: str, *, tenant: str, request_id: str, subject: str, user: str | None = None
+    ) -> None:
+        """Record one refusal.
+
+        Args:
+            subject: The video's id for a clip, and otherwise the identity's id, or the base model's name without one.
+            user: The `user` of the video request, if it has one.
+        """
+        detail = {"stage": stage, "category": category} | ({"user": user} if user else {})
+        with self._database.session() as connection:
+            self._audit.write(
+                "moderation.block", subject=subject, tenant=tenant, request_id=request_id, detail=detail,
+                connection=connection,
+            )  # fmt: skip
+            usage.add(connection, tenant, self._database.clock(), moderation_blocked=1)

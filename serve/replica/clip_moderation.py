@@ -1,0 +1,42 @@
+"""Moderates sampled frames of a finished clip before it is stored."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+
+from magicid.rewards.frames import evenly_spaced
+from serve.moderation.checks import Moderation
+from serve.schema import Job
+
+
+@dataclass(frozen=True)
+class ClipModeration:
+    """Checks `frame_count` evenly spaced frames of each clip, including the first and the last.
+
+    Attributes:
+        retry_s: The seconds between two attempts to check a clip during an outage.
+        max_wait_s: The seconds after which a waiting clip is dropped and its video is generated again. A clip that can
+            never be checked would otherwise occupy its replica forever.
+    """
+
+    moderation: Moderation
+    frame_count: int
+    retry_s: float = 5.0
+    max_wait_s: float = 3600.0
+
+    def check(self, job: Job, frames: np.ndarray) -> str | None:
+        """Return the category for which a uint8 clip (frames, height, width, 3) is blocked, or None if it is allowed.
+
+        A refusal is recorded here, so that it counts even if the tenant has cancelled or deleted the video meanwhile.
+
+        Raises:
+            ModerationUnavailable: The clip was not checked.
+        """
+        category = self.moderation.checks.check_frames(frames[evenly_spaced(len(frames), self.frame_count)])
+        if category:
+            self.moderation.refusals.record(
+                "clip", category, tenant=job.tenant, request_id=job.request_id, subject=job.id, user=job.end_user
+            )
+        return category

@@ -1,0 +1,65 @@
+"""Migration 0012 keeps the data of released versions, and keeps their replicas from skipping a safeguard."""
+
+from __future__ import annotations
+
+from datetime import date
+
+import pytest
+import sqlalchemy as sa
+from alembic.autogenerate import compare_metadata
+from alembic.migration import MigrationContext
+
+from serve.database import jobs, metadata
+from serve.records import usage
+from serve.records.enrolments import EnrolmentLimits, EnrolmentStore
+from serve.records.tenants import TenantStore
+from tests.serve.job_records import claim, make_job, open_store
+from tests.serve.test_database import _database_at_revision
+
+IDENTITY = "enrolled-0123456789abcdef"
+ROWS = {
+    "tenants": {"name": "t", "key_prefix": "p", "key_salt": b"s", "key_hash": b"h", "admin": False, "weight": 1.0}
+    | {"max_open": 3, "requests_per_minute": 60, "tokens": 60.0, "tokens_at": 0.0},
+    "usage": {"tenant": "t", "day": "2026-01-02", "videos": 3, "gpu_seconds": 4.5},
+    "enrolments": {"identity_id": IDENTITY, "tenant": "t", "name": "Ada", "name_key": "ada", "class_word": "woman"}
+    | {"consent_status": "granted", "consent": "form-1", "status": "ready", "in_queue": False}
+    | dict.fromkeys(("consent_sequence", "revision", "progress", "created_at", "attempts", "retry_at"), 1)
+    | {"charged_seconds": 2.0, "earlier_seconds": 0.0},
+    "enrolment_photos": {"identity_id": IDENTITY, "name": "1.jpg", "uri": "uploads/1", "sha256": "a" * 64, "size": 1}
+    | {"caption": "", "fingerprint": "", "created_at": 1.0},
+}
+
+
+@pytest.fixture
+def upgraded(database_url):
+    """A database of the last release with one tenant and one enrolled person, after the upgrade."""
+    opened = _database_at_revision(database_url, "0011")
+    with opened.session() as connection:
+        for table, row in ROWS.items():
+            connection.execute(sa.text(f"insert into {table} ({', '.join(row)}) values (:{', :'.join(row)})"), row)
+    opened.migrate()
+    yield opened
+    opened.close()
+
+
+def test_the_last_release_is_migrated_without_loss(upgraded):
+    with upgraded.reading() as connection:
+        assert compare_metadata(MigrationContext.configure(connection), metadata) == []
+    assert [tenant.name for tenant in TenantStore(upgraded).list()] == ["t"]
+    assert usage.read(upgraded, date.min, date.max, "t") == [usage.TenantUsage(tenant="t", videos=3, gpu_seconds=4.5)]
+    enrolments = EnrolmentStore(upgraded, "base", EnrolmentLimits(1, 1))
+    assert enrolments.get("ada", "t").status == "ready"
+
+
+def test_a_replica_of_the_last_release_cannot_claim_a_video_that_needs_a_safeguard(upgraded):
+    def claim_as_old_replica(job):
+        with upgraded.session() as connection:
+            connection.execute(sa.update(jobs).where(jobs.c.id == job.id).values(status="in_progress", fence=1))
+
+    store = open_store(upgraded)
+    for options in ({"needs_safeguards": True}, {"end_user": "user-7"}):
+        job = make_job(store, **options)
+        with pytest.raises(sa.exc.IntegrityError):
+            claim_as_old_replica(job)
+        assert claim(store).id == job.id
+    claim_as_old_replica(make_job(store))
