@@ -115,6 +115,7 @@ def test_imports_by_name_are_seen(source: str, is_import: bool, tmp_path: Path) 
 def test_only_the_permission_module_decides_whether_a_person_may_be_used() -> None:
     """Other code neither reads tombstones nor consent files. Deletion keeps its own notes in tombstones."""
     permission = ("magicid/people/permission.py", "magicid/people/consent.py", "magicid/people/consent_log.py")
+    permission += ("magicid/people/blocks.py",)
     deletion = ("magicid/runs/", "magicid/operations/erasure", "magicid/people/same_photos.py")
     allowed = {"magicid.runs.tombstones": (*permission, *deletion), "magicid.people.consent_log": permission}
     wrong = []

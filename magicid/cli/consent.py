@@ -1,4 +1,4 @@
-"""`magicid identities withdraw`, `grant` and `history`: change and show the consent that runs have recorded."""
+"""`magicid identities withdraw`, `grant`, `block`, `unblock` and `history`: change and show consent records."""
 
 from __future__ import annotations
 
@@ -14,9 +14,11 @@ _RUNS = typer.Option(..., "--run", help="A run directory, or a folder of runs. M
 
 
 def register(app: typer.Typer) -> None:
-    """Add the `withdraw`, `grant` and `history` commands to `app`."""
+    """Add the `withdraw`, `grant`, `block`, `unblock` and `history` commands to `app`."""
     app.command("withdraw")(withdraw)
     app.command("grant")(grant)
+    app.command("block")(block)
+    app.command("unblock")(unblock)
     app.command("history")(history)
 
 
@@ -34,22 +36,58 @@ def withdraw(
     The exit code is 1 if a withdrawal could not be recorded, or if an id appears in none of the runs. The withdrawal of
     such an unknown id is still recorded.
     """
-    from magicid import ids
     from magicid.people import consent
 
-    known_keys: set[str] = set()
-
-    def withdraw_one(run: str, name: str, is_known: bool) -> str:
+    def withdraw_one(run: str, name: str) -> str:
         event = consent.withdraw(run, name, reference)
-        if is_known or event is None:
-            known_keys.add(ids.key(name))
         return f"{name} was already deleted" if event is None else f"consent of {name} is withdrawn"
 
-    succeeded = _for_each(runs, identities, withdraw_one)
-    unknown = [name for name in identities if ids.key(name) not in known_keys] if succeeded else []
-    for name in unknown:
-        typer.echo(f"{name} is not in any of these runs yet: check the spelling of the id", err=True)
-    if unknown or not succeeded:
+    _deny_each(runs, identities, withdraw_one)
+
+
+@exits_on_error
+def block(
+    identities: list[str] = _IDENTITIES,
+    runs: list[str] = _RUNS,
+    reference: str = typer.Option("", help="The reason, such as a ticket number. Tenants do not see it."),
+) -> None:
+    """Block a person, whatever their consent is. No data is removed.
+
+    Training, videos and share links stop, and the person's tenant cannot enrol the same id or the same photo files
+    again. Only `magicid identities unblock` or an admin key lifts the block, which also outlives a deletion. For an
+    enrolled person, give the `identity` that starts with `enrolled-`.
+
+    The exit code is 1 if a block could not be recorded, or if an id appears in none of the runs. The block of such an
+    unknown id is still recorded.
+    """
+    from magicid.people import blocks, same_photos
+    from magicid.runs.directory import Run
+
+    def block_one(run: str, name: str) -> str:
+        line = f"{name} is blocked" if blocks.block(run, name, reference) else f"{name} was already blocked"
+        if others := same_photos.kept_with(Run(run), name):
+            line += f"; these identities were trained on the same photos and need their own block: {' '.join(others)}"
+        return line
+
+    _deny_each(runs, identities, block_one)
+
+
+@exits_on_error
+def unblock(
+    identities: list[str] = _IDENTITIES,
+    runs: list[str] = _RUNS,
+    reference: str = typer.Option("", help="The reason, such as a ticket number."),
+) -> None:
+    """Lift a person's block. Their consent applies again as it is recorded, so a withdrawal stays in force.
+
+    The exit code is 1 if the change could not be recorded.
+    """
+    from magicid.people import blocks
+
+    def unblock_one(run: str, name: str, _is_known: bool) -> str:
+        return f"{name} is no longer blocked" if blocks.unblock(run, name, reference) else f"{name} was not blocked"
+
+    if not _for_each(runs, identities, unblock_one):
         raise typer.Exit(1)
 
 
@@ -81,14 +119,18 @@ def history(
     runs: list[str] = _RUNS,
     as_json: bool = typer.Option(False, "--json", help="Print one JSON object per event."),
 ) -> None:
-    """List when and by whom consent was granted and withdrawn, for one person or for all people, oldest first."""
+    """List when and by whom consent was granted and withdrawn, for one person or for all people, oldest first.
+
+    Blocks and their liftings follow the consent events.
+    """
     from magicid import storage
-    from magicid.people import consent, permission
+    from magicid.people import blocks, consent, permission
 
     columns = ("identity_id", "sequence", "status", "source", "actor", "recorded_at", "reference")
     for run in _find_runs(runs):
         shown = storage.public_name(run)
-        rows = [{name: getattr(event, name) for name in columns} for event in consent.history(run, identity or None)]
+        events = consent.history(run, identity or None) + blocks.history(run, identity or None)
+        rows = [{name: getattr(event, name) for name in columns} for event in events]
         if as_json:
             for row in rows:
                 typer.echo(json.dumps({"run": shown, **row}))
@@ -105,6 +147,27 @@ def _find_runs(locations: list[str]) -> list[str]:
     from magicid.operations import erasure
 
     return list(dict.fromkeys(run for location in locations for run in erasure.find_runs(location)))
+
+
+def _deny_each(locations: list[str], identities: list[str], deny: Callable[[str, str], str]) -> None:
+    """Call `deny` as `_for_each` does, and exit with code 1 if a call failed or if no run knows one of the ids."""
+    from magicid import ids
+    from magicid.people import permission
+
+    known_keys: set[str] = set()
+
+    def deny_one(run: str, name: str, is_known: bool) -> str:
+        line = deny(run, name)
+        if is_known or permission.is_deleted(run, name):
+            known_keys.add(ids.key(name))
+        return line
+
+    succeeded = _for_each(locations, identities, deny_one)
+    unknown = [name for name in identities if ids.key(name) not in known_keys] if succeeded else []
+    for name in unknown:
+        typer.echo(f"{name} is not in any of these runs yet: check the spelling of the id", err=True)
+    if unknown or not succeeded:
+        raise typer.Exit(1)
 
 
 def _for_each(locations: list[str], identities: list[str], change: Callable[[str, str, bool], str]) -> bool:

@@ -81,6 +81,7 @@ def _describe(call: Call, enrolment: Enrolment, photos: Sequence[Photo], person:
         class_word=enrolment.class_word,
         consent_status=enrolment.consent_status,
         consent=enrolment.consent,
+        blocked=enrolment.is_blocked,
         status=enrolment.status,
         stage=enrolment.stage,
         progress=enrolment.progress,

@@ -14,14 +14,14 @@ from magicid.errors import AdapterError, IdentityError, ManifestError
 from magicid.people import consent, enrolment_queue
 from magicid.people.lists.consent import GRANTED, declared_status
 from magicid.people.lists.rows import read_row
-from serve.api import enrolled
+from serve.api import enrolled, recreation
 from serve.api.call import Authorized, Call
 from serve.api.enrolled import IdentityId
 from serve.api.enrolment_models import CreateIdentity, EnrolmentSettings, Identity, IdentityList, Rollback, SetConsent
 from serve.api.errors import ApiError
 from serve.api.texts import Name
 from serve.catalog.published import PublishedIdentity
-from serve.records.enrolment_rows import Enrolment, IdentityExists, NotConsented
+from serve.records.enrolment_rows import Enrolment, IdentityBlocked, IdentityExists, NotConsented
 from serve.records.enrolments import check_consent
 
 router = APIRouter(tags=["identities"])
@@ -77,6 +77,9 @@ def train_identity(call: Authorized, identity_id: IdentityId) -> Identity:
     """
     enrolled.require_enabled(call)
     enrolment = enrolled.with_current_consent(call, enrolled.find(call, identity_id))
+    check_consent(enrolment)
+    photos = call.context.parts.photos.of(enrolment.identity_id)  # They may have been uploaded before a block.
+    recreation.check_photos(call, enrolment.tenant, (photo.sha256 for photo in photos))
 
     def audit(connection: sa.Connection, queued: Enrolment) -> None:
         call.audit_log("identity.train", queued.identity_id, connection, revision=queued.revision)
@@ -105,6 +108,8 @@ def set_consent(call: Authorized, identity_id: IdentityId, body: SetConsent) -> 
     run, enrolment = call.context.settings.adapters, enrolled.find(call, identity_id)
     if body.consent_status == GRANTED:
         _check_reference(body.consent)
+        if enrolled.with_current_consent(call, enrolment).is_blocked and not call.tenant.admin:
+            raise IdentityBlocked
         try:
             consent.grant(run, enrolment.identity_id, body.consent, actor=call.actor)
         except consent.RevokedReference as error:
@@ -144,6 +149,7 @@ def _create(call: Call, body: CreateIdentity) -> Identity:
     enrolled.require_enabled(call)
     _check_name(call, body.id)
     _check_reference(body.consent)
+    recreation.check_new_identity(call, body.id, body.consent)
     call.check_webhook(body.webhook_url)
     identity_id, reference = enrolment_queue.new_id(), body.consent.strip()
     try:  # The job reads the person's row with the same function.

@@ -97,6 +97,7 @@ class Identity(BaseModel):
     class_word: str = Field(description="The noun for the person in prompts.")
     consent_status: str = Field(description="`granted` or `withdrawn`.")
     consent: str = Field(description="The reference to the evidence of the latest decision.")
+    blocked: bool = Field(False, description="Whether the operator has blocked the person.")
     status: str = Field(
         description="`created` until the first training is requested, then `queued` and `training`, and finally "
         "`ready`, `failed` or `cancelled`."

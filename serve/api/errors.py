@@ -36,8 +36,9 @@ ERROR_CODES: dict[str, tuple[int, str]] = {
     "moderation_blocked": (400, "The operator's moderation policy rejected the prompt. `category` says why."),
     "invalid_api_key": (401, "The API key is missing, unknown or no longer valid."),
     "enrolment_disabled": (403, "The operator has not enabled the `enrolment` setting on this endpoint."),
+    "identity_blocked": (403, "The operator has blocked the person, or a person with the same id or photo file."),
     "invalid_link": (403, "The signed link is wrong or has expired, or its video or API key no longer exists."),
-    "not_an_admin": (403, "The request names another tenant, which requires an admin key."),
+    "not_an_admin": (403, "The request names another tenant or changes a block, which requires an admin key."),
     "not_consented": (
         403,
         "The identity, or a person in the video, was deleted, has not consented or has withdrawn consent.",

@@ -11,14 +11,14 @@ from magicid import storage
 from magicid.people import enrolment_queue, permission
 from magicid.people.lists.rows import LONGEST_TEXT
 from magicid.runs.directory import Run
-from serve.api import enrolled, moderation
+from serve.api import enrolled, moderation, recreation
 from serve.api.call import Authorized, Call
 from serve.api.enrolled import IdentityId
 from serve.api.enrolment_models import IdentityPhoto, PhotoDeleted
 from serve.api.texts import PlainText
 from serve.enrolment.photo_check import MESSAGES, Verdict
 from serve.records.enrolment_photos import Photo
-from serve.records.enrolment_rows import EnrolmentError, UnknownIdentity
+from serve.records.enrolment_rows import Enrolment, EnrolmentError, UnknownIdentity
 from serve.records.enrolments import check_consent
 
 NAME_PATTERN = r"^[^\x00-\x1f\x7f-\x9f]{1,100}$"
@@ -45,8 +45,11 @@ async def upload_photo(
 
     A rejected photo also has the status 200: `accepted` is false, and `code` and `message` say why.
     """
-    run_id, others = await run_in_threadpool(prepare_upload, call, identity_id, name)
-    data, caption = await request.body(), caption.strip()
+    enrolment, others = await run_in_threadpool(prepare_upload, call, identity_id, name)
+    run_id = enrolment.identity_id
+    data = await request.body()
+    caption = caption.strip()
+    await run_in_threadpool(lambda: recreation.check_photos(call, enrolment.tenant, [storage.sha256_bytes(data)]))
     verdict = await moderation.reject_upload(call, run_id, data, caption)
     verdict = verdict or await call.context.parts.photo_checks.check(data, others)
     if verdict.accepted and not await run_in_threadpool(_store, call, run_id, name, caption, data, verdict.fingerprint):
@@ -75,17 +78,17 @@ def delete_photo(call: Authorized, identity_id: IdentityId, name: PhotoName) -> 
     return PhotoDeleted(name=name)
 
 
-def prepare_upload(call: Call, requested_id: str, name: str) -> tuple[str, list[str]]:
-    """Check that a photo may be added. Return the identity's id in the run, and its other photos' fingerprints.
+def prepare_upload(call: Call, requested_id: str, name: str) -> tuple[Enrolment, list[str]]:
+    """Check that a photo may be added. Return the enrolment, and its other photos' fingerprints.
 
     Raises:
         ApiError: Enrolment is disabled.
-        EnrolmentError: The identity is unknown, lacks consent, is being trained or has the maximum number of photos.
+        EnrolmentError: The identity is unknown, blocked, without consent or being trained, or it has no room.
     """
     enrolled.require_enabled(call)
     enrolment = enrolled.with_current_consent(call, enrolled.find(call, requested_id))
     check_consent(enrolment)
-    return enrolment.identity_id, call.context.parts.photos.other_fingerprints(enrolment, name)
+    return enrolment, call.context.parts.photos.other_fingerprints(enrolment, name)
 
 
 def _store(call: Call, identity_id: str, name: str, caption: str, data: bytes, fingerprint: str) -> bool:

@@ -20,6 +20,7 @@ from magicid.people import permission
 from serve.catalog.class_words import CLASS_WORD, ClassWords
 from serve.catalog.near_names import nearest
 from serve.catalog.published import PublishedAdapters, PublishedIdentity
+from serve.records.enrolment_rows import IdentityBlocked
 from serve.records.tenants import Tenant
 from serve.schema import Target
 
@@ -72,7 +73,7 @@ class Model(BaseModel):
     )
     verified: int = Field(0, description="How many of those videos passed face verification.")
     warning: str | None = Field(
-        None, description="Set if the person has not consented or was deleted. It explains how to remove their data."
+        None, description="Set if the person has not consented, is blocked or was deleted. It says how to remove them."
     )
 
 
@@ -167,6 +168,7 @@ class Catalog:
         """Check that videos of these people may be generated and downloaded.
 
         Raises:
+            IdentityBlocked: An operator has blocked one of the people.
             Refused: One of the people was deleted or has not consented.
             StorageError: The consent record cannot be read.
         """
@@ -174,6 +176,8 @@ class Catalog:
         for target in targets:
             if target.identity_id and not refusals.may_be_served(target.identity_id, target.consent or ""):
                 reason = refusals.denial_reason(target.identity_id, target.consent or "")
+                if reason == permission.BLOCKED:
+                    raise IdentityBlocked(f"the operator has blocked {target.identity_id}")
                 raise Refused(*_denial_message(target.identity_id, str(reason)))
 
     def _warning(self, person: PublishedIdentity, refusals: permission.Refusals) -> str | None:
@@ -200,7 +204,8 @@ def _denial_message(identity_id: str, reason: str) -> tuple[str, str]:
 
     The texts are shown to clients, so they omit the private details in `reason`.
     """
-    problem = f"{identity_id} {reason}" if reason == permission.DELETED else f"{identity_id} has not consented"
+    states = {permission.DELETED: permission.DELETED, permission.BLOCKED: "is blocked by the operator"}
+    problem = f"{identity_id} {states.get(reason, 'has not consented')}"
     return problem, f"DELETE /v1/identities/{identity_id} removes all of the person's data"
 
 

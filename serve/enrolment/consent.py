@@ -1,4 +1,4 @@
-"""Copies an enrolled person's consent from the run's consent log, which operators can change too, to the database."""
+"""Copies an enrolled person's consent and block from the run, where operators change them, to the database."""
 
 from __future__ import annotations
 
@@ -8,10 +8,12 @@ from serve.records.enrolments import DELETED, EnrolmentStore
 
 
 def refreshed(store: EnrolmentStore, enrolment: Enrolment, refusals: Refusals) -> Enrolment:
-    """Return the enrolment after applying the person's deletion or newer consent event in `refusals`, if any."""
+    """Return the enrolment after applying the person's deletion, block or newer consent event in `refusals`, if any."""
     identity_id = enrolment.identity_id
     if refusals.is_deleted(identity_id):
         return enrolment if enrolment.error_code == DELETED else store.mark_deleted(identity_id)
+    if (block_sequence := refusals.block_sequence(identity_id)) > enrolment.block_sequence:
+        enrolment = store.copy_block(identity_id, block_sequence)
     event = refusals.latest_event(identity_id)
     if event is None or event.sequence <= enrolment.consent_sequence:
         return enrolment

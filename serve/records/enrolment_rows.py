@@ -8,6 +8,7 @@ from typing import Any
 import sqlalchemy as sa
 
 from magicid.errors import MagicIDError
+from magicid.people.blocks import is_block
 from serve.database import enrolments
 
 CREATED, QUEUED, TRAINING, READY, FAILED, CANCELLED = "created", "queued", "training", "ready", "failed", "cancelled"
@@ -72,6 +73,11 @@ class Enrolment:
         """Whether a training is queued or running."""
         return self.status in OPEN
 
+    @property
+    def is_blocked(self) -> bool:
+        """Whether an operator has blocked the person."""
+        return is_block(self.block_sequence)
+
 
 SELECT = sa.select(*(column for column in enrolments.c if column.name != "name_key"))
 
@@ -107,6 +113,15 @@ class NotConsented(EnrolmentError):
     """The person has withdrawn consent or was deleted."""
 
     code = "not_consented"
+
+
+class IdentityBlocked(EnrolmentError):
+    """An operator has blocked the person."""
+
+    code = "identity_blocked"
+
+    def __init__(self, problem: str = "the operator has blocked this person") -> None:
+        super().__init__(problem, "only the operator can lift the block")
 
 
 class TooFewPhotos(EnrolmentError):

@@ -13,12 +13,21 @@ from dataclasses import asdict, dataclass, replace
 import sqlalchemy as sa
 
 from magicid import ids
+from magicid.people import blocks
 from magicid.people.lists.consent import GRANTED, WITHDRAWN
 from serve.database import Database, enrolment_photos, enrolments
-from serve.records import budget, events
+from serve.records import budget, events, marks
 from serve.records import enrolment_rows as rows
 from serve.records.enrolment_photos import digest, read_photos
-from serve.records.enrolment_rows import SELECT, Enrolment, IdentityExists, NotConsented, TooFewPhotos, UnknownIdentity
+from serve.records.enrolment_rows import (
+    SELECT,
+    Enrolment,
+    IdentityBlocked,
+    IdentityExists,
+    NotConsented,
+    TooFewPhotos,
+    UnknownIdentity,
+)
 from serve.records.job_limits import QuotaExceeded
 
 DELETED = "identity_deleted"  # The error code of an enrolment whose deletion has started.
@@ -40,6 +49,9 @@ class EnrolmentStore:
     Args:
         base: The base model's name, with which model names start.
 
+    Attributes:
+        marks: The hashes by which a recreated identity is recognised.
+
     The methods that take an identity id raise UnknownIdentity if the person has been deleted in the meantime.
     """
 
@@ -48,6 +60,7 @@ class EnrolmentStore:
     ) -> None:
         self._database, self._base, self._limits = database, base, limits
         self.clock = clock or database.clock
+        self.marks = marks.MarkStore(database)
 
     def create(self, new: Enrolment, on_insert: Callable[[sa.Connection], int]) -> Enrolment:
         """Store a new enrolment. If the tenant has made the same request before, return that enrolment instead.
@@ -71,6 +84,7 @@ class EnrolmentStore:
                 raise QuotaExceeded(problem, _RETRY_S, "delete an identity first")
             new = replace(new, created_at=self.clock(), consent_sequence=on_insert(connection))
             connection.execute(sa.insert(enrolments).values(**asdict(new), name_key=ids.key(new.name)))
+            marks.add(connection, new.identity_id, [blocks.id_mark(new.tenant, new.name)])
         return new
 
     def find(self, requested_id: str, tenant: str, *, admin: bool = False) -> Enrolment | None:
@@ -132,7 +146,7 @@ class EnrolmentStore:
             on_change: Runs inside the transaction if a training was queued.
 
         Raises:
-            NotConsented, TooFewPhotos, QuotaExceeded, BudgetSpent: The training cannot start.
+            IdentityBlocked, NotConsented, TooFewPhotos, QuotaExceeded, BudgetSpent: The training cannot start.
         """
         with self.locked(identity_id) as (connection, enrolment):
             if enrolment.is_open:
@@ -165,6 +179,15 @@ class EnrolmentStore:
             if enrolment.is_open and not granted:
                 message = "The training was cancelled, because the person withdrew consent."
                 return self.end(connection, enrolment, rows.CANCELLED, "consent_withdrawn", message)
+            return enrolment
+
+    def copy_block(self, identity_id: str, sequence: int) -> Enrolment:
+        """Copy the number of a block event, unless a later one was copied. A block cancels a training."""
+        with self.locked(identity_id) as (connection, enrolment):
+            enrolment = rows.update(connection, enrolment, block_sequence=max(sequence, enrolment.block_sequence))
+            if enrolment.is_open and enrolment.is_blocked:
+                message = "The training was cancelled, because the operator has blocked the person."
+                return self.end(connection, enrolment, rows.CANCELLED, IdentityBlocked.code, message)
             return enrolment
 
     def mark_deleted(self, identity_id: str) -> Enrolment:
@@ -216,9 +239,11 @@ class EnrolmentStore:
 
 
 def check_consent(enrolment: Enrolment) -> None:
-    """Raise NotConsented unless the person's consent is in force."""
+    """Raise NotConsented unless the person's consent is in force, and IdentityBlocked if they are blocked."""
     if enrolment.error_code == DELETED:
         raise NotConsented("the person was deleted", "DELETE /v1/identities/{id} removes the remaining data")
+    if enrolment.is_blocked:
+        raise IdentityBlocked
     if enrolment.consent_status != GRANTED:
         action = "if they consent again, record that with PUT /v1/identities/{id}/consent"
         raise NotConsented("the person has withdrawn consent", action)

@@ -1,0 +1,133 @@
+"""Block a person in a run, and lift the block. Only operators may reach these functions.
+
+While a block is in force, `permission` denies the person whatever their consent is. Lifting it restores that consent.
+A block outlives the person's deletion, under the hash of their id.
+
+A *mark* is a hash by which the endpoint recognises an identity that a tenant has created again. Every mark includes the
+tenant's name, so one tenant's block never affects another tenant or reveals anything to it.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+from collections.abc import Collection
+from datetime import UTC, datetime
+
+from magicid import ids, storage
+from magicid.errors import StorageError
+from magicid.people import consent, consent_log, same_photos
+from magicid.people.consent_log import BLOCKS, COMMAND, ConsentEvent, is_block
+from magicid.runs import tombstones
+from magicid.runs.directory import Run, identity_uri
+from magicid.runs.tombstones import tombstone as id_hash
+
+__all__ = [
+    "block", "history", "id_hash", "id_mark", "is_block", "matches_block", "photo_mark", "reference_mark", "unblock",
+]  # fmt: skip
+
+_log = logging.getLogger(__name__)
+
+
+def id_mark(tenant: str, name: str) -> str:
+    """Return the mark of a tenant's id for a person."""
+    return storage.sha256_json([tenant, "id", ids.key(name)])
+
+
+def photo_mark(tenant: str, sha256: str) -> str:
+    """Return the mark of a tenant's photo file, given the file's hexadecimal SHA-256."""
+    return storage.sha256_json([tenant, "photo", sha256])
+
+
+def reference_mark(tenant: str, name: str, reference: str) -> str:
+    """Return the mark of a consent reference that the operator has revoked for a tenant's person."""
+    return storage.sha256_json([tenant, "reference", ids.key(name), consent.reference_key(reference)])
+
+
+def block(run: str, identity_id: str, reference: str = "", *, actor: str = consent.OPERATOR) -> bool:
+    """Block a person, who may already be deleted. Return False if they were blocked before.
+
+    Args:
+        reference: The reason, such as a ticket number. Tenants do not see it.
+        actor: Who records the block: `consent.OPERATOR`, or a result of `consent.actor_of_key`.
+
+    Raises:
+        IdentityError: The id or the reference is invalid.
+        StorageError: The run cannot be read or written.
+    """
+    consent.check_arguments(identity_id, reference)
+    return _change(run, identity_id, reference, actor, blocked=True, marks=_marks_in_run(Run(run), identity_id))
+
+
+def unblock(run: str, identity_id: str, reference: str = "", *, actor: str = consent.OPERATOR) -> bool:
+    """Lift a person's block. Return False if they were not blocked. Arguments and errors are those of `block`."""
+    consent.check_arguments(identity_id, reference)
+    return _change(run, identity_id, reference, actor, blocked=False)
+
+
+def history(run: str, identity_id: str | None = None) -> list[ConsentEvent]:
+    """Return the events with the status `blocked` or `unblocked` of one person or of everyone, oldest first.
+
+    They are numbered separately from a person's consent events. Raises StorageError.
+    """
+
+    def read(key: tuple[str, int]) -> ConsentEvent:
+        fields = consent_log.read_block_event(run, *key)
+        texts = {name: str(fields.get(name, "")) for name in ("identity_id", "reference", "recorded_at", "actor")}
+        return ConsentEvent(
+            sequence=key[1], status="blocked" if is_block(key[1]) else "unblocked", source=COMMAND, **texts
+        )
+
+    latest = consent_log.latest_sequences(run, None if identity_id is None else {id_hash(identity_id)}, BLOCKS)
+    keys = [(person, sequence) for person in sorted(latest) for sequence in range(1, latest[person] + 1)]
+    return consent_log.in_parallel(read, keys)
+
+
+def matches_block(run: str, marks: Collection[str], id_hashes: Collection[str]) -> bool:
+    """Return whether one of these marks belongs to a person who is blocked now. Raises StorageError.
+
+    Args:
+        id_hashes: The `id_hash` of each person whom the caller knows to have had one of the marks. The run itself knows
+            only the marks of people whose photos a job has checked.
+    """
+    latest = consent_log.latest_sequences(run, None, BLOCKS)
+    blocked = [person for person, sequence in latest.items() if is_block(sequence)]
+    if not set(id_hashes).isdisjoint(blocked):
+        return True
+    stored = consent_log.in_parallel(lambda person: _stored_marks(run, person, latest[person]), blocked)
+    return any(not person_marks.isdisjoint(marks) for person_marks in stored)
+
+
+@functools.lru_cache(maxsize=1 << 14)  # The marks of a block event never change.
+def _stored_marks(run: str, person: str, sequence: int) -> frozenset[str]:
+    return frozenset(consent_log.read_block_event(run, person, sequence).get("marks", ()))
+
+
+def _marks_in_run(run: Run, identity_id: str) -> list[str]:
+    stored_id = ids.known_as(identity_id, storage.list_names(run.path("identities")))
+    if not run.has(identity_uri(stored_id)):
+        return []
+    try:
+        owner = run.identity(stored_id).owner
+    except StorageError as error:  # A damaged record must not keep the operator from blocking the person.
+        _log.warning("the block does not cover the photos of %s: %s", identity_id, error.problem)
+        return []
+    photos = sorted(same_photos.photos_of(run, stored_id))
+    return [id_mark(owner, stored_id), *(photo_mark(owner, photo) for photo in photos)]
+
+
+def _change(
+    run: str, identity_id: str, reference: str, actor: str, *, blocked: bool, marks: Collection[str] = ()
+) -> bool:
+    person = id_hash(identity_id)
+    fields = {"identity_id": identity_id, "reference": reference.strip(), "actor": actor, "marks": list(marks)}
+    fields["recorded_at"] = datetime.now(UTC).isoformat(timespec="seconds")
+    while True:
+        latest = consent_log.latest_sequences(run, {person}, BLOCKS).get(person, 0)
+        if is_block(latest) == blocked:
+            return False
+        if consent_log.append_block_event(run, person, latest + 1, fields):
+            break
+    if tombstones.exists(run, identity_id):  # The deletion came first, or it may have missed this event.
+        consent_log.anonymize_block_events(run, identity_id)
+    return True
