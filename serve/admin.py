@@ -1,4 +1,4 @@
-"""Manage the server's tenants, API keys and grants, and read its audit log.
+"""Manage the server's tenants, API keys and grants, read its audit log, and trace a video file.
 
 A tenant is a customer with its own API key and limits. A grant lets it use an identity that another tenant owns.
 
@@ -22,14 +22,16 @@ from typing import Annotated, NamedTuple
 
 import typer
 
+from magicid import storage
 from magicid.errors import StorageError
 from magicid.terminal import exits_on_error, plain, show
 from serve.database import Database
+from serve.records import origins
 from serve.records.audit import AuditLog
 from serve.records.enrolments import EnrolmentLimits, EnrolmentStore
 from serve.records.jobs import JobStore
 from serve.records.tenants import KEY_CACHE_S, TenantError, TenantStore
-from serve.settings import load
+from serve.settings import ServeSettings, load
 
 app = typer.Typer(add_completion=False, no_args_is_help=True, pretty_exceptions_enable=False, help=__doc__)
 Settings = Annotated[
@@ -61,6 +63,11 @@ class _Stores(NamedTuple):
     enrolments: EnrolmentStore
     log: AuditLog
     clock: Callable[[], float]
+    database: Database
+
+
+def _load_settings(values: list[str] | None) -> ServeSettings:
+    return load(dict(value.partition("=")[::2] for value in values or []))
 
 
 def _open_stores(values: list[str] | None, *, may_create: bool = False) -> _Stores:
@@ -77,7 +84,7 @@ def _open_stores(values: list[str] | None, *, may_create: bool = False) -> _Stor
         StorageError: The SQLite file does not exist and may not be created. No server would accept keys that were added
             to a new file in the wrong place.
     """
-    settings = load(dict(value.partition("=")[::2] for value in values or []))
+    settings = _load_settings(values)
     file = Path(settings.database_url.removeprefix("sqlite:///").partition("?")[0])
     if settings.database_url.startswith("sqlite:///") and not file.exists():
         if not (may_create and (settings.database or "data" in settings.model_fields_set)):
@@ -91,7 +98,7 @@ def _open_stores(values: list[str] | None, *, may_create: bool = False) -> _Stor
         database, settings.base, EnrolmentLimits(settings.max_identities, settings.max_trainings)
     )
     jobs = JobStore(database, **job_settings)
-    return _Stores(TenantStore(database), jobs, enrolments, AuditLog(database), database.clock)
+    return _Stores(TenantStore(database), jobs, enrolments, AuditLog(database), database.clock, database)
 
 
 @app.command()
@@ -261,6 +268,52 @@ def audit(
             detail = json.dumps(entry.detail, sort_keys=True)
             typer.echo(plain(f"{at} {entry.action} {entry.subject} by {entry.tenant or 'the operator'} {detail}"))
         last_id = entries[-1].id
+
+
+@app.command()
+@exits_on_error
+def trace(
+    file: Annotated[str, typer.Argument(help="A video, thumbnail or sprite sheet, as a path or an fsspec URL.")],
+    settings: Settings = None,
+    root: str | None = typer.Option(
+        None, help="A PEM file with the endpoint's root certificate. The default is the self-signed one in `data`."
+    ),
+) -> None:
+    """Show the id, tenant, `user` and people of the video in a file, even if the video was deleted or has expired.
+
+    The exit code is 1 if the file cannot be traced. It is also 1 if the file is neither the stored video nor validly
+    signed by this endpoint, because anyone can copy a video's id into a manifest of their own.
+    """
+    from magicid.adapters import certificates, provenance
+
+    own_root = Path(_load_settings(settings).data, "certificate", certificates.ROOT_NAME)
+    root = root or (str(own_root) if own_root.is_file() else None)
+    data = storage.read_bytes(file)
+    record = provenance.read(data, storage.read_bytes(root) if root else None)
+    video_id = record.claim.video_id if record.claim else None
+    origin = origins.find(_open_stores(settings).database, storage.sha256_bytes(data), video_id)
+    if origin is None:
+        problem = f"this database has no video {video_id}" if video_id else "the file has no C2PA manifest with an id"
+        typer.echo(plain(f"{problem}: another endpoint may have made it, or it was re-encoded"), err=True)
+        raise typer.Exit(1)
+    is_signed = record.state == provenance.VALID and record.trusted
+    evidence = "the file is the stored video" if origin.is_same_file else "the endpoint signed the file"
+    rows = {
+        "video": origin.video_id,
+        "tenant": origin.tenant,
+        "user": origin.user or "-",
+        "models": " ".join(origin.models),
+        "requested": datetime.fromtimestamp(origin.created_at, UTC).isoformat(timespec="seconds"),
+        "still stored": "yes" if origin.is_stored else "no",
+        "authentic": f"yes: {evidence}" if origin.is_same_file or is_signed else "not proven",
+    }
+    for name, value in rows.items():
+        typer.echo(plain(f"{name:14}{value}"))
+    if not (origin.is_same_file or is_signed):
+        typer.echo(
+            "the file was changed, or its signer is unknown: give the endpoint's certificate as --root", err=True
+        )
+        raise typer.Exit(1)
 
 
 if __name__ == "__main__":

@@ -152,6 +152,7 @@ class ServeSettings(BaseModel):
     moderation_frames: int = Field(
         8, ge=2, le=64, description="Number of evenly spaced frames of each clip that moderation checks."
     )
+    visible_label: bool = Field(False, description='Draw "AI" in the bottom right corner of every frame.')
     allowed_origins: str = Field(
         "",
         description="Comma-separated origins that may call the API from a browser (CORS), such as "

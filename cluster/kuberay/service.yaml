@@ -59,6 +59,7 @@ spec:
           # Enable moderation before others get an API key (docs/safeguards.md): copy cluster/moderation.toml to models/,
           # run `magicid models fetch --moderation models/moderation.toml`, and name that file here.
           moderation: ""  # models/moderation.toml
+          visible_label: false  # true draws "AI" on every frame
   rayClusterConfig:
     rayVersion: "2.61.0"
     authOptions:

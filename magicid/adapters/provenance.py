@@ -1,8 +1,8 @@
 """Sign and read C2PA manifests, which mark a clip or image as AI-generated and name the model that made it.
 
-A manifest names the generator, the base model and the adapter's version, which is a hash. It names no person, owner,
-prompt or request, because it travels with the clip and the person has not agreed to be named. The operator can look up
-the person from the adapter's version.
+A manifest names the generator, the base model, the adapter's version, which is a hash, and the endpoint's random id for
+the video. It names no person, owner or prompt, because it travels with the clip and the person has not agreed to be
+named. The operator can look these up from the version and the id.
 
 This module never uses the network: it contacts no timestamp authority, checks no revocation and fetches no remote
 manifest.
@@ -28,6 +28,7 @@ _DIGITAL_SOURCES = "http://cv.iptc.org/newscodes/digitalsourcetype/"
 _MADE_BY_AI = f"{_DIGITAL_SOURCES}trainedAlgorithmicMedia"
 _AI_SOURCES = (_MADE_BY_AI, f"{_DIGITAL_SOURCES}compositeWithTrainedAlgorithmicMedia")
 _BASE_SHA256, _ADAPTER_VERSION = "magicid.base_sha256", "magicid.adapter_version"
+_VIDEO_ID = "magicid.video_id"
 _UNTRUSTED = "signingCredential.untrusted"
 _SETTINGS = {
     "builder": {"thumbnail": {"enabled": False}},
@@ -46,6 +47,7 @@ class Claim:
         adapter_version: The adapter's version, or several joined by `+`. None means that no adapter was used.
         created: The creation time in ISO 8601, with a time zone.
         generator: The generating software as `name/version`. None means this version of magicid.
+        video_id: The video's id at the endpoint. None if no endpoint generated it, or an earlier version did.
     """
 
     base: str
@@ -53,6 +55,7 @@ class Claim:
     adapter_version: str | None
     created: str
     generator: str | None = None
+    video_id: str | None = None
 
 
 @dataclass(frozen=True)
@@ -131,7 +134,7 @@ def sign(data: bytes, claim: Claim, signer: Signer) -> bytes:
         ProvenanceError: The file is damaged or in another format, or C2PA rejects the certificate.
     """
     name, _, version = (claim.generator or f"{_GENERATOR}/{magicid.__version__}").partition("/")
-    parameters = {_BASE_SHA256: claim.base_sha256, _ADAPTER_VERSION: claim.adapter_version}
+    parameters = {_BASE_SHA256: claim.base_sha256, _ADAPTER_VERSION: claim.adapter_version, _VIDEO_ID: claim.video_id}
     action = {
         "action": "c2pa.created",
         "when": claim.created,
@@ -216,6 +219,7 @@ def _claim(manifest: dict[str, Any]) -> Claim | None:
                 adapter_version=str(parameters[_ADAPTER_VERSION]) if _ADAPTER_VERSION in parameters else None,
                 created=str(action["when"]),
                 generator=f"{generator['name']}/{generator['version']}",
+                video_id=str(parameters[_VIDEO_ID]) if _VIDEO_ID in parameters else None,
             )
         except (KeyError, IndexError, TypeError):
             continue

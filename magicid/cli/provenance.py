@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import typer
 
-from magicid.terminal import exits_on_error, show
+from magicid.terminal import exits_on_error, plain, show
 
 NOT_VALID, NO_PROVENANCE = 1, 3  # exit codes; 2 means that the command itself failed
 
@@ -44,9 +44,10 @@ def provenance(
             claim = record.claim
             rows += [["generator", claim.generator or ""], ["base model", f"{claim.base} {claim.base_sha256}"]]
             rows += [["adapter", claim.adapter_version or "none"], ["created", claim.created]]
+            rows += [["video", claim.video_id]] if claim.video_id else []
         show(["", ""], rows)
     for problem in record.problems:
-        typer.echo(problem)
+        typer.echo(plain(problem))
     if record.state == NONE:
         raise typer.Exit(NO_PROVENANCE)
     if record.state == INVALID or untrusted:

@@ -130,7 +130,7 @@ def _queue(
         further=chosen[1:],
         webhook_url=body.webhook_url,
         end_user=body.user,
-        needs_safeguards=bool(call.context.settings.moderation),
+        needs_safeguards=bool(call.context.settings.moderation) or call.context.settings.visible_label,
         limit=call.tenant.max_open,
         gpu_seconds_per_month=call.tenant.gpu_seconds_per_month,
         note=lambda connection, job: _audit_creation(call, connection, job),

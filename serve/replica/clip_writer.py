@@ -14,14 +14,22 @@ from magicid import storage
 from magicid.adapters.provenance import Claim, Signer, sign
 from magicid.clips.mp4 import encode_mp4
 from serve.clips import clip_uri
+from serve.replica.label import with_label
 from serve.schema import Job
 
 
 class ClipWriter:
-    """Encodes clips as MP4, signs their provenance metadata, and stores them in the folder or URL `location`."""
+    """Encodes clips as MP4, signs their provenance metadata, and stores them in the folder or URL `location`.
 
-    def __init__(self, location: str, base_sha256: str, signer: Signer) -> None:
-        self.location, self.base_sha256, self.signer = location, base_sha256, signer
+    Args:
+        visible_label: Whether to draw "AI" on every frame.
+    """
+
+    def __init__(self, location: str, base_sha256: str, signer: Signer, *, visible_label: bool = False) -> None:
+        self.location = location
+        self.base_sha256 = base_sha256
+        self.signer = signer
+        self.visible_label = visible_label
 
     def write(self, job: Job, frames: np.ndarray) -> tuple[str, str]:
         """Encode and store a job's video. Return the file's path relative to `location`, and its SHA-256.
@@ -36,7 +44,10 @@ class ClipWriter:
             base_sha256=self.base_sha256,
             adapter_version="+".join(str(adapter.target.version) for adapter in job.adapters) or None,
             created=datetime.now(UTC).isoformat(timespec="seconds"),
+            video_id=job.id,
         )
+        if self.visible_label:
+            frames = with_label(frames)
         video = sign(move_index_to_front(encode_mp4(frames, job.request.fps)), claim, self.signer)
         uri = clip_uri(job.id, job.fence)
         return uri, storage.write_bytes(storage.join(self.location, uri), video)

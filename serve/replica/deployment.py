@@ -152,7 +152,12 @@ class EngineReplica:
             sampler,
             AdapterCache(load, cache_bytes),
             open_jobs(self.settings),
-            ClipWriter(self.settings.clips_location, backbone.base_sha256, open_signer(self.settings)),
+            ClipWriter(
+                self.settings.clips_location,
+                backbone.base_sha256,
+                open_signer(self.settings),
+                visible_label=self.settings.visible_label,
+            ),
             metrics,
             lease_s=self.settings.lease_s,
             gpus=self.settings.replica_gpus or 1.0,
