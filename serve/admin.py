@@ -44,6 +44,7 @@ TenantName = Annotated[str, typer.Argument(help="Name of the tenant.")]
 IdentityId = Annotated[str, typer.Argument(help="Id of the identity.")]
 _UNITS_S = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 _ADMIN_HELP = "Allow the tenant to see, use and delete all videos and identities."
+_VERIFICATION_HELP = "Train the tenant's enrolled people only after a verifier key has attested them."
 _WEIGHT_HELP = "The tenant's relative share of the denoising steps while several tenants have queued videos."
 _MAX_OPEN_HELP = "Maximum number of the tenant's videos that may be queued or running at once."
 _RATE_HELP = "Maximum number of API requests per minute."
@@ -114,11 +115,12 @@ def tenants(settings: Settings = None) -> None:
             str(tenant.requests_per_minute),
             f"{tenant.gpu_seconds_per_month:g}",
             " ".join(sorted(tenant.grants)),
+            "verifier" if tenant.verifier else "required" if tenant.requires_verification else "",
         ]
         for tenant in _open_stores(settings).tenants.list()
     ]
     headers = ["tenant", "admin", "weight", "max open", "requests/minute", "GPU-seconds/month", "granted identities"]
-    show(headers, rows)
+    show([*headers, "verification"], rows)
 
 
 @app.command()
@@ -131,6 +133,10 @@ def add(
     max_open: int = typer.Option(100, help=_MAX_OPEN_HELP),
     requests_per_minute: int = typer.Option(600, help=_RATE_HELP),
     gpu_seconds_per_month: float = typer.Option(float("inf"), help=_BUDGET_HELP),
+    require_verification: bool = typer.Option(False, help=_VERIFICATION_HELP),
+    verifier: bool = typer.Option(
+        False, help="Create a key for your identity provider. It attests any tenant's people and can do nothing else."
+    ),
 ) -> None:
     """Add a tenant and print its API key, which cannot be shown again.
 
@@ -144,6 +150,8 @@ def add(
         max_open=max_open,
         requests_per_minute=requests_per_minute,
         gpu_seconds_per_month=gpu_seconds_per_month,
+        verifier=verifier,
+        requires_verification=require_verification,
     )
     if any(entry.action == "tenant.remove" for entry in stores.log.read(subject=name)):
         warning = "only admins see its videos and usage, but the new tenant owns its identities"
@@ -161,8 +169,11 @@ def change(
     max_open: int | None = typer.Option(None, help=_MAX_OPEN_HELP),
     requests_per_minute: int | None = typer.Option(None, help=_RATE_HELP),
     gpu_seconds_per_month: float | None = typer.Option(None, help=_BUDGET_HELP),
+    require_verification: bool | None = typer.Option(
+        None, "--require-verification/--no-require-verification", help=_VERIFICATION_HELP
+    ),
 ) -> None:
-    """Change a tenant's limits or admin status. Settings that you omit are left unchanged."""
+    """Change a tenant's limits, admin status or need for verification. Omitted settings are left unchanged."""
     _open_stores(settings).tenants.change(
         name,
         admin=admin,
@@ -170,6 +181,7 @@ def change(
         max_open=max_open,
         requests_per_minute=requests_per_minute,
         gpu_seconds_per_month=gpu_seconds_per_month,
+        requires_verification=require_verification,
     )
 
 

@@ -152,6 +152,13 @@ class ServeSettings(BaseModel):
     moderation_frames: int = Field(
         8, ge=2, le=64, description="Number of evenly spaced frames of each clip that moderation checks."
     )
+    selfie_similarity: float | None = Field(
+        None,
+        gt=0,
+        le=1,
+        description="Cosine similarity to a verifier's selfie that each of the person's photos must reach. By default, "
+        "it is the recipe's `identities.outlier_similarity`. A change applies to later attestations.",
+    )
     visible_label: bool = Field(False, description='Draw "AI" in the bottom right corner of every frame.')
     allowed_origins: str = Field(
         "",

@@ -4,8 +4,8 @@
 #
 # Istio streams request bodies and limits neither their size nor their duration, so enrolment needs no change here. The
 # endpoint's proxy enforces the limits: 256 KiB, or `max_photo_bytes` for a photo from a caller with a valid key. Any
-# other gateway must let PUT /v1/identities/*/photos/* carry 25 MB for up to 120 s. For NGINX, whose default is 1 MB,
-# set `client_max_body_size 25m` and `proxy_request_buffering off`.
+# other gateway must let PUT /v1/identities/*/photos/* and /v1/identities/*/verification carry 25 MB for up to 120 s.
+# For NGINX, whose default is 1 MB, set `client_max_body_size 25m` and `proxy_request_buffering off`.
 apiVersion: gateway.networking.k8s.io/v1
 kind: GatewayClass
 metadata:

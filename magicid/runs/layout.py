@@ -146,6 +146,7 @@ RUN_FILES = (
     StoredFile("sent/{person}/**", Deletion.FILE),
     StoredFile("identities/{person}/**", Deletion.FILE),
     # The photos and manifest rows of people who were enrolled through the endpoint.
+    StoredFile("uploads/{person}/*.selfie", Deletion.FILE),  # A verifier's selfie, which is never trained on.
     StoredFile("uploads/{person}/*", Deletion.FILE),
     StoredFile("queue/{person}.json", Deletion.FILE),
     # Clips, their latents and text embeddings. Those of the base model and of the run's prompts belong to no person,

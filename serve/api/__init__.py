@@ -13,7 +13,7 @@ from starlette.responses import Response
 
 from magicid import __version__
 from serve import page
-from serve.api import blocks, content, enrolment, errors, identities, photos, usage, videos
+from serve.api import blocks, content, enrolment, errors, identities, photos, usage, verification, videos
 from serve.api.call import Context, Parts
 from serve.api.guard import Guard
 from serve.api.models import CreateVideo, ErrorBody, Health, Ready
@@ -55,6 +55,7 @@ def create_api(settings: ServeSettings, parts: Parts) -> FastAPI:
     app.include_router(enrolment.router)
     app.include_router(photos.router)
     app.include_router(blocks.router)
+    app.include_router(verification.router)
     app.include_router(usage.router)
     app.include_router(page.router)
     app.add_api_route("/healthz", _health, methods=["GET"], tags=["operation"])

@@ -114,6 +114,11 @@ class Call:
             )
         return name
 
+    def reject_verifier(self) -> None:
+        """Raise ApiError (403) if the key is a verifier's, which may only attest people."""
+        if self.tenant.verifier:
+            raise ApiError(403, "verifier_only", "a verifier key may only call PUT /v1/identities/{id}/verification")
+
     def check_webhook(self, url: str | None) -> None:
         """Raise ApiError (400) if a `webhook_url` is given and this endpoint cannot or may not call it."""
         if url is None:
@@ -147,6 +152,13 @@ Bearer = Annotated[HTTPAuthorizationCredentials | None, Depends(HTTPBearer(auto_
 
 
 def authorize(request: Request, bearer: Bearer) -> Call:
+    """Do what `authorize_any_key` does, and reject a verifier's key. Raises ApiError (401, 403 or 429)."""
+    call = authorize_any_key(request, bearer)
+    call.reject_verifier()
+    return call
+
+
+def authorize_any_key(request: Request, bearer: Bearer) -> Call:
     """Authenticate the request's API key and enforce its rate limit. Raises ApiError (401 or 429)."""
     context: Context = request.app.state.context
     tenant = authenticate(context, bearer)

@@ -10,14 +10,16 @@ from fastapi import Path
 
 from magicid.people import permission
 from serve.api.call import Call
-from serve.api.enrolment_models import Explanation, Identity, IdentityPhoto, IdentityVersion
+from serve.api.enrolment_models import Explanation, Identity, IdentityPhoto, IdentityVerification, IdentityVersion
 from serve.api.errors import ApiError
 from serve.catalog.models import unix_seconds
 from serve.catalog.published import READERS, PublishedIdentity
-from serve.enrolment import consent
+from serve.enrolment import consent, verification
 from serve.enrolment.progress import WAIT_REASONS
+from serve.enrolment.verification import Verification
+from serve.records.attestations import Evidence
 from serve.records.enrolment_photos import Photo, digest
-from serve.records.enrolment_rows import READY, TRAINING, Enrolment
+from serve.records.enrolment_rows import QUEUED, READY, TRAINING, Enrolment
 
 IdentityId = Annotated[str, Path(description="The identity's `id`, or its `identity`.")]
 
@@ -50,18 +52,35 @@ def published(call: Call, enrolment: Enrolment) -> PublishedIdentity:
 def describe(call: Call, enrolment: Enrolment, person: PublishedIdentity | None = None) -> Identity:
     """Build the response for one identity. `person` replaces the catalogue's cached versions and aliases."""
     photos = call.context.parts.photos.of(enrolment.identity_id)
-    return _describe(call, enrolment, photos, person or published(call, enrolment))
+    (evidence,) = call.context.parts.enrolments.attestations.evidence([enrolment]).values()
+    return _describe(call, enrolment, photos, person or published(call, enrolment), evidence)
 
 
 def describe_all(call: Call, enrolments: Sequence[Enrolment]) -> list[Identity]:
     """Build the responses for several identities, whose folders are listed concurrently."""
     photos = call.context.parts.photos.of_all([enrolment.identity_id for enrolment in enrolments])
+    evidence = call.context.parts.enrolments.attestations.evidence(enrolments)
     with ThreadPoolExecutor(READERS) as pool:
         people = list(pool.map(lambda enrolment: published(call, enrolment), enrolments))
-    return [_describe(call, each, photos[each.identity_id], person) for each, person in zip(enrolments, people)]
+    return [
+        _describe(call, each, photos[each.identity_id], person, evidence[each.identity_id])
+        for each, person in zip(enrolments, people)
+    ]
 
 
-def _describe(call: Call, enrolment: Enrolment, photos: Sequence[Photo], person: PublishedIdentity) -> Identity:
+def describe_verification(state: Verification) -> IdentityVerification:
+    """Build the response for a person's verification."""
+    return IdentityVerification(
+        required=state.required,
+        status=state.status,
+        attested_at=int(state.attestation.created_at) if state.attestation else None,
+        unmatched_photos=state.unmatched_photos,
+    )
+
+
+def _describe(
+    call: Call, enrolment: Enrolment, photos: Sequence[Photo], person: PublishedIdentity, evidence: Evidence
+) -> Identity:
     model, default = call.context.parts.enrolments.model_name(enrolment), person.choose(None, draw=1.0)
     versions = [
         IdentityVersion(
@@ -73,7 +92,10 @@ def _describe(call: Call, enrolment: Enrolment, photos: Sequence[Photo], person:
         )
         for version in person.versions
     ]
-    reason, error = enrolment.waiting_for, enrolment.error_code
+    verified = verification.judge(enrolment, photos, evidence)
+    # The reconciler has not seen a training that was requested a moment ago.
+    reason = enrolment.waiting_for or (verified.wait_reason if enrolment.status == QUEUED else None)
+    error = enrolment.error_code
     return Identity(
         id=enrolment.name,
         identity=enrolment.identity_id,
@@ -82,6 +104,7 @@ def _describe(call: Call, enrolment: Enrolment, photos: Sequence[Photo], person:
         consent_status=enrolment.consent_status,
         consent=enrolment.consent,
         blocked=enrolment.is_blocked,
+        verification=describe_verification(verified),
         status=enrolment.status,
         stage=enrolment.stage,
         progress=enrolment.progress,

@@ -74,6 +74,7 @@ def train_identity(call: Authorized, identity_id: IdentityId) -> Identity:
 
     A further version is trained from the start if photos or captions have changed, and otherwise by another HPO round
     on the served version. The served version stays available meanwhile. A failed or cancelled training resumes.
+    If the operator requires verification, the training stays queued until the person is verified.
     """
     enrolled.require_enabled(call)
     enrolment = enrolled.with_current_consent(call, enrolled.find(call, identity_id))

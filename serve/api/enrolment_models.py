@@ -9,6 +9,7 @@ from pydantic import BaseModel, ConfigDict, Field
 from magicid.people.lists.rows import LONGEST_TEXT
 from serve.api.models import ModerationDetails
 from serve.api.texts import Name, PlainText, Text
+from serve.enrolment.verification import Status
 
 Reference = Annotated[PlainText, Field(max_length=LONGEST_TEXT)]
 
@@ -87,6 +88,28 @@ class IdentityVersion(BaseModel):
     default: bool = Field(description="Whether the identity's `model` selects this version.")
 
 
+class IdentityVerification(BaseModel):
+    """Whether a verifier has attested the person, and whether the photos show that person."""
+
+    required: bool = Field(description="Whether a training waits until `status` is `verified`.")
+    status: Status = Field(
+        description="`unverified` until a verifier attests the person, and then `verified` as long as every photo "
+        "matches the selfie."
+    )
+    attested_at: int | None = Field(description="When the person was attested, in Unix seconds.")
+    unmatched_photos: list[str] = Field(description="The names of the photos that do not match the selfie.")
+
+
+class AttestationResult(ModerationDetails):
+    """The result of a verifier's attestation."""
+
+    object: Literal["attestation"] = Field("attestation", description="Always `attestation`.")
+    accepted: bool = Field(description="Whether the selfie was usable, so that the attestation was stored.")
+    code: str | None = Field(description="Why the selfie was rejected. The codes are those of a photo.")
+    message: str | None = Field(description="A sentence for `code` that an app can show.")
+    verification: IdentityVerification = Field(description="The identity's verification after this request.")
+
+
 class Identity(BaseModel):
     """A person who was enrolled over HTTP, and the state of their latest training."""
 
@@ -98,6 +121,7 @@ class Identity(BaseModel):
     consent_status: str = Field(description="`granted` or `withdrawn`.")
     consent: str = Field(description="The reference to the evidence of the latest decision.")
     blocked: bool = Field(False, description="Whether the operator has blocked the person.")
+    verification: IdentityVerification = Field(description="The state of the person's verification.")
     status: str = Field(
         description="`created` until the first training is requested, then `queued` and `training`, and finally "
         "`ready`, `failed` or `cancelled`."

@@ -38,6 +38,8 @@ ERROR_CODES: dict[str, tuple[int, str]] = {
     "enrolment_disabled": (403, "The operator has not enabled the `enrolment` setting on this endpoint."),
     "identity_blocked": (403, "The operator has blocked the person, or a person with the same id or photo file."),
     "invalid_link": (403, "The signed link is wrong or has expired, or its video or API key no longer exists."),
+    "not_a_verifier": (403, "Only a verifier key may attest a person."),
+    "verifier_only": (403, "The key is a verifier's, which may only attest people."),
     "not_an_admin": (403, "The request names another tenant or changes a block, which requires an admin key."),
     "not_consented": (
         403,

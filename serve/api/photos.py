@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Annotated, Any
 
 from fastapi import APIRouter, Path, Query, Request
@@ -30,14 +32,14 @@ Caption = Annotated[
         description="What the photo shows, with the class word for the person. By default, the job writes a caption.",
     ),
 ]
-_RAW_BODY: dict[str, Any] = {
+RAW_BODY: dict[str, Any] = {
     "requestBody": {"required": True, "content": {"image/*": {"schema": {"type": "string", "format": "binary"}}}}
 }
 
 router = APIRouter(tags=["identities"])
 
 
-@router.put("/v1/identities/{identity_id}/photos/{name}", openapi_extra=_RAW_BODY)
+@router.put("/v1/identities/{identity_id}/photos/{name}", openapi_extra=RAW_BODY)
 async def upload_photo(
     call: Authorized, request: Request, identity_id: IdentityId, name: PhotoName, caption: Caption = ""
 ) -> IdentityPhoto:
@@ -94,15 +96,27 @@ def prepare_upload(call: Call, requested_id: str, name: str) -> tuple[Enrolment,
 def _store(call: Call, identity_id: str, name: str, caption: str, data: bytes, fingerprint: str) -> bool:
     """Write an accepted photo's file and then its row. Return False if the identity already has this file."""
     run, uri = Run(call.context.settings.adapters), enrolment_queue.new_upload_uri(identity_id)
-    photo = Photo(name, uri, storage.write_bytes(run.path(uri), data), len(data), caption)
+    with stored_file(run, identity_id, uri, data) as sha256:
+        photo = Photo(name, uri, sha256, len(data), caption)
+        is_stored, unused = call.context.parts.photos.put(identity_id, photo, fingerprint)
+    if unused:
+        storage.remove(run.path(unused))
+    return is_stored
+
+
+@contextmanager
+def stored_file(run: Run, identity_id: str, uri: str, data: bytes) -> Iterator[str]:
+    """Write a person's upload and yield its SHA-256. Remove the file again if the block's write of its row is rejected.
+
+    Raises:
+        UnknownIdentity: The person has been deleted.
+    """
+    sha256 = storage.write_bytes(run.path(uri), data)
     if permission.is_deleted(run.location, identity_id):  # The deletion may have missed this file.
         storage.remove(run.path(enrolment_queue.UPLOADS, identity_id))
         raise UnknownIdentity
     try:
-        is_stored, unused = call.context.parts.photos.put(identity_id, photo, fingerprint)
+        yield sha256
     except EnrolmentError:  # After any other error, the row may have been committed, so the file has to stay.
         storage.remove(run.path(uri))
         raise
-    if unused:
-        storage.remove(run.path(unused))
-    return is_stored

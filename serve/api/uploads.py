@@ -12,6 +12,7 @@ from starlette.types import Scope
 from serve.api.call import Call, Context, authenticate, enforce_rate_limit
 from serve.api.errors import ApiError, from_exception
 from serve.api.photos import NAME_PATTERN, prepare_upload
+from serve.api.verification import prepare_attestation
 from serve.middleware.uploads import PHOTO_PATH, Allowance
 from serve.records.enrolment_rows import EnrolmentError
 
@@ -43,9 +44,13 @@ def _allow(request: Request, bearer: HTTPAuthorizationCredentials | None) -> All
     if context.parts.tenants.remaining(tenant) < 1:
         enforce_rate_limit(request, tenant)
     ((requested_id, name),) = PHOTO_PATH.findall(request.scope["path"])
+    call = Call(context, tenant, request.state.request_id, "")
     try:
-        if re.fullmatch(NAME_PATTERN, name):  # The route rejects any other name, which a database may not accept.
-            prepare_upload(Call(context, tenant, request.state.request_id, ""), requested_id, name)
+        if not name:
+            prepare_attestation(call, requested_id)
+        elif re.fullmatch(NAME_PATTERN, name):  # The route rejects any other name, which a database may not accept.
+            call.reject_verifier()
+            prepare_upload(call, requested_id, name)
     except (ApiError, EnrolmentError):
         enforce_rate_limit(request, tenant)  # The route will not see this request.
         raise

@@ -14,7 +14,11 @@ from serve.records.enrolment_rows import Enrolment
 from serve.records.enrolments import EnrolmentStore
 
 JOB, TURN, GPU, RETRY = "job", "turn", "gpu", "retry"
+VERIFICATION = "verification"
+PHOTOS_DIFFER = "photos_differ"
 WAIT_REASONS = {
+    VERIFICATION: "The training starts when the person's identity and age have been verified.",
+    PHOTOS_DIFFER: "Some photos do not show the verified person. Cancel the training, replace them, and train again.",
     JOB: "The training job is starting, or is waiting for a machine.",
     TURN: "The job is finishing earlier trainings first.",
     GPU: "No GPU is free for training. Training continues when video generation releases one, or when one is added.",

@@ -20,7 +20,7 @@ from magicid.people import enrolment_queue, permission
 from magicid.runs import handover, lease, ledger
 from magicid.runs.directory import Run
 from magicid.runs.ledger import Record
-from serve.enrolment import consent, progress
+from serve.enrolment import consent, progress, verification
 from serve.enrolment.training_job import TrainingJob
 from serve.records import enrolment_rows as rows
 from serve.records.enrolment_photos import Photo, PhotoStore
@@ -109,11 +109,7 @@ class Reconciler:
         """Write or remove the person's row in the enrolment queue, and return whether the job has work for them."""
         identity_id = enrolment.identity_id
         if enrolment.is_open:
-            if queued_revision != enrolment.revision:
-                enrolment_queue.put(self._run, _manifest_row(enrolment, self._photos.of(identity_id)))
-                if permission.is_deleted(self._run.location, identity_id):  # The deletion may have missed this file.
-                    enrolment_queue.remove(self._run, identity_id)
-            return True
+            return queued_revision == enrolment.revision or self._pass_to_job(enrolment, queued_revision)
         is_unfinished = record is not None and record.state in (ledger.WAITING, ledger.RUNNING)
         if enrolment.status == rows.READY and enrolment.in_queue and queued_revision and is_unfinished:
             return True  # The job evaluates the adapter after publishing it.
@@ -121,6 +117,20 @@ class Reconciler:
             enrolment_queue.remove(self._run, identity_id)
             self._change(enrolment, in_queue=False)
         return False
+
+    def _pass_to_job(self, enrolment: Enrolment, queued_revision: int | None) -> bool:
+        """Write the row of a requested training. Return False instead if it has to wait for verification."""
+        identity_id = enrolment.identity_id
+        photos = self._photos.of(identity_id)  # The job gets exactly the photos that are compared with the selfie.
+        if reason := verification.read(self._store, enrolment, photos).wait_reason:
+            if queued_revision:  # The row of an earlier training, which may have been cancelled a moment ago.
+                enrolment_queue.remove(self._run, identity_id)
+            self._change(enrolment, waiting_for=reason)
+            return False
+        enrolment_queue.put(self._run, _manifest_row(enrolment, photos))
+        if permission.is_deleted(self._run.location, identity_id):  # The deletion may have missed this file.
+            enrolment_queue.remove(self._run, identity_id)
+        return True
 
     def _keep_job_running(self, active: Sequence[Enrolment], records: Mapping[str, Record]) -> None:
         """Submit the job if no driver is running, and record for each open enrolment what it is waiting for."""

@@ -1,4 +1,4 @@
-"""Body limits with one exception: a caller with a valid API key may send a large body to the photo route.
+"""Body limits with one exception: a caller with a valid API key may send a large body to the photo routes.
 
 The key is checked before the body is read. The API can do that itself, but the Ray Serve proxy in front of it has no
 database, and it would buffer a whole body before the API sees the key. The proxy therefore first sends the API a probe,
@@ -27,7 +27,7 @@ UPLOAD_S = 120.0  # The time for a whole photo. A photo of 12 MB needs 96 s at 1
 UPLOADS_PER_TENANT = 8  # This many photos of one tenant are in a process's memory at once. Further uploads wait.
 WAIT_S = 30.0  # The time that an upload may wait for the probe's response, and again for its turn.
 RETRY_S = 5
-PHOTO_PATH = re.compile(r"/v1/identities/([^/]+)/photos/([^/]+)/*")
+PHOTO_PATH = re.compile(r"/v1/identities/([^/]+)/(?:photos/([^/]+)|verification)/*")  # A selfie has no name.
 _PROBE_HEADER = (b"x-magicid-upload-probe", b"1")
 
 

@@ -15,9 +15,10 @@ import sqlalchemy as sa
 from magicid import ids
 from magicid.people import blocks
 from magicid.people.lists.consent import GRANTED, WITHDRAWN
-from serve.database import Database, enrolment_photos, enrolments
+from serve.database import Database, attestations, enrolment_photos, enrolments
 from serve.records import budget, events, marks
 from serve.records import enrolment_rows as rows
+from serve.records.attestations import AttestationStore
 from serve.records.enrolment_photos import digest, read_photos
 from serve.records.enrolment_rows import (
     SELECT,
@@ -51,6 +52,7 @@ class EnrolmentStore:
 
     Attributes:
         marks: The hashes by which a recreated identity is recognised.
+        attestations: The verifiers' attestations.
 
     The methods that take an identity id raise UnknownIdentity if the person has been deleted in the meantime.
     """
@@ -61,6 +63,7 @@ class EnrolmentStore:
         self._database, self._base, self._limits = database, base, limits
         self.clock = clock or database.clock
         self.marks = marks.MarkStore(database)
+        self.attestations = AttestationStore(database)
 
     def create(self, new: Enrolment, on_insert: Callable[[sa.Connection], int]) -> Enrolment:
         """Store a new enrolment. If the tenant has made the same request before, return that enrolment instead.
@@ -191,13 +194,14 @@ class EnrolmentStore:
             return enrolment
 
     def mark_deleted(self, identity_id: str) -> Enrolment:
-        """Cancel the training of a person whose deletion has started, and forget their photos and consent reference.
+        """Cancel the training of a person whose deletion has started, and forget their photos, selfie and references.
 
         The row itself stays until `DELETE /v1/identities/{id}` completes, so that its tenant can repeat that request.
         """
         message = "The person was deleted. DELETE /v1/identities/{id} removes the remaining data."
         with self.locked(identity_id) as (connection, enrolment):
-            connection.execute(sa.delete(enrolment_photos).where(enrolment_photos.c.identity_id == identity_id))
+            for table in (enrolment_photos, attestations):
+                connection.execute(sa.delete(table).where(table.c.identity_id == identity_id))
             if enrolment.is_open:
                 enrolment = self.end(connection, enrolment, rows.CANCELLED, DELETED, message)
             return rows.update(

@@ -49,6 +49,8 @@ class Tenant:
         grants: The ids of other tenants' identities that it may use.
         gpu_seconds_per_month: The budget for its videos and trainings, even failed ones; infinity means no limit.
         key_hash: The salted hash of its key, which does not reveal the key. Download links are bound to it.
+        verifier: Whether its key attests people of any tenant. Such a key can do nothing else.
+        requires_verification: Whether its enrolled people are trained only after a verifier has attested them.
     """
 
     name: str
@@ -59,6 +61,8 @@ class Tenant:
     grants: frozenset[str]
     gpu_seconds_per_month: float = math.inf
     key_hash: bytes = field(default=b"", repr=False, compare=False)
+    verifier: bool = False
+    requires_verification: bool = False
 
 
 @dataclass(frozen=True)
@@ -106,6 +110,8 @@ class TenantStore:
         requests_per_minute: int = 600,
         gpu_seconds_per_month: float = math.inf,
         grants: Iterable[str] = (),
+        verifier: bool = False,
+        requires_verification: bool = False,
     ) -> str:
         """Add a tenant and return its key, which cannot be read again.
 
@@ -120,6 +126,8 @@ class TenantStore:
         """
         if not name or name == ALL_TENANTS or not name.isprintable():
             raise TenantError(f"{name!r} cannot be a tenant's name", "use a few printable characters")
+        if admin and verifier:
+            raise _admin_verifier_error(name)
         limits = _validate_limits(
             name,
             weight=weight,
@@ -130,6 +138,7 @@ class TenantStore:
         key, key_columns = _prepare_key(name, key)
         now = self._clock()
         values = {"name": name, "admin": admin, "tokens": float(requests_per_minute), "tokens_at": now}
+        values |= {"verifier": verifier, "requires_verification": requires_verification}
         try:
             with self._database.session() as connection:
                 connection.execute(sa.insert(tenants).values(values | limits | key_columns))
@@ -195,8 +204,9 @@ class TenantStore:
         max_open: int | None = None,
         requests_per_minute: int | None = None,
         gpu_seconds_per_month: float | None = None,
+        requires_verification: bool | None = None,
     ) -> dict[str, float | None]:
-        """Change a tenant's limits or admin status. Arguments that are None are left unchanged.
+        """Change a tenant's limits, admin status or need for verification. Arguments that are None are left unchanged.
 
         Return the changed values as they are stored in the database, where an unlimited budget is None.
 
@@ -212,10 +222,14 @@ class TenantStore:
         )
         if admin is not None:
             values["admin"] = admin
+        if requires_verification is not None:
+            values["requires_verification"] = requires_verification
         if not values:
             raise TenantError(f"no change was given for tenant {name!r}", "give a value, such as weight")
         with self._database.session() as connection:
             _lock_tenant(connection, name)
+            if admin and connection.execute(sa.select(tenants.c.verifier).where(tenants.c.name == name)).scalar():
+                raise _admin_verifier_error(name)
             connection.execute(sa.update(tenants).where(tenants.c.name == name).values(values))
             self._log.write("tenant.set", subject=name, detail=values, connection=connection)
         self._clear_key_cache()
@@ -370,6 +384,10 @@ class TenantStore:
         return min(limit, int(prepaid + tokens + max(0.0, self._clock() - at) * limit / 60))
 
 
+def _admin_verifier_error(name: str) -> TenantError:
+    return TenantError(f"{name!r} cannot be both an admin and a verifier", "add a separate tenant for each role")
+
+
 def _validate_limits(name: str, **limits: float | None) -> dict[str, float | None]:
     """Check that the given limits are positive, and return them in the form that the database stores.
 
@@ -423,4 +441,5 @@ def _read_grants(connection: sa.Connection, name: str) -> frozenset[str]:
 def _to_tenant(row: sa.RowMapping, granted: frozenset[str]) -> Tenant:
     limits = (row["weight"], row["max_open"], row["requests_per_minute"])
     per_month = math.inf if row["gpu_seconds_per_month"] is None else row["gpu_seconds_per_month"]
-    return Tenant(row["name"], row["admin"], *limits, granted, per_month, row["key_hash"])
+    verification = (row["verifier"], row["requires_verification"])
+    return Tenant(row["name"], row["admin"], *limits, granted, per_month, row["key_hash"], *verification)
