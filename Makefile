@@ -48,7 +48,7 @@ test: $(READY)  ## Run the quick tests. PYTEST="-k name" selects some.
 	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest $(SHARED) $(PYTEST)
 
 .PHONY: simulated-gpu
-simulated-gpu: $(READY)  # Compile the device ahead of the tests, which otherwise do it themselves.
+simulated-gpu: $(READY)  # Compile the simulated GPU's library before the tests, which otherwise do it themselves.
 	@$(BIN)/python -c 'from tests.simulated_gpu.build import load_library; load_library()'
 
 test-simulated-gpu: $(READY)  ## Test GPU behaviour on a simulated device. Needs a C++ compiler.

@@ -1,4 +1,4 @@
-"""The one list of import paths and names from earlier releases, and the import hook that keeps them working for good.
+"""The one list of import paths and names from earlier releases, and the import hook that keeps all of them working.
 
 `PLACES` has the modules that moved, `NAMES` the modules that became packages, and `ALIASES` the functions, classes and
 constants that were renamed or moved. Add an entry here instead of leaving an alias in the module. New code uses the

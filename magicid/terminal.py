@@ -27,7 +27,7 @@ _CONTROLLING = ("Cc", "Cf", "Zl", "Zp")
 _JOINERS = "\u200c\u200d"  # Persian, Indic scripts and emoji need these format characters.
 
 
-def plain(text: str) -> str:
+def escape_controls(text: str) -> str:
     """Replace the characters that a terminal would act on, including line breaks, with their Python escape sequences.
 
     Use it for any text that a tenant or a file may have supplied.
@@ -50,7 +50,7 @@ def exits_on_error(command: F) -> F:
         try:
             return command(*arguments, **options)
         except MagicIDError as error:
-            typer.echo(f"error {plain(' '.join(str(error).split()))}", err=True)
+            typer.echo(f"error {escape_controls(' '.join(str(error).split()))}", err=True)
             sys.exit(2)
 
     return wrapped  # type: ignore[return-value]
@@ -67,7 +67,7 @@ def show(heads: list[str], rows: list[list[str]], styles: dict[str, str] | None 
         table.add_column(head, overflow="fold")
     for row in rows:
         style = next((colour for key, colour in (styles or {}).items() if key in row), None)
-        table.add_row(*(Text(plain(cell)) for cell in row), style=style)
+        table.add_row(*(Text(escape_controls(cell)) for cell in row), style=style)
     Console(highlight=False).print(table)
 
 

@@ -24,7 +24,7 @@ import typer
 
 from magicid import storage
 from magicid.errors import StorageError
-from magicid.terminal import exits_on_error, plain, show
+from magicid.terminal import escape_controls, exits_on_error, show
 from serve.database import Database
 from serve.records import origins
 from serve.records.audit import AuditLog
@@ -278,7 +278,9 @@ def audit(
         for entry in entries:
             at = datetime.fromtimestamp(entry.at, UTC).isoformat(timespec="seconds")
             detail = json.dumps(entry.detail, sort_keys=True)
-            typer.echo(plain(f"{at} {entry.action} {entry.subject} by {entry.tenant or 'the operator'} {detail}"))
+            typer.echo(
+                escape_controls(f"{at} {entry.action} {entry.subject} by {entry.tenant or 'the operator'} {detail}")
+            )
         last_id = entries[-1].id
 
 
@@ -306,7 +308,7 @@ def trace(
     origin = origins.find(_open_stores(settings).database, storage.sha256_bytes(data), video_id)
     if origin is None:
         problem = f"this database has no video {video_id}" if video_id else "the file has no C2PA manifest with an id"
-        typer.echo(plain(f"{problem}: another endpoint may have made it, or it was re-encoded"), err=True)
+        typer.echo(escape_controls(f"{problem}: another endpoint may have made it, or it was re-encoded"), err=True)
         raise typer.Exit(1)
     is_signed = record.state == provenance.VALID and record.trusted
     evidence = "the file is the stored video" if origin.is_same_file else "the endpoint signed the file"
@@ -320,7 +322,7 @@ def trace(
         "authentic": f"yes: {evidence}" if origin.is_same_file or is_signed else "not proven",
     }
     for name, value in rows.items():
-        typer.echo(plain(f"{name:14}{value}"))
+        typer.echo(escape_controls(f"{name:14}{value}"))
     if not (origin.is_same_file or is_signed):
         typer.echo(
             "the file was changed, or its signer is unknown: give the endpoint's certificate as --root", err=True

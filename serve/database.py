@@ -271,12 +271,12 @@ attestations = sa.Table(
     sa.Column("created_at", sa.Double, nullable=False),
 )
 
-# Hashes by which a recreated identity is recognised (`magicid.people.blocks.mark`), and the hash of the identity that
+# Hashes by which a recreated identity is recognised (see `magicid.people.blocks`), and the hash of the identity that
 # each came from. They outlive the identity, so that a deletion does not evade a block.
-marks = sa.Table(
-    "marks",
+enrolment_hashes = sa.Table(
+    "enrolment_hashes",
     metadata,
-    sa.Column("mark", sa.String, primary_key=True),
+    sa.Column("hash", sa.String, primary_key=True),
     sa.Column("id_hash", sa.String, primary_key=True),
 )
 

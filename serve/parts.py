@@ -29,7 +29,7 @@ from serve.records.audit import AuditLog
 from serve.records.enrolment_photos import PhotoStore
 from serve.records.enrolments import EnrolmentLimits, EnrolmentStore
 from serve.records.jobs import JobStore
-from serve.records.refusals import RefusalLog
+from serve.records.rejections import RejectionLog
 from serve.records.tenants import TenantStore
 from serve.settings import ServeSettings
 
@@ -133,7 +133,7 @@ def open_moderation(settings: ServeSettings, checks: ContentChecks | None = None
     if not settings.moderation:
         return None
     checks = checks or PolicyChecks(settings.moderation, recipe.load(settings.recipe).identities)
-    return Moderation(checks, RefusalLog(open_database(settings.database_url)))
+    return Moderation(checks, RejectionLog(open_database(settings.database_url)))
 
 
 def open_readiness_checks(

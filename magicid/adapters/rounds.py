@@ -77,7 +77,7 @@ def training_data(recipe: Recipe, identity: Identity, clips: Sequence[ScoredClip
 
 
 def checkpoint_steps(steps: int, every: int) -> range:
-    """Return the steps before the last of `steps` after which the adapter is saved. With `every` = 0 there are none."""
+    """Return the intermediate checkpoint steps: the multiples of `every` below `steps`, or none if `every` is 0."""
     return range(every, steps, every) if every else range(0)
 
 

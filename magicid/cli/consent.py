@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import typer
 
-from magicid.terminal import exits_on_error, plain, show
+from magicid.terminal import escape_controls, exits_on_error, show
 
 _IDENTITIES = typer.Argument(..., metavar="ID...", help="The ids of one or more people.")
 _RUNS = typer.Option(..., "--run", help="A run directory, or a folder of runs. May be repeated.")
@@ -121,7 +121,7 @@ def history(
 ) -> None:
     """List when and by whom consent was granted and withdrawn, for one person or for all people, oldest first.
 
-    Blocks and their liftings follow the consent events.
+    Block and unblock events are listed after the consent events.
     """
     from magicid import storage
     from magicid.people import blocks, consent, permission
@@ -140,7 +140,7 @@ def history(
             headers = ["identity", "sequence", "status", "source", "actor", "recorded at", "reference"]
             show(headers, [[str(value) or "-" for value in row.values()] for row in rows])
         if identity and (denial := permission.read(run, only=[identity]).why(identity)):
-            typer.echo(plain(denial.problem))
+            typer.echo(escape_controls(denial.problem))
 
 
 def _find_runs(locations: list[str]) -> list[str]:

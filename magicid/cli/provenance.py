@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import typer
 
-from magicid.terminal import exits_on_error, plain, show
+from magicid.terminal import escape_controls, exits_on_error, show
 
 NOT_VALID, NO_PROVENANCE = 1, 3  # exit codes; 2 means that the command itself failed
 
@@ -47,7 +47,7 @@ def provenance(
             rows += [["video", claim.video_id]] if claim.video_id else []
         show(["", ""], rows)
     for problem in record.problems:
-        typer.echo(plain(problem))
+        typer.echo(escape_controls(problem))
     if record.state == NONE:
         raise typer.Exit(NO_PROVENANCE)
     if record.state == INVALID or untrusted:

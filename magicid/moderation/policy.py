@@ -24,7 +24,7 @@ class Rule(_Table):
     Attributes:
         model: The classifier's location: a folder, an object-store URL or `hf://OWNER/NAME`.
         source: The Hugging Face Hub repository that `magicid models fetch` downloads into `model`.
-        category: The name under which a refusal is reported.
+        category: The name under which a rejection is reported.
         labels: Labels of the classifier. Their probabilities are added, except that a multi-label classifier's highest
             one counts.
     """

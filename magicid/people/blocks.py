@@ -3,8 +3,8 @@
 While a block is in force, `permission` denies the person whatever their consent is. Lifting it restores that consent.
 A block outlives the person's deletion, under the hash of their id.
 
-A *mark* is a hash by which the endpoint recognises an identity that a tenant has created again. Every mark includes the
-tenant's name, so one tenant's block never affects another tenant or reveals anything to it.
+The endpoint recognises an identity that a tenant has created again by hashes of its id, photos and consent references.
+Each hash includes the tenant's name, so that no tenant can find out which ids or photos another tenant has.
 """
 
 from __future__ import annotations
@@ -23,24 +23,32 @@ from magicid.runs.directory import Run, identity_uri
 from magicid.runs.tombstones import tombstone as id_hash
 
 __all__ = [
-    "block", "history", "id_hash", "id_mark", "is_block", "matches_block", "photo_mark", "reference_mark", "unblock",
+    "block",
+    "history",
+    "id_hash",
+    "is_block",
+    "matches_block",
+    "name_hash",
+    "photo_hash",
+    "reference_hash",
+    "unblock",
 ]  # fmt: skip
 
 _log = logging.getLogger(__name__)
 
 
-def id_mark(tenant: str, name: str) -> str:
-    """Return the mark of a tenant's id for a person."""
+def name_hash(tenant: str, name: str) -> str:
+    """Return the hash of a tenant's id for a person."""
     return storage.sha256_json([tenant, "id", ids.key(name)])
 
 
-def photo_mark(tenant: str, sha256: str) -> str:
-    """Return the mark of a tenant's photo file, given the file's hexadecimal SHA-256."""
+def photo_hash(tenant: str, sha256: str) -> str:
+    """Return the hash of a tenant's photo file, given the file's hexadecimal SHA-256."""
     return storage.sha256_json([tenant, "photo", sha256])
 
 
-def reference_mark(tenant: str, name: str, reference: str) -> str:
-    """Return the mark of a consent reference that the operator has revoked for a tenant's person."""
+def reference_hash(tenant: str, name: str, reference: str) -> str:
+    """Return the hash of a consent reference that the operator has revoked for a tenant's person."""
     return storage.sha256_json([tenant, "reference", ids.key(name), consent.reference_key(reference)])
 
 
@@ -56,7 +64,7 @@ def block(run: str, identity_id: str, reference: str = "", *, actor: str = conse
         StorageError: The run cannot be read or written.
     """
     consent.check_arguments(identity_id, reference)
-    return _change(run, identity_id, reference, actor, blocked=True, marks=_marks_in_run(Run(run), identity_id))
+    return _change(run, identity_id, reference, actor, blocked=True, hashes=_hashes_in_run(Run(run), identity_id))
 
 
 def unblock(run: str, identity_id: str, reference: str = "", *, actor: str = consent.OPERATOR) -> bool:
@@ -83,27 +91,27 @@ def history(run: str, identity_id: str | None = None) -> list[ConsentEvent]:
     return consent_log.in_parallel(read, keys)
 
 
-def matches_block(run: str, marks: Collection[str], id_hashes: Collection[str]) -> bool:
-    """Return whether one of these marks belongs to a person who is blocked now. Raises StorageError.
+def matches_block(run: str, hashes: Collection[str], id_hashes: Collection[str]) -> bool:
+    """Return whether one of these hashes belongs to a person who is blocked now. Raises StorageError.
 
     Args:
-        id_hashes: The `id_hash` of each person whom the caller knows to have had one of the marks. The run itself knows
-            only the marks of people whose photos a job has checked.
+        id_hashes: The `id_hash` of each person whom the caller knows to have had one of the hashes. The run itself
+            knows only the hashes of people whose photos a job has checked.
     """
     latest = consent_log.latest_sequences(run, None, BLOCKS)
     blocked = [person for person, sequence in latest.items() if is_block(sequence)]
     if not set(id_hashes).isdisjoint(blocked):
         return True
-    stored = consent_log.in_parallel(lambda person: _stored_marks(run, person, latest[person]), blocked)
-    return any(not person_marks.isdisjoint(marks) for person_marks in stored)
+    stored = consent_log.in_parallel(lambda person: _stored_hashes(run, person, latest[person]), blocked)
+    return any(not person_hashes.isdisjoint(hashes) for person_hashes in stored)
 
 
-@functools.lru_cache(maxsize=1 << 14)  # The marks of a block event never change.
-def _stored_marks(run: str, person: str, sequence: int) -> frozenset[str]:
-    return frozenset(consent_log.read_block_event(run, person, sequence).get("marks", ()))
+@functools.lru_cache(maxsize=1 << 14)  # The hashes of a block event never change.
+def _stored_hashes(run: str, person: str, sequence: int) -> frozenset[str]:
+    return frozenset(consent_log.read_block_event(run, person, sequence).get("hashes", ()))
 
 
-def _marks_in_run(run: Run, identity_id: str) -> list[str]:
+def _hashes_in_run(run: Run, identity_id: str) -> list[str]:
     stored_id = ids.known_as(identity_id, storage.list_names(run.path("identities")))
     if not run.has(identity_uri(stored_id)):
         return []
@@ -113,14 +121,14 @@ def _marks_in_run(run: Run, identity_id: str) -> list[str]:
         _log.warning("the block does not cover the photos of %s: %s", identity_id, error.problem)
         return []
     photos = sorted(same_photos.photos_of(run, stored_id))
-    return [id_mark(owner, stored_id), *(photo_mark(owner, photo) for photo in photos)]
+    return [name_hash(owner, stored_id), *(photo_hash(owner, photo) for photo in photos)]
 
 
 def _change(
-    run: str, identity_id: str, reference: str, actor: str, *, blocked: bool, marks: Collection[str] = ()
+    run: str, identity_id: str, reference: str, actor: str, *, blocked: bool, hashes: Collection[str] = ()
 ) -> bool:
     person = id_hash(identity_id)
-    fields = {"identity_id": identity_id, "reference": reference.strip(), "actor": actor, "marks": list(marks)}
+    fields = {"identity_id": identity_id, "reference": reference.strip(), "actor": actor, "hashes": list(hashes)}
     fields["recorded_at"] = datetime.now(UTC).isoformat(timespec="seconds")
     while True:
         latest = consent_log.latest_sequences(run, {person}, BLOCKS).get(person, 0)

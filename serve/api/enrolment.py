@@ -14,7 +14,7 @@ from magicid.errors import AdapterError, IdentityError, ManifestError
 from magicid.people import consent, enrolment_queue
 from magicid.people.lists.consent import GRANTED, declared_status
 from magicid.people.lists.rows import read_row
-from serve.api import enrolled, recreation
+from serve.api import enrolled, reenrolment
 from serve.api.call import Authorized, Call
 from serve.api.enrolled import IdentityId
 from serve.api.enrolment_models import CreateIdentity, EnrolmentSettings, Identity, IdentityList, Rollback, SetConsent
@@ -80,7 +80,7 @@ def train_identity(call: Authorized, identity_id: IdentityId) -> Identity:
     enrolment = enrolled.with_current_consent(call, enrolled.find(call, identity_id))
     check_consent(enrolment)
     photos = call.context.parts.photos.of(enrolment.identity_id)  # They may have been uploaded before a block.
-    recreation.check_photos(call, enrolment.tenant, (photo.sha256 for photo in photos))
+    reenrolment.check_photos(call, enrolment.tenant, (photo.sha256 for photo in photos))
 
     def audit(connection: sa.Connection, queued: Enrolment) -> None:
         call.audit_log("identity.train", queued.identity_id, connection, revision=queued.revision)
@@ -150,7 +150,7 @@ def _create(call: Call, body: CreateIdentity) -> Identity:
     enrolled.require_enabled(call)
     _check_name(call, body.id)
     _check_reference(body.consent)
-    recreation.check_new_identity(call, body.id, body.consent)
+    reenrolment.check_new_identity(call, body.id, body.consent)
     call.check_webhook(body.webhook_url)
     identity_id, reference = enrolment_queue.new_id(), body.consent.strip()
     try:  # The job reads the person's row with the same function.

@@ -14,7 +14,7 @@ from magicid import adapters, ids
 from magicid.operations import erasure
 from magicid.people import permission, same_photos
 from magicid.runs.directory import Run, identity_uri
-from serve.api import recreation
+from serve.api import reenrolment
 from serve.api.call import Authorized, Call
 from serve.api.errors import ApiError
 from serve.api.models import IdentityDeleted, ModelList
@@ -63,11 +63,11 @@ def delete_identity(
     # refreshed, so the database is purged after that time.
     if enrolment := enrolments.find(identity_id, call.tenant.name, admin=call.tenant.admin):
         identity_id, owners, videos = enrolment.identity_id, {enrolment.tenant}, 0
-        recreation.remember(call, identity_id, enrolment.name, owners)
+        reenrolment.store_hashes(call, identity_id, enrolment.name, owners)
         enrolments.mark_deleted(identity_id)
     else:
         identity_id, owners = _authorize(call, identity_id)
-        recreation.remember(call, identity_id, identity_id, owners)
+        reenrolment.store_hashes(call, identity_id, identity_id, owners)
         videos = _purge(call, identity_id, owners)  # An early purge stops the person's videos sooner.
     copies = erasure.pushed_to(run, identity_id)
     files = erasure.erase_person(run, identity_id)

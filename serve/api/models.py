@@ -13,7 +13,7 @@ from serve.api.lora import Lora, Loras, UsedLora, flatten_any_of
 from serve.api.texts import Name, PlainText, Text, from_json
 from serve.catalog import Model
 from serve.records.budget import TenantBudget
-from serve.records.refusals import Stage
+from serve.records.rejections import Stage
 from serve.records.usage import TenantUsage
 from serve.schema import (
     FAILED,

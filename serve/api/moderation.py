@@ -15,7 +15,7 @@ from serve.api.call import Call
 from serve.api.errors import ApiError
 from serve.enrolment.photo_check import MESSAGES, Verdict
 from serve.moderation.checks import Moderation
-from serve.records.refusals import Stage
+from serve.records.rejections import Stage
 from serve.schema import MODERATION_BLOCKED
 
 TIMEOUT_S = 25.0  # This is shorter than the time that gateways usually allow.
@@ -41,7 +41,7 @@ async def check_prompt(call: Call, prompt: str, subject: str, user: str | None) 
         raise ApiError(400, "moderation_blocked", message, param="prompt", details=details)
 
 
-async def reject_upload(call: Call, identity_id: str, data: bytes, caption: str = "") -> Verdict | None:
+async def moderate_upload(call: Call, identity_id: str, data: bytes, caption: str = "") -> Verdict | None:
     """Return the verdict that rejects an upload, or None if the policy allows its photo and caption.
 
     Raises:
@@ -78,4 +78,4 @@ async def _record(
     call: Call, moderation: Moderation, stage: Stage, category: str, subject: str, user: str | None = None
 ) -> None:
     caller = {"tenant": call.tenant.name, "request_id": call.request_id}
-    await run_in_threadpool(lambda: moderation.refusals.record(stage, category, subject=subject, user=user, **caller))
+    await run_in_threadpool(lambda: moderation.rejections.record(stage, category, subject=subject, user=user, **caller))

@@ -13,7 +13,7 @@ from magicid import storage
 from magicid.people import enrolment_queue, permission
 from magicid.people.lists.rows import LONGEST_TEXT
 from magicid.runs.directory import Run
-from serve.api import enrolled, moderation, recreation
+from serve.api import enrolled, moderation, reenrolment
 from serve.api.call import Authorized, Call
 from serve.api.enrolled import IdentityId
 from serve.api.enrolment_models import IdentityPhoto, PhotoDeleted
@@ -51,8 +51,8 @@ async def upload_photo(
     run_id = enrolment.identity_id
     data = await request.body()
     caption = caption.strip()
-    await run_in_threadpool(lambda: recreation.check_photos(call, enrolment.tenant, [storage.sha256_bytes(data)]))
-    verdict = await moderation.reject_upload(call, run_id, data, caption)
+    await run_in_threadpool(lambda: reenrolment.check_photos(call, enrolment.tenant, [storage.sha256_bytes(data)]))
+    verdict = await moderation.moderate_upload(call, run_id, data, caption)
     verdict = verdict or await call.context.parts.photo_checks.check(data, others)
     if verdict.accepted and not await run_in_threadpool(_store, call, run_id, name, caption, data, verdict.fingerprint):
         verdict = Verdict(False, "duplicate_photo", MESSAGES["duplicate_photo"])

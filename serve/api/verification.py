@@ -46,7 +46,7 @@ async def attest_identity(
     """
     enrolment = await run_in_threadpool(prepare_attestation, call, identity_id)
     data = await request.body()
-    verdict = await moderation.reject_upload(call, enrolment.identity_id, data)
+    verdict = await moderation.moderate_upload(call, enrolment.identity_id, data)
     verdict = verdict or await call.context.parts.photo_checks.check(data, [])
     if verdict.accepted:
         await run_in_threadpool(_store, call, enrolment.identity_id, reference.strip(), data, verdict.fingerprint)

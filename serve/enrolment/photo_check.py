@@ -15,7 +15,7 @@ from typing import Protocol
 from magicid.errors import MagicIDError, PhotoError
 from magicid.people.photo_formats import READABLE
 from magicid.recipe import Recipe
-from serve.records.refusals import Stage
+from serve.records.rejections import Stage
 
 MESSAGES = {
     "empty_file": "This file is empty. Upload the photo again.",

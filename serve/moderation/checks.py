@@ -21,7 +21,7 @@ from magicid.errors import MagicIDError, PhotoError
 from magicid.moderation import policy
 from magicid.moderation.interface import ModerationUnavailable, Moderator
 from magicid.recipe import Identities, Recipe
-from serve.records.refusals import RefusalLog
+from serve.records.rejections import RejectionLog
 from serve.settings import ServeSettings
 
 _LONGEST_PX = 1024  # Classifiers see a few hundred pixels, and services limit the size of a request.
@@ -56,10 +56,10 @@ class ContentChecks(Protocol):
 
 @dataclass(frozen=True)
 class Moderation:
-    """The checks of an endpoint with a moderation policy, and the log of their refusals."""
+    """The checks of an endpoint with a moderation policy, and the log of their rejections."""
 
     checks: ContentChecks
-    refusals: RefusalLog
+    rejections: RejectionLog
 
 
 class PolicyChecks:

@@ -7,11 +7,11 @@ from dataclasses import asdict, dataclass, fields
 
 import sqlalchemy as sa
 
-from magicid.people.blocks import photo_mark
+from magicid.people.blocks import photo_hash
 from magicid.storage import sha256_json
 from serve.database import Database
 from serve.database import enrolment_photos as photos
-from serve.records import enrolment_rows, marks
+from serve.records import enrolment_hashes, enrolment_rows
 from serve.records.enrolment_rows import Enrolment, TooManyPhotos, TrainingInProgress, UnknownPhoto
 
 _OLDEST_FIRST = (photos.c.created_at, photos.c.name)
@@ -98,7 +98,7 @@ class PhotoStore:
             replaced = connection.execute(sa.delete(photos).where(*this).returning(photos.c.uri)).scalar()
             values = {"identity_id": identity_id, "fingerprint": fingerprint, "created_at": self._clock()}
             connection.execute(sa.insert(photos).values(asdict(photo) | values))
-            marks.add(connection, identity_id, [photo_mark(enrolment.tenant, photo.sha256)])
+            enrolment_hashes.add(connection, identity_id, [photo_hash(enrolment.tenant, photo.sha256)])
             return True, replaced
 
     def remove(self, identity_id: str, name: str) -> str:

@@ -16,7 +16,7 @@ from magicid import ids
 from magicid.people import blocks
 from magicid.people.lists.consent import GRANTED, WITHDRAWN
 from serve.database import Database, attestations, enrolment_photos, enrolments
-from serve.records import budget, events, marks
+from serve.records import budget, enrolment_hashes, events
 from serve.records import enrolment_rows as rows
 from serve.records.attestations import AttestationStore
 from serve.records.enrolment_photos import digest, read_photos
@@ -51,7 +51,7 @@ class EnrolmentStore:
         base: The base model's name, with which model names start.
 
     Attributes:
-        marks: The hashes by which a recreated identity is recognised.
+        hashes: The hashes by which a recreated identity is recognised.
         attestations: The verifiers' attestations.
 
     The methods that take an identity id raise UnknownIdentity if the person has been deleted in the meantime.
@@ -62,7 +62,7 @@ class EnrolmentStore:
     ) -> None:
         self._database, self._base, self._limits = database, base, limits
         self.clock = clock or database.clock
-        self.marks = marks.MarkStore(database)
+        self.hashes = enrolment_hashes.EnrolmentHashStore(database)
         self.attestations = AttestationStore(database)
 
     def create(self, new: Enrolment, on_insert: Callable[[sa.Connection], int]) -> Enrolment:
@@ -87,7 +87,7 @@ class EnrolmentStore:
                 raise QuotaExceeded(problem, _RETRY_S, "delete an identity first")
             new = replace(new, created_at=self.clock(), consent_sequence=on_insert(connection))
             connection.execute(sa.insert(enrolments).values(**asdict(new), name_key=ids.key(new.name)))
-            marks.add(connection, new.identity_id, [blocks.id_mark(new.tenant, new.name)])
+            enrolment_hashes.add(connection, new.identity_id, [blocks.name_hash(new.tenant, new.name)])
         return new
 
     def find(self, requested_id: str, tenant: str, *, admin: bool = False) -> Enrolment | None:

@@ -53,7 +53,9 @@ TABLES: dict[str, TablePeople] = {
     "enrolments": TablePeople((enrolments.c.identity_id,)),
     "enrolment_photos": TablePeople((enrolment_photos.c.identity_id,)),
     "attestations": TablePeople((attestations.c.identity_id,)),
-    "marks": TablePeople(retained="It holds only hashes, which keep a block in force after the person's deletion."),
+    "enrolment_hashes": TablePeople(
+        retained="It holds only hashes, which keep a block in force after the person's deletion."
+    ),
     "audit": TablePeople(
         (audit.c.subject, audit.c.detail["identity"].as_string()),
         retained="The audit log is append-only, and it is the evidence of the deletion.",

@@ -44,7 +44,7 @@ def add(
         gpu_seconds: The GPU time of videos. A replica without a GPU counts as one GPU.
         work: The sum of steps * frames * height * width over all clips that were generated for the completed videos.
         training_seconds: The GPU time of training.
-        moderation_blocked: The number of refusals by moderation.
+        moderation_blocked: The number of rejections by moderation.
     """
     if not (videos or gpu_seconds or training_seconds or moderation_blocked):
         return

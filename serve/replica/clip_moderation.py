@@ -29,14 +29,14 @@ class ClipModeration:
     def check(self, job: Job, frames: np.ndarray) -> str | None:
         """Return the category for which a uint8 clip (frames, height, width, 3) is blocked, or None if it is allowed.
 
-        A refusal is recorded here, so that it counts even if the tenant has cancelled or deleted the video meanwhile.
+        A rejection is recorded here, so that it counts even if the tenant has cancelled or deleted the video meanwhile.
 
         Raises:
             ModerationUnavailable: The clip was not checked.
         """
         category = self.moderation.checks.check_frames(frames[evenly_spaced(len(frames), self.frame_count)])
         if category:
-            self.moderation.refusals.record(
+            self.moderation.rejections.record(
                 "clip", category, tenant=job.tenant, request_id=job.request_id, subject=job.id, user=job.end_user
             )
         return category

@@ -241,9 +241,9 @@ class Finisher:
             self._wait_for_moderation(claim, self._moderation, error)
             return False
         if category:
-            refusal = MagicIDError(f"moderation blocked the clip as {category}", "see the audit log")
+            rejection = MagicIDError(f"moderation blocked the clip as {category}", "see the audit log")
             unscored = GenerationResult(made.seed, made.candidates, ())
-            self._claims.fail(claim, MODERATION_BLOCKED, refusal, unscored, blocked_category=category)
+            self._claims.fail(claim, MODERATION_BLOCKED, rejection, unscored, blocked_category=category)
         return not category
 
     def _wait_for_moderation(self, claim: Claim, moderation: ClipModeration, error: Exception) -> None:

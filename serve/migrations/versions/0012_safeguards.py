@@ -36,14 +36,16 @@ def upgrade() -> None:
         sa.Column("min_similarity", sa.Double, nullable=False),
         sa.Column("created_at", sa.Double, nullable=False),
     )
-    marks = op.create_table(
-        "marks", sa.Column("mark", sa.String, primary_key=True), sa.Column("id_hash", sa.String, primary_key=True)
+    hashes = op.create_table(
+        "enrolment_hashes",
+        sa.Column("hash", sa.String, primary_key=True),
+        sa.Column("id_hash", sa.String, primary_key=True),
     )
-    # People who are already enrolled get the marks that new people get.
+    # People who are already enrolled get the hashes that new people get.
     values = op.get_bind().exec_driver_sql(
         "select identity_id, tenant, 'id', name_key from enrolments union"
         " select identity_id, tenant, 'photo', sha256 from enrolment_photos join enrolments using (identity_id)"
     )
-    rows = [{"mark": sha256_json(parts), "id_hash": sha256_bytes(name.encode())} for name, *parts in values]
+    rows = [{"hash": sha256_json(parts), "id_hash": sha256_bytes(name.encode())} for name, *parts in values]
     if rows:
-        op.bulk_insert(marks, rows)
+        op.bulk_insert(hashes, rows)

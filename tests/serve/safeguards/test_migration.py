@@ -50,8 +50,8 @@ def test_the_last_release_is_migrated_without_loss(upgraded):
     assert usage.read(upgraded, date.min, date.max, "t") == [usage.TenantUsage(tenant="t", videos=3, gpu_seconds=4.5)]
     enrolments = EnrolmentStore(upgraded, "base", EnrolmentLimits(1, 1))
     assert enrolments.get("ada", "t").status == "ready"
-    for mark in (blocks.id_mark("t", "Ada"), blocks.photo_mark("t", "a" * 64)):
-        assert enrolments.marks.holders([mark]) == {blocks.id_hash(IDENTITY)}
+    for value in (blocks.name_hash("t", "Ada"), blocks.photo_hash("t", "a" * 64)):
+        assert enrolments.hashes.holders([value]) == {blocks.id_hash(IDENTITY)}
 
 
 def test_a_replica_of_the_last_release_cannot_claim_a_video_that_needs_a_safeguard(upgraded):

@@ -26,7 +26,7 @@ from serve.dispatcher import Dispatcher
 from serve.enrolment.photo_check import Verdict
 from serve.moderation.checks import Moderation, PolicyChecks
 from serve.parts import open_readiness_checks
-from serve.records.refusals import RefusalLog
+from serve.records.rejections import RejectionLog
 from serve.replica.adapter_cache import AdapterCache
 from serve.replica.clip_moderation import ClipModeration
 from serve.replica.clip_writer import ClipWriter
@@ -116,7 +116,7 @@ class Moderated(Bench):
     def __init__(self, folder, checks, model):
         recipe_file, self.sampler, self.lora = model
         super().__init__(folder, recipe=recipe_file, moderation="given below")
-        self.moderation = Moderation(checks, RefusalLog(self.endpoint.database))
+        self.moderation = Moderation(checks, RejectionLog(self.endpoint.database))
         self.readiness = open_readiness_checks(self.endpoint.settings, lambda: self.endpoint.engine, self.moderation)
         self.endpoint.app.state.context.parts = replace(
             self.endpoint.parts, moderation=self.moderation, photo_checks=AnyFace(), readiness=self.readiness
@@ -144,9 +144,9 @@ class Moderated(Bench):
     def clips(self):
         return list(Path(self.endpoint.settings.clips_location).rglob("*.mp4"))
 
-    def refusals(self):
-        """Return the details of the audited refusals, after comparing their number with the tenants' usage."""
-        entries = [entry for entry in self.endpoint.audit.read() if entry.action == "moderation.block"]
+    def rejections(self):
+        """Return the details of the audited rejections, after comparing their number with the tenants' usage."""
+        entries = [entry for entry in self.endpoint.audit.read() if entry.action == "moderation.reject"]
         assert {entry.tenant for entry in entries} <= {"team-a"}
         for client, count in ((self.a, len(entries)), (self.b, 0)):
             assert sum(row["moderation_blocked"] for row in ok(client.get("/v1/usage"))["data"]) == count
@@ -179,7 +179,7 @@ def test_a_blocked_prompt_is_audited_and_counted_but_not_stored(moderated, caplo
             assert (response.status_code, response.headers["x-should-retry"]) == (400, "false")
             expected = {"code": "moderation_blocked", "stage": "prompt", "category": "gloom", "param": "prompt"}
             assert response.json()["error"].items() >= expected.items()
-    assert moderated.refusals() == [{"stage": "prompt", "category": "gloom", "user": "user-7"}] * 2
+    assert moderated.rejections() == [{"stage": "prompt", "category": "gloom", "user": "user-7"}] * 2
     assert ok(moderated.a.get("/v1/videos"))["data"] == []
     assert b"boring" not in moderated.stored_bytes() + caplog.text.encode()
 
@@ -202,7 +202,7 @@ def test_blocked_photos_and_captions_are_not_stored(moderated):
     for result, details in zip((upload(cat, CHEERFUL), upload(PORTRAIT, GLOOMY)), expected):
         assert result.items() >= {"accepted": False, "code": "moderation_blocked", **details}.items()
     assert upload(PORTRAIT[:-2000])["code"] == "corrupt_file", "a file that cannot be checked is not accepted"
-    assert moderated.refusals() == expected
+    assert moderated.rejections() == expected
     assert not [content for content in (cat, PORTRAIT, b"boring") if content in moderated.stored_bytes()]
     assert upload(PORTRAIT, CHEERFUL)["accepted"]
 
@@ -236,7 +236,7 @@ def test_a_blocked_clip_fails_its_video_and_is_never_stored(moderated, fields, h
     assert failed["error"].items() >= {"code": "moderation_blocked", "stage": "clip", "category": "cats"}.items()
     assert (failed["content_url"], moderated.clips()) == (None, [])
     assert [event["type"] for event in moderated.events()] == ["video.failed"]
-    assert moderated.refusals() == [{"stage": "clip", "category": "cats"}]
+    assert moderated.rejections() == [{"stage": "clip", "category": "cats"}]
 
 
 @pytest.mark.parametrize("checks", [pytest.param("classifiers", marks=pytest.mark.slow)], indirect=True)
@@ -244,7 +244,7 @@ def test_an_allowed_clip_is_delivered_even_if_a_discarded_candidate_was_not_allo
     video = ok(moderated.post(**CANDIDATES))
     assert moderated.generate([True, False]).result(60) == "completed"
     assert moderated.a.get(moderated.video(video)["content_url"]).status_code == 200
-    assert moderated.refusals() == []
+    assert moderated.rejections() == []
 
 
 @only_service
@@ -255,7 +255,7 @@ def test_requests_get_503_and_no_video_starts_during_an_outage(moderated, servic
     for response in (moderated.post(), moderated.a.put("/v1/identities/42/photos/1.jpg", content=PORTRAIT)):
         assert error_of(response, 503)["code"] == "unavailable"
         assert "retry-after" in response.headers
-    assert (moderated.get()["photos"], moderated.refusals()) == ([], [])
+    assert (moderated.get()["photos"], moderated.rejections()) == ([], [])
     assert error_of(moderated.a.get("/readyz"), 503)["code"] == "moderation"
     dispatcher = Dispatcher(
         moderated.endpoint.settings, moderated.endpoint.jobs, pytest.fail, list, moderated.readiness.log_changes

@@ -91,4 +91,4 @@ def test_the_history_escapes_control_codes_that_are_already_stored(bench):
 
 def test_ordinary_text_is_printed_unchanged():
     text = "Zoë 山田\u3000太郎 می\u200cخواهم [b] :smile:"
-    assert terminal.plain(text) == text
+    assert terminal.escape_controls(text) == text

@@ -18,9 +18,9 @@ def check_new_identity(call: Call, name: str, reference: str) -> None:
         NotConsented: The operator withdrew the consent with this reference, and the person was then deleted.
     """
     tenant = call.tenant
-    if _is_blocked(call, [blocks.id_mark(tenant.name, name)]):
+    if _is_blocked(call, [blocks.name_hash(tenant.name, name)]):
         raise IdentityBlocked("the operator has blocked the person with this id")
-    revoked = call.context.parts.enrolments.marks.holders([blocks.reference_mark(tenant.name, name, reference)])
+    revoked = call.context.parts.enrolments.hashes.holders([blocks.reference_hash(tenant.name, name, reference)])
     if revoked and not tenant.admin:
         problem = "the operator withdrew the consent with this reference before the identity was deleted"
         raise NotConsented(problem, "if the person consents again, send a reference to the new evidence")
@@ -28,21 +28,21 @@ def check_new_identity(call: Call, name: str, reference: str) -> None:
 
 def check_photos(call: Call, tenant: str, hashes: Iterable[str]) -> None:
     """Raise IdentityBlocked if the tenant has had a file with one of these SHA-256 hashes for a blocked person."""
-    if _is_blocked(call, [blocks.photo_mark(tenant, sha256) for sha256 in hashes]):
+    if _is_blocked(call, [blocks.photo_hash(tenant, sha256) for sha256 in hashes]):
         raise IdentityBlocked("the operator has blocked a person with the same photo")
 
 
-def remember(call: Call, identity_id: str, name: str, owners: Collection[str]) -> None:
-    """Record the marks of a person who is about to be deleted. `name` is their owners' id for them."""
+def store_hashes(call: Call, identity_id: str, name: str, owners: Collection[str]) -> None:
+    """Record the hashes of a person who is about to be deleted. `name` is their owners' id for them."""
     run = call.context.settings.adapters
     photos = same_photos.photos_of(Run(run), identity_id)
     references = consent.revoked_references(run, identity_id)
-    marks = {blocks.id_mark(owner, name) for owner in owners}
-    marks |= {blocks.photo_mark(owner, photo) for owner in owners for photo in photos}
-    marks |= {blocks.reference_mark(owner, name, reference) for owner in owners for reference in references}
-    call.context.parts.enrolments.marks.add(identity_id, marks)
+    hashes = {blocks.name_hash(owner, name) for owner in owners}
+    hashes |= {blocks.photo_hash(owner, photo) for owner in owners for photo in photos}
+    hashes |= {blocks.reference_hash(owner, name, reference) for owner in owners for reference in references}
+    call.context.parts.enrolments.hashes.add(identity_id, hashes)
 
 
-def _is_blocked(call: Call, marks: Collection[str]) -> bool:
-    holders = call.context.parts.enrolments.marks.holders(marks)
-    return blocks.matches_block(call.context.settings.adapters, marks, holders)
+def _is_blocked(call: Call, hashes: Collection[str]) -> bool:
+    holders = call.context.parts.enrolments.hashes.holders(hashes)
+    return blocks.matches_block(call.context.settings.adapters, hashes, holders)

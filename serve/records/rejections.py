@@ -1,4 +1,4 @@
-"""Audits and counts the refusals by moderation. The blocked content itself is never stored."""
+"""Audits and counts the rejections by moderation. The blocked content itself is never stored."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from serve.records.audit import AuditLog
 Stage = Literal["prompt", "caption", "photo", "clip"]
 
 
-class RefusalLog:
-    """Writes each refusal to the audit log and to its tenant's usage, in one transaction."""
+class RejectionLog:
+    """Writes each rejection to the audit log and to its tenant's usage, in one transaction."""
 
     def __init__(self, database: Database) -> None:
         self._database = database
@@ -21,7 +21,7 @@ class RefusalLog:
     def record(
         self, stage: Stage, category: str, *, tenant: str, request_id: str, subject: str, user: str | None = None
     ) -> None:
-        """Record one refusal.
+        """Record one rejection.
 
         Args:
             subject: The video's id for a clip, and otherwise the identity's id, or the base model's name without one.
@@ -30,7 +30,7 @@ class RefusalLog:
         detail = {"stage": stage, "category": category} | ({"user": user} if user else {})
         with self._database.session() as connection:
             self._audit.write(
-                "moderation.block", subject=subject, tenant=tenant, request_id=request_id, detail=detail,
+                "moderation.reject", subject=subject, tenant=tenant, request_id=request_id, detail=detail,
                 connection=connection,
             )  # fmt: skip
             usage.add(connection, tenant, self._database.clock(), moderation_blocked=1)

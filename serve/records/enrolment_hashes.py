@@ -1,0 +1,39 @@
+"""Stores the hashes by which a recreated identity is recognised. `magicid.people.blocks` defines them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+import sqlalchemy as sa
+from sqlalchemy.dialects import postgresql, sqlite
+
+from magicid.people.blocks import id_hash
+from serve.database import Database, enrolment_hashes
+
+
+def add(connection: sa.Connection, identity_id: str, new_hashes: Collection[str]) -> None:
+    """Record that an identity has these hashes, in the caller's transaction."""
+    insert = postgresql.insert if connection.dialect.name == "postgresql" else sqlite.insert
+    if rows := [{"hash": value, "id_hash": id_hash(identity_id)} for value in sorted(new_hashes)]:
+        connection.execute(insert(enrolment_hashes).on_conflict_do_nothing(), rows)
+
+
+class EnrolmentHashStore:
+    """Adds and looks up hashes outside any other transaction."""
+
+    def __init__(self, database: Database) -> None:
+        self._database = database
+
+    def add(self, identity_id: str, new_hashes: Collection[str]) -> None:
+        """Record that an identity has these hashes."""
+        with self._database.session() as connection:
+            add(connection, identity_id, new_hashes)
+
+    def holders(self, wanted: Collection[str]) -> set[str]:
+        """Return the `id_hash` of every identity, deleted or not, that has had one of these hashes."""
+        with self._database.reading() as connection:
+            return set(
+                connection.execute(
+                    sa.select(enrolment_hashes.c.id_hash).where(enrolment_hashes.c.hash.in_(wanted))
+                ).scalars()
+            )
