@@ -10,6 +10,7 @@ import shutil
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -33,6 +34,7 @@ FAILURE_DESCRIPTIONS = {  # These texts are public. The exact cause may name fol
 _DATABASE_FREE_BYTES, _CLIP_FREE_BYTES = 1 << 20, 64 << 20
 _LOCAL_S, _REMOTE_S = 5.0, 60.0  # Seconds for which a result is cached. Object stores charge for each request.
 _MODERATION_S = 10.0
+_BACKGROUND_WAIT_S = 2.0  # This is well below the 10 s after which Prometheus gives up on /metrics.
 
 _log = logging.getLogger("magicid.serve")
 
@@ -74,7 +76,7 @@ class ReadinessChecks:
         self._checks: dict[str, tuple[float, Callable[[], object]]] = {
             DATABASE: (_LOCAL_S, lambda: _check_database(database)),
             CLIPS: (_LOCAL_S if is_local else _REMOTE_S, lambda: _check_clips(clips, Path(path) if is_local else None)),
-            MODERATION: (_MODERATION_S, probe_moderation),
+            MODERATION: (_MODERATION_S, _BackgroundCheck(probe_moderation)),
         }
         self._lock = threading.Lock()
         self._results: dict[str, tuple[float, str]] = {}  # Per check: monotonic expiry time, and problem or "".
@@ -109,6 +111,24 @@ class ReadinessChecks:
             _log.warning("resolved: %s", FAILURE_DESCRIPTIONS[name], extra={"trouble": name})
         self._logged = set(problems)
         return self._logged
+
+
+class _BackgroundCheck:
+    """Runs a check that may hang in a thread. While it is running, calls repeat the outcome of the previous check."""
+
+    def __init__(self, check: Callable[[], object]) -> None:
+        self._check = check
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix="readiness")
+        self._running: Future[object] | None = None
+        self._error: BaseException | None = None
+
+    def __call__(self) -> None:
+        self._running = self._running or self._thread.submit(self._check)
+        if wait([self._running], _BACKGROUND_WAIT_S).done:
+            self._error = self._running.exception()
+            self._running = None
+        if self._error:
+            raise self._error
 
 
 def _run_check(check: Callable[[], object]) -> str:

@@ -14,7 +14,7 @@ import logging
 from collections.abc import Collection
 from datetime import UTC, datetime
 
-from magicid import ids, storage
+from magicid import ids, storage, storage_errors
 from magicid.errors import StorageError
 from magicid.people import consent, consent_log, same_photos
 from magicid.people.consent_log import BLOCKS, COMMAND, ConsentEvent, is_block
@@ -116,12 +116,14 @@ def _hashes_in_run(run: Run, identity_id: str) -> list[str]:
     if not run.has(identity_uri(stored_id)):
         return []
     try:
-        owner = run.identity(stored_id).owner
+        identity = run.identity(stored_id)
     except StorageError as error:  # A damaged record must not keep the operator from blocking the person.
+        if storage_errors.transient(error):  # The block is stored only once, so it would lack its hashes for good.
+            raise
         _log.warning("the block does not cover the photos of %s: %s", identity_id, error.problem)
         return []
-    photos = sorted(same_photos.photos_of(run, stored_id))
-    return [name_hash(owner, stored_id), *(photo_hash(owner, photo) for photo in photos)]
+    photos = sorted({*filter(None, identity.originals or ()), *same_photos.photos_of(run, stored_id)})
+    return [name_hash(identity.owner, stored_id), *(photo_hash(identity.owner, photo) for photo in photos)]
 
 
 def _change(

@@ -14,6 +14,7 @@ from serve.api import enrolled
 from serve.api.call import Authorized, Call
 from serve.api.enrolment_models import Reference
 from serve.api.errors import ApiError
+from serve.enrolment import blocked_copies
 from serve.records.enrolment_rows import UnknownIdentity
 
 RunId = Annotated[str, Path(description="The person's `identity`, as in model names. The person may be deleted.")]
@@ -36,7 +37,7 @@ class Block(BaseModel):
     identity: str = Field(description="The person's id in model names and in the run.")
     blocked: bool = Field(description="Whether the person is now blocked.")
     same_photos: list[str] = Field(
-        [], description="Other identities that were trained on the same photo files. Each needs a block of its own."
+        [], description="Other identities with the same photo files or the same `id`. Each needs a block of its own."
     )
 
 
@@ -46,10 +47,13 @@ def block_identity(call: Authorized, identity_id: RunId, body: SetBlock | None =
 
     Training, videos and share links stop, and the person's tenant cannot enrol the same id or photo files again.
     """
-    run, identity_id = call.context.settings.adapters, _authorize(call, identity_id)
+    run = call.context.settings.adapters
+    identity_id = _authorize(call, identity_id)
     blocks.block(run, identity_id, body.reference if body else "", actor=call.actor)
     _apply(call, "identity.block", identity_id)
-    return Block(identity=identity_id, blocked=True, same_photos=list(same_photos.kept_with(Run(run), identity_id)))
+    copies = blocked_copies.copies_of(call.context.parts.enrolments, identity_id)
+    copies |= same_photos.kept_with(Run(run), identity_id).keys()
+    return Block(identity=identity_id, blocked=True, same_photos=sorted(copies))
 
 
 @router.delete("/v1/identities/{identity_id}/block")

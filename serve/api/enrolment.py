@@ -14,7 +14,7 @@ from magicid.errors import AdapterError, IdentityError, ManifestError
 from magicid.people import consent, enrolment_queue
 from magicid.people.lists.consent import GRANTED, declared_status
 from magicid.people.lists.rows import read_row
-from serve.api import enrolled, reenrolment
+from serve.api import enrolled, moderation, reenrolment
 from serve.api.call import Authorized, Call
 from serve.api.enrolled import IdentityId
 from serve.api.enrolment_models import CreateIdentity, EnrolmentSettings, Identity, IdentityList, Rollback, SetConsent
@@ -44,6 +44,9 @@ def retrieve_enrolment_settings(call: Authorized) -> EnrolmentSettings:
 @router.post("/v1/identities")
 async def create_identity(call: Authorized, body: CreateIdentity) -> Identity:
     """Create an identity and record its consent. Repeating the same request returns the same identity."""
+    enrolled.require_enabled(call)
+    if "class_word" in body.model_fields_set:  # The job fills it into captions and training prompts.
+        await moderation.check_field(call, "class_word", body.class_word, call.context.base)
     identity = await run_in_threadpool(_create, call, body)
     call.context.parts.photo_checks.warm_up()  # The face models load while the user chooses photos.
     return identity
@@ -79,8 +82,7 @@ def train_identity(call: Authorized, identity_id: IdentityId) -> Identity:
     enrolled.require_enabled(call)
     enrolment = enrolled.with_current_consent(call, enrolled.find(call, identity_id))
     check_consent(enrolment)
-    photos = call.context.parts.photos.of(enrolment.identity_id)  # They may have been uploaded before a block.
-    reenrolment.check_photos(call, enrolment.tenant, (photo.sha256 for photo in photos))
+    reenrolment.check_training(call, enrolment)
 
     def audit(connection: sa.Connection, queued: Enrolment) -> None:
         call.audit_log("identity.train", queued.identity_id, connection, revision=queued.revision)
@@ -111,6 +113,7 @@ def set_consent(call: Authorized, identity_id: IdentityId, body: SetConsent) -> 
         _check_reference(body.consent)
         if enrolled.with_current_consent(call, enrolment).is_blocked and not call.tenant.admin:
             raise IdentityBlocked
+        reenrolment.check_reference(call, enrolment.name, body.consent, enrolment.identity_id)
         try:
             consent.grant(run, enrolment.identity_id, body.consent, actor=call.actor)
         except consent.RevokedReference as error:
@@ -147,7 +150,6 @@ def roll_back(call: Authorized, identity_id: IdentityId, body: Rollback | None =
 
 
 def _create(call: Call, body: CreateIdentity) -> Identity:
-    enrolled.require_enabled(call)
     _check_name(call, body.id)
     _check_reference(body.consent)
     reenrolment.check_new_identity(call, body.id, body.consent)

@@ -14,7 +14,7 @@ from magicid import adapters, ids
 from magicid.operations import erasure
 from magicid.people import permission, same_photos
 from magicid.runs.directory import Run, identity_uri
-from serve.api import reenrolment
+from serve.api import enrolled, reenrolment
 from serve.api.call import Authorized, Call
 from serve.api.errors import ApiError
 from serve.api.models import IdentityDeleted, ModelList
@@ -63,6 +63,7 @@ def delete_identity(
     # refreshed, so the database is purged after that time.
     if enrolment := enrolments.find(identity_id, call.tenant.name, admin=call.tenant.admin):
         identity_id, owners, videos = enrolment.identity_id, {enrolment.tenant}, 0
+        enrolled.with_current_consent(call, enrolment)  # This notices a withdrawal by command.
         reenrolment.store_hashes(call, identity_id, enrolment.name, owners)
         enrolments.mark_deleted(identity_id)
     else:

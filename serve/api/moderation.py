@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
+from typing import Literal, TypeVar
 
 from fastapi.concurrency import run_in_threadpool
 
@@ -28,17 +28,19 @@ Content = TypeVar("Content")
 Result = TypeVar("Result")
 
 
-async def check_prompt(call: Call, prompt: str, subject: str, user: str | None) -> None:
-    """Raise ApiError if the policy blocks a video's final prompt (400), or if the prompt cannot be checked (503).
+async def check_field(
+    call: Call, field: Literal["prompt", "class_word"], text: str, subject: str, user: str | None = None
+) -> None:
+    """Raise ApiError if the policy rejects the text of a request's field (400), or if it cannot be checked (503).
 
-    `subject` and `user` go into the audit log if the prompt is blocked.
+    `subject` and `user` go into the audit log if the text is rejected.
     """
     moderation = call.context.parts.moderation
-    if moderation and (category := await _run(moderation.checks.check_text, prompt)):
-        await _record(call, moderation, "prompt", category, subject, user)
-        message = f"the prompt was rejected by this endpoint's moderation policy, as {category}: change the prompt"
-        details = {"stage": "prompt", "category": category}
-        raise ApiError(400, "moderation_blocked", message, param="prompt", details=details)
+    if moderation and (category := await _run(moderation.checks.check_text, text)):
+        await _record(call, moderation, field, category, subject, user)
+        message = f"the {field} was rejected by this endpoint's moderation policy, as {category}: change the {field}"
+        details = {"stage": field, "category": category}
+        raise ApiError(400, "moderation_blocked", message, param=field, details=details)
 
 
 async def moderate_upload(call: Call, identity_id: str, data: bytes, caption: str = "") -> Verdict | None:

@@ -10,6 +10,7 @@ from fastapi import APIRouter, Path, Query, Request
 from fastapi.concurrency import run_in_threadpool
 
 from magicid import storage
+from magicid.clips.prompts import for_class
 from magicid.people import enrolment_queue, permission
 from magicid.people.lists.rows import LONGEST_TEXT
 from magicid.runs.directory import Run
@@ -25,6 +26,9 @@ from serve.records.enrolments import check_consent
 
 NAME_PATTERN = r"^[^\x00-\x1f\x7f-\x9f]{1,100}$"
 PhotoName = Annotated[str, Path(pattern=NAME_PATTERN, description="Your name for the photo, of up to 100 characters.")]
+StoredName = Annotated[  # Earlier versions also accepted the control characters from U+0080 on.
+    str, Path(pattern=r"^[^\x00-\x1f\x7f]{1,100}$", description="The photo's name.")
+]
 Caption = Annotated[
     PlainText,
     Query(
@@ -51,8 +55,8 @@ async def upload_photo(
     run_id = enrolment.identity_id
     data = await request.body()
     caption = caption.strip()
-    await run_in_threadpool(lambda: reenrolment.check_photos(call, enrolment.tenant, [storage.sha256_bytes(data)]))
-    verdict = await moderation.moderate_upload(call, run_id, data, caption)
+    await run_in_threadpool(reenrolment.check_upload, call, enrolment.tenant, data)
+    verdict = await moderation.moderate_upload(call, run_id, data, for_class(caption, enrolment.class_word))
     verdict = verdict or await call.context.parts.photo_checks.check(data, others)
     if verdict.accepted and not await run_in_threadpool(_store, call, run_id, name, caption, data, verdict.fingerprint):
         verdict = Verdict(False, "duplicate_photo", MESSAGES["duplicate_photo"])
@@ -69,7 +73,7 @@ async def upload_photo(
 
 
 @router.delete("/v1/identities/{identity_id}/photos/{name}")
-def delete_photo(call: Authorized, identity_id: IdentityId, name: PhotoName) -> PhotoDeleted:
+def delete_photo(call: Authorized, identity_id: IdentityId, name: StoredName) -> PhotoDeleted:
     """Delete an uploaded photo, so that further versions are trained without it.
 
     Versions that were trained on it, and the job's copy of it, stay until the identity is deleted.

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 
+from magicid import storage
 from magicid.people import blocks, consent, same_photos
 from magicid.runs.directory import Run
 from serve.api.call import Call
-from serve.records.enrolment_rows import IdentityBlocked, NotConsented
+from serve.enrolment import blocked_copies
+from serve.records.enrolment_rows import Enrolment, IdentityBlocked, NotConsented
 
 
 def check_new_identity(call: Call, name: str, reference: str) -> None:
@@ -17,19 +19,34 @@ def check_new_identity(call: Call, name: str, reference: str) -> None:
         IdentityBlocked: The tenant has had this id for a person who is blocked.
         NotConsented: The operator withdrew the consent with this reference, and the person was then deleted.
     """
-    tenant = call.tenant
-    if _is_blocked(call, [blocks.name_hash(tenant.name, name)]):
+    if _is_blocked(call, blocks.name_hash(call.tenant.name, name)):
         raise IdentityBlocked("the operator has blocked the person with this id")
-    revoked = call.context.parts.enrolments.hashes.holders([blocks.reference_hash(tenant.name, name, reference)])
-    if revoked and not tenant.admin:
+    check_reference(call, name, reference)
+
+
+def check_reference(call: Call, name: str, reference: str, identity_id: str = "") -> None:
+    """Raise NotConsented if the operator withdrew this reference of an earlier identity that had the same `name`.
+
+    The consent record of the current identity, `identity_id`, decides about its own references.
+    """
+    holders = call.context.parts.enrolments.hashes.holders([blocks.reference_hash(call.tenant.name, name, reference)])
+    if holders - {blocks.id_hash(identity_id)} and not call.tenant.admin:
         problem = "the operator withdrew the consent with this reference before the identity was deleted"
         raise NotConsented(problem, "if the person consents again, send a reference to the new evidence")
 
 
-def check_photos(call: Call, tenant: str, hashes: Iterable[str]) -> None:
-    """Raise IdentityBlocked if the tenant has had a file with one of these SHA-256 hashes for a blocked person."""
-    if _is_blocked(call, [blocks.photo_hash(tenant, sha256) for sha256 in hashes]):
+def check_upload(call: Call, tenant: str, data: bytes) -> None:
+    """Raise IdentityBlocked if the tenant has had this file for a blocked person."""
+    if _is_blocked(call, blocks.photo_hash(tenant, storage.sha256_bytes(data))):
         raise IdentityBlocked("the operator has blocked a person with the same photo")
+
+
+def check_training(call: Call, enrolment: Enrolment) -> None:
+    """Raise IdentityBlocked if a person with the same id or photo file was blocked after this one was enrolled."""
+    parts = call.context.parts
+    photos = parts.photos.of(enrolment.identity_id)
+    if blocked_copies.is_blocked_copy(parts.enrolments, call.context.settings.adapters, enrolment, photos):
+        raise IdentityBlocked("the operator has blocked a person with the same id or photo")
 
 
 def store_hashes(call: Call, identity_id: str, name: str, owners: Collection[str]) -> None:
@@ -43,6 +60,5 @@ def store_hashes(call: Call, identity_id: str, name: str, owners: Collection[str
     call.context.parts.enrolments.hashes.add(identity_id, hashes)
 
 
-def _is_blocked(call: Call, hashes: Collection[str]) -> bool:
-    holders = call.context.parts.enrolments.hashes.holders(hashes)
-    return blocks.matches_block(call.context.settings.adapters, hashes, holders)
+def _is_blocked(call: Call, value: str) -> bool:
+    return blocked_copies.matches_block(call.context.parts.enrolments, call.context.settings.adapters, [value])

@@ -36,7 +36,7 @@ from serve.api.models import (
     VideoList,
     VideosCancelled,
 )
-from serve.api.moderation import check_prompt
+from serve.api.moderation import check_field
 from serve.api.prompt_tags import read_tags, without_tags
 from serve.api.texts import Name
 from serve.clips import remove_all
@@ -90,7 +90,7 @@ async def create_video(
     lists the ids of the others. Poll each video until its status is `completed` or `failed`.
     """
     body, chosen, takes = await run_in_threadpool(_validate, call, body)
-    await check_prompt(call, takes[0].prompt, chosen[0].target.identity_id or call.context.base, body.user)
+    await check_field(call, "prompt", takes[0].prompt, chosen[0].target.identity_id or call.context.base, body.user)
     return await run_in_threadpool(_queue, call, body, chosen, takes, idempotency_key, retry_count)
 
 

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from magicid.people import blocks
+from magicid.people.consent import actor_of_key
+from magicid.people.lists.consent import GRANTED, WITHDRAWN
 from magicid.people.permission import Refusals
 from serve.records.enrolment_rows import Enrolment
 from serve.records.enrolments import DELETED, EnrolmentStore
@@ -10,11 +13,15 @@ from serve.records.enrolments import DELETED, EnrolmentStore
 def refreshed(store: EnrolmentStore, enrolment: Enrolment, refusals: Refusals) -> Enrolment:
     """Return the enrolment after applying the person's deletion, block or newer consent event in `refusals`, if any."""
     identity_id = enrolment.identity_id
+    event = refusals.latest_event(identity_id)
+    tenant = actor_of_key(enrolment.tenant, admin=False)
+    if event and event.status == WITHDRAWN and event.actor != tenant and enrolment.consent_status == GRANTED:
+        # `magicid identities delete` removes the references from the run, so this may be the last copy.
+        store.hashes.add(identity_id, [blocks.reference_hash(enrolment.tenant, enrolment.name, enrolment.consent)])
     if refusals.is_deleted(identity_id):
         return enrolment if enrolment.error_code == DELETED else store.mark_deleted(identity_id)
     if (block_sequence := refusals.block_sequence(identity_id)) > enrolment.block_sequence:
         enrolment = store.copy_block(identity_id, block_sequence)
-    event = refusals.latest_event(identity_id)
     if event is None or event.sequence <= enrolment.consent_sequence:
         return enrolment
     return store.copy_consent(identity_id, event.sequence, granted=not event.denies, reference=event.reference)

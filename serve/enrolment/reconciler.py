@@ -20,7 +20,7 @@ from magicid.people import enrolment_queue, permission
 from magicid.runs import handover, lease, ledger
 from magicid.runs.directory import Run
 from magicid.runs.ledger import Record
-from serve.enrolment import consent, progress, verification
+from serve.enrolment import blocked_copies, consent, progress, verification
 from serve.enrolment.training_job import TrainingJob
 from serve.records import enrolment_rows as rows
 from serve.records.enrolment_photos import Photo, PhotoStore
@@ -71,7 +71,10 @@ class Reconciler:
         for before in enrolments:
             with suppress(UnknownIdentity):  # The person was deleted during this pass.
                 record, row = records.get(before.identity_id), queued.get(before.identity_id)
-                after = self._copy_record(consent.refreshed(self._store, before, refusals), record)
+                current = consent.refreshed(self._store, before, refusals)
+                if is_full_pass:
+                    current = self._cancel_if_blocked_copy(current)
+                after = self._copy_record(current, record)
                 has_advanced |= after.progress > before.progress or after.charged_seconds > before.charged_seconds
                 if self._update_queue(after, record, row.training_revision if row else None):
                     active.append(after)
@@ -93,6 +96,15 @@ class Reconciler:
         if is_full_pass and enrolments:
             return self._permission.now(refresh_s=0)
         return permission.read(self._run.location, only=[enrolment.identity_id for enrolment in enrolments])
+
+    def _cancel_if_blocked_copy(self, enrolment: Enrolment) -> Enrolment:
+        """Cancel a training that was requested before the operator blocked a person with the same id or photos."""
+        identity_id = enrolment.identity_id
+        if enrolment.is_open and blocked_copies.is_blocked_copy(
+            self._store, self._run.location, enrolment, self._photos.of(identity_id)
+        ):
+            return self._store.cancel_blocked_copy(identity_id)
+        return enrolment
 
     def _copy_record(self, enrolment: Enrolment, record: Record | None) -> Enrolment:
         if record is None or not progress.would_change(enrolment, record):

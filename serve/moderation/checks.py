@@ -81,8 +81,8 @@ class PolicyChecks:
 
     def check_text(self, text: str) -> str | None:
         """Return the category for which the text is blocked, or None. Raises ModerationUnavailable."""
-        text = _as_read(text)
-        return self._first_category(lambda moderator: moderator.check_text(text))
+        readings = _readings(text)
+        return self._first_category(lambda moderator: next(filter(None, map(moderator.check_text, readings)), None))
 
     def check_photo(self, data: bytes) -> PhotoFinding:
         """Check a photo as training would see it: upright, in sRGB and without metadata.
@@ -149,13 +149,17 @@ def _load_moderators(location: str) -> list[Moderator]:
     return moderators
 
 
-def _as_read(text: str) -> str:
-    """Undo spellings that a video model reads but a classifier may not, such as `c&#97;t` and full-width letters."""
+def _readings(text: str) -> list[str]:
+    """Undo spellings that a video model reads but a classifier may not, such as `c&#97;t` and full-width letters.
+
+    An invisible character may split a word or separate two words, so a text that has any gets both readings.
+    """
     import ftfy
 
     repaired = html.unescape(html.unescape(ftfy.fix_text(text)))  # Wan's pipeline cleans its prompts in this way.
     normalized = unicodedata.normalize("NFKC", repaired)
-    return "".join(character for character in normalized if unicodedata.category(character) != "Cf")
+    invisible = [ord(character) for character in normalized if unicodedata.category(character) == "Cf"]
+    return list(dict.fromkeys(normalized.translate(dict.fromkeys(invisible, filler)) for filler in ("", " ")))
 
 
 def _downscaled(pixels_HWC: NDArray[np.uint8]) -> Image.Image:

@@ -29,11 +29,14 @@ class EnrolmentHashStore:
         with self._database.session() as connection:
             add(connection, identity_id, new_hashes)
 
+    def of(self, identity_id: str) -> set[str]:
+        """Return all hashes that an identity, deleted or not, has had."""
+        query = sa.select(enrolment_hashes.c.hash).where(enrolment_hashes.c.id_hash == id_hash(identity_id))
+        with self._database.reading() as connection:
+            return set(connection.execute(query).scalars())
+
     def holders(self, wanted: Collection[str]) -> set[str]:
         """Return the `id_hash` of every identity, deleted or not, that has had one of these hashes."""
+        query = sa.select(enrolment_hashes.c.id_hash).where(enrolment_hashes.c.hash.in_(wanted))
         with self._database.reading() as connection:
-            return set(
-                connection.execute(
-                    sa.select(enrolment_hashes.c.id_hash).where(enrolment_hashes.c.hash.in_(wanted))
-                ).scalars()
-            )
+            return set(connection.execute(query).scalars())

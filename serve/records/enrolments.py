@@ -188,10 +188,18 @@ class EnrolmentStore:
         """Copy the number of a block event, unless a later one was copied. A block cancels a training."""
         with self.locked(identity_id) as (connection, enrolment):
             enrolment = rows.update(connection, enrolment, block_sequence=max(sequence, enrolment.block_sequence))
-            if enrolment.is_open and enrolment.is_blocked:
-                message = "The training was cancelled, because the operator has blocked the person."
-                return self.end(connection, enrolment, rows.CANCELLED, IdentityBlocked.code, message)
+            return self._cancel_as_blocked(connection, enrolment) if enrolment.is_blocked else enrolment
+
+    def cancel_blocked_copy(self, identity_id: str) -> Enrolment:
+        """Cancel the training of an identity that has the id or a photo file of a blocked person."""
+        with self.locked(identity_id) as (connection, enrolment):
+            return self._cancel_as_blocked(connection, enrolment)
+
+    def _cancel_as_blocked(self, connection: sa.Connection, enrolment: Enrolment) -> Enrolment:
+        if not enrolment.is_open:
             return enrolment
+        message = "The training was cancelled, because the operator has blocked the person."
+        return self.end(connection, enrolment, rows.CANCELLED, IdentityBlocked.code, message)
 
     def mark_deleted(self, identity_id: str) -> Enrolment:
         """Cancel the training of a person whose deletion has started, and forget their photos, selfie and references.

@@ -8,7 +8,7 @@ from serve.database import Database
 from serve.records import usage
 from serve.records.audit import AuditLog
 
-Stage = Literal["prompt", "caption", "photo", "clip"]
+Stage = Literal["prompt", "class_word", "caption", "photo", "clip"]
 
 
 class RejectionLog:

@@ -150,11 +150,55 @@ def test_the_job_skips_a_blocked_person_and_a_withdrawal_outlasts_the_block(tmp_
         permission.check(run, "ada")
 
 
-def test_deleting_and_recreating_does_not_undo_the_operators_withdrawal(bench):
-    consent.withdraw(bench.run.location, bench.create(bench.a, photos=0), "complaint-1")
+@pytest.mark.parametrize("steps", ["", "erase", "reconcile erase", "erase reconcile"])
+def test_deleting_and_recreating_does_not_undo_the_operators_withdrawal(bench, steps):
+    identity = bench.create(bench.a, photos=0)
+    consent.withdraw(bench.run.location, identity, "complaint-1")
+    for step in steps.split():
+        if step == "erase":
+            erasure.delete(bench.run.location, identity)
+        else:
+            bench.reconcile(after_s=120)
     ok(bench.a.delete("/v1/identities/42"))
     assert error_of(create(bench.a, "42"), 403)["code"] == "not_consented"
     ok(create(bench.a, "42", consent="form-18"))
+    assert error_of(bench.a.put("/v1/identities/42/consent", json=CONSENT), 403)["code"] == "not_consented"
+
+
+def test_a_tenant_may_reuse_a_reference_that_it_withdrew_itself(bench):
+    bench.create(bench.a, photos=0)
+    ok(bench.a.put("/v1/identities/42/consent", json={"consent_status": "withdrawn"}))
+    ok(bench.a.delete("/v1/identities/42"))
+    ok(create(bench.a, "42"))
+
+
+def test_copies_that_were_made_before_a_block_are_listed_and_not_trained(bench):
+    identity = bench.create(bench.a)
+    ok(bench.a.delete("/v1/identities/42"))
+    same_id = bench.create(bench.a, photos=0)
+    same_photos = bench.enrol(bench.a, "twin")
+    of_another_tenant = bench.enrol(bench.b)
+    block = ok(bench.root.put(f"/v1/identities/{identity}/block"))
+    assert block["same_photos"] == sorted([same_id, same_photos])
+    assert_blocked(bench.a.post("/v1/identities/42/train"))
+    bench.reconcile(after_s=120)
+    assert bench.get("twin")["error"]["code"] == "identity_blocked"
+    assert list(bench.queue()) == [of_another_tenant]
+
+
+def test_an_outage_does_not_leave_a_block_without_its_hashes(bench, monkeypatch):
+    def unavailable(*_):
+        raise StorageError("the bucket does not respond", "retry") from ConnectionResetError()
+
+    person = Identity("ada", "team-a", ["1.png"], originals=[storage.sha256_bytes(b"her photo")])
+    bench.run.write(identity_uri("ada"), [person], Identity)
+    with monkeypatch.context() as patch:
+        patch.setattr(storage, "read_table", unavailable)
+        with pytest.raises(StorageError):
+            blocks.block(bench.run.location, "ada")
+    assert blocks.block(bench.run.location, "ada")
+    ok(create(bench.a, "other"))
+    assert_blocked(upload(bench.a, "other", "her photo"))
 
 
 def test_an_unknown_id_is_reported_and_an_enrolled_one_is_known_before_its_training(bench):

@@ -21,6 +21,7 @@ from magicid import recipe
 from magicid.backbones import load_backbone
 from magicid.backbones.mixed_lora import LoraWeights
 from magicid.clips import distillation
+from serve import readiness
 from serve.api import moderation as api_moderation
 from serve.dispatcher import Dispatcher
 from serve.enrolment.photo_check import Verdict
@@ -191,6 +192,23 @@ def test_the_final_prompt_is_checked(moderated, service):
     assert moderated.post(prompt="an aw<lora:ada>ful person nods").status_code == 400
 
 
+@only_service
+def test_the_class_word_is_checked_alone_and_in_captions(moderated, service):
+    body = {"id": "42", "consent_status": "granted", "consent": "form-17", "class_word": "awful man"}
+    error = moderated.a.post("/v1/identities", json=body).json()["error"]
+    assert (error["code"], error["stage"], error["param"]) == ("moderation_blocked", "class_word", "class_word")
+    assert moderated.rejections() == [{"stage": "class_word", "category": "gloom"}]
+    moderated.create(moderated.a, photos=0, class_word="man")
+    ok(moderated.a.put("/v1/identities/42/photos/1.jpg", params={"caption": "a {class_word}"}, content=PORTRAIT))
+    assert service.texts[-2:] == ["man", "a man"]
+
+
+@only_service
+def test_invisible_characters_are_checked_as_spaces_too(checks, service):
+    assert checks.check_text("a\u200bhappy\u200bperson") is None
+    assert service.texts == ["ahappyperson", "a happy person"]
+
+
 def test_blocked_photos_and_captions_are_not_stored(moderated):
     moderated.create(moderated.a, photos=0)
 
@@ -270,6 +288,21 @@ def test_a_checker_that_hangs_times_out(moderated, service, monkeypatch):
     monkeypatch.setattr(api_moderation, "TIMEOUT_S", 0.05)
     service.gate.clear()
     assert error_of(moderated.post(), 503)["code"] == "unavailable"
+
+
+@only_service
+@pytest.mark.process_timing
+def test_the_readiness_checks_do_not_wait_for_a_checker_that_hangs(moderated, service, monkeypatch):
+    monkeypatch.setattr(readiness, "_BACKGROUND_WAIT_S", 0.05)
+    monkeypatch.setattr(readiness, "_MODERATION_S", 0)
+    checks = open_readiness_checks(moderated.endpoint.settings, lambda: moderated.endpoint.engine, moderated.moderation)
+    service.gate.clear()
+    service.failure = Response(status_code=500)
+    assert checks.failures() == {}, "the probe has no result yet"
+    service.gate.set()
+    end = time.monotonic() + 60
+    while "moderation" not in checks.failures():
+        assert time.monotonic() < end
 
 
 def wait_until_the_clip_waits(caplog):

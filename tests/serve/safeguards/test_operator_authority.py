@@ -13,6 +13,7 @@ from magicid.people import consent
 from magicid.runs.directory import identity_uri
 from magicid.runs.tombstones import tombstone
 from magicid.schema import Identity
+from serve.records.enrolment_photos import Photo
 from tests.serve.calls import error_of
 from tests.serve.enrolment_bench import CONSENT, ok
 
@@ -92,3 +93,11 @@ def test_the_history_escapes_control_codes_that_are_already_stored(bench):
 def test_ordinary_text_is_printed_unchanged():
     text = "Zoë 山田\u3000太郎 می\u200cخواهم [b] :smile:"
     assert terminal.escape_controls(text) == text
+
+
+def test_a_photo_whose_name_is_no_longer_allowed_can_be_deleted(bench):
+    identity = bench.create(bench.a, photos=0)
+    bench.endpoint.photos.put(identity, Photo("caf\x83.jpg", f"uploads/{identity}/1", "a" * 64, 1, ""), "an embedding")
+    assert bench.a.put("/v1/identities/42/photos/caf%C2%83.jpg", content="photo").status_code == 400
+    assert bench.a.delete("/v1/identities/42/photos/caf%C2%83.jpg").status_code == 200
+    assert bench.get()["photos"] == []

@@ -1,0 +1,28 @@
+"""Recognises an enrolment that has the id or a photo file of a blocked person of the same tenant."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+
+from magicid.people import blocks
+from serve.records.enrolment_photos import Photo
+from serve.records.enrolment_rows import Enrolment
+from serve.records.enrolments import EnrolmentStore
+
+
+def matches_block(store: EnrolmentStore, run: str, hashes: Collection[str]) -> bool:
+    """Return whether a person who is blocked now has had one of these hashes. Raises StorageError."""
+    return blocks.matches_block(run, hashes, store.hashes.holders(hashes))
+
+
+def is_blocked_copy(store: EnrolmentStore, run: str, enrolment: Enrolment, photos: Iterable[Photo]) -> bool:
+    """Return whether the enrolment's id or one of its photos belongs to a blocked person. Raises StorageError."""
+    hashes = [blocks.photo_hash(enrolment.tenant, photo.sha256) for photo in photos]
+    return matches_block(store, run, [blocks.name_hash(enrolment.tenant, enrolment.name), *hashes])
+
+
+def copies_of(store: EnrolmentStore, identity_id: str) -> set[str]:
+    """Return the identity ids of the other enrolments that have had this person's id or one of their photo files."""
+    holders = store.hashes.holders(store.hashes.of(identity_id))
+    enrolled = {enrolment.identity_id for enrolment in store.of_all_tenants(only_in_queue=False)} if holders else set()
+    return {other for other in enrolled - {identity_id} if blocks.id_hash(other) in holders}
