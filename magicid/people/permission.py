@@ -124,7 +124,8 @@ class Refusals:
             return IdentityError(f"{identity_id} was deleted from {run}", action)
         if self.is_blocked(identity_id):
             unblock = f"magicid identities unblock {identity_id} --run {run}"
-            return IdentityError(f"an operator has blocked {identity_id}", f"{delete}; to lift the block: {unblock}")
+            action = f"to lift the block: {unblock}; to remove the person's data: {delete}"
+            return IdentityError(f"an operator has blocked {identity_id}", action)
         grant = f"magicid identities grant {identity_id} --run {run} --reference REFERENCE"
         problem = f"{identity_id} has not consented: {format_denial_reason(reason)}"
         return IdentityError(problem, f"{delete}; if they consent: {grant}")
