@@ -17,7 +17,7 @@ from magicid.errors import StorageError
 from magicid.people import consent, permission
 from tests.object_store import gcs_bucket, s3_bucket
 
-pytestmark = pytest.mark.process_timing
+pytestmark = [pytest.mark.slow, pytest.mark.process_timing]
 
 ROOT = Path(__file__).parent.parent
 

@@ -18,7 +18,7 @@ from magicid.errors import StorageError
 from tests.fault_proxy import LOSE, RESET, Fault, FaultProxy, fault_proxy
 from tests.object_store import BUCKET, forgotten, s3_server
 
-pytestmark = pytest.mark.process_timing
+pytestmark = [pytest.mark.slow, pytest.mark.process_timing]
 
 ROOT = Path(__file__).parent.parent
 URL = f"s3://{BUCKET}"

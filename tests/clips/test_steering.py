@@ -16,6 +16,8 @@ from magicid.rewards.likeness import Likeness, person_of
 from magicid.rewards.recogniser import Recogniser
 from magicid.world.renderer import render_clips, sample_people
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def likeness() -> Likeness:

@@ -115,7 +115,6 @@ def one_cpu_thread(monkeypatch):
     torch.set_num_threads(threads)
 
 
-@pytest.mark.process_timing
 @pytest.mark.slow
 @pytest.mark.usefixtures("one_cpu_thread")
 def test_a_study_and_a_run_train_identical_weights_over_two_rounds(tmp_path) -> None:

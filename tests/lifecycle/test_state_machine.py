@@ -329,7 +329,9 @@ class Lifecycle(RuleBasedStateMachine):
 
 
 @pytest.mark.process_timing
-@pytest.mark.parametrize("examples", [8, pytest.param(200, marks=pytest.mark.soak)])
+@pytest.mark.parametrize(
+    "examples", [pytest.param(8, marks=pytest.mark.slow), pytest.param(200, marks=pytest.mark.soak)]
+)
 def test_no_denied_person_is_trained_or_served_and_other_people_are_unchanged(examples: int) -> None:
     run_state_machine_as_test(
         seed(0)(Lifecycle),

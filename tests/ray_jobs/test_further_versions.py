@@ -18,6 +18,8 @@ from magicid.runs.directory import Run, clip_uri
 from magicid.schema import MetricRow, ScoredClip
 from tests.ray_jobs.instant import manifest, person, settings, start, stop
 
+pytestmark = pytest.mark.slow
+
 
 def by_folder(**likeness: float):
     """Give each clip the likeness of the training that made its adapter: `sft`, `hpo`, `hpo_2` or `published`."""

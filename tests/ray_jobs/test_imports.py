@@ -11,6 +11,8 @@ import pytest
 
 from tests.ray_jobs.job import ROOT
 
+pytestmark = pytest.mark.slow
+
 MODEL_LIBRARIES = {"torch", "diffusers", "transformers", "deepspeed", "peft"}
 # The code of each process, and the modules that it must not import.
 PROCESSES = {

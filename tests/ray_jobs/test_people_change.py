@@ -30,6 +30,8 @@ from ray_jobs.monitoring.accounts import Accounts
 from ray_jobs.wave_member import WaveMember
 from tests.ray_jobs.instant import manifest, person, settings, start, stop
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_run_resumes_after_its_driver_stops(tmp_path: Path) -> None:
     people, out = manifest(tmp_path, [person("ada"), person("bo", "b")]), tmp_path / "run"

@@ -91,7 +91,9 @@ def test_every_documented_operation_is_fuzzed(document: BaseSchema) -> None:
     assert {(operation.method.upper(), operation.path) for operation in operations} == set(OPERATIONS)
 
 
-@pytest.mark.parametrize("examples", [8, pytest.param(200, marks=pytest.mark.soak)])
+@pytest.mark.parametrize(
+    "examples", [pytest.param(8, marks=pytest.mark.slow), pytest.param(200, marks=pytest.mark.soak)]
+)
 @pytest.mark.parametrize(("method", "path"), OPERATIONS)
 def test_no_request_makes_the_endpoint_fail(
     method: str, path: str, examples: int, document: BaseSchema, endpoint: Endpoint

@@ -7,8 +7,12 @@ import sys
 from pathlib import Path
 from textwrap import dedent
 
+import pytest
+
 from tests.ray_jobs.job import ROOT
 from tests.serve.endpoint import publish
+
+pytestmark = pytest.mark.slow
 
 HEAVY = {"torch", "transformers", "diffusers", "deepspeed", "peft", "insightface"}
 SCRIPTS = {

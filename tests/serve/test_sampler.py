@@ -25,6 +25,8 @@ from tests.backbones.test_backbones import PROMPTS, SEEDS, plain_call, plain_pip
 from tests.backbones.test_people import RecordingSteering
 from tests.tiny_models import DEVICE, ROUNDING, tiny_folder, tiny_recipe
 
+pytestmark = pytest.mark.slow
+
 REQUEST = VideoRequest("a man jumps", 5, 32, 48, 8, 3, 6.0, 7)
 LARGE = replace(REQUEST, prompt="snow", frames=9, height=48, seed=8)
 # name -> (recipe, its changes): embedded guidance, embedded and true guidance, true guidance alone
@@ -180,7 +182,6 @@ def test_several_adapters_on_one_video_match_diffusers(model: Model, tmp_path: P
     assert (results["one"] - results["none"]).abs().max() > 1e-2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("blocks", [False, True])
 def test_switching_identities_does_not_recompile(hunyuan: Model, monkeypatch: pytest.MonkeyPatch, blocks: bool) -> None:
     """The `eager` backend traces and guards like every other backend, but needs no slow code generation."""
@@ -403,7 +404,6 @@ def test_a_video_of_two_people_is_a_row_of_the_batch(model: Model, monkeypatch: 
     assert "video both does not fit into memory" in str(failed.error), "the replica survives"
 
 
-@pytest.mark.slow
 def test_a_compiled_model_gives_the_same_latents(hunyuan: Model, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pipeline, "_face_detector", lambda folder, size, threshold: Detector(2))
     monkeypatch.setattr(pipeline, "resolve", Path)

@@ -53,7 +53,6 @@ def page_data(folder: Path) -> dict:
 # ---- building -------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.process_timing
 def test_only_the_key_reveals_the_methods(run: Run, study_dir: Path) -> None:
     key, data = storage.read_json(str(study_dir / "key.json")), page_data(study_dir)
     clips = [clip for page_set in data["sets"] for clip in page_set["clips"]]
@@ -75,7 +74,6 @@ def test_only_the_key_reveals_the_methods(run: Run, study_dir: Path) -> None:
         assert not image.getexif()
 
 
-@pytest.mark.process_timing
 def test_sets_are_balanced_across_people_and_seeded(run: Run) -> None:
     available = study.comparisons(run.location, METHODS)
     chosen = study.choose(available, 4, 0)
@@ -202,6 +200,7 @@ def choose(page: Page, letter: str) -> None:
         box.check()
 
 
+@pytest.mark.slow
 @pytest.mark.process_timing
 def test_a_participant_answers_and_the_saved_file_can_be_scored(study_dir: Path, page: Page, tmp_path: Path) -> None:
     page.get_by_role("button", name="Start").click()
@@ -240,6 +239,7 @@ def test_a_participant_answers_and_the_saved_file_can_be_scored(study_dir: Path,
     assert sum(row.rate for row in scoring.score(answers, resamples=1)) == pytest.approx(4)
 
 
+@pytest.mark.slow
 @pytest.mark.process_timing
 def test_each_participant_gets_a_different_order(page: Page) -> None:
     def new_participants_order() -> str:

@@ -24,6 +24,8 @@ from tests.hub_server import COMMIT, HubServer
 from tests.models.download.layouts import publish
 from tests.tiny_models import tiny_recipe
 
+pytestmark = pytest.mark.slow
+
 # Run the real CLI, replacing only the RAFT file's name, which contains a prefix of the file's hash.
 RUN = """
 import dataclasses, sys
