@@ -171,6 +171,8 @@ def alone(folder: Path, *more: str) -> Iterator[dict[str, str]]:
     # A job finds `python` on the head's PATH, so put this interpreter first even if its environment is not activated.
     environment["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{environment.get('PATH', '')}"
     environment.pop("RAY_ADDRESS", None)
+    # A job joins the head that last wrote its address to this folder, so heads must not share it.
+    environment["RAY_TMPDIR"] = tempfile.mkdtemp(prefix="mc-")
     options = ["--head", "--num-cpus=2", "--dashboard-host=127.0.0.1", "--node-ip-address=127.0.0.1"]
     options += [f"--port={gcs}", f"--dashboard-port={dashboard}", f"--dashboard-agent-listen-port={agent}"]
     head = Node([*options, *more], environment, folder / "head.log")
@@ -185,6 +187,7 @@ def alone(folder: Path, *more: str) -> Iterator[dict[str, str]]:
         yield submitter
     finally:
         head.kill()  # a graceful shutdown takes half a minute
+        shutil.rmtree(environment["RAY_TMPDIR"], ignore_errors=True)
 
 
 def session(leader: int) -> dict[int, str]:

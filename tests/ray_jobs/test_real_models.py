@@ -16,7 +16,7 @@ from tests.ray_jobs import job
 from tests.real_faces import PHOTOS, identity_folder
 from tests.real_vision import vision_folder
 
-pytestmark = pytest.mark.soak  # test_real_small_gpu.py and ../rewards/test_real_vision.py run these models in CI
+pytestmark = pytest.mark.soak  # test_real_people.py and ../rewards/test_real_vision.py run these models in CI
 
 PEOPLE = {"ann": ("a1", "a2"), "bea": ("b1", "b2")}
 
