@@ -11,6 +11,9 @@ from hypothesis import settings
 settings.register_profile("same", derandomize=True, deadline=None)  # Every run draws the same examples.
 settings.load_profile("same")
 
+# Ray lowers its workers' priority, so on a busy machine its own polling processes would starve them.
+os.environ.setdefault("RAY_worker_niceness", "0")
+
 pytest_plugins = ["tests.timing"]
 
 # The simulated GPU needs a C++ compiler and changes torch for the whole process, so it is collected only by name.
@@ -44,10 +47,11 @@ def pytest_unconfigure() -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Keep each file on one worker, so that its fixtures run once.
 
-    Tests that start Ray form two groups, one for each worker. They start first, and the short files then even out
-    the workers' times.
+    Tests that start Ray form two groups, one for each worker. The group "ray" starts first and "ray-2" last, so that
+    they overlap little: on two cores, a cluster of several nodes starves any other cluster.
     """
     for item in items:
         if not item.get_closest_marker("xdist_group"):
             item.add_marker(pytest.mark.xdist_group(item.nodeid.split("::")[0]))
-    items.sort(key=lambda item: item.get_closest_marker("xdist_group").args not in (("ray",), ("ray-2",)))
+    positions = {"ray": -1, "ray-2": 1}
+    items.sort(key=lambda item: positions.get(item.get_closest_marker("xdist_group").args[0], 0))
