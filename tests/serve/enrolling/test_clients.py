@@ -32,7 +32,7 @@ __all__ = ["browser"]
 
 pytestmark = [pytest.mark.process_timing, pytest.mark.slow, pytest.mark.xdist_group("ray-2")]
 PAGE_SEED, EXAMPLE_SEED = 9_000_036, 9_000_017  # No face-world model has seen these people.
-TIMEOUT_S = 900
+TIMEOUT_S = 1400  # On two slow cores beside another cluster, the whole test takes about 15 minutes.
 
 
 def write_photos(folder: Path, seed: int) -> list[Path]:
