@@ -45,7 +45,8 @@ def gpu_test_files() -> list[str]:
 
 def arguments() -> list[str]:
     """Return pytest's arguments. They leave out the conftest.py files, which need Ray and the endpoint's packages."""
-    return ["--noconftest", "-p", "tests.backbones.conftest", "-m", "gpu", "-rs", *gpu_test_files()]
+    plugins = ["-p", "tests.backbones.conftest", "-p", "tests.timing"]
+    return ["--noconftest", *plugins, "-m", "gpu", "-rs", *gpu_test_files()]
 
 
 if __name__ == "__main__":
