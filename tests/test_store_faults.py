@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Iterator
 from functools import partial
@@ -162,7 +163,16 @@ def test_a_multipart_upload_with_a_rejected_part_is_aborted(proxy: FaultProxy, m
 
 
 def test_a_writer_killed_within_a_large_object_leaves_no_half_of_it(proxy: FaultProxy) -> None:
-    proxy.first(1000, RESET, "PUT", "partNumber=2")
+    killed = threading.Event()
+
+    def hold_second_part(method: str, path: str) -> Fault:
+        # An earlier answer would let the writer abort its upload before it is killed.
+        if "partNumber=2" not in path:
+            return None
+        killed.wait()
+        return RESET
+
+    proxy.decide = hold_second_part
     script = (
         f"from functools import partial; from magicid import storage; fs, _ = storage.open_fs('{URL}');"
         f"fs.pipe_file = partial(fs.pipe_file, chunksize={PART}); storage.write_bytes('{URL}/killed', bytes({LARGE}))"
@@ -177,6 +187,7 @@ def test_a_writer_killed_within_a_large_object_leaves_no_half_of_it(proxy: Fault
     finally:
         writer.send_signal(signal.SIGKILL)
         writer.wait()
+        killed.set()
     proxy.first(0, None)
     assert not storage.exists(f"{URL}/killed")
     assert storage.list_files(f"{URL}/killed") == []
