@@ -14,7 +14,7 @@ from magicid import adapters, ids
 from magicid.operations import erasure
 from magicid.people import permission, same_photos
 from magicid.runs.directory import Run, identity_uri
-from serve.api import enrolled, reenrolment
+from serve.api import enrolled, own_ids, reenrolment
 from serve.api.call import Authorized, Call
 from serve.api.errors import ApiError
 from serve.api.models import IdentityDeleted, ModelList
@@ -37,7 +37,7 @@ def retrieve_model(
     model: Annotated[str, Path(description="A model name, as in the `model` field of a video request.")],
 ) -> Model:
     """Return one model. If the name ends in `@<version or alias>`, the response still describes all of its versions."""
-    identity_id = call.context.parts.catalog.resolve(model, call.tenant, draw=1.0).identity_id
+    identity_id = own_ids.resolve(call, model, draw=1.0).identity_id
     return next(candidate for candidate in _models(call) if candidate.identity == identity_id)
 
 
