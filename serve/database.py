@@ -81,6 +81,8 @@ jobs = sa.Table(
     sa.Column("safeguards_fence", sa.Integer),  # The same for videos with moderation, a visible label or a `user`.
     sa.Column("end_user", sa.String),
     sa.Column("blocked_category", sa.String),
+    sa.Column("client_metadata", sa.JSON(none_as_null=True)),
+    sa.Column("metadata_fence", sa.Integer),  # Like `people_fence`, for videos with `metadata`.
     # The `GenerationResult`: which candidate was delivered, and its likeness scores.
     sa.Column("made", sa.JSON(none_as_null=True)),
     sa.CheckConstraint("status in ('queued', 'in_progress', 'completed', 'failed')", name="status_known"),
@@ -95,6 +97,9 @@ jobs = sa.Table(
     sa.CheckConstraint("fast_fence is null or status <> 'in_progress' or fast_fence = fence", name="fast_read"),
     sa.CheckConstraint(
         "safeguards_fence is null or status <> 'in_progress' or safeguards_fence = fence", name="safeguards_read"
+    ),
+    sa.CheckConstraint(
+        "metadata_fence is null or status <> 'in_progress' or metadata_fence = fence", name="metadata_read"
     ),
     sa.Index("jobs_fair_order", "status", "start_tag", "created_at", "id"),
     sa.Index("jobs_of_tenant", "tenant", "created_at", "id"),
@@ -153,6 +158,18 @@ retired_keys = sa.Table(
     sa.Column("key_hash", sa.LargeBinary, primary_key=True),
     sa.Column("key_prefix", sa.String, nullable=False, index=True),
     sa.Column("key_salt", sa.LargeBinary, nullable=False),
+)
+
+# Recent attempts of POST /v1/videos that created nothing, so that their retries count as new requests.
+rejected_attempts = sa.Table(
+    "rejected_attempts",
+    metadata,
+    sa.Column("id", sa.Integer, primary_key=True),
+    sa.Column("tenant", sa.String, sa.ForeignKey("tenants.name", ondelete="CASCADE"), nullable=False),
+    sa.Column("body_sha256", sa.String, nullable=False),
+    sa.Column("retry_count", sa.Integer, nullable=False),
+    sa.Column("expires_at", sa.Double, nullable=False),
+    sa.Index("rejected_attempts_of_request", "tenant", "body_sha256"),
 )
 
 grants = sa.Table(
@@ -238,6 +255,11 @@ enrolments = sa.Table(
     sa.Column("retry_at", sa.Double, nullable=False),
     sa.Column("trained_photos", sa.String),
     sa.Column("block_sequence", sa.Integer, nullable=False, server_default="0"),
+    sa.Column("queued_at", sa.Double),
+    sa.Column("step", sa.Integer, nullable=False, server_default="0"),
+    sa.Column("steps", sa.Integer, nullable=False, server_default="0"),
+    sa.Column("hpo_round", sa.Integer, nullable=False, server_default="1"),
+    sa.Column("expected_finish", sa.Double),
     sa.Index("enrolments_by_name", "tenant", "name_key", unique=True),
     sa.Index("enrolments_of_tenant", "tenant", "created_at", "identity_id"),
     sa.Index("enrolments_in_queue", "in_queue"),
@@ -256,6 +278,7 @@ enrolment_photos = sa.Table(
     sa.Column("caption", sa.String, nullable=False),
     sa.Column("fingerprint", sa.String, nullable=False),
     sa.Column("created_at", sa.Double, nullable=False),
+    sa.Column("thumbnail", sa.LargeBinary),  # A JPEG of the head. Earlier versions leave it null.
 )
 
 # A verifier's attestation that an enrolled person is an adult. The selfie is in the run directory, at `uri`.

@@ -213,6 +213,7 @@ class Job:
             content, for example because no clip passed face verification.
         end_user: The request's `user`, which is the tenant's id for the user who asked for the video.
         blocked_category: The moderation category for which the clip was rejected, if it was.
+        client_metadata: The request's `metadata`. It is the tenant's data: only the video and its webhook hold it.
     """
 
     id: str
@@ -241,6 +242,7 @@ class Job:
     made: GenerationResult | None = None
     end_user: str | None = None
     blocked_category: str | None = None
+    client_metadata: dict[str, str] | None = None
 
     @property
     def adapters(self) -> tuple[ScaledTarget, ...]:

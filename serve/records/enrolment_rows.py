@@ -40,6 +40,10 @@ class Enrolment:
         retry_at: The earliest time for the next submission.
         trained_photos: The `enrolment_photos.digest` of the photos of the last training that became ready.
         block_sequence: The number of the person's latest block event that was seen in the run.
+        queued_at: When the latest training was requested. It is None if an earlier version queued it.
+        step, steps: The finished and the total steps or clips of the current `stage`.
+        hpo_round: The number of the latest training's current HPO round, from 1.
+        expected_finish: When the running training will be ready, as estimated at its last step.
     """
 
     identity_id: str
@@ -67,6 +71,11 @@ class Enrolment:
     retry_at: float = 0.0
     trained_photos: str | None = None
     block_sequence: int = 0
+    queued_at: float | None = None
+    step: int = 0
+    steps: int = 0
+    hpo_round: int = 1
+    expected_finish: float | None = None
 
     @property
     def is_open(self) -> bool:

@@ -159,7 +159,8 @@ class EnrolmentStore:
             queued = rows.update(
                 connection, enrolment, status=rows.QUEUED, revision=enrolment.revision + 1, in_queue=True, progress=0,
                 stage=None, waiting_for=None, error_code=None, error_message=None, started_at=None, ended_at=None,
-                earlier_seconds=enrolment.charged_seconds, attempts=0, retry_at=0.0,
+                earlier_seconds=enrolment.charged_seconds, attempts=0, retry_at=0.0, queued_at=self.clock(), step=0,
+                steps=0, hpo_round=1, expected_finish=None,
             )  # fmt: skip
             on_change(connection, queued)
             return queued

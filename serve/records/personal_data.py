@@ -63,6 +63,7 @@ TABLES: dict[str, TablePeople] = {
     "tenants": NO_PEOPLE,
     "former_keys": NO_PEOPLE,
     "retired_keys": NO_PEOPLE,
+    "rejected_attempts": NO_PEOPLE,
     "shares": NO_PEOPLE,
     "usage": NO_PEOPLE,
     "secrets": NO_PEOPLE,

@@ -171,7 +171,8 @@ def test_an_old_replica_cannot_claim_a_video_with_a_field_that_it_would_ignore(d
 
 def test_the_upgrade_keeps_steered_videos_that_are_already_open_from_old_replicas(database_url: str) -> None:
     opened = _database_at_revision(database_url, "0008")
-    later_columns = ("fast_fence", "safeguards_fence", "end_user", "blocked_category")
+    later_columns = ["fast_fence", "safeguards_fence", "end_user", "blocked_category"]
+    later_columns += ["client_metadata", "metadata_fence"]
     with opened.session() as connection:  # Today's code needs these columns to create the rows.
         for column in later_columns:
             connection.execute(sa.text(f"alter table jobs add column {column} {jobs.c[column].type}"))
