@@ -114,7 +114,7 @@ def generate(
 
     Args:
         run: the run directory. Its stored recipe gives the model and the sampling settings.
-        identity: `ID` for the newest adapter, `ID@VERSION` or `ID@ALIAS`.
+        identity: `ID` for the version that the endpoint serves, `ID@VERSION` or `ID@ALIAS`.
         overrides: recipe values by dotted key, such as `{"sampling.steps": 20}`, or `backbone.path` if the model is in
             another folder on this machine.
         device: a torch device. `auto` uses a GPU if there is one.

@@ -34,7 +34,7 @@ def export(run: str, adapter: str, out: str, file_format: str = "comfyui") -> Ex
     """Convert an adapter and write it to `out`. The output names the adapter's version, but not the person.
 
     Args:
-        adapter: `IDENTITY` for the newest final version, `IDENTITY@VERSION` or `IDENTITY@ALIAS`.
+        adapter: `IDENTITY` for the version that the endpoint serves, `IDENTITY@VERSION` or `IDENTITY@ALIAS`.
         out: A `.safetensors` file for "comfyui", and otherwise a folder, as a path or an fsspec URL. A model with two
             transformers gets two files for "comfyui", two subfolders for "peft", and one folder for "vllm-omni".
         file_format: One of `FORMATS`.
@@ -51,7 +51,7 @@ def export(run: str, adapter: str, out: str, file_format: str = "comfyui") -> Ex
         raise StorageError(f"ComfyUI would not list {storage.public_name(out)}", action)
     if file_format != "comfyui" and out.endswith(".safetensors"):
         raise StorageError(f"a {file_format} export is a folder, not a .safetensors file", "give a folder's name")
-    ref = adapters.find(run, adapter)
+    ref = adapters.resolve(run, adapter)
     manifest = adapters.verify(ref.location)
     permission.check(run, ref.identity_id, str(manifest.get("consent") or ""))
     tensors = adapters.load(ref.weights)

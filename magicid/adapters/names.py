@@ -8,6 +8,7 @@ The file is small and is replaced atomically. A reader sees either the old or th
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Annotated
 
@@ -62,8 +63,55 @@ class Alias:
 _ALIASES = TypeAdapter(dict[str, Alias])
 
 
+def select_version(
+    releases: Mapping[str, str], table: Mapping[str, Alias] | None, reference: str | None = None, draw: float = 1.0
+) -> str | None:
+    """Decide which version of an identity is used. The endpoint, the commands and the Python API all follow this rule.
+
+    Args:
+        releases: The `release` of each usable version, oldest first.
+        table: The identity's aliases, or None if they cannot be read.
+        reference: A version, an alias or `latest`. None selects the alias `prod`, or `default_version` without it.
+        draw: A number from 0 to 1. A value below the alias's canary share selects the canary, so 1 never does.
+
+    Returns:
+        The version, or None if `reference` selects none of `releases`.
+    """
+    if reference == LATEST:
+        return next(reversed(list(releases)), None)
+    if reference in releases:
+        return reference
+    if table is None:  # The owner's choice is unknown, so any version could be the wrong one.
+        return None
+    alias = table.get(DEFAULT_ALIAS if reference is None else reference)
+    if alias is None:
+        return default_version(releases) if reference is None else None
+    if alias.canary_version in releases and draw < alias.canary_share:
+        return alias.canary_version
+    return alias.version if alias.version in releases else None
+
+
+def resolve(run: str, adapter: str) -> AdapterRef:
+    """Return the adapter to use for a name: the `served` version for `IDENTITY`, and otherwise what `find` returns.
+
+    Raises:
+        AdapterError: The identity has no such adapter, or its aliases are damaged or point to a missing version.
+        StorageError: The run cannot be read.
+    """
+    identity_id, _, version = adapter.partition("@")
+    if version:
+        return find(run, adapter)
+    if ref := served(run, spelled(run, identity_id)):
+        return ref
+    newest = find(run, adapter)  # This raises the error for an identity without versions.
+    raise AdapterError(
+        f"the alias {DEFAULT_ALIAS} of {newest.identity_id} points to a version that is missing or damaged",
+        f"point it to another version, or name one, such as {newest.identity_id}@{newest.version}",
+    )
+
+
 def find(run: str, adapter: str) -> AdapterRef:
-    """Resolve a name to a published adapter.
+    """Look up a published adapter by name. Unlike `resolve`, this ignores the alias `prod` for a bare identity.
 
     Args:
         adapter: `IDENTITY` for the newest final version (see `default_version`), `IDENTITY@VERSION` (a unique prefix is
@@ -102,9 +150,9 @@ def served(run: str, identity_id: str) -> AdapterRef | None:
         AdapterError: The aliases file is damaged.
         StorageError: The run cannot be read.
     """
-    manifests, alias = list_manifests(run, identity_id), aliases(run, identity_id).get(DEFAULT_ALIAS)
+    manifests = list_manifests(run, identity_id)
     releases = {ref.version: release_of(manifest) for ref, manifest in manifests}
-    version = alias.version if alias else default_version(releases)
+    version = select_version(releases, aliases(run, identity_id))
     return next((ref for ref, _ in manifests if ref.version == version), None)
 
 

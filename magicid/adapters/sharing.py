@@ -30,7 +30,7 @@ def push(run: str, adapter: str, to: str, *, public: bool = False) -> AdapterRef
     """Copy an adapter, its manifest and a model card to a Hub repository or a folder.
 
     Args:
-        adapter: `IDENTITY` for the newest final version, `IDENTITY@VERSION` or `IDENTITY@ALIAS`.
+        adapter: `IDENTITY` for the version that the endpoint serves, `IDENTITY@VERSION` or `IDENTITY@ALIAS`.
         to: `hf://OWNER/NAME`, which is created if necessary, or a folder on any fsspec URL.
         public: Whether to create a new Hub repository as public, and to allow a push to an existing public one.
 
@@ -39,7 +39,7 @@ def push(run: str, adapter: str, to: str, *, public: bool = False) -> AdapterRef
         IdentityError: The person was deleted or has no consent.
         BackboneError, StorageError: The upload failed.
     """
-    ref = adapters.find(run, adapter)
+    ref = adapters.resolve(run, adapter)
     manifest = adapters.verify(ref.location)
     permission.check(run, ref.identity_id, str(manifest.get("consent") or ""))
     if not manifest.get("class_word") and Run(run).has(identity_uri(ref.identity_id)):

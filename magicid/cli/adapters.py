@@ -173,7 +173,7 @@ def export_adapter(
         str, typer.Option("--format", help="comfyui, peft (for PEFT and SGLang) or vllm-omni (for Wan only).")
     ] = "comfyui",
 ) -> None:
-    """Export an adapter for ComfyUI or as a PEFT folder. If no version is given, the newest final one is exported.
+    """Export an adapter for ComfyUI or as a PEFT folder. If no version is given, the served one is exported.
 
     diffusers needs no export, because it reads the run's adapter files directly. The export is a copy outside the run,
     so `magicid identities delete` does not remove it.
@@ -204,8 +204,8 @@ def push_adapter(
 ) -> None:
     """Copy an adapter and its model card to the Hugging Face Hub or to a folder.
 
-    To push to the Hub, set HF_TOKEN. `magicid identities delete` does not remove the copy. It only reports the copy's
-    location, so you must delete the copy yourself.
+    If no version is given, the served one is copied. To push to the Hub, set HF_TOKEN. `magicid identities delete` does
+    not remove the copy. It only reports the copy's location, so you must delete the copy yourself.
     """
     from magicid.adapters import sharing
     from magicid.storage import public_name

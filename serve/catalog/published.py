@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from magicid import adapters, storage
-from magicid.adapters import ALIASES_NAME, DEFAULT_ALIAS, LATEST, MANIFEST_NAME, Alias
+from magicid.adapters import ALIASES_NAME, MANIFEST_NAME, Alias
 from magicid.errors import AdapterError, StorageError
 from serve.records.tenants import Tenant, may_use
 
@@ -54,28 +54,10 @@ class PublishedIdentity:
     aliases: dict[str, Alias] | None = field(default_factory=dict)
 
     def choose(self, reference: str | None, draw: float) -> Version | None:
-        """Return the adapter version that `reference` selects, or None if there is no such version.
-
-        `reference` is a version name, an alias or `latest`. If it is None, the `prod` alias is used, or the newest
-        final version if that alias does not exist.
-
-        Args:
-            draw: A uniform random number in [0, 1). A value below the alias's canary share selects the canary.
-        """
-        known = {version.version: version for version in self.versions}
-        if not known or reference == LATEST:
-            return self.versions[-1] if known else None
-        if reference in known:
-            return known[reference]
-        if self.aliases is None:  # the owner's choice is unknown, so fail instead of serving the wrong version
-            return None
-        alias = self.aliases.get(DEFAULT_ALIAS if reference is None else reference)
-        if alias is None:
-            default = adapters.default_version({name: version.release for name, version in known.items()})
-            return known[default] if reference is None and default else None
-        if alias.canary_version in known and draw < alias.canary_share:
-            return known[alias.canary_version]
-        return known.get(alias.version)
+        """Return the version that `adapters.select_version` selects with these arguments, or None if there is none."""
+        releases = {version.version: version.release for version in self.versions}
+        selected = adapters.select_version(releases, self.aliases, reference, draw)
+        return next((version for version in self.versions if version.version == selected), None)
 
 
 class PublishedAdapters:
