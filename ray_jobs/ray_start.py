@@ -7,8 +7,10 @@ import inspect
 import logging
 import os
 import re
+import signal
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial
@@ -42,6 +44,7 @@ def start_ray(*, jobs_api: bool = False) -> None:
 
     A Ray node exits if its agents have not imported their code within 15 s, and that limit is not configurable. The
     imports can take longer on a busy machine or with a cold disk cache, so the start is attempted `TRIES` times.
+    The caller's SIGTERM handler stays in place.
 
     Args:
         jobs_api: whether a new Ray instance also starts its dashboard on 127.0.0.1, which serves the Jobs API.
@@ -51,9 +54,25 @@ def start_ray(*, jobs_api: bool = False) -> None:
     """
     if ray.is_initialized():
         return
-    if address := cluster_address():
-        _join(address)
-        return
+    with _keeping_sigterm_handler():
+        if address := cluster_address():
+            _join(address)
+        else:
+            _start_local_instance(jobs_api)
+
+
+@contextmanager
+def _keeping_sigterm_handler() -> Iterator[None]:
+    """Restore the caller's SIGTERM handler. `ray.init` replaces it with one that prints a native stack trace."""
+    handler = signal.getsignal(signal.SIGTERM)
+    try:
+        yield
+    finally:
+        if handler is not None and threading.current_thread() is threading.main_thread():
+            signal.signal(signal.SIGTERM, handler)
+
+
+def _start_local_instance(jobs_api: bool) -> None:
     print("starting Ray ...", file=sys.stderr, flush=True)
     # A small machine runs more actors than it has cores, about which Ray would otherwise warn.
     os.environ.setdefault("RAY_worker_maximum_startup_concurrency", "8")

@@ -11,6 +11,7 @@ import argparse
 import logging
 import math
 import re
+import signal
 import socket
 import sys
 import time
@@ -165,7 +166,7 @@ def print_summary(settings: ServeSettings, identities: list[str], key: str, port
 
 
 def serve_until_interrupted(values: dict[str, str], port: int, ready: Callable[[], None]) -> None:
-    """Run the application on a new local Ray instance, or on the cluster at RAY_ADDRESS, until Ctrl-C."""
+    """Run the application on a new local Ray instance, or on the cluster at RAY_ADDRESS, until Ctrl-C or SIGTERM."""
     import ray
     from ray import serve
 
@@ -174,6 +175,7 @@ def serve_until_interrupted(values: dict[str, str], port: int, ready: Callable[[
     settings, application = load(values), app(dict(values))
     for name in ("ray", "ray.serve"):
         logging.getLogger(name).setLevel(logging.ERROR)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # Service managers and `docker stop` send it.
     ray_start.start_ray(jobs_api=settings.enrolment and not settings.ray_jobs_address)
     if not ray_start.cluster_address():  # An existing cluster may autoscale, so it is not checked.
         check_resources(settings)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -59,6 +60,16 @@ def test_a_slow_start_is_cleaned_up_and_retried(fake: Any, capfd: pytest.Capture
     bystander.wait()
     lines = capfd.readouterr().err.splitlines()
     assert lines == ["starting Ray ...", f"Ray was not up in time, trying again (2 of {TRIES}) ..."]
+
+
+@pytest.mark.parametrize("address", ["", "127.0.0.1:6379"])
+def test_the_callers_sigterm_handler_stays_in_place(address, fake, monkeypatch):
+    fake(0, Exception())
+    monkeypatch.setenv("RAY_ADDRESS", address)
+    monkeypatch.setattr(ray_start.ray, "init", lambda **_: signal.signal(signal.SIGTERM, signal.SIG_IGN))
+    before = signal.getsignal(signal.SIGTERM)
+    start_ray()
+    assert signal.signal(signal.SIGTERM, before) == before
 
 
 def test_the_job_agent_gets_a_free_port_only_during_the_start(fake, monkeypatch, capfd):

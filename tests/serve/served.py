@@ -113,10 +113,10 @@ class Served:
         assert self.process is not None
         kill_all(self.process)
 
-    def stop(self) -> None:
-        """Stop the server with Ctrl-C, as a user does."""
+    def stop(self, signal_number: int = signal.SIGINT) -> None:
+        """Stop the server with a signal, by default with Ctrl-C as a user does."""
         if self.process is not None and self.process.poll() is None:
-            self.process.send_signal(signal.SIGINT)
+            self.process.send_signal(signal_number)
             try:
                 self.process.wait(60)
             except subprocess.TimeoutExpired:
