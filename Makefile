@@ -8,6 +8,9 @@ LOCKS := cluster/requirements.lock cluster/requirements-dev.lock
 UV := uv==0.13.15
 INSTALL = $(BIN)/uv pip install --python $(BIN)/python --no-deps
 RUN ?= runs/demo
+LOGS := build/logs
+# $(call failed,STEP,FILE) shows the end of a step's log file and keeps the step's exit code.
+failed = { code=$$?; tail -n 30 $(LOGS)/$(2); echo "$(1) did not finish. Details: $(LOGS)/$(2)"; exit $$code; }
 RECIPE ?= wan-480p
 VERIFIED = $$($(BIN)/python -c 'from magicid.world import SAME_PERSON; print(SAME_PERSON)')
 SHARED := -n 2 --dist loadgroup --no-loadscope-reorder  # two workers, see tests/conftest.py
@@ -30,16 +33,19 @@ $(READY): pyproject.toml $(LOCKS)
 	@# An interrupted installation leaves packages without bytecode, so it starts again.
 	@{ test ! -e $(BUSY) && $(BIN)/python -m pip --version >/dev/null 2>&1; } || { rm -rf $(VENV); $(PYTHON) -m venv $(VENV); } || \
 	  { rm -rf $(VENV); echo "this Python has no venv; on Debian and Ubuntu: apt install python3-venv"; exit 1; }
-	@echo "Installing the locked packages into $(VENV) (once; a few minutes) ..."
-	@touch $(BUSY)
-	$(BIN)/python -m pip install --disable-pip-version-check $(UV)
-	$(INSTALL) --compile-bytecode --require-hashes --build-constraints $(firstword $(LOCKS)) $(LOCKS:%=--requirement %)
-	$(INSTALL) --no-build-isolation --editable .
+	@echo "Installing the locked packages into $(VENV) (once; a few minutes). Details: $(LOGS)/setup.log"
+	@touch $(BUSY) && mkdir -p $(LOGS)
+	@{ $(BIN)/python -m pip install --disable-pip-version-check $(UV) && \
+	  $(INSTALL) --compile-bytecode --require-hashes --build-constraints $(firstword $(LOCKS)) $(LOCKS:%=--requirement %) && \
+	  $(INSTALL) --no-build-isolation --editable .; } >$(LOGS)/setup.log 2>&1 || $(call failed,The installation,setup.log)
 	@rm $(BUSY) && touch $@
 
 demo: $(READY)  ## Train adapters for two example people on the CPU.
-	@echo "Training adapters for two example people ..."
-	@$(BIN)/python -m ray_jobs.customize --recipe face-world --identities examples/demo.jsonl --out $(RUN)
+	@echo "Training adapters for two example people (several minutes). Ray's messages: $(LOGS)/demo.log"
+	@mkdir -p $(LOGS)
+	@$(BIN)/python -m ray_jobs.customize --recipe face-world --identities examples/demo.jsonl --out $(RUN) \
+	  2>$(LOGS)/demo.log || $(call failed,The demo,demo.log)
+	@echo "Next, open $(RUN)/report.html, and generate videos with: make serve$(if $(filter-out runs/demo,$(RUN)), RUN=$(RUN))"
 
 serve: $(READY)  ## Serve the demo's adapters at http://127.0.0.1:8000.
 	@$(BIN)/python -m serve.local adapters=$(RUN)
@@ -102,5 +108,5 @@ lab-full: $(READY)  ## Run the whole study (hours): tuning on four people, resul
 world: $(READY)  ## Train the face world's models from scratch (hours on a CPU).
 	@$(BIN)/python -m magicid.world.build
 
-clean:  ## Remove .venv and runs/.
-	rm -rf $(VENV) runs
+clean:  ## Remove .venv, runs/ and the logs.
+	rm -rf $(VENV) runs $(LOGS)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Mapping
 from types import TracebackType
 
 from rich.console import Console
@@ -18,7 +19,23 @@ from rich.progress import (
 )
 from rich.text import Text
 
+from magicid.operations.status import duration
+from magicid.rewards.selection import DYNAMIC_PAIR, STATIC_PAIR, STILL_PAIR
+
 LINE_EVERY_S = 10.0
+# The other training metrics need the report's explanations, so only the report and the training loggers show them.
+_METRIC_FORMATS = {"loss": "loss {:.3g}", "accuracy": "{:.0%} of pairs ranked correctly", "likeness": "likeness {:.2f}"}
+_PAIR_NAMES = {STATIC_PAIR: "static", DYNAMIC_PAIR: "dynamic", STILL_PAIR: "still-copy"}
+
+
+def describe_metrics(metrics: Mapping[str, float]) -> str:
+    """Format a training step's metrics for a progress line, such as "loss 0.16, likeness 0.52"."""
+    return ", ".join(text.format(metrics[name]) for name, text in _METRIC_FORMATS.items() if name in metrics)
+
+
+def describe_pairs(counts: Mapping[str, int]) -> str:
+    """Format the number of preference pairs of each kind, such as "4 static, 31 dynamic"."""
+    return ", ".join(f"{count} {_PAIR_NAMES[kind]}" for kind, count in counts.items())
 
 
 class Display:
@@ -70,5 +87,5 @@ class Display:
             return
         self._last_printed[name] = float("inf") if done >= total else now
         left = self._progress.tasks[list(self._bars).index(name)].time_remaining
-        tail = f", about {left:.0f} s left" if left and done < total else ""
+        tail = f", about {duration(left)} left" if left and done < total else ""
         self.say(f"{name}: {done} of {total}{tail}{'  ' + note if note else ''}")

@@ -1,4 +1,4 @@
-"""The display prints user-supplied text verbatim."""
+"""The display prints user-supplied text verbatim, and no symbols of the paper."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import io
 
 from rich.console import Console
 
-from ray_jobs.monitoring.progress import Display
+from ray_jobs.monitoring.progress import Display, describe_metrics, describe_pairs
 
 
 def test_markup_in_names_and_reasons_is_only_text() -> None:
@@ -28,3 +28,10 @@ def test_a_terminal_shows_bars() -> None:
         display.show("hpo [/b]", 1, 2, "[note]")
     assert "hpo [/b]" in output.getvalue()
     assert "1/2" in output.getvalue()
+
+
+def test_progress_is_described_in_words() -> None:
+    metrics = {"loss": 0.6931, "accuracy": 0.75, "gradient_factor": 0.001, "likeness": 0.518}
+    assert describe_metrics(metrics) == "loss 0.693, 75% of pairs ranked correctly, likeness 0.52"
+    assert describe_metrics({}) == ""
+    assert describe_pairs({"P_id": 4, "P_dy": 31, "P_still": 2}) == "4 static, 31 dynamic, 2 still-copy"
