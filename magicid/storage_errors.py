@@ -113,6 +113,8 @@ def transient(error: BaseException) -> bool:
             return False
         if isinstance(cause, ConnectionError | TimeoutError) or types & _TRANSIENT_TYPES:
             return True
+        if isinstance(cause, OSError) and cause.errno == errno.ESTALE:  # NFS; the next lookup gets a new handle
+            return True
         name, status = _response_code(cause)
         if name in _TRANSIENT_CODES or status in _TRANSIENT_STATUS:
             return True

@@ -22,6 +22,7 @@ class FaultProxy:
     def __init__(self, target: str) -> None:
         self.decide: Decide = lambda method, path: None
         self.seen: list[tuple[str, str]] = []
+        self.last_headers = http.client.HTTPMessage()
         host, port = target.removeprefix("http://").split(":")
         proxy = self
 
@@ -34,6 +35,7 @@ class FaultProxy:
                 if self.headers.get("Transfer-Encoding") == "chunked":
                     body = b"".join(iter(self._chunk, b""))
                 proxy.seen.append((self.command, self.path))
+                proxy.last_headers = self.headers
                 fault = proxy.decide(self.command, self.path)
                 if fault == RESET:
                     return self._reset()

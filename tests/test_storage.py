@@ -69,9 +69,12 @@ def test_an_unreadable_folder_is_an_error_and_not_empty(tmp_path: Path, monkeypa
         return scan(path)
 
     monkeypatch.setattr(os, "scandir", scandir)
-    with pytest.raises(StorageError, match=r"cannot list .*Permission denied"):
-        storage.list_relative(tmp_path)
-    assert list(storage.fingerprints(tmp_path)) == ["bo/two"], "one person's folder hides no other"
+    for listing in (storage.list_relative, storage.fingerprints):
+        for folder in (tmp_path, tmp_path / "ada"):
+            with pytest.raises(StorageError, match=r"cannot list .*Permission denied"):
+                listing(folder)
+    with pytest.raises(StorageError, match="cannot list"):
+        storage.remove_partials(tmp_path / "ada" / "one")
 
 
 def test_a_failed_write_leaves_the_old_file_and_no_debris(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -209,7 +212,7 @@ class Refusing(fsspec.AbstractFileSystem):
     def _refuse(self, *_: Any, **__: Any) -> Any:
         raise PermissionError("403, url='https://u:p@b.example/x?X-Amz-Signature=5ec2e7'")
 
-    exists = find = rm = cat_file = pipe_file = size = _refuse
+    info = find = rm = cat_file = pipe_file = size = _refuse
 
 
 @pytest.mark.parametrize("call", EVERY_CALL)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import subprocess
@@ -14,8 +15,10 @@ from pathlib import Path
 
 import pytest
 
-from magicid import storage
+from magicid import recipe, storage
 from magicid.errors import StorageError
+from magicid.operations.check import check
+from magicid.runs.directory import Run
 from tests.fault_proxy import LOSE, RESET, Fault, FaultProxy, fault_proxy
 from tests.object_store import BUCKET, forgotten, s3_server
 
@@ -137,6 +140,65 @@ def test_a_create_whose_response_was_lost_still_succeeds(proxy: FaultProxy) -> N
     assert storage.create_bytes(f"{URL}/lease/1", b"me") is False  # identical content, but another call
     proxy.first(1, refusal(409, "ConditionalRequestConflict"), "PUT")
     assert storage.create_bytes(f"{URL}/lease/2", b"me") is True
+
+
+@pytest.mark.usefixtures("proxy")
+def test_a_bucket_policy_that_denies_deletion_is_reported() -> None:
+    fs, _ = storage.open_fs(URL)
+    fs.mkdir("protected")
+    photos = [f"s3://protected/run/ada/{number}.png" for number in range(3)]
+    for photo in photos:
+        storage.write_bytes(photo, b"x")
+    rules = [
+        {"Effect": effect, "Principal": "*", "Action": action, "Resource": "arn:aws:s3:::protected/*"}
+        for effect, action in (("Deny", "s3:DeleteObject"), ("Allow", "s3:PutObject"), ("Allow", "s3:GetObject"))
+    ]
+    fs.call_s3(
+        "put_bucket_policy", Bucket="protected", Policy=json.dumps({"Version": "2012-10-17", "Statement": rules})
+    )
+    for location in ("s3://protected/run/ada", photos[0]):
+        with pytest.raises(StorageError, match=r"cannot remove .*let these credentials list, read, write and delete"):
+            storage.remove(location)
+    assert storage.list_files("s3://protected/run") == photos
+    (finding,) = [each for each in check(recipe.load("face-world"), "s3://protected/run") if each.subject == "storage"]
+    assert finding.level == "error"
+    assert "accepts files, but they cannot be deleted" in finding.problem
+
+
+def test_a_deletion_that_is_confirmed_but_not_carried_out_is_reported(proxy: FaultProxy) -> None:
+    for name in "ab":
+        storage.write_bytes(f"{URL}/kept/{name}", b"x")
+    proxy.first(1000, (204, ""), "DELETE", "kept/b")
+    with pytest.raises(StorageError, match="still lists 1 of 2 files"):
+        storage.remove(f"{URL}/kept")
+
+
+def test_a_run_starts_on_a_store_that_requires_content_md5_for_bulk_deletions(proxy: FaultProxy) -> None:
+    proxy.first(1000, refusal(400, "MissingContentMD5"), "POST", "delete")
+    Run(f"{URL}/md5").open(recipe.load("face-world"), "b" * 64)
+    assert storage.list_relative(f"{URL}/md5") == ["recipe.toml", "run.json"]
+    storage.remove(f"{URL}/md5")
+    assert storage.list_relative(f"{URL}/md5") == []
+
+
+@pytest.mark.parametrize("listing", [storage.list_files, storage.list_folder, storage.fingerprints, storage.remove])
+@pytest.mark.parametrize("fault", [refusal(403, "AccessDenied"), refusal(404, "NoSuchBucket")])
+def test_a_failed_listing_is_not_empty(proxy: FaultProxy, listing, fault: Fault) -> None:
+    proxy.first(1000, fault, "GET", "list-type")
+    with pytest.raises(StorageError, match=r"because of (AccessDenied|NoSuchBucket)"):
+        listing(f"{URL}/queue")
+
+
+def test_renewed_credentials_are_used(proxy: FaultProxy, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(tmp_path / "credentials"))
+    for token in ("first", "second"):
+        keys = f"aws_access_key_id=test\naws_secret_access_key=test\naws_session_token={token}"
+        (tmp_path / "credentials").write_text(f"[default]\n{keys}\n")
+        storage.write_bytes(f"{URL}/renewed", b"x")
+        assert proxy.last_headers["X-Amz-Security-Token"] == token
+    assert storage.open_fs(URL)[0] is storage.open_fs(URL)[0], "an unchanged file costs no new client"
 
 
 def uploads(prefix: str) -> list[str]:

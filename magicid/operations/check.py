@@ -304,7 +304,7 @@ def _prompts(recipe: Recipe) -> Iterator[Finding]:
 
 
 def _storage(out: str) -> Iterator[Finding]:
-    """Check that the run directory is writable, and warn if it is on a local disk that is almost full.
+    """Check that the run directory allows writing and deleting, and warn if it is on an almost full local disk.
 
     The storage must also support exclusive file creation, which the driver uses to lock the run.
     """

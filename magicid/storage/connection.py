@@ -13,10 +13,13 @@ import tenacity
 
 from magicid import extras, storage_errors
 from magicid.errors import StorageError
+from magicid.storage.credentials import forget_client_if_credentials_changed
 from magicid.storage.locations import public_name, public_text
 
+S3 = frozenset({"s3", "s3a"})
 _EXTRAS = {"s3": "s3", "s3a": "s3", "gs": "gcs", "gcs": "gcs"}  # protocol -> the extra that installs it
-_MAX_ATTEMPTS, _MAX_RETRY_S = 5, 60
+_MAX_ATTEMPTS = 5
+_MAX_RETRY_S = 60
 _PAUSE_S = 0.5  # the first pause; each further one is twice as long
 _log = logging.getLogger("magicid.storage")
 
@@ -86,6 +89,8 @@ def open_fs(location: str | Path) -> tuple[fsspec.AbstractFileSystem, str]:
     protocol = str(location).split("://")[0].split("::")[-1]
     try:
         with wrap_storage_errors("open", location, "check the location and the credentials of its storage"):
+            if protocol in S3:
+                forget_client_if_credentials_changed()
             # A cached listing would hide other processes' writes.
             return fsspec.core.url_to_fs(str(location), use_listings_cache=False)
     except StorageError as error:
@@ -96,6 +101,11 @@ def open_fs(location: str | Path) -> tuple[fsspec.AbstractFileSystem, str]:
         if isinstance(error.__cause__, ValueError):
             raise StorageError(error.problem, "use a path, or a URL fsspec knows such as s3:// or gs://") from error
         raise
+
+
+def protocols_of(fs: fsspec.AbstractFileSystem) -> tuple[str, ...]:
+    """Return the URL schemes of a file system, such as `("s3", "s3a")`."""
+    return (fs.protocol,) if isinstance(fs.protocol, str) else tuple(fs.protocol)
 
 
 def is_missing(error: StorageError) -> bool:

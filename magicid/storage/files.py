@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import fnmatch
 import glob
 import os
 import posixpath
@@ -16,15 +17,18 @@ from fsspec.implementations.local import LocalFileSystem
 
 from magicid import storage_errors
 from magicid.errors import StorageError
-from magicid.storage.connection import call_with_retries, open_fs
+from magicid.storage.connection import call_with_retries, open_fs, protocols_of
 from magicid.storage.hashes import sha256_bytes
+from magicid.storage.listing import is_present, list_folder
 from magicid.storage.locations import join, public_name
+from magicid.storage.removal import remove_and_confirm
 
 _PROBE = ".magicid-write-probe"
 # Object stores have no folders. Creating one would need the permission to create buckets.
 _OBJECT_STORES = frozenset({"s3", "s3a", "gs", "gcs", "abfs", "abfss", "az", "oci", "oss", "r2"})
 _READ_ACTION = "check that the path exists and is readable"
 _WRITE_ACTION = "check free space and write permission, or choose another --out"
+_REMOVE_ACTION = "check the permission to delete there and any retention rule, or remove it by hand"
 # The fields, besides the size, by which file systems identify a version of a file.
 _VERSION_FIELDS = ("ETag", "etag", "mtime", "blob_id", "modify", "modificationTime", "created")
 _WRITER = "magicid-writer"  # the metadata key that identifies the `create_bytes` call that wrote an object
@@ -35,7 +39,7 @@ _METADATA = {"s3": "Metadata", "s3a": "Metadata", "gs": "metadata", "gcs": "meta
 def exists(location: str | Path) -> bool:
     """Return whether a file or folder exists. Raises StorageError if the storage cannot be queried."""
     fs, path = open_fs(location)
-    return call_with_retries("look for", location, _READ_ACTION, lambda: bool(fs.exists(path)))
+    return call_with_retries("look for", location, _READ_ACTION, lambda: is_present(fs, path))
 
 
 def file_size(location: str | Path) -> int:
@@ -91,10 +95,10 @@ def create_bytes(location: str | Path, data: bytes) -> bool:
     fs, path = open_fs(location)
     if isinstance(fs, LocalFileSystem):
         return call_with_retries("write", location, _WRITE_ACTION, lambda: _create_local(path, data))
-    keyword = next((_METADATA[name] for name in _protocols(fs) if name in _METADATA), None)
+    keyword = next((_METADATA[name] for name in protocols_of(fs) if name in _METADATA), None)
     if keyword is None:
         raise StorageError(
-            f"cannot write {public_name(location)}: {_protocols(fs)[0]} is not known to create files exclusively",
+            f"cannot write {public_name(location)}: {protocols_of(fs)[0]} is not known to create files exclusively",
             "use a local or shared disk, S3 or GCS",
         )
     writer = uuid.uuid4().hex
@@ -136,44 +140,39 @@ def download(location: str | Path, file: Path) -> None:
 
 
 def remove(location: str | Path) -> None:
-    """Remove a file, or a folder with its contents. A missing one is ignored.
+    """Remove a file, or a folder with its contents, and confirm that the files are gone. A missing one is ignored.
 
-    Raises StorageError when it cannot be removed.
+    A file that another process writes during the call may remain.
+
+    Raises:
+        StorageError: the storage cannot be listed, refuses the removal, or still holds a file afterwards.
     """
     fs, path = open_fs(location)
-
-    def remove_once() -> None:
-        for attempts_left in reversed(range(10)):
-            if not fs.exists(path):
-                return
-            try:
-                # fsspec has no type annotations.
-                return fs.rm(path, recursive=True)  # type: ignore[no-any-return]
-            except FileNotFoundError:  # another process removes it too, file by file
-                if not attempts_left:
-                    raise
-
-    call_with_retries("remove", location, "check the write permission, or remove it by hand", remove_once)
+    call_with_retries("remove", location, _REMOVE_ACTION, lambda: remove_and_confirm(fs, path))
 
 
 def remove_partials(location: str | Path) -> None:
     """Remove the temporary files that interrupted writes of a local file have left in its folder.
 
-    The file itself is not removed. Raises StorageError if a temporary file cannot be removed.
+    The file itself is not removed. Raises StorageError if the temporary files cannot be listed or removed.
     """
     fs, path = open_fs(location)
     if not isinstance(fs, LocalFileSystem):
         return
-    pattern = os.path.join(glob.escape(os.path.dirname(path)), f".{glob.escape(os.path.basename(path))}.*.partial")
-    for leftover in glob.glob(pattern):
-        remove(leftover)
+    folder, name = os.path.split(path)
+    for leftover in fnmatch.filter(list_folder(folder)[0], f".{glob.escape(name)}.*.partial"):
+        remove(join(folder, leftover))
 
 
 def check_writable(location: str | Path) -> None:
-    """Write and remove a small probe file. Raises StorageError if the location is not writable."""
+    """Write and remove a small probe file. Raises StorageError if the location denies either."""
     probe = join(location, f"{_PROBE}-{uuid.uuid4().hex[:8]}")
     write_bytes(probe, b"probe")
-    remove(probe)
+    try:
+        remove(probe)
+    except StorageError as error:
+        problem = f"{public_name(location)} accepts files, but they cannot be deleted: {error.problem}"
+        raise StorageError(problem, error.action) from error
 
 
 def check_creates_once(location: str | Path) -> None:
@@ -194,12 +193,8 @@ def check_creates_once(location: str | Path) -> None:
         )
 
 
-def _protocols(fs: fsspec.AbstractFileSystem) -> tuple[str, ...]:
-    return (fs.protocol,) if isinstance(fs.protocol, str) else tuple(fs.protocol)
-
-
 def _make_folder(fs: fsspec.AbstractFileSystem, path: str) -> None:
-    if _OBJECT_STORES.isdisjoint(_protocols(fs)):
+    if _OBJECT_STORES.isdisjoint(protocols_of(fs)):
         fs.makedirs(posixpath.dirname(path), exist_ok=True)
 
 
@@ -212,7 +207,7 @@ def _naming_missing_bucket(fs: fsspec.AbstractFileSystem, path: str) -> Iterator
     try:
         yield
     except FileNotFoundError as error:
-        if _OBJECT_STORES.isdisjoint(_protocols(fs)):
+        if _OBJECT_STORES.isdisjoint(protocols_of(fs)):
             raise
         raise storage_errors.NoSuchBucket(f"there is no bucket {path.split('/')[0]}") from error
 

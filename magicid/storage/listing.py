@@ -1,19 +1,24 @@
-"""Lists the files in a folder."""
+"""Lists the files in a folder. Only a folder that does not exist counts as empty; every other failure is an error."""
 
 from __future__ import annotations
 
+import errno
 import itertools
 import os
+import stat
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+import fsspec
 from fsspec.implementations.local import LocalFileSystem
 
+from magicid import storage_errors
 from magicid.storage.connection import call_with_retries, open_fs, wrap_storage_errors
 from magicid.storage.locations import join
 
 _LIST_ACTION = "check that the folder is readable"
+_MISSING = (FileNotFoundError, NotADirectoryError)
 
 
 def list_files(location: str | Path, suffix: str = "") -> list[str]:
@@ -52,10 +57,11 @@ def fingerprints(location: str | Path) -> dict[str, str]:
     Returns {} if the folder does not exist.
 
     Raises:
-        StorageError: the folder cannot be listed. The call is not retried, because an HTTP request is waiting for it.
+        StorageError: the folder, or anything in it, cannot be listed. The call is not retried, because an HTTP request
+            may be waiting for it.
     """
     with wrap_storage_errors("list", location, _LIST_ACTION):
-        return {name: str(entry) for name, entry in _file_details(location, OSError).items()}
+        return {name: str(entry) for name, entry in _file_details(location).items()}
 
 
 def list_folder(location: str | Path) -> tuple[list[str], list[str]]:
@@ -75,7 +81,8 @@ def list_folder(location: str | Path) -> tuple[list[str], list[str]]:
                 children = [
                     (entry["name"].rstrip("/"), entry["type"] == "directory") for entry in fs.ls(path, detail=True)
                 ]
-        except (FileNotFoundError, NotADirectoryError):
+        except _MISSING as error:
+            _raise_if_bucket_is_missing(error)
             return [], []
         for name, is_folder in children:
             if name != path.rstrip("/"):  # object stores may list the folder itself
@@ -90,38 +97,72 @@ def list_names(location: str | Path) -> list[str]:
     return sorted(itertools.chain(*list_folder(location)))
 
 
-def _file_details(location: str | Path, *skipped_errors: type[OSError]) -> dict[str, dict[str, Any]]:
-    """Return the file system's details of every file below a folder, by relative path.
+def is_present(fs: fsspec.AbstractFileSystem, path: str, *, follow_symlinks: bool = True) -> bool:
+    """Return whether a file or folder exists. Unlike fsspec's `exists`, this raises the error of a failed lookup."""
+    try:
+        if isinstance(fs, LocalFileSystem):
+            os.stat(path, follow_symlinks=follow_symlinks)
+        else:
+            fs.info(path)
+    except _MISSING:
+        return False
+    except OSError as error:
+        if error.errno != errno.ENAMETOOLONG:  # No file can have such a name.
+            raise
+        return False
+    return True
 
-    Args:
-        skipped_errors: on a local disk, a file or folder that raises one of these is left out.
-    """
+
+def find_remote(fs: fsspec.AbstractFileSystem, path: str) -> dict[str, dict[str, Any]]:
+    """Return the details of a remote file, or of every file below a remote folder, by full path."""
+    try:
+        if fs.async_impl or type(fs).find is not fsspec.AbstractFileSystem.find:
+            return dict(fs.find(path, detail=True))
+        entries = fs.ls(path, detail=True)  # fsspec's default `find` leaves out the folders that it fails to list
+    except _MISSING as error:
+        _raise_if_bucket_is_missing(error)
+        return {}
+    files = {}
+    for entry in entries:
+        if entry["type"] != "directory":
+            files[entry["name"]] = entry
+        elif entry["name"].rstrip("/") != path.rstrip("/"):
+            files |= find_remote(fs, entry["name"])
+    return files
+
+
+def _raise_if_bucket_is_missing(error: OSError) -> None:
+    """Raise the error again if it names a missing bucket. That means a wrong name or server, not an empty folder."""
+    if storage_errors.code(error) == "NoSuchBucket":
+        raise error
+
+
+def _file_details(location: str | Path) -> dict[str, dict[str, Any]]:
+    """Return the file system's details of every file below a folder, by relative path."""
     fs, path = open_fs(location)
     if isinstance(fs, LocalFileSystem):  # fsspec's listing takes five times as long
-        return _local_file_details(path, FileNotFoundError, NotADirectoryError, *skipped_errors)
-    try:
-        files = fs.find(path, detail=True)
-    except FileNotFoundError:
-        return {}
-    return {name[len(path.rstrip("/")) + 1 :]: entry for name, entry in files.items()}
+        return _local_file_details(path)
+    return {name[len(path.rstrip("/")) + 1 :]: entry for name, entry in find_remote(fs, path).items()}
 
 
-def _local_file_details(top: str, *skipped_errors: type[OSError]) -> dict[str, dict[str, Any]]:
+def _local_file_details(top: str) -> dict[str, dict[str, Any]]:
     """List a local folder recursively. Symbolic links are followed, unless they lead back to a parent folder."""
 
     def details(status: os.stat_result) -> dict[str, Any]:
         return {"size": status.st_size, "changed": status.st_mtime_ns, "inode": status.st_ino}
 
-    if os.path.isfile(top):
-        return {"": details(os.stat(top))}
-    files, folders = {}, [(top, "", tuple[str, ...]())]
+    with suppress(*_MISSING):
+        if stat.S_ISREG((status := os.stat(top)).st_mode):
+            return {"": details(status)}
+    files = {}
+    folders = [(top, "", tuple[str, ...]())]
     while folders:
         path, prefix, parents = folders.pop()
-        with suppress(*skipped_errors), os.scandir(path) as entries:
+        with suppress(*_MISSING), os.scandir(path) as entries:
             parents = (*parents, path)
             for entry in entries:
                 if not entry.is_dir():
-                    with suppress(*skipped_errors):  # removed in the meantime, or a broken link
+                    with suppress(*_MISSING):  # removed in the meantime, or a broken link
                         files[prefix + entry.name] = details(entry.stat())
                 elif not (entry.is_symlink() and any(os.path.samefile(entry, folder) for folder in parents)):
                     folders.append((entry.path, f"{prefix}{entry.name}/", parents))
