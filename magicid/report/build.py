@@ -17,7 +17,7 @@ from magicid.report.media import Media, Video
 from magicid.report.reading import STAGES, Contents, IdentityData, read
 from magicid.report.scale import Scale, ends
 from magicid.rewards.frames import evenly_spaced
-from magicid.runs.directory import Run, clip_uri
+from magicid.runs.directory import Run
 from magicid.schema import BASE_CLIP, STATIC_CLIP, STILL_CLIP, TRAINED_CLIP, MetricRow, Pair, Rejected
 
 ROWS_SHOWN = 6  # The maximum number of held-out prompts, and of pairs, shown per identity.
@@ -138,6 +138,7 @@ def build_report(run: Run, limit: int = 50) -> str:
         planes=plane.planes([line for line in lines if line.identity_id == chart_identity]),
         planes_of=chart_identity,
         metrics={name: Scale.over(values or [0.0], 0, 120, margin=0.04) for name, values in axes.items()},
+        column_groups=comparison.column_groups(metrics),
         stage_names={"sft": "SFT", "hpo": "HPO"},
         pairs=sum(len(person.pairs or []) for person in contents.people),
         adapters=sum(len(person.manifests) for person in contents.people),
@@ -172,8 +173,8 @@ def _person_view(person: IdentityData, index: int, contents: Contents, media: Me
         preferences={
             pair.pair_id: (
                 pair,
-                _side(pair.loser_id, pair.loser_kind, pair.loser_rewards, media),
-                _side(pair.winner_id, pair.winner_kind, pair.winner_rewards, media),
+                _side(pair.loser_latents_uri, pair.loser_kind, pair.loser_rewards, media),
+                _side(pair.winner_latents_uri, pair.winner_kind, pair.winner_rewards, media),
             )
             for pair in pareto.shown(pairs, rows_shown)
         },
@@ -217,11 +218,11 @@ def _shot(method: str, row: MetricRow | None, media: Media) -> Shot:
     return Shot(method, media.video(row.video_uri), caption or row.error or "not measured")
 
 
-def _side(clip_id: str, kind: str, rewards: list[float | None], media: Media) -> Side:
-    if kind not in (STATIC_CLIP, STILL_CLIP):
-        return Side(kind, rewards, media.video(clip_uri(clip_id, ".mp4")))
+def _side(latents_uri: str, kind: str, rewards: list[float | None], media: Media) -> Side:
     # The clip `ID-still` repeats the first frame of the clip `ID`. Older runs store it as a separate file.
-    uri = clip_uri(clip_id.removesuffix("-still"), ".mp4")
+    uri = latents_uri.removesuffix(".safetensors").removesuffix("-still") + ".mp4"
+    if kind not in (STATIC_CLIP, STILL_CLIP):
+        return Side(kind, rewards, media.video(uri))
     return Side(kind, rewards, "the clip cannot be read", media.still(uri))
 
 

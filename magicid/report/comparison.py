@@ -31,6 +31,8 @@ FAST_METHODS = {method + FAST_SUFFIX: method for method in ("hpo", "sft")}  # Th
 AGAINST = {"hpo": "sft", "sft": "base", **FAST_METHODS}  # Maps each method to its baseline.
 BASELINE_NAMES = {"hpo": "SFT", "sft": "base", **dict.fromkeys(FAST_METHODS, "standard")}
 _ALWAYS_IN_HEADLINE = ("face_sim", "dynamic_magnitude")  # Other metrics appear only if they changed significantly.
+_METHOD_PHRASES = {"base": "the base model", "sft": "SFT", "hpo": "HPO"}
+_MAX_NAMED_FALLS = 3  # The headline names this many identities whose prompt score fell, and counts the others.
 
 Differences = dict[tuple[str, str, str], Interval]
 """Maps (identity, method, metric) to a paired difference: the method minus its baseline in `AGAINST`."""
@@ -97,6 +99,13 @@ def shown(table: Sequence[Line]) -> list[str]:
     return [metric for metric in REPORTED if metric in available]
 
 
+def column_groups(metrics: Sequence[str]) -> list[list[str]]:
+    """Split metrics into the columns of several tables, each narrow enough for a phone. The main table comes first."""
+    main = [metric for metric in metrics if metric in JUDGED]
+    further = [metric for metric in metrics if metric not in JUDGED]
+    return [main, *(further[start : start + len(JUDGED)] for start in range(0, len(further), len(JUDGED)))]
+
+
 def whole(rows: Sequence[MetricRow]) -> list[MetricRow]:
     """Return the rows of the identities that were evaluated with all three methods: base model, SFT and HPO.
 
@@ -126,14 +135,20 @@ def verdict(found: Differences, rows: Sequence[MetricRow] = ()) -> tuple[str, li
 
     Returns:
         The headline, and one sentence per metric. Each sentence says for how many identities the metric rose or fell.
+        The headline also mentions each clear fall in prompt score, from SFT or from the base model.
     """
     people = sorted({name for name, method, _ in found if method == "hpo" and name != EVERYBODY})
     if not people:
         return "HPO cannot be compared with SFT, because no identity has evaluation results for both.", []
     if any(key[:2] == (EVERYBODY, "hpo") for key in found):
-        headline = _headline(found, EVERYBODY, whole(rows))
+        headlines = {EVERYBODY: _headline(found, EVERYBODY, whole(rows))}
     else:
-        headline = " ".join(_headline(found, name, [row for row in rows if row.identity_id == name]) for name in people)
+        headlines = {name: _headline(found, name, [row for row in rows if row.identity_id == name]) for name in people}
+    reported = {name for name in headlines if sign(found.get((name, "hpo", "prompt_score"))) < 0}
+    if EVERYBODY in reported:
+        reported |= {row.identity_id for row in whole(rows)}
+    falls = _prompt_score_falls([row for row in rows if row.identity_id not in reported])
+    headline = " ".join([*headlines.values(), *falls])
     sentences = [
         _count_identities(
             metric, [found[name, "hpo", metric] for name in people], found.get((EVERYBODY, "hpo", metric))
@@ -168,7 +183,7 @@ def _headline(found: Differences, name: str, rows: Sequence[MetricRow], method: 
     """
     changes = {metric: change for metric in JUDGED if (change := found.get((name, method, metric)))}
     clauses = [
-        _describe_change(metric, change, _paired_baseline_mean(rows, method, metric))
+        _describe_change(metric, change, _paired_baseline_mean(rows, method, metric, AGAINST[method]))
         for metric, change in changes.items()
         if metric in _ALWAYS_IN_HEADLINE or sign(change)
     ]
@@ -180,10 +195,34 @@ def _headline(found: Differences, name: str, rows: Sequence[MetricRow], method: 
     return headline
 
 
-def _paired_baseline_mean(rows: Sequence[MetricRow], method: str, metric: str) -> float | None:
+def _prompt_score_falls(rows: Sequence[MetricRow]) -> list[str]:
+    """Return sentences about the identities whose last training stage has a clearly lower prompt score than before.
+
+    The pooled change from SFT to HPO hides a fall of a single identity, and a fall that began with SFT. The last stage
+    is therefore compared with each earlier method, starting with the nearest. The largest falls come first.
+    """
+    falls = []
+    for (name,), own_rows in results.grouped(rows, ["identity_id"]).items():
+        by_stage = results.grouped(own_rows, ["method"])
+        stages = [method for method in METHODS if (method,) in by_stage]
+        for baseline in reversed(stages[:-1]):
+            change = results.compare(by_stage[stages[-1],], by_stage[baseline,], "prompt_score")
+            if change and sign(change) < 0:
+                before = _paired_baseline_mean(own_rows, stages[-1], "prompt_score", baseline)
+                clause = _describe_change("prompt_score", change, before)
+                span = f"between {_METHOD_PHRASES[baseline]} and {_METHOD_PHRASES[stages[-1]]}"
+                falls.append((change.mean, f"For {name}, {clause} {span}."))
+                break
+    sentences = [sentence for _, sentence in sorted(falls)[:_MAX_NAMED_FALLS]]
+    if others := len(falls) - len(sentences):
+        sentences.append(f"It also fell for {others} more {'identity' if others == 1 else 'identities'}.")
+    return sentences
+
+
+def _paired_baseline_mean(rows: Sequence[MetricRow], method: str, metric: str, baseline: str) -> float | None:
     """Return a metric's mean over the baseline's clips that have a matching clip of `method`, or None without any."""
-    own, baseline = ([row for row in rows if row.method == name] for name in (method, AGAINST[method]))
-    estimate = results.compare(own, baseline, metric, lambda means: means[..., 1])
+    own, other = ([row for row in rows if row.method == name] for name in (method, baseline))
+    estimate = results.compare(own, other, metric, lambda means: means[..., 1])
     return estimate.mean if estimate else None
 
 

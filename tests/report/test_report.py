@@ -25,6 +25,7 @@ from magicid.runs.directory import Run, candidates_uri, identity_uri
 from magicid.schema import Candidate, Identity, MetricRow, Pair, Rejected, RewardRow
 from tests.report.fake_run import fill
 from tests.report.pictures import browser
+from tests.report.test_fast_mode import evaluate_fast_mode
 
 HOSTILE = '<script>alert("x")</script><img src=https://evil.example/x onerror=alert(1)>\'"&'
 
@@ -149,6 +150,29 @@ def test_a_browser_plays_the_pairs_and_highlights_the_hovered_pair(page: str, tm
             pair.get_attribute("data-w"), pair.get_attribute("data-l")
         }  # fmt: skip
         assert problems == []
+
+
+@pytest.mark.slow
+@pytest.mark.process_timing
+def test_every_metric_fits_the_screen_and_the_main_table_has_the_prompt_score(tmp_path: Path) -> None:
+    run = fill(str(tmp_path), ("ada", "a-very-long-name-" * 3), takes=2, pairs=False)
+    evaluate_fast_mode(run)
+    row = run.read_parts("evaluation/ada", MetricRow)[0]
+    run.append("evaluation/ada", [dataclasses.replace(row, seed=1, **dict.fromkeys(REPORTED, 0.5))], MetricRow)
+    with browser() as chromium:
+        if chromium is None:
+            pytest.skip("no browser here")
+        tab = chromium.new_page(reduced_motion="reduce")
+        tab.set_content(build_report(run))
+        assert "prompt score" in tab.locator(".estimates thead").first.inner_text()
+        tab.get_by_text("Further metrics").click()
+        assert tab.locator(".estimates thead th:nth-child(n + 4)").count() == len(REPORTED)
+        overflowing = """cells => cells.filter(cell =>
+            cell.scrollWidth > cell.clientWidth || cell.getBoundingClientRect().right > innerWidth
+        ).map(cell => cell.innerText)"""
+        for width in (1280, 930, 390):
+            tab.set_viewport_size({"width": width, "height": 800})
+            assert tab.locator(".estimates :is(th, td)").evaluate_all(overflowing) == [], width
 
 
 def test_the_curve_names_the_chosen_adapter(page: str) -> None:
@@ -342,6 +366,40 @@ def test_the_headline_uses_only_clips_that_both_methods_have() -> None:
     assert "face similarity rose from 0.30 to 0.40" in headline
     assert headline.endswith("; prompt score fell from 0.50 to 0.40.")
     assert _verdict(_rows("ada", "sft", [0.2]))[0].startswith("HPO cannot be compared with SFT")
+
+
+def _prompt_scores(**people: tuple[float, ...]) -> list[MetricRow]:
+    """Return rows with each person's prompt scores of the base model, SFT and HPO."""
+    return [
+        row
+        for name, scores in people.items()
+        for method, score in zip(comparison.METHODS, scores)
+        for row in _rows(name, method, [0.2, 0.4], prompt_score=score)
+    ]
+
+
+@pytest.mark.parametrize(
+    ("ada", "bo", "ending"),
+    [
+        ((0.97, 0.97, 0.67), (0.9, 0.8, 0.9), ". For ada, prompt score fell from 0.97 to 0.67 between SFT and HPO."),
+        (
+            (0.97, 0.67, 0.67),
+            (0.9, 0.9, 0.9),
+            ". For ada, prompt score fell from 0.97 to 0.67 between the base model and HPO.",
+        ),
+        ((0.9, 0.9, 0.9), (0.6, 0.2), ". For bo, prompt score fell from 0.60 to 0.20 between the base model and SFT."),
+        ((0.9, 0.9, 0.6), (0.9, 0.9, 0.8), "; prompt score fell from 0.90 to 0.70."),
+        ((0.9, 0.7, 0.9), (0.9, 0.9, 0.9), "."),
+    ],
+)
+def test_the_headline_mentions_each_clear_fall_in_prompt_score_once(ada, bo, ending) -> None:
+    assert _verdict(_prompt_scores(ada=ada, bo=bo))[0].endswith(f"motion showed no clear change (+0%){ending}")
+
+
+def test_the_headline_names_the_largest_falls_and_counts_the_others() -> None:
+    headline, _ = _verdict(_prompt_scores(**{f"p{k}": (0.9, 0.8 - k / 10, 0.8 - k / 10) for k in range(5)}))
+    assert re.findall(r"For (\w+),", headline) == ["p4", "p3", "p2"]
+    assert headline.endswith("It also fell for 2 more identities.")
 
 
 def test_the_headline_gives_no_percentage_without_a_baseline() -> None:
