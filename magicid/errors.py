@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 
 class MagicIDError(Exception):
     """The base class of magicid's errors.
@@ -9,7 +11,13 @@ class MagicIDError(Exception):
     Args:
         problem: what is wrong, naming the file, row or key.
         action: what the user can do next.
+
+    Attributes:
+        code: a stable name for the kind of problem, so that no caller has to parse the message. It is empty if the
+            class says enough.
     """
+
+    code = ""
 
     def __init__(self, problem: str, action: str) -> None:
         super().__init__(problem, action)
@@ -42,6 +50,20 @@ class PhotoError(IdentityError):
     def __init__(self, problem: str, action: str, code: str = "unusable_photo") -> None:
         super().__init__(problem, action)
         self.code = code
+
+
+class TooFewUsablePhotos(IdentityError):
+    """Too few of a person's photos passed the checks.
+
+    Args:
+        unusable: the locations of the photos that failed.
+    """
+
+    code = "photos_unusable"
+
+    def __init__(self, problem: str, action: str, unusable: Sequence[str] = ()) -> None:
+        super().__init__(problem, action)
+        self.unusable = list(unusable)
 
 
 class LeaseError(MagicIDError):

@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection
+
+_ENROLLED = re.compile(r"enrolled-[0-9a-f]{16}")
 
 
 def key(identity_id: str) -> str:
     """Return the id in lower case, for case-insensitive comparison."""
     return identity_id.lower()
+
+
+def is_enrolled(identity_id: str) -> bool:
+    """Return whether an id has the form that the endpoint generates. A run stores such an id only in lower case."""
+    return _ENROLLED.fullmatch(key(identity_id)) is not None
 
 
 def known_as(identity_id: str, known: Collection[str]) -> str:

@@ -338,6 +338,8 @@ def pushed_to(run: str, identity_id: str, version: str | None = None) -> list[st
 
 def spelled(run: str, identity_id: str) -> str:
     """Return an id with the capitalisation that the run uses, such as `ada` for `ADA`. Raises StorageError."""
+    if ids.is_enrolled(identity_id):
+        return ids.key(identity_id)
     return ids.known_as(identity_id, [*list_folders(run), *storage.list_names(join(run, "identities"))])
 
 

@@ -29,7 +29,7 @@ from magicid.errors import GenerationError, GpuMemoryError, MagicIDError, Storag
 from magicid.out_of_memory import explained
 from magicid.recipe import Recipe
 from magicid.runs.attempts import Attempts
-from magicid.runs.directory import Run, caption_uri, clip_uri, text_uri
+from magicid.runs.directory import CAPTION_SUFFIX, Run, clip_file, text_uri
 from magicid.schema import STATIC_CLIP, Clip
 
 _log = logging.getLogger(__name__)
@@ -197,7 +197,7 @@ class Generator:
         together with the photo.
         """
         if clip.kind == STATIC_CLIP:
-            return self._write_embeddings(caption_uri(clip.clip_id), clip.prompt)
+            return self._write_embeddings(clip_file(clip, CAPTION_SUFFIX), clip.prompt)
         if clip.prompt not in self._texts:
             settings_sha256 = text_settings_sha256(self.recipe, self.backbone.base_sha256)
             self._texts[clip.prompt] = self._write_embeddings(text_uri(clip.prompt, settings_sha256), clip.prompt)
@@ -211,7 +211,7 @@ class Generator:
 
 def files(clip: Clip) -> tuple[str, str]:
     """Return the paths of a clip's MP4 and latents, relative to the run directory."""
-    return clip_uri(clip.clip_id, ".mp4"), clip_uri(clip.clip_id, ".safetensors")
+    return clip_file(clip, ".mp4"), clip_file(clip, ".safetensors")
 
 
 def _arrays(text: TextEmbeddings) -> dict[str, np.ndarray]:

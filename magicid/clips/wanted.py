@@ -16,7 +16,7 @@ from magicid import schema, video_models
 from magicid.clips.prompts import for_class
 from magicid.recipe import FAST, STANDARD, Quality, Recipe
 from magicid.recipe.needed import needs_base, needs_still
-from magicid.runs.directory import STILL_SUFFIX, clip_uri
+from magicid.runs.directory import STILL_SUFFIX, clip_file
 from magicid.schema import Clip, Identity, Prompt
 from magicid.storage import sha256_json
 
@@ -54,7 +54,7 @@ def trained_clips(
         identity.identity_id, adapter, recipe.repository.seed,
     )  # fmt: skip
     if needs_still(recipe.selection):
-        clips = [replace(clip, still_uri=clip_uri(clip.clip_id, STILL_SUFFIX)) for clip in clips]
+        clips = [replace(clip, still_uri=clip_file(clip, STILL_SUFFIX)) for clip in clips]
     return clips
 
 

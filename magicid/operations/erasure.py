@@ -19,11 +19,11 @@ from contextlib import suppress
 
 from magicid import adapters, ids, storage
 from magicid.errors import AdapterError, IdentityError, StorageError
-from magicid.operations.erasure_tables import SharedTable, rewriting
+from magicid.operations.erasure_tables import SharedTable
 from magicid.operations.erasure_traces import AT_ONCE, list_folders, own_entries, traces_of
 from magicid.people import consent, same_photos
 from magicid.runs import layout, tombstones
-from magicid.runs.directory import SENT_LIST, Run, caption_uri, clip_uri, revision_uri
+from magicid.runs.directory import PERSONAL_CLIPS, SENT_LIST, Run, caption_uri, clip_uri, revision_uri
 from magicid.runs.layout import PERSONAL_FOLDERS as PERSONAL
 from magicid.runs.layout import Deletion, Match
 from magicid.runs.tombstones import tombstone
@@ -34,7 +34,7 @@ __all__ = [
 ]  # fmt: skip
 
 _ADAPTERS = "adapters"
-_DERIVED_FOLDERS = ("scored", "rewards", "pairs", *layout.EVALUATION_FOLDERS)
+_DERIVED_FOLDERS = (PERSONAL_CLIPS, "scored", "rewards", "pairs", *layout.EVALUATION_FOLDERS)
 # Where the files of a clip are, given its id. These folders are too large to list as a whole.
 _CLIP_PATHS = (lambda clip_id: clip_uri(clip_id, ""), caption_uri)
 _CLIP_FOLDERS = frozenset(path("0").partition("/")[0] for path in _CLIP_PATHS)
@@ -126,8 +126,7 @@ def erase_person(location: str, identity_id: str) -> list[str]:
         _remove(run, [name for name, _ in shared[Deletion.SUMMARY]]) if personal_files or entries or tables else []
     )
     removed += _remove(run, personal_files)
-    with rewriting:
-        removed += consent.forget(location, identity_id)
+    removed += consent.forget(location, identity_id)
     for table in sorted(tables, key=SharedTable.is_damaged):  # A damaged table raises, so it comes last.
         removed += table.remove_rows()
     return removed

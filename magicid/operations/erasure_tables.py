@@ -6,7 +6,6 @@ import io
 import json
 import os
 import posixpath
-import threading
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Any
@@ -18,10 +17,9 @@ from magicid import storage
 from magicid.errors import StorageError
 from magicid.runs import layout
 from magicid.runs.directory import Run
+from magicid.runs.lock import rewriting
 
 _VIDEO_SUFFIXES = (".mp4", ".mov", ".mkv", ".webm", ".avi")
-# An endpoint deletes people in parallel threads. Two rewrites of one file at once would restore each other's rows.
-rewriting = threading.Lock()
 
 
 @dataclass(frozen=True)
@@ -66,7 +64,7 @@ class SharedTable:
         Raises:
             StorageError: The file is damaged, or cannot be read or written.
         """
-        with rewriting:
+        with rewriting(self.run):
             content, kind = self._read(), self.declared.kind
             if content is None:
                 if self.declared.is_partial:

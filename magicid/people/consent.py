@@ -228,9 +228,7 @@ def forget(run: str, identity_id: str) -> list[str]:
     """
     changed = consent_log.remove_events(run, identity_id, _anonymize(run, identity_id, withdraws=False))
     changed += consent_log.anonymize_block_events(run, identity_id)
-    # Concurrent deletions rewrite the same shared files and can restore each other's rows. Each of them therefore
-    # removes the rows of all deleted people, and checks again after every write.
-    while rewritten := _remove_rows_of_deleted_people(run):
+    while rewritten := _remove_rows_of_deleted_people(run):  # More people may have been deleted meanwhile.
         changed += rewritten
     return list(dict.fromkeys(changed))
 

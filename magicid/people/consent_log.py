@@ -28,6 +28,8 @@ from typing import Any, TypeVar
 from magicid import ids, storage
 from magicid.errors import StorageError
 from magicid.people.lists.consent import GRANTED, UNCONFIRMED, WITHDRAWN, is_plain_withdrawal
+from magicid.runs.directory import Run
+from magicid.runs.lock import rewriting
 from magicid.runs.tombstones import tombstone
 
 FOLDER = "consent"
@@ -277,13 +279,17 @@ def remove_rows(run: str, is_removable: Callable[[str], bool]) -> list[str]:
     Raises:
         StorageError: The run cannot be read or written.
     """
-    files, changed = [*_files(run, FOLDER), *_files(run, FIRST_GRANTS)], []
-    for file, rows in zip(files, in_parallel(_rows, files)):
-        kept = [row for row in rows if not is_removable(row["identity_id"])]
-        if len(kept) < len(rows):
+    files = [*_files(run, FOLDER), *_files(run, FIRST_GRANTS)]
+    affected = [
+        file
+        for file, rows in zip(files, in_parallel(_rows, files))
+        if any(is_removable(row["identity_id"]) for row in rows)
+    ]
+    for file in affected:
+        with rewriting(Run(run)):
+            kept = [row for row in _rows(file) if not is_removable(row["identity_id"])]
             storage.write_bytes(file, "".join(json.dumps(row, sort_keys=True) + "\n" for row in kept).encode())
-            changed.append(_relative(run, file))
-    return changed
+    return [_relative(run, file) for file in affected]
 
 
 def in_parallel(function: Callable[[T], R], items: Iterable[T]) -> list[R]:

@@ -14,7 +14,6 @@ client can reuse its own name for a person after a deletion.
 from __future__ import annotations
 
 import json
-import re
 import secrets
 from collections.abc import Mapping
 from typing import Any
@@ -26,7 +25,6 @@ from magicid.runs.directory import Run
 from magicid.schema import Rejected
 
 QUEUE, UPLOADS = "queue", "uploads"
-_ID = re.compile(r"enrolled-[0-9a-f]{16}")
 
 
 def new_id() -> str:
@@ -36,7 +34,7 @@ def new_id() -> str:
 
 def is_enrolled(identity_id: str) -> bool:
     """Return whether an id has the form that `new_id` returns. Manifests may not use such ids."""
-    return _ID.fullmatch(ids.key(identity_id)) is not None
+    return ids.is_enrolled(identity_id)
 
 
 def new_upload_uri(identity_id: str) -> str:

@@ -13,6 +13,7 @@ If the storage is unavailable, the caller gets a StorageError and must wait or d
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
@@ -303,8 +304,24 @@ class Watch:
     """
 
     def __init__(self, run: str, clock: Callable[[], float] = time.monotonic) -> None:
-        self._run, self._clock = run, clock
+        self._run = run
+        self._clock = clock
         self._cached: tuple[float, Refusals] | None = None
+        self._people: dict[str, tuple[float, Refusals]] = {}
+        self._locks: dict[str, threading.Lock] = {}
+
+    def of(self, identity_id: str, refresh_s: float) -> Refusals:
+        """Return a result that is valid for one person, rereading it once it is `refresh_s` old. Raises StorageError.
+
+        The cost does not grow with the size of the run, and simultaneous calls for one person share a single read.
+        """
+        with self._locks.setdefault(identity_id, threading.Lock()):
+            cached = self._people.get(identity_id)
+            now = self._clock()
+            if cached is None or now - cached[0] >= refresh_s:
+                cached = (now, read(self._run, cached[1] if cached else None, only=[identity_id]))
+                self._people[identity_id] = cached
+            return cached[1]
 
     def now(self, refresh_s: float) -> Refusals:
         """Return the run's deletions and denials, rereading them once they are `refresh_s` old. Raises StorageError."""

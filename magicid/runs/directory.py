@@ -22,7 +22,9 @@ from magicid.recipe import NO_CONTENT, Recipe
 from magicid.schema import Clip, Identity
 
 SENT_LIST, SENT_PHOTOS = "sent.jsonl", "sent"
+PERSONAL_CLIPS = "personal"
 STILL_SUFFIX = "-still.safetensors"
+CAPTION_SUFFIX = "-text.safetensors"
 CLIP_SUFFIXES = (".mp4", ".safetensors", STILL_SUFFIX)
 _HPO_FOLDER = re.compile(r"hpo(?:-(\d+))?")
 _MAX_LISTED_CHANGES = 5  # the most differing recipe keys that an error lists
@@ -194,8 +196,19 @@ def rows_folder(clip: Clip) -> str:
     return f"scored/{clip.identity_id}"
 
 
+def clip_file(clip: Clip, suffix: str) -> str:
+    """Return the run-relative path to which a clip's file is written. `suffix` is in CLIP_SUFFIXES, or CAPTION_SUFFIX.
+
+    The path names the person whom the clip shows. The base model's clips show no one, even if they are measured for a
+    person.
+    """
+    if clip.identity_id is None or clip.method == "base":
+        return clip_uri(clip.clip_id, suffix)
+    return f"{PERSONAL_CLIPS}/{clip.identity_id}/{clip.clip_id}{suffix}"
+
+
 def clip_uri(clip_id: str, suffix: str) -> str:
-    """Return the run-relative path of a clip's file. `suffix` is one of CLIP_SUFFIXES."""
+    """Return the run-relative path of a base model's clip. Earlier versions stored people's clips there too."""
     return f"clips/{clip_id[:2]}/{clip_id}{suffix}"
 
 
@@ -205,7 +218,7 @@ def text_uri(prompt: str, text_settings_sha256: str) -> str:
 
 
 def caption_uri(clip_id: str) -> str:
-    """Return the run-relative path of the text embeddings of a photo's caption.
+    """Return the run-relative path where earlier versions stored the text embeddings of a photo's caption.
 
     `clip_id` is the id of the training clip that was made from the photo.
     """

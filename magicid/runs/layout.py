@@ -140,6 +140,7 @@ RUN_FILES = (
     StoredFile("driver/lease-*.json", Deletion.KEEP),
     StoredFile("driver/beat-*.json", Deletion.KEEP),
     StoredFile("driver/wanted.json", Deletion.KEEP),
+    StoredFile("lock/*.json", Deletion.KEEP),
     StoredFile("ray_train/**", Deletion.KEEP),  # Ray Train's own state. Checkpoints are under `training/`.
     # The manifest and the photos that `magicid submit` sent, and the checked copies of the photos.
     StoredFile("sent.jsonl", Deletion.ROWS, people=(Column("id"),)),
@@ -149,8 +150,10 @@ RUN_FILES = (
     StoredFile("uploads/{person}/*.selfie", Deletion.FILE),  # A verifier's selfie, which is never trained on.
     StoredFile("uploads/{person}/*", Deletion.FILE),
     StoredFile("queue/{person}.json", Deletion.FILE),
-    # Clips, their latents and text embeddings. Those of the base model and of the run's prompts belong to no person,
-    # and only those are copied to `fleet.shared_clips`.
+    # A person's clips, with their latents and the text embeddings of their captions.
+    StoredFile("personal/{person}/{clip}*", Deletion.FILE),
+    # The base model's clips and the embeddings of the run's prompts, which belong to no person. Only these are copied
+    # to `fleet.shared_clips`. Earlier versions stored people's clips and captions here too (`erasure_traces`).
     StoredFile("clips/*/{clip}.mp4", Deletion.FILE),
     StoredFile("clips/*/{clip}.safetensors", Deletion.FILE),
     StoredFile("clips/*/{clip}-still.safetensors", Deletion.FILE),

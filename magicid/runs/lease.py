@@ -11,12 +11,15 @@ create the file.
 
 A replaced driver sees the higher fence at its next heartbeat and stops. Anything that it wrote in the meantime is
 content-addressed or carries its lower fence.
+
+`magicid.runs.lock` uses the same mechanism in another folder.
 """
 
 from __future__ import annotations
 
 import json
 import os
+import re
 import socket
 import threading
 import time
@@ -30,12 +33,18 @@ from magicid import storage
 from magicid.errors import LeaseError, StorageError
 from magicid.runs.directory import Run
 
+DRIVER = "driver"
+_LEASE_FILE = re.compile(r"/lease-(\d+)\.json$")
+
 
 class Lease:
     """The exclusive right to act as a run's driver. A background thread writes heartbeats until `release` is called."""
 
-    def __init__(self, run: Run, fence: int, lease_s: float) -> None:
-        self.run, self.fence, self.lease_s = run, fence, lease_s
+    def __init__(self, run: Run, fence: int, lease_s: float, folder: str = DRIVER) -> None:
+        self.run = run
+        self.fence = fence
+        self.lease_s = lease_s
+        self._folder = run.path(folder)
         self._stop, self._renew_lock, self._last_heartbeat = threading.Event(), threading.Lock(), 0.0
         self._lost_reason: str | None = None
         self._beats = 0
@@ -45,8 +54,9 @@ class Lease:
 
     @classmethod
     def take(
-        cls, run: Run, lease_s: float, waiting: Callable[[str], None] = lambda text: None, submission: str = ""
-    ) -> Lease:
+        cls, run: Run, lease_s: float, waiting: Callable[[str], None] = lambda text: None, submission: str = "",
+        folder: str = DRIVER,
+    ) -> Lease:  # fmt: skip
         """Acquire a run's lease, waiting if necessary to see whether the previous driver is still alive.
 
         The wait lasts at most `max(lease_s, previous driver's lease_s)` seconds.
@@ -55,29 +65,31 @@ class Lease:
             lease_s: the number of seconds without a heartbeat after which another driver may take over.
             submission: the Ray submission id of this driver, if it has one.
             waiting: called once with a message if this call has to wait.
+            folder: the run's folder that holds the lease's files.
 
         Raises:
             LeaseError: another driver is running, or acquired the lease first.
             StorageError: the run directory cannot be read or written.
         """
-        previous = newest(run)
+        previous = newest(run, folder)
+        location = run.path(folder)
         if previous is not None:
-            _wait_until_free(run, previous, lease_s, waiting)
+            _wait_until_free(run, folder, previous, lease_s, waiting)
         fence = (previous["fence"] if previous else 0) + 1
         content = {
             "fence": fence, "holder": uuid.uuid4().hex, "host": socket.gethostname(), "pid": os.getpid(),
             "began": time.time(), "submission": submission, **_processes(),
         }  # fmt: skip
-        if not storage.create_bytes(_path(run, "lease", fence), json.dumps(content).encode()):
+        if not storage.create_bytes(_path(location, "lease", fence), json.dumps(content).encode()):
             raise LeaseError(
                 f"another driver took {storage.public_name(run.location)} at the same moment",
                 "let it finish; `magicid status` shows its progress",
             )
         for old in range(max(1, fence - 3), fence):  # keep only the previous driver's files, so listings stay short
             if old < fence - 1:
-                storage.remove(_path(run, "beat", old))
-                storage.remove(_path(run, "lease", old))
-        return cls(run, fence, lease_s)
+                storage.remove(_path(location, "beat", old))
+                storage.remove(_path(location, "lease", old))
+        return cls(run, fence, lease_s, folder)
 
     def check(self) -> None:
         """Raise LeaseError if this driver has lost the lease. If a heartbeat is overdue, try a renewal first."""
@@ -103,8 +115,8 @@ class Lease:
         with self._renew_lock:
             try:
                 # After a long pause, the next lease may be gone too, but a later driver then removed this one.
-                if storage.exists(_path(self.run, "lease", self.fence + 1)) or not storage.exists(
-                    _path(self.run, "lease", self.fence)
+                if storage.exists(_path(self._folder, "lease", self.fence + 1)) or not storage.exists(
+                    _path(self._folder, "lease", self.fence)
                 ):
                     self._lost_reason = f"{storage.public_name(self.run.location)} was taken over by another driver"
                 else:
@@ -116,20 +128,25 @@ class Lease:
     def _write_heartbeat(self, state: str) -> None:
         began, self._beats = time.monotonic(), self._beats + 1
         content = {"state": state, "number": self._beats, "at": time.time(), "lease_s": self.lease_s}
-        storage.write_json(_path(self.run, "beat", self.fence), content)
+        storage.write_json(_path(self._folder, "beat", self.fence), content)
         self._last_heartbeat = began
 
 
-def newest(run: Run) -> dict[str, Any] | None:
+def newest(run: Run, folder: str = DRIVER) -> dict[str, Any] | None:
     """Return the contents of the run's newest lease file, or None if the run never had a driver.
 
     The added key `beat` holds that driver's last heartbeat, or {} if it has not written one.
     """
-    files = [f for f in storage.list_files(run.path("driver"), ".json") if "/lease-" in f]
-    if not files:
+    if not (fence := newest_fence(run, folder)):
         return None
-    lease: dict[str, Any] = storage.read_json(files[-1])
-    return {**lease, "beat": _read_beat(run, lease["fence"])}
+    lease: dict[str, Any] = storage.read_json(_path(run.path(folder), "lease", fence))
+    return {**lease, "beat": _read_beat(run.path(folder), fence)}
+
+
+def newest_fence(run: Run, folder: str = DRIVER) -> int:
+    """Return the highest fence that was taken, or 0 if the run never had a driver. Raises StorageError."""
+    names = map(_LEASE_FILE.search, storage.list_files(run.path(folder), ".json"))
+    return max((int(name[1]) for name in names if name), default=0)
 
 
 def alive(lease: dict[str, Any] | None, now: float | None = None) -> bool:
@@ -142,7 +159,9 @@ def alive(lease: dict[str, Any] | None, now: float | None = None) -> bool:
     return bool((time.time() if now is None else now) - lease["beat"]["at"] < lease["beat"]["lease_s"])
 
 
-def _wait_until_free(run: Run, lease: dict[str, Any], lease_s: float, waiting: Callable[[str], None]) -> None:
+def _wait_until_free(
+    run: Run, folder: str, lease: dict[str, Any], lease_s: float, waiting: Callable[[str], None]
+) -> None:
     beat = lease["beat"]
     if beat.get("state") == "released" or _known_dead(lease):
         return
@@ -152,7 +171,7 @@ def _wait_until_free(run: Run, lease: dict[str, Any], lease_s: float, waiting: C
     deadline = time.monotonic() + lease_s
     while time.monotonic() < deadline:
         time.sleep(min(1.0, lease_s / 10))
-        latest_beat = _read_beat(run, lease["fence"])
+        latest_beat = _read_beat(run.path(folder), lease["fence"])
         if latest_beat.get("state") == "released":
             return
         if latest_beat != beat:
@@ -187,10 +206,10 @@ def _processes() -> dict[str, str]:
         return {}
 
 
-def _read_beat(run: Run, fence: int) -> dict[str, Any]:
-    location = _path(run, "beat", fence)
+def _read_beat(folder: str, fence: int) -> dict[str, Any]:
+    location = _path(folder, "beat", fence)
     return dict(storage.read_json(location)) if storage.exists(location) else {}
 
 
-def _path(run: Run, kind: str, fence: int) -> str:
-    return run.path("driver", f"{kind}-{fence:08d}.json")
+def _path(folder: str, kind: str, fence: int) -> str:
+    return storage.join(folder, f"{kind}-{fence:08d}.json")

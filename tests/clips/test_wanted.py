@@ -10,11 +10,14 @@ from magicid.clips.wanted import (
     AdapterFile,
     base_clips,
     earlier_ids,
+    evaluation_clips,
     sampling_steps,
     static_clips,
     text_settings_sha256,
     trained_clips,
 )
+from magicid.runs import layout
+from magicid.runs.directory import clip_file, clip_uri
 from magicid.schema import Identity
 
 PERSON = Identity(
@@ -77,4 +80,15 @@ def test_still_frames_are_requested_only_if_selection_uses_them() -> None:
     ):
         recipe, prompts = recipes.load("face-world", settings), [schema.Prompt("1", "a {class_word} waves", "training")]
         for clip in trained_clips(recipe, BASE, prompts, PERSON, AdapterFile("sft", BASE)):
-            assert clip.still_uri == (f"clips/{clip.clip_id[:2]}/{clip.clip_id}-still.safetensors" if wanted else None)
+            assert clip.still_uri == (
+                f"personal/{PERSON.identity_id}/{clip.clip_id}-still.safetensors" if wanted else None
+            )
+
+
+def test_only_clips_that_show_a_person_are_stored_under_their_id() -> None:
+    recipe = recipes.load("face-world")
+    prompts = [schema.Prompt("1", "a {class_word} waves", "training")]
+    (own, *_) = trained_clips(recipe, BASE, prompts, PERSON, AdapterFile("sft", BASE))
+    (base, *_) = evaluation_clips(recipe, BASE, prompts, "man", "base", PERSON, None)
+    assert layout.match(clip_file(own, ".mp4")).person == PERSON.identity_id
+    assert clip_file(base, ".mp4") == clip_uri(base.clip_id, ".mp4")

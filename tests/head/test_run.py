@@ -41,7 +41,7 @@ def test_every_clip_has_its_rewards_or_a_reason(finished: Path, home: Path) -> N
     captions = [caption.format(class_word=ada["class_word"]) for caption in ada["captions"] if caption]
     photos = [row for row in rows if row.kind == "V_id" and row.identity_id == "ada"]
     assert sorted(row.prompt for row in photos) == sorted(captions)
-    assert {row.text_uri for row in photos} == {f"text/{row.clip_id}.safetensors" for row in photos}
+    assert {row.text_uri for row in photos} == {f"personal/ada/{row.clip_id}-text.safetensors" for row in photos}
     for row in rows:
         assert row.error is None
         compared = row.kind in ("V_s", "V_t", "candidate")

@@ -290,6 +290,7 @@ class Lifecycle(RuleBasedStateMachine):
             with self.faults.killed_after(kill):
                 call()
         except Killed:
+            shutil.rmtree(self.run.path("lock"), ignore_errors=True)  # Its process id lives on in this test.
             return False
         return True
 
@@ -322,7 +323,7 @@ class Lifecycle(RuleBasedStateMachine):
         lost = {
             (name, row)
             for name, row in before - self.contents()
-            if not name.startswith((*ignoring, "erased/", "attempts/"))
+            if not name.startswith((*ignoring, "erased/", "attempts/", "lock/"))
             and not any(self.is_theirs(name, row, person) for person in people)
         }
         assert not lost, lost

@@ -120,3 +120,12 @@ def test_a_withdrawn_person_is_omitted_from_reports_and_studies(tmp_path: Path) 
     permission.note(run.location, rows(Ada="withdrawn"), LIMITS)
     assert [person.identity.identity_id for person in reading.read(run, 9).people] == ["bruno"]
     assert {found.identity_id for found in study.comparisons(run.location, ["base", "hpo"])} == {"bruno"}
+
+
+def test_a_watch_rereads_one_person_only_when_its_result_is_old(tmp_path: Path) -> None:
+    run = str(tmp_path)
+    watch = permission.Watch(run, lambda: 0.0)
+    assert watch.of("ada", 2).denial_reason("ada") is None
+    permission.note(run, rows(ada="no", bo="no"), LIMITS)
+    assert watch.of("ada", 2).denial_reason("ada") is None
+    assert watch.of("ada", 0).withdrawn == {"ada": "no"}

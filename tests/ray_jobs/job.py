@@ -140,7 +140,7 @@ def kill_all(leader: subprocess.Popen[bytes]) -> None:
 
 def clips(out: Path) -> dict[str, int]:
     """Return the modification time in nanoseconds of each finished clip, by file name."""
-    return {file.name: file.stat().st_mtime_ns for file in (out / "clips").rglob("*.mp4")}
+    return {file.name: file.stat().st_mtime_ns for top in ("clips", "personal") for file in (out / top).rglob("*.mp4")}
 
 
 def latents(run: Run) -> dict[str, str]:

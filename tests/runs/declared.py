@@ -41,9 +41,9 @@ def check_declared(run: Path, scratch: Path, person: str, other: str) -> None:
     assert [name for name in before if other in re.split(r"[/.]", name) and after.get(name) != before[name]] == []
 
     remaining = " ".join(texts.values())
-    clips = {Path(name).name[:32] for name in after if name.startswith("clips/")}
+    clips = {Path(name).name[:32] for name in after if name.startswith(("clips/", "personal/"))}
     assert {clip for clip in clips if clip not in remaining} == set(), "clips that no remaining table names are left"
-    referenced = set(re.findall(r"(?:clips/\w\w|text)/[\w-]+\.\w+", remaining))
+    referenced = set(re.findall(r"(?:clips/\w\w|text|personal/[\w-]+)/[\w-]+\.\w+", remaining))
     assert (referenced & before.keys()) - after.keys() == set(), "clips that remaining tables name were removed"
 
 

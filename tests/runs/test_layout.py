@@ -67,7 +67,8 @@ def test_a_released_layout_is_declared_and_one_person_is_deleted_from_it(version
 
     erasure.delete(str(tmp_path), "ada")
 
-    left = {name: data for name, data in read_files(tmp_path).items() if not name.startswith(("erased/", "consent/"))}
+    notes = ("erased/", "consent/", "lock/")
+    left = {name: data for name, data in read_files(tmp_path).items() if not name.startswith(notes)}
     assert left == others
 
 
