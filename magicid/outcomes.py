@@ -9,10 +9,10 @@ from typing import Literal
 
 @dataclass(frozen=True)
 class TrainResult:
-    """The outcome of `train`.
+    """The outcome of `train` for the people of its manifest. Other people of the run are not included.
 
     Attributes:
-        adapters: the folder of each finished identity's adapter, by identity id.
+        adapters: the folder of each finished identity's served version, by identity id.
         failed: the reason for each identity or manifest row that failed or was rejected, by its id or name.
     """
 

@@ -29,14 +29,15 @@ import typer
 from rich.console import Console
 from rich.text import Text
 
-from magicid import recipe, storage
+from magicid import adapters, recipe, storage
 from magicid.backbones import base_sha256
 from magicid.backbones.prompt_length import prompt_length
 from magicid.clips import distillation, prompts
-from magicid.errors import MagicIDError, cause
+from magicid.errors import AdapterError, MagicIDError, cause
 from magicid.models.inspection.loaders import check_model
 from magicid.models.locations import is_remote, model_locations, require, resolve
 from magicid.outcomes import TrainResult
+from magicid.people import enrolment_queue
 from magicid.people.manifests import ManifestRow
 from magicid.planning import plan
 from magicid.recipe import Recipe
@@ -48,7 +49,7 @@ from magicid.runs.ledger import Ledger
 from magicid.schema import Prompt
 from magicid.training import loggers
 from ray_jobs import method
-from ray_jobs.arrivals import Arrivals
+from ray_jobs.arrivals import READERS, Arrivals
 from ray_jobs.cluster import check_manifest_location, connect, run_location, submission, with_shared_gpus
 from ray_jobs.gpus import fit_to_cluster
 from ray_jobs.job import Job
@@ -164,19 +165,45 @@ def _drive(settings: Recipe, run: Run, people: str, display: Display, lease: Lea
     Attempts(run, start_id, 0).forget()
     storage.remove(run.path("ray_train"))
     summarise(accounts, people or "the enrolment queue", report)
-    return _result(accounts)
+    return _result(arrivals)
 
 
-def _result(accounts: Accounts) -> TrainResult:
-    records = accounts.ledger.records.values()
-    adapters = {
-        record.identity_id: accounts.run.path("adapters", record.identity_id, record.adapter or "")
-        for record in records
-        if record.state == ledger.DONE
-    }
-    failed = {row.name: row.problem for row in accounts.rejected if row.kind == "identity"}  # rows without a record too
-    failed |= {record.identity_id: record.problem or "" for record in records if record.state == ledger.FAILED}
-    return TrainResult(adapters, failed)
+def _result(arrivals: Arrivals) -> TrainResult:
+    """Describe the people of the job's manifest or, without a manifest, the enrolled people whom the job started.
+
+    Raises:
+        StorageError: The adapters cannot be read.
+    """
+    accounts = arrivals.accounts
+    run = accounts.run
+    records = accounts.ledger.records
+
+    def is_tenants(name: str) -> bool:
+        """Return whether the endpoint enrolled the person. A rejected row of a manifest can have such an id too."""
+        return enrolment_queue.is_enrolled(name) and (
+            name in records or run.has(f"{enrolment_queue.QUEUE}/{name}.json")
+        )
+
+    failed = {row.name: row.problem for row in accounts.rejected if row.kind == "identity"}  # Some have no record.
+    names = set(accounts.begun)
+    if arrivals.people:
+        names = {name for name in arrivals.rows if not is_tenants(name)}
+        failed = {name: problem for name, problem in failed.items() if not is_tenants(name)}
+    own = [record for name, record in records.items() if name in names]
+    failed |= {record.identity_id: record.problem or "" for record in own if record.state == ledger.FAILED}
+    folders = {}
+    with ThreadPoolExecutor(READERS) as readers:
+        done = (record.identity_id for record in own if record.state == ledger.DONE)
+        lookups = {name: readers.submit(adapters.served, run.location, name) for name in done}
+    for name, lookup in lookups.items():
+        try:
+            if served := lookup.result():
+                folders[name] = served.location
+            else:
+                failed.setdefault(name, "its adapter was removed, or its alias prod points to a missing version")
+        except AdapterError as error:
+            failed.setdefault(name, error.problem)
+    return TrainResult(folders, failed)
 
 
 def run_waves(job: Job) -> None:
@@ -260,7 +287,8 @@ def main(
             problem = f"--strict: {len(result.failed)} failed or were rejected, including {names}"
             console.print(Text(f"error {problem} — see the reasons above", style="red"), soft_wrap=True)
             sys.exit(_SOME_FAILED)
-        sys.exit(0 if result.adapters else _NONE_PUBLISHED)
+        is_idle = enrolled_only and not result.failed  # The queued people were cancelled or deleted meanwhile.
+        sys.exit(0 if result.adapters or is_idle else _NONE_PUBLISHED)
     sys.stdout.flush()
     os._exit(code)  # a normal exit would wait for the threads of running waves
 
