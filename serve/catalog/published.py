@@ -20,7 +20,7 @@ from typing import Any
 
 from magicid import adapters, storage
 from magicid.adapters import ALIASES_NAME, MANIFEST_NAME, Alias
-from magicid.errors import AdapterError, StorageError
+from magicid.errors import AdapterError, MagicIDError, StorageError
 from serve.records.tenants import Tenant, may_use
 
 _ALL, _NAMES = "*", "/"  # cache keys of the full listing and the name listing; neither is a valid identity id
@@ -142,7 +142,11 @@ class PublishedAdapters:
 
         If another thread listed one identity while this call was running, that newer listing is preserved.
         """
-        now, listing = self._clock(), adapters.listing(self._run)
+        now = self._clock()
+        try:
+            listing = adapters.listing(self._run)
+        except StorageError:
+            listing = self._list_one_by_one()
         with self._lock:
             newer = {key: listed_at for key, listed_at in self._listed_at.items() if listed_at > now}
             listing = {name: files for name, files in listing.items() if name not in newer}
@@ -151,6 +155,27 @@ class PublishedAdapters:
             current = {self._location(person, name) for person, files in self._listed.items() for name in files}
             for location in set(self._files) - current:  # prune in place, because other threads add entries
                 self._files.pop(location, None)
+
+    def _list_one_by_one(self) -> dict[str, dict[str, str]]:
+        """List each identity separately, so that one unreadable folder does not hide the others.
+
+        An identity whose folder cannot be listed keeps its cached listing.
+        """
+        listing = {}
+        for name in adapters.list_folders(self._run):
+            try:
+                listing |= adapters.listing(self._run, name)
+                self._warned.discard(name)
+            except (AdapterError, StorageError) as error:
+                listing[name] = self._listed.get(name, {})
+                self._warn_once(name, error)
+        return listing
+
+    def _warn_once(self, name: str, error: MagicIDError) -> None:
+        """Log that a file or folder cannot be read, unless that was logged since it was last readable."""
+        if name not in self._warned:
+            self._warned.add(name)
+            _log.warning("skipping an adapter file that cannot be read: %s", error)
 
     def _location(self, identity_id: str, name: str) -> str:
         return f"{self._folder}/{identity_id}/{name}"
@@ -182,9 +207,7 @@ class PublishedAdapters:
         except (AdapterError, StorageError) as error:
             if isinstance(error, AdapterError):
                 self._files[location] = (fingerprint, None)
-            if location not in self._warned:  # warn once until the file is readable again
-                self._warned.add(location)
-                _log.warning("skipping an adapter file that cannot be read: %s", error)
+            self._warn_once(location, error)
 
     def _person(self, identity_id: str, listed: dict[str, str], tenant: Tenant) -> PublishedIdentity:
         def content(name: str) -> Any:

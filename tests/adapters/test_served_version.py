@@ -8,7 +8,7 @@ import pytest
 from safetensors.torch import load_file
 
 from magicid import adapters, storage
-from magicid.errors import AdapterError
+from magicid.errors import AdapterError, StorageError
 from serve.catalog.published import PublishedAdapters
 from serve.records.tenants import Tenant
 from tests.adapters.test_export import command, matrices, publish
@@ -56,3 +56,19 @@ def test_no_other_version_stands_in_if_the_alias_cannot_be_followed(tmp_path: Pa
     with pytest.raises(AdapterError, match="has no adapter nobody"):
         adapters.resolve(run, "nobody")
     assert adapters.resolve(run, "zoe@latest") == versions[1]
+
+
+def test_one_unreadable_folder_hides_no_other_identity(tmp_path: Path, versions, monkeypatch, caplog) -> None:
+    adapters.publish(str(tmp_path), "ada", b"weights", adapters.AdapterManifest("b" * 64, "", 1, 1.0))
+    published = PublishedAdapters(str(tmp_path), "b" * 64, refresh_s=0)
+    fingerprints = storage.fingerprints
+
+    def deny_ada(folder: str) -> dict[str, str]:
+        if not folder.endswith("zoe"):
+            raise StorageError("cannot list adapters/ada", "check that the folder is readable")
+        return fingerprints(folder)
+
+    monkeypatch.setattr(storage, "fingerprints", deny_ada)
+    for _ in range(2):
+        assert [person.identity_id for person in published.people(ADMIN)] == ["zoe"]
+    assert caplog.text.count("cannot list adapters/ada") == 1
