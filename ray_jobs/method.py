@@ -19,6 +19,7 @@ from magicid.runs.directory import hpo_folder
 from magicid.schema import BASE_CLIP, Clip
 from ray_jobs import measuring, publishing, short_tasks
 from ray_jobs.job import Job
+from ray_jobs.monitoring.progress import describe_pairs
 from ray_jobs.wave_member import WaveMember
 
 
@@ -78,7 +79,7 @@ def choose_pairs(job: Job, person: WaveMember) -> None:
             raise
         person.in_hpo = False  # the previous round's adapter is published
         return
-    listed = ", ".join(f"{count} {kind}" for kind, count in counts.items())
+    listed = describe_pairs(counts)
     job.accounts.display.say(f"pairs of {person.id}{person.round_label}: {listed}")
 
 

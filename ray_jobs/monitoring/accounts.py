@@ -16,7 +16,7 @@ from magicid.runs.directory import Run
 from magicid.runs.ledger import Ledger
 from magicid.schema import Identity, Made, Rejected, to_row
 from ray_jobs.monitoring.metrics import devices
-from ray_jobs.monitoring.progress import Display
+from ray_jobs.monitoring.progress import Display, describe_metrics
 from ray_jobs.monitoring.tracing import Traces
 
 PROGRESS_STEP = 0.02  # the ledger is updated when a stage has advanced by this fraction
@@ -87,7 +87,7 @@ class Accounts:
             self.ledger.update(identity_id, stage=stage, done=float(done), total=float(total))
             self.traces.stage(identity_id, stage)
         if len(self.ledger.records) <= MAX_PROGRESS_BARS and total > 1:
-            note = "  ".join(f"{key} {value:.3g}" for key, value in (metrics or {}).items())
+            note = describe_metrics(metrics or {})
             self.display.show(f"{stage} {identity_id}", int(done), int(total), note)
 
     def report(self) -> None:
