@@ -19,6 +19,7 @@ from pydantic.fields import FieldInfo
 from magicid import markdown
 from magicid import recipe as recipes
 from magicid.planning import fitting, plan
+from magicid.planning.memory import Replica
 from magicid.planning.sizes import published_sizes
 
 ROOT = Path(__file__).parent.parent
@@ -358,6 +359,25 @@ def gpu_details() -> str:
     return table([*heads, "Trainer", "Generator", "Motion scorer", "Prompt scorer", "Replica"], rows, left=4)
 
 
+def full_length() -> str:
+    rows = []
+    for recipe in _gpu_recipes():
+        if frames := published_sizes(recipe).model.full_frames:
+            rows.append([f"`{recipe.name}`", frames, *(_full_length_on(recipe, frames, gib) for gib in GPU_SIZES)])
+    return table(["Recipe", "`max_frames`", *GPU_SIZES.values()], rows, left=1)
+
+
+def _full_length_on(recipe: recipes.Recipe, frames: int, gpu_gib: float) -> str:
+    size = published_sizes(recipe)
+    usual = fitting.fit(recipe, size, gpu_gib, explicit=["backbone.storage_dtype"], replica=Replica())
+    if not usual.fits:
+        return "–"
+    replica = Replica(max_frames=frames)
+    if (longest := fitting.most_frames(usual.recipe, size, gpu_gib, replica)) < frames:
+        return f"at most {longest} frames"
+    return f"{fitting.require_fit(recipe, size, gpu_gib, replica=replica).peak_gib:.1f} GiB"
+
+
 def hours() -> str:
     kinds = (plan.PERSON, plan.EVALUATION, plan.CLASS_WORD)
     rows = []
@@ -384,7 +404,7 @@ def waiting_times() -> str:
 def generated_files() -> dict[str, str]:
     """Return the up-to-date text of every file that is wholly or partly generated, by its path."""
     tables = {"gpu-summary": gpu_summary(), "gpu-details": gpu_details(), "hours": hours()}
-    tables["waiting-times"] = waiting_times()
+    tables |= {"waiting-times": waiting_times(), "full-length": full_length()}
     files = {
         name: _GENERATED_TABLE.sub(lambda match: f"{match[1]}{tables[match[2]]}\n{match[3]}", (ROOT / name).read_text())
         for name in PAGES_WITH_TABLES

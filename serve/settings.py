@@ -109,7 +109,11 @@ class ServeSettings(BaseModel):
         25_000_000, ge=1 << 10, description="Maximum size of an uploaded photo, in bytes. Phone photos have 2 to 12 MB."
     )
     max_frames: int = Field(
-        0, ge=0, description="Maximum number of frames that a request may ask for; 0 uses the recipe's frame count."
+        0,
+        ge=0,
+        description="Maximum number of frames that a request may ask for; 0 uses the recipe's frame count. Five "
+        "seconds are 81 frames with `wan-480p` and `wan22-480p`, and 121 with `wan22-5b`. A replica does not start "
+        "if such a video does not fit its GPU.",
     )
     max_steps: int = Field(100, ge=1, description="Maximum number of denoising steps that a request may ask for.")
     lease_s: float = Field(

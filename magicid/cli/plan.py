@@ -14,6 +14,7 @@ from magicid.planning.cards import CARDS
 from magicid.terminal import OVERRIDES, exits_on_error, show
 
 if TYPE_CHECKING:
+    from magicid.planning.fitting import Fit
     from magicid.planning.plan import Plan
     from magicid.planning.rehearsal import Row
 
@@ -95,6 +96,28 @@ def _show_memory(planned: Plan, explicit: set[str]) -> None:
             typer.echo(" ".join([f"{title}: {fit.summary()}", *fit.warnings()]))
         elif fit:
             typer.echo(f"{title}: {fitting.rejection(fit, sizes(planned.recipe))}")
+    if planned.endpoint and planned.endpoint.fits:
+        _show_full_length(planned.endpoint, explicit)
+
+
+def _show_full_length(endpoint: Fit, explicit: set[str]) -> None:
+    """Say whether the endpoint can serve videos of the model's full length, if the recipe's clips are shorter."""
+    from magicid.errors import GpuMemoryError
+    from magicid.planning import fitting, memory
+    from magicid.planning.sizes import sizes
+
+    recipe = endpoint.recipe
+    model_sizes = sizes(recipe)
+    frames = model_sizes.model.full_frames
+    if frames <= recipe.sampling.frames:
+        return
+    replica = memory.Replica(max_frames=frames)
+    try:
+        fit = fitting.require_fit(recipe, model_sizes, endpoint.gpu_gib, explicit=explicit, replica=replica)
+        outcome = f"serve with max_frames={frames}. The estimated peak is {fit.peak_gib:.1f} GiB of GPU memory."
+    except GpuMemoryError as error:
+        outcome = str(error)
+    typer.echo(f"Videos of {frames / recipe.sampling.fps:.0f} seconds: {outcome}")
 
 
 @exits_on_error

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import bisect
 import itertools
 import math
 from collections.abc import Collection, Iterator, Mapping
@@ -160,19 +161,39 @@ def require_fit(
     """Choose the memory-saving settings for a GPU as `fit` does, but raise an error if the GPU is too small.
 
     A serving replica only needs enough memory for one video, because it splits a batch that runs out of memory.
-    Settings that change results are never enabled just to allow a larger batch.
+    Settings that change results are never enabled just to allow a larger batch, or a video that is longer than the
+    recipe's.
 
     Raises:
         GpuMemoryError: names the process that does not fit, and a setting or a shipped recipe that would.
     """
-    single = replica and replace(replica, max_batch=1)
+    single = replica and replace(replica, max_batch=1, max_frames=0)
     found = fit(recipe, sizes, gpu_gib, explicit=explicit, replica=single)
     if not found.fits:
         raise rejection(found, sizes)
     if replica is None or replica == single:
         return found
-    batched = fit(recipe.with_overrides(found.lossy), sizes, gpu_gib, explicit={*explicit, *LOSSY}, replica=replica)
+    recipe = recipe.with_overrides(found.lossy)
+    longest = _fit_losslessly(recipe, sizes, gpu_gib, explicit, replace(replica, max_batch=1))
+    if not longest.fits:
+        raise _length_rejection(longest, sizes, explicit, replica)
+    batched = _fit_losslessly(recipe, sizes, gpu_gib, explicit, replica)
     return replace(batched, chosen={**batched.chosen, **found.lossy})
+
+
+def most_frames(recipe: Recipe, sizes: Sizes, gpu_gib: float, replica: Replica, explicit: Collection[str] = ()) -> int:
+    """Return the longest video, up to `replica.max_frames`, that fits without a further setting that changes results.
+
+    The recipe's own length is assumed to fit, and is the lowest result.
+    """
+    lengths = range(recipe.sampling.frames, replica.max_frames + 1, sizes.model.frame_step)
+
+    def is_too_long(frames: int) -> bool:
+        single = replace(replica, max_batch=1, max_frames=frames)
+        return not _fit_losslessly(recipe, sizes, gpu_gib, explicit, single).fits
+
+    fitting_lengths = lengths[: bisect.bisect_left(lengths, True, key=is_too_long)]
+    return fitting_lengths[-1] if fitting_lengths else recipe.sampling.frames
 
 
 def rejection(found: Fit, sizes: Sizes) -> GpuMemoryError:
@@ -183,6 +204,27 @@ def rejection(found: Fit, sizes: Sizes) -> GpuMemoryError:
         f"{found.peak_gib:.1f} GiB with all permitted memory-saving settings",
         _advice(found, sizes),
     )
+
+
+def _length_rejection(found: Fit, sizes: Sizes, explicit: Collection[str], replica: Replica) -> GpuMemoryError:
+    """Build the error for a replica that fits the GPU with videos of the recipe's length, but not with `max_frames`."""
+    frames = most_frames(found.recipe, sizes, found.gpu_gib, replica, explicit)
+    options = [
+        f"set max_frames={frames} ({frames / found.recipe.sampling.fps:.1f} s)",
+        f"use a GPU with {math.ceil(found.peak_gib)} GiB or more",
+    ]
+    if (unrestricted := fit(found.recipe, sizes, found.gpu_gib, explicit=explicit, replica=found.replica)).fits:
+        needed = " and ".join(_option(key, value) for key, value in unrestricted.lossy.items())
+        options.append(f"set {needed} in the endpoint's recipe, which changes all videos")
+    return GpuMemoryError(
+        f"max_frames={replica.max_frames} does not fit a GPU with {found.gpu_gib:g} GiB: {REPLICA} of recipe "
+        f"{found.recipe.name} needs an estimated {found.peak_gib:.1f} GiB for a video of that length",
+        ", or ".join(options),
+    )
+
+
+def _fit_losslessly(recipe: Recipe, sizes: Sizes, gpu_gib: float, explicit: Collection[str], replica: Replica) -> Fit:
+    return fit(recipe, sizes, gpu_gib, explicit={*explicit, *LOSSY}, replica=replica)
 
 
 def _candidates(

@@ -55,10 +55,20 @@ class MemoryNeed:
 
 @dataclass(frozen=True)
 class Replica:
-    """The endpoint's settings that affect a replica's GPU memory. The defaults are those of a replica with a GPU."""
+    """The endpoint's settings that affect a replica's GPU memory. The defaults are those of a replica with a GPU.
+
+    Attributes:
+        max_frames: the longest video that a request may ask for. It counts only if it exceeds `sampling.frames`.
+    """
 
     max_batch: int = 1
     cache_bytes: int = 2 << 30
+    max_frames: int = 0
+
+    def with_longest_video(self, recipe: Recipe) -> Recipe:
+        """Return a copy of the recipe whose clips are as long as the longest video of this replica."""
+        sampling = recipe.sampling.model_copy(update={"frames": max(self.max_frames, recipe.sampling.frames)})
+        return recipe.model_copy(update={"sampling": sampling})
 
 
 def training_memory(recipe: Recipe, size: Sizes) -> MemoryNeed:
@@ -110,8 +120,10 @@ def replica_memory(recipe: Recipe, size: Sizes, replica: Replica) -> MemoryNeed:
 
     A replica decodes one video while it denoises the next batch, so the activations of these two phases add up. Any
     request may also ask for face steering. Steering pauses both phases, so its activations are not added to theirs.
-    If the recipe has a distillation LoRA, every video of the batch is assumed to be fast.
+    If the recipe has a distillation LoRA, every video of the batch is assumed to be fast. Every video is assumed to
+    have the maximum length.
     """
+    recipe = replica.with_longest_video(recipe)
     weights, text_encoding, host = _pipeline_bytes(recipe, size)
     adapter = adapter_bytes(recipe, size)
     # The cache loads a new adapter before it evicts an old one, and the batch has its own copy of each.

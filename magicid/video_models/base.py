@@ -159,6 +159,8 @@ class VideoModel(ABC):
         licence: the licence of those checkpoints, which a user must accept.
         text_tokens: the maximum text length, in tokens, that the model was trained on.
         sampling: the authors' sampling settings, which are the defaults for recipes.
+        full_frames: the length of the authors' own videos, if an endpoint may serve more frames than the shipped recipe
+            trains on; otherwise 0.
         decoding_passes: the FLOPs of decoding one clip of the shipped recipe's size, in transformer passes.
         revision: a version number that increases whenever a fix changes this model's clips or text embeddings by more
             than rounding. It is part of their ids, so that cached results of an earlier revision are not reused.
@@ -185,6 +187,7 @@ class VideoModel(ABC):
     licence: str
     text_tokens: int
     sampling: Mapping[str, Any]
+    full_frames: int = 0
     decoding_passes: float = 0.0
     revision: int = 0
     frame_step: int = 4

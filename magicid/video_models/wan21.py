@@ -98,6 +98,7 @@ class Wan21(VideoModel):
         "畸形的，毁容的，形态畸形的肢体，手指融合，"
         "静止不动的画面，杂乱的背景，三条腿，背景人很多，倒着走",
     }
+    full_frames = 81  # frame_num, which is five seconds
     decoding_passes = 0.2
     revision = 1  # Revision 0 sampled at other timesteps than the authors, and did not clean prompts with ftfy.
     comfyui: Mapping[str, tuple[str, Layers]] = {"blocks": ("blocks", _LAYERS)}

@@ -53,6 +53,7 @@ class Wan22Small(Wan21):
         "fps": 24,  # sample_fps
         "shift": 5.0,  # sample_shift
     }
+    full_frames = 121  # frame_num, which is five seconds
     decoding_passes = 5.0
     pixel_step = 32  # 16 pixels per latent pixel, and 2 latent pixels per patch
 

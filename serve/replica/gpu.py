@@ -25,7 +25,7 @@ def fit_to_gpu(settings: ServeSettings) -> tuple[Recipe, int]:
         the recipe has no fast mode, and no memory is planned for it.
 
     Raises:
-        MagicIDError: The recipe cannot be read, or the GPU is too old or too small for it.
+        MagicIDError: The recipe cannot be read, or the GPU is too old or too small for it or for `max_frames`.
     """
     recipe = recipes.load(settings.recipe)
     if recipe.backbone.cache:  # The cache skips blocks for one clip, but the videos of a batch share every block.
@@ -51,7 +51,7 @@ def fit_to_gpu(settings: ServeSettings) -> tuple[Recipe, int]:
         sizes(recipe),
         gpu_gib * min(1.0, settings.replica_gpus),  # replicas that share a GPU also share its memory
         explicit={*recipes.explicit_keys(settings.recipe), *settings.model_fields_set},
-        replica=Replica(settings.max_batch, settings.cache_bytes),
+        replica=Replica(settings.max_batch, settings.cache_bytes, settings.max_frames),
     )
     _log.info("%s", fit.summary())
     for warning in fit.warnings():

@@ -1,5 +1,7 @@
 """Which memory-saving settings a recipe gets on a GPU, and what a GPU that is too small or too old is told."""
 
+import re
+
 import pytest
 
 from magicid import recipe as recipes
@@ -147,3 +149,27 @@ def test_a_replica_fits_its_recipe_to_its_gpu(fake_gpus):  # noqa: F811
     fake_gpus("Tesla V100-SXM2-32GB, 32768, 7.0")
     with pytest.raises(MagicIDError, match="bfloat16"):
         fit_to_gpu(settings)
+
+
+@pytest.mark.parametrize(
+    ("name", "frames", "gpu_gib"), [("wan22-5b", 121, 44), ("wan-480p", 81, 44), ("wan22-480p", 81, 79)]
+)
+def test_five_second_videos_change_neither_the_default_length_nor_the_results(name, frames, gpu_gib):
+    recipe = recipes.load(name)
+    assert published_sizes(recipe).model.full_frames == frames == 5 * recipe.sampling.fps + 1
+    found = fitted(name, gpu_gib, replica=Replica(max_frames=frames))
+    assert found.fits
+    assert found.recipe.content_sha256 == recipe.content_sha256
+
+
+def test_a_replica_rejects_a_length_that_does_not_fit_and_names_one_that_does(fake_gpus):  # noqa: F811
+    def fit_length(frames):
+        return fit_to_gpu(ServeSettings(recipe="wan22-5b", replica_gpus=1, max_frames=frames))[0]
+
+    fake_gpus(L4)
+    with pytest.raises(GpuMemoryError, match="max_frames=121 does not fit a GPU with 22") as raised:
+        fit_length(121)
+    frames = int(re.search(r"set max_frames=(\d+)", str(raised.value))[1])
+    assert fit_length(frames) == fit_length(0)
+    with pytest.raises(GpuMemoryError, match=r"set backbone\.storage_dtype=float8 in the endpoint's recipe"):
+        fit_length(frames + 4)

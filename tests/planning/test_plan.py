@@ -194,3 +194,10 @@ def test_a_plan_needs_no_torch() -> None:
         "heavy = {'torch', 'ray', 'diffusers'} & set(sys.modules); assert not heavy, heavy"
     )
     subprocess.run([sys.executable, "-c", script], check=True)
+
+
+@pytest.mark.parametrize(
+    ("gpu", "outcome"), [("l40s", "serve with max_frames=121"), ("l4", "max_frames=121 does not fit")]
+)
+def test_the_command_says_whether_five_second_videos_fit(gpu: str, outcome: str) -> None:
+    assert f"Videos of 5 seconds: {outcome}" in cli.invoke(app, ["plan", "--recipe", "wan22-5b", "--gpu", gpu]).output

@@ -165,6 +165,7 @@ def replica(recipe: Recipe, settings: Replica) -> Peaks:
 
     A replica decodes one video in a second thread while it denoises the next batch, so these two phases are added.
     """
+    recipe = settings.with_longest_video(recipe)
     with _counting() as peaks:
         backbone = _backbone(recipe.with_overrides({"rewards.identity": "world:identity"}), only_clips=True)
         sampler = BatchSampler(backbone, max_batch=settings.max_batch, distillation=_distillation(backbone))

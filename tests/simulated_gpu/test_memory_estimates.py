@@ -69,6 +69,14 @@ def test_the_estimate_follows_the_batch_size(folders):
     check_estimate("a batch of four", found.needs[fitting.REPLICA], count_memory.replica(found.recipe, found.replica))
 
 
+@pytest.mark.parametrize(("name", "gpu_gib"), [("wan22-5b", 44), ("wan-480p", 44), ("wan22-480p", 79)])
+def test_a_replica_holds_five_second_videos(folders, name, gpu_gib):
+    recipe = recipes.load(name, {"backbone.path": str(folders[name])})
+    size = published_sizes(recipe)
+    found = fitting.require_fit(recipe, size, gpu_gib, replica=Replica(max_frames=size.model.full_frames))
+    check_estimate(name, found.needs[fitting.REPLICA], count_memory.replica(found.recipe, found.replica))
+
+
 def test_every_shipped_gpu_recipe_is_counted():
     on_gpu = {name for name in recipes.shipped() if recipes.load(name).resources.worker_gpus}
     assert on_gpu == {name for name, _, overrides in CASES.values() if not overrides}
