@@ -62,6 +62,14 @@ class _Message:
     attempts: int
 
 
+@dataclass(frozen=True)
+class _Failure:
+    """Why an attempt failed. The reason is logged, so it holds no part of the URL, which may contain a token."""
+
+    reason: str
+    is_final: bool = False
+
+
 def is_public(address: Address) -> bool:
     """Return whether an address is public, which excludes loopback, private and cloud-internal addresses."""
     if isinstance(address, ipaddress.IPv6Address):
@@ -188,13 +196,15 @@ class WebhookSender:
         async with httpx.AsyncClient(
             verify=self._tls, follow_redirects=False, trust_env=False, timeout=self._attempt_s
         ) as client:
-            outcome = await self._send(client, message)
-        given_up = outcome is None or (outcome is False and message.attempts > len(self._backoff_s))
-        if given_up:
-            _log.warning("webhook of job %s given up after %d attempts", message.job_id, message.attempts)
-        if outcome or given_up:
-            await asyncio.to_thread(self._remove, message)
-        return outcome is True
+            failure = await self._send(client, message)
+        if failure:
+            details = (message.job_id, message.attempts, failure.reason)
+            if not failure.is_final and message.attempts <= len(self._backoff_s):
+                _log.info("webhook of job %s, attempt %d: %s", *details)
+                return False
+            _log.warning("webhook of job %s given up after %d attempts: %s", *details)
+        await asyncio.to_thread(self._remove, message)
+        return failure is None
 
     def _remove(self, message: _Message) -> None:
         try:
@@ -203,19 +213,19 @@ class WebhookSender:
         except (StorageError, SQLAlchemyError) as error:
             _log.warning("webhook of job %s may be sent again: %s", message.job_id, type(error).__name__)
 
-    async def _send(self, client: httpx.AsyncClient, message: _Message) -> bool | None:
-        """Try once to send a webhook. Return True if it was acknowledged, False to retry later, or None to give up."""
+    async def _send(self, client: httpx.AsyncClient, message: _Message) -> _Failure | None:
+        """Try once to send a webhook. Return None if it was acknowledged, and otherwise why it failed."""
         try:
             async with asyncio.timeout(self._attempt_s):
                 status = await self._post(client, message)
-        except WebhookError:
-            return None
+        except WebhookError as error:
+            return _Failure(error.problem, is_final=True)
         except (httpx.HTTPError, OSError, ValueError) as error:  # TimeoutError is an OSError
-            _log.info("webhook of job %s, attempt %d: %s", message.job_id, message.attempts, type(error).__name__)
-            return False
-        if status == _GONE:
+            return _Failure(_describe(error))
+        if httpx.codes.is_success(status):
             return None
-        return 200 <= status < 300
+        hint = ", and redirects are not followed: use the final URL" if httpx.codes.is_redirect(status) else ""
+        return _Failure(f"the receiver returned status {status}{hint}", is_final=status == _GONE)
 
     async def _post(self, client: httpx.AsyncClient, message: _Message) -> int:
         url = _parse(message.url)
@@ -244,6 +254,17 @@ class WebhookSender:
                 await response.aclose()  # The response body is not needed.
                 return response.status_code
         raise AssertionError("a name that resolves has an address")
+
+
+def _describe(error: BaseException) -> str:
+    """Name a network error and its root cause, such as a refused connection or an invalid certificate."""
+    causes: list[BaseException] = []
+    cause = error.__cause__ or error.__context__
+    while cause and cause not in causes:
+        causes.append(cause)
+        cause = cause.__cause__ or cause.__context__
+    roots = [type(cause).__name__ for cause in causes if isinstance(cause, OSError)]
+    return type(error).__name__ + (f" ({roots[-1]})" if roots else "")
 
 
 def _parse(url: str) -> httpx.URL:

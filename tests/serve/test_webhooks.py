@@ -410,3 +410,29 @@ def test_an_invalid_secret_is_rejected(secret: str) -> None:
     with pytest.raises(RecipeError, match="webhook_secret") as caught:
         WebhookSender(Database("sqlite://"), secret)
     assert not secret or secret not in caught.value.problem
+
+
+@pytest.mark.process_timing
+def test_the_log_says_why_each_attempt_failed_without_the_url(database, clock, receiver, finish, caplog):
+    caplog.set_level("INFO", "magicid.serve")
+    receiver.statuses = [308, 500, 404]
+    job_id = finish(receiver.url)
+    sender = open_sender(database, clock)
+    for _ in range(3):
+        sender.deliver()
+        clock.now += 1000
+    finish(receiver.url)
+    open_sender(database, clock, policy=is_public).deliver()
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        finish(f"http://127.0.0.1:{closed.getsockname()[1]}/hook?room=7")
+        sender.deliver()
+    redirect, error, last, private, refused = (
+        record.getMessage() for record in caplog.records if record.name == "magicid.serve"
+    )
+    assert f"{job_id}, attempt 1: the receiver returned status 308, and redirects are not followed" in redirect
+    assert error.endswith("attempt 2: the receiver returned status 500")
+    assert last.endswith("given up after 3 attempts: the receiver returned status 404")
+    assert private.endswith("an address that is not public")
+    assert refused.endswith("ConnectError (ConnectionRefusedError)")
+    assert "room" not in redirect + error + last + private + refused
