@@ -92,6 +92,13 @@ def test_generate_rejects_bad_input_before_it_loads_the_model(run, monkeypatch):
     assert not Path("a.mp4").exists()
 
 
+def test_generate_warns_about_unknown_words_before_it_loads_the_model(run, monkeypatch, caplog):
+    monkeypatch.setattr("magicid.operations.video.load_backbone", lambda *_, **__: sys.exit())
+    with pytest.raises(SystemExit):
+        api.generate(run.location, "ada", "a person smiles on the beach", "a.mp4")
+    assert 'does not know "smiles"' in caplog.text
+
+
 def test_the_status_example_lists_the_failures(run, capsys):
     exec(example("status"))
     assert capsys.readouterr().out == "never started {'done': 1, 'failed': 1}\nbruno no usable photo add photos\n"

@@ -15,6 +15,7 @@ from magicid.clips import distillation
 from magicid.clips.mp4 import encode_mp4
 from magicid.devices import device_name
 from magicid.errors import MagicIDError
+from magicid.operations.prompt_hints import unknown_words, vocabulary_warning
 from magicid.out_of_memory import explained
 from magicid.planning import fitting
 from magicid.planning.detection import local_gpus, usable_gib
@@ -53,6 +54,8 @@ def generate_video(
     refusals.check(adapter.location)
     storage.check_writable(posixpath.dirname(out) or ".")
     recipe, device = Run(run).recipe().with_overrides(overrides), device_name(device)
+    if warning := vocabulary_warning(unknown_words(recipe, prompt)):
+        _log.warning("%s", warning)
     if quality == FAST:
         distillation.check(recipe)
     else:

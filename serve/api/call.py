@@ -14,6 +14,7 @@ from fastapi.security import HTTPAuthorizationCredentials, HTTPBearer
 
 from magicid.adapters.provenance import Signer
 from magicid.errors import MagicIDError
+from magicid.operations.prompt_hints import unknown_words
 from magicid.people.consent import actor_of_key
 from magicid.recipe import Recipe
 from serve.api.errors import ApiError
@@ -140,7 +141,10 @@ class Call:
             link = f"{self.address}/v1/videos/{job.id}/content?{self.context.parts.links.query(job.id, self.tenant)}"
         tenant = job.tenant if self.tenant.admin else None
         takes = self.jobs.sibling_takes(job)
-        return Video.from_job(job, queue_position, other_takes=takes, content_url=link, tenant=tenant)
+        unknown = unknown_words(self.context.parts.recipe, job.request.prompt)
+        return Video.from_job(
+            job, queue_position, other_takes=takes, content_url=link, tenant=tenant, unknown_words=unknown
+        )
 
     def audit_log(self, action: str, subject: str, connection: sa.Connection | None = None, /, **detail: Any) -> None:
         """Write an audit log entry for this request, inside the transaction of `connection` if one is given."""

@@ -10,6 +10,7 @@ from typing import NoReturn
 from magicid import video_models
 from magicid.backbones.prompt_length import prompt_length
 from magicid.errors import RecipeError
+from magicid.operations.prompt_hints import example_prompts, unknown_words, vocabulary_warning
 from magicid.recipe import Recipe
 from serve.api.errors import ApiError
 from serve.api.models import MAX_OVERSHOOT, CreateVideo, PromptLength, VideoDefaults, VideoLimits
@@ -63,7 +64,7 @@ class Limits:
             _reject("negative_prompt", "has no effect: this base model runs without classifier-free guidance")
         for field, text in (("prompt", body.prompt), ("negative_prompt", body.negative_prompt or "")):
             if (length := prompt_length(self._recipe, text)).too_long:
-                _reject(field, f"{length}: shorten it")
+                _reject(field, f"{length}: {self._shortening_advice(text)}")
         seeds = [secrets.randbelow(_SEEDS) for _ in range(body.n)]
         if body.seed is not None:
             seeds = [(body.seed + number) % (MAX_SEED + 1) for number in range(body.n)]
@@ -111,12 +112,25 @@ class Limits:
             qualities=list(qualities.available),
             by_quality={quality: qualities.settings(quality) for quality in qualities.available},
             defaults=defaults,
+            example_prompts=example_prompts(self._recipe),
         )
 
     def count_tokens(self, text: str) -> PromptLength:
-        """Return the number of tokens in `text` and the text encoder's limit."""
+        """Return the number of tokens in `text`, the text encoder's limit, and the words that it does not know."""
         measured = prompt_length(self._recipe, text)
-        return PromptLength(tokens=measured.tokens, limit=measured.limit)
+        unknown = unknown_words(self._recipe, text)
+        return PromptLength(
+            tokens=measured.tokens,
+            limit=measured.limit,
+            unknown_words=unknown,
+            prompt_warning=vocabulary_warning(unknown),
+        )
+
+    def _shortening_advice(self, text: str) -> str:
+        """Return the next action for a prompt that is too long, without quoting it."""
+        if unknown_words(self._recipe, text):
+            return "shorten it, or replace the words that the model does not know, which take several tokens each"
+        return "shorten it"
 
     def _resolve_frames(self, body: CreateVideo, fps: int) -> int:
         """Return the frame count: `num_frames` if given, or else the supported count that is nearest to `seconds`."""

@@ -8,6 +8,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validator
 
+from magicid.operations.prompt_hints import vocabulary_warning
 from magicid.recipe import Quality
 from serve.api.lora import Lora, Loras, UsedLora, flatten_any_of
 from serve.api.texts import Name, PlainText, Text, from_json
@@ -47,6 +48,17 @@ def _constant(value: str | bool) -> Any:
 
 
 People = Annotated[list[Name], Field(min_length=2, max_length=MAX_PEOPLE), from_json('a list such as ["ada", "bruno"]')]
+
+UnknownWords = Annotated[
+    list[str],
+    Field(
+        description="The words of the prompt that the video model does not know. They do not cause a rejection. Only "
+        "the face world's model has a closed vocabulary, so the list is empty for all other models."
+    ),
+]
+PromptWarning = Annotated[
+    str | None, Field(description="A warning for the user about `unknown_words`, or null if there are none.")
+]
 
 
 class CreateVideo(BaseModel):
@@ -195,6 +207,8 @@ class Video(BaseModel):
     expires_at: int | None = Field(None, description="When the video will be deleted, in Unix seconds.")
     error: VideoError | None = Field(None, description="The reason for the failure, or null unless the video failed.")
     prompt: str = Field(description="The prompt, with `{class_word}` replaced and `<lora:...>` tags removed.")
+    unknown_words: UnknownWords = []
+    prompt_warning: PromptWarning = None
     seconds: str = Field(description="The video's duration in seconds.")
     size: str = Field(description="The frame size in pixels, as `WIDTHxHEIGHT`.")
     likeness: float | None = Field(
@@ -262,6 +276,7 @@ class Video(BaseModel):
         other_takes: Sequence[str],
         content_url: str | None,
         tenant: str | None,
+        unknown_words: Sequence[str],
     ) -> Video:
         """Build the API response that describes a job's video."""
         error = None
@@ -283,6 +298,8 @@ class Video(BaseModel):
                 "expires_at": job.expires_at and int(job.expires_at),
                 "error": error,
                 "prompt": job.request.prompt,
+                "unknown_words": list(unknown_words),
+                "prompt_warning": vocabulary_warning(unknown_words),
                 "seconds": job.request.seconds,
                 "size": job.request.size,
                 "likeness": result and result.likeness,
@@ -371,6 +388,9 @@ class VideoLimits(BaseModel):
     qualities: list[Quality] = Field(description="The values of `quality` that this server offers.")
     by_quality: dict[Quality, QualitySettings] = Field(description="The sampling settings of each of them.")
     defaults: VideoDefaults = Field(description="The values used for omitted fields.")
+    example_prompts: list[str] = Field(
+        description="Prompts that the video model understands. Each contains `{class_word}` for the person."
+    )
 
 
 class Prompt(BaseModel):
@@ -387,6 +407,8 @@ class PromptLength(BaseModel):
     object: Literal["prompt.length"] = _constant("prompt.length")
     tokens: int = Field(description="The number of tokens in the prompt.")
     limit: int = Field(description="The maximum number of tokens that the video model accepts.")
+    unknown_words: UnknownWords = []
+    prompt_warning: PromptWarning = None
 
 
 class VideoList(BaseModel):

@@ -169,7 +169,7 @@ def read_limits(call: Authorized) -> VideoLimits:
 
 @router.post("/v1/prompts/length")
 def measure_prompt(call: Authorized, body: Prompt) -> PromptLength:
-    """Count a prompt's tokens with the video model's tokenizer. The prompt is not stored."""
+    """Count a prompt's tokens, and list its words that the video model does not know. The prompt is not stored."""
     return call.context.limits.count_tokens(without_tags(body.prompt))
 
 
