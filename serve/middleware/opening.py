@@ -19,13 +19,15 @@ RETRY_S = 10  # the `openai` client retries twice, which covers the start-up tim
 PROBE_WAIT_S = 2.0  # how long a request waits for the probe's result
 PROBE_TIMEOUT_S = 30.0  # a probe needs a timeout, because the proxy may wait forever for the application
 API_MARKER_HEADER = b"x-content-type-options"  # `serve.api.guard` sets it on every response; the proxy never does
+_CLIENT_LEFT = 499  # the status by which proxies log a request that its client abandoned
 _PROXY_PATH_PREFIX = "/-/"  # the proxy serves these paths itself, including its health checks
 
 
 class StartupGate:
     """Returns 503 until the API has responded to a probe request, and then forwards requests to the API.
 
-    If a forwarded request gets no response from the API, the gate closes again until another probe succeeds.
+    If a forwarded request gets no response from the API, the gate closes again until another probe succeeds. A
+    request whose client has disconnected says nothing about the API, so it leaves the gate open.
     """
 
     def __init__(self, app: ASGIApp) -> None:
@@ -43,7 +45,7 @@ class StartupGate:
         forwarded = self._is_open
         if forwarded:
             status = await self._forward(scope, receive, send)
-            if status == 200:
+            if status in (200, _CLIENT_LEFT):
                 return
             # the proxy's 404 means that it has no route to the application
             forwarded, self._is_open = status != 404, False
@@ -61,9 +63,17 @@ class StartupGate:
     async def _forward(self, scope: Scope, receive: Receive, send: Send) -> int:
         """Forward a request to the API. Return 200 if the API responded, whatever the status of its response.
 
-        If the proxy generated the response itself, return the proxy's status and send nothing to the client.
+        If the proxy generated the response itself, return the proxy's status and send nothing to the client. If
+        the client disconnected before a response from the API, return `_CLIENT_LEFT`.
         """
         status = 503
+        has_left = False
+
+        async def receive_and_watch() -> Message:
+            nonlocal has_left
+            message = await receive()
+            has_left |= message["type"] == "http.disconnect"
+            return message
 
         async def send_if_from_api(message: Message) -> None:
             nonlocal status
@@ -72,8 +82,8 @@ class StartupGate:
             if status == 200:
                 await send(message)
 
-        await self._app(scope, receive, send_if_from_api)
-        return status
+        await self._app(scope, receive_and_watch, send_if_from_api)
+        return _CLIENT_LEFT if has_left and status != 200 else status
 
     async def _wait_for_probe(self, scope: Scope) -> None:
         """Start a probe request to the API unless one is running, and wait up to `PROBE_WAIT_S` seconds for it.

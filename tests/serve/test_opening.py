@@ -85,3 +85,29 @@ def test_clients_get_503_until_the_application_responds(monkeypatch: pytest.Monk
             assert not await gets_503()
 
     asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("proxy_status", [None, 500])
+def test_a_client_that_disconnects_does_not_close_the_gate_for_others(proxy_status: int | None) -> None:
+    methods = []
+
+    async def proxy(scope: Scope, receive: Receive, send: Send) -> None:
+        methods.append(scope["method"])
+        if (await receive())["type"] == "http.request":
+            await JSONResponse({}, headers={API_MARKER_HEADER.decode(): "nosniff"})(scope, receive, send)
+        elif proxy_status:
+            await PlainTextResponse("", proxy_status)(scope, receive, send)
+
+    async def statuses(gate: StartupGate, event: str) -> list[int]:
+        sent = asyncio.Queue()
+        received = asyncio.Queue()
+        received.put_nowait({"type": event})
+        await gate({"type": "http", "method": "GET", "path": "/v1/videos", "headers": []}, received.get, sent.put)
+        return [] if sent.empty() else [sent.get_nowait()["status"]]
+
+    async def scenario() -> list[list[int]]:
+        gate = StartupGate(proxy)
+        return [await statuses(gate, event) for event in ("http.request", "http.disconnect", "http.request")]
+
+    assert asyncio.run(scenario()) == [[200], [], [200]]
+    assert methods == ["HEAD", "GET", "GET", "GET"], "a second probe would reject clients while the API is busy"
