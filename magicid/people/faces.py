@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Protocol
 
 import numpy as np
 from numpy.typing import NDArray
+from PIL import Image
 
 from magicid import recipe
 from magicid.errors import PhotoError
@@ -16,6 +18,7 @@ _ROTATE_ACTION = "rotate the photo and save it again"
 # The keys are counterclockwise quarter turns, as in np.rot90.
 _ROTATION_NAMES = {1: "a quarter turn to the left", 2: "half a turn", 3: "a quarter turn to the right"}
 _MAX_TILT_DEGREES = 60  # People tilt their heads by up to 45 degrees.
+_MAX_TURNED_SIDE = 2048  # Rotations are tried on a copy of at most this many pixels a side, because copying is slow.
 
 
 class Face(Protocol):
@@ -109,12 +112,16 @@ def turned(
         person: The embeddings (N, D) of N known photos of the person, which the rotated face must match. None accepts
             any face.
     """
-    best_turns, best_score = 0, 0.0
+    factor = math.ceil(max(pixels_HWC.shape[:2]) / _MAX_TURNED_SIDE)
+    small_HWC = np.asarray(Image.fromarray(pixels_HWC).reduce(factor))
+    best_turns = 0
+    best_score = 0.0
     for quarter_turns in _ROTATION_NAMES:
-        for face in _detect(np.ascontiguousarray(np.rot90(pixels_HWC, quarter_turns)), limits, faces):
+        for face in _detect(np.ascontiguousarray(np.rot90(small_HWC, quarter_turns)), limits, faces):
             matches = person is None or float((person @ face.embedding).mean()) >= limits.outlier_similarity
-            if matches and face.score > best_score and shorter_side(face) >= limits.min_face_px:
-                best_turns, best_score = quarter_turns, face.score
+            if matches and face.score > best_score and factor * shorter_side(face) >= limits.min_face_px:
+                best_turns = quarter_turns
+                best_score = face.score
     return _rotation_problem(best_turns) if best_turns else ""
 
 

@@ -11,11 +11,12 @@ from magicid import video_models
 from magicid.clips.framing import Framed, frame
 from magicid.errors import PhotoError
 from magicid.people.faces import Face, FaceReader, one_face, shorter_side
-from magicid.people.photos import Copies, decode_photo
+from magicid.people.photos import MAX_CHECKED_PIXELS, Copies, decode_photo
 from magicid.recipe import Recipe
 
 # The fraction of `min_face_px` that a face must keep in clips, which are smaller than most photos.
 _MIN_FACE_FRACTION_IN_CLIP = 0.5
+_MAX_ASPECT = 32  # A narrower strip would shrink to less than a pixel in the smallest input of a face detector.
 
 
 @dataclass(frozen=True)
@@ -39,7 +40,9 @@ def check_photo(data: bytes, name: str, recipe: Recipe, faces: FaceReader, copie
         PhotoError: The photo breaks a rule. The error's `code` says which.
     """
     limits = recipe.identities
-    pixels = decode_photo(data, name, limits)
+    pixels = decode_photo(data, name, limits, MAX_CHECKED_PIXELS)
+    if max(pixels.shape[:2]) > _MAX_ASPECT * min(pixels.shape[:2]):
+        raise PhotoError(f"{name} is a narrow strip that shows no face", "give a portrait photo", "no_face")
     if duplicate := copies.earlier(pixels, name):
         raise PhotoError(f"{name} is the same picture as {duplicate}", "give different photos", "duplicate_photo")
     face = one_face(pixels, name, limits, faces)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import math
 import warnings
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -19,6 +20,8 @@ from magicid.storage import read_bytes
 
 _UNSUPPORTED = "unsupported_format"
 _REPLACE_ACTION = "replace it with a complete copy"
+# The checks reduce a larger photo first. Its detail would reach neither a model nor a clip, but it costs many seconds.
+MAX_CHECKED_PIXELS = 26e6
 THUMBNAIL_PX = 16  # Duplicates are found by comparing thumbnails of this size.
 # The mean difference between two thumbnails, as a fraction of their contrast. Copies of one photo differ by less, and
 # different shots from one burst differ by more.
@@ -28,12 +31,13 @@ _SUBFILE, _BITS, _PHOTOMETRIC, _PLANES, _DNG = 254, 258, 262, 284, 50706
 _PREVIEW, _MASK, _SEPARATE, _SENSOR, _WHITE_IS_ZERO = 1, 4, 2, (32803, 34892), 0
 
 
-def decode_photo(data: bytes, name: str, limits: recipe.Identities) -> NDArray[np.uint8]:
+def decode_photo(data: bytes, name: str, limits: recipe.Identities, max_pixels: float = math.inf) -> NDArray[np.uint8]:
     """Decode a photo to uint8 sRGB pixels (H, W, 3). EXIF orientation is applied, and transparent areas turn white.
 
     Args:
         data: The file's bytes. They determine the format; the file extension is not trusted.
         name: The photo's name in error messages.
+        max_pixels: The sides of a photo with more pixels are halved until it has at most about this many.
 
     Raises:
         PhotoError: The file is empty, has too many bytes or pixels, is not a supported image, or is animated, truncated
@@ -50,8 +54,10 @@ def decode_photo(data: bytes, name: str, limits: recipe.Identities) -> NDArray[n
                 raise UnidentifiedImageError
             with _open(data, file_format.decoder) as image:
                 _check_header(image, name, limits)
+                if (factor := _reduction(image, max_pixels)) > 1:  # A JPEG can skip most of its decoding.
+                    image.draft(None, (max(1, image.width // factor), max(1, image.height // factor)))
                 image.load()
-                return _upright_rgb(image, hdr.signal(image, data))
+                return _upright_rgb(image, hdr.signal(image, data), max_pixels)
         except PhotoError:
             raise
         except UnidentifiedImageError as error:
@@ -186,20 +192,35 @@ def _too_many_pixels(name: str, limits: recipe.Identities, size: str = "") -> Ph
     )
 
 
-def _upright_rgb(image: Image.Image, colour_signal: hdr.Signal | None) -> NDArray[np.uint8]:
+def _reduction(image: Image.Image, max_pixels: float) -> int:
+    """Return the smallest power of two by which an image's sides must be divided to leave at most `max_pixels`."""
+    factor = 1
+    while image.width * image.height > max_pixels * factor**2:
+        factor *= 2
+    return factor
+
+
+def _upright_rgb(image: Image.Image, colour_signal: hdr.Signal | None, max_pixels: float) -> NDArray[np.uint8]:
     ImageOps.exif_transpose(image, in_place=True)  # Work in place, because a copy of a phone's photo can take 250 MB.
     if image.mode.startswith("I"):
         grey = np.asarray(image).astype(np.float64)  # Pillow keeps 16-bit grey as I;16 or I
         if image.format == "TIFF" and image.tag_v2.get(_PHOTOMETRIC) == _WHITE_IS_ZERO:  # type: ignore[attr-defined]
             grey = 65535 - grey
-        pixels = np.clip(np.round(grey * (255 / 65535)), 0, 255).astype(np.uint8)
-        return np.repeat(pixels[..., None], 3, axis=-1)
+        return _rgb_pixels(
+            Image.fromarray(np.clip(np.round(grey * (255 / 65535)), 0, 255).astype(np.uint8)), max_pixels
+        )
     if image.has_transparency_data:
         image = image.convert("RGBA")
     upright = hdr.tone_mapped(image, colour_signal) if colour_signal else _apply_icc_profile(image)
     if upright.has_transparency_data:
         upright = Image.alpha_composite(Image.new("RGBA", upright.size, "white"), upright.convert("RGBA"))
-    return np.array(upright if upright.mode == "RGB" else upright.convert("RGB"))
+    return _rgb_pixels(upright, max_pixels)
+
+
+def _rgb_pixels(image: Image.Image, max_pixels: float) -> NDArray[np.uint8]:
+    rgb = image if image.mode == "RGB" else image.convert("RGB")
+    factor = _reduction(rgb, max_pixels)
+    return np.array(rgb.reduce(factor) if factor > 1 else rgb)
 
 
 def _apply_icc_profile(image: Image.Image) -> Image.Image:

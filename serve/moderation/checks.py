@@ -90,11 +90,11 @@ class PolicyChecks:
         Raises:
             ModerationUnavailable: The photo was not checked.
         """
-        from magicid.people.photos import decode_photo
+        from magicid.people.photos import MAX_CHECKED_PIXELS, decode_photo
 
         try:
             with self._decoding:
-                image = _downscaled(decode_photo(data, "the photo", self._photo_limits))
+                image = _downscaled(decode_photo(data, "the photo", self._photo_limits, MAX_CHECKED_PIXELS))
         except PhotoError as error:
             return PhotoFinding(decoding_error=error.code)
         return PhotoFinding(self._first_category(lambda moderator: moderator.check_images([image])))
