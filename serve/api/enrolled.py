@@ -4,24 +4,40 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Annotated
+from typing import Annotated, cast
+from urllib.parse import quote
 
 from fastapi import Path
 
 from magicid.people import permission
+from magicid.people.lists.consent import GRANTED
 from serve.api.call import Call
-from serve.api.enrolment_models import Explanation, Identity, IdentityPhoto, IdentityVerification, IdentityVersion
+from serve.api.enrolment_models import (
+    ConsentStatus,
+    Explanation,
+    Identity,
+    IdentityPhoto,
+    IdentityVerification,
+    IdentityVersion,
+    TrainingStatus,
+)
 from serve.api.errors import ApiError
 from serve.catalog.models import unix_seconds
 from serve.catalog.published import READERS, PublishedIdentity
 from serve.enrolment import consent, verification
+from serve.enrolment.fingerprints import Fingerprint
+from serve.enrolment.odd_photos import ODD_PHOTO, warning_codes
+from serve.enrolment.photo_check import MESSAGES
 from serve.enrolment.progress import WAIT_REASONS
 from serve.enrolment.verification import Verification
 from serve.records.attestations import Evidence
-from serve.records.enrolment_photos import Photo, digest
+from serve.records.enrolment_photos import CheckedPhoto, digest
 from serve.records.enrolment_rows import QUEUED, READY, TRAINING, Enrolment
 
 IdentityId = Annotated[str, Path(description="The identity's `id`, or its `identity`.")]
+StoredName = Annotated[  # Earlier versions also accepted the control characters from U+0080 on.
+    str, Path(pattern=r"^[^\x00-\x1f\x7f]{1,100}$", description="The photo's name.")
+]
 
 
 def require_enabled(call: Call) -> None:
@@ -51,7 +67,7 @@ def published(call: Call, enrolment: Enrolment) -> PublishedIdentity:
 
 def describe(call: Call, enrolment: Enrolment, person: PublishedIdentity | None = None) -> Identity:
     """Build the response for one identity. `person` replaces the catalogue's cached versions and aliases."""
-    photos = call.context.parts.photos.of(enrolment.identity_id)
+    (photos,) = call.context.parts.photos.of_all([enrolment.identity_id]).values()
     (evidence,) = call.context.parts.enrolments.attestations.evidence([enrolment]).values()
     return _describe(call, enrolment, photos, person or published(call, enrolment), evidence)
 
@@ -78,10 +94,44 @@ def describe_verification(state: Verification) -> IdentityVerification:
     )
 
 
+def describe_photos(call: Call, enrolment: Enrolment) -> list[IdentityPhoto]:
+    """Build the responses for an identity's stored photos, oldest first."""
+    (photos,) = call.context.parts.photos.of_all([enrolment.identity_id]).values()
+    return _describe_photos(call, enrolment, photos)
+
+
+def avatar_photo(photos: Sequence[IdentityPhoto]) -> IdentityPhoto | None:
+    """Return the photo whose thumbnail stands for the person, or None if no photo is suitable."""
+    return next((photo for photo in photos if photo.thumbnail_url and photo.code != ODD_PHOTO), None)
+
+
+def _describe_photos(call: Call, enrolment: Enrolment, photos: Sequence[CheckedPhoto]) -> list[IdentityPhoto]:
+    fingerprints = [Fingerprint.decode(photo.fingerprint) for photo in photos]
+    codes = warning_codes(fingerprints, call.context.parts.recipe.identities.outlier_similarity)
+    return [
+        IdentityPhoto(
+            name=photo.name,
+            code=code or None,
+            message=MESSAGES[code].format(name=photo.name) if code else None,
+            caption=photo.caption or None,
+            bytes=photo.size,
+            thumbnail_url=_thumbnail_url(enrolment, photo),
+        )
+        for photo, code in zip(photos, codes)
+    ]
+
+
+def _thumbnail_url(enrolment: Enrolment, photo: CheckedPhoto) -> str | None:
+    if not photo.has_thumbnail or enrolment.is_blocked or enrolment.consent_status != GRANTED:
+        return None
+    return f"/v1/identities/{enrolment.identity_id}/photos/{quote(photo.name, safe='')}/thumbnail?v={photo.sha256[:12]}"
+
+
 def _describe(
-    call: Call, enrolment: Enrolment, photos: Sequence[Photo], person: PublishedIdentity, evidence: Evidence
+    call: Call, enrolment: Enrolment, photos: Sequence[CheckedPhoto], person: PublishedIdentity, evidence: Evidence
 ) -> Identity:
-    model, default = call.context.parts.enrolments.model_name(enrolment), person.choose(None, draw=1.0)
+    model = call.context.parts.enrolments.model_name(enrolment)
+    default = person.choose(None, draw=1.0)
     versions = [
         IdentityVersion(
             version=version.version,
@@ -96,34 +146,48 @@ def _describe(
     # The reconciler has not seen a training that was requested a moment ago.
     reason = enrolment.waiting_for or (verified.wait_reason if enrolment.status == QUEUED else None)
     error = enrolment.error_code
+    described_photos = _describe_photos(call, enrolment, photos)
+    avatar = avatar_photo(described_photos)
+    now = call.context.parts.enrolments.clock()
+    finish = _estimated_finish(enrolment, now)
+    has_steps = enrolment.status == TRAINING and enrolment.steps > 1  # The job reports other stages as a single step.
     return Identity(
         id=enrolment.name,
         identity=enrolment.identity_id,
         tenant=enrolment.tenant,
         class_word=enrolment.class_word,
-        consent_status=enrolment.consent_status,
+        consent_status=cast(ConsentStatus, enrolment.consent_status),
         consent=enrolment.consent,
         blocked=enrolment.is_blocked,
         verification=describe_verification(verified),
-        status=enrolment.status,
+        status=cast(TrainingStatus, enrolment.status),
         stage=enrolment.stage,
+        step=enrolment.step if has_steps else None,
+        steps=enrolment.steps if has_steps else None,
+        hpo_round=enrolment.hpo_round,
         progress=enrolment.progress,
+        elapsed_seconds=_elapsed_seconds(enrolment, now),
+        remaining_seconds=round(finish - now) if finish else None,
         waiting_for=Explanation(code=reason, message=WAIT_REASONS.get(reason, "")) if reason else None,
         created_at=int(enrolment.created_at),
-        estimated_finish=_estimated_finish(call, enrolment),
+        estimated_finish=int(finish) if finish else None,
         error=Explanation(code=error, message=enrolment.error_message or "") if error else None,
         revision=enrolment.revision,
         gpu_seconds=enrolment.charged_seconds,
         model=model if versions or enrolment.status == READY else None,
-        photos=[IdentityPhoto(name=photo.name, caption=photo.caption or None, bytes=photo.size) for photo in photos],
+        avatar_url=avatar.thumbnail_url if avatar else None,
+        photos=described_photos,
         photos_changed=enrolment.trained_photos not in (None, digest(photos)),
         versions=versions,
     )
 
 
-def _estimated_finish(call: Call, enrolment: Enrolment) -> int | None:
-    store = call.context.parts.enrolments
-    if enrolment.status != TRAINING or enrolment.started_at is None or not (duration_s := store.mean_duration_s()):
-        return None
-    finish = enrolment.started_at + duration_s
-    return int(finish) if finish > store.clock() else None
+def _elapsed_seconds(enrolment: Enrolment, now: float) -> int | None:
+    start = enrolment.queued_at or enrolment.started_at
+    return None if start is None else max(0, int((enrolment.ended_at or now) - start))
+
+
+def _estimated_finish(enrolment: Enrolment, now: float) -> float | None:
+    finish = enrolment.expected_finish
+    is_advancing = enrolment.status == TRAINING and not enrolment.waiting_for
+    return finish if is_advancing and finish and finish > now else None

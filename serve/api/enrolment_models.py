@@ -12,6 +12,8 @@ from serve.api.texts import Name, PlainText, Text
 from serve.enrolment.verification import Status
 
 Reference = Annotated[PlainText, Field(max_length=LONGEST_TEXT)]
+ConsentStatus = Literal["granted", "withdrawn"]
+TrainingStatus = Literal["created", "queued", "training", "ready", "failed", "cancelled"]
 
 
 class CreateIdentity(BaseModel):
@@ -22,7 +24,7 @@ class CreateIdentity(BaseModel):
     id: str = Field(
         pattern=r"^[A-Za-z0-9][A-Za-z0-9_-]{0,62}$",
         description="Your id for the person: up to 63 letters, digits, `-` and `_`. Case is ignored. Other tenants may "
-        "use the same id.",
+        "use the same id. Routes and model names accept it in place of the generated `identity`.",
     )
     consent_status: Literal["granted"] = Field(description="Must be `granted`.")
     consent: Reference = Field(description="A reference to the evidence of consent, such as a form number or a URL.")
@@ -37,7 +39,7 @@ class SetConsent(BaseModel):
 
     model_config = ConfigDict(extra="forbid")
 
-    consent_status: Literal["granted", "withdrawn"] = Field(description="The person's decision.")
+    consent_status: ConsentStatus = Field(description="The person's decision.")
     consent: Reference = Field("", description="A reference to the evidence. A grant requires it.")
 
 
@@ -64,10 +66,21 @@ class IdentityPhoto(ModerationDetails):
     object: Literal["photo"] = Field("photo", description="Always `photo`.")
     name: str = Field(description="Your name for the photo.")
     accepted: bool = Field(True, description="Whether the photo was stored. A rejected photo replaces nothing.")
-    code: str | None = Field(None, description="In the response to an upload: why it was rejected, or a warning.")
+    code: str | None = Field(None, description="Why the photo was rejected, or its current warning, or null.")
     message: str | None = Field(None, description="A sentence for `code` that an app can show.")
     caption: str | None = Field(description="Your caption, or null if the training job is to write one.")
     bytes: int = Field(description="The file's size.")
+    thumbnail_url: str | None = Field(
+        None,
+        description="The path of the photo's thumbnail, which needs your API key and changes with the photo. It is "
+        "null if the photo was rejected or has no thumbnail, or while the person is blocked or has withdrawn consent.",
+    )
+
+
+class UploadedPhoto(IdentityPhoto):
+    """The result of an upload."""
+
+    odd_photos: list[str] = Field(description="The names of the stored photos that now have the warning `odd_photo`.")
 
 
 class PhotoDeleted(BaseModel):
@@ -118,26 +131,34 @@ class Identity(BaseModel):
     identity: str = Field(description="The person's id in model names and in the run. Routes accept it as `{id}` too.")
     tenant: str = Field(description="The tenant that owns the identity.")
     class_word: str = Field(description="The noun for the person in prompts.")
-    consent_status: str = Field(description="`granted` or `withdrawn`.")
+    consent_status: ConsentStatus = Field(description="The person's latest decision.")
     consent: str = Field(description="The reference to the evidence of the latest decision.")
     blocked: bool = Field(False, description="Whether the operator has blocked the person.")
     verification: IdentityVerification = Field(description="The state of the person's verification.")
-    status: str = Field(
+    status: TrainingStatus = Field(
         description="`created` until the first training is requested, then `queued` and `training`, and finally "
         "`ready`, `failed` or `cancelled`."
     )
     stage: str | None = Field(description="The job's current stage, such as `sft`. Its values may change.")
-    progress: int = Field(description="The progress of the latest training from 0 to 100, counted in stages.")
+    step: int | None = Field(description="The finished steps or clips of `stage`, or null if it has none.")
+    steps: int | None = Field(description="The total steps or clips of `stage`, or null if it has none.")
+    hpo_round: int = Field(description="The latest training's HPO round, from 1. A further round repeats some stages.")
+    progress: int = Field(description="The progress of the latest training from 0 to 100, by its stages' planned time.")
+    elapsed_seconds: int | None = Field(
+        description="The time from the request for the latest training until now, or until its end. Null before one."
+    )
+    remaining_seconds: int | None = Field(description="The time until `estimated_finish`, or null if that is null.")
     waiting_for: Explanation | None = Field(description="Why the training is not advancing, or null.")
     created_at: int = Field(description="When the identity was created, in Unix seconds.")
     estimated_finish: int | None = Field(
-        description="When a running training is expected to be ready, in Unix seconds, judging by recent trainings. "
-        "It is null in other states, before the endpoint's first training has ended, and once it has passed."
+        description="When a running training is expected to be ready, in Unix seconds, unless it needs a further HPO "
+        "round. It is null in other states, while `waiting_for` is set, and if it has passed without a further step."
     )
     error: Explanation | None = Field(description="Why the latest training ended, unless it is ready or you cancelled.")
     revision: int = Field(description="The number of trainings that were requested.")
     gpu_seconds: float = Field(description="The GPU time of all of this identity's trainings.")
     model: str | None = Field(description="The name for the `model` field of a video request, once a version exists.")
+    avatar_url: str | None = Field(description="The `thumbnail_url` of the oldest photo that is no `odd_photo`.")
     photos: list[IdentityPhoto] = Field(description="The accepted photos, oldest first.")
     photos_changed: bool = Field(
         description="Whether the photos or captions differ from those of the last training that became ready. If so, "

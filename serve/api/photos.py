@@ -4,21 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Annotated, Any
+from typing import Annotated
 
 from fastapi import APIRouter, Path, Query, Request
 from fastapi.concurrency import run_in_threadpool
+from pydantic import BaseModel, Field, ValidationError
 
 from magicid import storage
 from magicid.clips.prompts import for_class
 from magicid.people import enrolment_queue, permission
 from magicid.people.lists.rows import LONGEST_TEXT
 from magicid.runs.directory import Run
-from serve.api import enrolled, moderation, reenrolment
+from serve.api import enrolled, moderation, photo_body, reenrolment, thumbnails
 from serve.api.call import Authorized, Call
-from serve.api.enrolled import IdentityId
-from serve.api.enrolment_models import IdentityPhoto, PhotoDeleted
+from serve.api.enrolled import IdentityId, StoredName
+from serve.api.enrolment_models import PhotoDeleted, UploadedPhoto
+from serve.api.errors import field_error
 from serve.api.texts import PlainText
+from serve.enrolment.odd_photos import ODD_PHOTO
 from serve.enrolment.photo_check import MESSAGES, Verdict
 from serve.records.enrolment_photos import Photo
 from serve.records.enrolment_rows import Enrolment, EnrolmentError, UnknownIdentity
@@ -26,41 +29,44 @@ from serve.records.enrolments import check_consent
 
 NAME_PATTERN = r"^[^\x00-\x1f\x7f-\x9f]{1,100}$"
 PhotoName = Annotated[str, Path(pattern=NAME_PATTERN, description="Your name for the photo, of up to 100 characters.")]
-StoredName = Annotated[  # Earlier versions also accepted the control characters from U+0080 on.
-    str, Path(pattern=r"^[^\x00-\x1f\x7f]{1,100}$", description="The photo's name.")
-]
-Caption = Annotated[
-    PlainText,
-    Query(
-        max_length=LONGEST_TEXT,
-        description="What the photo shows, with the class word for the person. By default, the job writes a caption.",
-    ),
-]
-RAW_BODY: dict[str, Any] = {
-    "requestBody": {"required": True, "content": {"image/*": {"schema": {"type": "string", "format": "binary"}}}}
-}
+_CAPTION = "What the photo shows, with the class word for the person. By default, the job writes a caption."
+_FORM_FIELDS = {"caption": _CAPTION}
+Caption = Annotated[PlainText, Query(max_length=LONGEST_TEXT, description=_CAPTION)]
 
 router = APIRouter(tags=["identities"])
+router.include_router(thumbnails.router)
 
 
-@router.put("/v1/identities/{identity_id}/photos/{name}", openapi_extra=RAW_BODY)
+class _FormTexts(BaseModel):
+    caption: PlainText = Field("", max_length=LONGEST_TEXT)
+
+
+@router.put(
+    "/v1/identities/{identity_id}/photos/{name}", openapi_extra=photo_body.openapi_body("PhotoForm", _FORM_FIELDS)
+)
 async def upload_photo(
     call: Authorized, request: Request, identity_id: IdentityId, name: PhotoName, caption: Caption = ""
-) -> IdentityPhoto:
-    """Check a photo, which is the request's whole body, and store it if it is usable. The same name replaces a photo.
+) -> UploadedPhoto:
+    """Check a photo, and store it if it is usable. The same name replaces a photo.
 
-    A rejected photo also has the status 200: `accepted` is false, and `code` and `message` say why.
+    The photo is the request's whole body, or the only file of a multipart form. A rejected photo also has the status
+    200: `accepted` is false, and `code` and `message` say why.
     """
     enrolment, others = await run_in_threadpool(prepare_upload, call, identity_id, name)
     run_id = enrolment.identity_id
-    data = await request.body()
-    caption = caption.strip()
+    data, texts = await photo_body.read_photo(request, _FORM_FIELDS)
+    caption = (_form_caption(texts) or caption).strip()
     await run_in_threadpool(reenrolment.check_upload, call, enrolment.tenant, data)
     verdict = await moderation.moderate_upload(call, run_id, data, for_class(caption, enrolment.class_word))
     verdict = verdict or await call.context.parts.photo_checks.check(data, others)
-    if verdict.accepted and not await run_in_threadpool(_store, call, run_id, name, caption, data, verdict.fingerprint):
+    if verdict.accepted and not await run_in_threadpool(_store, call, run_id, name, caption, data, verdict):
         verdict = Verdict(False, "duplicate_photo", MESSAGES["duplicate_photo"])
-    return IdentityPhoto(
+    stored = await run_in_threadpool(enrolled.describe_photos, call, enrolment)
+    odd_photos = [photo.name for photo in stored if photo.code == ODD_PHOTO]
+    for photo in stored:
+        if verdict.accepted and photo.name == name:  # Its warning also covers photos that arrived during its check.
+            return UploadedPhoto(**photo.model_dump(), odd_photos=odd_photos)
+    return UploadedPhoto(
         name=name,
         accepted=verdict.accepted,
         code=verdict.code or None,
@@ -69,18 +75,19 @@ async def upload_photo(
         category=verdict.category,
         caption=caption or None,
         bytes=len(data),
+        odd_photos=odd_photos,
     )
 
 
 @router.delete("/v1/identities/{identity_id}/photos/{name}")
 def delete_photo(call: Authorized, identity_id: IdentityId, name: StoredName) -> PhotoDeleted:
-    """Delete an uploaded photo, so that further versions are trained without it.
+    """Delete an uploaded photo and its thumbnail, so that further versions are trained without it.
 
     Versions that were trained on it, and the job's copy of it, stay until the identity is deleted.
     """
     enrolment = enrolled.find(call, identity_id)
-    uri = call.context.parts.photos.remove(enrolment.identity_id, name)
-    storage.remove(Run(call.context.settings.adapters).path(uri))
+    run = Run(call.context.settings.adapters)
+    call.context.parts.photos.remove(enrolment.identity_id, name, lambda uri: storage.remove(run.path(uri)))
     return PhotoDeleted(name=name)
 
 
@@ -97,12 +104,20 @@ def prepare_upload(call: Call, requested_id: str, name: str) -> tuple[Enrolment,
     return enrolment, call.context.parts.photos.other_fingerprints(enrolment, name)
 
 
-def _store(call: Call, identity_id: str, name: str, caption: str, data: bytes, fingerprint: str) -> bool:
+def _form_caption(texts: dict[str, str]) -> str:
+    try:
+        return _FormTexts.model_validate(texts).caption
+    except ValidationError as error:
+        raise field_error(error.errors(include_url=False, include_input=False)[0]) from None
+
+
+def _store(call: Call, identity_id: str, name: str, caption: str, data: bytes, verdict: Verdict) -> bool:
     """Write an accepted photo's file and then its row. Return False if the identity already has this file."""
-    run, uri = Run(call.context.settings.adapters), enrolment_queue.new_upload_uri(identity_id)
+    run = Run(call.context.settings.adapters)
+    uri = enrolment_queue.new_upload_uri(identity_id)
     with stored_file(run, identity_id, uri, data) as sha256:
         photo = Photo(name, uri, sha256, len(data), caption)
-        is_stored, unused = call.context.parts.photos.put(identity_id, photo, fingerprint)
+        is_stored, unused = call.context.parts.photos.put(identity_id, photo, verdict.fingerprint, verdict.thumbnail)
     if unused:
         storage.remove(run.path(unused))
     return is_stored

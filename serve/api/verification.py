@@ -12,11 +12,11 @@ from magicid import storage
 from magicid.people import enrolment_queue
 from magicid.people.lists.rows import LONGEST_TEXT
 from magicid.runs.directory import Run
-from serve.api import enrolled, moderation
+from serve.api import enrolled, moderation, photo_body
 from serve.api.call import Call, authorize_any_key
 from serve.api.enrolment_models import AttestationResult
 from serve.api.errors import ApiError
-from serve.api.photos import RAW_BODY, stored_file
+from serve.api.photos import stored_file
 from serve.api.texts import PlainText
 from serve.enrolment import verification
 from serve.records.attestations import Attestation
@@ -26,7 +26,7 @@ from serve.records.enrolments import check_consent
 router = APIRouter(tags=["identities"])
 
 
-@router.put("/v1/identities/{identity_id}/verification", openapi_extra=RAW_BODY)
+@router.put("/v1/identities/{identity_id}/verification", openapi_extra=photo_body.openapi_body("SelfieForm", {}))
 async def attest_identity(
     call: Annotated[Call, Depends(authorize_any_key)],
     request: Request,
@@ -39,13 +39,13 @@ async def attest_identity(
         ),
     ],
 ) -> AttestationResult:
-    """Attest that the person in a live selfie, which is the request's whole body, is an adult.
+    """Attest that the person in a live selfie is an adult. The selfie is sent like a photo.
 
     This requires a verifier key. The selfie is compared with the identity's photos now and whenever they change, and it
     replaces an earlier one. An unusable selfie also has the status 200: `accepted` is false, and nothing changes.
     """
     enrolment = await run_in_threadpool(prepare_attestation, call, identity_id)
-    data = await request.body()
+    data, _ = await photo_body.read_photo(request, {})
     verdict = await moderation.moderate_upload(call, enrolment.identity_id, data)
     verdict = verdict or await call.context.parts.photo_checks.check(data, [])
     if verdict.accepted:

@@ -30,9 +30,10 @@ MESSAGES = {
     "rotated": "This photo is sideways or upside down. Rotate it and upload it again.",
     "duplicate_photo": "This photo has already been uploaded. Use a different photo.",
     "different_person": "This photo seems to show a different person than the other photos. Use photos of one person.",
-    "mixed_people": "This photo and an earlier upload seem to show different people. Keep only one person's photos.",
+    "mixed_people": "This photo and another one seem to show different people. Keep only one person's photos.",
+    "odd_photo": "The photo {name} seems to show a different person than most of the others. Delete or replace it.",
 }
-"""The sentence that an app can show for each code. "mixed_people" is a warning, and the others reject the photo."""
+"""The sentence that an app can show for each code. The last two are warnings, and the others reject the photo."""
 
 
 @dataclass(frozen=True)
@@ -45,6 +46,7 @@ class Verdict:
         fingerprint: An accepted photo's data for comparison with later uploads, as ASCII text. It contains the face's
             embedding, so it is personal data and must never appear in a response.
         stage, category: What moderation rejected and why, if it did.
+        thumbnail: An accepted photo's thumbnail, as a JPEG.
     """
 
     accepted: bool
@@ -53,6 +55,7 @@ class Verdict:
     fingerprint: str = ""
     stage: Stage | None = None
     category: str | None = None
+    thumbnail: bytes | None = None
 
 
 class PhotoCheckUnavailable(MagicIDError):
@@ -93,6 +96,7 @@ class PhotoChecker:
 
         The job trains on the person who appears in the most photos. A photo of anyone else is rejected once two photos
         agree on that person. Before that, either photo could be the wrong one, so the verdict is only a warning.
+        A photo of the person who appears most often gets no warning, even if an earlier photo shows someone else.
 
         Args:
             data: The uploaded file, which need not be trusted.
@@ -107,6 +111,8 @@ class PhotoChecker:
         from magicid.people.photo_rules import check_photo
         from magicid.people.photos import Copies
         from serve.enrolment.fingerprints import Fingerprint
+        from serve.enrolment.odd_photos import warning_codes
+        from serve.enrolment.thumbnails import encode_thumbnail
 
         limits = self._recipe.identities
         earlier = [Fingerprint.decode(text) for text in others]
@@ -125,8 +131,9 @@ class PhotoChecker:
             return _rejected("rotated")
         if new_index in outliers and len(person) > 1:
             return _rejected("different_person")
-        warning = "mixed_people" if outliers else ""
-        return Verdict(True, warning, MESSAGES.get(warning, ""), new.encode())
+        warning = warning_codes([*earlier, new], limits.outlier_similarity)[-1]
+        thumbnail = encode_thumbnail(photo.pixels, photo.face.box)
+        return Verdict(True, warning, MESSAGES.get(warning, ""), new.encode(), thumbnail=thumbnail)
 
 
 class InProcessPhotoChecks:

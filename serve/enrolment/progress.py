@@ -5,11 +5,15 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 
+import sqlalchemy as sa
+
 from magicid.runs import ledger
+from magicid.runs.directory import Run
 from magicid.runs.ledger import Record
+from serve.enrolment import schedule
 from serve.records import enrolment_rows as rows
 from serve.records import usage
-from serve.records.enrolment_photos import Photo
+from serve.records.enrolment_photos import Photo, digest, read_photos
 from serve.records.enrolment_rows import Enrolment
 from serve.records.enrolments import EnrolmentStore
 
@@ -29,14 +33,6 @@ WAIT_REASONS = {
 _log = logging.getLogger("magicid.serve")
 
 
-def percent(record: Record) -> int:
-    """Return a running identity's progress from 0 to 99, counting every stage before the evaluation equally."""
-    stages = [stage for stage in ledger.STAGES if stage not in ("evaluation", "publish")]
-    position = stages.index(record.stage) if record.stage in stages else 0
-    within_stage = record.done / record.total if record.total else 0.0
-    return min(99, int(100 * (position + within_stage) / len(stages)))
-
-
 def is_published(record: Record) -> bool:
     """Return whether the training that the record describes has published its adapter."""
     return record.state == ledger.DONE or record.published_revision == record.revision
@@ -49,10 +45,11 @@ def would_change(enrolment: Enrolment, record: Record) -> bool:
     if not enrolment.is_open or record.revision < enrolment.revision or record.state == ledger.WAITING:
         return False
     is_running = record.state == ledger.RUNNING and not is_published(record)
-    return not is_running or record.stage != enrolment.stage or percent(record) > enrolment.progress
+    position = (record.stage, int(record.done), int(record.total))
+    return not is_running or position != (enrolment.stage, enrolment.step, enrolment.steps)
 
 
-def apply(store: EnrolmentStore, record: Record, photos: Sequence[Photo]) -> Enrolment:
+def apply(store: EnrolmentStore, run: Run, record: Record, photos: Sequence[Photo]) -> Enrolment:
     """Copy a ledger record to its enrolment in one transaction, and return the enrolment.
 
     The transaction both charges the tenant and stores how much has been charged. GPU time is therefore charged exactly
@@ -61,6 +58,7 @@ def apply(store: EnrolmentStore, record: Record, photos: Sequence[Photo]) -> Enr
     Raises:
         UnknownIdentity: The person has been deleted.
     """
+    planned = schedule.of_run(run)
     with store.locked(record.identity_id) as (connection, enrolment):
         now = store.clock()
         if (uncharged := record.device_seconds - enrolment.charged_seconds) > 0:
@@ -78,10 +76,24 @@ def apply(store: EnrolmentStore, record: Record, photos: Sequence[Photo]) -> Enr
         if record.state == ledger.CANCELLED:
             message = "An operator cancelled the training."
             return store.end(connection, enrolment, rows.CANCELLED, "cancelled_by_operator", message)
-        return rows.update(
-            connection, enrolment, status=rows.TRAINING, stage=record.stage, started_at=enrolment.started_at or now,
-            progress=max(enrolment.progress, percent(record)),  # Stages repeat after a restart and in further rounds.
-        )  # fmt: skip
+        return _advance(connection, enrolment, record, planned, now)
+
+
+def _advance(
+    connection: sa.Connection, enrolment: Enrolment, record: Record, planned: schedule.Schedule, now: float
+) -> Enrolment:
+    """Store a running training's stage and step, with the progress and the finishing time that follow from them."""
+    if enrolment.trained_photos == digest(read_photos(connection, [record.identity_id])[record.identity_id]):
+        planned = planned.without_sft()
+    hpo_round = schedule.round_after(enrolment.hpo_round, enrolment.stage, record.stage)
+    position = schedule.Position(record.stage, record.done / record.total if record.total else 0.0, hpo_round)
+    started_at = enrolment.started_at or now
+    remaining_s = planned.remaining_s(position, now - started_at, rows.recent_mean(connection, rows.DURATION_S))
+    return rows.update(
+        connection, enrolment, status=rows.TRAINING, stage=record.stage, step=int(record.done), steps=int(record.total),
+        hpo_round=hpo_round, started_at=started_at, expected_finish=now + remaining_s,
+        progress=max(enrolment.progress, planned.percent(position)),  # Stages repeat after a restart.
+    )  # fmt: skip
 
 
 def _failure(record: Record, photos: Sequence[Photo]) -> tuple[str, str]:

@@ -115,7 +115,7 @@ class Reconciler:
                 return enrolment
             del self._published_at[key]
         photos = self._photos.of(enrolment.identity_id) if record.state == ledger.FAILED else []
-        return progress.apply(self._store, record, photos)
+        return progress.apply(self._store, self._run, record, photos)
 
     def _update_queue(self, enrolment: Enrolment, record: Record | None, queued_revision: int | None) -> bool:
         """Write or remove the person's row in the enrolment queue, and return whether the job has work for them."""

@@ -35,6 +35,14 @@ class Photo:
     caption: str
 
 
+@dataclass(frozen=True)
+class CheckedPhoto(Photo):
+    """A photo with the results of its check: `Verdict.fingerprint`, and whether a thumbnail is stored."""
+
+    fingerprint: str
+    has_thumbnail: bool
+
+
 _SELECT = sa.select(photos.c.identity_id, *(photos.c[field.name] for field in fields(Photo))).order_by(*_OLDEST_FIRST)
 
 
@@ -49,14 +57,24 @@ class PhotoStore:
         self._database, self._max_photos = database, max_photos
         self._clock = clock or database.clock
 
-    def of_all(self, identity_ids: Collection[str]) -> dict[str, list[Photo]]:
-        """Return the photos of each identity, oldest first."""
+    def of_all(self, identity_ids: Collection[str]) -> dict[str, list[CheckedPhoto]]:
+        """Return the photos of each identity with the results of their checks, oldest first."""
+        query = _SELECT.add_columns(photos.c.fingerprint, photos.c.thumbnail.is_not(None))
+        by_identity: dict[str, list[CheckedPhoto]] = {identity_id: [] for identity_id in identity_ids}
         with self._database.reading() as connection:
-            return read_photos(connection, identity_ids)
+            for identity_id, *values in connection.execute(query.where(photos.c.identity_id.in_(identity_ids))):
+                by_identity[identity_id].append(CheckedPhoto(*values))
+        return by_identity
 
     def of(self, identity_id: str) -> list[Photo]:
         """Return an identity's photos, oldest first."""
-        return self.of_all([identity_id])[identity_id]
+        with self._database.reading() as connection:
+            return read_photos(connection, [identity_id])[identity_id]
+
+    def thumbnail(self, identity_id: str, name: str) -> bytes | None:
+        """Return a photo's thumbnail, or None if the photo does not exist or an earlier version stored it."""
+        with self._database.reading() as connection:
+            return connection.execute(sa.select(photos.c.thumbnail).where(*_named(identity_id, name))).scalar()
 
     def other_fingerprints(self, enrolment: Enrolment, name: str) -> list[str]:
         """Return the fingerprints of the photos that an upload with this name must be compared with, oldest first.
@@ -71,10 +89,12 @@ class PhotoStore:
         self._check_count(len(fingerprints))
         return fingerprints
 
-    def put(self, identity_id: str, photo: Photo, fingerprint: str) -> tuple[bool, str | None]:
+    def put(
+        self, identity_id: str, photo: Photo, fingerprint: str, thumbnail: bytes | None = None
+    ) -> tuple[bool, str | None]:
         """Add a photo, or replace the photo with the same name.
 
-        If that photo has the same content, only its caption changes, so that a repeated upload is no new photo.
+        If that photo has the same content, only its caption and thumbnail change, so that it is no new photo.
 
         Returns:
             (stored, unused). `stored` is False if the identity has the same file under another name. `unused` is the
@@ -92,17 +112,20 @@ class PhotoStore:
                 return False, photo.uri
             self._check_count(len(other_hashes))
             this = _named(identity_id, photo.name)
-            recaption = sa.update(photos).where(*this, photos.c.sha256 == photo.sha256).values(caption=photo.caption)
-            if connection.execute(recaption).rowcount:
+            repeated = sa.update(photos).where(*this, photos.c.sha256 == photo.sha256)
+            if connection.execute(repeated.values(caption=photo.caption, thumbnail=thumbnail)).rowcount:
                 return True, photo.uri
             replaced = connection.execute(sa.delete(photos).where(*this).returning(photos.c.uri)).scalar()
             values = {"identity_id": identity_id, "fingerprint": fingerprint, "created_at": self._clock()}
-            connection.execute(sa.insert(photos).values(asdict(photo) | values))
+            connection.execute(sa.insert(photos).values(**asdict(photo), **values, thumbnail=thumbnail))
             enrolment_hashes.add(connection, identity_id, [photo_hash(enrolment.tenant, photo.sha256)])
             return True, replaced
 
-    def remove(self, identity_id: str, name: str) -> str:
-        """Remove a photo's row, and return the path of its file.
+    def remove(self, identity_id: str, name: str, remove_file: Callable[[str], object]) -> None:
+        """Remove a photo's row, which holds its thumbnail.
+
+        Args:
+            remove_file: Removes the file at the photo's `uri`. If it fails, the row stays for a repeated request.
 
         Raises:
             UnknownIdentity, TrainingInProgress, UnknownPhoto: Nothing was changed.
@@ -111,9 +134,10 @@ class PhotoStore:
             _check_changeable(enrolment_rows.lock(connection, identity_id))
             statement = sa.delete(photos).where(*_named(identity_id, name)).returning(photos.c.uri)
             uri: str | None = connection.execute(statement).scalar()
-        if uri is None:
-            raise UnknownPhoto("the identity has no photo with this name", "GET /v1/identities/{id} lists its photos")
-        return uri
+            if uri is None:
+                action = "GET /v1/identities/{id} lists its photos"
+                raise UnknownPhoto("the identity has no photo with this name", action)
+            remove_file(uri)
 
     def _check_count(self, others: int) -> None:
         if others >= self._max_photos:

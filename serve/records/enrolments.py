@@ -127,11 +127,6 @@ class EnrolmentStore:
         with self._database.reading() as connection:
             return _count(connection, enrolments.c.status.in_(rows.OPEN))
 
-    def mean_duration_s(self) -> float | None:
-        """Return how long recent trainings took from their start until they were ready, or None before the first."""
-        with self._database.reading() as connection:
-            return rows.recent_mean(connection, rows.DURATION_S)
-
     def model_name(self, enrolment: Enrolment) -> str:
         """Return the name under which an identity's adapter is served."""
         return f"{self._base}:{enrolment.identity_id}"

@@ -6,14 +6,17 @@ import json
 from pathlib import Path
 
 import httpx
+import numpy as np
 import sqlalchemy as sa
 from starlette.testclient import TestClient
 
 from magicid.errors import MagicIDError
 from magicid.people.enrolment_queue import QueueReader
+from magicid.people.photos import THUMBNAIL_PX, Thumbnail
 from magicid.runs.directory import Run
 from magicid.runs.ledger import Ledger
 from serve.database import outbox
+from serve.enrolment.fingerprints import Fingerprint
 from serve.enrolment.photo_check import MESSAGES, PhotoCheckUnavailable, Verdict
 from serve.enrolment.reconciler import Reconciler
 from tests.serve.endpoint import Endpoint, publish
@@ -22,6 +25,8 @@ from tests.serve.job_records import Clock
 CONSENT = {"consent_status": "granted", "consent": "form-17"}
 HOOK = "https://hooks.example.com/magicid"
 CATALOG_S = 2
+_BLACK = Thumbnail(1.0, np.zeros((THUMBNAIL_PX, THUMBNAIL_PX, 3), np.uint8))
+FINGERPRINT = Fingerprint("fake", _BLACK, np.float32([1, 0])).encode()
 
 
 class FakePhotoChecks:
@@ -32,7 +37,7 @@ class FakePhotoChecks:
             raise PhotoCheckUnavailable("photos cannot be checked at the moment", "retry the upload")
         if (code := data.decode()) in MESSAGES:
             return Verdict(False, code, MESSAGES[code])
-        return Verdict(True, fingerprint="a face embedding")
+        return Verdict(True, fingerprint=FINGERPRINT)
 
     def warm_up(self):
         pass
@@ -57,9 +62,9 @@ class FakeJob:
 class Bench:
     """An endpoint with enrolment. `a`, `b` and `root` are the clients of team-a, team-b and an admin."""
 
-    def __init__(self, folder: Path, **settings):
+    def __init__(self, folder: Path, photo_checks=None, **settings):
         settings = {"enrolment": True, "webhook_secret": "whsec_" + "A" * 40, **settings}
-        self.endpoint = Endpoint(folder, FakePhotoChecks(), **settings)
+        self.endpoint = Endpoint(folder, photo_checks or FakePhotoChecks(), **settings)
         self.run, self.job, self.lacks_gpus = Run(self.endpoint.run), FakeJob(), False
         self.clock = Clock()
         self.clock.now = self.endpoint.database.clock()

@@ -6,13 +6,17 @@ import ast
 import asyncio
 import dataclasses
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 from PIL import Image
 
 from magicid import people, recipe
+from magicid.errors import PhotoError
 from magicid.people.identities import ManifestRow, check_identity
+from magicid.people.photo_rules import check_photo
+from magicid.people.photos import Copies, decode_photo
 from magicid.world.renderer import render_crowd, render_photos, render_scene, sample_people
 from ray_jobs.people.checks import face_reader
 from serve.enrolment.fingerprints import Fingerprint
@@ -86,8 +90,36 @@ def test_phone_formats_are_accepted(checker: PhotoChecker) -> None:
 
 
 def test_a_wrong_first_photo_does_not_lock_out_the_right_person(checker: PhotoChecker) -> None:
-    warned = (True, "mixed_people")
-    assert upload(checker, [BRUNO[0], *ADA[:2]]) == [(True, ""), warned, warned]
+    assert upload(checker, [BRUNO[0], *ADA[:3]]) == [(True, ""), (True, "mixed_people"), (True, ""), (True, "")]
+
+
+@pytest.mark.parametrize("size", [(1000, 1), (1, 1000), (1, 1), (30_000, 25), (640, 20)])
+def test_a_thin_image_shows_no_face(checker: PhotoChecker, size: tuple[int, int]) -> None:
+    assert upload(checker, [encoded(Image.new("RGB", size), "PNG")]) == [(False, "no_face")]
+
+
+def test_the_face_models_see_only_reduced_copies_of_a_huge_photo() -> None:
+    shapes = []
+    no_faces = SimpleNamespace(detect=lambda pixels: shapes.append(pixels.shape[:2]) or [])
+    with pytest.raises(PhotoError, match="shows no face"):
+        check_photo(encoded(Image.new("L", (12_000, 9_000)), "JPEG"), "big.jpg", RECIPE, no_faces, Copies())
+    assert shapes == [(2250, 3000), (1500, 1125), (1125, 1500), (1500, 1125)]
+
+
+@pytest.mark.parametrize("file_format", ["JPEG", "PNG"])
+def test_a_reduced_photo_stays_upright(file_format: str) -> None:
+    upright = PORTRAIT.resize((400, 600))
+    exif = Image.Exif()
+    exif[0x0112] = 6
+    data = encoded(upright.rotate(90, expand=True), file_format, exif=exif)
+    pixels = decode_photo(data, "1", RECIPE.identities, max_pixels=20_000)
+    assert pixels.shape == (150, 100, 3)
+    assert np.abs(pixels - np.asarray(upright.reduce(4), float)).mean() < 4
+
+
+def test_a_large_sideways_photo_is_recognised_in_its_reduced_copy(checker: PhotoChecker) -> None:
+    sideways = encoded(PORTRAIT.rotate(90).resize((2100, 2100)), "JPEG")
+    assert upload(checker, [*ADA[:3], sideways])[-1] == (False, "rotated")
 
 
 def test_fingerprints_from_another_recogniser_are_not_compared(checker: PhotoChecker) -> None:

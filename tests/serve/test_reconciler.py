@@ -135,7 +135,9 @@ def test_progress_never_falls_and_the_identity_is_ready_before_its_evaluation(be
     assert bench.queue() == {}
 
     following = bench.enrol(bench.a, "following")
+    lease = Lease.take(bench.run, 60)
     bench.record(following, state="running", stage="check")
+    lease.release()
     assert bench.get("following")["estimated_finish"] == int(bench.clock.now + CATALOG_S)
 
 

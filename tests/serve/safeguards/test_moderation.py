@@ -37,7 +37,7 @@ from serve.schema import Likeness
 from tests.distillation import SIX_STEPS, write_stand_in
 from tests.serve.calls import error_of
 from tests.serve.endpoint import BASE, BASE_SHA256, publish
-from tests.serve.enrolment_bench import HOOK, Bench, ok
+from tests.serve.enrolment_bench import FINGERPRINT, HOOK, Bench, ok
 from tests.serve.safeguards.moderation_server import CAT, CHEERFUL, GLOOMY
 from tests.serve.safeguards.policies import classifier_policy, service_policy
 
@@ -79,7 +79,7 @@ class NoMetrics:
 
 class AnyFace:
     async def check(self, data, others):
-        return Verdict(True, fingerprint="a face embedding")
+        return Verdict(True, fingerprint=FINGERPRINT)
 
     def warm_up(self):
         pass

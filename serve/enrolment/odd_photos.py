@@ -1,0 +1,39 @@
+"""Finds the photos that show someone else than the rest of an identity's photos.
+
+The warnings are computed from the stored face embeddings, so they follow every upload and deletion and need no model.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from magicid.people.faces import unlike
+from serve.enrolment.fingerprints import Fingerprint
+
+MIXED_PEOPLE = "mixed_people"
+ODD_PHOTO = "odd_photo"
+
+
+def warning_codes(fingerprints: Sequence[Fingerprint], min_similarity: float) -> list[str]:
+    """Return each photo's warning, or "" if it has none.
+
+    If one person appears in more photos than any other, the other people's photos get `ODD_PHOTO`. In a tie, any photo
+    could be the wrong one, so all get `MIXED_PEOPLE`.
+
+    Args:
+        fingerprints: The photos' fingerprints, oldest first. Only those from the newest one's recogniser are compared.
+        min_similarity: The mean cosine similarity from which faces belong to one person.
+    """
+    codes = [""] * len(fingerprints)
+    compared = [index for index, each in enumerate(fingerprints) if each.recogniser == fingerprints[-1].recogniser]
+    if not compared:
+        return codes
+    embeddings = np.stack([fingerprints[index].embedding for index in compared])
+    outliers = list(unlike(embeddings, min_similarity))
+    runner_up_photos = len(outliers) - len(unlike(embeddings[outliers], min_similarity))
+    is_tie = len(compared) - len(outliers) == runner_up_photos
+    for position in range(len(compared)) if is_tie else outliers:
+        codes[compared[position]] = MIXED_PEOPLE if is_tie else ODD_PHOTO
+    return codes
