@@ -11,15 +11,15 @@ import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from typing import Any
+from functools import partial
 
-from magicid import adapters, storage
+from magicid import adapters, ids, storage
 from magicid.adapters.refusals import errors
 from magicid.errors import MagicIDError, ManifestError, StorageError
 from magicid.operations import erasure
 from magicid.people import enrolment_queue, manifests, permission, same_photos
 from magicid.people.manifests import ManifestRow
-from magicid.runs import commands, ledger
+from magicid.runs import commands, deletions, ledger, lifecycle
 from magicid.schema import Rejected, ScoredClip
 from ray_jobs.clips.rows import failure
 from ray_jobs.monitoring.accounts import Accounts
@@ -27,20 +27,12 @@ from ray_jobs.monitoring.summary import is_published
 from ray_jobs.people.row_changes import another_row, content_sha256, is_as_begun
 from ray_jobs.waves import next_wave
 
-RESET_FIELDS: dict[str, Any] = {
-    "state": ledger.WAITING,
-    "problem": None,
-    "action": None,
-    "ended": None,
-    "failed_clips": 0,
-}
-UNFINISHED_STATES = (ledger.WAITING, ledger.RUNNING)
 PAUSE_S = 5.0  # seconds between attempts to read from unavailable storage
 READERS = 16  # threads that check manifest rows against the run directory
 
 
 class Arrivals:
-    """Applies changes of the manifest, operator commands and consent to the ledger of identity states.
+    """Turns changes of the manifest, the enrolment queue, commands and consent into events of `lifecycle`.
 
     It is thread-safe, because several groups of people (waves) are processed at the same time.
 
@@ -51,34 +43,36 @@ class Arrivals:
 
     Attributes:
         rows: the manifest rows by identity id, without deleted identities.
-        clips_in_flight: the ids of the clips that are being generated, by identity id.
     """
 
     def __init__(self, accounts: Accounts, people: str, job: str) -> None:
         self.accounts, self.ledger, self.run = accounts, accounts.ledger, accounts.run
         self.people, self.job = people, job
         self.rows: dict[str, ManifestRow] = {}
-        self.clips_in_flight: dict[str, list[str]] = {}
         self._in_flight: set[str] = set()  # identities in a running wave
         self._fingerprint = ""
         self._queue = enrolment_queue.QueueReader(self.run)
-        self._deletions = permission.Refusals(self.run.location)
         self._refusals = permission.Refusals(self.run.location)
-        self._pending_erasure: set[str] = set()  # deleted identities, until their wave has ended
+        self._seen_deleted: frozenset[str] = frozenset()  # the id hashes of the tombstones that were listed last
+        self._swept: set[str] = set()  # deleted identities in flight whose files were removed once
+        self._deletion_errors: set[str] = set()  # the errors that were logged
+        self._retrain_requests: set[str] = set()  # identities with a pending `retrain` command
         self._lock = threading.RLock()
 
     def begin(self) -> None:
         """Read the manifest for the first time. Unfinished identities that are no longer in it are marked as failed.
 
+        An enrolled person without a row waits, until the endpoint writes the row again or cancels the training.
+
         Raises:
             ManifestError: the manifest cannot be read.
         """
         self.refresh(first=True)
-        for record in [record for record in self.ledger.records.values() if record.state in UNFINISHED_STATES]:
+        for record in [record for record in self.ledger.records.values() if record.state in lifecycle.UNFINISHED]:
             if record.identity_id in self.rows:
                 continue
-            if not self._is_responsible_for(record.identity_id):  # a running identity would count towards quotas
-                self.ledger.update(record.identity_id, state=ledger.WAITING)
+            if not self.people or ids.is_enrolled(record.identity_id):  # a running identity would count towards quotas
+                self.ledger.apply(record.identity_id, lifecycle.Requeued())
             else:  # otherwise the identity would stay unfinished forever
                 problem = f"no usable row of the manifest names {record.identity_id} any more"
                 self.accounts.failed(record.identity_id, MagicIDError(problem, "add the row again to resume"))
@@ -88,13 +82,30 @@ class Arrivals:
 
         Read errors are raised if `first` is True. Otherwise they are logged, and the job continues.
         """
+        updates = (self._apply_retrain_commands, self._read_manifest, self._read_queue, self._apply_commands)
+        self._attempt_each(self._notice_tombstones, self.resume_deletions, *updates, raises=first)
+
+    def poll(self) -> None:
+        """Apply only deletions and cancellations. This lists two small folders, so it may run every few seconds."""
+        self._attempt_each(self.resume_deletions, self._apply_commands, raises=False)
+
+    def is_wanted(self, identity_id: str) -> bool:
+        """Return whether work for a person should continue, as of the last `poll` or `refresh`. It reads no storage."""
+        record = self.ledger.records.get(identity_id)
+        return record is not None and record.state == ledger.RUNNING and identity_id in self.rows
+
+    def wants_retrain(self, identity_id: str) -> bool:
+        """Return whether a `retrain` command waits for this person, as of the last `poll` or `refresh`."""
+        return identity_id in self._retrain_requests
+
+    def _attempt_each(self, *updates: Callable[[], object], raises: bool) -> None:
+        """Run each update separately, so that a broken manifest blocks neither enrolments nor commands."""
         with self._lock:
-            # Each is attempted separately, so that a broken manifest blocks neither enrolments nor commands.
-            for update in (self._apply_retrain_commands, self._read_manifest, self._read_queue, self._apply_commands):
+            for update in updates:
                 try:
                     update()
                 except MagicIDError as error:
-                    if first:
+                    if raises:
                         raise
                     source = "the manifest" if isinstance(error, ManifestError) else "the run"
                     self.accounts.display.say(f"{source} cannot be read now; the job continues: {error}", "yellow")
@@ -128,11 +139,12 @@ class Arrivals:
         with self._lock:
             for row in rows:
                 self._in_flight.discard(row.id)
-                self.clips_in_flight.pop(row.id, None)
                 current, record = self.rows.get(row.id), self.ledger.records.get(row.id)
                 if current and record and current.training_revision > record.revision:
                     self._register_row(current, self.accounts.clock())
-            self._erase_leftovers()
+                elif record and record.state == ledger.RUNNING and not current:  # its row is missing
+                    self.ledger.apply(row.id, lifecycle.Requeued())
+            self._attempt_each(self.resume_deletions, raises=False)
 
     def still_wanted(self, names: Iterable[str]) -> set[str]:
         """Return the people who may start the next stage: they are not cancelled or deleted, and still consent."""
@@ -140,8 +152,11 @@ class Arrivals:
         names = list(names)
         refusals, wanted = self._read_permission(names), set[str]()
         for name in names:
-            record, row = self.ledger.records.get(name), self.rows.get(name)
-            if record is None or row is None or record.state != ledger.RUNNING:
+            row = self.rows.get(name)
+            if row is None or not self.is_wanted(name):
+                continue
+            if refusals.is_deleted(name):  # no request told this driver
+                self._attempt_each(partial(deletions.request, self.run, name), self.resume_deletions, raises=False)
                 continue
             if (denial := refusals.why(name)) is not None:
                 try:  # its error also names the data that is left
@@ -167,7 +182,6 @@ class Arrivals:
     # ---- the manifest -----------------------------------------------------------------------------------------
 
     def _read_manifest(self) -> None:
-        self._forget_deleted(permission.read_deletions(self.run.location))
         fingerprint = manifests.fingerprint(self.people) if self.people else ""
         if fingerprint == self._fingerprint:
             return
@@ -181,7 +195,7 @@ class Arrivals:
         rows = [row for row in rows if not enrolment_queue.is_enrolled(row.id)]
         rows = permission.read(self.run.location, self._refusals).resolve_rows(rows, list(self.ledger.records))
         self._refusals = permission.note(self.run.location, rows, self.accounts.recipe.identities)
-        self.accounts.reject_rows([row for row in unreadable if not self._deletions.is_deleted(row.name)])
+        self.accounts.reject_rows([row for row in unreadable if not self._refusals.is_deleted(row.name)])
         new = [row for row in rows if self.rows.get(row.id) != row]
         # Distinct arrival times preserve the manifest's order among rows that are read together.
         now = self.accounts.clock()
@@ -192,37 +206,38 @@ class Arrivals:
         self._fingerprint = fingerprint  # set last, so that a read that a storage error interrupted is repeated
 
     def _read_queue(self) -> None:
-        """Register the new rows of the enrolment queue, and cancel the people whose row was removed or replaced.
+        """Register the new rows of the enrolment queue, and cancel the trainings that a later revision replaces.
 
         A row that is replaced after its training has published waits instead, so that the evaluation is not lost.
         """
         rows, unreadable = self._queue.read()
         self.accounts.reject_rows(unreadable)
-        for name, record in list(self.ledger.records.items()):
-            has_published = record.published_revision == record.revision
-            is_wanted = name in rows and (rows[name].training_revision <= record.revision or has_published)
-            if record.state in UNFINISHED_STATES and not is_wanted and enrolment_queue.is_enrolled(name):
-                self._cancel(name)
+        for name, row in rows.items():
+            record = self.ledger.records.get(name)
+            if record and row.training_revision > record.revision and not record.has_published:
+                self.accounts.cancelled(name)
         self.rows = {
             name: row for name, row in self.rows.items() if name in rows or not enrolment_queue.is_enrolled(name)
         }
         new = [row for row in rows.values() if self.rows.get(row.id) != row and not self._has_ended(row)]
-        if new:
-            self._refusals = permission.read(self.run.location, self._refusals)
+        refusals = permission.read(self.run.location, only=[row.id for row in new]) if new else self._refusals
         for row in new:
-            self._register_row(row, self.accounts.clock())
+            if refusals.is_deleted(row.id):  # the endpoint wrote the row after the deletion, or a backup restored it
+                deletions.request(self.run, row.id)
+            else:
+                self._register_row(row, self.accounts.clock())
 
     def _has_ended(self, row: ManifestRow) -> bool:
         """Return whether the training that an enrolled row asks for has ended, and only its removal is outstanding."""
         record = self.ledger.records.get(row.id)
-        return bool(record and record.state not in UNFINISHED_STATES and record.revision >= row.training_revision)
+        return bool(record and record.state not in lifecycle.UNFINISHED and record.revision >= row.training_revision)
 
     def _register_row(self, row: ManifestRow, now: float) -> None:
         """Record a new or changed manifest row in the ledger.
 
         Once work on the person has started, a change is rejected unless the row asks for a further revision.
         """
-        if self._deletions.is_deleted(row.id):
+        if self._refusals.is_deleted(row.id):
             advice = "take the row out of the manifest, or give a new id"  # logged but never stored
             self.accounts.display.say(f"{row.id} was deleted from this run: {advice}", "yellow")
             return
@@ -230,7 +245,7 @@ class Arrivals:
         if record and row.training_revision > record.revision:
             if row.id not in self._in_flight:  # otherwise `finish_wave` calls again
                 self._queue_revision(row.id, row.training_revision, now)
-                self.ledger.update(row.id, priority=row.priority, deadline=row.deadline)
+                self.ledger.apply(row.id, _listed(row, record.owner, now))
             self.rows[row.id] = row
             return
         stays_done = record is not None and record.state == ledger.DONE and self._stays_done(row, record)
@@ -243,16 +258,13 @@ class Arrivals:
             return
         if previous_row and record and record.state == ledger.FAILED:
             self._reset_attempts(row.id)
-        self.ledger.update(
-            row.id, owner=row.owner, arrived=record.arrived if record else now, priority=row.priority,
-            revision=record.revision if record else row.training_revision,
-            deadline=row.deadline, **({} if record and record.state == ledger.CANCELLED else RESET_FIELDS),
-        )  # fmt: skip
+        self.ledger.apply(row.id, _listed(row, row.owner, now))
+        self.ledger.apply(row.id, lifecycle.Requeued())  # a cancelled identity does not allow it
 
     def _queue_revision(self, identity_id: str, revision: int, now: float) -> None:
         """Queue an identity for a further training. It waits like a new arrival."""
         self._reset_attempts(identity_id)
-        self.ledger.update(identity_id, revision=revision, arrived=now, began=None, stage="", **RESET_FIELDS)
+        self.ledger.apply(identity_id, lifecycle.Revised(revision, now))
 
     def _stays_done(self, row: ManifestRow, record: ledger.Record) -> bool:
         """Return whether a finished identity can be left as it is, instead of being trained again.
@@ -276,32 +288,55 @@ class Arrivals:
 
     # ---- deletions and commands -------------------------------------------------------------------------------
 
-    def _forget_deleted(self, deletions: permission.Refusals) -> None:
-        """Remove newly deleted identities from the job.
+    def resume_deletions(self) -> bool:
+        """Continue the run's pending deletions, and return whether one of them was completed.
 
-        Work that is already running for them stops after the current stage, and the files that it writes are erased.
+        A deleted person leaves the job at once. Their deletion is completed when their wave has ended, because its
+        workers can write until then. A deletion that fails is logged and stays pending.
+
+        Raises:
+            StorageError: the requests cannot be listed.
         """
-        new = permission.Refusals(self.run.location, deletions.deleted - self._deletions.deleted)
-        if new.deleted:  # avoids hashing every id when nothing has changed
-            for name in [name for name in self.ledger.records if new.is_deleted(name)]:
-                self._pending_erasure.add(name)
-                self.rows.pop(name, None)
-                with suppress(StorageError):  # at worst, a driver crash right now leaves these clips behind
-                    erasure.keep_in_hand(self.run.location, name, self.clips_in_flight.get(name, []))
-                self.accounts.forget(name)
-        self._deletions = deletions  # set last, so that the next refresh repeats what a storage error interrupted
-        self._erase_leftovers()
+        completed = []
+        with self._lock:
+            for requested in deletions.pending(self.run):
+                try:
+                    completed.append(
+                        self._resume_deletion(ids.known_as(requested, {*self.ledger.records, *self._in_flight}))
+                    )
+                except StorageError as error:
+                    if error.problem not in self._deletion_errors:
+                        self._deletion_errors.add(error.problem)
+                        self.accounts.display.say(f"a deletion stays pending: {error}", "yellow")
+        return any(completed)
 
-    def _erase_leftovers(self) -> None:
-        """Erase the files that workers have written for people after those people were deleted.
+    def _resume_deletion(self, name: str) -> bool:
+        is_in_flight = name in self._in_flight
+        if is_in_flight and name in self._swept:
+            return False
+        self.rows.pop(name, None)
+        self.accounts.forget(name)
+        if is_in_flight:
+            erasure.sweep(self.run.location, name)
+            self._swept.add(name)
+            return False
+        self._swept.discard(name)
+        return erasure.finish_as_driver(self.run.location, name)
 
-        Each call erases a person's files again, until no work for that person is running any more.
+    def _notice_tombstones(self) -> None:
+        """Request the deletion of the deleted people who still have a record.
+
+        An earlier version of magicid stores no request, and a machine whose clock is far ahead takes this driver's
+        lease for expired and completes its request too early. The endpoint's job lists no tombstones, so that its work
+        does not grow with the run.
         """
-        for name in list(self._pending_erasure):
-            with suppress(StorageError):  # the next call retries, and so does a repeated deletion
-                erasure.sweep(self.run.location, name)
-                if name not in self._in_flight:
-                    self._pending_erasure.remove(name)
+        if not self.people:
+            return
+        deleted = permission.read_deletions(self.run.location).deleted
+        new = permission.Refusals(self.run.location, deleted - self._seen_deleted)
+        for name in filter(new.is_deleted, list(self.ledger.records) if new.deleted else ()):
+            deletions.request(self.run, name)
+        self._seen_deleted = deleted
 
     def _apply_retrain_commands(self) -> None:
         """Apply `retrain` commands. They precede the manifest, whose changed rows would otherwise be rejected."""
@@ -313,11 +348,11 @@ class Arrivals:
         self._apply_pending(lambda command: command.action != commands.RETRAIN)
 
     def _apply_pending(self, is_due: Callable[[commands.Command], bool]) -> None:
-        pending = [
-            command
-            for command in commands.pending(self.run)
-            if is_due(command) and self._is_responsible_for(command.identity_id)
-        ]
+        own = [command for command in commands.pending(self.run) if self._is_responsible_for(command.identity_id)]
+        pending = list(filter(is_due, own))
+        self._retrain_requests = {
+            each.identity_id for each in own if each.action == commands.RETRAIN and not is_due(each)
+        }
         for command in pending:
             self._apply_command(command)
         if pending:
@@ -328,23 +363,19 @@ class Arrivals:
     def _apply_command(self, command: commands.Command) -> None:
         name = command.identity_id
         record = self.ledger.records.get(name)
-        if record is None:
+        if record is None or not commands.accepts(record, command.action):
             return
-        if command.action == commands.CANCEL and record.state in UNFINISHED_STATES:
-            self._cancel(name)
-        if command.action == commands.RETRY and record.state in (ledger.FAILED, ledger.CANCELLED) and name in self.rows:
+        if command.action == commands.CANCEL and (command.revision is None or record.revision <= command.revision):
+            self.accounts.cancelled(name)
+        if command.action == commands.RETRY and name in self.rows:
             # A grant by command since the manifest was read fills in empty consent cells.
             (self.rows[name],) = permission.read(self.run.location, only=[name]).resolve_rows([self.rows[name]], [name])
             self._reset_attempts(name)
-            self.ledger.update(name, **RESET_FIELDS)
-        if command.action == commands.RETRAIN and record.state not in UNFINISHED_STATES:
+            self.ledger.apply(name, lifecycle.Retried())
+        if command.action == commands.RETRAIN:
             self._queue_revision(name, record.revision + 1, self.accounts.clock())
             self.rows.pop(name, None)
             self._fingerprint = ""  # a row that names a folder may have new photos although the manifest is unchanged
-
-    def _cancel(self, identity_id: str) -> None:
-        self.accounts.end(identity_id, state=ledger.CANCELLED)
-        self.accounts.display.say(f"cancelled {identity_id}", "yellow")
 
     def _reset_attempts(self, identity_id: str) -> None:
         """Reset the attempt counters of an identity and of its failed clips."""
@@ -355,3 +386,7 @@ class Arrivals:
                 key = file.rsplit("/", 1)[-1].removesuffix(".json")  # <clip>, or <stage>-<identity>-<what>
                 if key.rsplit("-", 1)[-1] in failed_clip_ids or f"-{identity_id}-" in key:
                     storage.remove(file)
+
+
+def _listed(row: ManifestRow, owner: str, now: float) -> lifecycle.Listed:
+    return lifecycle.Listed(owner, row.priority, row.deadline, row.training_revision, now)

@@ -15,13 +15,12 @@ from __future__ import annotations
 import os
 import signal
 import sys
-import threading
 import time
 import traceback
 import uuid
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
-from contextlib import contextmanager
+from contextlib import suppress
 from typing import Any
 
 import ray
@@ -33,7 +32,7 @@ from magicid import adapters, recipe, storage
 from magicid.backbones import base_sha256
 from magicid.backbones.prompt_length import prompt_length
 from magicid.clips import distillation, prompts
-from magicid.errors import AdapterError, MagicIDError, cause
+from magicid.errors import AdapterError, MagicIDError, StorageError, cause
 from magicid.models.inspection.loaders import check_model
 from magicid.models.locations import is_remote, model_locations, require, resolve
 from magicid.outcomes import TrainResult
@@ -46,6 +45,7 @@ from magicid.runs.attempts import Attempts
 from magicid.runs.directory import Run
 from magicid.runs.lease import Lease
 from magicid.runs.ledger import Ledger
+from magicid.runs.lock import rewriting
 from magicid.schema import Prompt
 from magicid.training import loggers
 from ray_jobs import method
@@ -79,21 +79,11 @@ def train(identities: str | None, out: str, recipe_name: str, overrides: dict[st
         settings, explicit = run.recipe_for(recipe_name, overrides), recipe.explicit_keys(recipe_name, overrides)
     else:
         settings, explicit = run.recipe().with_overrides(overrides), set(overrides)
-    with _keeping_sigterm_handler():
-        connect(settings)
+    connect(settings)
     try:
         return customize(settings, people, out, explicit=explicit)
     except ray.exceptions.RayError as error:
         raise MagicIDError(cause(error), "run the same command again to resume") from error
-
-
-@contextmanager
-def _keeping_sigterm_handler() -> Iterator[None]:
-    """Restore the caller's SIGTERM handler, which `ray.init` replaces."""
-    handler = signal.getsignal(signal.SIGTERM)
-    yield
-    if handler is not None and threading.current_thread() is threading.main_thread():
-        signal.signal(signal.SIGTERM, handler)
 
 
 def customize(
@@ -145,7 +135,9 @@ def _load_prompts(settings: Recipe) -> list[Prompt]:
 
 def _drive(settings: Recipe, run: Run, people: str, display: Display, lease: Lease) -> TrainResult:
     """Process all identities, then write the report and print the summary. The caller must hold the run's lease."""
-    start_id, writer = uuid.uuid4().hex[:12], Ledger(run, lease.fence, may_write=lease.check)
+    start_id = uuid.uuid4().hex[:12]
+    with rewriting(run):  # a deletion may be removing a row from the ledger's files
+        writer = Ledger(run, lease.fence, may_write=lease.check)
     accounts = Accounts(settings, run, writer, display, FleetMetrics(), Traces(run.location, provider()))
     try:
         storage.remove(run.path("attempts"))  # left by killed drivers; attempts are counted per start
@@ -161,9 +153,12 @@ def _drive(settings: Recipe, run: Run, people: str, display: Display, lease: Lea
     finally:
         accounts.traces.close()
         writer.close()
-    report = write_report(accounts)
-    Attempts(run, start_id, 0).forget()
-    storage.remove(run.path("ray_train"))
+    with suppress(StorageError):  # the adapters are published, and the next job removes these files too
+        Attempts(run, start_id, 0).forget()
+        storage.remove(run.path("ray_train"))
+    report = write_report(accounts, with_page=bool(people))
+    while arrivals.resume_deletions():  # the report may have shown the person, so their deletion has removed it
+        report = write_report(accounts, with_page=bool(people))
     summarise(accounts, people or "the enrolment queue", report)
     return _result(arrivals)
 

@@ -107,8 +107,7 @@ class Job:
             made |= passes.made_earlier(self.run, shared)
             # shared clips count under None
             done, total = (Counter(name for name, _ in keys) for keys in (made, all_clips))
-            for name, clips in needed.items():
-                self.arrivals.clips_in_flight[name] = [clip.clip_id for clip in clips if clip.method != "base"]
+            for name in needed:
                 self.accounts.progress(name, stage, done[name], total[name])
 
             def generated(block: Sequence[Clip | Made]) -> None:

@@ -93,13 +93,16 @@ def read_engine_status(status: DeploymentStatusOverview) -> EngineStatus:
 
 
 def open_reconciler(settings: ServeSettings) -> Callable[[], None]:
-    """Return the function that makes one pass of the `Reconciler` for enrolments."""
+    """Return the function that makes one pass of the `Reconciler`. Without enrolment, it only resumes deletions."""
+    from magicid.operations import erasure
     from magicid.runs.directory import Run
     from serve.catalog.models import REFRESH_S
     from serve.enrolment.reconciler import Reconciler
     from serve.enrolment.training_job import RayTrainingJob, lacks_gpus
     from serve.parts import open_enrolments
 
+    if not settings.enrolment:
+        return functools.partial(erasure.resume_all, settings.adapters)
     loaded_recipe = recipe.load(settings.recipe)
 
     def serving_leaves_no_gpu() -> bool:
@@ -146,7 +149,7 @@ class DispatcherReplica:
             open_readiness_checks(self.settings, engine_status, probed).log_changes,
             TenantMetrics().queues,
             is_alive,
-            open_reconciler(self.settings) if self.settings.enrolment else lambda: None,
+            open_reconciler(self.settings),
         )
         self.task = asyncio.get_running_loop().create_task(self.dispatcher.run())
 

@@ -186,7 +186,8 @@ def delete_identity(
 ) -> None:
     """Permanently delete a person's data from runs, then scan the remaining files for traces.
 
-    The exit code is 1 if a file still names the person, or if another identity was trained on the same photos.
+    While a job is running, the deletion stays pending until that job has completed it. Repeat the command to see its
+    status. The exit code is 1 if a file still names the person, or if another identity was trained on the same photos.
 
     An endpoint stores its generated videos separately. To delete those too, call the endpoint's DELETE
     /v1/identities/ID before running this command.
@@ -195,7 +196,7 @@ def delete_identity(
     from magicid.operations import erasure
     from magicid.operations.erasure_proof import scan
     from magicid.people import same_photos
-    from magicid.runs import lease
+    from magicid.runs import deletions, lease
     from magicid.runs.directory import Run
 
     locations = list(dict.fromkeys(location for run in runs for location in erasure.find_runs(run)))
@@ -225,9 +226,11 @@ def delete_identity(
         verdict = f"{len(mentions)} still name {identity}" if mentions else f"none names {identity}"
         typer.echo(f"{storage.public_name(location)}: {nothing}scanned the remaining files ({file_counts}): {verdict}")
         driver_running = lease.alive(lease.newest(Run(location)))
-        if driver_running:
-            typer.echo("a driver is running and will remove its in-flight data; repeat this after it ends", err=True)
+        status = "pending" if deletions.is_pending(Run(location), identity) else "complete"
+        explanation = ", because a job may still write; that job, the next one or the endpoint completes it"
+        typer.echo(f"the deletion is {status}{explanation if status == 'pending' else ''}")
         details = {
+            "status": status,
             "scanned": dict(remaining.scanned),
             "named_in": mentions,
             "photos_kept_with": shared_photos,
@@ -244,8 +247,6 @@ def delete_identity(
                 "runs": reports,
             },
         )
-    if any(run["named_in"] and not run["photos_kept_with"] for run in reports):
-        typer.echo("if a driver is still running there, repeat this command after it ends", err=True)
     if any(run["named_in"] or run["photos_kept_with"] for run in reports):
         raise typer.Exit(1)
 

@@ -147,6 +147,7 @@ def report(
     """Rebuild a run's report.html."""
     from magicid import storage
     from magicid.errors import StorageError
+    from magicid.people import permission
     from magicid.report import build_report
     from magicid.runs.directory import Run
 
@@ -154,7 +155,11 @@ def report(
     if not directory.has("run.json"):
         raise StorageError(f"{run} is not a run directory: it has no run.json", "give the --out of a run")
     location = directory.path("report.html")
-    storage.write_bytes(location, build_report(directory).encode())
+    deleted = None
+    while deleted != (
+        deleted := permission.read_deletions(run).deleted
+    ):  # The page may show a person deleted meanwhile.
+        storage.write_bytes(location, build_report(directory).encode())
     typer.echo(location)
     if open_path:
         typer.launch(location)

@@ -4,14 +4,13 @@
 removes only the files and rows that match this declaration, and never searches text. Afterwards, `erasure_proof`
 searches the remaining files and reports what it finds, without removing anything.
 
-The first step writes a tombstone, `erased/<sha256 of the id>.json`, which records the deletion. From then on, all
-permission checks deny the person. The tombstone also stores the hashes of the person's clips, so an interrupted
-deletion can be completed by running it again.
+A deletion is a stored request (`magicid.runs.deletions`), and its tombstone denies the person from the start. Sweeps
+then remove what they find. The request stays pending until a sweep finds nothing and no job can still write for the
+person. Any process can resume it: a repeated command, the endpoint, or a driver.
 """
 
 from __future__ import annotations
 
-import posixpath
 import re
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
@@ -19,25 +18,27 @@ from contextlib import suppress
 
 from magicid import adapters, ids, storage
 from magicid.errors import AdapterError, IdentityError, StorageError
+from magicid.operations.erasure_paths import AT_ONCE, own_entries, shared_files
 from magicid.operations.erasure_tables import SharedTable
-from magicid.operations.erasure_traces import AT_ONCE, list_folders, own_entries, traces_of
+from magicid.operations.erasure_traces import files_named_by, traces_of
 from magicid.people import consent, same_photos
-from magicid.runs import layout, tombstones
-from magicid.runs.directory import PERSONAL_CLIPS, SENT_LIST, Run, caption_uri, clip_uri, revision_uri
+from magicid.runs import deletions, layout, lease, tombstones
+from magicid.runs.directory import PERSONAL_CLIPS, SENT_LIST, Run, revision_uri
 from magicid.runs.layout import PERSONAL_FOLDERS as PERSONAL
-from magicid.runs.layout import Deletion, Match
+from magicid.runs.layout import Deletion
+from magicid.runs.lock import rewriting
 from magicid.runs.tombstones import tombstone
 
 __all__ = [
-    "check_spelling", "delete", "delete_adapters", "erase_person", "find_runs", "keep_in_hand", "pushed_to",
-    "remove_metrics", "remove_training_data", "sweep", "tombstone", "traces_of",
+    "PERSONAL", "check_spelling", "delete", "delete_adapters", "erase_person", "find_runs", "finish_as_driver",
+    "keep_in_hand", "pushed_to", "remove_metrics", "remove_training_data", "resume_all", "sweep", "tombstone",
+    "traces_of",
 ]  # fmt: skip
 
 _ADAPTERS = "adapters"
 _DERIVED_FOLDERS = (PERSONAL_CLIPS, "scored", "rewards", "pairs", *layout.EVALUATION_FOLDERS)
-# Where the files of a clip are, given its id. These folders are too large to list as a whole.
-_CLIP_PATHS = (lambda clip_id: clip_uri(clip_id, ""), caption_uri)
-_CLIP_FOLDERS = frozenset(path("0").partition("/")[0] for path in _CLIP_PATHS)
+_SUMMARIES = [kind.pattern for kind in layout.RUN_FILES if kind.deletion is Deletion.SUMMARY]
+_SWEEPS = 3  # If this many sweeps in a row find files, a worker is still writing, and the deletion stays pending.
 
 
 def find_runs(location: str) -> list[str]:
@@ -79,54 +80,122 @@ def check_spelling(location: str, identity_id: str) -> None:
         raise IdentityError(problem, f"delete {number} if that is the same person")
 
 
-def delete(location: str, identity_id: str) -> list[str]:
-    """Delete a person from a run, including their published adapters and aliases.
+def delete(location: str, identity_id: str, *, thorough: bool = True) -> list[str]:
+    """Request a person's deletion from a run, and remove their data, including their published adapters and aliases.
 
-    Arguments, result and errors are those of `erase_person`.
-    """
-    removed = erase_person(location, identity_id)
-    return removed + delete_adapters(location, identity_id)
-
-
-def erase_person(location: str, identity_id: str) -> list[str]:
-    """Delete a person from the run at `location`, except for their published adapters.
-
-    The adapters are removed separately, as the last step, because the endpoint reads them to find out which tenant owns
-    the identity.
+    While a job holds the run, the deletion stays pending (`deletions.is_pending`), and that job completes it.
 
     Args:
         identity_id: The person's id, in any letter case.
+        thorough: Whether to search the results that users have added to `evaluation/` and `curve/` even for an enrolled
+            person. That search is the only part of their deletion that lists everyone in the run.
 
     Returns:
         The removed files and folders and the rewritten tables, relative to the run; [] if nothing was left.
 
     Raises:
         IdentityError: `identity_id` is not a valid id.
-        StorageError: A file could not be read or removed. Calling again continues the deletion.
+        StorageError: A file could not be read or removed. The deletion stays pending, and calling again continues it.
     """
-    if not re.fullmatch(layout.ID_PATTERN, identity_id):
-        raise IdentityError(f"{identity_id!r} is not an identity's id", "use letters, digits, - and _")
+    _check_id(identity_id)
     run = Run(location)
-    # A driver removes the person's files as soon as it sees the tombstone, so they are read before it is written.
-    photos, copies = same_photos.photos_of(run, identity_id), pushed_to(location, identity_id)
-    tombstones.remember(location, identity_id, made=traces_of(run, identity_id), photos=photos, pushed_to=copies)
-    hashes = traces_of(run, identity_id)  # Workers may have added clips in the meantime.
-    tombstones.remember(location, identity_id, made=hashes)
+    removed = [] if deletions.request(run, identity_id) else _remove_summaries(run)
+    fence = _fence_if_idle(run)
+    swept, is_clean = _sweep_until_clean(run, identity_id, thorough=thorough)
+    if is_clean and fence is not None and fence == _fence_if_idle(run):  # No driver has run in between.
+        deletions.complete(run, identity_id)
+    return removed + swept
 
-    shared, entries = _shared_files(run), own_entries(run, identity_id)
-    personal_files = _clip_files(run, hashes) + [name for name in entries if not name.startswith(f"{_ADAPTERS}/")]
-    personal_files += [name for name, match in shared[Deletion.FILE] if match.belongs_to(identity_id, hashes)]
+
+def resume_all(location: str) -> None:
+    """Continue every pending deletion of a run, unless a driver is running, which does that itself.
+
+    Raises:
+        StorageError: A deletion failed, and stays pending. The others were continued.
+    """
+    run = Run(location)
+    pending = deletions.pending(run)
+    if not pending or lease.alive(lease.newest(run)):
+        return
+    errors = []
+    for identity_id in pending:
+        try:
+            delete(location, identity_id, thorough=False)
+        except StorageError as error:
+            errors.append(error)
+    if errors:
+        raise errors[0]
+
+
+def finish_as_driver(location: str, identity_id: str) -> bool:
+    """Continue a pending deletion, complete it if nothing is left, and return whether it is complete.
+
+    Only the holder of the run's lease may call this, once it has forgotten the person and no worker has work for them.
+
+    Raises:
+        StorageError: A file could not be read or removed. The deletion stays pending.
+    """
+    run = Run(location)
+    _remove_summaries(run)
+    _, is_clean = _sweep_until_clean(run, identity_id, thorough=False)
+    if is_clean:
+        deletions.complete(run, identity_id)
+    return is_clean
+
+
+def _fence_if_idle(run: Run) -> int | None:
+    """Return the fence of the run's last driver, or None if that driver or its workers may still write."""
+    newest = lease.newest(run)
+    if newest is None:
+        return 0
+    return None if lease.is_unexpired(newest) else int(newest["fence"])
+
+
+def _sweep_until_clean(run: Run, identity_id: str, *, thorough: bool) -> tuple[list[str], bool]:
+    """Return what the sweeps removed, and whether the last one found nothing."""
+    removed: list[str] = []
+    for _ in range(_SWEEPS):
+        found = erase_person(run.location, identity_id, thorough=thorough) + delete_adapters(run.location, identity_id)
+        if not found:
+            return list(dict.fromkeys(removed)), True
+        removed += found
+    return list(dict.fromkeys(removed)), False
+
+
+def erase_person(location: str, identity_id: str, *, thorough: bool = True) -> list[str]:
+    """Write a person's tombstone, and sweep the run once for their data, except for their published adapters.
+
+    The adapters are removed last, because the endpoint reads them to find out which tenant owns the identity. Most
+    callers want `delete`, which describes the arguments, the result and the errors.
+    """
+    _check_id(identity_id)
+    run = Run(location)
+    hashes = traces_of(run, identity_id)
+    photos = same_photos.photos_of(run, identity_id)
+    tombstones.remember(location, identity_id, made=hashes, photos=photos, pushed_to=pushed_to(location, identity_id))
+
+    entries = own_entries(run, identity_id)
+    own_files = files_named_by(run, hashes) + [name for name in entries if not name.startswith(f"{_ADAPTERS}/")]
+    # Summaries go first: once the rest is gone, a further sweep cannot know that they still show the person.
+    removed = _remove_summaries(run) if entries or own_files else []
+    removed += _remove(run, own_files)
+    if ids.is_enrolled(identity_id):  # Their entries were looked up, which misses unfinished writes.
+        for entry in layout.entries_of(ids.key(identity_id)):
+            if "." in entry:
+                storage.remove_partials(run.path(entry))
+    with rewriting(run):  # The search needs the lock too: another process may be about to write back an old copy.
+        return removed + _erase_from_shared_files(run, identity_id, hashes, thorough=thorough)
+
+
+def _erase_from_shared_files(run: Run, identity_id: str, hashes: set[str], *, thorough: bool) -> list[str]:
+    shared = shared_files(run, identity_id, with_added_results=thorough or not ids.is_enrolled(identity_id))
+    files = [name for name, match in shared[Deletion.FILE] if match.belongs_to(identity_id, hashes)]
     with_rows = shared[Deletion.ROWS] + [(name, match) for name, match in shared[Deletion.CONSENT] if match.is_partial]
     tables = [SharedTable(run, name, match, identity_id, hashes) for name, match in with_rows]
     with ThreadPoolExecutor(AT_ONCE) as pool:
         tables = [table for table, affected in zip(tables, pool.map(SharedTable.needs_change, tables)) if affected]
-
-    # Summaries go first: once the rest is gone, a repeated deletion cannot know that they still show the person.
-    removed = (
-        _remove(run, [name for name, _ in shared[Deletion.SUMMARY]]) if personal_files or entries or tables else []
-    )
-    removed += _remove(run, personal_files)
-    removed += consent.forget(location, identity_id)
+    removed = _remove_summaries(run) if files or tables else []
+    removed += _remove(run, files) + consent.forget(run.location, identity_id)
     for table in sorted(tables, key=SharedTable.is_damaged):  # A damaged table raises, so it comes last.
         removed += table.remove_rows()
     return removed
@@ -139,18 +208,17 @@ def delete_adapters(location: str, identity_id: str) -> list[str]:
         StorageError: A file could not be removed. Calling again continues the deletion.
     """
     removed = []
-    for name in adapters.list_folders(location):
-        if ids.key(name) == ids.key(identity_id):
-            with suppress(AdapterError):  # The folder holds only unfinished writes, or another deletion was faster.
-                removed += [f"{_ADAPTERS}/{name}/{version}" for version in adapters.delete(location, name)]
-            storage.remove(storage.join(location, _ADAPTERS, name))
+    for folder, _, name in (entry.partition("/") for entry in own_entries(Run(location), identity_id, [_ADAPTERS])):
+        with suppress(AdapterError):  # The folder holds only unfinished writes, or another deletion was faster.
+            removed += [f"{folder}/{name}/{version}" for version in adapters.delete(location, name)]
+        storage.remove(storage.join(location, folder, name))
     return removed
 
 
 def keep_in_hand(location: str, identity_id: str, clip_ids: Iterable[str]) -> None:
-    """Add the ids of clips that are still being generated to the record of a person's deletion (the tombstone).
+    """Add clip ids to a deleted person's tombstone, so that sweeps remove those clips from `clips/` too.
 
-    No Parquet file lists these clips yet, so the deletion might otherwise miss them.
+    Only a worker of an earlier version stores a person's clips there.
 
     Raises:
         StorageError: The tombstone could not be written.
@@ -164,9 +232,8 @@ def sweep(location: str, identity_id: str) -> None:
     Raises:
         StorageError: A file could not be read or removed. Calling again continues.
     """
-    run = Run(location)
-    _remove(run, _clip_files(run, traces_of(run, identity_id)))  # The clips go before the tables that name them.
-    _remove(run, own_entries(run, identity_id))
+    erase_person(location, identity_id, thorough=False)
+    delete_adapters(location, identity_id)
 
 
 def remove_training_data(location: str, identity_id: str) -> None:
@@ -178,8 +245,8 @@ def remove_training_data(location: str, identity_id: str) -> None:
         StorageError: A file could not be read or removed. Calling again continues.
     """
     run, folder = Run(location), f"training/{identity_id}"
-    _remove(run, _clip_files(run, traces_of(run, identity_id)))  # The clips go before the tables that name them.
-    entries = [name for name in own_entries(run, identity_id) if name.partition("/")[0] in _DERIVED_FOLDERS]
+    _remove(run, files_named_by(run, traces_of(run, identity_id)))  # They go before the tables that name them.
+    entries = own_entries(run, identity_id, _DERIVED_FOLDERS)
     entries += [f"{folder}/{name}" for name in storage.list_names(run.path(folder))]
     photos = {f"identities/{identity_id}/{name}" for name in storage.list_names(run.path("identities", identity_id))}
     entries += [name for name in photos - {*run.identity(identity_id).photos} if name.endswith(".png")]
@@ -189,7 +256,7 @@ def remove_training_data(location: str, identity_id: str) -> None:
 def remove_metrics(location: str, identity_id: str) -> None:
     """Remove a person's evaluation results, so that a further version is measured afresh. Raises StorageError.
 
-    The clips stay for reuse. A deletion still finds them through the adapters that generated them.
+    The clips stay for reuse.
     """
     _remove(Run(location), [f"{folder}/{identity_id}" for folder in layout.EVALUATION_FOLDERS])
 
@@ -205,47 +272,16 @@ def pushed_to(location: str, identity_id: str) -> list[str]:
     return []
 
 
-def _clip_files(run: Run, hashes: set[str]) -> list[str]:
-    """List the video, latent and caption-embedding files of the clips whose ids are in `hashes`.
-
-    Temporary files of unfinished writes are included. The paths are relative to the run directory.
-    """
-    folders = {posixpath.dirname(path(clip_id)) for clip_id in hashes for path in _CLIP_PATHS}
-    return [
-        path
-        for folder, name in list_folders(run, folders)
-        # Comparing the start of the name first is much faster than matching each of millions of names.
-        if name.lstrip(".").partition(".")[0].partition("-")[0] in hashes and layout.match(path := f"{folder}/{name}")
-    ]
+def _check_id(identity_id: str) -> None:
+    if not re.fullmatch(layout.ID_PATTERN, identity_id):
+        raise IdentityError(f"{identity_id!r} is not an identity's id", "use letters, digits, - and _")
 
 
-def _shared_files(run: Run) -> dict[Deletion, list[tuple[str, Match]]]:
-    """List the run's files that several people may share, grouped by the action that a deletion takes on them.
-
-    Each entry is a relative path together with its matching declaration in `magicid.runs.layout`. The folders of
-    individual people and the clip folders are not searched.
-    """
-    names, folders = storage.list_folder(run.location)
-    matches = [(name, layout.match(name) or layout.match(name, layout.EVALUATION_FILES)) for name in names]
-    for folder in sorted(set(folders) - PERSONAL - _CLIP_FOLDERS):
-        kinds = layout.declared_in(folder) or layout.EVALUATION_FILES
-        if any(kind.deletion is not Deletion.KEEP for kind in kinds):
-            matches += [(name, layout.match(name, kinds)) for name in _files_below(run, folder)]
-    # An entry that is not named after a person of the run was added by the user, and can have rows of anyone.
-    people = set(storage.list_names(run.path("identities")))
-    for folder, entry in list_folders(run, layout.EVALUATION_FOLDERS):
-        if entry not in people:
-            below = _files_below(run, f"{folder}/{entry}")
-            matches += [(name, layout.match(name, layout.EVALUATION_FILES)) for name in below]
-    return {
-        deletion: [(name, match) for name, match in matches if match and match.kind.deletion is deletion]
-        for deletion in Deletion
-    }
-
-
-def _files_below(run: Run, entry: str) -> list[str]:
-    """Return the run-relative paths of all files under the folder `entry`. If `entry` is a file, return only it."""
-    return [f"{entry}/{name}".rstrip("/") for name in storage.list_relative(run.path(entry))]
+def _remove_summaries(run: Run) -> list[str]:
+    """Remove the files that show everyone, with their unfinished writes. A job may have rebuilt them since a sweep."""
+    for name in _SUMMARIES:
+        storage.remove_partials(run.path(name))
+    return _remove(run, [name for name in _SUMMARIES if run.has(name)])
 
 
 def _remove(run: Run, names: list[str]) -> list[str]:

@@ -16,9 +16,10 @@ import pyarrow as pa
 
 from magicid import storage
 from magicid.errors import StorageError
+from magicid.operations.erasure_paths import AT_ONCE
 from magicid.operations.erasure_search import files, mentions, named, names_in_path, row_of
-from magicid.operations.erasure_traces import AT_ONCE, HEX
-from magicid.runs import layout
+from magicid.operations.erasure_traces import HEX
+from magicid.runs import deletions, layout
 from magicid.runs.directory import Run
 from magicid.runs.tombstones import TOMBSTONES
 
@@ -76,7 +77,7 @@ def _examine(run: Run, name: str, identity_id: str, marks: set[str]) -> tuple[st
     `marks` are the hashes of the person's clips, preference pairs and adapters.
     """
     location = run.path(name)
-    if name.startswith(f"{TOMBSTONES}/"):  # A tombstone holds the marks on purpose.
+    if name.startswith((f"{TOMBSTONES}/", f"{deletions.FOLDER}/")):  # They hold the marks or the id on purpose.
         return "names alone", False
     if name in _SETTINGS_FILES:
         data = storage.read_bytes(location)

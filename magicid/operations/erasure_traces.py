@@ -1,44 +1,49 @@
-"""Find the files that belong to one person in a run, and the hashes of their clips, preference pairs and adapters.
+"""Reconstruct the hashes of a person's clips, preference pairs and adapters, and find the files that they name.
 
-A clip's file name is a hash, so its path does not reveal which person it shows.
+A deletion finds a person's files by their paths (`erasure_paths`). Earlier versions stored clips and captions under a
+hash alone, and this module holds all the code that such runs need. A deletion's proof searches for the same hashes.
 """
 
 from __future__ import annotations
 
+import posixpath
 import re
 from collections.abc import Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
 
-from magicid import adapters, ids, storage, storage_errors
+from magicid import adapters, storage, storage_errors
 from magicid.clips import wanted
 from magicid.clips.prompts import for_class
 from magicid.errors import MagicIDError, StorageError
+from magicid.operations.erasure_paths import list_folders, own_entries
 from magicid.recipe import Recipe
 from magicid.runs import layout, tombstones
-from magicid.runs.directory import Run
-from magicid.schema import Clip, Prompt
+from magicid.runs.directory import PERSONAL_CLIPS, Run, caption_uri, clip_uri
+from magicid.schema import Clip, Identity, Prompt
 
-AT_ONCE = 16  # Files that are read or removed concurrently, which hides the latency of an object store.
 HEX = re.compile(r"[0-9a-f]{12,}")
 
 
-def list_folders(run: Run, folders: Iterable[str]) -> list[tuple[str, str]]:
-    """Return (folder, name) for every entry directly in these folders of a run. Raises StorageError."""
-    ordered = sorted(folders)
-    with ThreadPoolExecutor(AT_ONCE) as pool:
-        listings = pool.map(lambda folder: storage.list_names(run.path(folder)), ordered)
-        return [(folder, name) for folder, names in zip(ordered, listings) for name in names]
+def files_named_by(run: Run, hashes: set[str]) -> list[str]:
+    """List the video, latent and caption files that earlier versions stored for the clips with these ids.
 
-
-def own_entries(run: Run, identity_id: str) -> list[str]:
-    """List the files and folders that are named after a person, such as `identities/<id>` or `pairs/<id>.parquet`.
-
-    The id is compared ignoring case. Raises StorageError if the run cannot be listed.
+    Temporary files of unfinished writes are included. The paths are relative to the run. Raises StorageError.
     """
-    key, entries = ids.key(identity_id), list_folders(run, layout.PERSONAL_FOLDERS)
-    return [f"{folder}/{name}" for folder, name in entries if ids.key(layout.person_of_entry(name)) == key]
+    if not hashes:
+        return []
+    existing = {f"clips/{name}" for name in storage.list_names(run.path("clips"))}
+    folders = {posixpath.dirname(clip_uri(clip_id, "")) for clip_id in hashes} & existing
+    return [
+        path
+        for folder, name in list_folders(run, {*folders, posixpath.dirname(caption_uri("0"))})
+        # Comparing the start of the name first is much faster than matching each of millions of names.
+        if _clip_id(name) in hashes and layout.match(path := f"{folder}/{name}")
+    ]
+
+
+def _clip_id(file_name: str) -> str:
+    return file_name.lstrip(".").partition(".")[0].partition("-")[0]
 
 
 def traces_of(run: Run, identity_id: str) -> set[str]:
@@ -57,8 +62,10 @@ def traces_of(run: Run, identity_id: str) -> set[str]:
     for entry in entries:
         hashes.update(_declared_hashes(run, entry))
     for spelling in {layout.person_of_entry(entry.partition("/")[2]) for entry in entries}:
+        hashes.update(map(_clip_id, storage.list_names(run.path(PERSONAL_CLIPS, spelling))))
         with _skip_damaged_files():
-            hashes.update(_planned_hashes(run, spelling))
+            for person in _with_each_class_word(run, run.identity(spelling)):
+                hashes.update(_planned_hashes(run, person))
     return {value for value in hashes if HEX.fullmatch(value)}
 
 
@@ -97,19 +104,26 @@ def _declared_hashes(run: Run, entry: str) -> Iterator[str]:
             yield from (str(row[column]) for row in own for column in columns if row.get(column))
 
 
-def _planned_hashes(run: Run, identity_id: str) -> Iterator[str]:
+def _with_each_class_word(run: Run, person: Identity) -> Iterator[Identity]:
+    """Yield the person as they are now, and with each other class word that one of their versions was trained with."""
+    yield person
+    words = {manifest.get("class_word") for _, manifest in adapters.list_manifests(run.location, person.identity_id)}
+    yield from (replace(person, class_word=word) for word in words if word and word != person.class_word)
+
+
+def _planned_hashes(run: Run, person: Identity) -> Iterator[str]:
     """Yield the ids of the clips that the run's recipe generates for a person, and the hashes of their adapters.
 
     A killed worker can leave clip files that are not recorded anywhere. Recomputing their ids is the only way to find
     them.
     """
-    recipe, person = run.recipe(), run.identity(identity_id)
+    recipe = run.recipe()
     base = str(storage.read_json(run.path("run.json"))["base_sha256"])
     prompts = run.read("prompts.parquet", Prompt) if run.has("prompts.parquet") else []
     training, heldout = ([p for p in prompts if p.split == split] for split in ("training", "heldout"))
     own_recipe = recipe.for_identity(person.overrides)
     clips = wanted.static_clips(own_recipe, base, person)
-    for stage, file in _adapter_files(run, identity_id):
+    for stage, file in _adapter_files(run, person.identity_id):
         adapter = wanted.AdapterFile(file, storage.sha256_bytes(storage.read_bytes(file)))
         yield adapter.sha256
         if training:  # V_t, and the candidate clips, which use the same prompts and seeds.

@@ -4,8 +4,8 @@
     queue/<id>.json       the person's manifest row, for as long as they are to be trained
 
 The endpoint is the only writer of these files, so it never competes with `magicid submit` or with an operator's
-manifest. Every job reads the queue in addition to its manifest. Removing a row cancels the person's training, and a row
-with a higher `training_revision` replaces it.
+manifest. Every job reads the queue in addition to its manifest. A row with a higher `training_revision` replaces the
+person's training, and `cancel` ends it. A person whose row is merely missing waits until it is back.
 
 The ids of enrolled people are random. They therefore reveal nothing, two tenants can never choose the same one, and a
 client can reuse its own name for a person after a deletion.
@@ -21,6 +21,7 @@ from typing import Any
 from magicid import ids, storage
 from magicid.errors import ManifestError, StorageError
 from magicid.people.lists.rows import ManifestRow, read_row
+from magicid.runs import commands
 from magicid.runs.directory import Run
 from magicid.schema import Rejected
 
@@ -54,6 +55,12 @@ def put(run: Run, row: Mapping[str, Any]) -> None:
 def remove(run: Run, identity_id: str) -> None:
     """Remove a person's row from the queue, if it is there. Raises StorageError."""
     storage.remove(_row_file(run, identity_id))
+
+
+def cancel(run: Run, identity_id: str, revision: int) -> None:
+    """Remove a person's row, and tell the job to cancel their trainings up to `revision`. Raises StorageError."""
+    remove(run, identity_id)  # It goes first, so that no job can read the row after it has dropped the command.
+    commands.put(run, commands.CANCEL, identity_id, revision)
 
 
 class QueueReader:

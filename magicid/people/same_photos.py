@@ -44,18 +44,23 @@ def remarks(photos: Mapping[str, Sequence[str]]) -> list[str]:
     ]
 
 
-def kept_with(run: Run, identity_id: str) -> dict[str, int]:
+def kept_with(run: Run, identity_id: str, among: Sequence[str] | None = None) -> dict[str, int]:
     """Map each other identity in the run that shares photos with this person to the number of shared photos.
 
     This works even after the person is deleted. An identity is missed if its `identity.parquet` is damaged or was
     written by an early version of magicid that stored no photo hashes.
 
+    Args:
+        among: The ids of the only people who can have these photos, if the caller knows them. By default, everyone's
+            record is read.
+
     Raises:
         StorageError: The run cannot be listed.
     """
-
     person_photos = photos_of(run, identity_id)
-    names = storage.list_names(run.path("identities")) if person_photos else []
+    if not person_photos:
+        return {}
+    names = storage.list_names(run.path("identities")) if among is None else among
     others = [name for name in names if ids.key(name) != ids.key(identity_id)]
     with ThreadPoolExecutor(_THREADS) as pool:
         photos_by_name = zip(others, pool.map(partial(_originals, run), others))
@@ -64,7 +69,8 @@ def kept_with(run: Run, identity_id: str) -> dict[str, int]:
 
 def photos_of(run: Run, identity_id: str) -> set[str]:
     """Return the SHA-256 hashes of a person's original photos, even after deletion. Raises StorageError."""
-    stored_id = ids.known_as(identity_id, storage.list_names(run.path("identities")))
+    spellings = [ids.key(identity_id)] if ids.is_enrolled(identity_id) else storage.list_names(run.path("identities"))
+    stored_id = ids.known_as(identity_id, spellings)
     return _originals(run, stored_id) | set(tombstones.memory(run.location, identity_id).get("photos", []))
 
 

@@ -13,15 +13,15 @@ from dataclasses import dataclass
 
 from magicid import ids, storage
 from magicid.errors import IdentityError, StorageError
-from magicid.runs import ledger
+from magicid.runs import ledger, lifecycle
 from magicid.runs.directory import Run
 from magicid.runs.ledger import Record
 
 CANCEL, RETRY, RETRAIN = "cancel", "retry", "retrain"
 # The states in which an identity accepts each command.
 _VALID_STATES = {
-    CANCEL: (ledger.WAITING, ledger.RUNNING),
-    RETRY: (ledger.FAILED, ledger.CANCELLED),
+    CANCEL: lifecycle.TRANSITIONS[lifecycle.Cancelled][0],
+    RETRY: lifecycle.TRANSITIONS[lifecycle.Retried][0],
     RETRAIN: (ledger.DONE, ledger.FAILED, ledger.CANCELLED),
 }
 _PAST_TENSE = {CANCEL: "cancelled", RETRY: "retried", RETRAIN: "retrained"}
@@ -30,11 +30,21 @@ _MAX_LISTED = 10  # the most ids that an error lists
 
 @dataclass(frozen=True)
 class Command:
-    """A pending command for one identity. The driver removes the file at `location` after applying it."""
+    """A pending command for one identity. The driver removes the file at `location` after applying it.
+
+    Attributes:
+        revision: The last training that the command concerns, so that it spares a later one. None means any.
+    """
 
     action: str
     identity_id: str
     location: str
+    revision: int | None = None
+
+
+def accepts(record: Record, action: str) -> bool:
+    """Return whether an identity accepts a command now. A further training need not wait for an evaluation."""
+    return record.state in _VALID_STATES[action] or (action == RETRAIN and record.has_published)
 
 
 def send(run: Run, action: str, identity_ids: Sequence[str]) -> list[Record]:
@@ -53,7 +63,7 @@ def send(run: Run, action: str, identity_ids: Sequence[str]) -> list[Record]:
         name = storage.public_name(run.location)
         raise IdentityError(f"{name} has no identity {_format_names(unknown)}", "check the ids with `magicid status`")
     targets = [records[name] for name in dict.fromkeys(identity_ids)]
-    ineligible = [record for record in targets if record.state not in _VALID_STATES[action]]
+    ineligible = [record for record in targets if not accepts(record, action)]
     if ineligible:
         states = _format_names([f"{record.identity_id} ({record.state})" for record in ineligible])
         raise IdentityError(
@@ -63,9 +73,14 @@ def send(run: Run, action: str, identity_ids: Sequence[str]) -> list[Record]:
             else f"only {' or '.join(_VALID_STATES[action])} identities can be {_PAST_TENSE[action]}",
         )
     for record in targets:
-        content = {"action": action, "identity_id": record.identity_id, "at": time.time()}
-        storage.write_json(run.path("commands", f"{time.time_ns():020d}-{uuid.uuid4().hex[:8]}.json"), content)
+        put(run, action, record.identity_id)
     return targets
+
+
+def put(run: Run, action: str, identity_id: str, revision: int | None = None) -> None:
+    """Queue one command without checking the identity's state. Raises StorageError."""
+    content = {"action": action, "identity_id": identity_id, "revision": revision, "at": time.time()}
+    storage.write_json(run.path("commands", f"{time.time_ns():020d}-{uuid.uuid4().hex[:8]}.json"), content)
 
 
 def _format_names(names: Sequence[str]) -> str:
@@ -88,8 +103,9 @@ def pending(run: Run) -> Iterator[Command]:
             continue
         try:
             fields = json.loads(content)
-            command = Command(str(fields["action"]), str(fields["identity_id"]), location)
-        except (ValueError, KeyError, TypeError):
+            revision = int(fields["revision"]) if fields.get("revision") else None
+            command = Command(str(fields["action"]), str(fields["identity_id"]), location, revision)
+        except (ValueError, KeyError, TypeError, AttributeError):
             command = Command("", "", location)
         if command.action in _VALID_STATES:
             yield command

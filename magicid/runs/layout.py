@@ -48,6 +48,7 @@ class Deletion(Enum):
     ROWS = "Remove the rows that name the person."
     SUMMARY = "Remove the file, which shows everyone and can be rebuilt."
     CONSENT = "Let `consent.forget` remove the person's rows, because it keeps a withdrawal in force."
+    REQUEST = "Remove the file last, which completes the deletion (`magicid.runs.deletions`)."
     KEEP = "Keep the file, which names no person."
 
 
@@ -190,6 +191,7 @@ RUN_FILES = (
     StoredFile("consent/first-grants/*.jsonl", Deletion.CONSENT, people=_IDENTITY_ID),
     StoredFile("consent/*.jsonl", Deletion.CONSENT, people=_IDENTITY_ID),  # Written by earlier versions.
     StoredFile("erased/*.json", Deletion.KEEP),
+    StoredFile("deleting/*.json", Deletion.REQUEST),
 )
 """Every kind of file that jobs and commands write into a run. The first matching pattern applies."""
 
@@ -255,6 +257,12 @@ def match(name: str, among: Iterable[StoredFile] | None = None) -> Match | None:
 def declared_in(folder: str) -> list[StoredFile]:
     """Return the kinds of file that are declared in a top-level folder of a run, or [] if no job writes there."""
     return _BY_TOP.get(folder, [])
+
+
+def entries_of(identity_id: str) -> list[str]:
+    """Return each file or folder that `PERSONAL_FOLDERS` can hold directly for an id, such as `pairs/ada.parquet`."""
+    entries = {"/".join(kind.pattern.split("/")[:2]) for kind in RUN_FILES if kind.top in PERSONAL_FOLDERS}
+    return sorted(entry.replace("{person}", identity_id) for entry in entries if "{person}" in entry)
 
 
 def undeclared(names: Iterable[str]) -> list[str]:

@@ -154,9 +154,16 @@ def alive(lease: dict[str, Any] | None, now: float | None = None) -> bool:
 
     This compares the clocks of different machines, so use the result only for display.
     """
-    if lease is None or lease["beat"].get("state") != "driving" or _known_dead(lease):
-        return False
-    return bool((time.time() if now is None else now) - lease["beat"]["at"] < lease["beat"]["lease_s"])
+    return lease is not None and is_unexpired(lease, now) and not _known_dead(lease)
+
+
+def is_unexpired(lease: dict[str, Any], now: float | None = None) -> bool:
+    """Return whether a lease has neither been released nor run out, even if its driver is known to be dead.
+
+    The workers of a killed driver can outlive it for a moment. This compares the clocks of different machines.
+    """
+    beat = lease["beat"]
+    return beat.get("state") == "driving" and bool((time.time() if now is None else now) - beat["at"] < beat["lease_s"])
 
 
 def _wait_until_free(

@@ -21,15 +21,17 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from typing import Any
 
 from magicid import schema, storage
 from magicid.errors import LeaseError, MagicIDError, StorageError, described
+from magicid.runs import lifecycle
 from magicid.runs.directory import Run
+from magicid.runs.lifecycle import CANCELLED, DONE, FAILED, RUNNING, STATES, WAITING, Record
 
-WAITING, RUNNING, DONE, FAILED, CANCELLED = "waiting", "running", "done", "failed", "cancelled"
-STATES = (WAITING, RUNNING, DONE, FAILED, CANCELLED)
+__all__ = ["CANCELLED", "DONE", "FAILED", "RUNNING", "STAGES", "STATES", "WAITING", "Ledger", "Record", "read"]
+
 STAGES = (
     "check", "photo clips", "sft", "trained clips", "still clips", "pairs", "hpo", "validation clips", "publish",
     "evaluation",
@@ -38,41 +40,8 @@ STAGES = (
 _NAME = re.compile(r"(snapshot|events)-(\d+)-(\d+)\.(?:parquet|jsonl)$")
 _MERGED = 40  # the number of event files that are merged into one file of the next level
 _SNAPSHOT_CHANGES = 1000  # a snapshot is written if more records than this changed, and they are over half of the run
-_EVERY_S, _EVERY_S_PER_RECORD, _EVERY_S_AT_MOST = 2.0, 0.012, 120.0  # large runs are written less often
+_EVERY_S, _EVERY_S_PER_RECORD, _EVERY_S_AT_MOST = 2.0, 0.012, 120.0  # large runs write progress less often
 _READ_ATTEMPTS = 10
-
-
-@dataclass(frozen=True, slots=True)
-class Record:
-    """The state, progress and cost of one identity in a run. Times are Unix seconds."""
-
-    identity_id: str
-    owner: str
-    state: str = WAITING
-    stage: str = ""
-    done: float = 0.0  # progress in the current stage, in steps or clips
-    total: float = 0.0
-    priority: int = 0
-    deadline: float | None = None
-    arrived: float = 0.0
-    began: float | None = None
-    ended: float | None = None
-    attempts: dict[str, float] = field(default_factory=dict)  # stage -> number of training attempts
-    seconds: dict[str, float] = field(default_factory=dict)  # category -> device-seconds
-    failed_clips: int = 0
-    problem: str | None = None  # why the identity failed, or else why its last failed clip did
-    action: str | None = None  # the suggested next action
-    adapter: str | None = None  # the version that was published last, which may be a preview
-    row_sha256: str = ""  # the hash of the manifest row that the identity was started with
-    photos: str = ""  # the photos' sizes and times at that start (originals.py); empty in runs of earlier versions
-    revision: int = 1  # the training that `state` and `stage` describe; see revisions.py
-    published_revision: int = 0  # the last revision that published a finished version; 0 in runs of earlier versions
-    promoted: bool = True  # whether that version became the one that is served by default
-
-    @property
-    def device_seconds(self) -> float:
-        """The identity's total device-seconds."""
-        return sum(self.seconds.values())
 
 
 class Ledger:
@@ -82,8 +51,8 @@ class Ledger:
 
     Args:
         fence: the fencing token of this driver's lease. It orders this driver's files after those of earlier drivers.
-        every_s: seconds between writes. None uses 2 s for small runs and up to 120 s for large ones. With 0, no thread
-            starts and the caller must call `flush`.
+        every_s: seconds between writes of progress. None uses 2 s for small runs and up to 120 s for large ones. A new
+            state or a publication waits 2 s at most. With 0, no thread starts and the caller must call `flush`.
         may_write: called before each write; it raises if another driver has taken over the run.
 
     Attributes:
@@ -100,6 +69,7 @@ class Ledger:
         self._changed: set[str] = set()
         self._levels: list[list[tuple[str, set[str]]]] = []  # per level: (event file, the ids in it)
         self._number = 0
+        self._is_urgent = False  # whether a change that readers wait for is not written yet
         self._lock, self._writing, self._stop = threading.Lock(), threading.Lock(), threading.Event()
         self.problem: MagicIDError | None = None
         self._thread = threading.Thread(target=self._write_behind, daemon=True)
@@ -107,8 +77,21 @@ class Ledger:
         if every_s != 0:
             self._thread.start()
 
+    def apply(self, identity_id: str, event: lifecycle.Event) -> bool:
+        """Apply an event to an identity's record in memory. The next background write or `flush` stores the result.
+
+        Returns:
+            Whether the identity's state allows the event. If not, nothing has changed.
+        """
+        with self._lock:
+            known = self.records.get(identity_id)
+            record = lifecycle.transition(identity_id, known, event)
+            if record is not None and record != known:
+                self._store(known, record)
+            return record is not None
+
     def update(self, identity_id: str, **changes: Any) -> None:
-        """Change fields of an identity's record in memory. The next background write or `flush` stores them.
+        """Set fields of an identity's record without the state machine, as for an import. magicid itself uses `apply`.
 
         If the identity has no record, one is created only if `changes` includes `owner`.
         """
@@ -121,14 +104,7 @@ class Ledger:
 
     def add_seconds(self, identity_id: str, **seconds: float) -> None:
         """Add device-seconds to an identity's record, by category."""
-        with self._lock:
-            record = self.records.get(identity_id)
-            if record is None:  # the record was removed in the meantime
-                return
-            totals = dict(record.seconds)
-            for kind, value in seconds.items():
-                totals[kind] = totals.get(kind, 0.0) + value
-            self._store(record, replace(record, seconds=totals))
+        self.apply(identity_id, lifecycle.Charged(seconds))
 
     def _store(self, known: Record | None, record: Record) -> None:
         if known is not None:
@@ -136,6 +112,8 @@ class Ledger:
         self.states[record.state] += 1
         self.records[record.identity_id] = record
         self._changed.add(record.identity_id)
+        if known is None or (known.state, known.published_revision) != (record.state, record.published_revision):
+            self._is_urgent = True
 
     def forget(self, identity_id: str) -> None:
         """Remove a deleted person's record from memory and from storage."""
@@ -148,7 +126,7 @@ class Ledger:
 
     @property
     def pause_s(self) -> float:
-        """The current interval between background writes, in seconds."""
+        """The current interval between background writes of progress, in seconds."""
         every_s = min(_EVERY_S_AT_MOST, max(_EVERY_S, _EVERY_S_PER_RECORD * len(self.records)))
         return self._every_s or every_s
 
@@ -162,6 +140,7 @@ class Ledger:
             self._may_write()
             with self._lock:
                 changed, self._changed = self._changed, set()
+                self._is_urgent = False
                 # When most records changed, as after reading a manifest, a Parquet snapshot is the smaller file.
                 whole = whole or len(changed) > max(_SNAPSHOT_CHANGES, len(self.records) // 2)
             try:
@@ -172,6 +151,7 @@ class Ledger:
             except StorageError:
                 with self._lock:
                     self._changed |= changed
+                    self._is_urgent = True
                 raise
 
     def _write_events(self, names: set[str]) -> str:
@@ -207,7 +187,11 @@ class Ledger:
         self._write(whole=True)
 
     def _write_behind(self) -> None:
-        while not self._stop.wait(self.pause_s):
+        last_write = time.monotonic()
+        while not self._stop.wait(min(self.pause_s, _EVERY_S)):
+            if not self._is_urgent and time.monotonic() - last_write < self.pause_s:
+                continue
+            last_write = time.monotonic()
             try:
                 self.flush()
                 self.problem = None

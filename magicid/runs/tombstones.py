@@ -6,6 +6,7 @@ code writes tombstones. Other code should ask `magicid.people.permission` instea
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable
 from datetime import UTC, datetime
 from typing import Any
@@ -33,11 +34,16 @@ def memory(run: str, identity_id: str) -> dict[str, Any]:
         StorageError: the tombstone cannot be read.
     """
     try:
-        return dict(storage.read_json(storage.join(run, TOMBSTONES, f"{tombstone(identity_id)}.json")))
+        return dict(storage.read_json(_file(run, identity_id)))
     except StorageError as error:
         if storage.is_missing(error):
             return {}
         raise
+
+
+def create(run: str, identity_id: str) -> None:
+    """Mark a person as deleted. An existing tombstone is left as it is. Raises StorageError."""
+    storage.create_bytes(_file(run, identity_id), json.dumps({"erased": _now()}).encode())
 
 
 def remember(run: str, identity_id: str, **found: Iterable[str]) -> None:
@@ -46,17 +52,17 @@ def remember(run: str, identity_id: str, **found: Iterable[str]) -> None:
     Each keyword argument names a list in the tombstone, such as `photos`, and gives the values to add to it.
     """
     stored = memory(run, identity_id)
-    updated = {"erased": datetime.now(UTC).isoformat(timespec="seconds"), **stored}
+    updated = {"erased": _now(), **stored}
     updated |= {name: sorted({*stored.get(name, []), *values}) for name, values in found.items()}
     updated = {name: value for name, value in updated.items() if value}
     if updated != stored:
-        storage.write_json(storage.join(run, TOMBSTONES, f"{tombstone(identity_id)}.json"), updated)
+        storage.write_json(_file(run, identity_id), updated)
 
 
 def exists(run: str, identity_id: str) -> bool:
     """Return whether a person has a tombstone, which means that they were deleted from the run. Raises StorageError."""
     try:  # `storage.exists` returns False for a local folder that may not be read
-        storage.file_size(storage.join(run, TOMBSTONES, f"{tombstone(identity_id)}.json"))
+        storage.file_size(_file(run, identity_id))
     except StorageError as error:
         if storage.is_missing(error) or isinstance(error.__cause__, NotADirectoryError):
             return False
@@ -68,3 +74,11 @@ def erased(run: str) -> set[str]:
     """Return the id hashes of all people who were deleted from a run. Raises StorageError."""
     names, _ = storage.list_folder(storage.join(run, TOMBSTONES))
     return {name.removesuffix(".json") for name in names if name.endswith(".json")}
+
+
+def _file(run: str, identity_id: str) -> str:
+    return storage.join(run, TOMBSTONES, f"{tombstone(identity_id)}.json")
+
+
+def _now() -> str:
+    return datetime.now(UTC).isoformat(timespec="seconds")

@@ -11,7 +11,7 @@ from typing import Any
 from magicid.errors import MagicIDError
 from magicid.people.manifests import ManifestRow
 from magicid.recipe import Recipe
-from magicid.runs import layout, ledger
+from magicid.runs import layout, ledger, lifecycle
 from magicid.runs.directory import Run
 from magicid.runs.ledger import Ledger
 from magicid.schema import Identity, Made, Rejected, to_row
@@ -67,7 +67,7 @@ class Accounts:
             self.begun.add(row.id)
             if began is not None or self.ledger.records[row.id].revision > 1:
                 self.rejected = [item for item in self.rejected if item.name != row.id]
-        self.ledger.update(row.id, state=ledger.RUNNING, stage="check", began=began or self.clock())
+        self.ledger.apply(row.id, lifecycle.Started(self.clock()))
         self.traces.begin(row.id, row.owner)
 
     def progress(
@@ -84,7 +84,7 @@ class Accounts:
             return
         milestone = record.stage != stage or record.total != total or done in (0, total)
         if milestone or abs(done - record.done) >= PROGRESS_STEP * total:
-            self.ledger.update(identity_id, stage=stage, done=float(done), total=float(total))
+            self.ledger.apply(identity_id, lifecycle.Progressed(stage, done, total))
             self.traces.stage(identity_id, stage)
         if len(self.ledger.records) <= MAX_PROGRESS_BARS and total > 1:
             note = describe_metrics(metrics or {})
@@ -113,10 +113,9 @@ class Accounts:
     def add_training(self, identity_id: str, stage: str, tries: int, seconds: float) -> None:
         """Record the attempts of a finished training stage, and the part of its `seconds` that is not recorded yet."""
         recorded = self._running_seconds.pop(identity_id, 0.0) // RECORDING_INTERVAL_S * RECORDING_INTERVAL_S
-        if (record := self.ledger.records.get(identity_id)) is None:
+        if not self.ledger.apply(identity_id, lifecycle.TrainingEnded(stage, tries)):
             return
-        self.ledger.update(identity_id, attempts={**record.attempts, stage: float(tries)})
-        self.ledger.add_seconds(identity_id, **{stage: max(0.0, seconds - recorded) * self._devices[stage]})
+        self.ledger.apply(identity_id, lifecycle.Charged({stage: max(0.0, seconds - recorded) * self._devices[stage]}))
         self.metrics.tried(stage, tries)
         self.traces.attempts(identity_id, stage, tries)
 
@@ -129,7 +128,8 @@ class Accounts:
         before = self._running_seconds.get(identity_id, 0.0)
         self._running_seconds[identity_id] = before + seconds
         if intervals := (before + seconds) // RECORDING_INTERVAL_S - before // RECORDING_INTERVAL_S:
-            self.ledger.add_seconds(identity_id, **{stage: intervals * RECORDING_INTERVAL_S * self._devices[stage]})
+            charged = intervals * RECORDING_INTERVAL_S * self._devices[stage]
+            self.ledger.apply(identity_id, lifecycle.Charged({stage: charged}))
 
     def add_clips(self, made: Sequence[Made]) -> None:
         """Record the device-seconds and the generation attempts of finished clips."""
@@ -140,7 +140,7 @@ class Accounts:
             seconds = {stage: value * self._devices[stage] for stage, value in worked.items()}
             self.metrics.spent(identity_id, seconds)
             if identity_id is not None:
-                self.ledger.add_seconds(identity_id, **seconds)
+                self.ledger.apply(identity_id, lifecycle.Charged(seconds))
         self.metrics.tried("GenerateClips", sum(clip.attempts for clip in made))
 
     # ---- rejections -------------------------------------------------------------------------------------------
@@ -165,11 +165,11 @@ class Accounts:
         for clip in failed:
             name, error = clip.identity_id, MagicIDError(str(clip.again), "the run continues; run it again to retry")
             if name is not None:
-                if (record := self.ledger.records.get(name)) is None:  # deleted meanwhile
-                    continue
+                if not self.ledger.apply(
+                    name, lifecycle.ClipFailed(f"clip {clip.clip_id}: {clip.again}", error.action)
+                ):
+                    continue  # cancelled or deleted meanwhile
                 self._rejected_clips[name].add(clip.clip_id)
-                problem, count = f"clip {clip.clip_id}: {clip.again}", record.failed_clips + 1
-                self.ledger.update(name, problem=problem, action=error.action, failed_clips=count)
             self.reject("clip", clip.clip_id, error)
 
     def reject_rows(self, rows: Sequence[Rejected]) -> None:
@@ -186,31 +186,37 @@ class Accounts:
 
     # ---- outcomes ---------------------------------------------------------------------------------------------
 
-    def end(self, identity_id: str, **changes: Any) -> None:
-        """Store an identity's final state and end time, and close its trace."""
-        self.ledger.update(identity_id, ended=self.clock(), **changes)
+    def _end(self, identity_id: str, event: lifecycle.Event) -> bool:
+        """Apply an event that ends an identity's training, and close its trace. Return False if it had ended before."""
+        if not self.ledger.apply(identity_id, event):
+            return False
         if record := self.ledger.records.get(identity_id):
             problem = record.problem if record.state == ledger.FAILED else None
             self.traces.end(identity_id, record.state, problem, record.adapter)
+        return True
 
     def previewed(self, identity_id: str, version: str) -> None:
         """Record and log that an identity's SFT adapter was published as a preview."""
-        self.ledger.update(identity_id, adapter=version)
+        self.ledger.apply(identity_id, lifecycle.Previewed(version))
         self.display.say(f"published a preview of {identity_id}: {version}")
 
     def published(self, identity_id: str, version: str, revision: int, *, promoted: bool) -> None:
         """Record and log the finished version of an identity's revision. Its evaluation is still to come."""
-        self.ledger.update(identity_id, adapter=version, published_revision=revision, promoted=promoted)
+        self.ledger.apply(identity_id, lifecycle.Published(version, revision, promoted))
         self.display.say(f"published {identity_id}: {version}")
 
     def done(self, identity_id: str) -> None:
         """Mark an identity as done, once its adapter is published and evaluated."""
-        self.end(identity_id, state=ledger.DONE, stage="publish")
+        self._end(identity_id, lifecycle.Finished(self.clock()))
+
+    def cancelled(self, identity_id: str) -> None:
+        """Mark an unfinished identity as cancelled, and log that."""
+        if self._end(identity_id, lifecycle.Cancelled(self.clock())):
+            self.display.say(f"cancelled {identity_id}", "yellow")
 
     def failed(self, identity_id: str, error: MagicIDError) -> None:
         """Mark an identity as failed, and report the error."""
-        if identity_id in self.ledger.records:
-            self.end(identity_id, state=ledger.FAILED, problem=error.problem, action=error.action)
+        if self._end(identity_id, lifecycle.Failed(error, self.clock())):
             self.reject("identity", identity_id, error)
 
     def forget(self, identity_id: str) -> None:

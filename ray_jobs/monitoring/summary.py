@@ -9,6 +9,7 @@ from magicid.errors import MagicIDError, cause
 from magicid.evaluation import results, table
 from magicid.runs import ledger
 from magicid.runs.directory import Run
+from magicid.runs.lock import rewriting
 from magicid.schema import MetricRow, Rejected
 
 if TYPE_CHECKING:
@@ -20,16 +21,23 @@ def is_published(run: Run, identity_id: str, version: str | None) -> bool:
     return version is not None and run.has(f"adapters/{identity_id}/{version}/manifest.json")
 
 
-def write_report(accounts: Accounts) -> str:
+def write_report(accounts: Accounts, *, with_page: bool = True) -> str:
     """Write `rejected.parquet` and the self-contained HTML report, and return the report's location.
 
     A failure is logged instead of raised, because the adapters are already published. In that case a placeholder text
     is returned instead of the location.
+
+    Args:
+        with_page: whether to build the HTML report, which reads the whole run. The endpoint's job ends after every
+            enrolment, so it builds none.
     """
     from magicid.report import build_report
 
     try:
-        accounts.run.write("rejected.parquet", _rejected(accounts), Rejected)
+        with rewriting(accounts.run):
+            accounts.run.write("rejected.parquet", _rejected(accounts), Rejected)
+        if not with_page:
+            return "none; `magicid report` builds one"
         location = accounts.run.path("report.html")
         storage.write_bytes(location, build_report(accounts.run, accounts.recipe.fleet.report_identities).encode())
     except Exception as error:

@@ -5,11 +5,14 @@ from __future__ import annotations
 from contextlib import suppress
 
 from magicid import storage
-from magicid.errors import IdentityError, StorageError
+from magicid.errors import IdentityError, PhotoError, StorageError
 from magicid.people import originals
 from magicid.people.manifests import ManifestRow
+from magicid.people.photos import check_size
+from magicid.runs import lifecycle
 from magicid.runs.directory import Run
 from magicid.runs.ledger import Ledger
+from magicid.schema import Identity
 
 
 def content_sha256(row: ManifestRow) -> str:
@@ -45,6 +48,26 @@ def is_as_begun(row: ManifestRow, run: Run, ledger: Ledger) -> bool:
         if person.originals:
             unchanged = photos == record.photos
             same = originals.is_same(row, person, unchanged=unchanged)
+            same = same and (unchanged or not _has_replaced_photo(row, person, run))
         if same:
-            ledger.update(row.id, row_sha256=row_sha256, photos=photos)
+            ledger.apply(row.id, lifecycle.PhotosChecked(row_sha256, photos))
     return same
+
+
+def _has_replaced_photo(row: ManifestRow, person: Identity, run: Run) -> bool:
+    """Return whether a photo can be read now that was missing or too large when the person's photos were checked.
+
+    Such a photo has no stored hash. Neither has a photo that was skipped because enough others were usable.
+    """
+    if all(person.originals):
+        return False
+    limits = run.recipe().for_identity(person.overrides).identities
+    last_read = max((index for index, digest in enumerate(person.originals) if digest), default=0)
+    may_be_full = sum(map(bool, person.originals)) >= limits.max_photos
+    for photo, digest in zip(row.photos[:last_read] if may_be_full else row.photos, person.originals):
+        with suppress(StorageError, PhotoError):
+            if not digest:
+                check_size(storage.file_size(photo), photo, limits)
+                storage.read_bytes(photo, 1)
+                return True
+    return False

@@ -10,6 +10,7 @@ from magicid.operations.revisions import Revision
 from magicid.people import originals
 from magicid.people.manifests import ManifestRow
 from magicid.recipe import Recipe
+from magicid.runs import lifecycle
 from magicid.runs.directory import Run, identity_uri
 from magicid.runs.ledger import Ledger
 from ray_jobs.people.row_changes import another_row, content_sha256, is_as_begun
@@ -48,7 +49,7 @@ def before_check(recipe: Recipe, run: Run, ledger: Ledger, row: ManifestRow) -> 
         revisions.write(run, row.id, revision)
     elif changed and not revision.restarting:
         raise another_row(row, "its photos were checked")
-    ledger.update(row.id, revision=revision.number)  # the stored plan is ahead if the ledger was lost
+    ledger.apply(row.id, lifecycle.Planned(revision.number))
     return Start(revision, previous, originals.stamp(row.photos) if revision.restarting or not was_checked else "")
 
 
@@ -65,7 +66,7 @@ def after_check(run: Run, ledger: Ledger, row: ManifestRow, start: Start, proble
             revisions.write(run, row.id, start.previous)
         raise problem
     if start.stamp_to_check:
-        ledger.update(row.id, row_sha256=content_sha256(row), photos=start.stamp_to_check)
+        ledger.apply(row.id, lifecycle.PhotosChecked(content_sha256(row), start.stamp_to_check))
     if not start.revision.restarting:
         return start.revision
     erasure.remove_training_data(run.location, row.id)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from itertools import product
@@ -11,15 +12,19 @@ from typing import Annotated
 from fastapi import APIRouter, Path
 
 from magicid import adapters, ids
+from magicid.errors import MagicIDError, StorageError
 from magicid.operations import erasure
-from magicid.people import permission, same_photos
+from magicid.people import blocks, permission, same_photos
+from magicid.runs import ledger
 from magicid.runs.directory import Run, identity_uri
-from serve.api import enrolled, own_ids, reenrolment
+from magicid.runs.ledger import Record
+from serve.api import deletion_status, enrolled, own_ids, reenrolment
 from serve.api.call import Authorized, Call
 from serve.api.errors import ApiError
 from serve.api.models import IdentityDeleted, ModelList
 from serve.catalog import Model
 from serve.clips import remove_all
+from serve.enrolment import progress
 from serve.records.tenants import TenantError, may_use
 
 router = APIRouter(tags=["identities"])
@@ -52,43 +57,104 @@ def delete_identity(
 
     Only the identity's owner or an admin may do this. Videos in progress and an unfinished training are stopped.
 
+    While a training job is running, the `status` may be `pending`, because the job can still write files of the person.
+    The deletion then completes by itself, and a repeated request returns its current `status`. After a deletion that
+    was `complete` at once, a repeated request returns 404.
+
     An enrolled identity belongs to the tenant that created it. Otherwise, the owner is read from the manifests of the
     person's adapters. If no manifest is readable, the owner is read from the person's record in the run directory. If
     the person was already deleted from the run directory, the owner is read from the remaining videos. If no owner is
     found, only an admin may delete the person.
     """
-    run, enrolments = call.context.settings.adapters, call.context.parts.enrolments
-    # The record that names the owner goes last, so that the owner can repeat an interrupted request. That record is the
-    # enrolment's row in the database, or else the adapters. Other API processes accept requests until their catalog is
-    # refreshed, so the database is purged after that time.
-    if enrolment := enrolments.find(identity_id, call.tenant.name, admin=call.tenant.admin):
-        identity_id, owners, videos = enrolment.identity_id, {enrolment.tenant}, 0
+    if enrolment := call.context.parts.enrolments.find(identity_id, call.tenant.name, admin=call.tenant.admin):
         enrolled.with_current_consent(call, enrolment)  # This notices a withdrawal by command.
-        reenrolment.store_hashes(call, identity_id, enrolment.name, owners)
-        enrolments.mark_deleted(identity_id)
+        return _delete(call, enrolment.identity_id, enrolment.name, {enrolment.tenant}, is_enrolled=True)
+    try:
+        stored_id, owners = _authorize(call, identity_id)
+    except ApiError:
+        pending = deletion_status.pending_for(call, identity_id)
+        if pending is None:
+            raise
+        return _resume(call, identity_id, pending)
+    return _delete(call, stored_id, stored_id, owners, is_enrolled=False)
+
+
+def _delete(call: Call, identity_id: str, name: str, owners: set[str], *, is_enrolled: bool) -> IdentityDeleted:
+    """Delete a person from the run and from the database. `name` is their owners' id for them.
+
+    The record that names the owner goes last, so that the owner can repeat an interrupted request. That record is the
+    enrolment's row in the database, or else the adapters. Other API processes accept requests until their catalog is
+    refreshed, so the database is purged after that time.
+    """
+    run = Run(call.context.settings.adapters)
+    records: dict[str, Record] = {}
+    with suppress(StorageError):  # A damaged ledger must not keep the person's photos in the run.
+        records = ledger.read(run)
+    reenrolment.store_hashes(call, identity_id, name, owners)
+    videos = 0
+    if is_enrolled:
+        call.context.parts.enrolments.mark_deleted(identity_id)
+        if record := records.get(identity_id):  # This charges the GPU time that the reconciler has not seen yet.
+            with suppress(MagicIDError):
+                progress.apply(call.context.parts.enrolments, run, record, [])
     else:
-        identity_id, owners = _authorize(call, identity_id)
-        reenrolment.store_hashes(call, identity_id, identity_id, owners)
         videos = _purge(call, identity_id, owners)  # An early purge stops the person's videos sooner.
-    copies = erasure.pushed_to(run, identity_id)
-    files = erasure.erase_person(run, identity_id)
-    removed = [path.rpartition("/")[2] for path in erasure.delete_adapters(run, identity_id)]
-    with ThreadPoolExecutor(1) as pool:  # Comparing everyone's photos is slow, so it runs during the wait.
-        comparison = pool.submit(same_photos.kept_with, Run(run), identity_id)
-        sleep(call.context.parts.catalog.published.refresh_s)
-        kept = comparison.result()  # Only the audit log names these people, who may belong to other tenants.
+    status: deletion_status.Status = "pending"
+    try:
+        removed = erasure.delete(run.location, identity_id, thorough=False)
+        with ThreadPoolExecutor(1) as pool:  # Comparing photos may be slow, so it runs during the wait.
+            comparison = pool.submit(_with_same_photos, call, identity_id, records)
+            sleep(call.context.parts.catalog.published.refresh_s)
+            kept = comparison.result()  # Only the audit log names these people, who may belong to other tenants.
+        status = deletion_status.of(call, identity_id)
+    finally:
+        if status == "pending":
+            deletion_status.store_receipts(call, identity_id, name, owners)
+    copies = erasure.pushed_to(run.location, identity_id)
     videos += _purge(call, identity_id, owners)
-    counts = {"files": len(files), "videos": videos, **({"photos_kept_with": kept} if kept else {})}
+    versions, files = _versions_and_files(removed)
+    counts = {"files": files, "videos": videos, **({"photos_kept_with": kept} if kept else {})}
     counts |= {"pushed_to": copies} if copies else {}
-    call.audit_log("identity.delete", identity_id, owners=sorted(owners), adapters=removed, **counts)
+    call.audit_log("identity.delete", identity_id, owners=sorted(owners), adapters=versions, status=status, **counts)
     return IdentityDeleted(
-        id=enrolment.name if enrolment else identity_id,
-        adapters=removed,
-        files=len(files),
+        id=name,
+        status=status,
+        adapters=versions,
+        files=files,
         videos=videos,
         photos_elsewhere=any(_is_visible(call, other) for other in kept),
         pushed_to=copies,
     )
+
+
+def _resume(call: Call, requested_id: str, pending: list[str]) -> IdentityDeleted:
+    """Answer a repeated request for a person who has left the database, and sweep the run again if that is needed."""
+    run = call.context.settings.adapters
+    removed = [path for name in pending for path in erasure.delete(run, name, thorough=False)]
+    versions, files = _versions_and_files(removed)
+    status = deletion_status.of(call, *pending)
+    return IdentityDeleted(
+        id=requested_id, status=status, adapters=versions, files=files, videos=0, photos_elsewhere=False, pushed_to=[]
+    )
+
+
+def _versions_and_files(removed: list[str]) -> tuple[list[str], int]:
+    """Split the result of `erasure.delete` into the adapter versions and the number of other entries."""
+    versions = [path.rpartition("/")[2] for path in removed if path.startswith("adapters/")]
+    return versions, len(removed) - len(versions)
+
+
+def _with_same_photos(call: Call, identity_id: str, records: Mapping[str, Record]) -> dict[str, int]:
+    """Return `same_photos.kept_with`, without reading the records of the enrolled people who never had these photos."""
+    run = Run(call.context.settings.adapters)
+    if identity_id not in records:  # The ledger does not describe the run.
+        return same_photos.kept_with(run, identity_id)
+    tenants = {record.owner for name, record in records.items() if ids.is_enrolled(name)}
+    holders: set[str] = set()
+    for photo in same_photos.photos_of(run, identity_id):
+        holders |= call.context.parts.enrolments.hashes.holders([blocks.photo_hash(each, photo) for each in tenants])
+    candidates = [name for name in records if not ids.is_enrolled(name) or blocks.id_hash(name) in holders]
+    return same_photos.kept_with(run, identity_id, candidates)
 
 
 def _models(call: Call) -> list[Model]:

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 import sqlalchemy as sa
 
+from magicid.errors import TooFewUsablePhotos
 from magicid.runs import ledger
 from magicid.runs.directory import Run
 from magicid.runs.ledger import Record
@@ -35,7 +36,7 @@ _log = logging.getLogger("magicid.serve")
 
 def is_published(record: Record) -> bool:
     """Return whether the training that the record describes has published its adapter."""
-    return record.state == ledger.DONE or record.published_revision == record.revision
+    return record.state == ledger.DONE or record.has_published
 
 
 def would_change(enrolment: Enrolment, record: Record) -> bool:
@@ -101,9 +102,8 @@ def _failure(record: Record, photos: Sequence[Photo]) -> tuple[str, str]:
 
     The job's own message may name folders and hosts, so the client learns only the stage and the affected photos.
     """
-    problem = record.problem or ""
-    if record.stage == "check" and "usable photos" in problem:
-        names = ", ".join(photo.name for photo in photos if photo.uri.rpartition("/")[2] in problem)
-        return "photos_unusable", f"Too few photos show the same person clearly. Replace {names or 'them'}, then retry."
+    if record.error_code == TooFewUsablePhotos.code:
+        names = ", ".join(photo.name for photo in photos if photo.uri.rpartition("/")[2] in record.unusable_photos)
+        return record.error_code, f"Too few photos show the same person clearly. Replace {names or 'them'}, then retry."
     action = "Train again to resume it. If it fails again, use other photos, or ask the operator to check the log."
     return "training_failed", f"The training failed in the stage '{record.stage}'. {action}"

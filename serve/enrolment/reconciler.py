@@ -15,9 +15,11 @@ from contextlib import suppress
 from typing import Any
 
 from magicid import storage
-from magicid.errors import MagicIDError
+from magicid.errors import MagicIDError, StorageError
+from magicid.operations import erasure
 from magicid.people import enrolment_queue, permission
-from magicid.runs import handover, lease, ledger
+from magicid.people.lists.consent import GRANTED, declared_status
+from magicid.runs import handover, lease, ledger, lifecycle
 from magicid.runs.directory import Run
 from magicid.runs.ledger import Record
 from serve.enrolment import blocked_copies, consent, progress, verification
@@ -27,7 +29,7 @@ from serve.records.enrolment_photos import Photo, PhotoStore
 from serve.records.enrolment_rows import Enrolment, UnknownIdentity
 from serve.records.enrolments import EnrolmentStore
 
-FULL_PASS_S = 60.0  # Seconds between checks of all enrolments for late costs and operators' changes of consent.
+FULL_PASS_S = 60.0  # Seconds between checks of all enrolments for late costs, consent and pending deletions.
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 5.0, 600.0  # The pause between submissions of a job that makes no progress.
 _JOB_FAILED = "The training job could not be started, or it kept stopping. Train again later; the photos are kept."
 _log = logging.getLogger("magicid.serve")
@@ -75,7 +77,8 @@ class Reconciler:
                 if is_full_pass:
                     current = self._cancel_if_blocked_copy(current)
                 after = self._copy_record(current, record)
-                has_advanced |= after.progress > before.progress or after.charged_seconds > before.charged_seconds
+                # GPU time is no sign of progress, because a job that always dies at the same step uses it too.
+                has_advanced |= after.progress > before.progress
                 if self._update_queue(after, record, row.training_revision if row else None):
                     active.append(after)
         if has_advanced:
@@ -84,6 +87,13 @@ class Reconciler:
             self._keep_job_running(active, records)
         if is_full_pass:
             self._next_full_pass = now + FULL_PASS_S
+            self._resume_deletions()
+
+    def _resume_deletions(self) -> None:
+        try:
+            erasure.resume_all(self._run.location)
+        except StorageError as error:
+            _log.error("a deletion stays pending: %s", error)
 
     def _read_ledger(self) -> Mapping[str, Record]:
         """Return the ledger's records. The ledger of a large run is slow to read, so it is read only if it changed."""
@@ -122,11 +132,14 @@ class Reconciler:
         identity_id = enrolment.identity_id
         if enrolment.is_open:
             return queued_revision == enrolment.revision or self._pass_to_job(enrolment, queued_revision)
-        is_unfinished = record is not None and record.state in (ledger.WAITING, ledger.RUNNING)
+        is_unfinished = record is not None and record.state in lifecycle.UNFINISHED
         if enrolment.status == rows.READY and enrolment.in_queue and queued_revision and is_unfinished:
             return True  # The job evaluates the adapter after publishing it.
         if queued_revision or enrolment.in_queue:
-            enrolment_queue.remove(self._run, identity_id)
+            if record and not is_unfinished and record.revision >= enrolment.revision:
+                enrolment_queue.remove(self._run, identity_id)
+            else:
+                self._cancel(identity_id, max(enrolment.revision, queued_revision or 0))
             self._change(enrolment, in_queue=False)
         return False
 
@@ -136,13 +149,24 @@ class Reconciler:
         photos = self._photos.of(identity_id)  # The job gets exactly the photos that are compared with the selfie.
         if reason := verification.read(self._store, enrolment, photos).wait_reason:
             if queued_revision:  # The row of an earlier training, which may have been cancelled a moment ago.
-                enrolment_queue.remove(self._run, identity_id)
+                self._cancel(identity_id, queued_revision)
             self._change(enrolment, waiting_for=reason)
             return False
         enrolment_queue.put(self._run, _manifest_row(enrolment, photos))
-        if permission.is_deleted(self._run.location, identity_id):  # The deletion may have missed this file.
-            enrolment_queue.remove(self._run, identity_id)
+        self._sweep_if_deleted(identity_id)
         return True
+
+    def _cancel(self, identity_id: str, revision: int) -> None:
+        if permission.is_deleted(self._run.location, identity_id):  # The job learns of that from the deletion.
+            enrolment_queue.remove(self._run, identity_id)
+        else:
+            enrolment_queue.cancel(self._run, identity_id, revision)
+            self._sweep_if_deleted(identity_id)
+
+    def _sweep_if_deleted(self, identity_id: str) -> None:
+        """Repeat the person's deletion if there is one, because it may have missed the file that was just written."""
+        if permission.is_deleted(self._run.location, identity_id):
+            erasure.delete(self._run.location, identity_id, thorough=False)
 
     def _keep_job_running(self, active: Sequence[Enrolment], records: Mapping[str, Record]) -> None:
         """Submit the job if no driver is running, and record for each open enrolment what it is waiting for."""
@@ -205,12 +229,14 @@ class Reconciler:
 
 
 def _manifest_row(enrolment: Enrolment, photos: Sequence[Photo]) -> dict[str, Any]:
+    # An operator's grant may have any reference, which the job must not read as a manifest's refusal.
+    is_plain = declared_status(GRANTED, enrolment.consent, required=True) == GRANTED
     return {
         "id": enrolment.identity_id,
         "owner": enrolment.tenant,
         "class_word": enrolment.class_word,
         "consent_status": enrolment.consent_status,
-        "consent": enrolment.consent,
+        "consent": enrolment.consent if is_plain else f"consent record {enrolment.consent_sequence}",
         "photos": [photo.uri for photo in photos],
         "captions": [photo.caption for photo in photos],
         "overrides": {"sft.auto_caption": True},

@@ -44,7 +44,7 @@ class JobWithoutRay(Job):
     """Runs the job's stages in this process. A failure is raised instead of being recorded."""
 
     def __init__(self, settings, run):
-        arrivals = mock.Mock(still_wanted=set, clips_in_flight={}, rows={})
+        arrivals = mock.Mock(still_wanted=set, rows={})
         prompts = load_prompts(settings.prompts)
         super().__init__(settings, run, base_sha256(settings), prompts, mock.Mock(), mock.Mock(), arrivals, "test")
         run.open(settings, self.base_sha256)

@@ -22,7 +22,7 @@ from magicid.errors import MagicIDError
 from magicid.people.manifests import ManifestRow
 from magicid.recipe import Recipe
 from magicid.runs.attempts import Attempts
-from magicid.runs.directory import SENT_LIST, Run, clip_uri, identity_uri, training_uri
+from magicid.runs.directory import SENT_LIST, Run, clip_file, identity_uri, training_uri
 from magicid.runs.ledger import Ledger
 from magicid.schema import Identity, Prompt, Rejected, ScoredClip
 from ray_jobs import short_tasks
@@ -92,10 +92,9 @@ class Driver:
         adapter = wanted.AdapterFile(uri, storage.write_bytes(self.run.path(uri), weights(row.owner)))
         person = Identity(row.id, row.owner, [])
         clips = wanted.trained_clips(self.recipe, BASE_SHA256, PROMPTS, person, adapter)
-        self.arrivals.clips_in_flight[row.id] = [clip.clip_id for clip in clips]
         for clip in clips:  # The file comes before its row, so a kill in between leaves a clip that no table names.
-            storage.write_bytes(self.run.path(clip_uri(clip.clip_id, ".mp4")), row.owner.encode())
-        keep(self.run, [ScoredClip(**vars(replace(clip, video_uri=clip_uri(clip.clip_id, ".mp4")))) for clip in clips])
+            storage.write_bytes(self.run.path(clip_file(clip, ".mp4")), row.owner.encode())
+        keep(self.run, [ScoredClip(**vars(replace(clip, video_uri=clip_file(clip, ".mp4")))) for clip in clips])
 
     def _publish(self, row: ManifestRow) -> None:
         adapter = short_tasks.adapter_file(self.run.location, training_uri(row.id, "sft", adapters.WEIGHTS_NAME))

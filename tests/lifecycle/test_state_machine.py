@@ -30,7 +30,7 @@ from magicid.adapters import refusals
 from magicid.errors import AdapterError, IdentityError
 from magicid.operations import erasure
 from magicid.people import consent, permission, sending
-from magicid.runs import layout, ledger, tombstones
+from magicid.runs import deletions, layout, ledger, tombstones
 from magicid.runs.directory import Run, clip_uri
 from serve.catalog import Catalog
 from serve.catalog.models import Refused, UnknownModel
@@ -166,6 +166,8 @@ class Lifecycle(RuleBasedStateMachine):
         person = self.people[number]
         with self.unchanged_except(person):
             finished = self.attempt(partial(erasure.delete, self.run.location, spelling(person.id)), kill)
+        if not finished and deletions.is_pending(self.run, person.id):  # Any process that resumes it does this first.
+            deletions.request(self.run, person.id)
         person.is_deleted |= finished or permission.is_deleted(self.run.location, person.id)
         person.is_gone |= finished
         if person.is_deleted:

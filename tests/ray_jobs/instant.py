@@ -174,7 +174,7 @@ def start(
                 (Accounts, "progress", hooked), (checks, "check", check), (passes, "_pass", clips), (Job, "call", call),
                 (resident, "can_stay", lambda *_: False), (trainers, "train", train),
                 (customize, "FleetMetrics", NoMetrics), (customize, "summarise", end),
-                (customize, "write_report", lambda _: ""), (customize, "base_sha256", lambda _: "base"),
+                (customize, "write_report", lambda *_, **__: ""), (customize, "base_sha256", lambda _: "base"),
                 (customize.ray, "cluster_resources", lambda: {"CPU": 2.0, "GPU": float(gpus)}),
             ):  # fmt: skip
                 stack.enter_context(patch.object(owner, name, stand_in))

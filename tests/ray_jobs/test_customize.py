@@ -66,7 +66,7 @@ def test_an_unexpected_exception_exits_without_waiting_for_waves(
 
 
 def test_a_failed_shared_clip_is_reported_once(accounts: Accounts) -> None:
-    accounts.ledger.update("ada", owner="team")
+    accounts.ledger.update("ada", owner="team", state="running")
     failed = [Made(name, "V_s", whose, again="it fell") for name, whose in (("a", "ada"), ("b", None), ("c", "gone"))]
     accounts.reject_clips(failed)
     assert [row.name for row in accounts.rejected] == ["a", "b"]

@@ -52,15 +52,30 @@ def test_a_job_without_a_manifest_leaves_the_operators_people_and_commands_alone
     assert [command.identity_id for command in commands.pending(run)] == ["carla"]
 
 
-def test_removing_a_row_cancels_the_training_and_the_same_revision_does_not_resume_it(run):
+def test_a_cancellation_ends_the_training_and_the_same_revision_does_not_resume_it(run):
     enqueue(run, FIRST)
-    outcome = start("", Path(run.location), at={"sft": lambda *_: enrolment_queue.remove(run, FIRST)})
+    outcome = start("", Path(run.location), at={"sft": lambda *_: enrolment_queue.cancel(run, FIRST, 1)})
     assert (states(outcome), outcome.trained) == ({FIRST: "cancelled"}, [f"{FIRST}/sft"])
     enqueue(run, FIRST)
     assert states(start("", Path(run.location))) == {FIRST: "cancelled"}
     enqueue(run, FIRST, training_revision=2)
     resumed = start("", Path(run.location))
     assert (states(resumed), resumed.trained, resumed.records[FIRST].revision) == ({FIRST: "done"}, [f"{FIRST}/hpo"], 2)
+
+
+def test_a_missing_row_only_pauses_the_training(run):
+    enqueue(run, FIRST)
+    paused = start("", Path(run.location), at={"sft": lambda *_: enrolment_queue.remove(run, FIRST)})
+    assert states(paused) == states(start("", Path(run.location))) == {FIRST: "waiting"}
+    enqueue(run, FIRST)
+    assert start("", Path(run.location)).trained == [f"{FIRST}/hpo"]
+
+
+def test_a_late_cancellation_spares_the_next_revision(run):
+    enrolment_queue.cancel(run, FIRST, 1)
+    enqueue(run, FIRST, training_revision=2)
+    assert states(start("", Path(run.location))) == {FIRST: "done"}
+    assert list(commands.pending(run)) == []
 
 
 def test_a_further_training_waits_for_the_evaluation_of_the_published_version(run):

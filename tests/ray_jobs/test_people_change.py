@@ -244,7 +244,7 @@ def test_a_corrected_row_retries_a_failed_identity_but_not_a_cancelled_one(tmp_p
     rows = [person(name) for name in ("ada", "bo", "cy")]
 
     def cancelled(accounts: Accounts, name: str) -> None:
-        accounts.end(name, state=ledger.CANCELLED)
+        accounts.cancelled(name)
         fail(accounts, name)
 
     at = {

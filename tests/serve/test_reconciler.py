@@ -12,8 +12,10 @@ import pytest
 import ray
 
 from magicid import recipe, storage
+from magicid.errors import TooFewUsablePhotos
 from magicid.operations import erasure
 from magicid.people import consent
+from magicid.runs import lifecycle
 from magicid.runs.lease import Lease
 from serve.enrolment.reconciler import FULL_PASS_S, LONGEST_PAUSE_S
 from serve.enrolment.training_job import RayTrainingJob, lacks_gpus
@@ -121,6 +123,16 @@ def test_a_job_that_is_killed_again_and_again_fails_nobody_while_it_makes_progre
     assert (bench.job.submissions, bench.get()["status"]) == (7, "queued")
 
 
+def test_a_job_that_always_dies_at_the_same_step_is_given_up(bench):
+    identity = bench.enrol(bench.a)
+    for attempt in range(1, 6):
+        bench.record(identity, state="running", stage="sft", done=5, total=1000, seconds={"sft": 60.0 * attempt})
+        bench.job.running = False
+        bench.reconcile(after_s=LONGEST_PAUSE_S)
+    assert bench.get()["error"]["code"] == "job_failed"
+    assert bench.job.submissions <= 4
+
+
 def test_progress_never_falls_and_the_identity_is_ready_before_its_evaluation(bench):
     identity = bench.enrol(bench.a)
     bench.record(identity, state="running", stage="hpo", done=30, total=60)
@@ -182,15 +194,15 @@ def test_training_uses_and_reserves_the_budget(bench):
 def test_a_failure_names_the_clients_photos_and_no_server_path(bench):
     identity = bench.enrol(bench.a)
     file = bench.queue()[identity].photos[1]
-    bench.record(
-        identity, state="failed", stage="check", problem=f"it has 2 usable photos, 3 are needed: {file} is bad"
-    )
+    bench.ledger.update(identity, owner="team-a", state="running")
+    bench.ledger.apply(identity, lifecycle.Failed(TooFewUsablePhotos("any words", "any advice", [file]), at=0.0))
+    bench.record(identity)
     assert bench.get()["error"] == {
         "code": "photos_unusable",
         "message": "Too few photos show the same person clearly. Replace 1.jpg, then retry.",
     }
     ok(bench.a.post(f"{PERSON}/train"))
-    bench.record(identity, state="failed", stage="sft", revision=2, problem=f"cannot write {bench.run.location}")
+    bench.record(identity, state="failed", stage="sft", revision=2, error_code="", problem=bench.run.location)
     assert (bench.get()["error"]["code"], bench.queue()) == ("training_failed", {})
     assert bench.run.location not in bench.a.get(PERSON).text
 

@@ -1,0 +1,77 @@
+"""Find the files that belong to a person, and the files that they may share with others, by their paths."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from concurrent.futures import ThreadPoolExecutor
+
+from magicid import ids, storage
+from magicid.runs import layout
+from magicid.runs.directory import Run
+from magicid.runs.layout import Deletion, Match
+from magicid.runs.tombstones import tombstone
+
+AT_ONCE = 16  # Files that are read or removed concurrently, which hides the latency of an object store.
+_UNSEARCHED = layout.PERSONAL_FOLDERS | {"clips", "text", "consent"}  # They grow with the run.
+
+
+def list_folders(run: Run, folders: Iterable[str]) -> list[tuple[str, str]]:
+    """Return (folder, name) for every entry directly in these folders of a run. Raises StorageError."""
+    ordered = sorted(folders)
+    with ThreadPoolExecutor(AT_ONCE) as pool:
+        listings = pool.map(lambda folder: storage.list_names(run.path(folder)), ordered)
+        return [(folder, name) for folder, names in zip(ordered, listings) for name in names]
+
+
+def own_entries(run: Run, identity_id: str, folders: Collection[str] = layout.PERSONAL_FOLDERS) -> list[str]:
+    """List the files and folders that are named after a person, such as `identities/<id>` or `pairs/<id>.parquet`.
+
+    The id is compared ignoring case, which takes a listing of each folder. An enrolled person's id has only one
+    spelling, so their paths are looked up instead. Raises StorageError if the run cannot be listed.
+    """
+    key = ids.key(identity_id)
+    if ids.is_enrolled(key):
+        entries = [entry for entry in layout.entries_of(key) if entry.partition("/")[0] in folders]
+        with ThreadPoolExecutor(AT_ONCE) as pool:
+            return [entry for entry, exists in zip(entries, pool.map(run.has, entries)) if exists]
+    listed = list_folders(run, folders)
+    return [f"{folder}/{name}" for folder, name in listed if ids.key(layout.person_of_entry(name)) == key]
+
+
+def shared_files(run: Run, identity_id: str, *, with_added_results: bool) -> dict[Deletion, list[tuple[str, Match]]]:
+    """List the files that the person may share with others, grouped by the action that a deletion takes on them.
+
+    Each entry is a relative path together with its declaration in `magicid.runs.layout`.
+
+    Args:
+        with_added_results: Whether to look for results that a user has added to `layout.EVALUATION_FOLDERS`, which
+            lists an entry for everyone in the run.
+
+    Raises:
+        StorageError: The run cannot be listed.
+    """
+    names, folders = storage.list_folder(run.location)
+    matches = [(name, layout.match(name) or layout.match(name, layout.EVALUATION_FILES)) for name in names]
+    for folder in sorted(set(folders) - _UNSEARCHED):
+        kinds = layout.declared_in(folder) or layout.EVALUATION_FILES
+        if any(kind.deletion is not Deletion.KEEP for kind in kinds):
+            matches += [(name, layout.match(name, kinds)) for name in _files_below(run, folder)]
+    id_hash = tombstone(identity_id)
+    consent_folders = ("consent", "consent/first-grants", f"consent/events/{id_hash}", f"consent/blocks/{id_hash}")
+    consent_files = [f"{folder}/{name}" for folder, name in list_folders(run, consent_folders)]
+    matches += [(name, layout.match(name)) for name in consent_files]
+    if with_added_results:
+        people = set(storage.list_names(run.path("identities")))
+        for folder, entry in list_folders(run, layout.EVALUATION_FOLDERS):
+            if entry not in people:  # The user has added it, so it can have rows of anyone.
+                below = _files_below(run, f"{folder}/{entry}")
+                matches += [(name, layout.match(name, layout.EVALUATION_FILES)) for name in below]
+    return {
+        deletion: [(name, match) for name, match in matches if match and match.kind.deletion is deletion]
+        for deletion in Deletion
+    }
+
+
+def _files_below(run: Run, entry: str) -> list[str]:
+    """Return the run-relative paths of all files under the folder `entry`. If `entry` is a file, return only it."""
+    return [f"{entry}/{name}".rstrip("/") for name in storage.list_relative(run.path(entry))]

@@ -1,0 +1,59 @@
+"""Stored requests to delete a person. A deletion is pending for as long as its request exists.
+
+    deleting/<sha256 of the id>.json    {"identity_id": ...}
+
+`magicid.operations.erasure` removes the data, and completes the request when nothing is left and no job can still write
+for the person. The tombstone outlives the request, but it does not hold the id that a sweep needs.
+"""
+
+from __future__ import annotations
+
+import json
+
+from magicid import storage
+from magicid.errors import StorageError
+from magicid.runs import tombstones
+from magicid.runs.directory import Run
+
+FOLDER = "deleting"
+
+
+def request(run: Run, identity_id: str) -> bool:
+    """Store the request and the tombstone, which denies the person from now on.
+
+    Returns:
+        False if the deletion was already pending.
+
+    Raises:
+        StorageError: The run cannot be written.
+    """
+    is_new = storage.create_bytes(_file(run, identity_id), json.dumps({"identity_id": identity_id}).encode())
+    tombstones.create(run.location, identity_id)
+    return is_new
+
+
+def is_pending(run: Run, identity_id: str) -> bool:
+    """Return whether the person's deletion was requested and is not complete. Raises StorageError."""
+    return storage.exists(_file(run, identity_id))
+
+
+def pending(run: Run) -> list[str]:
+    """Return the ids of the people whose deletion is pending. Raises StorageError."""
+    identity_ids = []
+    for file in storage.list_files(run.path(FOLDER), ".json"):
+        try:
+            identity_ids.append(str(storage.read_json(file)["identity_id"]))
+        except StorageError as error:
+            if not storage.is_missing(error):  # Otherwise another process has just completed it.
+                raise
+    return identity_ids
+
+
+def complete(run: Run, identity_id: str) -> None:
+    """Remove the request, which is the last file that names the person. Raises StorageError."""
+    storage.remove_partials(_file(run, identity_id))
+    storage.remove(_file(run, identity_id))
+
+
+def _file(run: Run, identity_id: str) -> str:
+    return run.path(FOLDER, f"{tombstones.tombstone(identity_id)}.json")
