@@ -24,13 +24,12 @@ from magicid.operations.erasure_traces import files_named_by, traces_of
 from magicid.people import consent, same_photos
 from magicid.runs import deletions, layout, lease, tombstones
 from magicid.runs.directory import PERSONAL_CLIPS, SENT_LIST, Run, revision_uri
-from magicid.runs.layout import PERSONAL_FOLDERS as PERSONAL
 from magicid.runs.layout import Deletion
 from magicid.runs.lock import rewriting
 from magicid.runs.tombstones import tombstone
 
 __all__ = [
-    "PERSONAL", "check_spelling", "delete", "delete_adapters", "erase_person", "find_runs", "finish_as_driver",
+    "check_spelling", "delete", "delete_adapters", "erase_person", "find_runs", "finish_as_driver",
     "keep_in_hand", "pushed_to", "remove_metrics", "remove_training_data", "resume_all", "sweep", "tombstone",
     "traces_of",
 ]  # fmt: skip

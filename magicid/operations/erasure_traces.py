@@ -9,6 +9,7 @@ from __future__ import annotations
 import posixpath
 import re
 from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
 
@@ -16,7 +17,7 @@ from magicid import adapters, storage, storage_errors
 from magicid.clips import wanted
 from magicid.clips.prompts import for_class
 from magicid.errors import MagicIDError, StorageError
-from magicid.operations.erasure_paths import list_folders, own_entries
+from magicid.operations.erasure_paths import AT_ONCE, list_folders, own_entries
 from magicid.recipe import Recipe
 from magicid.runs import layout, tombstones
 from magicid.runs.directory import PERSONAL_CLIPS, Run, caption_uri, clip_uri
@@ -59,8 +60,8 @@ def traces_of(run: Run, identity_id: str) -> set[str]:
     remembered = tombstones.memory(run.location, identity_id)
     hashes = {*remembered.get("made", []), *remembered.get("in_hand", [])}  # Earlier versions wrote `in_hand`.
     entries = own_entries(run, identity_id)
-    for entry in entries:
-        hashes.update(_declared_hashes(run, entry))
+    with ThreadPoolExecutor(AT_ONCE) as pool:
+        hashes.update(*pool.map(lambda entry: set(_declared_hashes(run, entry)), entries))
     for spelling in {layout.person_of_entry(entry.partition("/")[2]) for entry in entries}:
         hashes.update(map(_clip_id, storage.list_names(run.path(PERSONAL_CLIPS, spelling))))
         with _skip_damaged_files():

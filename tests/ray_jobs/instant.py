@@ -96,6 +96,7 @@ def start(
     gpus: int = 0,
     likeness: Callable[[Clip], float] = lambda _: 0.9,
     rejected_photos: MagicIDError | None = None,
+    report: Callable[[Accounts], str] = lambda _: "",
 ) -> Outcome:
     """Start or resume a run.
 
@@ -104,6 +105,7 @@ def start(
         gpus: the cluster's number of GPUs, which determines the wave size.
         likeness: gives the identity reward of a clip.
         rejected_photos: the error with which every photo check fails, if any.
+        report: writes the final report.
     """
     run_recipe, run, outcome, at = run_recipe or settings(), Run(str(out)), Outcome(), dict(at or {})
     progress = Accounts.progress
@@ -122,7 +124,7 @@ def start(
             digests = [storage.sha256_bytes(storage.read_bytes(p)) if Path(p).exists() else "" for p in row.photos]
             identity = Identity(
                 row.id, row.owner, [f"identities/{row.id}/photo-1.png"], row.class_word or "person",
-                overrides=row.overrides, originals=digests if all(digests) else [], row_sha256=settings_sha256(row),
+                overrides=row.overrides, originals=digests if any(digests) else [], row_sha256=settings_sha256(row),
                 references=[[1.0, 0.0]],
             )  # fmt: skip
             run.write(identity_uri(row.id), [identity], Identity)
@@ -174,7 +176,7 @@ def start(
                 (Accounts, "progress", hooked), (checks, "check", check), (passes, "_pass", clips), (Job, "call", call),
                 (resident, "can_stay", lambda *_: False), (trainers, "train", train),
                 (customize, "FleetMetrics", NoMetrics), (customize, "summarise", end),
-                (customize, "write_report", lambda *_, **__: ""), (customize, "base_sha256", lambda _: "base"),
+                (customize, "write_report", lambda accounts, **_: report(accounts)), (customize, "base_sha256", lambda _: "base"),
                 (customize.ray, "cluster_resources", lambda: {"CPU": 2.0, "GPU": float(gpus)}),
             ):  # fmt: skip
                 stack.enter_context(patch.object(owner, name, stand_in))

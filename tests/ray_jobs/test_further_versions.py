@@ -14,8 +14,9 @@ from magicid.errors import IdentityError, LeaseError
 from magicid.operations import erasure
 from magicid.people import enrolment_queue
 from magicid.runs import commands, ledger
-from magicid.runs.directory import Run, clip_uri
+from magicid.runs.directory import Run, clip_file, clip_uri
 from magicid.schema import MetricRow, ScoredClip
+from tests.ray_jobs import instant
 from tests.ray_jobs.instant import manifest, person, settings, start, stop
 
 pytestmark = pytest.mark.slow
@@ -235,3 +236,37 @@ def test_only_the_endpoint_queues_a_person_who_was_enrolled_over_http(out: Path,
     result = CliRunner().invoke(app, [command, str(out), enrolment_queue.new_id()])
     assert result.exit_code != 0
     assert "was enrolled over HTTP" in result.output
+
+
+@pytest.mark.parametrize(
+    "path_of", [clip_file, lambda clip, suffix: clip_uri(clip.clip_id, suffix)], ids=["new", "old"]
+)
+def test_deletion_finds_the_clips_of_an_earlier_class_word(tmp_path: Path, monkeypatch, path_of) -> None:
+    run = Run(str(tmp_path / "run"))
+    keep = instant.keep
+    videos = set()
+
+    def keep_with_videos(run: Run, clips):
+        for uri in (path_of(clip, ".mp4") for clip in clips if clip.method != "base"):
+            storage.write_bytes(run.path(uri), b"pixels")
+            videos.add(uri)
+        return keep(run, clips)
+
+    monkeypatch.setattr(instant, "keep", keep_with_videos)
+    for revision, class_word in enumerate(("person", "person", "woman"), 1):
+        row = person("ada", class_word=class_word, training_revision=revision)
+        assert start(manifest(tmp_path, [row]), Path(run.location)).published == ["ada"]
+    assert any(map(run.has, videos))
+    erasure.delete(run.location, "ada")
+    assert list(filter(run.has, videos)) == []
+
+
+@pytest.mark.parametrize(("content", "trained"), [("a photo", ["ada/sft", "ada/hpo"]), ("", ["ada/hpo-2"])])
+def test_a_photo_that_replaces_an_unreadable_one_is_trained_on(tmp_path: Path, content: str, trained) -> None:
+    (tmp_path / "x.png").write_text("the first photo")
+    people = manifest(tmp_path, [person("ada", photos=["x.png", "missing.png"])])
+    out = tmp_path / "run"
+    start(people, out)
+    (tmp_path / "missing.png").write_text(content)
+    commands.send(Run(str(out)), commands.RETRAIN, ["ada"])
+    assert start(people, out).trained == trained
