@@ -9,7 +9,7 @@ from pathlib import Path
 from tokenizers import Tokenizer
 
 from magicid import video_models
-from magicid.models.locations import resolve
+from magicid.models.locations import resolve_tokenizers
 from magicid.recipe import Recipe
 
 
@@ -43,7 +43,7 @@ def prompt_length(recipe: Recipe, text: str) -> PromptLength:
         BackboneError: the model folder does not exist.
     """
     settings = recipe.backbone
-    tokenizer = _tokenizer(resolve(settings.path) / "tokenizer")
+    tokenizer = _tokenizer(resolve_tokenizers(settings.path) / "tokenizer")
     # HunyuanVideo crops its default template from the embeddings except for one token, the same overhead as a bare
     # text.
     template = settings.prompt_template or "{}"

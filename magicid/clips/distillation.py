@@ -7,17 +7,14 @@ change. Only `load` imports torch.
 from __future__ import annotations
 
 import logging
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from magicid.errors import BackboneError
-from magicid.models.download import cache
 from magicid.models.inspection.files import Files
 from magicid.models.inspection.loaders import distillation_files
-from magicid.models.locations import is_remote, require, resolve
-from magicid.models.record import file_hashes
+from magicid.models.locations import hashes_of_files, is_only_remote, require, resolve
 from magicid.recipe import FAST, Recipe, shipped
-from magicid.storage import sha256_json
+from magicid.storage import public_name, sha256_json
 
 if TYPE_CHECKING:
     from torch import nn
@@ -35,12 +32,17 @@ def check(recipe: Recipe) -> None:
         BackboneError: its files are missing or damaged.
         StorageError: the object store is unavailable.
     """
+    _file_names(recipe)
+
+
+def _file_names(recipe: Recipe) -> list[str]:
+    """Return the names of the LoRA's files, in the order of the model's experts. Raises like `check`."""
     recipe.sampling_for(FAST)
     location = recipe.fast.lora
     try:
         require(location)
-        is_only_remote = is_remote(location) and not cache.folder_of(location).is_dir()
-        distillation_files(Files.at(location if is_only_remote else resolve(location)), recipe.backbone.kind)
+        files = Files.at(location if is_only_remote(location) else resolve(location))
+        return distillation_files(files, recipe.backbone.kind)
     except BackboneError as error:
         action = error.action.replace("RECIPE", recipe.name) if recipe.name in shipped() else error.action
         raise BackboneError(f"fast mode's LoRA (fast.lora) cannot be used: {error.problem}", action) from error
@@ -56,7 +58,7 @@ def pinned(recipe: Recipe) -> Recipe:
     """
     if not recipe.makes_fast_clips:
         return recipe
-    return recipe.with_overrides({"fast.sha256": _checked_sha256(recipe, *_files(recipe))})
+    return recipe.with_overrides({"fast.sha256": _checked_sha256(recipe, _file_names(recipe))})
 
 
 def load(recipe: Recipe, transformer: nn.Module) -> LoraWeights:
@@ -71,28 +73,22 @@ def load(recipe: Recipe, transformer: nn.Module) -> LoraWeights:
     from magicid import lora_formats
     from magicid.backbones.mixed_lora import LoraWeights
 
-    folder, names = _files(recipe)
+    names = _file_names(recipe)
+    folder = resolve(recipe.fast.lora)
     if recipe.fast.sha256:
-        _checked_sha256(recipe, folder, names)
+        _checked_sha256(recipe, names)
     lora = lora_formats.read([str(folder / name) for name in names], recipe)
     for sentence in lora.left_out:
         _log.warning("fast.lora: %s", sentence)
     return LoraWeights.from_published(lora.tensors, lora.rank, transformer).scaled(recipe.fast.strength)
 
 
-def _files(recipe: Recipe) -> tuple[Path, list[str]]:
-    """Return the LoRA's local folder and the names of its files, in the order of the model's experts."""
-    check(recipe)
-    folder = resolve(recipe.fast.lora)
-    return folder, distillation_files(Files.at(folder), recipe.backbone.kind)
-
-
-def _checked_sha256(recipe: Recipe, folder: Path, names: list[str]) -> str:
-    hashes = file_hashes(folder, names)
-    found = sha256_json([hashes[name] for name in names])
+def _checked_sha256(recipe: Recipe, names: list[str]) -> str:
+    found = sha256_json(hashes_of_files(recipe.fast.lora, names))
     if recipe.fast.sha256 not in ("", found):
         raise BackboneError(
-            f"the LoRA in {folder} has the hash {found[:12]}, but fast.sha256 is {recipe.fast.sha256[:12]}",
+            f"the LoRA in {public_name(recipe.fast.lora)} has the hash {found[:12]}, "
+            f"but fast.sha256 is {recipe.fast.sha256[:12]}",
             "restore that LoRA, or set fast.sha256 to an empty value; a run then needs a new directory",
         )
     return found

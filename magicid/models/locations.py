@@ -15,16 +15,16 @@ from __future__ import annotations
 import re
 from functools import lru_cache
 from importlib import resources
-from pathlib import Path
+from pathlib import Path, PurePath
 
 from magicid import video_models
 from magicid.errors import BackboneError
 from magicid.models.download import sources
-from magicid.models.inspection.files import FETCH, single_file_error
+from magicid.models.inspection.files import FETCH, broken, single_file_error
 from magicid.models.record import RECORD, file_hashes
 from magicid.recipe import Recipe
 from magicid.recipe.needed import rewarded
-from magicid.storage import sha256_json
+from magicid.storage import public_name, sha256_json
 
 NO_FOLDER = ("", "dis", "landmarks")  # Recipe values that are not model locations.
 _LIKE_AN_ID = re.compile(r"[\w-][\w.-]*/[\w.-]+")
@@ -55,10 +55,28 @@ def resolve(location: str) -> Path:
     raise BackboneError(f"no model folder {location} ({folder.absolute()})", action)
 
 
+def resolve_tokenizers(location: str) -> Path:
+    """Return a local folder with a video model's tokenizers, without downloading its weights. Raises like `resolve`."""
+    if is_only_remote(location):
+        from magicid.models.download import cache
+
+        return cache.tokenizers_copy(location)
+    return resolve(location)
+
+
 def is_remote(location: str) -> bool:
     """Return whether a location is a Hub repository or URL that each node must download, and not a local folder."""
     looks_remote = "://" in location or sources.hub_id(location) is not None
     return looks_remote and not _path(location).is_dir()
+
+
+def is_only_remote(location: str) -> bool:
+    """Return whether a model is remote and this node has no copy of it yet."""
+    if not is_remote(location):
+        return False
+    from magicid.models.download import cache
+
+    return not cache.folder_of(location).is_dir()
 
 
 def require(location: str) -> None:
@@ -109,7 +127,7 @@ def model_folders(recipe: Recipe) -> list[str]:
 def folder_sha256(folder: Path, subfolders: tuple[str, ...] = ("",)) -> str:
     """Return one SHA-256 hash over the names and contents of a folder's weight and configuration files."""
     files = (file for subfolder in subfolders for file in (folder / subfolder).rglob("*"))
-    weights = [file for file in files if file.suffix in _WEIGHT_SUFFIXES and file.name != RECORD and file.is_file()]
+    weights = [file for file in files if _is_hashed(file) and file.is_file()]
     return sha256_json(file_hashes(folder, [str(file.relative_to(folder)) for file in weights]))
 
 
@@ -119,7 +137,41 @@ _folder_sha256 = lru_cache(maxsize=8)(folder_sha256)
 def base_sha256(recipe: Recipe) -> str:
     """Return the SHA-256 of the base model's transformer and VAE files. The result is cached in each process.
 
+    A remote model is not downloaded, and has the same hash as its downloaded copy.
+
     Raises:
-        BackboneError: The model does not exist or cannot be downloaded.
+        BackboneError: The model does not exist or is incomplete.
+        StorageError: The Hub or the object store is unavailable.
     """
-    return _folder_sha256(resolve(recipe.backbone.path), (*video_models.get(recipe.backbone.kind).experts, "vae"))
+    location = recipe.backbone.path
+    subfolders = (*video_models.get(recipe.backbone.kind).experts, "vae")
+    if is_only_remote(location):
+        return _remote_sha256(location, subfolders)
+    return _folder_sha256(resolve(location), subfolders)
+
+
+def hashes_of_files(location: str, names: list[str]) -> list[str]:
+    """Return the SHA-256 of some of a model's files, without downloading the model. Raises like `base_sha256`."""
+    if is_only_remote(location):
+        from magicid.models.download import remote_hashes
+
+        hashes = remote_hashes.of_model(location, lambda name: name in names)
+    else:
+        hashes = file_hashes(resolve(location), names)
+    if missing := [name for name in names if name not in hashes]:
+        raise broken(f"a download of {public_name(location)} would not include {missing[0]}")
+    return [hashes[name] for name in names]
+
+
+@lru_cache(maxsize=8)
+def _remote_sha256(location: str, subfolders: tuple[str, ...]) -> str:
+    from magicid.models.download import remote_hashes
+
+    def is_wanted(name: str) -> bool:
+        return _is_hashed(PurePath(name)) and any(map(PurePath(name).is_relative_to, subfolders))
+
+    return sha256_json(remote_hashes.of_model(location, is_wanted))
+
+
+def _is_hashed(file: PurePath) -> bool:
+    return file.suffix in _WEIGHT_SUFFIXES and file.name != RECORD

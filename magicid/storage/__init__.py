@@ -16,8 +16,10 @@ from magicid.storage.files import (
     file_size,
     file_version,
     read_bytes,
+    read_range,
     remove,
     remove_partials,
+    sha256_stream,
     upload,
     write_bytes,
 )
@@ -38,6 +40,6 @@ __all__ = [
     "check_creates_once", "check_writable", "create_bytes", "download", "exists", "file_size", "file_sizes",
     "file_version", "fingerprints", "is_missing", "iter_table", "join", "list_files", "list_folder", "list_names",
     "list_relative", "open_fs", "public_name", "public_text", "read_arrays", "read_bytes", "read_json",
-    "read_table", "remove", "remove_partials", "sha256_bytes", "sha256_file", "sha256_json", "upload",
-    "wrap_storage_errors", "write_arrays", "write_bytes", "write_json", "write_table",
+    "read_range", "read_table", "remove", "remove_partials", "sha256_bytes", "sha256_file", "sha256_json",
+    "sha256_stream", "upload", "wrap_storage_errors", "write_arrays", "write_bytes", "write_json", "write_table",
 ]  # fmt: skip

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import fnmatch
 import glob
+import hashlib
 import os
 import posixpath
 import uuid
@@ -63,6 +64,23 @@ def read_bytes(location: str | Path, first: int | None = None) -> bytes:
     """Return a file's content, or only its `first` bytes. Raises StorageError if it is missing or unreadable."""
     fs, path = open_fs(location)
     return call_with_retries("read", location, _READ_ACTION, lambda: bytes(fs.cat_file(path, end=first)))
+
+
+def read_range(location: str | Path, start: int, end: int) -> bytes:
+    """Return a file's bytes from `start` up to `end`, or all if a web server ignores ranges. Raises StorageError."""
+    fs, path = open_fs(location)
+    return call_with_retries("read", location, _READ_ACTION, lambda: bytes(fs.cat_file(path, start=start, end=end)))
+
+
+def sha256_stream(location: str | Path) -> str:
+    """Return the SHA-256 of a file of any size on any storage, without storing a copy. Raises StorageError."""
+    fs, path = open_fs(location)
+
+    def digest() -> str:
+        with fs.open(path, "rb") as stream:
+            return hashlib.file_digest(stream, "sha256").hexdigest()
+
+    return call_with_retries("read", location, _READ_ACTION, digest)
 
 
 def write_bytes(location: str | Path, data: bytes) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 import re
+from dataclasses import replace
 from pathlib import Path
 
 from magicid import storage
@@ -15,6 +16,7 @@ from magicid.models.inspection.files import UPLOADING, Files, broken
 
 FOLDER = "MAGICID_MODEL_CACHE"
 """The environment variable that sets the cache directory."""
+_TOKENIZER_FILES = ("model_index.json", "tokenizer/", "tokenizer_2/")
 
 
 def folder_of(location: str) -> Path:
@@ -48,6 +50,29 @@ def local_copy(location: str) -> Path:
     return folder
 
 
+def tokenizers_copy(location: str) -> Path:
+    """Return a cached folder with a video model's tokenizers and `model_index.json`. No weights are downloaded.
+
+    Raises the same errors as `local_copy`.
+    """
+    whole = folder_of(location)
+    folder = whole.with_name(f"{whole.name}-tokenizers")
+
+    def make(working: Path) -> None:
+        if repository := hub_id(location):
+            from magicid.models.download import hub
+
+            snapshot = hub.look(repository)
+            sizes = {name: size for name, size in snapshot.sizes.items() if name.startswith(_TOKENIZER_FILES)}
+            hub.download(replace(snapshot, sizes=sizes), working)
+        else:
+            _download_from_store(location, working, _TOKENIZER_FILES)
+
+    if not folder.is_dir():
+        fill(folder, f"the tokenizers of {storage.public_name(location)}", folder.is_dir, make)
+    return folder
+
+
 def check_there(location: str) -> None:
     """Check that a model is cached or can be downloaded, and raise BackboneError or StorageError otherwise."""
     if folder_of(location).is_dir():
@@ -57,11 +82,11 @@ def check_there(location: str) -> None:
 
         hub.look(repository)
     else:
-        _list_uploaded(location)
+        list_uploaded(location)
 
 
-def _list_uploaded(location: str) -> Files:
-    """List a model folder in an object store. Raises BackboneError if it is empty or its upload is unfinished."""
+def list_uploaded(location: str) -> Files:
+    """List a model folder in an object store. Raises BackboneError if it is empty or incomplete."""
     files = Files.at(location)
     if not files.sizes:
         raise BackboneError(
@@ -69,19 +94,17 @@ def _list_uploaded(location: str) -> Files:
         )
     if UPLOADING in files.sizes:
         raise broken(f"the upload of {files.display_name()} did not finish")
-    return files
-
-
-def _download_from_store(location: str, working: Path) -> None:
-    files = _list_uploaded(location)
-    for name, size in files.sizes.items():
-        file = working / name
-        if not file.is_file() or file.stat().st_size != size:
-            storage.download(storage.join(location, name), file)
-    copied = Files.at(working)
     for name in files.sizes:
         if name.endswith(".safetensors.index.json"):
             folder = name.rpartition("/")[0]
-            shards = {os.path.join(folder, shard) for shard in set(copied.json(name)["weight_map"].values())}
+            shards = {os.path.join(folder, shard) for shard in set(files.json(name)["weight_map"].values())}
             if missing := sorted(shards - files.sizes.keys()):  # A cached copy would never be completed.
                 raise broken(f"{files.display_name(missing[0])} is missing")
+    return files
+
+
+def _download_from_store(location: str, working: Path, prefixes: tuple[str, ...] = ("",)) -> None:
+    for name, size in list_uploaded(location).sizes.items():
+        file = working / name
+        if name.startswith(prefixes) and (not file.is_file() or file.stat().st_size != size):
+            storage.download(storage.join(location, name), file)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from magicid import storage
 from magicid.errors import BackboneError
-from magicid.models.download import classifiers, hub, packs
+from magicid.models.download import classifiers, hub, packs, remote_hashes
 from magicid.models.download.filling import fill, place
 from magicid.models.download.sources import Source
 from magicid.models.inspection.files import UPLOADING, Files
@@ -105,7 +105,7 @@ def from_hub(repository: str, working: Path, licence: str = "") -> None:
         if name.endswith(hub.OLD_WEIGHTS):
             from magicid.models.torch_files import to_safetensors
 
-            to_safetensors(working / name, (working / name).with_name("model.safetensors"))
+            to_safetensors(working / name, working / hub.converted_name(name))
             (working / name).unlink()
     shutil.rmtree(working / ".cache", ignore_errors=True)  # This is huggingface_hub's download metadata.
     _write_record(working, snapshot.repository, snapshot.commit, licence)
@@ -147,6 +147,8 @@ def _write_record(folder: Path, origin: str, revision: str, licence: str) -> Non
 def upload(folder: Path, location: str) -> None:
     """Upload a model folder to an object store, skipping files that already exist there with the same size.
 
+    The hash of each uploaded file is recorded beside it, so that the model can be identified without a download.
+
     Raises:
         StorageError: The upload fails.
     """
@@ -156,4 +158,6 @@ def upload(folder: Path, location: str) -> None:
     for name, length in Files.at(folder).sizes.items():
         if remote_sizes.get(name) != length or name == RECORD:
             storage.upload(folder / name, storage.join(location, name))
+            if name != RECORD:
+                remote_hashes.record_upload(location, name, file_hashes(folder, [name])[name])
     storage.remove(marker)

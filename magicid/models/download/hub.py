@@ -8,7 +8,7 @@ import re
 import tempfile
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
 
 import huggingface_hub
@@ -34,11 +34,13 @@ class Snapshot:
 
     Attributes:
         sizes: Each file's size in bytes, by path.
+        sha256: The hashes that the Hub publishes, by path. It publishes none for small text files.
     """
 
     repository: str
     commit: str
     sizes: Mapping[str, int]
+    sha256: Mapping[str, str] = field(default_factory=dict)
 
 
 def look(location: str) -> Snapshot:
@@ -59,7 +61,10 @@ def look(location: str) -> Snapshot:
     needed = {name: files[name] for name in read_by_loaders(files)}
     if not needed:
         raise BackboneError(f"{repository} holds no safetensors weights", "name another repository")
-    return Snapshot(repository, commit, {name: int(entry.size) for name, entry in needed.items()})
+    sizes = {name: int(entry.size) for name, entry in needed.items()}
+    # The Hub masks the hashes of a gated model until its terms are accepted.
+    hashes = {name: entry.lfs.sha256 for name, entry in needed.items() if entry.lfs and "*" not in entry.lfs.sha256}
+    return Snapshot(repository, commit, sizes, hashes)
 
 
 def licence_of(location: str) -> str:
@@ -119,6 +124,11 @@ def read_by_loaders(names: Iterable[str]) -> list[str]:
     ]
 
 
+def converted_name(name: str) -> str:
+    """Return the path that a repository's file has in a downloaded model, where all weights are safetensors."""
+    return str(PurePosixPath(name).with_name("model.safetensors")) if name.endswith(OLD_WEIGHTS) else name
+
+
 def lacking(snapshot: Snapshot, folder: Path) -> int:
     """Return the total size in bytes of the snapshot's files that are missing from `folder` or are incomplete."""
     return sum(size for name, size in snapshot.sizes.items() if not _is_complete(folder / name, size))
@@ -167,10 +177,10 @@ def upload(repository: str, files: Mapping[str, bytes], *, public: bool = False)
         api.create_commit(repository, operations, commit_message="Add an adapter by magicid")
 
 
-def read(repository: str, name: str) -> bytes:
+def read(repository: str, name: str, revision: str | None = None) -> bytes:
     """Download the file `name` from a Hub repository and return its content. Raises BackboneError on failure."""
     with _wrap_hub_errors(repository), tempfile.TemporaryDirectory() as folder:  # Leave no copy in the Hub cache.
-        return Path(huggingface_hub.hf_hub_download(repository, name, local_dir=folder)).read_bytes()
+        return Path(huggingface_hub.hf_hub_download(repository, name, revision=revision, local_dir=folder)).read_bytes()
 
 
 def _is_complete(file: Path, size: int) -> bool:
