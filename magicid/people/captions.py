@@ -21,12 +21,13 @@ from magicid.clips.mp4 import inflate_photo
 from magicid.clips.prompts import PEOPLE, TOKEN, for_class
 from magicid.errors import MagicIDError
 from magicid.models.locations import resolve
+from magicid.people.lists.photo_files import file_size, read_bytes
 from magicid.people.lists.rows import ManifestRow, record
 from magicid.people.photos import check_size, decode_photo, read_image
 from magicid.recipe import Recipe
 from magicid.runs.directory import Run
 from magicid.schema import Identity, Rejected
-from magicid.storage import file_size, public_name, read_bytes
+from magicid.storage import public_name
 
 if TYPE_CHECKING:
     from magicid.rewards.semantics import SemanticsReward

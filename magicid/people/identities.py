@@ -22,8 +22,18 @@ from magicid import storage_errors
 from magicid.backbones.prompt_length import prompt_length
 from magicid.clips.framing import Framed
 from magicid.clips.prompts import for_class
-from magicid.errors import BackboneError, IdentityError, MagicIDError, PhotoError, RecipeError, StorageError, described
+from magicid.errors import (
+    BackboneError,
+    IdentityError,
+    MagicIDError,
+    PhotoError,
+    RecipeError,
+    StorageError,
+    TooFewUsablePhotos,
+    described,
+)
 from magicid.people.faces import Face, FaceReader, turned, unlike
+from magicid.people.lists.photo_files import file_size, read_bytes
 from magicid.people.lists.photo_paths import as_on_disk
 from magicid.people.manifests import ManifestRow, read_manifest
 from magicid.people.originals import settings_sha256
@@ -34,7 +44,7 @@ from magicid.recipe import Recipe
 from magicid.recipe.needed import rewarded
 from magicid.runs.directory import photo_uri
 from magicid.schema import Identity
-from magicid.storage import file_size, join, public_name, public_text, read_bytes, sha256_bytes, write_bytes
+from magicid.storage import join, public_name, public_text, sha256_bytes, write_bytes
 
 __all__ = ["Face", "FaceReader", "ManifestRow", "check_consent", "check_identity", "read_manifest"]
 
@@ -95,9 +105,10 @@ def check_identity(
     warnings += outliers
     if len(usable) < limits.min_photos:
         reasons = "; ".join(warnings) or f"the manifest names {len(row.photos)}"
-        raise IdentityError(
+        raise TooFewUsablePhotos(
             f"{row.id} has {len(usable)} usable photos, {limits.min_photos} are needed: {reasons}",
             "replace these photos, or lower identities.min_photos",
+            [photo for photo in row.photos if _display_name(photo) not in {each.name for each in usable}],
         )
     metric_references, metric_warnings = _metric_references(usable, metric_faces)
     warnings += (
@@ -141,7 +152,7 @@ def _load_usable_photos(
     warnings: list[str] = []
     copies = Copies()
     for index, (location, caption) in enumerate(itertools.zip_longest(row.photos, row.captions, fillvalue="")):
-        name = "/".join(public_name(location).rsplit("/", 2)[-2:])
+        name = _display_name(location)
         if len(usable) == limits.max_photos:
             warnings.append(f"{name} is skipped: identities.max_photos is {limits.max_photos}")
             continue
@@ -158,6 +169,11 @@ def _load_usable_photos(
         except Exception as error:  # If the recogniser fails on one photo, continue with the other photos.
             warnings.append(f"{name} cannot be checked: {public_text(described(error))}")
     return usable, warnings
+
+
+def _display_name(location: str) -> str:
+    """Return a photo's name in messages: its file name and the folder or archive that holds it."""
+    return "/".join(public_name(location).rsplit("/", 2)[-2:])
 
 
 def _metric_references(photos: list[_Photo], faces: FaceReader | None) -> tuple[list[list[float]], list[str]]:

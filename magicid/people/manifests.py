@@ -24,6 +24,7 @@ from magicid.people.lists.photo_paths import short
 from magicid.people.lists.rows import ManifestRow, read_refusal, read_row
 from magicid.people.lists.sidecars import is_metadata
 from magicid.people.lists.tables import PARQUET, has_people, is_table, may_be_list, read_table
+from magicid.people.lists.zipped_photos import expand_archives
 from magicid.people.photo_formats import PHOTO_ENDINGS, has_ending
 from magicid.schema import Rejected
 from magicid.storage import file_version, public_name, public_text, sha256_json
@@ -45,7 +46,9 @@ def read_manifest(location: str) -> tuple[list[ManifestRow], list[Rejected]]:
     """Read an identity manifest, and return its valid rows in order and its rejected rows.
 
     The required columns are `id` and `photos` (a list, or one cell separated by ";", with paths relative to the
-    manifest). The optional columns are `captions` (one per photo), `owner`, `class_word`, `consent_status`, `consent`,
+    manifest). A folder or a zip archive in `photos` stands for the photos in it.
+
+    The optional columns are `captions` (one per photo), `owner`, `class_word`, `consent_status`, `consent`,
     `priority` (higher runs earlier), `deadline` (ISO 8601), `training_revision` (raise it to train a further version)
     and `overrides` (a mapping, or columns named `recipe.<dotted key>`). Rows that have the same id and one photo each
     are merged into one person. If any of a person's rows denies consent, the person has no consent.
@@ -186,7 +189,7 @@ def _parse_record(record: dict[str, Any], base: str | None) -> ManifestRow:
         ManifestError: The record is invalid and does not deny consent.
     """
     try:
-        return _expand_photo_folder(read_row(record, base))
+        return _expand_photo_folder(expand_archives(read_row(record, base)))
     except ManifestError:
         if not _struck_consent(record) and (denial := read_refusal(record)):
             return denial

@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from magicid import storage
 from magicid.errors import StorageError
+from magicid.people.lists import photo_files
 from magicid.people.lists.rows import ManifestRow
 from magicid.schema import Identity
 
@@ -43,7 +44,7 @@ def is_same(row: ManifestRow, person: Identity, *, unchanged: bool) -> bool:
     if settings_sha256(row) != person.row_sha256 or len(row.photos) != len(person.originals):
         return False
     return unchanged or all(
-        storage.sha256_bytes(storage.read_bytes(photo)) == digest
+        storage.sha256_bytes(photo_files.read_bytes(photo)) == digest
         for photo, digest in zip(row.photos, person.originals)
         if digest
     )
@@ -51,6 +52,6 @@ def is_same(row: ManifestRow, person: Identity, *, unchanged: bool) -> bool:
 
 def _version(photo: str) -> str:
     try:
-        return storage.file_version(photo)
+        return photo_files.file_version(photo)
     except StorageError:  # A missing photo must get a different stamp than an existing one.
         return ""

@@ -4,33 +4,36 @@
     sent/<id>/<hash>-<name>      photos, named by their content, so that none is sent twice
 
 Photos of people who have not consented, have withdrawn or were deleted from the run are not sent.
+A zip archive is not sent either, only the photos in it.
 """
 
 from __future__ import annotations
 
 import json
+import logging
 import os
 import re
-from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any
 
 from magicid import storage
 from magicid.errors import ManifestError, RecipeError, StorageError
 from magicid.people import permission
+from magicid.people.lists import photo_files
 from magicid.people.lists.consent import GRANTED
 from magicid.people.lists.rows import ManifestRow, record
 from magicid.people.manifests import read_manifest
 from magicid.recipe import Identities
 from magicid.runs.directory import SENT_LIST, SENT_PHOTOS, Run
+from magicid.runs.lock import rewriting
 from magicid.schema import Rejected
 
 MOST_GB = 2.0  # The maximum total size of a manifest's local photos.
 _UPLOAD_THREADS = 16
 _ALTERNATIVE_ACTION = "or copy the manifest and its photos to storage that the cluster can read, and pass that location"
+_log = logging.getLogger(__name__)
 
 
 @dataclass
@@ -82,8 +85,9 @@ def send(people: str, run: str, limits: Identities) -> Sent:
         if denying := [row for row in rows if row.id not in granting]:
             permission.note(run, denying, recorded_limits)
         local_photos = {row.id: [_path(photo) for photo in row.photos if "://" not in _path(photo)] for row in rows}
-        sent.missing = [photo for photos in local_photos.values() for photo in photos if not _is_readable(photo)]
-        _check_size(people, [photo for name in granting for photo in local_photos[name]])
+        sizes = {photo: _local_size(photo) for photos in local_photos.values() for photo in photos}
+        sent.missing = [photo for photos in local_photos.values() for photo in photos if sizes[photo] is None]
+        _check_size(people, sum(sizes[photo] or 0 for name in granting for photo in local_photos[name]))
         refusals = permission.note(run, rows, recorded_limits)
         uploaded_sizes = storage.file_sizes(storage.join(run, SENT_PHOTOS))
         active_rows = [row for row in rows if not refusals.is_deleted(row.id)]
@@ -100,12 +104,13 @@ def send(people: str, run: str, limits: Identities) -> Sent:
             # If a local photo has gone missing, keep the row that was uploaded before.
             if not {*local_photos[name]}.isdisjoint(sent.missing):
                 lines[name] = previous[name]
-        refusals = permission.read(run, refusals)  # a person may have been deleted during the upload
-        sent.deleted = [row.id for row in rows if refusals.is_deleted(row.id)]
-        lines = {name: line for name, line in lines.items() if not refusals.is_deleted(name)}
-        if lines != previous or not storage.exists(sent.location):
-            text = "".join(json.dumps(line) + "\n" for line in lines.values())
-            storage.write_bytes(sent.location, text.encode())
+        with rewriting(Run(run)):  # A deletion rewrites the uploaded manifest too.
+            refusals = permission.read(run, refusals)  # a person may have been deleted during the upload
+            sent.deleted = [row.id for row in rows if refusals.is_deleted(row.id)]
+            lines = {name: line for name, line in lines.items() if not refusals.is_deleted(name)}
+            if lines != previous or not storage.exists(sent.location):
+                text = "".join(json.dumps(line) + "\n" for line in lines.values())
+                storage.write_bytes(sent.location, text.encode())
         photos = [photo for line in lines.values() for photo in line["photos"]]
         kept = {photo.partition("/")[2] for photo in photos if photo.startswith(f"{SENT_PHOTOS}/")}
         kept_ids = {photo.split("/")[0] for photo in kept}
@@ -135,8 +140,7 @@ def _limits_of_run(run: str, requested: Identities) -> Identities:
     return requested
 
 
-def _check_size(people: str, photos: Iterable[str]) -> None:
-    size = sum(os.path.getsize(photo) for photo in photos if _is_readable(photo))
+def _check_size(people: str, size: int) -> None:
     if size > MOST_GB * 1e9:
         problem = f"the photos of {people} total {size / 1e9:.1f} GB, but the upload limit is {MOST_GB:g} GB"
         raise ManifestError(problem, f"submit fewer people, {_ALTERNATIVE_ACTION}")
@@ -146,8 +150,15 @@ def _path(photo: str) -> str:
     return photo.removeprefix("file://")
 
 
-def _is_readable(photo: str) -> bool:
-    return os.path.isfile(photo) and os.access(photo, os.R_OK)
+def _local_size(photo: str) -> int | None:
+    """Return a photo's size in bytes, or None if it is no readable file on this machine."""
+    if "://" in photo:
+        return None
+    if os.path.exists(photo):
+        return os.path.getsize(photo) if os.path.isfile(photo) and os.access(photo, os.R_OK) else None
+    with suppress(StorageError):
+        return photo_files.file_size(photo)  # It may be in a zip archive.
+    return None
 
 
 def _read_sent_manifest(location: str) -> dict[str, dict[str, Any]]:
@@ -165,10 +176,15 @@ def _upload_photos(row: ManifestRow, run: str, uploaded_sizes: dict[str, int], h
     """
     names = []
     for photo in map(_path, row.photos):
-        if held_back or not _is_readable(photo):  # Keep the path, so that the job reports the problem.
+        if held_back or _local_size(photo) is None:  # Keep the path, so that the job reports the problem.
             names.append(photo)
             continue
-        data = Path(photo).read_bytes()
+        try:
+            data = photo_files.read_bytes(photo)
+        except StorageError as error:  # For example, its part of an archive is damaged.
+            _log.warning("a photo of %s is not sent: %s", row.id, error)
+            names.append(photo)
+            continue
         name = f"{storage.sha256_bytes(data)[:12]}-{re.sub(r'[^A-Za-z0-9._-]+', '-', os.path.basename(photo))[-60:]}"
         if uploaded_sizes.get(f"{row.id}/{name}") != len(data):
             storage.write_bytes(storage.join(run, SENT_PHOTOS, row.id, name), data)

@@ -70,11 +70,11 @@ def people(location: str, files: list[str]) -> Iterator[dict[str, Any] | Rejecte
         folder, _, name = path.rpartition("/")
         if not folder and is_metadata(path):
             metadata_files.append(file)
-        if not _is_system_file(path):
+        if not is_system_file(path):
             loose_photos += not folder and has_ending(name, PHOTO_ENDINGS)
             if folder:
                 folders.setdefault(folder, []).append(file)
-    photos = {folder: _select_photos(paths) for folder, paths in folders.items()}
+    photos = {folder: select_photos(paths) for folder, paths in folders.items()}
     if not any(photos.values()) and not any(map(_describe_placeholders, folders.values())):
         action = "pass its parent folder" if loose_photos else "check the location"
         raise ManifestError(
@@ -91,10 +91,11 @@ def people(location: str, files: list[str]) -> Iterator[dict[str, Any] | Rejecte
             except ManifestError as error:  # A caption in an unknown encoding rejects only this person.
                 yield Rejected("identity", folder, error.problem, error.action)
                 continue
-            _warn_of_unused_files(f"{display_name}/{folder}", folders[folder])
+            warn_of_unused_files(f"{display_name}/{folder}", folders[folder])
             yield {"id": folder, "photos": photos[folder], "captions": folder_captions}
         elif folder not in parent_folders and "/" not in folder:
-            yield _reject_folder(display_name, folder, folders[folder])
+            name = f"{posixpath.basename(display_name.rstrip('/'))}/{folder}"
+            yield Rejected("identity", folder, *explain_no_photo(name, folders[folder]))
 
 
 def photos_of(location: str) -> tuple[list[str], list[str]]:
@@ -105,9 +106,9 @@ def photos_of(location: str) -> tuple[list[str], list[str]]:
         StorageError: The folder cannot be listed, or a caption cannot be read.
     """
     all_files = listing(location)
-    files = [file for file, path in zip(all_files, relative(location, all_files)) if not _is_system_file(path)]
-    _warn_of_unused_files(storage.public_name(location), files)
-    photos = _select_photos(files)
+    files = [file for file, path in zip(all_files, relative(location, all_files)) if not is_system_file(path)]
+    warn_of_unused_files(storage.public_name(location), files)
+    photos = select_photos(files)
     return photos, captions(photos, files)
 
 
@@ -119,7 +120,7 @@ def relative(location: str, files: list[str]) -> list[str]:
     return [path.removeprefix(prefix).lstrip("/") for path in paths]
 
 
-def _is_system_file(path: str) -> bool:
+def is_system_file(path: str) -> bool:
     """Return whether a path is hidden or system-generated, such as a thumbnail cache.
 
     iCloud placeholders do not count as hidden, although their names start with a dot.
@@ -129,13 +130,13 @@ def _is_system_file(path: str) -> bool:
     return any(part.startswith(".") or part in _SYSTEM_NAMES for part in parts)
 
 
-def _select_photos(files: list[str]) -> list[str]:
+def select_photos(files: list[str]) -> list[str]:
     """Return the files with a photo extension or, if there are none, the files without any extension."""
     named = [file for file in files if has_ending(file, PHOTO_ENDINGS)]
     return named or [file for file in files if not posixpath.splitext(file)[1] and not file.endswith("/")]
 
 
-def _warn_of_unused_files(folder: str, files: list[str]) -> None:
+def warn_of_unused_files(folder: str, files: list[str]) -> None:
     """Warn that the videos and iCloud placeholders in a person's folder are not used for training."""
     if placeholders := _describe_placeholders(files):
         _log.warning("%s: %s and are not used; %s", folder, placeholders, _DOWNLOAD_ACTION)
@@ -152,17 +153,18 @@ def _describe_placeholders(files: Iterable[str]) -> str:
     return f"{count} photos are iCloud placeholders" if count else ""
 
 
-def _reject_folder(display_name: str, folder: str, files: list[str]) -> Rejected:
-    """Explain why a person's folder has no usable photo."""
-    name = f"{posixpath.basename(display_name.rstrip('/'))}/{folder}"
+def explain_no_photo(name: str, files: list[str]) -> tuple[str, str]:
+    """Return the problem and the next action for a person's folder or archive whose files include no photo."""
     if placeholders := _describe_placeholders(files):
-        return Rejected("identity", folder, f"{name} has no photo: {placeholders}", _DOWNLOAD_ACTION)
+        return f"{name} has no photo: {placeholders}", _DOWNLOAD_ACTION
     extensions = Counter(posixpath.splitext(file)[1].lower() for file in files if not file.endswith("/"))
     if not extensions:
-        return Rejected("identity", folder, f"{name} is empty, or a broken link", "put the person's photos there")
+        return f"{name} is empty, or a broken link", "put the person's photos there"
     contents = ", ".join(
         f"{count} {extension or 'without an extension'}" for extension, count in extensions.most_common(5)
     )
     raw = any(extension in RAW_ENDINGS for extension in extensions)
     action = RAW.action if raw else f"give the photos as {', '.join(PHOTO_ENDINGS[:4])} or another common format"
-    return Rejected("identity", folder, f"{name} has no photo in a supported format; it holds {contents}", action)
+    if ".zip" in extensions:
+        action = "unpack the zip archives that it holds, or name them in a manifest's column photos"
+    return f"{name} has no photo in a supported format; it holds {contents}", action

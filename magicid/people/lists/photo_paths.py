@@ -18,11 +18,12 @@ from magicid.storage import join
 
 MOST_PHOTOS = 1000  # per person
 LONGEST_PATH = 16_000  # characters; signed URLs have up to four thousand
+_FILE_ENDINGS = (*PHOTO_ENDINGS, ".zip")
 
 # A comma or bar can be part of a name ("Miller, Ann 1.jpg"), so it separates photos only after a file extension or
 # before a URL.
 _SEPARATOR = re.compile(
-    rf"\s*[;\r\n]\s*|(?:{'|'.join(f'(?<={re.escape(ending)})' for ending in PHOTO_ENDINGS)})[\"']?\s*[,|]\s*"
+    rf"\s*[;\r\n]\s*|(?:{'|'.join(f'(?<={re.escape(ending)})' for ending in _FILE_ENDINGS)})[\"']?\s*[,|]\s*"
     r"|\s*[,|]\s*(?=[a-z][a-z0-9+.-]*://)",
     re.IGNORECASE,
 )
@@ -57,9 +58,14 @@ def split_photos(value: Any) -> list[str]:
         raise ManifestError(
             f"photos {short(value)} is not a list of paths", 'list the files; in CSV, separate them with ";"'
         )
-    if len(value) > MOST_PHOTOS:
-        raise ManifestError(f"it has {len(value)} photos, more than {MOST_PHOTOS}", "keep the best; twenty are enough")
+    check_photo_count(len(value))
     return value
+
+
+def check_photo_count(count: int) -> None:
+    """Raise ManifestError if a person has more than `MOST_PHOTOS` photos."""
+    if count > MOST_PHOTOS:
+        raise ManifestError(f"it has {count} photos, more than {MOST_PHOTOS}", "keep the best; twenty are enough")
 
 
 def locate(photo: str, base: str) -> str:
@@ -145,7 +151,7 @@ def _split(text: str) -> list[Any]:
         return attached
     parts = [part.strip() for part in _SEPARATOR.split(text) if part.strip(f" {_QUOTES}")]
     for part in parts:
-        if re.search(r"[,|]", part) and "://" not in part and not has_ending(part.strip(_QUOTES), PHOTO_ENDINGS):
+        if re.search(r"[,|]", part) and "://" not in part and not has_ending(part.strip(_QUOTES), _FILE_ENDINGS):
             raise ManifestError(f"photos {short(part)} may be one photo or several", "separate the photos with ;")
     return parts
 

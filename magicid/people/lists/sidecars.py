@@ -9,19 +9,23 @@ from __future__ import annotations
 import json
 import logging
 import posixpath
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import Any
 
 from magicid import storage
 from magicid.people.lists.columns import UNSEEN, Columns, MissingColumn, plain_name
 from magicid.people.lists.photo_paths import alike
-from magicid.people.lists.tables import may_be_list, read_table
+from magicid.people.lists.tables import may_be_list, parse_table, read_table
 from magicid.people.lists.text import open_text
 from magicid.people.photo_formats import has_ending
 
+Read = Callable[[str], bytes]
+
 _ENDINGS = (".txt", ".caption", ".json")  # in order of precedence
 _KEYS = ("caption", "text", "prompt")
+_GOOGLE_PHOTOS_KEY = '"photoTakenTime"'  # Google Photos exports a JSON file without a caption beside every photo.
 _THREADS = 16  # for reading caption files
 _log = logging.getLogger(__name__)
 
@@ -42,19 +46,27 @@ def is_metadata(file: str) -> bool:
     return name.startswith("metadata.") and may_be_list(name)
 
 
-def captions(photos: Sequence[str], files: Iterable[str], above: Mapping[str, str] | None = None) -> list[str]:
+def may_hold_captions(file: str) -> bool:
+    """Return whether a file is named like a caption file or a table of captions."""
+    return has_ending(file, _ENDINGS) or is_metadata(file)
+
+
+def captions(
+    photos: Sequence[str], files: Iterable[str], above: Mapping[str, str] | None = None, read: Read | None = None
+) -> list[str]:
     """Return one caption per photo, with "" for a photo without one, or [] if no photo has a caption.
 
     Args:
         files: The full locations of the files in the photos' folder.
         above: Captions from the metadata tables in parent folders, keyed by normalised photo location.
+        read: The function that reads the files, if they are in an archive.
 
     Raises:
         ManifestError: The encoding of a caption file cannot be detected, or the folder's metadata table is invalid.
         StorageError: A file cannot be read.
     """
-    caption_files = [file for file in files if has_ending(file, _ENDINGS) or is_metadata(file)]
-    tabled = {**(above or {}), **metadata(filter(is_metadata, caption_files), photos)}
+    caption_files = list(filter(may_hold_captions, files))
+    tabled = {**(above or {}), **metadata(filter(is_metadata, caption_files), photos, read)}
     if not caption_files and not tabled:
         return []
     files_by_name = {**{alike(file): file for file in caption_files}, **{file: file for file in caption_files}}
@@ -66,18 +78,20 @@ def captions(photos: Sequence[str], files: Iterable[str], above: Mapping[str, st
     sidecars = [sidecar_of(photo) for photo in photos]
     if not any(sidecars) and tabled.keys().isdisjoint(map(alike, photos)):
         return []
+
+    def caption_of(photo: str, sidecar: str | None) -> str:
+        return _read_caption_file(sidecar, read) if sidecar else tabled.get(alike(photo), "")
+
     with ThreadPoolExecutor(_THREADS) as pool:
-        texts = pool.map(
-            lambda photo, file: _read_caption_file(file) if file else tabled.get(alike(photo), ""), photos, sidecars
-        )
-        return [" ".join(text.split()) for text in texts]
+        return [" ".join(text.split()) for text in pool.map(caption_of, photos, sidecars)]
 
 
-def metadata(files: Iterable[str], photos: Iterable[str]) -> dict[str, str]:
+def metadata(files: Iterable[str], photos: Iterable[str], read: Read | None = None) -> dict[str, str]:
     """Read tables such as `metadata.csv`, and map each photo's normalised location (see `alike`) to its caption.
 
     Args:
         photos: The photos that exist. A warning reports captions that match none of them.
+        read: The function that reads the tables, if they are in an archive.
 
     Raises:
         ManifestError: A table is invalid.
@@ -86,7 +100,10 @@ def metadata(files: Iterable[str], photos: Iterable[str]) -> dict[str, str]:
     by_photo: dict[str, str] = {}
     for file in files:
         try:
-            for _, row in read_table(file, _MetadataColumns):
+            if _describes_album(file, read):
+                continue
+            rows = parse_table(read(file), _MetadataColumns(file)) if read else read_table(file, _MetadataColumns)
+            for _, row in rows:
                 if row.get("file_name") and UNSEEN not in row:
                     photo = alike(storage.join(posixpath.dirname(file), str(row["file_name"])))
                     by_photo[photo] = str(next((row[key] for key in _KEYS if row.get(key)), ""))
@@ -99,15 +116,24 @@ def metadata(files: Iterable[str], photos: Iterable[str]) -> dict[str, str]:
     return by_photo
 
 
-def _read_caption_file(file: str) -> str:
-    text = open_text(storage.read_bytes(file), storage.public_name(file)).read()
+def _describes_album(file: str, read: Read | None) -> bool:
+    """Return whether a file is the `metadata.json` that Google Photos exports with an album. It has no captions."""
+    if file.lower().endswith(".json"):
+        with suppress(ValueError, RecursionError):
+            content = json.loads((read or storage.read_bytes)(file))
+            return isinstance(content, dict) and "title" in content and "file_name" not in content
+    return False
+
+
+def _read_caption_file(file: str, read: Read | None) -> str:
+    text = open_text((read or storage.read_bytes)(file), storage.public_name(file)).read()
     if not file.lower().endswith(".json"):
         return text
     try:
         caption = _caption_from_json(json.loads(text))
     except (ValueError, RecursionError):
         caption = ""
-    if not caption:
+    if not caption and _GOOGLE_PHOTOS_KEY not in text:
         _log.warning("%s is ignored: it has none of the keys %s", storage.public_name(file), ", ".join(_KEYS))
     return caption
 

@@ -49,7 +49,7 @@ _COMPRESSIONS: dict[str, tuple[bytes, Callable[..., Any]]] = {
     ".bz2": (b"BZh", bz2.open),
     ".xz": (b"\xfd7zXZ", lzma.open),
 }
-_ARCHIVES = (".zip", ".tar", ".tgz", ".7z", ".rar", ".tar.gz", ".tar.bz2", ".tar.xz")
+ARCHIVE_ENDINGS = (".zip", ".tar", ".tgz", ".7z", ".rar", ".tar.gz", ".tar.bz2", ".tar.xz")
 _DOCUMENTS = {".numbers": "an Apple Numbers document", ".gsheet": "a link to Google Sheets"}
 
 
@@ -61,7 +61,7 @@ def is_table(location: str) -> bool:
     """
     shown = public_name(location)
     name = shown.rstrip("/").lower()
-    if name.endswith(_ARCHIVES):
+    if name.endswith(ARCHIVE_ENDINGS):
         action = "unpack it to storage that every node can reach, and pass the folder"
         raise ManifestError(f"{shown} is an archive, which is not supported", action)
     if kind := _DOCUMENTS.get(_extension(name)):
@@ -97,9 +97,13 @@ def read_table(location: str, kind: type[Columns] = Columns, part: str = "") -> 
         ManifestError: The file is truncated, too large or in an unsupported format.
         StorageError: The file is missing or unreadable.
     """
-    columns = kind(public_name(location))
-    check_bytes(file_size(location), columns.shown)
-    data = _decompress(read_bytes(location), columns.shown)
+    check_bytes(file_size(location), public_name(location))
+    yield from parse_table(read_bytes(location), kind(public_name(location)), part)
+
+
+def parse_table(data: bytes, columns: Columns, part: str = "") -> Iterator[Record]:
+    """Yield the rows of a table that is already in memory, like `read_table`."""
+    data = _decompress(data, columns.shown)
     names = (unquote(name).partition("=") for name in part.split("/") if name)
     partition_values = columns.record((name, value) for name, _, value in names)
     for number, record in _choose_reader(data[:64], columns.shown)(data, columns):

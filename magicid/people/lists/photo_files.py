@@ -1,0 +1,91 @@
+"""Read a photo that a manifest names, whether it is a file of its own or a file in a zip archive.
+
+A photo in an archive has a location such as `photos/ada.zip/holiday/1.jpg`. The query of a signed URL stays at the end.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from magicid import storage
+from magicid.errors import ManifestError, StorageError
+from magicid.people.lists.archives import Archive
+
+_AFTER_ZIP = re.compile(r"(?<=\.zip)/", re.IGNORECASE)
+
+
+def open_archive(location: str) -> Archive | None:
+    """Open a zip archive. Return None if the location is missing or is a folder. Raises like `Archive`."""
+    size = _archive_size(location)
+    return None if size is None else Archive(location, size)
+
+
+def location_in(archive: str, path: str) -> str:
+    """Return the location of the file with this path in an archive."""
+    name, query = split_query(archive)
+    return f"{name}/{path}{query}"
+
+
+def split_query(location: str) -> tuple[str, str]:
+    """Split a web address into the part that names the file and its query, such as `?signature=...`."""
+    name, mark, query = location.partition("?")
+    return (name, mark + query) if location.lower().startswith(("http://", "https://")) else (location, "")
+
+
+def file_size(location: str) -> int:
+    """Return a photo's unpacked size in bytes. Raises StorageError."""
+    if not (member := _locate(location)):
+        return storage.file_size(location)
+    with _opened(*member) as (archive, path):
+        return archive.sizes[path]
+
+
+def read_bytes(location: str) -> bytes:
+    """Return a photo's content. Raises StorageError."""
+    if not (member := _locate(location)):
+        return storage.read_bytes(location)
+    with _opened(*member) as (archive, path):
+        return archive.read(path)
+
+
+def file_version(location: str) -> str:
+    """Return a string that changes when a photo, or the archive that holds it, changes. Raises StorageError."""
+    member = _locate(location)
+    return storage.file_version(member[0] if member else location)
+
+
+def _locate(location: str) -> tuple[str, int, str] | None:
+    """Return the archive that holds a photo, its size and the photo's path in it, or None for an ordinary file."""
+    name, query = split_query(location)
+    for match in _AFTER_ZIP.finditer(name):
+        archive = name[: match.start()] + query
+        if (size := _archive_size(archive)) is not None:
+            return archive, size, name[match.end() :]
+    return None
+
+
+def _archive_size(location: str) -> int | None:
+    """Return a file's size in bytes, or None if the location is missing or is a folder with a name like `ada.zip`."""
+    path = location.removeprefix("file://")
+    if "://" not in path:
+        return storage.file_size(path) if os.path.isfile(path) else None
+    try:
+        return storage.file_size(location) or None  # An object store gives a folder the size 0.
+    except StorageError as error:
+        if storage.is_missing(error):
+            return None
+        raise
+
+
+@contextmanager
+def _opened(location: str, size: int, path: str) -> Iterator[tuple[Archive, str]]:
+    """Open the archive that holds a photo, and report its faults like those of any other unreadable file."""
+    try:
+        archive = Archive(location, size)
+        archive.check_readable(path)
+        yield archive, path
+    except ManifestError as error:
+        raise StorageError(error.problem, error.action) from error
