@@ -47,6 +47,8 @@ OPERATIONS = [
     ("PUT", "/v1/identities/{identity_id}/verification"),
     ("PUT", "/v1/identities/{identity_id}/photos/{name}"),
     ("DELETE", "/v1/identities/{identity_id}/photos/{name}"),
+    ("GET", "/v1/identities/{identity_id}/photos/{name}/thumbnail"),
+    ("GET", "/v1/models/{model}/avatar"),
     ("GET", "/healthz"),
     ("GET", "/readyz"),
     ("GET", "/metrics"),
