@@ -19,8 +19,9 @@ import math
 import random
 import selectors
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any
 
 from magicid import recipe
@@ -34,7 +35,7 @@ from magicid.schema import BASE_CLIP, CANDIDATE_CLIP, EVALUATION_CLIP, STATIC_CL
 from ray_jobs.clips import layout, stages
 from ray_jobs.clips.passes import CLIPS_PER_BLOCK
 from ray_jobs.training.turns import slots_with_room
-from ray_jobs.waves import next_wave, wave_size, waves_at_once
+from ray_jobs.waves import evaluation_limit, next_wave, room, wave_size, waves_at_once
 
 # Assumed, not measured. Names that end in _S are seconds.
 START_S, READ_GIB_S = 30.0, 0.25  # a process starts, and then reads its weights at so many GiB per second
@@ -166,6 +167,8 @@ class Outcome:
         hours, first: hours until the last evaluation ends, and until the first adapters are published.
         between: mean hours between the starts of two waves.
         busy: the fraction of the GPUs' time in which they computed.
+        adapters: the number of people who were published and evaluated.
+        to_adapter: each person's hours from arrival to publication.
     """
 
     hours: float
@@ -173,58 +176,94 @@ class Outcome:
     between: float
     busy: float
     adapters: int
+    to_adapter: list[float]
 
 
 class Simulation:
-    """A simulated run of `people` identities on `gpus` GPUs."""
+    """A simulated run on `gpus` GPUs, of people who arrive at the given times (seconds, ascending)."""
 
-    def __init__(self, settings: Recipe, people: int, gpus: int, seed: int = 0) -> None:
+    def __init__(self, settings: Recipe, arrivals: Sequence[float], gpus: int, seed: int = 0) -> None:
         self.recipe, self.gpus, self.cluster, self.chance = settings, gpus, Gpus(gpus), random.Random(seed)
-        self.waiting_trainers = asyncio.Lock()
+        self.waiting_trainers: list[asyncio.Event] = []
         planned = plan.plan(settings)
         seconds = planned.person_seconds()
         self.clip_s = planned.clip_seconds() + DECODED_S
         self.step_s = {"sft": seconds[plan.SFT] / settings.sft.steps, "hpo": seconds[plan.HPO] / settings.hpo.steps}
         weights = (planned.memory[name].weights for name in ("a generator of clips", "a training worker"))
         self.load_generator_s, self.load_trainer_s = (START_S + gib / READ_GIB_S for gib in weights)
-        self.rows = [ManifestRow(f"p{number}", []) for number in range(people)]
-        self.records = {row.id: Record(row.id, row.owner) for row in self.rows}
-        self.worked, self.begun, self.published = 0.0, list[float](), list[float]()
+        self.rows = [ManifestRow(f"p{number}", []) for number in range(len(arrivals))]
+        self.records = {row.id: Record(row.id, row.owner, arrived=when) for row, when in zip(self.rows, arrivals)}
+        self.worked = 0.0
+        self.begun: list[float] = []
+        self.published: dict[str, float] = {}
+        self.unmeasured: dict[str | None, int] = {None: settings.evaluation.clips}  # evaluation clips by person
+        self.pause = asyncio.Event()
 
     async def run(self, spot_s: float = 0.0) -> Outcome:
         """Run until the last person is done. A machine is lost after `spot_s` on average; 0 means never."""
-        now, waves = asyncio.get_running_loop().time, set[asyncio.Task[None]]()
         machines = {machine for machine, _ in self.cluster.free} if spot_s else ()
         changes = [
             asyncio.create_task(self.cluster.lose_and_replace(machine_id, spot_s, self.chance))
             for machine_id in machines
         ]
-        while True:
-            while len(waves) < waves_at_once(self.gpus):
-                size = wave_size(self.recipe, self.gpus)
-                if not (rows := next_wave(self.rows, self.records, self.recipe.fleet, size, now())):
-                    break
-                for row in rows:
-                    self.records[row.id] = replace(self.records[row.id], state=ledger.RUNNING, began=now())
-                waves.add(asyncio.create_task(self._wave(rows, first=not self.begun)))
-                self.begun.append(now())
-            if not waves:
-                break
-            finished, waves = await asyncio.wait(waves, return_when=asyncio.FIRST_COMPLETED)
-            for wave in finished:
-                wave.result()
+        await self._run_waves()
         for change in changes:
             change.cancel()
+        end = _now()
         between = (self.begun[-1] - self.begun[0]) / max(1, len(self.begun) - waves_at_once(self.gpus))
-        done = sum(record.state == ledger.DONE for record in self.records.values())
         return Outcome(
-            now() / 3600, self.published[0] / 3600, between / 3600, self.worked / self.gpus / now(), done
-        )  # fmt: skip
+            hours=end / 3600,
+            first=min(self.published.values()) / 3600,
+            between=between / 3600,
+            busy=self.worked / self.gpus / end,
+            adapters=sum(record.state == ledger.DONE for record in self.records.values()),
+            to_adapter=[(when - self.records[name].arrived) / 3600 for name, when in self.published.items()],
+        )
+
+    async def _run_waves(self) -> None:
+        """Simulate `ray_jobs/wave_loop.py`. The driver notices a new person after `fleet.manifest_s` at the latest."""
+        waves: dict[asyncio.Task[None], int] = {}
+        evaluation: asyncio.Task[None] | None = None
+        has_limit = False
+        while True:
+            here = [row for row in self.rows if self.records[row.id].arrived <= _now()]
+            while size := room(self.recipe, self.gpus, list(waves.values())):
+                if not (rows := next_wave(here, self.records, self.recipe.fleet, size, _now())):
+                    break
+                self._update([row.id for row in rows], state=ledger.RUNNING, began=_now())
+                waves[asyncio.create_task(self._wave(rows, first=not self.begun))] = len(rows)
+                self.begun.append(_now())
+            limit = evaluation_limit(self.gpus, list(waves.values()))
+            unevaluated = [name for name in self.published if self.records[name].state == ledger.RUNNING]
+            if evaluation and limit is not None and not has_limit:
+                self.pause.set()
+            if not evaluation and unevaluated and limit != 0:
+                self.pause.clear()
+                has_limit = limit is not None
+                evaluation = asyncio.create_task(
+                    self._evaluate(unevaluated[: wave_size(self.recipe, self.gpus)], limit)
+                )
+            tasks = {*waves, evaluation} if evaluation else {*waves}
+            if len(here) < len(self.rows):
+                arrives = self.records[self.rows[len(here)].id].arrived
+                tasks.add(asyncio.create_task(asyncio.sleep(arrives - _now() + self.recipe.fleet.manifest_s)))
+            if not tasks:
+                return
+            finished, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            for task in finished:
+                task.result()
+                waves.pop(task, None)
+            if evaluation in finished:
+                evaluation = None
+
+    def _update(self, names: list[str], **changes: Any) -> None:
+        for name in names:
+            self.records[name] = replace(self.records[name], **changes)
 
     async def _wave(self, rows: list[ManifestRow], first: bool) -> None:
-        """Simulate the stages of `ray_jobs/method.py` for one wave."""
-        now, people = asyncio.get_running_loop().time, len(rows)
-        settings, table = self.recipe, self.recipe.evaluation.clips
+        """Simulate `customize` of `ray_jobs/method.py`, with one HPO round."""
+        people = len(rows)
+        settings = self.recipe
         base = settings.repository.base_clips * needs_base(settings.selection) * first  # once for a class word
         await self._pass(clips(STATIC_CLIP, people * PHOTOS))
         await self._train("sft", people)
@@ -232,39 +271,55 @@ class Simulation:
         await self._train("hpo", people)
         candidates = math.ceil(settings.hpo.steps / settings.hpo.validate_every) * settings.hpo.validation_clips
         await self._pass(clips(CANDIDATE_CLIP, people * candidates))
-        self.published.append(now())
-        await self._pass(clips(EVALUATION_CLIP, table * first, identity_id=None))
-        await self._pass(clips(EVALUATION_CLIP, people * 2 * table))
         for row in rows:
-            self.records[row.id] = replace(self.records[row.id], state=ledger.DONE, ended=now())
+            self.published[row.id] = _now()
+            self.unmeasured[row.id] = 2 * settings.evaluation.clips
+        self._update([row.id for row in rows], stage="evaluation")
 
-    async def _pass(self, wanted: list[Clip]) -> None:
-        """Generate and score clips, phase after phase."""
-        if not wanted:
-            return
+    async def _evaluate(self, names: list[str], limit: int | None) -> None:
+        """Simulate `evaluate` of `ray_jobs/method.py`. After a pause, the missing clips remain in `unmeasured`."""
+        for owners, identity_id in (([None], None), (names, "person")):
+            missing = sum(self.unmeasured[owner] for owner in owners)
+            made = await self._pass(clips(EVALUATION_CLIP, missing, identity_id), limit, self.pause)
+            for owner in owners:
+                own = min(made, self.unmeasured[owner])
+                self.unmeasured[owner] -= own
+                made -= own
+            if any(self.unmeasured[owner] for owner in owners):
+                return
+        self._update(names, state=ledger.DONE, ended=_now())
+
+    async def _pass(self, wanted: list[Clip], limit: int | None = None, pause: asyncio.Event | None = None) -> int:
+        """Generate and score clips, phase after phase, and return their number. A pause stops only the generators."""
+        if not wanted or (pause and pause.is_set()):
+            return 0
         for phase in layout.phases(self.recipe, stages.with_work(self.recipe, wanted)):
             process, *on_cpu = phase.processes
+            generates = stages.GenerateClips in process.stages
             seconds = {clip: self._seconds(process, clip) for clip in set(wanted)}
             work = [seconds[clip] for clip in wanted if seconds[clip]]
-            blocks = deque(work[at : at + CLIPS_PER_BLOCK] for at in range(0, len(work), CLIPS_PER_BLOCK))
-            load_s = self.load_generator_s if stages.GenerateClips in process.stages else START_S
+            blocks = [work[at : at + CLIPS_PER_BLOCK] for at in range(0, len(work), CLIPS_PER_BLOCK)]
+            load_s = self.load_generator_s if generates else START_S
             load_s += sum(SCORER_GIB.get(stage.name, 0.0) for stage in process.stages) / READ_GIB_S
-            async with self.waiting_trainers:
-                pass
-            await self.cluster.run(
-                Pool(process.gpus, load_s, phase.pool_size(process, len(blocks)), blocks, self._block)
-            )
+            for placed in list(self.waiting_trainers):
+                await placed.wait()
+            size = replace(phase, max_processes=limit).pool_size(process, len(blocks))
+            do_block = partial(self._block, pause=pause if generates else None)
+            await self.cluster.run(Pool(process.gpus, load_s, size, deque(blocks), do_block))
             last_block_s = CLIPS_PER_BLOCK * sum(self._seconds(scorers, wanted[-1]) for scorers in on_cpu)
             await asyncio.sleep(last_block_s + STAGE_S)
+            if not (wanted := wanted[sum(map(len, blocks)) :]):  # the blocks still hold the skipped clips
+                break
+        return len(wanted)
 
     def _seconds(self, process: layout.Process, clip: Clip) -> float:
         """Return how long the stages of a process work on a clip."""
         seconds = {**SCORED_S, "GenerateClips": PHOTO_CLIP_S if clip.kind == STATIC_CLIP else self.clip_s}
         return sum(seconds[stage.name] for stage in process.stages if stage.concerns(self.recipe, clip))
 
-    async def _block(self, seconds: list[float]) -> None:
+    async def _block(self, seconds: list[float], pause: asyncio.Event | None) -> None:
         """Work through the clips of a block. Those that were finished before a machine was lost are not repeated."""
-        while seconds:
+        while seconds and not (pause and pause.is_set()):
             await self._work(seconds[-1], STORED_S)
             seconds.pop()
 
@@ -286,9 +341,10 @@ class Simulation:
                 placed.set()
 
         pool = Pool(1.0, self.load_trainer_s, people, left, train, trains=True, on_start=on_start)
-        async with self.waiting_trainers:
-            trained = asyncio.create_task(self.cluster.run(pool))
-            await placed.wait()
+        self.waiting_trainers.append(placed)
+        trained = asyncio.create_task(self.cluster.run(pool))
+        await placed.wait()
+        self.waiting_trainers.remove(placed)
         await trained
         await asyncio.sleep(STAGE_S)
 
@@ -303,14 +359,19 @@ def clips(kind: str, count: int, identity_id: str | None = "person") -> list[Cli
     return [Clip("", kind, identity_id, "", "", "", 0)] * count
 
 
+def _now() -> float:
+    return asyncio.get_running_loop().time()
+
+
 def simulate(settings: Recipe, people: int, gpus: int, spot_s: float = 0.0) -> Outcome:
-    """Simulate a run on its own clock."""
-    loop = Clock()
-    try:
-        work: Coroutine[Any, Any, Outcome] = Simulation(settings, people, gpus).run(spot_s)
-        return loop.run_until_complete(work)
-    finally:
-        loop.close()
+    """Simulate a run whose people are all there from the start."""
+    return simulate_arrivals(settings, [0.0] * people, gpus, spot_s)
+
+
+def simulate_arrivals(settings: Recipe, arrivals: Sequence[float], gpus: int, spot_s: float = 0.0) -> Outcome:
+    """Simulate a run on its own clock. `Simulation` documents the arguments."""
+    with asyncio.Runner(loop_factory=Clock) as runner:
+        return runner.run(Simulation(settings, arrivals, gpus).run(spot_s))
 
 
 def main() -> None:

@@ -111,8 +111,6 @@ class Arrivals:
         The list is empty if no one may start now.
         """
         with self._lock:  # the threads of other waves change the same state
-            if window := self.accounts.recipe.fleet.window:  # a cluster that has grown runs one more wave than before
-                size = min(size, window - len(self._in_flight))
             candidates = [row for name, row in self.rows.items() if name not in self._in_flight]
             wave = next_wave(candidates, self.ledger.records, self.accounts.recipe.fleet, size, self.accounts.clock())
             for row in wave:
@@ -133,6 +131,17 @@ class Arrivals:
                 if current and record and current.training_revision > record.revision:
                     self._register_row(current, self.accounts.clock())
             self._erase_leftovers()
+
+    def awaits_further_version(self, identity_id: str) -> bool:
+        """Return whether a further revision of a person in flight will be queued by `finish_wave`."""
+        row = self.rows.get(identity_id)
+        record = self.ledger.records.get(identity_id)
+        return bool(row and record and row.training_revision > record.revision)
+
+    def is_wanted(self, identity_id: str) -> bool:
+        """Return whether work on a started person should continue."""
+        record = self.ledger.records.get(identity_id)
+        return record is not None and record.state == ledger.RUNNING
 
     def still_wanted(self, names: Iterable[str]) -> set[str]:
         """Return the people who may start the next stage: they are not cancelled or deleted, and still consent."""

@@ -7,6 +7,8 @@ import json
 import math
 import os
 import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 import ray
 
@@ -18,12 +20,36 @@ from ray_jobs.ray_start import start_ray
 KEPT_BYTES, MAPPED_BYTES = 1 << 28, 1 << 25  # glibc's malloc trim and mmap thresholds
 GPU_DEVICE_FILES = "/dev/nvidia[0-9]*"
 
-WAITING_TRAINERS = threading.Lock()
-"""Held by a training stage until its trainers have their GPUs. Meanwhile, clip generation requests no GPU.
 
-Ray gives a free GPU to a waiting actor before a waiting placement group, whichever asked first, and has no priorities.
-Ray Train waits in placement groups, so the generators of the other wave would otherwise always overtake it.
-"""
+class WaitingTrainers:
+    """The training stages whose trainers wait for GPUs. Meanwhile, clip generation requests no GPU.
+
+    Ray gives a free GPU to a waiting actor before a waiting placement group, whichever asked first, and has no
+    priorities. Ray Train waits in placement groups, so the generators of other waves would otherwise always overtake
+    it. Training stages do not wait for each other, so that an autoscaler sees the requests of all of them.
+    """
+
+    def __init__(self) -> None:
+        self._stages: set[threading.Event] = set()
+
+    @contextmanager
+    def waiting(self) -> Iterator[None]:
+        """Count a training stage as waiting for the duration of the block."""
+        has_started = threading.Event()
+        self._stages.add(has_started)
+        try:
+            yield
+        finally:
+            self._stages.remove(has_started)
+            has_started.set()
+
+    def wait_for_earlier(self) -> None:
+        """Block until the trainers that are waiting now have their GPUs."""
+        for has_started in self._stages.copy():
+            has_started.wait()
+
+
+WAITING_TRAINERS = WaitingTrainers()
 
 
 def connect(settings: Recipe) -> None:

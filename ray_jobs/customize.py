@@ -2,9 +2,9 @@
 
     python -m ray_jobs.customize --recipe face-world --identities examples/identities --out runs/demo
 
-People are processed in groups called waves. `waves.py` chooses the next wave, and `method.py` takes it through all
-stages. Two waves run at a time, so that one trains while the other generates clips. Repeating the command resumes the
-run. A bad photo, clip or identity is reported and skipped; `magicid.cli.exit_codes` lists the exit codes.
+People are processed in groups called waves. `wave_loop.py` starts a wave whenever the cluster has room, and
+`method.py` takes it through all stages. Repeating the command resumes the run.
+A bad photo, clip or identity is reported and skipped; `magicid.cli.exit_codes` lists the exit codes.
 
 Every job also trains the people whom the endpoint has queued in the run (`magicid.people.enrolment_queue`). The
 endpoint submits this job with `--enrolled-only`, which needs no manifest.
@@ -16,11 +16,9 @@ import os
 import signal
 import sys
 import threading
-import time
 import traceback
 import uuid
 from collections.abc import Collection, Iterator, Sequence
-from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from typing import Any
 
@@ -37,7 +35,6 @@ from magicid.errors import MagicIDError, cause
 from magicid.models.inspection.loaders import check_model
 from magicid.models.locations import is_remote, model_locations, require, resolve
 from magicid.outcomes import TrainResult
-from magicid.people.manifests import ManifestRow
 from magicid.planning import plan
 from magicid.recipe import Recipe
 from magicid.runs import handover, ledger
@@ -47,7 +44,6 @@ from magicid.runs.lease import Lease
 from magicid.runs.ledger import Ledger
 from magicid.schema import Prompt
 from magicid.training import loggers
-from ray_jobs import method
 from ray_jobs.arrivals import Arrivals
 from ray_jobs.cluster import check_manifest_location, connect, run_location, submission, with_shared_gpus
 from ray_jobs.gpus import fit_to_cluster
@@ -57,9 +53,8 @@ from ray_jobs.monitoring.metrics import FleetMetrics
 from ray_jobs.monitoring.progress import Display
 from ray_jobs.monitoring.summary import summarise, write_report
 from ray_jobs.monitoring.tracing import Traces, provider
-from ray_jobs.waves import wave_size, waves_at_once
+from ray_jobs.wave_loop import WaveLoop
 
-_POLL_S = 5.0  # how often the driver checks its waves
 _NONE_PUBLISHED, _ERROR, _INTERRUPTED, _SOME_FAILED = 1, 2, 3, 4  # exit codes
 _NAMED_FAILURES = 5
 
@@ -156,7 +151,7 @@ def _drive(settings: Recipe, run: Run, people: str, display: Display, lease: Lea
         job = Job(settings, run, base_sha256(settings), all_prompts, lease, accounts, arrivals, start_id)
         arrivals.begin()
         with job.trainers:
-            run_waves(job)
+            WaveLoop(job).run()
     finally:
         accounts.traces.close()
         writer.close()
@@ -177,36 +172,6 @@ def _result(accounts: Accounts) -> TrainResult:
     failed = {row.name: row.problem for row in accounts.rejected if row.kind == "identity"}  # rows without a record too
     failed |= {record.identity_id: record.problem or "" for record in records if record.state == ledger.FAILED}
     return TrainResult(adapters, failed)
-
-
-def run_waves(job: Job) -> None:
-    """Process all identities in groups (waves), starting a new group whenever the cluster has capacity.
-
-    The manifest is reread periodically, so people who are added during the run are processed too.
-    """
-    arrivals, accounts, fleet = job.arrivals, job.accounts, job.recipe.fleet
-    waves: dict[Future[None], list[ManifestRow]] = {}
-    threads, last_read = ThreadPoolExecutor(), time.monotonic()
-    while True:
-        job.lease.check()
-        if time.monotonic() - last_read > fleet.manifest_s:
-            arrivals.refresh()
-            last_read = time.monotonic()
-        gpus = ray.cluster_resources().get("GPU", 0.0)
-        is_handing_over = not arrivals.people and handover.is_requested(job.run)
-        while len(waves) < waves_at_once(gpus) and not is_handing_over:
-            if not (rows := arrivals.start_wave(wave_size(job.recipe, gpus))):
-                break
-            waves[threads.submit(method.customize, job, rows)] = rows
-        if not waves:
-            return
-        finished, _ = wait(waves, min(_POLL_S, fleet.manifest_s), FIRST_COMPLETED)
-        for wave in finished:
-            arrivals.finish_wave(waves.pop(wave))
-            wave.result()
-        if finished and not waves:  # the job may end now, and commands may have waited for these people
-            arrivals.refresh()
-        accounts.report()
 
 
 def report_long_prompts(all_prompts: Sequence[Prompt], accounts: Accounts) -> None:

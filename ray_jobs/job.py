@@ -53,7 +53,7 @@ class Job:
         self.prompts = [prompt for prompt in prompts if prompt.split == "training"]
         self.heldout = [prompt for prompt in prompts if prompt.split == "heldout"]
         self.lease, self.accounts, self.arrivals = lease, accounts, arrivals
-        self.trainers = JobTrainers(recipe, run)
+        self.trainers = JobTrainers(recipe, run, arrivals.is_wanted)
         self._shared_clips_locks = {stage: Lock() for stage in ledger.STAGES}
 
     def check(self, rows: Sequence[ManifestRow]) -> list[WaveMember]:
@@ -89,11 +89,16 @@ class Job:
         return people
 
     def make(
-        self, stage: str, people: list[WaveMember], wanted: Callable[[Job, WaveMember], Sequence[Clip]]
+        self,
+        stage: str,
+        people: list[WaveMember],
+        wanted: Callable[[Job, WaveMember], Sequence[Clip]],
+        max_processes: int | None = None,
     ) -> list[WaveMember]:
         """Generate and score the clips that `wanted` lists for each person, and store them in `person.made[stage]`.
 
-        All people's clips go through one Ray Data pipeline. Returns the people who continue to the next stage.
+        All people's clips go through one Ray Data pipeline, whose pools `max_processes` limits. Returns the people who
+        continue to the next stage.
         """
         needed = dict(
             self._map_isolating_failures(self._still_active(people), lambda person: (person.id, wanted(self, person)))
@@ -101,7 +106,7 @@ class Job:
         people = [person for person in people if person.id in needed]
         all_clips = {passes.key(clip): clip for clips in needed.values() for clip in clips}
         made = passes.made_earlier(self.run, list(all_clips.values()))
-        # Both waves may need the same clips of the base model, which only one of them should generate.
+        # Several waves may need the same clips of the base model, which only one of them should generate.
         shared = [clip for key, clip in all_clips.items() if clip.identity_id is None and key not in made]
         with self._shared_clips_locks[stage] if shared else nullcontext():
             made |= passes.made_earlier(self.run, shared)
@@ -117,7 +122,9 @@ class Job:
                     self.accounts.progress(name, stage, done[name], total[name])
 
             missing = [clip for key, clip in all_clips.items() if key not in made]
-            made |= passes.make(self.recipe, self.run, self.name, missing, self.accounts.add_clips, generated)
+            made |= passes.make(
+                self.recipe, self.run, self.name, missing, self.accounts.add_clips, generated, max_processes
+            )
         self.accounts.reject_clips(clip for clip in made.values() if clip.again is not None)
         for person in people:
             results = [made[passes.key(clip)] for clip in needed[person.id]]
@@ -133,6 +140,7 @@ class Job:
         """Run the training stage "sft" or "hpo" for these people, and return those who continue to the next stage.
 
         Training is skipped for a person whose adapter for this stage already exists, or who needs no HPO round.
+        It stops after the current step if the person is cancelled or deleted, and the time until then is charged.
 
         Args:
             examples: returns a person's SFT examples. HPO reads its pairs from the run directory instead.

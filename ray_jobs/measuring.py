@@ -1,4 +1,4 @@
-"""Evaluates a wave's published adapters on held-out prompts, and adds the metrics to their manifests.
+"""Evaluates published adapters on held-out prompts, and adds the metrics to their manifests.
 
 Only the report and the manifests need these clips, so they are generated after publication.
 """
@@ -15,6 +15,12 @@ from magicid.schema import CURVE_CLIP, EVALUATION_CLIP, Clip, Identity
 from ray_jobs import short_tasks
 from ray_jobs.job import Job
 from ray_jobs.wave_member import WaveMember
+
+
+def is_enabled(job: Job) -> bool:
+    """Return whether the recipe asks for an evaluation, and that would not block the endpoint's videos."""
+    settings = job.recipe.evaluation
+    return bool(settings.clips and settings.identity and job.heldout) and not _would_block_videos(job)
 
 
 def shared_clips(job: Job, person: WaveMember) -> list[Clip]:
@@ -59,14 +65,13 @@ def _heldout_clips(
 ) -> list[Clip]:  # fmt: skip
     """List the clips to generate from the held-out prompts for `method`, which is "base", "sft" or "hpo".
 
-    If `identity` is None, the clips belong to no person and no metrics are computed for them. The list is empty if the
-    evaluation is disabled, or would block the endpoint's videos.
+    If `identity` is None, the clips belong to no person and no metrics are computed for them. The list is empty unless
+    the evaluation is enabled.
     """
-    settings, class_word = job.recipe.evaluation, person.identity.class_word
-    if not (settings.clips and settings.identity and job.heldout) or _would_block_videos(job):
+    if not is_enabled(job):
         return []
     return wanted.evaluation_clips(
-        job.recipe, job.base_sha256, job.heldout, class_word, method, identity, adapter, step, kind
+        job.recipe, job.base_sha256, job.heldout, person.identity.class_word, method, identity, adapter, step, kind
     )
 
 

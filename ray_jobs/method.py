@@ -8,7 +8,7 @@ and the others continue. `magicid.clips.wanted` lists the clips, and `magicid.ad
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from magicid.adapters import rounds
@@ -22,14 +22,13 @@ from ray_jobs.job import Job
 from ray_jobs.wave_member import WaveMember
 
 
-def customize(job: Job, rows: Sequence[ManifestRow]) -> None:
-    """Run all stages for one group of people, from checking photos to evaluating. People who fail drop out."""
+def customize(job: Job, rows: Sequence[ManifestRow], on_published: Callable[[WaveMember], None]) -> None:
+    """Run all stages for one group of people, from checking photos to publishing. People who fail drop out."""
     people = job.check(rows)
     people = job.make("photo clips", people, photo_clips)
     people = job.train("sft", people, photo_examples)
     people = job.each("trained clips", people, publishing.publish_preview)
 
-    published: list[WaveMember] = []
     while people:  # one HPO round
         people = job.make("trained clips", people, clips_for_pairs)
         people = job.each("pairs", people, choose_pairs)
@@ -37,11 +36,15 @@ def customize(job: Job, rows: Sequence[ManifestRow]) -> None:
         people = job.make("validation clips", people, candidate_clips)
         people = job.each("validation clips", people, choose_adapter)
         finished = job.make("publish", [person for person in people if not person.in_hpo], publishing.comparison_clips)
-        published += job.each("publish", finished, publishing.publish)
+        for person in job.each("publish", finished, publishing.publish):
+            on_published(person)
         people = [person for person in people if person.in_hpo]
 
-    people = job.make("evaluation", published, measuring.shared_clips)
-    people = job.make("evaluation", people, measuring.measured_clips)
+
+def evaluate(job: Job, people: list[WaveMember], max_processes: int | None) -> None:
+    """Measure the published adapters of people from any waves. Raises PausedError if it had to make way."""
+    people = job.make("evaluation", people, measuring.shared_clips, max_processes)
+    people = job.make("evaluation", people, measuring.measured_clips, max_processes)
     job.each("evaluation", people, measuring.add_metrics)
 
 

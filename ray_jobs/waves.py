@@ -1,6 +1,6 @@
-"""Chooses the size and members of the next wave, which is a group of people that goes through all stages together.
+"""Decides when the next wave starts and chooses its members. A wave is a group of people that is trained together.
 
-All functions are pure. They depend only on the manifest, the recorded identity states and the recipe.
+All functions are pure, so the job (`wave_loop.py`) and its simulation (`benchmarks/bench_fleet.py`) share them.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from statistics import fmean
 
 from magicid.people.manifests import ManifestRow
@@ -19,8 +19,31 @@ from magicid.runs.ledger import Record
 CPU_WAVE_SIZE = 16  # large, because without GPUs starting each stage's processes dominates the cost
 
 
+def is_training(record: Record) -> bool:
+    """Return whether an identity has started and is not yet published. Only such identities take up room."""
+    return record.state == ledger.RUNNING and record.stage != "evaluation"
+
+
+def room(recipe: Recipe, gpus: float, waves: Sequence[int]) -> int:
+    """Return how many waiting people may start now, as one new wave.
+
+    Beyond `waves_at_once`, a further wave starts as long as everyone in training has a slot. Its people may find none.
+    Their pending requests then make an autoscaler add GPUs, which makes room for the next wave. On a full cluster,
+    people gather into larger waves, which load the models less often.
+
+    Args:
+        gpus: the GPUs that the cluster has now, busy or not.
+        waves: for each running wave, how many of its people are still in training.
+    """
+    people = sum(waves)
+    if len(waves) >= waves_at_once(gpus) and not (gpus and people <= _slots(recipe, gpus)):
+        return 0
+    size, window = wave_size(recipe, gpus), recipe.fleet.window
+    return max(0, min(size, window - people)) if window else size
+
+
 def waves_at_once(gpus: float) -> int:
-    """Return how many groups of people (waves) to process concurrently: 2 with more than one GPU, and otherwise 1.
+    """Return how many waves run concurrently however large they are: 2 with more than one GPU, and otherwise 1.
 
     With two waves, one can train while the other generates clips.
     """
@@ -28,16 +51,28 @@ def waves_at_once(gpus: float) -> int:
 
 
 def wave_size(recipe: Recipe, gpus: float) -> int:
-    """Return how many people to process together as one group (a wave).
+    """Return the largest number of people in a wave.
 
     With GPUs, this is as many as the cluster can train at once, but at least four. Smaller waves would load the models
     too often, and larger waves would deliver their adapters late. Without GPUs, the size is fixed. If `fleet.window`
-    limits the number of running identities, that limit is divided among the concurrent waves instead.
+    limits the number of identities in training, that limit is divided by `waves_at_once` instead.
     """
-    resources = recipe.resources
-    gpus_per_slot = resources.workers_per_slot * (resources.worker_gpus or 1.0)
-    size = max(4, int(gpus / gpus_per_slot)) if gpus else CPU_WAVE_SIZE
+    size = max(4, _slots(recipe, gpus)) if gpus else CPU_WAVE_SIZE
     return math.ceil(recipe.fleet.window / waves_at_once(gpus)) or size
+
+
+def evaluation_limit(gpus: float, waves: Sequence[int]) -> int | None:
+    """Return the most processes that an evaluation may use in a pool: 0 if it must wait, and None for no limit.
+
+    While a wave runs, the evaluation leaves it at least half of the GPUs. The arguments are those of `room`.
+    """
+    return int(gpus / 2) if waves else None
+
+
+def _slots(recipe: Recipe, gpus: float) -> int:
+    """Return how many people can train at once on this many GPUs."""
+    resources = recipe.resources
+    return int(gpus / (resources.workers_per_slot * (resources.worker_gpus or 1.0)))
 
 
 def next_wave(
@@ -62,7 +97,7 @@ def next_wave(
             waiting[row.owner].append(row)
     for queue in waiting.values():
         queue.sort(key=lambda row: _order_within_owner(row, records[row.id], fleet, now), reverse=True)
-    running = Counter(record.owner for record in records.values() if record.state == ledger.RUNNING)
+    running = Counter(record.owner for record in records.values() if is_training(record))
     cost = _cost_estimator(records.values())
     virtual_time: defaultdict[str, float] = defaultdict(float)  # the start tag of each owner's next identity
     start_times, clock = list[float](), [0.0]  # real start times, and the highest start tag until each

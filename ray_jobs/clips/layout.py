@@ -38,17 +38,19 @@ class Phase:
         processes: what each pool's actors run. The first entry is the main pool. An optional second entry is a pool of
             CPU scorers, which receives the main pool's output.
         last: whether this is the last phase, which writes the results to storage.
+        max_processes: a limit for each pool, in addition to the recipe's.
     """
 
     recipe: Recipe
     processes: tuple[Process, ...]
     last: bool
+    max_processes: int | None = None
 
     def pool_size(self, process: Process, blocks: int) -> int:
         """Return how many processes to request for `blocks` blocks of clips. Ray starts as many as fit."""
         generates = process.stages[0].pool == "generator"
         wanted = blocks if generates else math.ceil(blocks / BLOCKS_PER_SCORER)
-        return max(1, min(wanted, self.recipe.resources.generator.max_size or wanted))
+        return max(1, min(wanted, self.recipe.resources.generator.max_size or wanted, self.max_processes or wanted))
 
 
 def phases(recipe: Recipe, stages: Sequence[type[ClipStage]]) -> list[Phase]:

@@ -13,14 +13,16 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from typing import Any
 
 import ray
 
 from magicid.recipe import Recipe
 from magicid.runs.directory import Run, rows_folder
-from magicid.schema import Clip, Made, MetricRow, ScoredClip, from_row, to_row
+from magicid.schema import CURVE_CLIP, EVALUATION_CLIP, Clip, Made, MetricRow, ScoredClip, from_row, to_row
 from ray_jobs.clips import layout, stages
+from ray_jobs.clips.pause import PausableGroup, Pause, PausedError
 from ray_jobs.clips.rows import best, failure, is_measured
 from ray_jobs.cluster import WAITING_TRAINERS
 from ray_jobs.ray_data import add_stage, dataset_of, results, until_done
@@ -38,6 +40,7 @@ def make(
     wanted: Sequence[Clip],
     finished: Callable[[list[Made]], None],
     generated: Callable[[Sequence[Clip | Made]], None] = lambda _: None,
+    max_processes: int | None = None,
 ) -> dict[Key, Made]:
     """Generate and score the clips in `wanted`, and return a summary of each by (identity id, clip id).
 
@@ -47,32 +50,45 @@ def make(
         job: the id of this driver process, under which attempts are counted.
         finished: called with each block of clips once its results are stored.
         generated: called with each block of clips once it has been generated, which takes most of the time.
+        max_processes: a limit for the size of each actor pool.
 
     Raises:
         MagicIDError: a phase failed repeatedly without finishing a clip.
+        PausedError: these are evaluation clips, and the evaluation was paused before all of them were generated.
     """
     if not wanted:
         return {}
-    phases = layout.phases(recipe, stages.with_work(recipe, wanted))
+    needed = stages.with_work(recipe, wanted)
+    phases = [replace(phase, max_processes=max_processes) for phase in layout.phases(recipe, needed)]
 
     def complete(phase: layout.Phase, clips: Sequence[Clip]) -> list[Any]:
         done: dict[Key, Any] = {}
 
-        def work(missing: Sequence[Clip]) -> None:
-            for block in _pass(phase, run, job, missing):
+        def missing() -> list[Clip]:
+            is_paused = phase is phases[0] and _is_evaluation(clips) and Pause(run, job).is_requested()
+            return [] if is_paused else [clip for clip in clips if key(clip) not in done]
+
+        def work(todo: Sequence[Clip]) -> None:
+            for block in filter(None, _pass(phase, run, job, todo)):  # a pause leaves blocks empty
                 done.update({key(clip): clip for clip in block})
                 if phase is phases[0]:
                     generated(block)
                 if phase.last:
                     finished(block)
 
-        until_done(lambda: [clip for clip in clips if key(clip) not in done], work, "the pools cannot work")
-        return [done[key(clip)] for clip in clips]
+        until_done(missing, work, "the pools cannot work")
+        return [done[key(clip)] for clip in clips if key(clip) in done]
 
     rows: list[Any] = list(wanted)
     for phase in phases:
         rows = complete(phase, rows)
+    if len(rows) < len(wanted):
+        raise PausedError
     return {key(row): row for row in rows}
+
+
+def _is_evaluation(clips: Sequence[Clip]) -> bool:
+    return all(clip.kind in (EVALUATION_CLIP, CURVE_CLIP) for clip in clips)
 
 
 def _pass(phase: layout.Phase, run: Run, job: str, clips: Sequence[Clip]) -> Iterator[list[Any]]:
@@ -82,8 +98,8 @@ def _pass(phase: layout.Phase, run: Run, job: str, clips: Sequence[Clip]) -> Ite
     """
     recipe, parts, main = phase.recipe, blocks(clips), phase.processes[0]
     if main.gpus:
-        with WAITING_TRAINERS:  # block until the trainers that asked earlier have their GPUs
-            pass
+        WAITING_TRAINERS.wait_for_earlier()
+    group = PausableGroup if _is_evaluation(clips) else stages.StageGroup
     dataset = dataset_of(parts)
     for process in phase.processes:
         with_work = [
@@ -95,7 +111,7 @@ def _pass(phase: layout.Phase, run: Run, job: str, clips: Sequence[Clip]) -> Ite
             actors = min(actors, math.ceil(len(clips) / CLIPS_PER_CPU_PROCESS), cpus)
         last = phase.last and process is phase.processes[-1]
         dataset = add_stage(
-            dataset, stages.StageGroup, {"recipe": recipe, "run": run, "job": job, "of": process.stages, "last": last},
+            dataset, group, {"recipe": recipe, "run": run, "job": job, "of": process.stages, "last": last},
             actors=actors, cpus=process.cpus, gpus=process.gpus,
             on_demand=process is not main,  # idle scorers must not take the CPUs that the main pool waits for
         )  # fmt: skip

@@ -201,6 +201,7 @@ class Accounts:
     def published(self, identity_id: str, version: str, revision: int, *, promoted: bool) -> None:
         """Record and log the finished version of an identity's revision. Its evaluation is still to come."""
         self.ledger.update(identity_id, adapter=version, published_revision=revision, promoted=promoted)
+        self.ledger.update(identity_id, stage="evaluation", done=0.0, total=0.0)
         self.display.say(f"published {identity_id}: {version}")
 
     def done(self, identity_id: str) -> None:

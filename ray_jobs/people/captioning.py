@@ -47,8 +47,7 @@ def caption(recipe: Recipe, run: Run, job: str, people: Sequence[Identity]) -> I
         job: the id of this driver process, under which attempts are counted.
     """
     if gpus := gpu_share(recipe):
-        with WAITING_TRAINERS:  # Trainers that asked earlier get their GPUs first.
-            pass
+        WAITING_TRAINERS.wait_for_earlier()
     # Loading the model takes longer than captioning many photos, so one process does all of them.
     pool = recipe.resources.semantics.model_copy(update={"max_size": 1})
     arguments = {"recipe": recipe, "run": run, "job": job}

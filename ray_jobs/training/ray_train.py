@@ -19,13 +19,17 @@ from magicid.recipe import Recipe
 from magicid.runs.directory import Run
 from ray_jobs.cluster import own_device, set_environment
 from ray_jobs.imports import preload
-from ray_jobs.training.turns import Training
+from ray_jobs.training.turns import STOPPED, Training
 
 PROGRESS_INTERVAL_S = 1.0
 IDLE_POLL_S = 0.5  # how often a worker without a training asks an open queue for one
 CONTROLLER_BYTES = 900 << 20  # memory of a Ray Train controller, in addition to its workers
 ALL = "all"  # the name of the single trainer that holds all workers in a run without GPUs
 PLACEMENT_RETRIES = 10  # one-minute waits for all its workers; after a lost node, it then restarts with fewer
+
+
+class _StoppedError(Exception):
+    """Leaves the training loop after a step, on all ranks at once."""
 
 
 def per_worker(recipe: Recipe) -> dict[str, float]:
@@ -123,14 +127,20 @@ def take_turns(config: dict[str, Any]) -> None:
 
     def report_progress(step: int, metrics: dict[str, float]) -> None:
         nonlocal last_report
+        must_stop = False
         if is_leader and time.monotonic() - last_report > PROGRESS_INTERVAL_S:
             last_report = time.monotonic()
-            turns.report_progress.remote(name, step, metrics)
+            must_stop = ray.get(turns.report_progress.remote(name, step, metrics))
+        if worker.engine.from_first(must_stop):
+            raise _StoppedError
 
     while training := on_leader(next_training):
         again = False
         try:
             worker.train(training, report_progress)
+        except _StoppedError:
+            if is_leader:
+                ray.get(turns.end.remote(name, training.identity_id, STOPPED))
         except Exception as error:
             outage = isinstance(error, StorageError) and storage_errors.outage(error)
             again = outage or not isinstance(error, MagicIDError)  # otherwise the identity fails

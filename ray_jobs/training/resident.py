@@ -17,7 +17,7 @@ import ray
 from magicid.recipe import Recipe, Resources
 from magicid.runs.directory import Run
 from ray_jobs.training import trainers
-from ray_jobs.training.trainers import OnEnd, OnProgress, SingleTrainer
+from ray_jobs.training.trainers import IsWanted, OnEnd, OnProgress, SingleTrainer
 from ray_jobs.training.turns import Training
 
 
@@ -35,11 +35,13 @@ def can_stay(resources: Resources, workers: int) -> bool:
 class JobTrainers:
     """Runs the training stages of one job, on a resident trainer if `can_stay` allows it, and otherwise on new ones.
 
-    Leaving the context ends the resident trainer.
+    Leaving the context ends the resident trainer. `trainers.train` documents `is_wanted`.
     """
 
-    def __init__(self, recipe: Recipe, run: Run) -> None:
-        self._recipe, self._run = recipe, run
+    def __init__(self, recipe: Recipe, run: Run, is_wanted: IsWanted = lambda _: True) -> None:
+        self._recipe = recipe
+        self._run = run
+        self._is_wanted = is_wanted
         self._resident: SingleTrainer | None = None
         self._in_use = Lock()  # concurrent waves take turns with the resident trainer
         self._is_closed = False
@@ -54,9 +56,9 @@ class JobTrainers:
         """Run the trainings and block until they have ended. `trainers.train` documents the callbacks and errors."""
         with self._in_use:
             if resident := self._trainer_for(len(trainings)):
-                resident.train(trainings, on_progress, on_end)
+                resident.train(trainings, on_progress, on_end, self._is_wanted)
                 return
-        trainers.train(self._recipe, self._run, trainings, on_progress, on_end)
+        trainers.train(self._recipe, self._run, trainings, on_progress, on_end, self._is_wanted)
 
     def _trainer_for(self, people: int) -> SingleTrainer | None:
         """Return a resident trainer with enough workers for these people, or None if it could not stay."""

@@ -28,24 +28,34 @@ LEAVE_S = 120.0  # the longest wait for trainers to exit after the last training
 
 OnProgress = Callable[[Turn], None]
 OnEnd = Callable[[str, Ended], None]
+IsWanted = Callable[[str], bool]
 
 
-def train(recipe: Recipe, run: Run, trainings: Sequence[Training], on_progress: OnProgress, on_end: OnEnd) -> None:
+def train(
+    recipe: Recipe,
+    run: Run,
+    trainings: Sequence[Training],
+    on_progress: OnProgress,
+    on_end: OnEnd,
+    is_wanted: IsWanted = lambda _: True,
+) -> None:
     """Run the given trainings on new Ray Train workers, and block until all of them have ended.
 
     Args:
         on_progress: called every second with each running training.
         on_end: called once for each identity id, with the outcome of its training.
+        is_wanted: called every second with each unfinished identity id. If it returns False, that training ends with
+            an error after its current step, or never starts.
 
     Raises:
         TrainingError: the trainers failed before all identities were trained.
     """
     slots = at_once(recipe.resources, len(trainings), ray.cluster_resources().get("CPU", 1.0))
     if _trainer_per_slot(recipe.resources):
-        _train_in_slots(recipe, run, trainings, slots, on_progress, on_end)
+        _train_in_slots(recipe, run, trainings, slots, on_progress, on_end, is_wanted)
         return
     trainer = SingleTrainer(recipe, run, slots)
-    trainer.train(trainings, on_progress, on_end)
+    trainer.train(trainings, on_progress, on_end, is_wanted)
     trainer.join()
 
 
@@ -67,11 +77,11 @@ class SingleTrainer:
         except ray.exceptions.RayActorError:
             return False
 
-    def train(self, trainings: Sequence[Training], on_progress: OnProgress, on_end: OnEnd) -> None:
+    def train(self, trainings: Sequence[Training], on_progress: OnProgress, on_end: OnEnd, is_wanted: IsWanted) -> None:
         """Run the trainings as the function `train` does. After an error, the trainer is closed."""
         try:
             ray.get(self._turns.add.remote(trainings))
-            poll = _poller(self._turns, on_progress, on_end)
+            poll = _poller(self._turns, trainings, on_progress, on_end, is_wanted)
             while True:
                 has_exited = bool(futures.wait([self._fit], PROGRESS_INTERVAL_S).done)
                 if (view := poll()).is_finished:
@@ -94,15 +104,21 @@ class SingleTrainer:
 
 
 def _train_in_slots(
-    recipe: Recipe, run: Run, trainings: Sequence[Training], slots: int, on_progress: OnProgress, on_end: OnEnd
+    recipe: Recipe,
+    run: Run,
+    trainings: Sequence[Training],
+    slots: int,
+    on_progress: OnProgress,
+    on_end: OnEnd,
+    is_wanted: IsWanted,
 ) -> None:
     """Run the trainings on up to `slots` trainers, each of which starts once Ray has room for its workers."""
     resources, turns = recipe.resources, _start_queue(recipe, trainings, is_open=False)
-    poll = _poller(turns, on_progress, on_end)
+    poll = _poller(turns, trainings, on_progress, on_end, is_wanted)
     reservations, trainers, problem = dict[Future[Any], PlacementGroup](), set[Future[Any]](), ""
     with ExitStack() as first_in_line:
         if resources.worker_gpus:
-            first_in_line.enter_context(WAITING_TRAINERS)
+            first_in_line.enter_context(WAITING_TRAINERS.waiting())
         for _ in range(slots):  # an autoscaler sees a pending group as demand, and no process has to wait for it
             reservation = placement_group([per_worker(recipe)] * resources.workers_per_slot)
             reservations[reservation.ready().future()] = reservation
@@ -155,15 +171,19 @@ def _start_queue(recipe: Recipe, trainings: Sequence[Training], *, is_open: bool
     )
 
 
-def _poller(turns: Any, on_progress: OnProgress, on_end: OnEnd) -> Callable[[], View]:
-    """Return a function that reads the queue's state, and reports running and newly ended trainings."""
-    reported: set[str] = set()
+def _poller(
+    turns: Any, trainings: Sequence[Training], on_progress: OnProgress, on_end: OnEnd, is_wanted: IsWanted
+) -> Callable[[], View]:
+    """Return a function that stops unwanted trainings, reports running and newly ended ones, and returns the state."""
+    unfinished = {training.identity_id for training in trainings}
 
     def poll() -> View:
+        if unwanted := [name for name in unfinished if not is_wanted(name)]:
+            ray.get(turns.stop.remote(unwanted))
         view: View = ray.get(turns.view.remote())
         for name, outcome in view.ended.items():
-            if name not in reported:
-                reported.add(name)
+            if name in unfinished:
+                unfinished.remove(name)
                 on_end(name, outcome)
         for turn in view.held.values():
             on_progress(turn)

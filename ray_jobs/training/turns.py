@@ -7,13 +7,15 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 from magicid.adapters import WEIGHTS_NAME
 from magicid.recipe import Resources
 from magicid.runs.directory import hpo_folder, training_uri
+
+STOPPED = "it was stopped"  # the error of a training that is no longer wanted
 
 
 @dataclass(frozen=True)
@@ -58,6 +60,7 @@ class Turn:
     best: int = 0  # the highest step that an earlier attempt reached
     metrics: Mapping[str, float] = field(default_factory=dict)
     problem: str = "the process died each time"  # the error of the last attempt
+    must_stop: bool = False
 
 
 @dataclass(frozen=True)
@@ -116,6 +119,14 @@ class Turns:
         """Let the workers exit once no training is waiting."""
         self._is_open = False
 
+    def stop(self, identity_ids: Collection[str]) -> None:
+        """End these identities' waiting trainings now, and their running ones when the worker next reports a step."""
+        for training in [training for training in self._waiting if training.identity_id in identity_ids]:
+            self._waiting.remove(training)
+            self._ended[training.identity_id] = Ended(STOPPED, 0, 0.0)
+        for turn in self._held.values():
+            turn.must_stop |= turn.training.identity_id in identity_ids
+
     def expects_work(self) -> bool:
         """Return whether a training is waiting or may still be added."""
         return self._is_open or bool(self._waiting)
@@ -135,7 +146,9 @@ class Turns:
         """
         self._starts[worker] = 0
         turn = self._held.get(worker)
-        if turn is not None and again:
+        if turn is not None and turn.must_stop:
+            self.end(worker, turn.training.identity_id, STOPPED)
+        elif turn is not None and again:
             turn.tries += turn.step <= turn.best
             turn.best = max(turn.best, turn.step)
             if turn.tries <= self._tries:
@@ -147,10 +160,13 @@ class Turns:
         self._held[worker] = Turn(self._waiting.popleft(), time.time())
         return self._held[worker].training
 
-    def report_progress(self, worker: str, step: int, metrics: Mapping[str, float]) -> None:
-        """Record the step and the metrics of a worker's current training."""
-        if turn := self._held.get(worker):
-            turn.step, turn.metrics = step, metrics
+    def report_progress(self, worker: str, step: int, metrics: Mapping[str, float]) -> bool:
+        """Record the step and the metrics of a worker's current training, and return whether it must stop."""
+        if (turn := self._held.get(worker)) is None:
+            return False
+        turn.step = step
+        turn.metrics = metrics
+        return turn.must_stop
 
     # Every rank may call the next two methods. A late call about an earlier identity is ignored.
 

@@ -80,7 +80,11 @@ def adapter_of_a_run(settings, person, folder):
         Image.fromarray(pixels).save(file)
     job = JobWithoutRay(settings, Run(str(folder / "run")))
     with mock.patch.object(passes, "_pass", job.pass_here):
-        method.customize(job, [ManifestRow(person.name, photos, class_word=CLASS_WORD, captions=list(person.captions))])
+        method.customize(
+            job,
+            [ManifestRow(person.name, photos, class_word=CLASS_WORD, captions=list(person.captions))],
+            lambda _: None,
+        )
     assert job.run.has(faces_uri(person.name)), "the comparison must cover the face-identity loss"
     assert job.person.last_accepted_round == 2, "the comparison must cover a further round"
     return adapters.load(adapters.served(job.run.location, person.name).location + "/" + adapters.WEIGHTS_NAME)

@@ -140,7 +140,12 @@ def start(
         return MeasuredClip(**vars(clip), embeddings=[face], motion_reward=1.0, metrics=metrics)
 
     def train(
-        _: Recipe, run: Run, trainings: Sequence[Any], on_progress: object, on_end: Callable[[str, Ended], None]
+        _: Recipe,
+        run: Run,
+        trainings: Sequence[Any],
+        on_progress: object,
+        on_end: Callable[[str, Ended], None],
+        is_wanted: object,
     ) -> None:
         for training in trainings:
             name, uri = f"{training.identity_id}/{training.folder}", identity_uri(training.identity_id)

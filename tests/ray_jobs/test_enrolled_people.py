@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from magicid import adapters
 from magicid.cli import app
 from magicid.people import enrolment_queue
 from magicid.runs import commands, handover, ledger
@@ -61,13 +60,6 @@ def test_removing_a_row_cancels_the_training_and_the_same_revision_does_not_resu
     enqueue(run, FIRST, training_revision=2)
     resumed = start("", Path(run.location))
     assert (states(resumed), resumed.trained, resumed.records[FIRST].revision) == ({FIRST: "done"}, [f"{FIRST}/hpo"], 2)
-
-
-def test_a_further_training_waits_for_the_evaluation_of_the_published_version(run):
-    enqueue(run, FIRST)
-    outcome = start("", Path(run.location), at={"evaluation": lambda *_: enqueue(run, FIRST, training_revision=2)})
-    assert (states(outcome), outcome.published) == ({FIRST: "done"}, [FIRST, FIRST])
-    assert [bool(manifest["metrics"]) for _, manifest in adapters.list_manifests(run.location, FIRST)] == [True, True]
 
 
 @pytest.mark.parametrize(

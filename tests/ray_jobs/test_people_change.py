@@ -68,10 +68,10 @@ def test_one_wave_trains_while_the_other_generates_clips(tmp_path: Path) -> None
 
 
 def test_a_window_of_one_runs_identities_one_after_the_other(tmp_path: Path) -> None:
-    states, people = list[str](), manifest(tmp_path, [person("ada"), person("bo")])
-    at = {"bo/check": lambda accounts, _: states.append(accounts.ledger.records["ada"].state)}
+    published, people = list[int](), manifest(tmp_path, [person("ada"), person("bo")])
+    at = {"bo/check": lambda accounts, _: published.append(accounts.ledger.records["ada"].published_revision)}
     assert len(start(people, tmp_path / "run", settings(fleet__window=1), at, gpus=2).published) == 2
-    assert states == [ledger.DONE]
+    assert published == [1]
 
 
 def test_a_published_early_checkpoint_is_evaluated_and_left_out_of_the_curve(tmp_path: Path) -> None:

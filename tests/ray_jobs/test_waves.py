@@ -9,6 +9,7 @@ from dataclasses import replace
 
 import pytest
 
+from benchmarks.bench_arrivals import waits
 from benchmarks.bench_fleet import Clock, Gpus, Pool, simulate
 from magicid import recipe
 from magicid.people.manifests import ManifestRow
@@ -16,7 +17,7 @@ from magicid.planning import plan
 from magicid.recipe import Fleet
 from magicid.runs import ledger
 from magicid.runs.ledger import Record
-from ray_jobs.waves import next_wave, wave_size, waves_at_once
+from ray_jobs.waves import evaluation_limit, next_wave, room, wave_size, waves_at_once
 
 HOUR = 3600.0
 
@@ -167,6 +168,46 @@ def test_a_wave_grows_with_the_cluster() -> None:
 def test_a_window_limits_the_identities_in_flight() -> None:
     settings = recipe.load("hunyuan-480p", {"fleet.window": 9})
     assert [wave_size(settings, gpus) for gpus in (0, 1, 64)] == [9, 9, 5]
+
+
+@pytest.mark.parametrize(
+    ("gpus", "waves", "expected"),
+    [
+        (64, [], 64), (64, [64], 64), (64, [64, 64], 0),  # a batch
+        (64, [1] * 64, 64), (64, [1] * 65, 0), (65, [1] * 65, 65),  # enrolments, on a cluster that grows
+        (1, [1], 4), (1, [1, 1], 0), (1, [4], 0), (2, [4], 4),
+        (0, [], 16), (0, [1], 0), (0, [0], 0),
+    ],
+)  # fmt: skip
+def test_a_further_wave_starts_while_everyone_in_training_has_a_gpu(gpus, waves, expected) -> None:
+    assert room(recipe.load("wan-480p"), gpus, waves) == expected
+
+
+def test_the_room_follows_the_window_and_the_workers_of_a_slot() -> None:
+    window = recipe.load("wan-480p", {"fleet.window": 9})
+    assert [room(window, 64, waves) for waves in ([], [5], [5, 3], [5, 4], [9, 1])] == [5, 4, 1, 0, 0]
+    sharded = recipe.load("wan-480p", {"resources.workers_per_slot": 4})
+    assert [room(sharded, 8, [1] * people) for people in (2, 3)] == [4, 0]
+
+
+def test_an_evaluation_takes_every_gpu_only_while_no_wave_runs() -> None:
+    assert [evaluation_limit(gpus, [1]) for gpus in (0, 1, 2, 64)] == [0, 0, 1, 32]
+    assert [evaluation_limit(gpus, []) for gpus in (0, 64)] == [None, None]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("gpus", "load", "busy"), [(64, 0.5, 0.45), (8, 0.25, 0.24)])
+def test_people_who_enrol_at_random_wait_little_longer_than_one_person_alone(gpus, load, busy) -> None:
+    simulated = waits("wan-480p", gpus, load)
+    assert simulated.busy == pytest.approx(busy, abs=0.02)
+    assert simulated.ratio <= 1.3
+
+
+@pytest.mark.slow
+def test_a_batch_of_800_people_takes_at_most_38_hours_on_64_gpus() -> None:
+    outcome = simulate(recipe.load("hunyuan-480p"), 800, 64)
+    assert outcome.adapters == 800
+    assert outcome.hours <= 38
 
 
 @pytest.mark.parametrize(("people", "gpus", "most"), [(20, 1, 1.1), (20, 2, 1.1), (20, 4, 1.2), (200, 64, 1.25)])

@@ -18,9 +18,9 @@ from magicid import recipe, storage
 from magicid.backbones import load_backbone
 from magicid.errors import TrainingError
 from magicid.runs.directory import Run, training_uri
-from ray_jobs.cluster import connect
+from ray_jobs.cluster import WaitingTrainers, connect
 from ray_jobs.training import resident, trainers
-from ray_jobs.training.turns import Ended, Training, Turns, slots_with_room
+from ray_jobs.training.turns import STOPPED, Ended, Training, Turns, slots_with_room
 from ray_jobs.training.worker import WEIGHTS_FILE
 from tests.ray_jobs.job import ROOT
 from tests.tiny_models import tiny_hunyuan_folder, tiny_recipe
@@ -148,6 +148,46 @@ def test_a_trainer_that_holds_whole_cpus_exits_after_each_stage(started_workers,
         assert started_workers == []
         assert train_stage(job_trainers, "sft", "ada", "bo") == train_stage(job_trainers, "hpo", "ada", "bo")
     assert started_workers == [2, 2]
+
+
+@pytest.mark.process_timing
+@pytest.mark.usefixtures("local_ray")
+@pytest.mark.parametrize("worker_cpus", [0.2, 1], ids=["resident", "for one stage"])
+def test_the_driver_stops_the_trainings_that_are_no_longer_wanted(tmp_path: Path, monkeypatch, worker_cpus) -> None:
+    unwanted, ended = set[str](), dict[str, Ended]()
+
+    def fit(_: object, run: Run, turns: Any, name: str, workers: int) -> None:
+        while not turns.next.remote(name, again=False):
+            time.sleep(0.001)
+        unwanted.update(["ada", "bo"])
+        while not turns.report_progress.remote(name, 1, {}):
+            time.sleep(0.001)
+        turns.end.remote(name, "ada", STOPPED)
+
+    monkeypatch.setattr(trainers, "fit", fit)
+    monkeypatch.setattr(trainers, "PROGRESS_INTERVAL_S", 0.01)
+    monkeypatch.setattr(resident, "ray", trainers.ray)
+    settings = recipe.load("face-world", {"resources.worker_cpus": worker_cpus})
+    with resident.JobTrainers(settings, Run(str(tmp_path)), lambda name: name not in unwanted) as job_trainers:
+        job_trainers.train([Training(name, "sft", 4) for name in ("ada", "bo")], lambda _: None, ended.__setitem__)
+    assert {name: (outcome.error, outcome.seconds > 0) for name, outcome in ended.items()} == {
+        "ada": (STOPPED, True), "bo": (STOPPED, False),
+    }  # fmt: skip
+
+
+@pytest.mark.process_timing
+def test_a_pass_waits_for_earlier_trainers_only_and_trainers_not_for_each_other() -> None:
+    waiting = WaitingTrainers()
+    earlier, later = waiting.waiting(), waiting.waiting()
+    with ThreadPoolExecutor(1) as threads:
+        earlier.__enter__()
+        generating = threads.submit(waiting.wait_for_earlier)
+        time.sleep(0.2)
+        with later:
+            was_waiting = not generating.done()
+            earlier.__exit__(None, None, None)
+            generating.result(20)
+    assert was_waiting
 
 
 @pytest.mark.parametrize("key", ["worker_gpus", "generator.gpus", "motion.gpus", "generator.cpus", "workers_per_slot"])

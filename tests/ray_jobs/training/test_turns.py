@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ray_jobs.training.turns import Training, Turns
+from ray_jobs.training.turns import STOPPED, Training, Turns
 
 ADA, BO, CY = (Training(name, "sft", 10) for name in ("ada", "bo", "cy"))
 
@@ -54,3 +54,14 @@ def test_a_model_that_cannot_be_loaded_ends_the_stage_without_failing_an_identit
     assert [turns.begin("1") for _ in range(3)] == [True, True, False]
     view = turns.view()
     assert (view.waiting, view.ended, "when it loaded the model" in view.problem) == (1, {}, True)
+
+
+def test_a_stopped_training_never_starts_or_ends_at_its_next_report() -> None:
+    turns = Turns([ADA, BO, CY], 2)
+    assert begin(turns, "1") == ADA
+    assert not turns.report_progress("1", 1, {})
+    turns.stop(["ada", "bo"])
+    assert turns.report_progress("1", 2, {})
+    assert begin(turns, "1") == CY, "a worker that died meanwhile does not resume it"
+    assert not turns.report_progress("1", 1, {})
+    assert {name: outcome.error for name, outcome in turns.view().ended.items()} == {"ada": STOPPED, "bo": STOPPED}

@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -17,8 +18,10 @@ from magicid.schema import Pair
 from magicid.training.checkpoint import CheckpointStore
 from ray_jobs import process_limits
 from ray_jobs.short_tasks import kept_adapters
-from ray_jobs.training.turns import Training
+from ray_jobs.training import ray_train
+from ray_jobs.training.turns import STOPPED, Training, Turns
 from ray_jobs.training.worker import TrainingWorker
+from tests.ray_jobs.training.test_trainers import LocalActor
 from tests.tiny_models import tiny_hunyuan_folder, tiny_recipe
 
 CLIP_S, STEP_S = 30.0, 15.0
@@ -103,3 +106,32 @@ def test_a_further_round_starts_from_the_given_adapter_which_is_also_its_referen
     assert 0 < distance(after_one_step, HPO.uri()) < distance(after_one_step, SFT.uri())
     first_loss = storage.read_table(run.path(second.uri("log.parquet")))[0]["loss"]
     assert first_loss == pytest.approx(math.log(2), abs=1e-4), "policy and reference agree at the first step"
+
+
+def test_a_stopped_training_ends_after_its_step_and_resumes_to_the_same_adapter(worker, monkeypatch) -> None:
+    turns, steps = Turns([HPO], 1), list[int]()
+    report = turns.report_progress
+
+    def stop_in_step_two(name: str, step: int, metrics: dict[str, float]) -> bool:
+        steps.append(step)
+        if step == 2:
+            turns.stop(["ada"])
+        return report(name, step, metrics)
+
+    turns.report_progress = stop_in_step_two
+    monkeypatch.setattr(ray_train, "PROGRESS_INTERVAL_S", -1)
+    monkeypatch.setattr(ray_train, "own_device", lambda: "cpu")
+    monkeypatch.setattr(ray_train, "preload", lambda *_: None)
+    monkeypatch.setattr("ray.get", lambda answer: answer)
+    monkeypatch.setattr("ray.train.get_context", lambda: SimpleNamespace(get_world_rank=lambda: 0))
+    monkeypatch.setattr("torch.distributed.destroy_process_group", lambda: None)
+    monkeypatch.setattr("ray_jobs.training.worker.TrainingWorker", lambda *_: worker)
+    ray_train.take_turns({"recipe": worker.recipe, "run": worker.run, "turns": LocalActor(turns), "name": "1"})
+    outcome = turns.view().ended["ada"]
+    assert (steps, outcome.error, outcome.seconds > 0, worker.run.has(HPO.uri())) == ([0, 1, 2], STOPPED, True, False)
+
+    worker.train(HPO, ignore_progress)
+    resumed = storage.read_bytes(worker.run.path(HPO.uri()))
+    storage.remove(worker.run.path("training", "ada", "hpo"))
+    worker.train(HPO, ignore_progress)
+    assert storage.read_bytes(worker.run.path(HPO.uri())) == resumed

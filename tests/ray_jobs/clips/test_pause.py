@@ -1,0 +1,69 @@
+"""A paused evaluation stops between two clips, keeps the generated ones, and resumes. The pools run in this process."""
+
+from __future__ import annotations
+
+import pytest
+
+from magicid import recipe
+from magicid.runs.directory import Run
+from magicid.schema import EVALUATION_CLIP, TRAINED_CLIP, Clip
+from ray_jobs.clips import passes, stages
+from ray_jobs.clips.pause import Pause, PausedError
+from ray_jobs.ray_data import packed, unpacked
+from tests.ray_jobs.clips import probes
+
+
+@pytest.fixture
+def pools(monkeypatch):
+    """Replace Ray Data and the models. Return the list to which the size of each started pool is appended."""
+    sizes = []
+
+    def add_stage(batches, stage, arguments, *, actors, **_):
+        sizes.append(actors)
+        return map(stage(**arguments), batches)
+
+    monkeypatch.setattr(passes, "dataset_of", lambda parts: map(packed, parts))
+    monkeypatch.setattr(passes, "add_stage", add_stage)
+    monkeypatch.setattr(passes, "results", lambda batches: map(unpacked, batches))
+    monkeypatch.setattr(stages, "STAGES", probes.STAGES)
+    monkeypatch.setattr(stages, "own_device", lambda: "cpu")
+    monkeypatch.setattr(probes.Probe, "setup", lambda _: None)
+    return sizes
+
+
+def clips(kind: str) -> list[Clip]:
+    return [Clip(f"{number:024x}", kind, "ada", "sft", "", "", 0) for number in range(12)]
+
+
+@pytest.mark.parametrize("recipe_name", ["wan-480p", "wan22-480p"], ids=["one phase", "two phases"])
+def test_a_pause_ends_the_pass_after_the_current_clip(pools, tmp_path, monkeypatch, recipe_name):
+    settings, run, wanted = recipe.load(recipe_name), Run(str(tmp_path)), clips(EVALUATION_CLIP)
+    pause, generated, finished = Pause(run, "job"), [], []
+
+    def generate(stage, block):
+        generated.extend(block)
+        if len(generated) == 6:
+            pause.request()
+        return probes.Probe.process(stage, block)
+
+    monkeypatch.setattr(probes.Generate, "process", generate)
+    with pytest.raises(PausedError):
+        passes.make(settings, run, "job", wanted, finished.extend)
+    assert [clip.clip_id for clip in finished] == [clip.clip_id for clip in wanted[:6]]
+    assert all({"Generate", "Identity"} <= set(clip.seconds) for clip in finished), "they are scored and charged"
+
+    pause.withdraw()
+    assert len(passes.make(settings, run, "job", wanted[6:], finished.extend)) == 6
+    assert generated == wanted
+
+
+def test_a_pause_leaves_other_passes_alone(pools, tmp_path):
+    run = Run(str(tmp_path))
+    Pause(run, "job").request()
+    assert len(passes.make(recipe.load("wan-480p"), run, "job", clips(TRAINED_CLIP), lambda _: None)) == 12
+
+
+@pytest.mark.parametrize(("limit", "generators"), [(None, 3), (2, 2)])
+def test_a_limit_reduces_the_number_of_generators(pools, tmp_path, limit, generators):
+    passes.make(recipe.load("wan-480p"), Run(str(tmp_path)), "job", clips(EVALUATION_CLIP), print, max_processes=limit)
+    assert pools[0] == generators

@@ -1,0 +1,182 @@
+"""People start as soon as there is room, and an evaluation holds up nobody. The driver runs with instant stages."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from threading import Barrier, Event
+
+import pytest
+import ray
+
+from magicid import adapters, storage
+from magicid.operations import erasure
+from magicid.people import enrolment_queue
+from magicid.runs import commands, ledger
+from magicid.runs.directory import Run
+from ray_jobs.clips import passes
+from ray_jobs.training import trainers
+from ray_jobs.training.turns import STOPPED, Ended
+from tests.ray_jobs.instant import manifest, person, settings, start
+
+pytestmark = [pytest.mark.process_timing, pytest.mark.slow]
+
+NAMES = [f"enrolled-{number:016x}" for number in range(12)]
+FIRST, SECOND, THIRD = NAMES[:3]
+WAIT_S = 60
+
+
+@pytest.fixture
+def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
+    monkeypatch.setattr("ray.util.list_named_actors", lambda all_namespaces: [])
+    return Run(str(tmp_path / "run"))
+
+
+def enrol(run: Run, name: str, **columns) -> None:
+    enrolment_queue.put(run, {"id": name, "owner": "team", "photos": [f"uploads/{name}/0"], **columns})
+
+
+def wait_until(condition) -> None:
+    deadline = time.monotonic() + WAIT_S
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
+
+
+def wait_for_pause(run: Run) -> None:
+    wait_until(lambda: any("paused" in file for file in storage.list_files(run.path("attempts"))))
+
+
+def has_metrics(run: Run, name: str) -> list[bool]:
+    return [bool(content["metrics"]) for _, content in adapters.list_manifests(run.location, name)]
+
+
+def test_twelve_people_who_enrol_one_after_another_all_train_at_once_on_64_gpus(run):
+    everyone = Barrier(len(NAMES), timeout=WAIT_S)
+
+    def enrol_the_next_and_hold(accounts, name):
+        if name != NAMES[-1]:
+            enrol(run, NAMES[NAMES.index(name) + 1])
+        everyone.wait()
+
+    enrol(run, FIRST)
+    at = {f"{name}/sft": enrol_the_next_and_hold for name in NAMES}
+    outcome = start("", Path(run.location), settings(fleet__manifest_s=0.1), at, gpus=64)
+    assert outcome.states() == dict.fromkeys(NAMES, ledger.DONE)
+
+
+def test_one_person_more_than_fits_starts_and_the_next_follows_when_the_cluster_has_grown(run):
+    second_trains, third_trains, before_growth = Event(), Event(), []
+
+    def first(accounts, _):
+        enrol(run, SECOND)
+        assert second_trains.wait(WAIT_S), "only a started person's request makes an autoscaler add a GPU"
+        enrol(run, THIRD)
+        wait_until(lambda: THIRD in accounts.ledger.records)
+        time.sleep(0.3)
+        before_growth.append(accounts.ledger.records[THIRD].state)
+        ray.cluster_resources = lambda: {"GPU": 2.0}  # `start` restores it
+        assert third_trains.wait(WAIT_S)
+
+    def second(*_):
+        second_trains.set()
+        assert third_trains.wait(WAIT_S)
+
+    enrol(run, FIRST)
+    at = {f"{FIRST}/sft": first, f"{SECOND}/sft": second, f"{THIRD}/sft": lambda *_: third_trains.set()}
+    outcome = start("", Path(run.location), at=at, gpus=1)
+    assert (before_growth, set(outcome.states().values())) == ([ledger.WAITING], {ledger.DONE})
+
+
+@pytest.mark.parametrize(
+    ("gpus", "limits"), [(0, {}), (1, {}), (8, {"fleet__window": 1}), (8, {"fleet__quotas": {"team": 1}})]
+)
+def test_a_new_person_starts_during_an_evaluation_which_makes_way_and_resumes(run, gpus, limits):
+    is_paused = Event()
+
+    def evaluates(*_):
+        enrol(run, SECOND)
+        wait_for_pause(run)
+        is_paused.set()
+
+    enrol(run, FIRST)
+    at = {f"{FIRST}/evaluation": evaluates, f"{SECOND}/sft": lambda *_: is_paused.wait(WAIT_S)}
+    outcome = start("", Path(run.location), settings(**limits), at, gpus=gpus)
+    assert outcome.states() == {FIRST: ledger.DONE, SECOND: ledger.DONE}
+    assert has_metrics(run, FIRST) == has_metrics(run, SECOND) == [True]
+    if gpus < 2:
+        assert (
+            "evaluation" not in outcome.events[: outcome.events.index("publish", outcome.events.index("publish") + 1)]
+        )
+
+
+def test_an_evaluation_leaves_half_of_the_gpus_to_a_wave(run, monkeypatch):
+    make, limits, second_trains = passes.make, [], Event()
+
+    def noting_the_limit(recipe, run, job, wanted, finished, generated, max_processes):
+        limits.extend({(clip.identity_id, max_processes) for clip in wanted if clip.kind == "evaluation"})
+        return make(recipe, run, job, wanted, finished, generated, max_processes)
+
+    def first(*_):
+        enrol(run, SECOND)
+        assert second_trains.wait(WAIT_S)
+
+    def second(accounts, _):
+        second_trains.set()
+        wait_until(lambda: accounts.ledger.records[FIRST].state == ledger.DONE)
+
+    monkeypatch.setattr(passes, "make", noting_the_limit)
+    enrol(run, FIRST)
+    start("", Path(run.location), at={f"{FIRST}/sft": first, f"{SECOND}/sft": second}, gpus=8)
+    assert limits[0] == (FIRST, 4)
+
+
+def test_a_further_version_ends_the_evaluation_of_its_person_only(run):
+    def retrain(*_):
+        enrol(run, FIRST, training_revision=2)
+        wait_for_pause(run)
+
+    enrol(run, FIRST)
+    enrol(run, SECOND)
+    outcome = start("", Path(run.location), at={f"{FIRST}/evaluation": retrain})
+    assert outcome.states() == {FIRST: ledger.DONE, SECOND: ledger.DONE}
+    assert outcome.events.index("hpo-2") < outcome.events.index("evaluation")
+    assert (has_metrics(run, FIRST), has_metrics(run, SECOND)) == ([False, True], [True])
+
+
+def test_a_deletion_pauses_the_evaluation_and_the_others_are_evaluated(run, tmp_path):
+    def delete(*_):
+        erasure.delete(run.location, "ada")
+        wait_for_pause(run)
+
+    outcome = start(
+        manifest(tmp_path, [person("ada"), person("bo")]), Path(run.location), at={"ada/evaluation": delete}
+    )
+    assert (outcome.states(), has_metrics(run, "bo"), outcome.rejected) == ({"bo": ledger.DONE}, [True], [])
+
+
+def test_without_an_evaluation_people_are_done_while_later_waves_train(run, tmp_path):
+    at = {"bo/sft": lambda accounts, _: wait_until(lambda: accounts.ledger.records["ada"].state == ledger.DONE)}
+    people = manifest(tmp_path, [person("ada"), person("bo")])
+    outcome = start(people, Path(run.location), settings(fleet__window=1, evaluation__clips=0), at)
+    assert outcome.states() == {"ada": ledger.DONE, "bo": ledger.DONE}
+
+
+@pytest.mark.parametrize("is_deleted", [False, True], ids=["cancelled", "deleted"])
+def test_a_running_training_learns_that_it_must_stop_and_its_time_is_charged(run, tmp_path, is_deleted):
+    def train_until_stopped(recipe, run, trainings, on_progress, on_end, is_wanted):
+        assert is_wanted("ada")
+        if is_deleted:
+            erasure.delete(run.location, "ada")
+        else:
+            commands.send(run, commands.CANCEL, ["ada"])
+        wait_until(lambda: not is_wanted("ada"))
+        on_end("ada", Ended(STOPPED, 1, 45.0))
+
+    def before_training(accounts, _):
+        accounts.ledger.flush()
+        trainers.train = train_until_stopped  # `start` restores it
+
+    outcome = start(manifest(tmp_path, [person("ada")]), Path(run.location), at={"sft": before_training})
+    charged = {name: (record.state, record.seconds["sft"]) for name, record in outcome.records.items()}
+    assert (charged, outcome.rejected) == ({} if is_deleted else {"ada": (ledger.CANCELLED, 45.0)}, [])
