@@ -89,15 +89,6 @@ class Arrivals:
         """Apply only deletions and cancellations. This lists two small folders, so it may run every few seconds."""
         self._attempt_each(self.resume_deletions, self._apply_commands, raises=False)
 
-    def is_wanted(self, identity_id: str) -> bool:
-        """Return whether work for a person should continue, as of the last `poll` or `refresh`. It reads no storage."""
-        record = self.ledger.records.get(identity_id)
-        return record is not None and record.state == ledger.RUNNING and identity_id in self.rows
-
-    def wants_retrain(self, identity_id: str) -> bool:
-        """Return whether a `retrain` command waits for this person, as of the last `poll` or `refresh`."""
-        return identity_id in self._retrain_requests
-
     def _attempt_each(self, *updates: Callable[[], object], raises: bool) -> None:
         """Run each update separately, so that a broken manifest blocks neither enrolments nor commands."""
         with self._lock:
@@ -122,8 +113,6 @@ class Arrivals:
         The list is empty if no one may start now.
         """
         with self._lock:  # the threads of other waves change the same state
-            if window := self.accounts.recipe.fleet.window:  # a cluster that has grown runs one more wave than before
-                size = min(size, window - len(self._in_flight))
             candidates = [row for name, row in self.rows.items() if name not in self._in_flight]
             wave = next_wave(candidates, self.ledger.records, self.accounts.recipe.fleet, size, self.accounts.clock())
             for row in wave:
@@ -134,7 +123,7 @@ class Arrivals:
     def finish_wave(self, rows: Iterable[ManifestRow]) -> None:
         """Record that these people are no longer being processed, and apply the changes that had to wait for that.
 
-        The files of people who were deleted meanwhile are erased, and further revisions that were requested are queued.
+        The deletions of people who were deleted meanwhile are completed, and further revisions are queued.
         """
         with self._lock:
             for row in rows:
@@ -142,9 +131,18 @@ class Arrivals:
                 current, record = self.rows.get(row.id), self.ledger.records.get(row.id)
                 if current and record and current.training_revision > record.revision:
                     self._register_row(current, self.accounts.clock())
-                elif record and record.state == ledger.RUNNING and not current:  # its row is missing
-                    self.ledger.apply(row.id, lifecycle.Requeued())
             self._attempt_each(self.resume_deletions, raises=False)
+
+    def awaits_further_version(self, identity_id: str) -> bool:
+        """Return whether a further revision of a person in flight waits for `finish_wave`."""
+        row = self.rows.get(identity_id)
+        record = self.ledger.records.get(identity_id)
+        return identity_id in self._retrain_requests or bool(row and record and row.training_revision > record.revision)
+
+    def is_wanted(self, identity_id: str) -> bool:
+        """Return whether work on a started person should continue, as of the last `poll` or `refresh`."""
+        record = self.ledger.records.get(identity_id)
+        return record is not None and record.state == ledger.RUNNING
 
     def still_wanted(self, names: Iterable[str]) -> set[str]:
         """Return the people who may start the next stage: they are not cancelled or deleted, and still consent."""
@@ -216,9 +214,10 @@ class Arrivals:
             record = self.ledger.records.get(name)
             if record and row.training_revision > record.revision and not record.has_published:
                 self.accounts.cancelled(name)
-        self.rows = {
-            name: row for name, row in self.rows.items() if name in rows or not enrolment_queue.is_enrolled(name)
-        }
+        for name in [name for name in self.rows if name not in rows and ids.is_enrolled(name)]:
+            del self.rows[name]
+            if self.is_wanted(name):  # only a command cancels, so the person waits for the row to return
+                self.ledger.apply(name, lifecycle.Requeued())
         new = [row for row in rows.values() if self.rows.get(row.id) != row and not self._has_ended(row)]
         refusals = permission.read(self.run.location, only=[row.id for row in new]) if new else self._refusals
         for row in new:

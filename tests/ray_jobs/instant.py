@@ -142,7 +142,12 @@ def start(
         return MeasuredClip(**vars(clip), embeddings=[face], motion_reward=1.0, metrics=metrics)
 
     def train(
-        _: Recipe, run: Run, trainings: Sequence[Any], on_progress: object, on_end: Callable[[str, Ended], None]
+        _: Recipe,
+        run: Run,
+        trainings: Sequence[Any],
+        on_progress: object,
+        on_end: Callable[[str, Ended], None],
+        is_wanted: object,
     ) -> None:
         for training in trainings:
             name, uri = f"{training.identity_id}/{training.folder}", identity_uri(training.identity_id)
@@ -176,7 +181,8 @@ def start(
                 (Accounts, "progress", hooked), (checks, "check", check), (passes, "_pass", clips), (Job, "call", call),
                 (resident, "can_stay", lambda *_: False), (trainers, "train", train),
                 (customize, "FleetMetrics", NoMetrics), (customize, "summarise", end),
-                (customize, "write_report", lambda accounts, **_: report(accounts)), (customize, "base_sha256", lambda _: "base"),
+                (customize, "write_report", lambda accounts, **_: report(accounts)),
+                (customize, "base_sha256", lambda _: "base"),
                 (customize.ray, "cluster_resources", lambda: {"CPU": 2.0, "GPU": float(gpus)}),
             ):  # fmt: skip
                 stack.enter_context(patch.object(owner, name, stand_in))

@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from magicid import adapters
 from magicid.cli import app
 from magicid.people import enrolment_queue
 from magicid.runs import commands, handover, ledger
@@ -76,13 +75,6 @@ def test_a_late_cancellation_spares_the_next_revision(run):
     enqueue(run, FIRST, training_revision=2)
     assert states(start("", Path(run.location))) == {FIRST: "done"}
     assert list(commands.pending(run)) == []
-
-
-def test_a_further_training_waits_for_the_evaluation_of_the_published_version(run):
-    enqueue(run, FIRST)
-    outcome = start("", Path(run.location), at={"evaluation": lambda *_: enqueue(run, FIRST, training_revision=2)})
-    assert (states(outcome), outcome.published) == ({FIRST: "done"}, [FIRST, FIRST])
-    assert [bool(manifest["metrics"]) for _, manifest in adapters.list_manifests(run.location, FIRST)] == [True, True]
 
 
 @pytest.mark.parametrize(

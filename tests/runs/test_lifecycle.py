@@ -48,15 +48,12 @@ def test_a_failure_keeps_its_code_across_processes_until_the_person_is_queued_ag
     assert lifecycle.transition("ada", failed, lifecycle.Retried()) == after(LISTED)
 
 
-def test_the_manuals_diagram_shows_exactly_the_allowed_transitions():
-    page = (ROOT / "docs/architecture.md").read_text()
-    edges = re.findall(r"^ +(\w+) --> (\w+): (.+)$", page, re.MULTILINE)
-    drawn = {(source, target, event) for source, target, events in edges for event in events.split(", ")}
-    assert drawn == {
-        (source, target, event.__name__)
+def test_the_manual_lists_exactly_the_allowed_transitions():
+    page = (ROOT / "docs/architecture.md").read_text().partition("| Event | Allowed in |")[2].partition("\n\n")[0]
+    assert set(re.findall(r"^\| `(\w+)` \| (.+?) \| (\w+) \|", page, re.MULTILINE)) == {
+        (event.__name__, ", ".join(sources), target)
         for event, (sources, target) in lifecycle.TRANSITIONS.items()
-        for source in sources
-        if target not in (None, source)
+        if target
     }
     assert set(lifecycle.TRANSITIONS) == set(lifecycle.Event.__subclasses__())
 
