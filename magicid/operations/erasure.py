@@ -99,9 +99,10 @@ def delete(location: str, identity_id: str, *, thorough: bool = True) -> list[st
     _check_id(identity_id)
     run = Run(location)
     removed = [] if deletions.request(run, identity_id) else _remove_summaries(run)
-    fence = _fence_if_idle(run)
+    fence = lease.newest_fence(run)
+    was_idle = _is_idle(run)
     swept, is_clean = _sweep_until_clean(run, identity_id, thorough=thorough)
-    if is_clean and fence is not None and fence == _fence_if_idle(run):  # No driver has run in between.
+    if is_clean and was_idle and fence == lease.newest_fence(run):  # No driver has started in between.
         deletions.complete(run, identity_id)
     return removed + swept
 
@@ -142,12 +143,10 @@ def finish_as_driver(location: str, identity_id: str) -> bool:
     return is_clean
 
 
-def _fence_if_idle(run: Run) -> int | None:
-    """Return the fence of the run's last driver, or None if that driver or its workers may still write."""
+def _is_idle(run: Run) -> bool:
+    """Return whether neither the run's last driver nor its workers can still write."""
     newest = lease.newest(run)
-    if newest is None:
-        return 0
-    return None if lease.is_unexpired(newest) else int(newest["fence"])
+    return newest is None or not lease.is_unexpired(newest)
 
 
 def _sweep_until_clean(run: Run, identity_id: str, *, thorough: bool) -> tuple[list[str], bool]:
