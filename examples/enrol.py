@@ -35,8 +35,12 @@ for photo in map(Path, photos):
     print(f"{photo.name}: {verdict['message'] or 'accepted'}")
 
 identity = call("POST", f"/identities/{person}/train").json()
+for stored in identity["photos"]:
+    if stored["code"] == "odd_photo":
+        print(stored["message"])
 while identity["status"] in ("queued", "training"):
-    print(f"{identity['status']}: {identity['progress']} %")
+    estimate = f", about {identity['remaining_seconds']} s left" if identity["remaining_seconds"] else ""
+    print(f"{identity['status']}: {identity['progress']} % after {identity['elapsed_seconds']} s{estimate}")
     time.sleep(2)
     identity = call("GET", f"/identities/{person}").json()
 if identity["status"] != "ready":
