@@ -34,7 +34,6 @@ _FORM_FIELDS = {"caption": _CAPTION}
 Caption = Annotated[PlainText, Query(max_length=LONGEST_TEXT, description=_CAPTION)]
 
 router = APIRouter(tags=["identities"])
-router.include_router(thumbnails.router)
 
 
 class _FormTexts(BaseModel):
@@ -89,6 +88,9 @@ def delete_photo(call: Authorized, identity_id: IdentityId, name: StoredName) ->
     run = Run(call.context.settings.adapters)
     call.context.parts.photos.remove(enrolment.identity_id, name, lambda uri: storage.remove(run.path(uri)))
     return PhotoDeleted(name=name)
+
+
+router.include_router(thumbnails.router)  # The OpenAPI document lists the routes in this order.
 
 
 def prepare_upload(call: Call, requested_id: str, name: str) -> tuple[Enrolment, list[str]]:
