@@ -1,8 +1,9 @@
-"""Simulates how long a run takes on a number of GPUs, and how busy it keeps them.
+"""Simulates how long a run takes on a number of GPUs, and how long people who enrol at random times wait.
 
     python benchmarks/bench_fleet.py [--people 800] [--gpus 64] [--spot 12] [--recipe hunyuan-480p]
+    python benchmarks/bench_fleet.py --arrivals 3
 
-The job's own code chooses the waves (`ray_jobs/waves.py`) and the phases and pool sizes of each pass
+The job's own code starts the waves and evaluations (`ray_jobs/waves.py`), and chooses each pass's phases and pool sizes
 (`ray_jobs/clips/layout.py`). The GPUs are simulated, in machines of eight: a process requests its share of one, loads
 its models, works until its stage has nothing left, and exits. As on Ray, waiting generators and scorers (actors) get a
 free GPU before waiting trainers (placement groups), and as in the job, a pass waits for trainers that asked earlier.
@@ -18,10 +19,12 @@ import asyncio
 import math
 import random
 import selectors
+import statistics
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import accumulate
 from typing import Any
 
 from magicid import recipe
@@ -47,6 +50,11 @@ STAGE_S = 40.0  # overhead of a training stage or of a phase of a pass
 REPLACED_S = 3600.0  # until a lost machine is replaced
 SPREAD = 0.1  # each piece of work takes up to this fraction more or less
 PER_MACHINE = 8
+
+ENROLMENTS = 200
+ARRIVAL_CASES = [  # recipe, GPUs and load
+    ("wan-480p", 64, 0.1), ("wan-480p", 64, 0.5), ("wan-480p", 8, 0.25), ("wan-480p", 8, 0.5), ("wan22-5b", 8, 0.5),
+]  # fmt: skip
 
 Gpu = tuple[int, int]  # machine and index
 
@@ -374,13 +382,57 @@ def simulate_arrivals(settings: Recipe, arrivals: Sequence[float], gpus: int, sp
         return runner.run(Simulation(settings, arrivals, gpus).run(spot_s))
 
 
+@dataclass(frozen=True)
+class Waits:
+    """The hours from enrolment to adapter, and the fraction of the GPUs' time in which they computed."""
+
+    alone: float
+    median: float
+    p95: float
+    busy: float
+
+    @property
+    def ratio(self) -> float:
+        """The 95th percentile as a multiple of the time alone."""
+        return self.p95 / self.alone
+
+
+def waits(recipe_name: str, gpus: int, load: float, seed: int = 1) -> Waits:
+    """Simulate `ENROLMENTS` enrolments (a Poisson process) that, by `magicid plan`, need `load` of the GPUs' time."""
+    settings = recipe.load(recipe_name)
+    chance = random.Random(seed)
+    gap_s = 3600 * plan.plan(settings).hours_on(1, 100) / 100 / gpus / load
+    arrivals = accumulate((chance.expovariate(1 / gap_s) for _ in range(ENROLMENTS - 1)), initial=0.0)
+    outcome = simulate_arrivals(settings, list(arrivals), gpus)
+    hours = outcome.to_adapter
+    alone = simulate(settings, 1, gpus).first
+    return Waits(alone, statistics.median(hours), statistics.quantiles(hours, n=20)[-1], outcome.busy)
+
+
+def print_waits(sequences: int) -> None:
+    """Print the waiting times of `ARRIVAL_CASES` for the first sequence of arrivals, and the ratio for all of them."""
+    for name, gpus, load in ARRIVAL_CASES:
+        results = [waits(name, gpus, load, seed) for seed in range(1, sequences + 1)]
+        first = results[0]
+        ratios = ", ".join(f"{result.ratio:.2f}" for result in results)
+        print(
+            f"{name}, {gpus} GPUs, {first.busy:.0%} busy: alone {first.alone:.2f} h, median {first.median:.2f} h, "
+            f"95th percentile {first.p95:.2f} h; ratio by seed: {ratios}",
+            flush=True,
+        )
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--people", type=int, nargs="*", help="default: the table of docs/fleet.md")
     parser.add_argument("--gpus", type=int, nargs="*", default=[64])
     parser.add_argument("--spot", type=float, default=0.0, help="hours until a machine is lost, on average")
     parser.add_argument("--recipe", default="hunyuan-480p")
+    parser.add_argument("--arrivals", type=int, metavar="N", help="instead, simulate N random sequences of enrolments")
     options = parser.parse_args()
+    if options.arrivals:
+        print_waits(options.arrivals)
+        return
     table = [(800, 64, 0.0), (200, 64, 0.0), (200, 64, 12.0), *((20, gpus, 0.0) for gpus in (1, 2, 3, 4, 8))]
     requested = [(people, gpus, options.spot) for people in options.people or () for gpus in options.gpus]
     settings = recipe.load(options.recipe)

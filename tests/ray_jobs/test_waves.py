@@ -9,8 +9,7 @@ from dataclasses import replace
 
 import pytest
 
-from benchmarks.bench_arrivals import waits
-from benchmarks.bench_fleet import Clock, Gpus, Pool, simulate
+from benchmarks.bench_fleet import Clock, Gpus, Pool, simulate, waits
 from magicid import recipe
 from magicid.people.manifests import ManifestRow
 from magicid.planning import plan
