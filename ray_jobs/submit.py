@@ -26,6 +26,7 @@ from contextlib import nullcontext
 from typing import Any, Literal, cast
 from urllib.parse import urlsplit
 
+import aiohttp
 import tenacity
 import typer
 from ray.exceptions import AuthenticationError
@@ -44,6 +45,8 @@ from magicid.runs.directory import Run
 
 JOB_FAILED, ERROR, DETACHED = 1, 2, 3  # exit codes: the job failed; it could not be submitted; it continues unwatched
 _ADDRESS_VARIABLE = "RAY_API_SERVER_ADDRESS"
+REQUEST_TIMEOUT_S = 30.0  # the head itself waits up to 10 s for its agent before it responds
+_UPLOAD_TIMEOUT_S = 600.0  # for the archive of --working-dir, which is sent in one request
 _AGENT_TIMEOUT_S = 300  # a starting head node accepts no job until its agent is up
 _SUBMIT_ATTEMPTS = 5  # how often to retry when another client takes the same submission id
 _LISTED_ROWS, _LISTED_IDS = 20, 5  # the most rejected rows and ids that are printed for an upload
@@ -52,6 +55,28 @@ SOME_FAILED = 4  # exit code of a strict job in which an identity failed
 _NORMAL_EXITS = (0, 1, 2, SOME_FAILED)  # exit codes of a job that exited normally and logged the reason
 
 Report = Callable[[str], None]
+
+
+class _Client(JobSubmissionClient):
+    """Ray's client, with a timeout on every request and a MagicIDError for a rejected token.
+
+    Ray has no option for a timeout, so this overrides the internal method through which it sends all requests.
+    """
+
+    def _do_request(self, method: str, endpoint: str, **options: Any) -> Any:
+        options.setdefault("timeout", _UPLOAD_TIMEOUT_S if method == "PUT" else REQUEST_TIMEOUT_S)
+        try:
+            return super()._do_request(method, endpoint, **options)
+        except AuthenticationError as error:
+            raise _authentication_error(self.get_address()) from error
+
+
+def _authentication_error(url: str) -> MagicIDError:
+    return MagicIDError(
+        f"authentication with the Ray cluster at {storage.public_name(url)} failed",
+        "set RAY_AUTH_MODE=token and RAY_AUTH_TOKEN to the cluster's token, or RAY_AUTH_MODE=disabled if the "
+        "cluster uses no tokens",
+    )
 
 
 def submission_id(out: str) -> str:
@@ -76,7 +101,7 @@ def submit(client: JobSubmissionClient, first_id: str, command: str, working_dir
     on. Two simultaneous submissions choose the same id, and Ray accepts only one of them.
 
     Raises:
-        MagicIDError: the cluster does not accept the job.
+        MagicIDError: the cluster does not respond, or does not accept the token or the job.
     """
     for _ in range(_SUBMIT_ATTEMPTS):
         name = first_id
@@ -95,6 +120,11 @@ def submit(client: JobSubmissionClient, first_id: str, command: str, working_dir
             if "already exists" not in str(error):
                 raise MagicIDError(f"the cluster rejected the job: {cause(error)}", "see its dashboard") from error
             continue  # another client submitted it in the meantime
+        except OSError as error:
+            raise MagicIDError(
+                f"the cluster did not confirm the job: {cause(error)}",
+                "check its dashboard and submit again; a job that did start is then followed, not repeated",
+            ) from error
         report(f"submitted {name}")
         return name
     raise MagicIDError(f"other clients keep submitting {first_id}", "find them with `ray job list`")
@@ -122,9 +152,32 @@ def jobs_of_run(client: JobSubmissionClient, first_id: str) -> dict[int, JobDeta
 
 
 async def follow(client: JobSubmissionClient, name: str, write: Callable[[str], object]) -> JobDetails:
-    """Write the job's log until the job ends, and return its final details."""
-    async for lines in client.tail_job_logs(name):
-        write(lines)
+    """Write the job's log until the job ends, and return its final details.
+
+    A job may log nothing for hours, so the log has no timeout. Regular requests for the job's status reveal a lost
+    cluster instead.
+
+    Raises:
+        MagicIDError, RuntimeError, OSError, aiohttp.ClientError: the cluster no longer responds or rejects the token.
+    """
+
+    async def copy_log() -> None:
+        async for lines in client.tail_job_logs(name):
+            write(lines)
+
+    copying = asyncio.create_task(copy_log())
+    has_ended = False
+    try:
+        while True:
+            await asyncio.wait([copying], timeout=REQUEST_TIMEOUT_S)
+            if copying.done():
+                copying.result()
+                break
+            if has_ended:  # A proxy has dropped the log's connection without closing it.
+                break
+            has_ended = client.get_job_info(name).status.is_terminal()
+    finally:
+        copying.cancel()
     while not (info := client.get_job_info(name)).status.is_terminal():  # the log closes a moment earlier
         await asyncio.sleep(0.5)
     return info
@@ -143,13 +196,11 @@ def connect(address: str | None) -> JobSubmissionClient:
     if urllib.request.getproxies() and direct != "*":
         os.environ["no_proxy"] = f"{direct},{_LOOPBACK}" if direct else _LOOPBACK
     try:
-        return JobSubmissionClient(address)
-    except AuthenticationError as error:
-        raise MagicIDError(
-            f"authentication with the Ray cluster at {storage.public_name(url)} failed",
-            "set RAY_AUTH_MODE=token and RAY_AUTH_TOKEN to the cluster's token, or RAY_AUTH_MODE=disabled if the "
-            "cluster uses no tokens",
-        ) from error
+        return _Client(address)
+    except MagicIDError:
+        raise
+    except AuthenticationError as error:  # this machine has no token
+        raise _authentication_error(url) from error
     except Exception as error:
         action = "start one with `ray start --head`, or set RAY_ADDRESS and RAY_AUTH_TOKEN to those of a cluster"
         parts = urlsplit(url if "://" in url else f"http://{url}")
@@ -264,7 +315,7 @@ def submit_run(
     except KeyboardInterrupt:
         report(continues)
         raise
-    except (RuntimeError, OSError) as error:
+    except (MagicIDError, RuntimeError, OSError, aiohttp.ClientError) as error:
         report(f"the connection is lost ({cause(error)}): {continues}")
         return Submission(job_id, "unfinished")
     state = cast(Literal["succeeded", "failed", "stopped"], ended.status.value.lower())

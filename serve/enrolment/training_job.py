@@ -12,7 +12,6 @@ from typing import Protocol
 import ray
 from ray.job_submission import JobSubmissionClient
 
-from magicid.errors import MagicIDError, cause
 from magicid.recipe import Resources, shipped
 from magicid.runs.handover import ENROLMENT_SUFFIX
 from ray_jobs import submit
@@ -36,7 +35,8 @@ class RayTrainingJob:
     """The `TrainingJob` on the cluster at `ray_jobs_address`, or else on the cluster that runs this process."""
 
     def __init__(self, settings: ServeSettings) -> None:
-        self._address, run = settings.ray_jobs_address, absolute(settings.adapters)
+        self._address = settings.ray_jobs_address
+        run = absolute(settings.adapters)
         self._first_id = submit.submission_id(run) + ENROLMENT_SUFFIX
         recipe = os.path.abspath(settings.recipe) if settings.recipe not in shipped() else settings.recipe
         self._arguments = ["-m", "ray_jobs.customize", "--enrolled-only", "--recipe", recipe, "--out", run]
@@ -61,10 +61,7 @@ class RayTrainingJob:
 
     def submit(self) -> None:
         """Submit the job, unless it is pending or running. Ray accepts only one of two simultaneous submissions."""
-        try:
-            submit.submit(self._client, self._first_id, self.command(), None, _log.info)
-        except OSError as error:
-            raise MagicIDError(f"the cluster did not accept the job: {cause(error)}", "see its dashboard") from error
+        submit.submit(self._client, self._first_id, self.command(), None, _log.info)
 
 
 def lacks_gpus(resources: Resources, cluster_gpus: float, serving_gpus: float) -> bool:

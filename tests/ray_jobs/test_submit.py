@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import threading
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
-from http.server import BaseHTTPRequestHandler, HTTPServer
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -23,6 +24,8 @@ from magicid.runs.directory import Run
 from ray_jobs import submit
 from ray_jobs.cluster import check_manifest_location
 from ray_jobs.submit import app, check_models, connect, entrypoint, location, submission_id
+from serve.enrolment.training_job import RayTrainingJob
+from serve.settings import ServeSettings
 from tests.ray_jobs.job import free_ports, write_people
 
 
@@ -50,19 +53,34 @@ def test_an_explicit_address_overrides_the_environment(monkeypatch: pytest.Monke
 
 
 @contextmanager
-def http_server(status: int) -> Iterator[str]:
-    """Serve Ray's version with a fixed status, as a stand-in for a head or a proxy; yields its URL."""
+def http_server(status: int, faults: dict[str, int | None] | None = None) -> Iterator[str]:
+    """Serve Ray's version and an empty list of jobs, as a stand-in for a head or a proxy; yields its URL.
+
+    `faults` maps the start of a request line to another status, or to None if that request gets no response.
+    """
+    ended = threading.Event()
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
-            self.send_response(status)
+            self.rfile.read(int(self.headers.get("Content-Length", 0)))
+            code = next((code for start, code in (faults or {}).items() if self.requestline.startswith(start)), status)
+            if code is None:
+                ended.wait()
+                return
+            self.send_response(code)
             self.end_headers()
-            self.wfile.write(json.dumps({"ray_version": ray.__version__}).encode())
+            self.wfile.write(json.dumps({"ray_version": ray.__version__} if "version" in self.path else []).encode())
 
-    with HTTPServer(("127.0.0.1", 0), Handler) as server:
+        def do_POST(self) -> None:
+            self.do_GET()
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
-        yield f"http://127.0.0.1:{server.server_port}"
-        server.shutdown()
+        try:
+            yield f"http://127.0.0.1:{server.server_port}"
+        finally:
+            ended.set()
+            server.shutdown()
 
 
 @pytest.fixture(autouse=True)
@@ -98,6 +116,54 @@ def test_a_failed_authentication_names_the_setting_for_clusters_without_tokens()
     with http_server(401) as head, pytest.raises(MagicIDError) as raised:
         connect(head)
     assert "RAY_AUTH_MODE=disabled" in raised.value.action
+
+
+VERSION, LISTING, SUBMISSION = "GET /api/version", "GET /api/jobs", "POST /api/jobs"
+
+
+@pytest.mark.process_timing
+@pytest.mark.parametrize(
+    ("request_line", "problem"),
+    [(VERSION, "no Ray cluster takes jobs"), (LISTING, "does not list its jobs"), (SUBMISSION, "did not confirm")],
+)
+def test_a_request_to_a_silent_cluster_times_out(
+    request_line: str, problem: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(submit, "REQUEST_TIMEOUT_S", 1.0)
+    with http_server(200, {request_line: None}) as head, pytest.raises(MagicIDError, match=f"{problem}.*timed out"):
+        RayTrainingJob(ServeSettings(adapters=str(tmp_path), ray_jobs_address=head)).submit()
+
+
+class AuthenticationErrorOfRay260(Exception):
+    """Ray's error became an OSError only in 2.61."""
+
+
+@pytest.mark.process_timing
+@pytest.mark.parametrize("error_type", [submit.AuthenticationError, AuthenticationErrorOfRay260])
+@pytest.mark.parametrize("request_line", [VERSION, LISTING, SUBMISSION])
+def test_a_token_that_any_request_rejects_is_explained(
+    request_line: str, error_type: type[Exception], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ray.dashboard.modules.dashboard_sdk.AuthenticationError", error_type)
+    monkeypatch.setattr(submit, "AuthenticationError", error_type)
+    with http_server(200, {request_line: 403}) as head:
+        result = CliRunner().invoke(app, ["--identities", "/people.jsonl", "--out", "s3://b/run", "--address", head])
+    assert result.exit_code == submit.ERROR
+    assert f"authentication with the Ray cluster at {head} failed" in result.output
+    assert "RAY_AUTH_TOKEN" in result.output
+
+
+@pytest.mark.process_timing
+@pytest.mark.parametrize("fault", [None, 403])
+def test_a_cluster_that_fails_while_the_log_is_followed_leaves_the_job_unfinished(
+    fault: int | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(submit, "REQUEST_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(submit, "submit", lambda *_: "run-ab")
+    with http_server(200, {"GET /api/jobs/run-ab": fault}) as head:
+        result = CliRunner().invoke(app, ["--identities", "/people.jsonl", "--out", "s3://b/run", "--address", head])
+    assert result.exit_code == submit.DETACHED
+    assert "the connection is lost" in result.output
 
 
 class Cluster:
@@ -185,6 +251,23 @@ def test_a_lost_connection_is_not_reported_as_a_failed_job(cluster: Cluster, mon
     assert result.exit_code == submit.DETACHED
     assert "the connection is lost (RuntimeError: Server disconnected): run-" in result.output
     assert "`RAY_API_SERVER_ADDRESS=http://head:8265 ray job stop run-" in result.output
+
+
+def test_a_quiet_job_is_followed_to_its_end_even_if_its_log_never_closes(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def quiet(name: str) -> AsyncIterator[str]:
+        cluster.jobs[name].status = JobStatus.RUNNING
+        await asyncio.sleep(0.1)
+        yield "a late line\n"
+        cluster.jobs[name].status = JobStatus.SUCCEEDED
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(submit, "REQUEST_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(cluster, "tail_job_logs", quiet)
+    result = CliRunner().invoke(app, ["--identities", "s3://b/people.jsonl", "--out", "s3://b/run"])
+    assert result.exit_code == 0
+    assert "a late line" in result.output
 
 
 def test_photos_are_uploaded_without_consent_only_if_the_recipe_allows_it(
