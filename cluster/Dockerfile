@@ -44,8 +44,9 @@ COPY --from=packages /opt/python /opt/python
 COPY --from=packages /opt/venv /opt/venv
 COPY --from=code /opt/magicid/code /opt/magicid/code
 # `ray up` reads HOME from the image to resolve `~` before a container exists.
+# PATH keeps the base image's folders, because GKE mounts nvidia-smi in one of them, /usr/local/nvidia/bin.
 ENV HOME=/home/magicid \
-    PATH=/opt/venv/bin:/opt/magicid/code/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin \
+    PATH=/opt/venv/bin:/opt/magicid/code/bin:${PATH} \
     PYTHONPATH=/opt/magicid/code \
     PYTHONUNBUFFERED=1 \
     RAY_USAGE_STATS_ENABLED=0 \

@@ -1,12 +1,11 @@
 # The cluster of kuberay/cluster.yaml on AWS without Kubernetes. Start it with `ray up cluster/aws.yaml`. It has an
-# on-demand head that runs no tasks, autoscaled spot GPU instances, and up to two on-demand GPU instances as a fallback.
+# on-demand head that runs no tasks, and autoscaled GPU instances: the first two are on-demand, and all others are spot.
 #
 # This cluster can also train the people whom an endpoint on another machine enrols. On that machine, keep `ray dashboard
 # cluster/aws.yaml` running and set `ray_jobs_address=http://127.0.0.1:8265` (docs/runbook.md). The Jobs API then stays
 # behind SSH, so no port has to be opened. That machine's role needs read and write access to the bucket too.
 cluster_name: magicid
 max_workers: 15  # total of both GPU node types; a run requests as many GPUs as it has work for
-upscaling_speed: 1.0  # at most doubles the cluster per step, so a mistaken request cannot start 15 instances at once
 idle_timeout_minutes: 10  # loading a model takes minutes, so keep nodes through the pauses between stages
 
 provider:
@@ -30,9 +29,17 @@ docker:
 # rejects requests without it.
 
 initialization_commands:
-  # These run on the host before the container starts. They copy the weights from the bucket.
+  # These run on the host before the container starts.
+  # Log in to the image's registry. For a registry other than ECR, replace this command; for a public one, remove it.
+  - aws ecr get-login-password --region us-east-1 | docker login --username AWS --password-stdin registry.example.com
+  # Copy the weights from the bucket.
   - sudo mkdir -p /opt/models && sudo chown ubuntu /opt/models
   - aws s3 sync --only-show-errors s3://bucket/models /opt/models
+
+# The image has everything installed. Without these keys, Ray would run its default commands, which need pip.
+setup_commands: []
+head_setup_commands: []
+worker_setup_commands: []
 
 head_node_type: head
 available_node_types:
@@ -42,7 +49,7 @@ available_node_types:
       InstanceType: m6i.xlarge  # 4 CPUs and 16 GiB for the driver (one row per identity and clip), GCS and dashboard
       # replace with an AMI that has Docker and an NVIDIA driver >= 580 (docs/runbook.md)
       ImageId: &image ami-00000000000000000
-      # must start and stop instances, pass the magicid-worker role, and read and write the bucket
+      # must start and stop instances, pass the magicid-worker role, pull the image, and read and write the bucket
       IamInstanceProfile: {Name: magicid-head}
       BlockDeviceMappings: &disk
         # The disk holds the image (12 GB), the weights, spilled objects and logs.
@@ -56,7 +63,7 @@ available_node_types:
     node_config: &gpu
       InstanceType: p5.4xlarge  # one 80 GB H100, 16 CPUs and 256 GiB of RAM; compare with `magicid plan --recipe NAME`
       ImageId: *image
-      IamInstanceProfile: {Name: magicid-worker}  # needs only read and write access to the bucket
+      IamInstanceProfile: {Name: magicid-worker}  # must pull the image, and read and write the bucket
       BlockDeviceMappings: *disk
       MetadataOptions: *metadata
       InstanceMarketOptions:
@@ -65,7 +72,9 @@ available_node_types:
   gpu-on-demand:
     resources: {CPU: 16, GPU: 1}
     min_workers: 0
-    max_workers: 2  # keeps a run going if all spot instances are reclaimed at once
+    max_workers: 2  # keeps a run going while there is no spot capacity; 0 uses only spot instances
+    # These start first, because Ray does not switch to another node type when EC2 rejects a launch.
+    priority: 10
     node_config:
       InstanceType: p5.4xlarge
       ImageId: *image

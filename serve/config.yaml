@@ -18,6 +18,9 @@ applications:
       clips: s3://bucket/clips
       database: postgresql+psycopg://magicid@postgres/magicid  # the password comes from PGPASSWORD or .pgpass
       public_url: https://magicid.example.com  # the gateway's address, used in download links
+      # The certificate that signs all videos, in the folder where Ray was started on each node (docs/runbook.md).
+      certificate: signing/certificate.pem
+      private_key: signing/key.pem
       max_batch: 1  # one 25,000-token clip may saturate a GPU; measure with benchmarks/bench_mixed_batch.py
       api_replicas: 2  # one replica responds while the other restarts
       min_replicas: 0  # holds no GPU while the endpoint is idle

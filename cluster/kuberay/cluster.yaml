@@ -15,6 +15,10 @@ spec:
     version: v2  # v2 drains nodes before removing them, and supports per-group priority and idleTimeoutSeconds
     upscalingMode: Default
     idleTimeoutSeconds: 600  # loading a model takes minutes, so keep nodes through the pauses between stages
+    env:
+      # A pod whose Ray node has not started after 12 minutes is replaced, if possible in another group. This is what
+      # makes the on-demand group a fallback; Ray's default is an hour. The limit must cover a new node's image pull.
+      - {name: RAY_AUTOSCALER_RECONCILE_ALLOCATE_STATUS_TIMEOUT_S, value: "720"}
     securityContext: &unprivileged  # the namespace requires this of every container
       allowPrivilegeEscalation: false
       capabilities: {drop: [ALL]}
@@ -105,7 +109,7 @@ spec:
               volumeMounts: *models
           volumes: *volumes
     - groupName: gpu-on-demand
-      priority: 0  # used when no spot node is available
+      priority: 0  # used when a spot pod has not started in time, or the spot group is full
       replicas: 0
       minReplicas: 0
       maxReplicas: 2  # keeps a run going if all spot nodes are reclaimed at once

@@ -64,6 +64,8 @@ spec:
       version: v2
       upscalingMode: Default
       idleTimeoutSeconds: 600
+      env:
+        - {name: RAY_AUTOSCALER_RECONCILE_ALLOCATE_STATUS_TIMEOUT_S, value: "720"}
       securityContext: *unprivileged
       resources:
         requests: &autoscaler {cpu: 500m, memory: 1Gi}

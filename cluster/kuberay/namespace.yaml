@@ -8,8 +8,8 @@ metadata:
   labels:
     pod-security.kubernetes.io/enforce: restricted
 ---
-# Gives the pods access to the bucket without a stored key, using EKS IAM roles for service accounts. On other clouds,
-# use the equivalent annotation, or put keys in the Secret magicid-storage.
+# Gives the pods access to the bucket without a stored key, using EKS IAM roles for service accounts. docs/runbook.md
+# covers EKS Pod Identity, GKE Workload Identity and keys in the Secret magicid-storage.
 apiVersion: v1
 kind: ServiceAccount
 metadata:

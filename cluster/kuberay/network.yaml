@@ -168,7 +168,72 @@ spec:
         - {protocol: TCP, port: 44227}
         - {protocol: TCP, port: 8000}
 ---
-# Lets all pods reach DNS, object storage, the Kubernetes API and the database. The instance metadata service is
+# Lets the endpoint reach a PostgreSQL server in any namespace of this cluster, if the server's pods have this label.
+# The policy `outside` covers a server outside the cluster.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: database-clients
+  namespace: magicid
+spec:
+  podSelector:
+    matchLabels: {app.kubernetes.io/component: serve}
+  policyTypes: [Egress]
+  egress:
+    - to:
+        - namespaceSelector: {}
+          podSelector:
+            matchLabels: {app.kubernetes.io/name: postgresql}
+      ports:
+        - {protocol: TCP, port: 5432}
+---
+# A PostgreSQL server in this namespace is subject to the policy `deny` too. This admits the endpoint and replication.
+# If an operator manages the server, add the ports that the operator needs.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: database
+  namespace: magicid
+spec:
+  podSelector: &postgres
+    matchLabels: {app.kubernetes.io/name: postgresql}
+  policyTypes: [Ingress, Egress]
+  ingress:
+    - from:
+        - podSelector:
+            matchLabels: {app.kubernetes.io/component: serve}
+        - podSelector: *postgres
+      ports:
+        - {protocol: TCP, port: 5432}
+  egress:
+    - to:
+        - podSelector: *postgres
+      ports:
+        - {protocol: TCP, port: 5432}
+---
+# Lets Ray nodes get their role's credentials from EKS Pod Identity, and send traces to a collector in the namespace
+# `monitoring`. IAM roles for service accounts need only port 443. For GKE Workload Identity, see ../gke/network.yaml.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: ray-services
+  namespace: magicid
+spec:
+  podSelector:
+    matchLabels: {ray.io/is-ray-node: "yes"}
+  policyTypes: [Egress]
+  egress:
+    - to:
+        - ipBlock: {cidr: 169.254.170.23/32}
+      ports:
+        - {protocol: TCP, port: 80}
+    - to:
+        - namespaceSelector:
+            matchLabels: {kubernetes.io/metadata.name: monitoring}
+      ports:
+        - {protocol: TCP, port: 4318}
+---
+# Lets all pods reach DNS, and services outside the cluster on the ports below. The instance metadata service is
 # blocked, because it returns the node's credentials and the pods have their own role. In Cilium, ipBlock does not match
 # addresses inside the cluster, so the head also needs a CiliumNetworkPolicy with `toEntities: [kube-apiserver]`.
 apiVersion: networking.k8s.io/v1
@@ -183,13 +248,14 @@ spec:
     - to:
         - namespaceSelector:
             matchLabels: {kubernetes.io/metadata.name: kube-system}
+        - ipBlock: {cidr: 169.254.20.10/32}  # NodeLocal DNSCache
       ports:
         - {protocol: UDP, port: 53}
         - {protocol: TCP, port: 53}
     - to:
         - ipBlock: {cidr: 0.0.0.0/0, except: [169.254.169.254/32]}
       ports:
-        - {protocol: TCP, port: 443}   # S3, webhooks; the API server on most clouds
+        - {protocol: TCP, port: 443}   # S3, webhooks, a moderation service; the API server on most clouds
         - {protocol: TCP, port: 6443}  # the API server on other clusters
         - {protocol: TCP, port: 5432}  # PostgreSQL
-        - {protocol: TCP, port: 4318}  # traces to a collector (OTLP over HTTP), in the cluster or outside
+        - {protocol: TCP, port: 4318}  # traces to a collector (OTLP over HTTP)

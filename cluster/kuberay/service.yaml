@@ -13,8 +13,10 @@ spec:
     type: NewClusterWithIncrementalUpgrade
     clusterUpgradeOptions:
       gatewayClassName: magicid  # gateway.yaml
-      maxSurgePercent: 50  # needs at most 50% more GPUs during an upgrade; 100 would need twice as many
-      stepSizePercent: 25  # a faulty version first receives only a quarter of the requests
+      maxSurgePercent: 50  # the new cluster starts at half its size; old replicas keep their GPUs until they finish
+      # This divides only the HTTP requests. The new version's replicas claim videos from the whole queue as soon as
+      # they start, so a faulty version can affect any video.
+      stepSizePercent: 25
       intervalSeconds: 300  # pause between steps, for replicas to load the model and for errors to appear
   # The old cluster is deleted this long after all traffic has moved. The delay exceeds shutdown_s (3600) so that
   # replicas can finish their videos. The default of 60 s would interrupt them.
@@ -40,6 +42,9 @@ spec:
           clips: s3://bucket/clips
           database: postgresql+psycopg://magicid@postgres/magicid  # the password comes from PGPASSWORD or .pgpass
           public_url: https://magicid.example.com  # the gateway's address, used in download links
+          # The certificate that signs all videos, in the folder where Ray was started on each node (docs/runbook.md).
+          certificate: signing/certificate.pem
+          private_key: signing/key.pem
           max_batch: 1  # one 25,000-token clip may saturate a GPU; measure with benchmarks/bench_mixed_batch.py
           api_replicas: 2  # one replica responds while the other restarts
           min_replicas: 0  # holds no GPU while the endpoint is idle
@@ -70,6 +75,8 @@ spec:
       version: v2
       upscalingMode: Default
       idleTimeoutSeconds: 600
+      env:
+        - {name: RAY_AUTOSCALER_RECONCILE_ALLOCATE_STATUS_TIMEOUT_S, value: "720"}
       securityContext: &unprivileged
         allowPrivilegeEscalation: false
         capabilities: {drop: [ALL]}
@@ -112,14 +119,22 @@ spec:
                 - name: MAGICID_MODERATION_API_KEY  # only for a policy with a [service] that needs a key
                   valueFrom:
                     secretKeyRef: {name: magicid-moderation, key: api-key, optional: true}
+                - name: MAGICID_WEBHOOK_SECRET  # without it, requests with `webhook_url` are rejected
+                  valueFrom:
+                    secretKeyRef: {name: magicid-webhooks, key: secret, optional: true}
               resources:
                 requests: &head-size {cpu: "4", memory: 16Gi, ephemeral-storage: 20Gi}
                 limits: *head-size
-              volumeMounts: &models
+              volumeMounts: &mounts
                 - {name: models, mountPath: /opt/magicid/models, readOnly: true}
+                - {name: signing, mountPath: /opt/magicid/signing, readOnly: true}
           volumes: &volumes
             - name: models
               persistentVolumeClaim: {claimName: magicid-models, readOnly: true}
+            - name: signing  # one certificate for all pods, so that a video can be verified after its pod is gone
+              secret:
+                secretName: magicid-signing
+                defaultMode: 0440
     workerGroupSpecs:
       - groupName: door
         # CPU nodes for the API and the dispatcher, which always run and would otherwise keep a GPU node alive. The
@@ -151,7 +166,7 @@ spec:
                 resources:
                   requests: &door-size {cpu: "2", memory: 8Gi, ephemeral-storage: 20Gi}
                   limits: *door-size
-                volumeMounts: *models  # the API hashes the base model, and the photo check loads the face models
+                volumeMounts: *mounts  # the API hashes the base model, and the photo check loads the face models
             volumes: *volumes
       - groupName: gpu-spot
         priority: 10
@@ -189,7 +204,7 @@ spec:
                 resources:
                   requests: &gpu-size {cpu: "14", memory: 200Gi, ephemeral-storage: 100Gi, nvidia.com/gpu: "1"}
                   limits: *gpu-size
-                volumeMounts: *models
+                volumeMounts: *mounts
             volumes: *volumes
       - groupName: gpu-on-demand
         priority: 0

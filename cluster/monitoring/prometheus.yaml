@@ -92,13 +92,20 @@ spec:
           annotations:
             summary: More than 5% of videos failed in the last 30 minutes. The replicas' logs give the error codes.
         - alert: MagicidTenantWaits
+          # A long queue is normal if its cluster has used at least half of its GPUs in the last hour. A cluster without
+          # GPUs counts as having one, so that the alert also fires if the autoscaler gets no node.
           expr: >-
-            max by (owner) (ray_magicid_fleet_queue_age_seconds) > 6 * 3600
-            and on () (sum(rate(ray_magicid_fleet_device_seconds_total[1h])) < 0.5)
-          for: 15m  # the second condition excludes long queues on busy GPUs
+            max by (ray_io_cluster, owner) (ray_magicid_fleet_queue_age_seconds) > 6 * 3600
+            unless on (ray_io_cluster)
+            sum by (ray_io_cluster) (rate(ray_magicid_fleet_device_seconds_total[1h]))
+            >= 0.5 * (
+              avg_over_time(sum by (ray_io_cluster) (ray_resources{Name="GPU"})[1h:1m]) > 1
+              or group by (ray_io_cluster) (ray_magicid_fleet_queue_age_seconds)
+            )
+          for: 15m
           labels: {severity: warning}
           annotations:
-            summary: An identity has waited for six hours while the GPUs are nearly idle. Check the quotas and the autoscaler.
+            summary: An identity has waited for six hours while most GPUs are idle. Check `magicid status RUN`, the quotas and the autoscaler.
         - alert: MagicidIdentitiesFail
           expr: >-
             sum(ray_magicid_fleet_identities{state="failed"})

@@ -9,22 +9,25 @@ from __future__ import annotations
 import copy
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from ipaddress import ip_address, ip_network
 
 import yaml
 
 from tests.cluster.manifests import Manifest, document, documents, groups, merged, ray_clusters
 
 NAMESPACE = "magicid"
+GKE_POLICIES = "gke/network.yaml"
 _GATEWAY = "gateway.networking.k8s.io/gateway-name"
 
 
 @dataclass(frozen=True)
 class Pod:
-    """A pod, or a host outside the cluster if `namespace` is empty."""
+    """A pod, or a host at `address` outside the cluster if `namespace` is empty."""
 
     namespace: str
     labels: dict[str, str] = field(default_factory=dict)
     spec: Manifest = field(default_factory=dict)
+    address: str = "192.0.2.1"
 
 
 # Objects that the operators create
@@ -133,38 +136,42 @@ def security_violations(pod: Pod) -> Iterator[str]:
         yield "host namespaces"
 
 
-def reaches(source: Pod, target: Pod, port: int) -> bool:
-    """Return whether network.yaml allows the connection."""
-    return _allows(source, "Egress", target, port) and _allows(target, "Ingress", source, port)
+def reaches(source: Pod, target: Pod, port: int, protocol: str = "TCP", more_policies: str | None = None) -> bool:
+    """Return whether kuberay/network.yaml, with the file `more_policies` in cluster/, allows the connection."""
+    policies = [d["spec"] for d in documents("kuberay/network.yaml", *filter(None, [more_policies]))]
+    wanted = {"protocol": protocol, "port": port}
+    return _allows(policies, source, "Egress", target, wanted) and _allows(policies, target, "Ingress", source, wanted)
 
 
-def _allows(pod: Pod, direction: str, peer: Pod, port: int) -> bool:
-    policies = [d["spec"] for d in documents("kuberay/network.yaml")]
+def _allows(policies: list[Manifest], pod: Pod, direction: str, peer: Pod, port: Manifest) -> bool:
     applicable = [
         p for p in policies
-        if pod.namespace == NAMESPACE and direction in p["policyTypes"] and _selects(p["podSelector"], pod.labels)
+        if pod.namespace == NAMESPACE and direction in p["policyTypes"] and selects(p["podSelector"], pod.labels)
     ]  # fmt: skip
     side = "from" if direction == "Ingress" else "to"
     rules = [rule for policy in applicable for rule in policy.get(direction.lower(), [])]
     return not applicable or any(
-        ("ports" not in rule or port in {entry["port"] for entry in rule["ports"]})
+        ("ports" not in rule or port in rule["ports"])
         and (side not in rule or any(_matches_peer(entry, peer) for entry in rule[side]))
         for rule in rules
     )
 
 
 def _matches_peer(rule_peer: Manifest, peer: Pod) -> bool:
-    if "ipBlock" in rule_peer:  # matches external addresses only; network plugins differ on pod addresses
-        return not peer.namespace
+    if block := rule_peer.get("ipBlock"):  # matches external addresses only; network plugins differ on pod addresses
+        address = ip_address(peer.address)
+        is_excepted = any(address in ip_network(cidr) for cidr in block.get("except", []))
+        return not peer.namespace and address in ip_network(block["cidr"]) and not is_excepted
     if "namespaceSelector" in rule_peer:
         namespace_labels = {"kubernetes.io/metadata.name": peer.namespace}
-        return _selects(rule_peer["namespaceSelector"], namespace_labels) and _selects(
-            rule_peer.get("podSelector", {}), peer.labels
-        )
-    return peer.namespace == NAMESPACE and _selects(rule_peer["podSelector"], peer.labels)
+        is_in_namespace = bool(peer.namespace) and selects(rule_peer["namespaceSelector"], namespace_labels)
+    else:
+        is_in_namespace = peer.namespace == NAMESPACE
+    return is_in_namespace and selects(rule_peer.get("podSelector", {}), peer.labels)
 
 
-def _selects(selector: Manifest, labels: dict[str, str]) -> bool:
+def selects(selector: Manifest, labels: dict[str, str]) -> bool:
+    """Return whether a label selector matches these labels."""
     required_keys = {
         expression["key"] for expression in selector.get("matchExpressions", []) if expression["operator"] == "Exists"
     }

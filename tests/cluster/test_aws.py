@@ -12,6 +12,7 @@ from types import SimpleNamespace
 import pytest
 from ray.autoscaler._private import commands
 from ray.autoscaler._private.command_runner import DockerCommandRunner
+from ray.autoscaler._private.util import prepare_config, validate_config
 from ray.scripts.scripts import start
 
 from tests.cluster.manifests import document, ray_clusters
@@ -19,6 +20,58 @@ from tests.cluster.test_image import environment, packages, user
 
 AWS = document("aws.yaml")
 TYPES = AWS["available_node_types"]
+
+
+@pytest.fixture(autouse=True)
+def no_real_aws(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+    monkeypatch.setenv("HOME", str(tmp_path))  # Ray writes an SSH key there
+
+
+def test_ray_adds_no_command_of_its_own() -> None:
+    """Ray fills omitted keys with its defaults, whose commands need programs that the image lacks, such as pip."""
+    config = prepare_config(document("aws.yaml"))
+    validate_config(config)
+    keys = [key for key in config if key.endswith("_commands")]
+    assert "head_setup_commands" in keys
+    assert {key: config[key] for key in keys} == {key: AWS.get(key) for key in keys}
+    assert config["available_node_types"].keys() == TYPES.keys()
+
+
+def test_the_host_logs_in_to_the_images_registry(tmp_path: Path) -> None:
+    """Run the commands that precede Ray's `docker pull`, with stand-ins that record their arguments."""
+    programs = {"aws": 'echo "aws $*"', "docker": 'read -r password; echo "docker $* < $password"', "sudo": "true"}
+    for name, script in programs.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / name).chmod(0o755)
+    script = " && ".join(prepare_config(document("aws.yaml"))["initialization_commands"])
+    output = subprocess.check_output(["/bin/sh", "-c", script], env={"PATH": str(tmp_path)}, text=True)
+    registry = AWS["docker"]["image"].split("/")[0]
+    password = f"aws ecr get-login-password --region {AWS['provider']['region']}"
+    assert f"docker login --username AWS --password-stdin {registry} < {password}" in output.splitlines()
+
+
+@pytest.mark.slow
+def test_ray_launches_every_node_type_on_a_mock_of_ec2() -> None:
+    import moto
+    from ray.autoscaler._private.aws.node_provider import AWSNodeProvider
+    from ray.autoscaler._private.aws.utils import client_cache
+
+    config = document("aws.yaml")
+    region = config["provider"]["region"]
+    with moto.mock_aws():
+        image = client_cache("ec2", region).describe_images()["Images"][0]["ImageId"]
+        for name in {kind["node_config"]["IamInstanceProfile"]["Name"] for kind in TYPES.values()}:
+            client_cache("iam", region).create_instance_profile(InstanceProfileName=name)
+        for kind in config["available_node_types"].values():
+            kind["node_config"]["ImageId"] = image
+        config = commands._bootstrap_config(config, no_config_cache=True)
+        provider = AWSNodeProvider(config["provider"], config["cluster_name"])
+        for name, kind in config["available_node_types"].items():
+            (instance,) = provider.create_node(kind["node_config"], {}, 1).values()
+            assert (instance.instance_lifecycle == "spot") == (name == "gpu-spot")
+            assert instance.placement["AvailabilityZone"] in config["provider"]["availability_zone"].split(",")
+            assert instance.instance_type == TYPES[name]["node_config"]["InstanceType"]
 
 
 def test_head_runs_no_tasks_and_is_not_a_spot_instance() -> None:

@@ -55,7 +55,7 @@ def test_image_runs_as_non_root_in_the_folder_that_contains_the_models() -> None
     assert user() > 0
     (start,) = _arguments("WORKDIR")
     mounts = {m["mountPath"] for name, t in ray_pods() if name != "submitter" for m in container(t)["volumeMounts"]}
-    assert mounts == {f"{start}/models"}
+    assert mounts == {f"{start}/models", f"{start}/signing"}
 
 
 def test_image_has_the_required_tools_label_and_ports() -> None:
@@ -70,6 +70,12 @@ def test_image_has_the_required_tools_label_and_ports() -> None:
         p["containerPort"] for _, t in ray_pods() for p in container(t).get("ports", []) if "-metrics" not in p["name"]
     }
     assert exposed == bound
+
+
+def test_path_keeps_the_base_images_folders_for_nvidia_smi_on_gke() -> None:
+    folders = environment()["PATH"].split(":")
+    assert folders[0] == "/opt/venv/bin"
+    assert "${PATH}" in folders
 
 
 def test_image_has_no_secrets_and_pins_every_source() -> None:

@@ -56,6 +56,12 @@ def test_image_has_runtime_packages_but_no_development_tools() -> None:
     assert not {"pytest", "ruff", "mypy"} & set(image)
 
 
+def test_no_allowed_deepspeed_version_needs_nvcc() -> None:
+    """Before 0.19.5, `import deepspeed` fails on a GPU machine without the CUDA compiler."""
+    (deepspeed,) = (each for each in map(Requirement, _requirements()) if each.name == "deepspeed")
+    assert list(deepspeed.specifier.filter(["0.18.9", *(f"0.19.{patch}" for patch in range(5))])) == []
+
+
 def test_makefile_and_image_use_the_same_uv_version() -> None:
     (checkout,) = re.findall(r"uv==([\d.]+)", (ROOT / "Makefile").read_text())
     (image,) = re.findall(r"astral-sh/uv:([\d.]+)", (CLUSTER / "Dockerfile").read_text())

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import importlib
 import shlex
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -13,12 +14,15 @@ import yaml
 
 import magicid
 from magicid import recipe
+from magicid.adapters import certificates
 from magicid.models.locations import model_folders
+from magicid.moderation.service import KEY_VARIABLE
 from magicid.planning.fitting import fit_job_and_endpoint
 from magicid.planning.sizes import published_sizes
 from ray_jobs import customize
 from serve import settings
 from serve.app import app
+from serve.parts import open_signer
 from tests.cluster.manifests import (
     CLUSTER,
     ROOT,
@@ -89,9 +93,9 @@ def test_weights_are_mounted_where_recipes_look_for_them() -> None:
     assert all(folder.startswith("models/") for folder in relative)
     for name, template in ray_pods():
         if name != "submitter":
-            (mount,) = container(template)["volumeMounts"]
+            mount = container(template)["volumeMounts"][0]
             assert (mount["mountPath"], mount["readOnly"]) == (WEIGHTS, True), name
-            (volume,) = template["spec"]["volumes"]
+            volume = template["spec"]["volumes"][0]
             assert volume["name"] == mount["name"]
     (claim,) = (d for d in documents("kuberay/namespace.yaml") if d["kind"] == "PersistentVolumeClaim")
     assert volume["persistentVolumeClaim"]["claimName"] == claim["metadata"]["name"]
@@ -241,10 +245,30 @@ def test_secrets_are_referenced_but_never_embedded() -> None:
             [] if name == "submitter" else ["magicid-storage"]
         )
         database = {v["name"]: v["valueFrom"]["secretKeyRef"]["name"] for v in ray_container.get("env", [])}
-        expected = {"PGPASSWORD": "magicid-database", "MAGICID_MODERATION_API_KEY": "magicid-moderation"}
+        expected = {
+            "PGPASSWORD": "magicid-database",
+            KEY_VARIABLE: "magicid-moderation",
+            settings.SECRET_VARIABLE: "magicid-webhooks",
+        }
         assert database == (expected if name.startswith("serve") else {}), name
     credentials = SERVE["applications"][0]["args"]["database"].split("//")[1].split("@")[0]
     assert ":" not in credentials  # the URL contains no password
+
+
+def test_every_pod_of_the_endpoint_signs_with_the_certificate_in_the_secret(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mounts = set()
+    for group in groups(CLUSTERS["serve"]):
+        (volume,) = (volume for volume in group["template"]["spec"]["volumes"] if "secret" in volume)
+        assert volume["secret"] == {"secretName": "magicid-signing", "defaultMode": 0o440}  # readable through fsGroup
+        mounts |= {m["mountPath"] for m in container(group["template"])["volumeMounts"] if m["name"] == volume["name"]}
+    (mount,) = mounts
+    secret = tmp_path / Path(mount).relative_to(Path(WEIGHTS).parent)  # `tmp_path` stands for the image's WORKDIR
+    certificates.make_files(secret)
+    monkeypatch.chdir(tmp_path)
+    signer = open_signer(settings.load(SERVE["applications"][0]["args"]))
+    assert signer.chain == (secret / certificates.CERTIFICATE_NAME).read_bytes()
 
 
 def test_all_objects_share_one_namespace() -> None:
@@ -276,6 +300,8 @@ def test_rayjob_and_rayservice_match_the_long_running_cluster_except_for_known_d
     for group, reference_group in zip(groups(serve), groups(reference), strict=True):
         ray_container = container(group["template"])
         ray_container.pop("env")
+        for entries in (ray_container["volumeMounts"], group["template"]["spec"]["volumes"]):
+            assert entries.pop()["name"] == "signing"
         ray_container["ports"] = [port for port in ray_container["ports"] if port["name"] != "serve"]
         if "groupName" in group:
             group["maxReplicas"] = reference_group["maxReplicas"]

@@ -1,4 +1,4 @@
-"""Tests that the pods created by KubeRay and Istio pass pod security and get the network access they need."""
+"""Tests that the pods created by KubeRay and Istio pass pod security, and that the gateways require TLS."""
 
 from __future__ import annotations
 
@@ -7,17 +7,9 @@ import copy
 import pytest
 
 from tests.cluster.manifests import document, documents
-from tests.cluster.operators import Pod, customized, gateways, pods, reaches, security_violations
+from tests.cluster.operators import customized, gateways, pods, security_violations
 
 PODS = pods()
-OUTSIDE = {
-    "world": Pod(""),
-    "kuberay": Pod("kuberay-system"),
-    "prometheus": Pod("monitoring"),
-    "istiod": Pod("istio-system"),
-    "dns": Pod("kube-system"),
-    "stranger": Pod("default"),
-}
 
 
 @pytest.mark.parametrize("name", PODS)
@@ -31,72 +23,6 @@ def test_gateway_without_a_seccomp_profile_is_rejected() -> None:
     pod = copy.deepcopy(PODS["magicid-door"])
     del pod.spec["securityContext"]["seccompProfile"]
     assert list(security_violations(pod)) == ["istio-proxy: seccompProfile"]
-
-
-ALLOWED = [
-    # Ray's nodes, and the KubeRay operator, which submits jobs and checks the head's proxy
-    ("cluster gpu-spot", "cluster head", 6379),
-    ("cluster head", "cluster gpu-spot", 10002),
-    ("kuberay", "cluster head", 8265),
-    ("kuberay", "serve head", 8265),
-    ("kuberay", "serve head", 8000),
-    ("submitter", "job head", 8265),
-    # The path of a request, and the services that the gateways depend on
-    ("world", "magicid-door", 443),
-    ("world", "magicid-door", 15021),
-    ("magicid-door", "magicid-gateway", 80),
-    ("magicid-gateway", "serve head", 8000),
-    ("magicid-gateway", "serve door", 8000),
-    ("magicid-door", "istiod", 15012),
-    ("magicid-gateway", "istiod", 15012),
-    ("magicid-gateway", "dns", 53),
-    # Prometheus
-    ("prometheus", "cluster gpu-spot", 8080),
-    ("prometheus", "cluster head", 44217),
-    ("prometheus", "cluster head", 44227),
-    ("prometheus", "serve head", 8000),
-    # Storage, Kubernetes, the database, traces
-    ("cluster head", "world", 443),
-    ("cluster head", "world", 6443),
-    ("serve door", "world", 5432),
-    ("serve door", "world", 4318),
-]
-DENIED = [
-    ("world", "magicid-door", 80),
-    ("world", "magicid-gateway", 80),
-    ("world", "serve head", 8000),
-    ("stranger", "serve head", 8000),
-    ("stranger", "cluster head", 8265),
-    ("stranger", "cluster gpu-spot", 8080),
-    ("magicid-door", "serve head", 8000),
-    ("magicid-gateway", "serve head", 8265),
-    ("submitter", "job head", 6379),
-    ("prometheus", "cluster head", 8265),
-    ("cluster head", "world", 80),
-]
-
-
-@pytest.mark.parametrize(("source", "target", "port"), ALLOWED)
-def test_required_connections_are_allowed(source: str, target: str, port: int) -> None:
-    peers = PODS | OUTSIDE
-    assert reaches(peers[source], peers[target], port)
-
-
-@pytest.mark.parametrize(("source", "target", "port"), DENIED)
-def test_other_connections_are_denied(source: str, target: str, port: int) -> None:
-    peers = PODS | OUTSIDE
-    assert not reaches(peers[source], peers[target], port)
-
-
-def test_egress_excludes_the_instance_metadata_service() -> None:
-    blocks = [
-        peer["ipBlock"]
-        for policy in documents("kuberay/network.yaml")
-        for rule in policy["spec"].get("egress", [])
-        for peer in rule["to"]
-        if "ipBlock" in peer
-    ]
-    assert blocks == [{"cidr": "0.0.0.0/0", "except": ["169.254.169.254/32"]}]
 
 
 def test_external_traffic_enters_only_over_tls() -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 
+from serve.enrolment import reconciler
+from serve.settings import ServeSettings
 from tests.cluster.manifests import ROOT, documents, ray_clusters
 from tests.serve.documented import code_blocks
 
@@ -16,6 +18,12 @@ def test_every_named_file_exists() -> None:
     named = set(re.findall(r"(?<!/)(?:cluster|docs|serve)/[\w./-]*[\w/]", RUNBOOK))
     assert len(named) > 10
     assert [name for name in sorted(named) if not (ROOT / name).exists()] == []
+
+
+def test_the_time_that_a_training_survives_a_closed_tunnel_matches_the_retries() -> None:
+    attempts = ServeSettings().training_attempts
+    total_s = sum(min(reconciler.FIRST_PAUSE_S * 2**n, reconciler.LONGEST_PAUSE_S) for n in range(attempts))
+    assert f"fails with `job_failed` after about {round(total_s / 600) * 10} minutes" in " ".join(RUNBOOK.split())
 
 
 def test_resource_names_match_the_manifests() -> None:

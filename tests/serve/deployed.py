@@ -13,6 +13,7 @@ from typing import Any
 import httpx
 import yaml
 
+from magicid.adapters import certificates
 from tests.ray_jobs.job import ROOT, free_ports
 
 SERVE = Path(sys.executable).with_name("serve")
@@ -56,7 +57,10 @@ def deployed(head: dict[str, str], log: Path, folder: Path, tenant: str, **setti
     database, (port,) = f"sqlite:///{folder / 'records.sqlite'}", free_ports(1)
     config = yaml.safe_load((ROOT / "serve/config.yaml").read_text())
     config["http_options"] |= {"host": "127.0.0.1", "port": port}
-    config["applications"][0]["args"] |= {"clips": str(folder / "clips"), "database": database, **settings}
+    arguments = config["applications"][0]["args"]
+    certificates.make_files((folder / arguments["certificate"]).parent)
+    arguments |= {name: str(folder / arguments[name]) for name in ("certificate", "private_key")}
+    arguments |= {"clips": str(folder / "clips"), "database": database, **settings}
     (folder / "config.yaml").write_text(yaml.safe_dump(config))
     add_tenant = [sys.executable, "-m", "serve.admin", "add", tenant, f"database={database}"]
     key = subprocess.run(add_tenant, check=True, capture_output=True, text=True).stdout.strip()

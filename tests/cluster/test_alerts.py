@@ -1,0 +1,78 @@
+"""Evaluates the alerts with Prometheus' own `promtool`, which Debian's package `prometheus` contains."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+
+import pytest
+import yaml
+
+from tests.cluster.manifests import documents
+
+pytestmark = pytest.mark.skipif(not shutil.which("promtool"), reason="promtool is not on PATH")
+
+MINUTES = 90
+
+
+def assert_fires(folder, alert, series, expected):
+    """Check whether an alert fires after `MINUTES`. `series` maps names to `first value+increase per minute`."""
+    (rules,) = (d["spec"] for d in documents("monitoring/prometheus.yaml") if d["kind"] == "PrometheusRule")
+    query = f'group(ALERTS{{alertname="{alert}", alertstate="firing"}})'
+    samples = [{"labels": "{}", "value": 1}] if expected else []
+    test = {
+        "interval": "1m",
+        "input_series": [{"series": name, "values": f"{values}x{MINUTES}"} for name, values in series.items()],
+        "promql_expr_test": [{"expr": query, "eval_time": f"{MINUTES}m", "exp_samples": samples}],
+    }
+    (folder / "rules.yaml").write_text(yaml.safe_dump(rules))
+    (folder / "test.yaml").write_text(yaml.safe_dump({"rule_files": ["rules.yaml"], "tests": [test]}))
+    result = subprocess.run(["promtool", "test", "rules", "test.yaml"], cwd=folder, capture_output=True, text=True)
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+@pytest.mark.parametrize(
+    ("waited_hours", "gpus", "busy", "expected"),
+    [
+        pytest.param(7, 15, 2, True, id="two of fifteen GPUs are busy"),
+        pytest.param(7, 15, 0, True, id="no GPU has ever been busy"),
+        pytest.param(7, 0, 0, True, id="the autoscaler gets no node"),
+        pytest.param(7, 15, 13, False, id="most GPUs are busy"),
+        pytest.param(7, 1, 1, False, id="the only GPU is busy"),
+        pytest.param(7, 0, 2, False, id="the workers of a cluster without GPUs are busy"),
+        pytest.param(5, 15, 2, False, id="the wait is still short"),
+    ],
+)
+def test_a_long_wait_is_reported_unless_the_gpus_are_busy(tmp_path, waited_hours, gpus, busy, expected):
+    series = {
+        'ray_magicid_fleet_queue_age_seconds{ray_io_cluster="batch", owner="team"}': f"{waited_hours * 3600}+0",
+        # Other clusters must neither hide nor cause the alert.
+        'ray_resources{ray_io_cluster="serve", Name="GPU", State="AVAILABLE"}': "100+0",
+        'ray_magicid_fleet_device_seconds_total{ray_io_cluster="run-2"}': "0+6000",
+    }
+    if gpus:
+        series['ray_resources{ray_io_cluster="batch", Name="GPU", State="USED"}'] = f"{busy}+0"
+        series['ray_resources{ray_io_cluster="batch", Name="GPU", State="AVAILABLE"}'] = f"{gpus - busy}+0"
+    if busy:  # A counter has no series until it is first increased.
+        series['ray_magicid_fleet_device_seconds_total{ray_io_cluster="batch"}'] = f"0+{60 * busy}"
+    assert_fires(tmp_path, "MagicidTenantWaits", series, expected)
+
+
+@pytest.mark.parametrize(
+    ("alert", "series", "healthy", "faulty"),
+    [
+        ("MagicidVideosRefused", 'magicid_trouble{reason="database"}', "0+0", "1+0"),
+        ("MagicidNoMachine", 'magicid_trouble{reason="machine"}', "0+0", "1+0"),
+        ("MagicidEndpointAway", 'up{job="magicid/magicid-endpoint"}', "1+0", "0+0"),
+        ("MagicidVideosWait", "magicid_queue_oldest_seconds", "600+0", "0+60"),
+        ("MagicidVideosFail", 'ray_magicid_videos_total{outcome="generation_failed"}', "0+1", "0+10"),
+        ("MagicidIdentitiesFail", 'ray_magicid_fleet_identities{state="failed"}', "5+0", "20+0"),
+    ],
+)
+def test_an_alert_fires_only_for_its_fault(tmp_path, alert, series, healthy, faulty):
+    successes = {
+        'ray_magicid_videos_total{outcome="completed"}': "0+100",
+        'ray_magicid_fleet_identities{state="done"}': "100+0",
+    }
+    assert_fires(tmp_path, alert, successes | {series: healthy}, False)
+    assert_fires(tmp_path, alert, successes | {series: faulty}, True)
