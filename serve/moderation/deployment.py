@@ -97,3 +97,31 @@ class RemoteChecks:
         if isinstance(result, ModerationUnavailable):
             raise result
         return result
+
+
+class EngineChecks(RemoteChecks):
+    """The checks of an engine replica, which may outlive the Moderation deployment.
+
+    The last step of a KubeRay upgrade scales all deployments of the old cluster to zero at once. A replica that is
+    still finishing a video then applies the policy in its own process.
+    """
+
+    def __init__(self, handle: DeploymentHandle, settings: ServeSettings) -> None:
+        super().__init__(handle)
+        self._own_checks = PolicyChecks(settings.moderation, recipe.load(settings.recipe).identities)
+
+    def check_frames(self, frames: NDArray[np.uint8]) -> str | None:
+        """Check frames as `PolicyChecks.check_frames` does."""
+        try:
+            return super().check_frames(frames)
+        except ModerationUnavailable:
+            if not _is_scaled_to_zero():
+                raise
+        return self._own_checks.check_frames(frames)
+
+
+def _is_scaled_to_zero() -> bool:
+    try:
+        return serve.status().target_capacity == 0
+    except (RayError, RayServeException):  # Serve's controller is restarting. The clip's next check asks again.
+        return False

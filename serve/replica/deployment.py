@@ -114,7 +114,7 @@ class EngineReplica:
 
         from magicid.backbones import load_backbone
         from serve.catalog import absolute
-        from serve.moderation.deployment import RemoteChecks
+        from serve.moderation.deployment import EngineChecks
         from serve.parts import open_jobs, open_moderation, open_signer, wait_for_database
         from serve.replica.adapter_cache import AdapterCache, load_adapter
         from serve.replica.clip_moderation import ClipModeration
@@ -146,7 +146,7 @@ class EngineReplica:
         steerer = OptionalModel("recogniser for steering", functools.partial(_load_steerer, backbone))
         if recipe.sampling.steering:  # otherwise most replicas never need it
             steerer.preload()
-        moderated = open_moderation(self.settings, RemoteChecks(moderation) if moderation else None)
+        moderated = open_moderation(self.settings, EngineChecks(moderation, self.settings) if moderation else None)
         self.worker = Worker(
             worker_name(),
             sampler,
