@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import contextlib
+import signal
 import socket
 import time
 from collections.abc import Iterator
 from pathlib import Path
 
+import psutil
 import pytest
 
 from magicid import adapters
 from magicid.adapters import AdapterRef, provenance
 from serve.middleware import proxy
+from tests.ray_jobs.job import session_processes
 from tests.serve import people
 from tests.serve.served import Served, difference, prompt
 
@@ -37,11 +40,18 @@ def published(run: Path) -> dict[str, AdapterRef]:
 
 
 @pytest.fixture(scope="module")
-def served(run: Path, published: dict[str, AdapterRef], tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
+def shared(run: Path, published: dict[str, AdapterRef], tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
     endpoint = Served(run, tmp_path_factory.mktemp("served"), lease_s=LEASE_S)
-    endpoint.start()
     yield endpoint
     endpoint.stop()
+
+
+@pytest.fixture
+def served(shared: Served) -> Served:
+    """Return the module's server, which is started if this is the first test or an earlier test stopped it."""
+    if shared.process is None or shared.process.poll() is not None:
+        shared.start()
+    return shared
 
 
 def test_every_video_shows_the_requested_person_and_version(served: Served, published: dict[str, AdapterRef]) -> None:
@@ -178,3 +188,24 @@ def test_a_killed_replica_loses_no_video(served: Served, published: dict[str, Ad
         if number % 4 != 2:  # That person has a newer version by now.
             frames = people.expected(ref, prompt(200 + number), 200 + number, 40)
             assert difference(served.frames(video_id), frames) < SAME
+
+
+def test_sigterm_stops_the_server_and_all_its_processes(served: Served) -> None:
+    """This test comes last, so that the server need not start again."""
+    assert served.process is not None
+    processes = session_processes(served.process)
+    assert any("raylet" in command for command in processes.values())
+    served.stop(signal.SIGTERM)
+    assert served.process.returncode == 0
+    assert "*** SIGTERM received" not in served.log.read_text()
+    end = time.monotonic() + 30
+    while left := [command for pid, command in processes.items() if is_running(pid)]:
+        assert time.monotonic() < end, left
+        time.sleep(0.2)
+
+
+def is_running(pid: int) -> bool:
+    try:
+        return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return False
