@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import io
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -30,8 +29,7 @@ class Verifying(Bench):
     """team-a requires verification, and has the identity 42 with three photos of Ada."""
 
     def __init__(self, folder, photo_checks):
-        super().__init__(folder)
-        self.endpoint.app.state.context.parts = replace(self.endpoint.parts, photo_checks=photo_checks)
+        super().__init__(folder, photo_checks)
         assert self.admin("set", "team-a", "--require-verification").exit_code == 0
         key = self.admin("add", "provider", "--verifier").stdout.strip()
         self.verifier = TestClient(self.endpoint.app, headers={"Authorization": f"Bearer {key}"})
@@ -67,6 +65,11 @@ def photo_checks():
 @pytest.fixture
 def bench(tmp_path, photo_checks):
     return Verifying(tmp_path, photo_checks)
+
+
+def test_a_selfie_can_be_sent_as_a_form(bench):
+    path = f"/v1/identities/{bench.identity}/verification?adult=true&reference=check-1"
+    assert ok(bench.verifier.put(path, files={"file": SELFIE}))["verification"]["status"] == "verified"
 
 
 def test_a_training_waits_until_the_person_in_the_photos_is_attested(bench):
