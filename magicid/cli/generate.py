@@ -20,7 +20,9 @@ def register(app: typer.Typer) -> None:
 def generate(
     context: typer.Context,
     run: str = RUN,
-    identity: str = typer.Argument(..., metavar="ID", help="The person's id, ID@VERSION or ID@ALIAS."),
+    identity: str = typer.Argument(
+        ..., metavar="ID", help="The person's id for the version that the endpoint serves, or ID@VERSION or ID@ALIAS."
+    ),
     prompt: str = typer.Argument(..., help="What the video should show."),
     out: str = typer.Option(..., help="The MP4 file to write, as a path or an fsspec URL."),
     seed: int = typer.Option(0, help="Seed of the noise. The same seed gives the same video."),

@@ -50,7 +50,7 @@ def generate_video(
         raise MagicIDError(f"the seed {seed} is out of range", "give a seed from 0 to 2**63 - 1")
     if quality not in (STANDARD, FAST):
         raise MagicIDError(f"there is no quality {quality!r}", f"give {STANDARD} or {FAST}")
-    adapter = adapters.find(run, identity)
+    adapter = adapters.resolve(run, identity)
     refusals.check(adapter.location)
     storage.check_writable(posixpath.dirname(out) or ".")
     recipe, device = Run(run).recipe().with_overrides(overrides), device_name(device)
