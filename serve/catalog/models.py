@@ -172,9 +172,11 @@ class Catalog:
             Refused: One of the people was deleted or has not consented.
             StorageError: The consent record cannot be read.
         """
-        refusals = self._permission.now(self.published.refresh_s)
         for target in targets:
-            if target.identity_id and not refusals.may_be_served(target.identity_id, target.consent or ""):
+            if not target.identity_id:
+                continue
+            refusals = self._permission.of(target.identity_id, self.published.refresh_s)
+            if not refusals.may_be_served(target.identity_id, target.consent or ""):
                 reason = refusals.denial_reason(target.identity_id, target.consent or "")
                 if reason == permission.BLOCKED:
                     raise IdentityBlocked(f"the operator has blocked {target.identity_id}")
