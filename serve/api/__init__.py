@@ -6,17 +6,15 @@ other routes read the jobs and the stored video files.
 
 from __future__ import annotations
 
-from typing import Any
-
 from fastapi import FastAPI, Request
 from starlette.responses import Response
 
 from magicid import __version__
 from serve import page
-from serve.api import blocks, content, enrolment, errors, identities, photos, usage, verification, videos
+from serve.api import blocks, content, enrolment, errors, identities, openapi, photos, usage, verification, videos
 from serve.api.call import Context, Parts
 from serve.api.guard import Guard
-from serve.api.models import CreateVideo, ErrorBody, Health, Ready
+from serve.api.models import ErrorBody, Health, Ready
 from serve.api.uploads import allow_upload
 from serve.metrics import queue_metrics
 from serve.middleware import body_bounds, cross_origin
@@ -29,7 +27,6 @@ __all__ = ["Parts", "create_api"]
 _ERROR_RESPONSES = {"4XX": {"model": ErrorBody, "description": "The request was rejected. `error.code` says why."}}
 _ERROR_RESPONSES |= {"5XX": {"model": ErrorBody, "description": "The endpoint failed or is unavailable. Retry later."}}
 _PROMETHEUS_MEDIA_TYPE = "text/plain; version=0.0.4; charset=utf-8"
-_REF_TEMPLATE = "#/components/schemas/{model}"
 _REPLICA_START_S = 10  # roughly the time that a small model takes to load
 
 
@@ -46,6 +43,7 @@ def create_api(settings: ServeSettings, parts: Parts) -> FastAPI:
         docs_url=None,  # the built-in documentation pages load scripts from other sites
         redoc_url=None,
         redirect_slashes=False,  # the Guard middleware strips trailing slashes instead
+        generate_unique_id_function=openapi.operation_id,
         responses=_ERROR_RESPONSES,  # type: ignore[arg-type]
     )
     app.state.context = Context(settings, parts)
@@ -66,7 +64,7 @@ def create_api(settings: ServeSettings, parts: Parts) -> FastAPI:
     app.add_middleware(Guard)
     cross_origin.install(app, settings.allowed_origins)  # outermost, so that error responses get CORS headers too
     generate_openapi = app.openapi
-    app.openapi = lambda: app.openapi_schema or _complete_openapi(generate_openapi())  # type: ignore[method-assign]
+    app.openapi = lambda: app.openapi_schema or openapi.complete(generate_openapi())  # type: ignore[method-assign]
     return app
 
 
@@ -104,20 +102,3 @@ def _metrics(request: Request) -> Response:
     failures = parts.readiness.failures()
     work = None if DATABASE in failures else parts.jobs.open_work()
     return Response(queue_metrics(work, parts.engine().alive, failures), media_type=_PROMETHEUS_MEDIA_TYPE)
-
-
-def _complete_openapi(document: dict[str, Any]) -> dict[str, Any]:
-    """Add the `CreateVideo` schema to an OpenAPI document, and remove FastAPI's default 422 responses.
-
-    FastAPI omits that schema because the route parses its body itself. The 422 responses are removed because this API
-    reports validation errors as 400.
-    """
-    schemas = document["components"]["schemas"]
-    body = CreateVideo.model_json_schema(ref_template=_REF_TEMPLATE)
-    schemas |= {"CreateVideo": body, **body.pop("$defs")}
-    for name in ("HTTPValidationError", "ValidationError"):
-        schemas.pop(name, None)
-    for path in document["paths"].values():
-        for operation in path.values():
-            operation["responses"].pop("422", None)
-    return document

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 
+from serve.api import own_ids
 from serve.api.call import Call
 from serve.api.errors import ApiError
 from serve.api.models import CreateVideo
@@ -23,7 +24,7 @@ def resolve_adapters(call: Call, body: CreateVideo) -> list[ScaledTarget]:
     """
     base = call.context.base
     if body.people:
-        _check_people(body.people, base_model_only=body.model in (None, base), base=base)
+        _check_people(call, body.people, base_model_only=body.model in (None, base), base=base)
     requested = [(f"{base}:{lora.name}", lora.scale) for lora in body.loras if lora.name is not None]
     unnamed_scales = [lora.scale for lora in body.loras if lora.name is None]
     if body.people:
@@ -35,8 +36,7 @@ def resolve_adapters(call: Call, body: CreateVideo) -> list[ScaledTarget]:
             f"at most {MAX_ADAPTERS} adapters on one video are allowed, including the one in model, but the request "
             f"has {len(requested)}: remove some"
         )
-    resolve = call.context.parts.catalog.resolve
-    chosen = [ScaledTarget(resolve(name, call.tenant, draw=random.random()), scale) for name, scale in requested]
+    chosen = [ScaledTarget(own_ids.resolve(call, name, draw=random.random()), scale) for name, scale in requested]
     call.context.parts.catalog.check_permission(adapter.target for adapter in chosen)
     if unnamed_scales or (body.loras and chosen[0].target.identity_id is None):
         raise _lora_error("a scale without a name applies to the identity in model: name one there, or add a name")
@@ -47,8 +47,8 @@ def resolve_adapters(call: Call, body: CreateVideo) -> list[ScaledTarget]:
     return chosen
 
 
-def _check_people(people: list[str], *, base_model_only: bool, base: str) -> None:
-    names = [name.partition("@")[0] for name in people]
+def _check_people(call: Call, people: list[str], *, base_model_only: bool, base: str) -> None:
+    names = [own_ids.identity_id(call, name.partition("@")[0]) for name in people]
     if len(set(names)) < len(names):
         raise ApiError(400, "invalid_value", "people: name each person once", param="people")
     if not base_model_only:

@@ -13,20 +13,11 @@ from starlette.datastructures import UploadFile
 from serve.api.errors import ApiError, field_error
 from serve.api.models import CreateVideo
 
-MAX_FIELDS = 40
+MAX_FIELDS = 64
 MULTIPART, JSON = "multipart/form-data", "application/json"
-_OBJECT_FIELD = re.compile(r"([a-z_]+)\[([a-z_]+)\]")
+_OBJECT_FIELD = re.compile(r"([a-z_]+)\[([^\[\]]+)\]")
 _LIST_FIELD = re.compile(r"([a-z_]+)\[\]")
 _OBJECT_LIST_FIELD = re.compile(r"([a-z_]+)\[\]\[([a-z_]+)\]")
-
-SCHEMA: dict[str, Any] = {
-    "requestBody": {
-        "required": True,
-        "content": {
-            media_type: {"schema": {"$ref": "#/components/schemas/CreateVideo"}} for media_type in (MULTIPART, JSON)
-        },
-    }
-}
 
 
 async def read_body(request: Request) -> CreateVideo:

@@ -13,7 +13,11 @@ from serve.clips import MEDIA_TYPES
 from serve.records.jobs import NotFound
 from serve.schema import FAILED, Job
 
-_BINARY_SCHEMA = {"schema": {"type": "string", "format": "binary"}}
+# openapi-python-client returns the bytes of a response only if the schema lists application/octet-stream.
+_FILE_CONTENT = {
+    media_type: {"schema": {"type": "string", "format": "binary"}}
+    for media_type in (*MEDIA_TYPES.values(), "application/octet-stream")
+}
 
 router = APIRouter(tags=["videos"])
 
@@ -56,11 +60,8 @@ AuthorizedJob = Annotated[Job, Depends(authorized_job)]
     "/v1/videos/{video_id}/content",
     response_class=Response,
     responses={
-        200: {"description": "The whole file.", "content": dict.fromkeys(MEDIA_TYPES.values(), _BINARY_SCHEMA)},
-        206: {
-            "description": "The requested byte range.",
-            "content": dict.fromkeys(MEDIA_TYPES.values(), _BINARY_SCHEMA),
-        },
+        200: {"description": "The whole file.", "content": _FILE_CONTENT},
+        206: {"description": "The requested byte range.", "content": _FILE_CONTENT},
         304: {"description": "The file matches the ETag in `If-None-Match`."},
     },
 )

@@ -10,8 +10,9 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validat
 
 from magicid.operations.prompt_hints import vocabulary_warning
 from magicid.recipe import Quality
+from magicid.storage import sha256_json
 from serve.api.lora import Lora, Loras, UsedLora, flatten_any_of
-from serve.api.texts import Name, PlainText, Text, from_json
+from serve.api.texts import PLAIN, Name, PlainText, Text, from_json
 from serve.catalog import Model
 from serve.records.budget import TenantBudget
 from serve.records.rejections import Stage
@@ -34,6 +35,9 @@ from serve.schema import (
 
 MAX_PROMPT = 4000  # in characters; text encoders accept only a few hundred tokens
 MAX_OVERSHOOT = 4  # a request may exceed the model's length or size by this factor and gets the nearest supported value
+MAX_METADATA_KEYS = 16
+MAX_METADATA_KEY = 64  # in characters
+MAX_METADATA_VALUE = 512  # in characters
 
 
 def _not_blank(text: str) -> str:
@@ -49,6 +53,14 @@ def _constant(value: str | bool) -> Any:
 
 People = Annotated[list[Name], Field(min_length=2, max_length=MAX_PEOPLE), from_json('a list such as ["ada", "bruno"]')]
 
+Metadata = Annotated[
+    dict[
+        Annotated[str, Field(min_length=1, max_length=MAX_METADATA_KEY), PLAIN],
+        Annotated[str, Field(max_length=MAX_METADATA_VALUE), PLAIN],
+    ],
+    Field(max_length=MAX_METADATA_KEYS),
+    from_json('an object of strings such as {"order": "17"}'),
+]
 UnknownWords = Annotated[
     list[str],
     Field(
@@ -74,7 +86,8 @@ class CreateVideo(BaseModel):
     model: Name | None = Field(
         None,
         description="A model from GET /v1/models: `<base>`, `<base>:<identity>` or "
-        "`<base>:<identity>@<version or alias>`. The default is the base model.",
+        "`<base>:<identity>@<version or alias>`. The default is the base model. Here and in `people` and `lora`, your "
+        "own `id` of an enrolled person works in place of `<identity>`.",
     )
     seconds: Annotated[str, Field(max_length=20, coerce_numbers_to_str=True)] | None = Field(
         None,
@@ -143,6 +156,16 @@ class CreateVideo(BaseModel):
         description="Your id for the user who asked for the video, by which the operator can trace misuse. It stays in "
         "the audit log permanently, so send an opaque id and no name or email address.",
     )
+    metadata: Metadata | None = Field(
+        None,
+        description=f"Your own data about the video: at most {MAX_METADATA_KEYS} keys of up to {MAX_METADATA_KEY} "
+        f"characters, with strings of up to {MAX_METADATA_VALUE} characters as values. The video and its webhook "
+        "return it, and it is deleted with the video.",
+    )
+
+    def sha256(self) -> str:
+        """Return a hash of the fields, which does not depend on the media type in which they were sent."""
+        return sha256_json(self.model_dump(mode="json", exclude_none=True))
 
     @property
     def loras(self) -> list[Lora]:
@@ -265,6 +288,7 @@ class Video(BaseModel):
     )
     tenant: str | None = Field(None, description="The tenant that owns the video. Null except for admin keys.")
     user: str | None = Field(None, description="The request's `user`, if it had one.")
+    metadata: dict[str, str] = Field({}, description="The request's `metadata`. Empty if it had none.")
     remixed_from_video_id: None = Field(None, description="Always null. It exists for the `openai` client.")
 
     @classmethod
@@ -332,6 +356,7 @@ class Video(BaseModel):
                 "content_url": content_url,
                 "tenant": tenant,
                 "user": job.end_user,
+                "metadata": job.client_metadata or {},
             }
         )
 
@@ -428,7 +453,9 @@ class CancelVideos(BaseModel):
 
     ids: list[Name] | None = Field(None, description="Cancel only videos with these ids.")
     status: Literal["queued", "in_progress"] | None = Field(None, description="Cancel only videos with this status.")
-    identity: Name | None = Field(None, description="Cancel only videos that use this identity's adapter.")
+    identity: Name | None = Field(
+        None, description="Cancel only videos that use this identity's adapter. Your own `id` of a person works too."
+    )
     tenant: Name | None = Field(
         None, description="Cancel this tenant's videos instead of your own. This requires an admin key."
     )
@@ -455,6 +482,11 @@ class IdentityDeleted(BaseModel):
     id: str = Field(description="The id of the deleted identity.")
     object: Literal["identity.deleted"] = _constant("identity.deleted")
     deleted: Literal[True] = _constant(True)
+    status: Literal["pending", "complete"] = Field(
+        "complete",
+        description="`pending` while a training job can still write files of the person. The deletion then finishes by "
+        "itself, and repeating the request shows its status.",
+    )
     adapters: list[str] = Field(description="The adapter versions that were deleted.")
     files: int = Field(description="The number of photos, embeddings, training files and clips removed from the run.")
     videos: int = Field(description="The number of videos that were deleted, across all tenants.")

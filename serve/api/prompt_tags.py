@@ -9,6 +9,7 @@ import re
 
 from pydantic import ValidationError
 
+from serve.api import own_ids
 from serve.api.call import Call
 from serve.api.errors import ApiError
 from serve.api.lora import Lora
@@ -53,14 +54,17 @@ def read_tags(call: Call, body: CreateVideo) -> CreateVideo:
 
 
 def _parse_tag(call: Call, name: str, strength: str, model: str | None) -> Lora:
-    model_name = f"{call.context.base}:{name}"
+    prefix = f"{call.context.base}:"
     try:
         lora = Lora.model_validate({"name": name, "scale": strength or 1})
-        call.context.parts.catalog.resolve(model_name, call.tenant, draw=0)
+        own_ids.resolve(call, prefix + name, draw=0)
     except (ValidationError, UnknownModel) as error:
         reason = error.errors()[0]["msg"].removeprefix("Value error, ") if isinstance(error, ValidationError) else error
         raise _prompt_error(f"<lora:{name[:200]}>: {reason}") from None
-    return Lora(scale=lora.scale) if model and model_name == model.partition("@")[0] else lora
+    if model is None or not model.startswith(prefix) or "@" in name:
+        return lora
+    person = model.removeprefix(prefix).partition("@")[0]
+    return Lora(scale=lora.scale) if own_ids.identity_id(call, name) == own_ids.identity_id(call, person) else lora
 
 
 def _prompt_error(message: str) -> ApiError:

@@ -13,16 +13,16 @@ from dataclasses import replace
 from typing import Annotated, Literal
 
 import sqlalchemy as sa
-from fastapi import APIRouter, Depends, Header, Query, Response
+from fastapi import APIRouter, Depends, Query, Response
 from fastapi.concurrency import run_in_threadpool
 
 from magicid.clips.prompts import TOKEN, for_people
 from magicid.errors import BackboneError
 from magicid.models import locations
 from magicid.runs.directory import Run, identity_uri
-from magicid.storage import sha256_json
+from serve.api import own_ids
 from serve.api.adapters import class_word, class_words_of_people, resolve_adapters
-from serve.api.body import SCHEMA, read_body
+from serve.api.body import read_body
 from serve.api.call import Authorized, Call, VideoId
 from serve.api.errors import ApiError
 from serve.api.models import (
@@ -38,6 +38,7 @@ from serve.api.models import (
 )
 from serve.api.moderation import check_field
 from serve.api.prompt_tags import read_tags, without_tags
+from serve.api.retries import AuthorizedAttempt, IdempotencyKey, RetryCount, track_attempt
 from serve.api.texts import Name
 from serve.clips import remove_all
 from serve.schema import OPEN, Job, ScaledTarget, VideoRequest
@@ -61,37 +62,23 @@ _BODY_FIELDS_BY_PARAMETER = {
 
 router = APIRouter(tags=["videos"])
 Body = Annotated[CreateVideo, Depends(read_body)]
-IdempotencyKey = Annotated[
-    str | None,
-    Header(
-        pattern=r"^[\x20-\x7e]{1,255}$",
-        description="A unique value that makes the request safe to retry. Repeating a key returns the existing video. "
-        "Without a key, every request creates a new video.",
-    ),
-]
-RetryCount = Annotated[
-    int | None,
-    Header(
-        alias="x-stainless-retry-count",
-        ge=0,
-        description="The `openai` client sends this header. If it is above 0, the request is a retry and returns the "
-        "most recent identical video, if there is one.",
-    ),
-]
 
 
-@router.post("/v1/videos", openapi_extra=SCHEMA, response_model=Video)
+@router.post("/v1/videos", response_model=Video)
 async def create_video(
-    call: Authorized, body: Body, idempotency_key: IdempotencyKey = None, retry_count: RetryCount = None
+    call: AuthorizedAttempt, body: Body, idempotency_key: IdempotencyKey = None, retry_count: RetryCount = None
 ) -> Response:
     """Queue a video for generation. If `n` is above 1, either all `n` videos are queued or the request is rejected.
 
     The response is sent once the videos are stored in the database. It describes the first video, and `other_takes`
     lists the ids of the others. Poll each video until its status is `completed` or `failed`.
     """
-    body, chosen, takes = await run_in_threadpool(_validate, call, body)
-    await check_field(call, "prompt", takes[0].prompt, chosen[0].target.identity_id or call.context.base, body.user)
-    return await run_in_threadpool(_queue, call, body, chosen, takes, idempotency_key, retry_count)
+    async with track_attempt(
+        call.context, call.tenant.name, body, None if idempotency_key else retry_count
+    ) as is_retry:
+        body, chosen, takes = await run_in_threadpool(_validate, call, body)
+        await check_field(call, "prompt", takes[0].prompt, chosen[0].target.identity_id or call.context.base, body.user)
+        return await run_in_threadpool(_queue, call, body, chosen, takes, idempotency_key, is_retry)
 
 
 def _validate(call: Call, body: CreateVideo) -> tuple[CreateVideo, list[ScaledTarget], list[VideoRequest]]:
@@ -114,22 +101,22 @@ def _queue(
     chosen: list[ScaledTarget],
     takes: list[VideoRequest],
     idempotency_key: str | None,
-    retry_count: int | None,
+    is_retry: bool,
 ) -> Response:
     """Store the videos of a valid request, or find the video of the request that it repeats."""
-    body_hash = sha256_json(body.model_dump(mode="json", exclude_none=True))
     key = hashlib.sha256(idempotency_key.encode()).hexdigest() if idempotency_key else None
     job, created = call.jobs.create(
         call.tenant.name,
         chosen[0].target,
         takes[0],
         request_id=call.request_id,
-        dedupe_key=f"key:{key}" if key else f"body:{body_hash}",
-        dedupe_s=math.inf if key else call.context.settings.dedupe_s if retry_count else 0,
+        dedupe_key=f"key:{key}" if key else f"body:{body.sha256()}",
+        dedupe_s=math.inf if key else call.context.settings.dedupe_s if is_retry else 0,
         others=takes[1:],
         further=chosen[1:],
         webhook_url=body.webhook_url,
         end_user=body.user,
+        client_metadata=body.metadata,
         needs_safeguards=bool(call.context.settings.moderation) or call.context.settings.visible_label,
         limit=call.tenant.max_open,
         gpu_seconds_per_month=call.tenant.gpu_seconds_per_month,
@@ -198,7 +185,7 @@ def cancel_videos(call: Authorized, body: CancelVideos) -> VideosCancelled:
         tenant if tenant is None else call.authorize_tenant(tenant),
         ids=body.ids,
         status=body.status,
-        identity_id=body.identity,
+        identity_id=body.identity and own_ids.identity_id(call, body.identity),
         note=lambda connection, job: call.audit_log("video.cancel", job.id, connection, status=job.status),
     )
     return VideosCancelled(cancelled=cancelled)
@@ -308,8 +295,13 @@ def _is_same_request(
     stored_adapters, requested_adapters = (
         [(adapter.target.identity_id, adapter.scale) for adapter in adapters] for adapters in (job.further, chosen[1:])
     )
-    stored = (job.target.identity_id, stored_adapters, job.request, job.takes, job.end_user)
-    return seed_matches and stored == (chosen[0].target.identity_id, requested_adapters, requested, body.n, body.user)
+    labels_match = job.end_user == body.user and job.client_metadata == (body.metadata or None)
+    stored = (job.target.identity_id, stored_adapters, job.request, job.takes)
+    return (
+        seed_matches
+        and labels_match
+        and stored == (chosen[0].target.identity_id, requested_adapters, requested, body.n)
+    )
 
 
 def _audit_creation(call: Call, connection: sa.Connection, job: Job) -> None:

@@ -35,7 +35,8 @@ def enqueue_webhook(connection: sa.Connection, row: sa.RowMapping) -> None:
     """
     result = to_job(row).made
     scores = {"likeness": result.likeness, "verified": result.verified} if result else {}
-    data = {"id": row["id"], **scores} | ({"user": row["end_user"]} if row["end_user"] else {})
+    labels = {"user": row["end_user"], "metadata": row["client_metadata"]}
+    data = {"id": row["id"], **scores} | {name: value for name, value in labels.items() if value}
     events.enqueue(connection, row["webhook_url"], row["id"], f"video.{row['status']}", data, row["completed_at"])
 
 

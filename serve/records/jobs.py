@@ -49,6 +49,7 @@ from serve.records.job_rows import (
     update,
 )
 from serve.records.queue_statistics import OpenWork, TenantQueue
+from serve.records.rejected_attempts import RejectedAttempts
 from serve.records.verified import VerificationCounts
 from serve.schema import (
     ATTEMPTS_EXHAUSTED,
@@ -67,7 +68,7 @@ from serve.schema import (
 
 _TAKES_APART_S = 1e-6  # Offsets the creation times of one request's takes, so that they keep their order.
 # A job that needs a feature has a value in the feature's column. Only versions with the feature copy the fence there.
-_FEATURE_FENCES = ("people_fence", "candidates_fence", "fast_fence", "safeguards_fence")
+_FEATURE_FENCES = ("people_fence", "candidates_fence", "fast_fence", "safeguards_fence", "metadata_fence")
 _ID = re.compile(r"video_[0-9a-f]{32}")
 
 Jobs = list[Job]  # Inside JobStore, `list` names a method, so annotations use this alias.
@@ -109,6 +110,7 @@ class JobStore:
         self._retention_s = retention_s
         self._max_queued = max_queued
         self._clock = clock or database.clock
+        self.rejected_attempts = RejectedAttempts(database, self._clock)
 
     def create(
         self,
@@ -123,6 +125,7 @@ class JobStore:
         further: Sequence[ScaledTarget] = (),
         webhook_url: str | None = None,
         end_user: str | None = None,
+        client_metadata: Mapping[str, str] | None = None,
         needs_safeguards: bool = False,
         limit: float = math.inf,
         gpu_seconds_per_month: float = math.inf,
@@ -137,6 +140,7 @@ class JobStore:
             others: The remaining videos of a request with `n` above 1. Either all videos are created or none is.
             further: The adapters that each video uses in addition to `target`.
             end_user: The tenant's id for the user who asked for the videos.
+            client_metadata: The tenant's own data about the videos, which their webhooks return.
             needs_safeguards: Whether the clips must be moderated or labelled, which earlier versions cannot do.
             limit: The maximum number of open jobs of this tenant.
             gpu_seconds_per_month: The tenant's monthly budget.
@@ -197,6 +201,8 @@ class JobStore:
                     "fast_fence": 0 if take.is_fast else None,
                     "safeguards_fence": 0 if needs_safeguards or end_user else None,
                     "end_user": end_user,
+                    "metadata_fence": 0 if client_metadata and webhook_url else None,
+                    "client_metadata": client_metadata or None,
                 }
                 start = finish
                 created.append(to_job(fetch_rows(connection, sa.insert(jobs).values(values).returning(jobs))[0]))

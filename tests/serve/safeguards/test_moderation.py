@@ -193,6 +193,14 @@ def test_the_final_prompt_is_checked(moderated, service):
 
 
 @only_service
+def test_metadata_reaches_neither_the_service_nor_the_audit_log(moderated, service):
+    assert moderated.post(prompt=GLOOMY, metadata={"order": "order-9917"}).status_code == 400
+    assert b"order-9917" not in moderated.stored_bytes()
+    ok(moderated.post(prompt=CHEERFUL, metadata={"note": GLOOMY}))
+    assert service.texts == [GLOOMY, CHEERFUL]
+
+
+@only_service
 def test_the_class_word_is_checked_alone_and_in_captions(moderated, service):
     body = {"id": "42", "consent_status": "granted", "consent": "form-17", "class_word": "awful man"}
     error = moderated.a.post("/v1/identities", json=body).json()["error"]

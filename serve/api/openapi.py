@@ -1,0 +1,101 @@
+"""Completes FastAPI's OpenAPI document, so that client generators can use it with their default options."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from fastapi.routing import APIRoute
+
+from serve.api.body import JSON, MULTIPART
+from serve.api.models import CreateVideo
+
+Schema = dict[str, Any]
+
+_REF_TEMPLATE = "#/components/schemas/{model}"
+# The Python generator tells the media types of a body apart by their schemas, so each needs its own.
+_VIDEO_BODIES = {JSON: "CreateVideo", MULTIPART: "CreateVideoForm"}
+
+
+def operation_id(route: APIRoute) -> str:
+    """Return a route's operation id, after which generators name their functions. It is the route function's name."""
+    return route.name.removeprefix("_")
+
+
+def complete(document: Schema) -> Schema:
+    """Complete an OpenAPI document in place, and return it."""
+    schemas = document["components"]["schemas"]
+    _add_video_bodies(document["paths"]["/v1/videos"]["post"], schemas)
+    for name in ("HTTPValidationError", "ValidationError"):
+        schemas.pop(name, None)
+    for schema in schemas.values():
+        _name_nullable_types(schema)
+    for path in document["paths"].values():
+        for operation in path.values():
+            operation["responses"].pop("422", None)  # This API reports validation errors as 400.
+            _limit_media_types(operation)
+            for schema in _objects_in(operation.get("requestBody"), schemas):
+                _move_defaults_to_descriptions(schema)
+    return document
+
+
+def _add_video_bodies(operation: Schema, schemas: Schema) -> None:
+    """Describe the body of POST /v1/videos. FastAPI omits it, because the route parses its body itself."""
+    body = CreateVideo.model_json_schema(ref_template=_REF_TEMPLATE)
+    schemas |= body.pop("$defs")
+    schemas[_VIDEO_BODIES[JSON]] = body
+    schemas[_VIDEO_BODIES[MULTIPART]] = body | {
+        "title": _VIDEO_BODIES[MULTIPART],
+        "description": "The fields of `CreateVideo` as a multipart form, in which lists and objects are JSON text.",
+        "properties": {name: _form_field(field) for name, field in body["properties"].items()},
+    }
+    content = {media: {"schema": {"$ref": _REF_TEMPLATE.format(model=name)}} for media, name in _VIDEO_BODIES.items()}
+    operation["requestBody"] = {"required": True, "content": content}
+
+
+def _form_field(field: Schema) -> Schema:
+    """Return a field's schema for a form, which has neither null nor nested values."""
+    value = field["anyOf"][0] if "anyOf" in field else field
+    if value.get("type") not in ("string", "integer", "number", "boolean"):
+        value = {"type": "string"}
+    return value | {"description": field["description"]}
+
+
+def _limit_media_types(operation: Schema) -> None:
+    """List only the first media type of a request body, unless the operation has an optional parameter.
+
+    For any other operation with several media types, openapi-python-client 0.29 writes a module that lacks an import.
+    """
+    if "requestBody" in operation and all(parameter["required"] for parameter in operation.get("parameters", ())):
+        first, *_ = operation["requestBody"]["content"].items()
+        operation["requestBody"] = operation["requestBody"] | {"content": dict([first])}
+
+
+def _name_nullable_types(schema: Schema) -> None:
+    """Give a nullable enum or object its field's title. The Python generator would otherwise append `Type0`."""
+    for field in schema.get("properties", {}).values():
+        for option in field.get("anyOf", ()):
+            if "title" in field and ("enum" in option or option.get("type") == "object"):
+                option.setdefault("title", field["title"])
+
+
+def _objects_in(value: Any, schemas: Schema) -> Iterator[Schema]:
+    """Yield the object schemas that a part of the document contains or refers to."""
+    if isinstance(value, dict):
+        if "$ref" in value:
+            value = schemas[value["$ref"].rpartition("/")[2]]
+        if "properties" in value:
+            yield value
+        value = list(value.values())
+    if isinstance(value, list):
+        for item in value:
+            yield from _objects_in(item, schemas)
+
+
+def _move_defaults_to_descriptions(schema: Schema) -> None:
+    """Remove the defaults of a request's fields, because openapi-typescript makes a field with a default required."""
+    for field in schema["properties"].values():
+        default = field.pop("default", None)
+        if default not in (None, "", [], {}):
+            text = str(default).lower() if isinstance(default, bool) else default
+            field["description"] = f"{field.get('description', '')} The default is `{text}`.".lstrip()
