@@ -1,8 +1,9 @@
-"""Tests that run the example clients of docs/serving.md exactly as documented."""
+"""Tests that run the example clients of the README and docs/serving.md exactly as documented."""
 
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -16,12 +17,15 @@ from tests.serve.endpoint import Endpoint, Server
 
 ROOT = Path(__file__).parents[2]
 (CURL,) = section_blocks("serving.md", "Generate a video")
+(README,) = re.findall(r"^```python\n(.*?)^```", (ROOT / "README.md").read_text(), re.M | re.S)
 PROGRAMS = {
+    "README": README,
     "curl": CURL,
     "Python": (ROOT / "examples/video.py").read_text(),
     "JavaScript": (ROOT / "examples/video.mjs").read_text(),
 }
 COMMANDS = {
+    "README": [sys.executable, "-W", "error::DeprecationWarning", "-c"],
     "curl": ["bash", "-euc"],
     "Python": [sys.executable, "-c"],
     "JavaScript": ["node", "--input-type=module", "-e"],
