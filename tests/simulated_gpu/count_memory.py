@@ -166,7 +166,8 @@ def replica(recipe: Recipe, settings: Replica) -> Peaks:
     A replica decodes one video in a second thread while it denoises the next batch, so these two phases are added.
     """
     recipe = settings.with_longest_video(recipe)
-    with _counting() as peaks:
+    # `Apart.of` loops over values that `ShapesOnly` leaves undefined in a long clip.
+    with _counting() as peaks, mock.patch.object(Apart, "of", partial(_with_real_values, Apart.of)):
         backbone = _backbone(recipe.with_overrides({"rewards.identity": "world:identity"}), only_clips=True)
         sampler = BatchSampler(backbone, max_batch=settings.max_batch, distillation=_distillation(backbone))
         state = _adapter(backbone)
@@ -182,8 +183,7 @@ def replica(recipe: Recipe, settings: Replica) -> Peaks:
             people = sampler._rows[str(row)].people
             # A quarter of the tokens belongs to each person, as if both had been found already.
             owners = np.arange(len(backbone.token_grid())) % 4 % 3
-            with _disable_current_modes():  # This loops over values that `ShapesOnly` leaves undefined in a long clip.
-                people.apart = Apart.of(owners, 2, DEVICE)
+            people.apart = Apart.of(owners, 2, DEVICE)
             people.is_due = lambda sigma: False
         peaks.count("denoising", lambda: _succeed(sampler.step()))
         if recipe.fast.lora:  # The distillation LoRA of a fast video enlarges the batch's buffers.
@@ -201,6 +201,11 @@ def replica(recipe: Recipe, settings: Replica) -> Peaks:
             steering._faces = lambda clean, frames=frames: [_largest_face(likeness, recipe, frames)]
             peaks.count("steering", partial(steering.move, latents, latents, 0.5))
     return peaks
+
+
+def _with_real_values(function, *arguments):
+    with _disable_current_modes():
+        return function(*arguments)
 
 
 def _succeed(samples) -> None:
