@@ -1,4 +1,4 @@
-"""Exclusive creation on every kind of store, against real servers."""
+"""Exclusive creation, removal and reading on every kind of store, against servers."""
 
 from __future__ import annotations
 
@@ -12,23 +12,29 @@ from typing import Any
 
 import pytest
 
-from magicid import storage
+from magicid import recipe, storage
 from magicid.errors import StorageError
-from magicid.people import consent, permission
-from tests.object_store import gcs_bucket, s3_bucket
+from magicid.models import locations
+from magicid.models.download.fetch import upload
+from magicid.models.download.remote_hashes import HASHES
+from magicid.operations import erasure
+from magicid.people import consent, permission, sending
+from magicid.people.lists import photo_files
+from tests.object_store import MINIO, MOTO, S3_SERVERS, gcs_bucket, s3_bucket
+from tests.people.test_zipped_photos import read_ada, write_manifest, zipped
 
-pytestmark = [pytest.mark.slow, pytest.mark.process_timing]
+pytestmark = pytest.mark.process_timing  # The server of a test makes it `slow` or `soak`.
 
 ROOT = Path(__file__).parent.parent
 
 
-@pytest.fixture(scope="module")
-def stores(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
+@pytest.fixture(scope="module", params=S3_SERVERS)
+def stores(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
     with ExitStack() as stack:
         yield {
             "file": str(tmp_path_factory.mktemp("local")),
-            "memory": "memory://stores",
-            "s3": stack.enter_context(s3_bucket(tmp_path_factory.mktemp("s3") / "log")),
+            "memory": f"memory://stores-{request.param}",
+            "s3": stack.enter_context(s3_bucket(tmp_path_factory.mktemp("s3") / "log", request.param)),
             "gs": stack.enter_context(gcs_bucket()),
         }
 
@@ -73,7 +79,15 @@ print(won)
 """
 
 
-@pytest.mark.parametrize("kind", ["file", "gs"])  # moto's conditional write is not atomic
+@pytest.mark.parametrize(
+    ("stores", "kind"),  # moto's conditional write is not atomic
+    [
+        *(pytest.param("moto", kind, marks=MOTO.marks) for kind in ("file", "gs")),
+        pytest.param("minio", "s3", marks=MINIO.marks),
+    ],
+    indirect=["stores"],
+    scope="module",
+)
 def test_exactly_one_of_several_processes_creates_the_file(kind: str, stores: dict[str, str]) -> None:
     arguments = [sys.executable, "-c", RACER, stores[kind]]
     racers = [
@@ -102,6 +116,9 @@ def test_another_process_s_write_is_visible(stores: dict[str, str]) -> None:
 def test_a_missing_bucket_is_named() -> None:
     with pytest.raises(StorageError, match="cannot write s3://no-such-bucket/run"):
         storage.check_writable("s3://no-such-bucket/run")
+    for listing in (storage.list_files, storage.list_folder):
+        with pytest.raises(StorageError, match=r"cannot list .* make the bucket, or correct its name"):
+            listing("s3://no-such-bucket/run")
 
 
 def test_a_create_that_fails_leaves_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -157,3 +174,59 @@ def test_a_consent_writer_that_is_overtaken_takes_the_next_number(store: str, mo
     assert [list(permission.read(run, only=only).withdrawn) for only in (None, ["ada"])] == [["ada"]] * 2
     consent.grant(run, "ada", "form-2")
     permission.check(run, "ada")
+
+
+def test_a_removal_takes_exactly_the_named_files(store: str) -> None:
+    folder = f"{store}/removal"
+    for name in ("ada/a b+ü%20.png", "ada/deep/[1].png", "ada2/1.png", "ada.json", "[1].png", "1.png"):
+        storage.write_bytes(f"{folder}/{name}", b"x")
+    for name in ("ada", "[1].png", "nobody"):
+        storage.remove(f"{folder}/{name}")
+    assert storage.list_relative(folder) == ["1.png", "ada.json", "ada2/1.png"]
+    assert storage.list_folder(folder) == (["1.png", "ada.json"], ["ada2"])
+    assert not storage.exists(f"{folder}/ada")
+
+
+def test_the_folder_markers_of_s3_consoles_are_removed(stores: dict[str, str]) -> None:
+    fs, bucket = storage.open_fs(stores["s3"])
+    for key in ("marked/ada/", "marked/ada/empty/", "marked/ada/1.png"):
+        fs.call_s3("put_object", Bucket=bucket, Key=key, Body=b"")
+    storage.remove(f"{stores['s3']}/marked/ada")
+    assert not storage.exists(f"{stores['s3']}/marked")
+
+
+@pytest.mark.parametrize("stores", [MINIO], indirect=True)
+def test_a_folder_with_more_than_one_page_of_objects_is_removed(stores: dict[str, str]) -> None:
+    fs, bucket = storage.open_fs(stores["s3"])
+    fs.pipe({f"{bucket}/many/{number}": b"x" for number in range(1100)}, batch_size=16)
+    assert len(storage.list_files(f"{stores['s3']}/many")) == 1100
+    storage.remove(f"{stores['s3']}/many")
+    assert not storage.exists(f"{stores['s3']}/many")
+
+
+def test_zipped_photos_are_read_in_place_or_sent_and_deleted(store: str, tmp_path: Path) -> None:
+    contents = [os.urandom(100_000) for _ in range(2)]
+    archive = zipped({"ada/1.jpg": contents[0], "ada/2.jpg": contents[1]})
+    storage.write_bytes(f"{store}/zipped/unpacked.zip/3.jpg", b"plain")
+    ada = read_ada(f"{store}/zipped", archive, "ada.zip;unpacked.zip/3.jpg")
+    assert [photo_files.read_bytes(photo) for photo in ada.photos] == [*contents, b"plain"]
+    run = f"{store}/zipped/run"
+    assert sending.send(write_manifest(tmp_path, archive), run, recipe.Identities()).photos == 2
+    erasure.delete(run, "ada")
+    assert storage.list_files(f"{run}/sent") == []
+
+
+@pytest.mark.parametrize("kind", ["s3", "gs"])
+def test_a_model_in_a_bucket_has_the_hash_of_its_folder(
+    kind: str, stores: dict[str, str], tmp_path, monkeypatch
+) -> None:
+    monkeypatch.setenv("MAGICID_MODEL_CACHE", str(tmp_path / "cache"))
+    location = f"{stores[kind]}/models/hashed"
+    storage.write_bytes(tmp_path / "model" / "a.safetensors", b"weights")
+    upload(tmp_path / "model", location)
+    assert list(storage.read_json(f"{location}/{HASHES}").values()) == [storage.sha256_bytes(b"weights")]
+    with monkeypatch.context() as patch:
+        patch.delattr(storage, "sha256_stream")
+        assert locations.hashes_of_files(location, ["a.safetensors"]) == [storage.sha256_bytes(b"weights")]
+    storage.write_bytes(f"{location}/a.safetensors", b"changed")
+    assert locations.hashes_of_files(location, ["a.safetensors"]) == [storage.sha256_bytes(b"changed")]

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
+import boto3
 import pytest
 
 from magicid import recipe, storage
@@ -20,9 +21,9 @@ from magicid.errors import StorageError
 from magicid.operations.check import check
 from magicid.runs.directory import Run
 from tests.fault_proxy import LOSE, RESET, Fault, FaultProxy, fault_proxy
-from tests.object_store import BUCKET, forgotten, s3_server
+from tests.object_store import BUCKET, S3_SERVERS, forgotten, s3_server
 
-pytestmark = [pytest.mark.slow, pytest.mark.process_timing]
+pytestmark = pytest.mark.process_timing  # The server of a test makes it `slow` or `soak`.
 
 ROOT = Path(__file__).parent.parent
 URL = f"s3://{BUCKET}"
@@ -32,9 +33,9 @@ def refusal(status: int, code: str) -> tuple[int, str]:
     return status, f"<Error><Code>{code}</Code><Message>because of {code}</Message></Error>"
 
 
-@pytest.fixture(scope="module")
-def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
-    with s3_server(tmp_path_factory.mktemp("s3") / "log") as environment:
+@pytest.fixture(scope="module", params=S3_SERVERS)
+def server(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
+    with s3_server(tmp_path_factory.mktemp("s3") / "log", request.param) as environment:
         yield environment
 
 
@@ -142,25 +143,44 @@ def test_a_create_whose_response_was_lost_still_succeeds(proxy: FaultProxy) -> N
     assert storage.create_bytes(f"{URL}/lease/2", b"me") is True
 
 
-@pytest.mark.usefixtures("proxy")
-def test_a_bucket_policy_that_denies_deletion_is_reported() -> None:
-    fs, _ = storage.open_fs(URL)
-    fs.mkdir("protected")
-    photos = [f"s3://protected/run/ada/{number}.png" for number in range(3)]
-    for photo in photos:
-        storage.write_bytes(photo, b"x")
+def deny_deletion(bucket: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Deny deletion with a bucket policy, which moto obeys, and with a session policy, which MinIO obeys."""
     rules = [
-        {"Effect": effect, "Principal": "*", "Action": action, "Resource": "arn:aws:s3:::protected/*"}
-        for effect, action in (("Deny", "s3:DeleteObject"), ("Allow", "s3:PutObject"), ("Allow", "s3:GetObject"))
+        {"Effect": effect, "Action": action, "Resource": [f"arn:aws:s3:::{bucket}", f"arn:aws:s3:::{bucket}/*"]}
+        for effect, action in (("Deny", "s3:DeleteObject"), ("Allow", "s3:*"))
     ]
-    fs.call_s3(
-        "put_bucket_policy", Bucket="protected", Policy=json.dumps({"Version": "2012-10-17", "Statement": rules})
+    for_everyone = [{**rule, "Principal": "*"} for rule in rules]
+    boto3.Session().client("s3").put_bucket_policy(
+        Bucket=bucket, Policy=json.dumps({"Version": "2012-10-17", "Statement": for_everyone})
     )
-    for location in ("s3://protected/run/ada", photos[0]):
-        with pytest.raises(StorageError, match=r"cannot remove .*let these credentials list, read, write and delete"):
-            storage.remove(location)
-    assert storage.list_files("s3://protected/run") == photos
-    (finding,) = [each for each in check(recipe.load("face-world"), "s3://protected/run") if each.subject == "storage"]
+    keys = (
+        boto3.Session()
+        .client("sts")
+        .assume_role(
+            RoleArn="arn:aws:iam::123456789012:role/writer",
+            RoleSessionName="writer",
+            Policy=json.dumps({"Version": "2012-10-17", "Statement": rules}),
+        )["Credentials"]
+    )
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", keys["AccessKeyId"])
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", keys["SecretAccessKey"])
+    monkeypatch.setenv("AWS_SESSION_TOKEN", keys["SessionToken"])
+
+
+@pytest.mark.usefixtures("proxy")
+def test_a_policy_that_denies_deletion_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    storage.open_fs(URL)[0].mkdir("protected")
+    run = "s3://protected/run"
+    photos = [f"{run}/ada/{number}.png" for number in range(3)]
+    deny_deletion("protected", monkeypatch)
+    with forgotten("s3"):
+        for photo in photos:
+            storage.write_bytes(photo, b"x")
+        for location in (f"{run}/ada", photos[0]):
+            with pytest.raises(StorageError, match=r"cannot remove .*let these credentials"):
+                storage.remove(location)
+        assert storage.list_files(run) == photos
+        (finding,) = [each for each in check(recipe.load("face-world"), run) if each.subject == "storage"]
     assert finding.level == "error"
     assert "accepts files, but they cannot be deleted" in finding.problem
 
@@ -193,6 +213,7 @@ def test_renewed_credentials_are_used(proxy: FaultProxy, tmp_path: Path, monkeyp
     for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
         monkeypatch.delenv(name)
     monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(tmp_path / "credentials"))
+    proxy.first(2, (200, ""), "PUT")  # A real server would reject these keys.
     for token in ("first", "second"):
         keys = f"aws_access_key_id=test\naws_secret_access_key=test\naws_session_token={token}"
         (tmp_path / "credentials").write_text(f"[default]\n{keys}\n")

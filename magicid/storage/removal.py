@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import glob
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
@@ -26,10 +27,11 @@ def remove_and_confirm(fs: fsspec.AbstractFileSystem, path: str) -> None:
         _remove_recursively(fs, path)
         return
     before = find_remote(fs, path)
-    if S3.isdisjoint(protocols_of(fs)):
+    # s3fs ignores the refusals in the response to a bulk deletion, and some stores reject its bulk requests. fsspec's
+    # `rm` would also read a name such as `[1].png` as a pattern, and remove other files.
+    if S3.isdisjoint(protocols_of(fs)) and not glob.has_magic(path):
         _remove_recursively(fs, path)
     elif before:
-        # s3fs ignores the refusals in the response to a bulk deletion, and some stores reject its bulk requests.
         with ThreadPoolExecutor(_THREADS) as pool:
             list(pool.map(lambda name: _remove_object(fs, name), before))
     if before and (left := [name for name, entry in find_remote(fs, path).items() if before.get(name) == entry]):
