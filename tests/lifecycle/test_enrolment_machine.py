@@ -11,6 +11,7 @@ import dataclasses
 import errno
 import json
 import os
+import shutil
 import tempfile
 import threading
 from collections.abc import Iterator
@@ -144,7 +145,7 @@ class Enrolments(RuleBasedStateMachine):
         person = self.person(number)
         with denied(*calls):
             is_accepted = self.request_deletion(person, api)
-        self.expire("lock")
+        self.expire_leases()
         assert is_accepted or self.request_deletion(person, api)
 
     @rule()
@@ -219,8 +220,7 @@ class Enrolments(RuleBasedStateMachine):
             with suppress(*([Killed, StorageError] if is_killed else [])):
                 self.start_job(**{f"{person.identity}/{stage}": lambda *_: self.request_deletion(person, api=0)})
         assert person.outcome == "deleted"
-        self.expire("driver")
-        self.expire("lock")
+        self.expire_leases()
 
     @rule()
     def delete_while_the_report_is_built(self) -> None:
@@ -275,9 +275,10 @@ class Enrolments(RuleBasedStateMachine):
         for _ in range(2):  # An identity becomes ready in the pass after the one that sees its adapter.
             self.bench.reconcile(after_s=FULL_PASS_S)
 
-    def expire(self, folder: str) -> None:
-        """Let the lease of a process run out that could not release it."""
-        for file in Path(self.bench.run.path(folder)).glob("beat-*.json"):
+    def expire_leases(self) -> None:
+        """Let the leases run out that their processes could not release."""
+        shutil.rmtree(self.bench.run.path("lock"), ignore_errors=True)
+        for file in Path(self.bench.run.path("driver")).glob("beat-*.json"):
             file.write_text(json.dumps(json.loads(file.read_text()) | {"state": "released"}))
 
     def traces_of(self, person: Person) -> list[str]:

@@ -185,7 +185,7 @@ class Lifecycle(RuleBasedStateMachine):
     def allow_deleted_ids_again(self) -> None:
         """Remove the tombstones by hand, as the manual describes. A withdrawal must outlast that."""
         for person in self.people:
-            if person.is_gone:
+            if person.is_gone and not deletions.is_pending(self.run, person.id):
                 self.driver = None
                 storage.remove(self.run.path(tombstones.TOMBSTONES, f"{tombstones.tombstone(person.id)}.json"))
                 person.is_deleted = person.is_gone = False
@@ -306,7 +306,7 @@ class Lifecycle(RuleBasedStateMachine):
     @staticmethod
     def is_theirs(name: str, row: str, person: Person) -> bool:
         """Recognise a person's data by its marker, or by their id as the value of an id column or in its path."""
-        if name.startswith("erased/"):
+        if name.startswith(("erased/", "deleting/")):
             return False
         identity_id = re.escape(person.id)
         in_column = rf"""(?:identity_id["']: |'kind': 'identity', 'name': )["']{identity_id}["']"""
@@ -325,7 +325,7 @@ class Lifecycle(RuleBasedStateMachine):
         lost = {
             (name, row)
             for name, row in before - self.contents()
-            if not name.startswith((*ignoring, "erased/", "attempts/", "lock/"))
+            if not name.startswith((*ignoring, "erased/", "deleting/", "attempts/", "lock/"))
             and not any(self.is_theirs(name, row, person) for person in people)
         }
         assert not lost, lost
