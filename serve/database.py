@@ -368,7 +368,7 @@ class Database:
                 "the database's URL is not one that SQLAlchemy can open",  # The URL may contain a password.
                 "use sqlite:///PATH or postgresql+psycopg://USER:PASSWORD@HOST/NAME",
             ) from error
-        self._name = parsed.render_as_string(hide_password=True).split("?")[0]
+        self.name = parsed.render_as_string(hide_password=True).split("?")[0]  # Safe to show.
         self._monotonic_at_0, self._clock_until = 0.0, float("-inf")
         self.file = Path(parsed.database) if self.is_sqlite and parsed.database else None
         if self.is_sqlite:
@@ -436,21 +436,13 @@ class Database:
         Raises:
             StorageError: The database is unavailable, or the tables cannot be created.
         """
-        config = Config()
-        config.set_main_option("script_location", str(_MIGRATIONS).replace("%", "%%"))
         try:
-            with _alembic_lock, self.session() as connection:
+            with self.session() as connection:
                 self.exclusively(connection, "migrate")
-                config.attributes["connection"] = connection
-                revision = MigrationContext.configure(connection).get_current_revision()
-                if revision is None:
-                    metadata.create_all(connection, checkfirst=False)
-                    command.stamp(config, "head")
-                elif revision <= str(ScriptDirectory.from_config(config).get_current_head()):
-                    command.upgrade(config, "head")
+                create_or_upgrade(connection)
         except (sa.exc.SQLAlchemyError, CommandError) as error:
             raise StorageError(
-                f"the tables of {self._name} cannot be created: {outage_reason(error) or type(error).__name__}",
+                f"the tables of {self.name} cannot be created: {outage_reason(error) or type(error).__name__}",
                 "check that its user may create tables",
             ) from error
 
@@ -463,9 +455,28 @@ class Database:
             return self.engine.connect()
         except sa.exc.OperationalError as error:
             raise StorageError(
-                f"no connection to the database {self._name}: {outage_reason(error)}",
+                f"no connection to the database {self.name}: {outage_reason(error)}",
                 "check that it runs and that its folder is writable",
             ) from error
+
+
+def newest_revision() -> str:
+    """Return the schema revision of this version of magicid, such as `0012`."""
+    return str(ScriptDirectory(str(_MIGRATIONS)).get_current_head())
+
+
+def create_or_upgrade(connection: sa.Connection) -> None:
+    """Bring the tables to `newest_revision` in the caller's transaction, unless they are newer."""
+    config = Config()
+    config.set_main_option("script_location", str(_MIGRATIONS).replace("%", "%%"))
+    config.attributes["connection"] = connection
+    with _alembic_lock:
+        revision = MigrationContext.configure(connection).get_current_revision()
+        if revision is None:
+            metadata.create_all(connection, checkfirst=False)
+            command.stamp(config, "head")
+        elif revision <= newest_revision():
+            command.upgrade(config, "head")
 
 
 def _set_up_sqlite(connection: sqlite3.Connection, _record: object) -> None:

@@ -24,7 +24,7 @@ ORDER = {
         waves wave_member arrivals job publishing measuring method customize evaluate submit
     """,
     "serve": """
-        database schema logs records middleware settings admin catalog enrolment moderation clips page name_lookup
+        database schema logs records middleware settings admin catalog enrolment backup moderation clips page name_lookup
         webhooks readiness metrics api parts replica dispatcher app local_access local migrations
     """,
 }

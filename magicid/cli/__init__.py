@@ -10,6 +10,7 @@ import typer
 import magicid
 from magicid.cli import (
     adapters,
+    backup,
     captions,
     consent,
     evaluation,
@@ -54,6 +55,7 @@ def options(
 
 recipes.register(app)
 programs.register(app)
+backup.register(app)
 generate.register(app)
 plan.register(app)
 runs.register(app)

@@ -9,7 +9,7 @@ import typer.core
 PANELS = {
     "Prepare": ("examples", "recipes", "models", "identities", "check", "plan", "rehearse"),
     "Train": ("run", "submit", "status", "retry", "retrain", "cancel", "report"),
-    "Use adapters": ("generate", "serve", "admin", "adapters", "provenance"),
+    "Use adapters": ("generate", "serve", "admin", "backup", "restore", "adapters", "provenance"),
     "Evaluate": ("evaluate", "results", "study"),
 }
 """The titles of the panels in `magicid --help`, each with its commands in the order of display."""

@@ -1,0 +1,108 @@
+"""`magicid backup` and `magicid restore`: copy an endpoint's database, videos and run, and put them back."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from magicid.errors import MagicIDError
+from magicid.terminal import escape_controls, exits_on_error
+
+if TYPE_CHECKING:
+    from serve.backup.restore import Restored
+    from serve.settings import ServeSettings
+
+Settings = Annotated[
+    list[str] | None,
+    typer.Argument(
+        metavar="[key=value]...",
+        help="The server's settings `adapters`, `data`, `database` and `clips`. The defaults are those of "
+        "`magicid serve`.",
+    ),
+]
+
+
+def register(app: typer.Typer) -> None:
+    """Add the `backup` and `restore` commands to `app`."""
+    app.command()(backup)
+    app.command()(restore)
+
+
+@exits_on_error
+def backup(
+    folder: Annotated[str, typer.Argument(help="The folder for this endpoint's backups, as a path or an fsspec URL.")],
+    settings: Settings = None,
+    only_permissions: bool = typer.Option(
+        False, "--only-permissions", help="Copy only the withdrawals, blocks and deletions, which takes little time."
+    ),
+) -> None:
+    """Back up an endpoint's database, videos, adapters and photos.
+
+    The endpoint and a job may keep running. Each backup gets a new subfolder, which is named after the time in UTC.
+    """
+    from magicid.storage import public_name
+    from serve.backup import create
+
+    loaded = _load(folder, settings)
+    if only_permissions:
+        typer.echo(f"the permissions were backed up to {public_name(create.back_up_permissions(loaded, folder))}")
+        return
+    made = create.back_up(loaded, folder)
+    sizes = [entry["size"] for entry in made.index["files"].values()]
+    typer.echo(f"{len(sizes)} files ({sum(sizes) / 1e6:.1f} MB) were backed up to {public_name(made.location)}")
+
+
+@exits_on_error
+def restore(
+    folder: Annotated[str, typer.Argument(help="One backup, or a folder of backups to restore the newest from.")],
+    settings: Settings = None,
+    dump: str | None = typer.Option(
+        None, help="The `pg_dump` file of a backup that an earlier version's commands made."
+    ),
+    yes: bool = typer.Option(False, "--yes", help="Do not ask for confirmation."),
+) -> None:
+    """Restore an endpoint from a backup. Stop the endpoint and the run's job first.
+
+    The database and the videos return to the time of the backup. The run gets back its missing and damaged files, and
+    keeps newer adapters. Withdrawals, blocks and deletions stay in force. If the command is interrupted, repeat it.
+    """
+    from magicid.storage import public_name
+    from serve.backup import folders
+    from serve.backup.restore import restore as restore_backup
+    from serve.database import Database
+
+    loaded = _load(folder, settings)
+    chosen = folders.choose(folder)
+    if not yes:
+        target = f"{Database(loaded.database_url).name} and the videos in {public_name(loaded.clips_location)}"
+        typer.confirm(f"Replace {target} with {public_name(chosen.location)}?", abort=True)
+    result = restore_backup(loaded, chosen, dump, lambda text: typer.echo(text, err=True))
+    typer.echo(f"{public_name(chosen.location)} was restored to {public_name(loaded.adapters)}")
+    for line in _remarks(result):
+        typer.echo(escape_controls(line))
+
+
+def _load(folder: str, values: list[str] | None) -> ServeSettings:
+    """Parse the settings. The errors quote no value, because it may contain a password."""
+    from serve.settings import ServeSettings, load
+
+    key, equals, _ = folder.partition("=")
+    if equals and key in ServeSettings.model_fields:
+        raise MagicIDError("the folder of the backups is missing", "give it before the settings")
+    pairs = [value.partition("=") for value in values or []]
+    if not all(equals and key.isidentifier() for key, equals, _ in pairs):
+        raise MagicIDError("a setting is not of the form key=value", "write adapters=RUN or database=URL, for example")
+    return load({key: value for key, _, value in pairs})
+
+
+def _remarks(result: Restored) -> list[str]:
+    lines = [f"{name} enrolled after the backup, and was added to the database" for name in result.later_people]
+    lines += [f"warning {name} has no adapter any more, and must be trained again" for name in result.lost_adapters]
+    if result.undone is None:
+        commands = "`magicid admin rotate`, `revoke`, `set` and `remove`"
+        return [*lines, f"warning the earlier database was unreadable: repeat every {commands} since the backup"]
+    for entry in result.undone:
+        command = " ".join([entry.action.removeprefix("tenant."), entry.subject, entry.detail.get("identity", "")])
+        lines.append(f"warning the restore has undone `magicid admin {command.strip()}`: repeat it if it still applies")
+    return lines

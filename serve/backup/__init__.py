@@ -1,0 +1,11 @@
+"""Back up and restore an endpoint: its database, its videos and the parts of its run that cannot be made again.
+
+create          `magicid backup`
+restore         `magicid restore`, as a list of steps
+folders         the layout of a backup, including those that the shell commands of earlier versions made
+files           copies files, and decides whether a restore keeps the file that it finds
+database_copy   copies the database to and from a SQLite file; `pg_dump` reads the dumps of earlier versions
+denials         keeps withdrawals, blocks and deletions in force
+later_rows      carries rows over from the database that a restore replaces
+people, videos  make the restored rows agree with the run and with the clips
+"""

@@ -1,0 +1,124 @@
+"""Makes a backup. The endpoint and a job may keep running."""
+
+from __future__ import annotations
+
+import tempfile
+import time
+from collections.abc import Iterable
+from contextlib import closing
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+from magicid import __version__, schema, storage
+from magicid.errors import StorageError
+from magicid.people.enrolment_queue import UPLOADS
+from magicid.runs import ledger
+from magicid.runs.directory import Run
+from magicid.storage import join, public_name
+from serve.backup import database_copy, denials, files, folders
+from serve.backup.folders import Backup
+from serve.database import Database
+from serve.settings import ServeSettings
+
+RUN_PARTS = ("run.json", "recipe.toml", "prompts.parquet", "adapters", "identities", UPLOADS)
+"""The files and folders of a run that a backup has, besides the ledger and `denials.FOLDERS`."""
+LEDGER = "ledger/snapshot-00000000-00000000.parquet"  # No driver has the fence 0, so every driver's files come later.
+
+_Index = dict[str, dict[str, Any]]  # The size and the SHA-256 of each file, by its path in the backup.
+
+
+def back_up(settings: ServeSettings, folder: str) -> Backup:
+    """Write a new backup into a folder of backups, and return it. An interrupted backup is never restored.
+
+    Raises:
+        StorageError: The run or the database does not exist, the folder belongs to another run, or a copy failed.
+    """
+    run = _check_folder(settings, folder)
+    with tempfile.TemporaryDirectory() as temporary:
+        # The order matters. Files are written before the rows and the ledger records that refer to them.
+        file = Path(temporary, folders.DATABASE)
+        _snapshot(settings, file)
+        header = {"run": public_name(run.location), "magicid": __version__}
+        location = _start(folder, header)
+        storage.upload(file, join(location, folders.DATABASE))
+        index = {folders.DATABASE: {"size": file.stat().st_size, "sha256": storage.sha256_file(file)}}
+    index |= _copy_ledger(run, location)
+    index |= _copy(settings.clips_location, [""], location, folders.CLIPS)
+    index |= _copy(join(settings.data, folders.CERTIFICATE), [""], location, folders.CERTIFICATE)
+    index |= _copy(run.location, RUN_PARTS, location, folders.RUN)
+    index |= _copy(run.location, denials.FOLDERS, location, folders.RUN)
+    storage.write_json(join(location, folders.INDEX), header | {"files": index})
+    return Backup(location)
+
+
+def back_up_permissions(settings: ServeSettings, folder: str) -> str:
+    """Copy only the withdrawals, blocks and deletions, for all backups in the folder. Return the copy's location.
+
+    Raises:
+        StorageError: The run does not exist, the folder belongs to another run, or a copy failed.
+    """
+    run = _check_folder(settings, folder)
+    location = join(folder, folders.SHARED)
+    folders.make_private(location)
+    _copy(run.location, denials.FOLDERS, location, folders.RUN)
+    return location
+
+
+def _check_folder(settings: ServeSettings, folder: str) -> Run:
+    run = Run(folders.absolute(settings.adapters))
+    if not storage.exists(run.location):
+        raise StorageError(f"there is no run {public_name(settings.adapters)}", "add the server's adapters=RUN")
+    for source in (run.location, folders.absolute(settings.clips_location)):
+        if f"{folders.absolute(folder)}/".startswith(f"{source}/"):
+            raise StorageError(f"{public_name(folder)} is inside {public_name(source)}", "choose a separate folder")
+    # A restore applies the deletions in all backups of a folder, and two runs can use one id for different people.
+    owner = next((backup.index["run"] for backup in folders.list_backups(folder) if backup.index), None)
+    if owner not in (None, public_name(run.location)):
+        raise StorageError(f"{public_name(folder)} has the backups of {owner}", "give each run its own folder")
+    return run
+
+
+def _snapshot(settings: ServeSettings, file: Path) -> None:
+    with closing(Database(settings.database_url)) as database, database_copy.database_errors("repeat the command"):
+        if not database_copy.is_readable(database):
+            action = "run this where `magicid serve` runs, or add the server's data=FOLDER or database=URL"
+            raise StorageError(f"the server database {database.name} is missing or damaged", action)
+        database_copy.snapshot(database, file)
+
+
+def _start(folder: str, header: dict[str, str]) -> str:
+    """Create the folder of a new backup, marked as incomplete, and return its location."""
+    while True:
+        location = join(folder, datetime.now(UTC).strftime(folders.NAME_FORMAT))
+        if not storage.exists(location):
+            folders.make_private(location)
+            storage.write_json(join(location, folders.INDEX), header)
+            return location
+        time.sleep(0.2)
+
+
+def _copy_ledger(run: Run, location: str) -> _Index:
+    """Write the ledger as one file. Its own files cannot be copied while a driver merges them."""
+    records = ledger.read(run).values()
+    if not records:
+        return {}
+    name = f"{folders.RUN}/{LEDGER}"
+    storage.write_table(join(location, name), map(schema.to_row, records), schema.arrow_schema(ledger.Record))
+    data = storage.read_bytes(join(location, name))
+    return {name: {"size": len(data), "sha256": storage.sha256_bytes(data)}}
+
+
+def _copy(source: str, parts: Iterable[str], location: str, folder: str) -> _Index:
+    """Copy files and folders of `source` to a folder of the backup."""
+
+    def copy(name: str) -> _Index:
+        data = files.read_if_present(join(source, name))
+        if data is None:  # It has expired or was deleted since the listing.
+            return {}
+        sha256 = storage.write_bytes(join(location, folder, name), data)
+        return {f"{folder}/{name}": {"size": len(data), "sha256": sha256}}
+
+    names = [f"{part}/{name}".strip("/") for part in parts for name in storage.list_relative(join(source, part))]
+    copied = files.for_each(copy, [name for name in names if not name.endswith(".partial")])
+    return {name: entry for index in copied for name, entry in index.items()}

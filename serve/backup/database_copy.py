@@ -1,0 +1,156 @@
+"""Copies an endpoint's database to a SQLite file and back. The file is the same for SQLite and PostgreSQL.
+
+The rows go through SQLAlchemy, so no client tool is needed and no password reaches another process's arguments.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+import time
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import sqlalchemy as sa
+
+from magicid.errors import StorageError
+from serve.database import Database, create_or_upgrade, metadata, newest_revision, outage_reason
+
+VERSION = sa.Table("alembic_version", sa.MetaData(), sa.Column("version_num", sa.String, primary_key=True))
+TABLES = {table.name: table for table in (VERSION, *metadata.sorted_tables)}
+BATCH = 1000  # rows
+_DISCONNECT_S = 2.0  # PostgreSQL lists a connection for a moment after it was closed.
+_OTHER_CLIENTS = sa.text(
+    "select count(*) from pg_stat_activity where datname = current_database() and usename = current_user"
+    " and backend_type = 'client backend' and pid <> pg_backend_pid()"
+)
+
+
+@contextmanager
+def database_errors(action: str) -> Iterator[None]:
+    """Turn the database errors of the block into a StorageError. Their own messages may quote stored values."""
+    try:
+        yield
+    except (sa.exc.SQLAlchemyError, sqlite3.Error) as error:
+        reason = outage_reason(error) or type(getattr(error, "orig", None) or error).__name__
+        raise StorageError(f"the database cannot be copied: {reason}", action) from error
+
+
+def open_file(file: Path) -> closing[Database]:
+    """Open a SQLite file for a `with` block."""
+    return closing(Database(sa.URL.create("sqlite", database=str(file)).render_as_string()))
+
+
+def is_readable(database: Database) -> bool:
+    """Return whether the database has an endpoint's tables and, for SQLite, whether its file is intact."""
+    if database.file and not _is_intact(database.file):
+        return False
+    with database.reading() as connection:
+        return sa.inspect(connection).has_table(VERSION.name)
+
+
+def _is_intact(file: Path) -> bool:
+    if not file.exists():
+        return False
+    try:
+        with closing(sqlite3.connect(file)) as connection:
+            return bool(connection.execute("pragma quick_check").fetchone() == ("ok",))
+    except sqlite3.DatabaseError as error:
+        if not error.sqlite_errorname.startswith(("SQLITE_CORRUPT", "SQLITE_NOTADB")):
+            raise
+        return False
+
+
+def snapshot(database: Database, file: Path) -> None:
+    """Write the rows that the database has at one moment to a new SQLite file, without blocking or migrating it.
+
+    Raises:
+        StorageError: A newer version of magicid has migrated the database.
+    """
+    isolation = {} if database.is_sqlite else {"isolation_level": "REPEATABLE READ"}
+    with database.engine.connect().execution_options(read_only=True, **isolation) as source, source.begin():
+        check_revision(source, "the database")
+        inspector = sa.inspect(source)
+        names = TABLES.keys() & inspector.get_table_names()
+        columns = {name: [column["name"] for column in inspector.get_columns(name)] for name in names}
+        with open_file(file) as copy, copy.session() as target:
+            for table in create_plain_tables(target, columns).values():
+                _copy_rows(table, source, target)
+
+
+def create_plain_tables(connection: sa.Connection, columns: Mapping[str, Collection[str]]) -> dict[str, sa.Table]:
+    """Create the endpoint's tables with only these columns, as an earlier schema has them, and return them by name.
+
+    They have no checks or foreign keys. `replace` enforces those when the rows return to a real database.
+    """
+    plain = sa.MetaData()
+    for name in TABLES.keys() & columns.keys():
+        kept = [column for column in TABLES[name].c if column.name in columns[name]]
+        sa.Table(name, plain, *map(_plain_column, kept))
+    plain.create_all(connection)
+    return dict(plain.tables)
+
+
+def _plain_column(column: sa.Column[object]) -> sa.Column[object]:
+    default = getattr(column.server_default, "arg", None)
+    return sa.Column(column.name, column.type, primary_key=column.primary_key, server_default=default)
+
+
+def check_revision(connection: sa.Connection, subject: str) -> None:
+    """Raise StorageError if the tables are newer than this version, which would lose the columns it does not know."""
+    if connection.execute(sa.select(VERSION.c.version_num)).scalar_one() > newest_revision():
+        raise StorageError(f"{subject} is from a newer version of magicid", "run this command with that version")
+
+
+def check_unused(database: Database) -> None:
+    """Raise StorageError if another process has the database open, as a running endpoint always does."""
+    database.close()
+    if _is_open_elsewhere(database.file) if database.file else _has_other_clients(database):
+        action = "stop the endpoint, close other sessions of its database user, and repeat the command"
+        raise StorageError("another process is using the database", action)
+
+
+def _is_open_elsewhere(file: Path) -> bool:
+    if not file.exists():
+        return False
+    try:
+        with closing(sqlite3.connect(file, timeout=0)) as connection:  # Even an idle WAL connection denies this lock.
+            connection.executescript("pragma locking_mode = exclusive; begin exclusive; commit")
+    except sqlite3.DatabaseError as error:
+        return error.sqlite_errorname.startswith("SQLITE_BUSY")
+    return False
+
+
+def _has_other_clients(database: Database) -> bool:
+    deadline = time.monotonic() + _DISCONNECT_S
+    while time.monotonic() < deadline:
+        with database.reading() as connection:
+            if not connection.execute(_OTHER_CLIENTS).scalar_one():
+                return False
+        time.sleep(0.1)
+    return True
+
+
+def replace(database: Database, copy: Database) -> None:
+    """Replace the database's tables with those of a migrated copy, in one transaction. Other tables are left alone."""
+    if database.file and not _is_intact(database.file):
+        database.close()
+        for suffix in ("-wal", "-shm", ""):
+            Path(f"{database.file}{suffix}").unlink(missing_ok=True)
+    with copy.reading() as source, database.session() as target:
+        database.exclusively(target, "migrate")
+        metadata.drop_all(target)
+        VERSION.drop(target, checkfirst=True)
+        if not database.is_sqlite:
+            target.exec_driver_sql("drop function if exists audit_is_append_only")
+        create_or_upgrade(target)
+        for table in metadata.sorted_tables:
+            _copy_rows(table, source, target)
+            if not database.is_sqlite and (counter := table.autoincrement_column) is not None:
+                sequence = sa.func.pg_get_serial_sequence(table.name, counter.name)
+                target.execute(sa.select(sa.func.setval(sequence, sa.func.max(counter))))
+
+
+def _copy_rows(table: sa.Table, source: sa.Connection, target: sa.Connection) -> None:
+    for rows in source.execute(sa.select(table).execution_options(yield_per=BATCH)).mappings().partitions():
+        target.execute(sa.insert(table), [dict(row) for row in rows])

@@ -1,0 +1,151 @@
+"""Keeps withdrawals, blocks and deletions in force across a restore.
+
+They come from three places: the run, all backups in the folder, and the database that the restore replaces. That
+database may be the only record of what happened between the last backup and the loss of the run.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import posixpath
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
+from datetime import datetime
+
+from magicid import adapters, storage
+from magicid.people import blocks, consent, permission
+from magicid.people.lists.consent import GRANTED, WITHDRAWN
+from magicid.runs import tombstones
+from magicid.runs.tombstones import TOMBSTONES, tombstone
+from magicid.storage import join
+from serve.backup import files
+from serve.records.audit import AuditEntry
+from serve.records.enrolment_rows import Enrolment
+from serve.records.enrolments import DELETED
+
+FOLDERS = (permission.FOLDER, TOMBSTONES)
+"""The folders of a run that record who may be used."""
+_REFERENCE = "repeated after a restore"
+_SKEW_S = 60.0  # Times of different machines are compared with this margin.
+
+
+def _sources(copies: Sequence[str], folder: str) -> dict[str, list[str]]:
+    """Return the locations of all copies of each file in a folder of the run, by the file's path in the run."""
+    sources = defaultdict(list)
+    for copy in copies:
+        for name in storage.list_relative(join(copy, folder)):
+            if not name.endswith(".partial"):
+                sources[f"{folder}/{name}"].append(join(copy, folder, name))
+    return sources
+
+
+def _read_best(locations: Sequence[str]) -> bytes:
+    """Return the first valid copy of a file. If all are damaged, return the last, because even that denies a person."""
+    for location in locations:
+        if files.is_valid(location, data := storage.read_bytes(location)):
+            break
+    return data
+
+
+def restore_consent(run: str, copies: Sequence[str]) -> None:
+    """Add the consent events and blocks of all copies of the run that the run lacks. Raises StorageError."""
+    sources = _sources(copies, permission.FOLDER)
+    backed_up = dict(zip(sources, files.for_each(lambda name: _read_best(sources[name]), sources)))
+    current = dict(zip(sources, files.for_each(lambda name: files.read_if_present(join(run, name)), sources)))
+    intact = {name for name, data in current.items() if files.is_valid(name, data)}
+    # A run that was used after its loss numbers a person's events from 1 again. The backup's higher numbers are then
+    # older, and must not outrank them.
+    events = [name for name in intact if name.endswith(".json")]
+    newer = [name for name in events if _recorded_at(current[name]) > _recorded_at(backed_up[name])]
+    restarted = set(map(posixpath.dirname, newer))
+    missing = [name for name in sources if name not in intact and posixpath.dirname(name) not in restarted]
+    files.for_each(lambda name: storage.write_bytes(join(run, name), backed_up[name]), missing)
+
+
+def _recorded_at(event: bytes | None) -> str:
+    """Return the time in the file of one consent or block event, or "" if it has none."""
+    with suppress(ValueError, KeyError, TypeError):
+        return str(json.loads(event or b"")["recorded_at"])
+    return ""
+
+
+def repeat_lost_denials(run: str, enrolments: Iterable[Enrolment], log: Iterable[AuditEntry]) -> None:
+    """Record in the run each withdrawal and block that only the database knows. Raises StorageError."""
+    refusals = permission.read(run)
+    for enrolment in enrolments:
+        identity_id = enrolment.identity_id
+        event = refusals.latest_event(identity_id)
+        is_lost = enrolment.consent_sequence > (event.sequence if event else 0) and enrolment.error_code != DELETED
+        if is_lost and enrolment.consent_status == WITHDRAWN and not (event and event.denies):
+            consent.withdraw(run, identity_id, _REFERENCE)
+        elif is_lost and enrolment.consent_status == GRANTED and not event and not refusals.is_deleted(identity_id):
+            actor = consent.actor_of_key(enrolment.tenant, admin=False)
+            consent.grant(run, identity_id, enrolment.consent, actor=actor)
+        if enrolment.is_blocked and enrolment.block_sequence > refusals.block_sequence(identity_id):
+            blocks.block(run, identity_id, _REFERENCE)
+    latest = {entry.subject: entry for entry in log if entry.action in ("identity.block", "identity.unblock")}
+    for identity_id, entry in latest.items():
+        events = blocks.history(run, identity_id) if entry.action == "identity.block" else None
+        if events is not None and not any(_seconds(event.recorded_at) > entry.at - _SKEW_S for event in events):
+            blocks.block(run, identity_id, _REFERENCE)
+
+
+class Deletions:
+    """The people whom the run, one of its copies or the audit log records as deleted. Methods raise StorageError."""
+
+    def __init__(self, run: str, copies: Sequence[str], log: Iterable[AuditEntry]) -> None:
+        self._run = run
+        self._in_force = tombstones.erased(run)
+        sources = _sources([run, *copies], TOMBSTONES)
+        contents = files.for_each(lambda name: _read_best(sources[name]), sources)
+        self._tombstones = {
+            posixpath.basename(name).removesuffix(".json"): data for name, data in zip(sources, contents)
+        }
+        self._times = {person: _deleted_at(data) for person, data in self._tombstones.items()}
+        self._logged = {entry.subject: entry.at for entry in log if entry.action == "identity.delete"}
+        for identity_id, at in self._logged.items():
+            self._times[tombstone(identity_id)] = max(at, self._times.get(tombstone(identity_id), at))
+
+    def outdated_in(self, copy: str) -> set[str]:
+        """Return the id hashes of the deleted people whose data in the run, or in a copy of it, must not be used.
+
+        An operator can allow a deleted id again by removing its tombstone. An adapter that was published under that id
+        after the deletion shows this, and such a person is not included.
+        """
+        has_tombstone = tombstones.erased(copy) | self._in_force
+        candidates = [name for name in adapters.list_folders(copy) if tombstone(name) in self._times]
+        allowed_again = {
+            tombstone(name)
+            for name in candidates
+            if tombstone(name) not in has_tombstone
+            for _, manifest in adapters.list_manifests(copy, name)
+            if _seconds(manifest.get("created")) > self._times[tombstone(name)] + _SKEW_S
+        }
+        return self._times.keys() - allowed_again
+
+    def write_tombstones(self, people: Collection[str]) -> None:
+        """Give each of these id hashes a tombstone in the run."""
+        known = self._tombstones
+        files.for_each(
+            lambda person: storage.write_bytes(join(self._run, TOMBSTONES, f"{person}.json"), known[person]),
+            (known.keys() & people) - self._in_force,
+        )
+        for identity_id in self._logged:
+            if tombstone(identity_id) in people and tombstone(identity_id) not in known:
+                tombstones.remember(self._run, identity_id)
+
+
+def _deleted_at(data: bytes) -> float:
+    """Return the time in a tombstone. Without one, no adapter counts as newer."""
+    with suppress(ValueError, KeyError, TypeError):
+        return _seconds(json.loads(data)["erased"]) or math.inf
+    return math.inf
+
+
+def _seconds(text: object) -> float:
+    """Convert an ISO 8601 time to Unix seconds. Return 0 for anything else."""
+    with suppress(ValueError):
+        return datetime.fromisoformat(str(text)).timestamp()
+    return 0.0

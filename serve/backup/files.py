@@ -1,0 +1,79 @@
+"""Copies files into a backup and back.
+
+A restore adds the files that are missing and replaces those that are damaged. It keeps a file that has legitimately
+changed since the backup, so that it undoes neither a training nor a rollback.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import tomllib
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from typing import TypeVar
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from magicid import storage
+from magicid.errors import StorageError
+from serve.backup.folders import Backup
+
+_AT_ONCE = 8  # Each thread holds a whole file, and an adapter can have hundreds of megabytes.
+# The kinds of file that change under the same name. Any other file is damaged if it differs from its backup.
+_PARSERS: dict[str, Callable[[bytes], object]] = {
+    "json": json.loads,
+    "jsonl": lambda data: [json.loads(line) for line in data.splitlines()],
+    "toml": lambda data: tomllib.loads(data.decode()),
+    "parquet": lambda data: pq.read_table(io.BytesIO(data)),
+}
+
+T = TypeVar("T")
+
+
+def for_each(function: Callable[[str], T], names: Iterable[str]) -> list[T]:
+    """Call a function for several files at once, and return the results in order. An error cancels the rest."""
+    with ThreadPoolExecutor(_AT_ONCE) as pool:
+        return list(pool.map(function, names))
+
+
+def read_if_present(location: str) -> bytes | None:
+    """Return a file's content, or None if it does not exist. Raises StorageError."""
+    try:
+        return storage.read_bytes(location)
+    except StorageError as error:
+        if storage.is_missing(error):
+            return None
+        raise
+
+
+def is_valid(name: str, data: bytes | None) -> bool:
+    """Return whether the data can be read as the kind of table or settings that the file's name indicates."""
+    parse = _PARSERS.get(name.rpartition(".")[2])
+    if parse is None or data is None:
+        return False
+    try:
+        parse(data)
+    except (ValueError, OSError, pa.ArrowException):
+        return False
+    return True
+
+
+def put_back(backup: Backup, folder: str, names: Iterable[str], target: str) -> None:
+    """Restore files of one of a backup's folders to `target`.
+
+    Raises:
+        StorageError: A file cannot be read or written, or its backup is damaged.
+    """
+
+    def restore(name: str) -> None:
+        current = read_if_present(storage.join(target, name))
+        if is_valid(name, current):
+            return
+        data = storage.read_bytes(storage.join(backup.location, folder, name))
+        backup.check_hash(f"{folder}/{name}", storage.sha256_bytes(data))
+        if data != current:
+            storage.write_bytes(storage.join(target, name), data)
+
+    for_each(restore, names)

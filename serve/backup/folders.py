@@ -1,0 +1,148 @@
+"""The layout of a folder of backups, and the choice of the backup to restore.
+
+    <time>/backup.json       names the run; once the backup is complete, it also has each file's size and SHA-256
+    <time>/database.sqlite   the rows of the database
+    <time>/clips/, <time>/certificate/, <time>/run/
+    permission/run/          the latest withdrawals, blocks and deletions, which all backups share
+
+The shell commands of earlier versions wrote no `backup.json`. On one machine they called the database `records.sqlite`.
+In a bucket they gave `run/` the run's own name, and kept the database in a separate dump.
+"""
+
+from __future__ import annotations
+
+import os
+import posixpath
+import re
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+from magicid import storage
+from magicid.errors import StorageError
+from magicid.storage import join, public_name
+
+INDEX = "backup.json"
+DATABASE = "database.sqlite"
+CLIPS = "clips"
+CERTIFICATE = "certificate"
+RUN = "run"
+SHARED = "permission"
+NAME_FORMAT = "%Y-%m-%d-%H%M%S"
+_EARLIER_DATABASE = "records.sqlite"
+_DATED = re.compile(r"\d{4}-\d\d-\d\d(-\d{6})?")
+
+
+@dataclass(frozen=True)
+class Backup:
+    """One backup's folder, which may be incomplete. Its properties read the storage once, and raise StorageError."""
+
+    location: str
+
+    @property
+    def name(self) -> str:
+        """The name of the folder."""
+        return posixpath.basename(self.location)
+
+    @cached_property
+    def _entries(self) -> tuple[list[str], list[str]]:
+        return storage.list_folder(self.location)
+
+    @cached_property
+    def index(self) -> dict[str, Any]:
+        """The content of `backup.json`, or {} for the backup of an earlier version."""
+        return dict(storage.read_json(join(self.location, INDEX))) if INDEX in self._entries[0] else {}
+
+    @property
+    def database(self) -> str | None:
+        """The name of the database's file, or None if the folder has none."""
+        return next((name for name in (DATABASE, _EARLIER_DATABASE) if name in self._entries[0]), None)
+
+    @property
+    def run_folders(self) -> list[str]:
+        """The names of the folders that may hold a run's files."""
+        return [name for name in self._entries[1] if name not in (CLIPS, CERTIFICATE)]
+
+    @property
+    def run(self) -> str:
+        """The name of the folder with the run's files."""
+        return RUN if self.index or len(self.run_folders) != 1 else self.run_folders[0]
+
+    @property
+    def run_location(self) -> str:
+        """The location of the folder with the run's files."""
+        return join(self.location, self.run)
+
+    @property
+    def is_backup(self) -> bool:
+        """Whether a backup was started in this folder."""
+        return bool(self.index or self.database or (_DATED.fullmatch(self.name) and self.run_folders))
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the backup has ended. For an earlier version's backup, this only means that it reached the run."""
+        return "files" in self.index if self.index else self.is_backup and self.run in self.run_folders
+
+    @cached_property
+    def sizes(self) -> dict[str, int]:
+        """The size in bytes of every file, by its path in the backup."""
+        return {name: size for name, size in storage.file_sizes(self.location).items() if not name.endswith(".partial")}
+
+    def files_in(self, folder: str) -> list[str]:
+        """Return the paths of the files below one of the backup's folders, relative to that folder."""
+        return [name.removeprefix(f"{folder}/") for name in sorted(self.sizes) if name.startswith(f"{folder}/")]
+
+    def check_files(self) -> None:
+        """Raise StorageError if a file of `backup.json` is missing or has another size."""
+        for name, stored in self.index.get("files", {}).items():
+            if self.sizes.get(name) != stored["size"]:
+                raise self.damage(name)
+
+    def check_hash(self, name: str, sha256: str) -> None:
+        """Raise StorageError if a file had another SHA-256 when it was backed up."""
+        if self.index.get("files", {}).get(name, {}).get("sha256", sha256) != sha256:
+            raise self.damage(name)
+
+    def damage(self, name: str) -> StorageError:
+        """Return the error for a missing or damaged file."""
+        return StorageError(f"{name} is missing or damaged in {public_name(self.location)}", "restore another backup")
+
+
+def absolute(location: str) -> str:
+    """Return a folder's URL or absolute path, without a trailing slash."""
+    return location.rstrip("/") if "://" in location else os.path.abspath(location)
+
+
+def make_private(location: str) -> None:
+    """Create a local folder that only its owner can read, because it will hold photos and signing keys."""
+    if "://" not in location:
+        with storage.wrap_storage_errors("create", location, "check the write permission, or choose another folder"):
+            Path(location).mkdir(mode=0o700, parents=True, exist_ok=True)
+
+
+def list_backups(folder: str) -> list[Backup]:
+    """Return the backups in a folder, complete or not, newest first. Raises StorageError."""
+    backups = [Backup(join(folder, name)) for name in reversed(storage.list_folder(folder)[1]) if name != SHARED]
+    return [backup for backup in backups if backup.is_backup]
+
+
+def choose(location: str) -> Backup:
+    """Return the backup at `location`, or the newest complete backup in that folder. Raises StorageError."""
+    named = Backup(absolute(location))
+    for backup in [named] if named.is_backup else list_backups(named.location):
+        if backup.is_complete:
+            return backup
+    if named.is_backup:
+        raise StorageError(f"the backup {public_name(location)} is incomplete", "restore another backup")
+    raise StorageError(f"{public_name(location)} has no complete backup", "give the folder that `magicid backup` wrote")
+
+
+def run_copies(backup: Backup) -> list[str]:
+    """Return the locations of all copies of the run in and beside a backup, newest first. Raises StorageError."""
+    folder = posixpath.dirname(backup.location)
+    names = {RUN, backup.run, posixpath.basename(backup.index.get("run", RUN))}
+    others = [Backup(join(folder, SHARED)), *list_backups(folder), backup]
+    return list(
+        dict.fromkeys(join(other.location, name) for other in others for name in other.run_folders if name in names)
+    )

@@ -1,0 +1,84 @@
+"""Carries over the rows that a restore must not lose from the database that it replaces, if that is still readable."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Any
+
+import sqlalchemy as sa
+
+from serve.database import (
+    attestations,
+    audit,
+    enrolment_hashes,
+    enrolment_photos,
+    enrolments,
+    former_keys,
+    retired_keys,
+    tenants,
+)
+from serve.records.audit import AuditEntry
+
+_OVERLAP_S = 3600.0  # An entry can be committed after the backup although its time is earlier.
+
+
+def carry_over(replaced: sa.Connection, restored: sa.Connection) -> list[AuditEntry]:
+    """Add later tenants, key rotations, enrolments and audit entries to the restored rows. Return those entries."""
+    for table in (tenants, retired_keys, enrolment_hashes):
+        _add_missing(table, replaced, restored)
+    _add_enrolments(replaced, restored)
+    later_log = _add_audit_entries(replaced, restored)
+    _keep_rotations(replaced, restored, [entry.subject for entry in later_log if entry.action == "tenant.remove"])
+    return later_log
+
+
+def _add_missing(table: sa.Table, replaced: sa.Connection, restored: sa.Connection) -> list[dict[str, Any]]:
+    """Insert the rows whose primary key the restored table lacks, and return them."""
+    key = table.primary_key.columns
+    known = {tuple(row) for row in restored.execute(sa.select(*key))}
+    rows = replaced.execute(sa.select(table)).mappings()
+    missing = [dict(row) for row in rows if tuple(row[column.name] for column in key) not in known]
+    _insert(table, missing, restored)
+    return missing
+
+
+def _insert(table: sa.Table, rows: Collection[Mapping[Any, Any]], restored: sa.Connection) -> None:
+    if rows:
+        restored.execute(sa.insert(table), [dict(row) for row in rows])
+
+
+def _keep_rotations(replaced: sa.Connection, restored: sa.Connection, removed: Collection[str]) -> None:
+    """Give the tenants whose key was rotated their current keys, so that a leaked key does not work again.
+
+    Args:
+        removed: The tenants that were removed since the backup. Such a name may now belong to another customer.
+    """
+    is_retired = tenants.c.key_hash.in_(sa.select(retired_keys.c.key_hash))
+    rotated = restored.execute(sa.select(tenants.c.name).where(is_retired, tenants.c.name.not_in(removed))).scalars()
+    for name in rotated.all():
+        current = sa.select(*(tenants.c[column.name] for column in retired_keys.c)).where(tenants.c.name == name)
+        for key in replaced.execute(current).mappings():
+            restored.execute(sa.update(tenants).where(tenants.c.name == name).values(**key))
+            is_tenants = former_keys.c.tenant == name
+            restored.execute(sa.delete(former_keys).where(is_tenants))
+            _insert(former_keys, replaced.execute(sa.select(former_keys).where(is_tenants)).mappings().all(), restored)
+
+
+def _add_enrolments(replaced: sa.Connection, restored: sa.Connection) -> None:
+    """Add the later enrolments. The restored usage lacks their trainings, so those are charged again."""
+    for row in _add_missing(enrolments, replaced, restored):
+        identity_id = row["identity_id"]
+        uncharged = {"charged_seconds": 0.0, "earlier_seconds": 0.0}
+        restored.execute(sa.update(enrolments).where(enrolments.c.identity_id == identity_id).values(uncharged))
+        for table in (enrolment_photos, attestations):
+            query = sa.select(table).where(table.c.identity_id == identity_id)
+            _insert(table, replaced.execute(query).mappings().all(), restored)
+
+
+def _add_audit_entries(replaced: sa.Connection, restored: sa.Connection) -> list[AuditEntry]:
+    last = restored.execute(sa.select(sa.func.max(audit.c.at))).scalar() or 0.0
+    recent = sa.select(audit).where(audit.c.at > last - _OVERLAP_S).order_by(audit.c.id)
+    known = {(row.at, row.action, row.subject) for row in restored.execute(recent)}
+    later = [row._asdict() for row in replaced.execute(recent) if (row.at, row.action, row.subject) not in known]
+    _insert(audit, [row | {"id": None} for row in later], restored)
+    return [AuditEntry(**row) for row in later]

@@ -1,0 +1,165 @@
+"""After a restore, the database and the run agree."""
+
+from __future__ import annotations
+
+import pytest
+
+from magicid import adapters, storage
+from magicid.runs import layout
+from tests.ray_jobs import instant
+from tests.serve.backup.site import Site
+from tests.serve.endpoint import publish
+from tests.serve.enrolment_bench import ok
+
+EITHER_BACKUP = pytest.mark.parametrize("back_up", [Site.back_up, Site.back_up_as_earlier_versions_did])
+
+
+@pytest.mark.parametrize("lost", [(), ("run/adapters",), ("run", "data")])
+def test_a_training_that_was_queued_at_the_backup_ends_with_an_adapter(site: Site, lost) -> None:
+    identity = site.enrol(site.a)
+    site.back_up()
+    site.work()
+    site.lose(*lost)
+    site.restore()
+    assert site.get()["status"] == "queued"
+    assert site.work() == ([identity] if lost else [])
+    assert (site.get()["status"], len(site.get()["versions"]), site.charged()) == ("ready", 1, 4.0)
+    ok(site.request_video(identity))
+
+
+@EITHER_BACKUP
+def test_a_training_is_charged_after_the_run_was_lost(site: Site, back_up) -> None:
+    identity = site.trained()
+    back_up(site)
+    site.lose("run")
+    site.restore()
+    assert (site.get()["status"], site.charged()) == ("ready", 4.0)
+    ok(site.a.put("/v1/identities/42/photos/0.jpg", content=b"a sharper photo"))
+    ok(site.a.post("/v1/identities/42/train"))
+    assert (site.work(), site.charged()) == ([identity], 8.0)
+
+
+def test_no_one_stays_ready_without_an_adapter(site: Site) -> None:
+    identity = site.trained()
+    site.lose(f"run/adapters/{identity}")
+    site.back_up()
+    assert f"{identity} has no adapter any more" in site.restore()
+    assert (site.get()["status"], site.get()["error"]["code"]) == ("failed", "training_failed")
+    ok(site.a.post("/v1/identities/42/train"))
+    assert (site.work(), site.get()["status"]) == ([identity], "ready")
+
+
+@pytest.mark.parametrize(
+    ("lost", "statuses"),
+    [
+        ((), ["ready", "queued", "created"]),
+        (("data",), ["ready", "cancelled", "created"]),
+        (("run",), ["failed", "queued", "created"]),
+    ],
+)
+def test_people_who_enrolled_after_the_backup_can_be_found_and_deleted(site: Site, lost, statuses) -> None:
+    site.back_up()
+    later = {
+        "trained": site.trained("trained"),
+        "queued": site.enrol(site.a, "queued"),
+        "new": site.create(site.a, "new"),
+    }
+    site.lose(*lost)
+    output = site.restore()
+    listed = {person["identity"]: person for person in ok(site.a.get("/v1/identities"))["data"]}
+    assert [listed[identity]["status"] for identity in later.values()] == statuses
+    site.reconcile(after_s=60)
+    assert site.charged() == (0.0 if "run" in lost else 4.0)
+    assert list(site.queue()) == ([] if "data" in lost else [later["queued"]])
+    for name, identity in later.items():
+        assert f"{identity} enrolled after the backup" in output
+        assert listed[identity]["id"] == (identity if "data" in lost else name)
+        assert site.b.delete(f"/v1/identities/{identity}").status_code == 404
+        ok(site.a.delete(f"/v1/identities/{listed[identity]['id']}"))
+        assert site.traces(identity) == []
+    assert site.work() == []
+
+
+def test_newer_versions_and_rollbacks_stay_and_damaged_files_return(site: Site) -> None:
+    run = site.run.location
+    identity = site.trained()
+    second = publish(run, "ada", "team-a", 2.0)
+    for version in (site.endpoint.ada.version, second.version):
+        adapters.set_alias(run, "ada", "prod", version)
+    site.back_up()
+    adapters.rollback(run, "ada", "prod")
+    ok(site.a.put("/v1/identities/42/photos/0.jpg", content=b"a sharper photo"))
+    ok(site.a.post("/v1/identities/42/train"))
+    site.work()
+    checked = site.run.identity(identity)
+    for file in (second.weights, f"{site.endpoint.bruno.location}/manifest.json", site.run.path("run.json")):
+        storage.write_bytes(file, b"damaged")
+    site.restore()
+    assert adapters.served(run, "ada") == site.endpoint.ada
+    assert adapters.verify(second.location)["version"] == second.version
+    assert adapters.served(run, "bruno") == site.endpoint.bruno
+    assert site.run.identity(identity) == checked
+    site.work()
+    assert (site.get()["status"], len(site.get()["versions"]), site.charged()) == ("ready", 2, 8.0)
+    photos = site.endpoint.photos.of(identity)
+    assert [storage.read_bytes(site.run.path(photo.uri)) for photo in photos] == [b"photo 0", b"photo 1", b"photo 2"]
+    assert site.traces("a sharper photo") == layout.undeclared(storage.list_relative(run)) == []
+
+
+def test_a_training_that_the_restored_database_does_not_know_is_cancelled(site: Site) -> None:
+    identity = site.trained()
+    site.back_up()
+    ok(site.a.post("/v1/identities/42/train"))
+    site.reconcile()
+    site.restore()
+    assert (site.queue(), site.work(), site.get()["status"]) == ({}, [], "ready")
+    ok(site.a.post("/v1/identities/42/train"))
+    assert site.work() == [identity]
+
+
+@pytest.mark.parametrize("lost", ["run", "ledger"])
+def test_the_people_of_a_manifest_are_not_trained_again(site: Site, lost: str) -> None:
+    people = instant.manifest(site.folder, [instant.person("cy")])
+    instant.start(people, site.folder / "run")
+    site.back_up()
+    if lost == "run":
+        site.lose("run")
+    for file in storage.list_files(site.run.path("ledger")):
+        storage.write_bytes(file, b"damaged")
+    site.restore()
+    outcome = instant.start(people, site.folder / "run")
+    assert (outcome.states(), outcome.trained) == ({"cy": "done"}, [])
+
+
+def test_every_video_has_its_clip_and_every_clip_its_video(site: Site) -> None:
+    kept, deleted, lost = (site.video("ada") for _ in range(3))
+    storage.remove(*site.traces(lost))
+    site.back_up()
+    later = site.video("ada")
+    ok(site.a.delete(f"/v1/videos/{deleted}"))
+    storage.remove(*site.traces(kept))
+    site.restore()
+    assert [video["id"] for video in ok(site.a.get("/v1/videos"))["data"]] == [kept]
+    assert site.a.get(f"/v1/videos/{kept}/content").status_code == 200
+    assert site.traces(deleted) == site.traces(later) == []
+
+
+def test_a_rotated_key_stays_invalid_and_other_changes_of_tenants_are_listed(site: Site) -> None:
+    tenants = site.endpoint.tenants
+    tenants.grant("team-a", "bruno")
+    site.back_up()
+    keys = [site.endpoint.keys["team-a"], tenants.rotate("team-a"), tenants.add("team-c"), site.endpoint.keys["team-b"]]
+    tenants.revoke("team-a", "bruno")
+    tenants.remove("team-b")
+    keys.append(tenants.add("team-b"))
+    output = site.restore()
+    assert [getattr(tenants.authenticate(key), "name", None) for key in keys] == [
+        None,
+        "team-a",
+        "team-c",
+        "team-b",
+        None,
+    ]
+    assert "`magicid admin revoke team-a bruno`" in output
+    assert "`magicid admin remove team-b`" in output
+    assert [entry.action for entry in site.endpoint.audit.read(subject="team-c")] == ["tenant.add"]

@@ -1,0 +1,171 @@
+"""`magicid backup` and `magicid restore` with interruptions, running processes, damage and wrong arguments."""
+
+from __future__ import annotations
+
+import itertools
+import shlex
+import sqlite3
+import stat
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from magicid import adapters, storage
+from magicid.people import consent, permission
+from magicid.runs.lease import Lease
+from serve.backup import restore
+from tests.lifecycle.faults import Faults, Killed
+from tests.serve.backup.site import Site, magicid
+from tests.serve.documented import section_blocks
+from tests.serve.enrolment_bench import ok
+
+
+def contents(folder: Path) -> dict[str, bytes]:
+    names = [name for name in storage.list_relative(folder) if "records.sqlite" not in name and "/driver/" not in name]
+    return {name: (folder / name).read_bytes() for name in names if not name.startswith("backup/")}
+
+
+def test_the_documented_commands_restore_a_lost_machine(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    site = Site(tmp_path)
+    video = site.video("ada")
+    ok(site.request_video("ada"))
+    before = contents(tmp_path)
+    back_up, put_back = (
+        shlex.split(block.replace("runs/demo", "run").replace("runs/serve", "data"))[1:]
+        for block in section_blocks("backup.md", "Back up and restore")[:2]
+    )
+    made = Path(magicid(*back_up).split()[-1])
+    site.lose("run", "data")
+    assert "repeat every `magicid admin rotate`" in magicid(*put_back)
+    assert contents(tmp_path).items() >= before.items()
+    assert (ok(site.a.get(f"/v1/videos/{video}"))["status"], site.endpoint.jobs.open_work().queued) == ("completed", 1)
+    assert [stat.S_IMODE(path.stat().st_mode) for path in (made, tmp_path / "data/certificate/key.pem")] == [
+        0o700,
+        0o600,
+    ]
+
+
+def test_an_interrupted_backup_is_not_restored(site: Site) -> None:
+    complete = site.back_up()
+    faults = Faults()
+    with faults.installed(), faults.killed_after(6), pytest.raises(Killed):
+        site.back_up()
+    assert f"{complete} was restored" in site.restore()
+    assert "is incomplete" in site.restore(max(complete.parent.iterdir()), code=2)
+
+
+@pytest.mark.parametrize("step", [7, pytest.param(1, marks=pytest.mark.slow)])
+def test_an_interrupted_restore_serves_no_denied_person_and_can_be_repeated(site: Site, step: int) -> None:
+    run = site.run.location
+    identity = site.create(site.a)
+    first = site.back_up()
+    consent.withdraw(run, "ada")
+    ok(site.b.delete("/v1/identities/bruno"))
+    site.back_up("--only-permissions")
+    faults = Faults()
+    for writes in itertools.count(0, step):
+        site.lose("run", "data")
+        try:
+            with faults.installed(), faults.killed_after(writes):
+                site.restore(first)
+            break
+        except Killed:
+            assert "bruno" not in adapters.list_identities(run)
+            assert not adapters.list_identities(run) or permission.read(run).denial_reason("ada")
+        storage.remove(site.run.path("driver"))  # The killed process is this one, so its lease would look alive.
+        site.restore(first)
+        assert (adapters.list_identities(run), site.request_video("ada").status_code) == (["ada"], 403)
+        assert len(site.endpoint.photos.of(identity)) == 3
+    assert writes > 10
+
+
+def test_a_file_that_is_removed_during_the_backup_is_left_out(site: Site, monkeypatch) -> None:
+    video = site.video("ada")
+    list_relative = storage.list_relative
+
+    def expire_after_listing(location: str) -> list[str]:
+        names = list_relative(location)
+        if "/data/clips" in location:
+            storage.remove(location)
+        return names
+
+    with monkeypatch.context() as patch:
+        patch.setattr(storage, "list_relative", expire_after_listing)
+        site.back_up()
+    site.restore()
+    assert site.a.get(f"/v1/videos/{video}").status_code == 404
+
+
+@pytest.mark.process_timing
+def test_a_running_endpoint_or_job_allows_a_backup_but_no_restore(site: Site, monkeypatch) -> None:
+    monkeypatch.setattr(restore, "_LEASE_S", 1.0)
+    lease = Lease.take(site.run, 1.0)
+    try:
+        with site.endpoint.database.session():
+            site.back_up()
+        site.lose("run/adapters")
+        site.endpoint.tenants.list()
+        assert "stop the endpoint" in magicid("restore", site.folder / "backup", *site.settings, "--yes", code=2)
+        assert "stop that job first" in site.restore(code=2)
+    finally:
+        lease.release()
+    assert adapters.list_identities(site.run.location) == []
+
+
+def test_a_damaged_database_is_replaced(site: Site) -> None:
+    site.back_up()
+    site.lose()
+    (site.folder / "data/records.sqlite").write_bytes(b"damaged" * 1000)
+    assert "is missing or damaged" in magicid("backup", site.folder / "backup", *site.settings, code=2)
+    site.restore()
+    ok(site.request_video("ada"))
+
+
+@pytest.mark.parametrize("damage", ["missing", "database", "weights"])
+def test_a_damaged_backup_does_not_replace_the_database(site: Site, damage: str) -> None:
+    backup = site.back_up()
+    file = backup / "database.sqlite" if damage == "database" else next(backup.rglob("*.safetensors"))
+    file.write_bytes(file.read_bytes()[::-1])
+    if damage == "missing":
+        file.unlink()
+    video = site.video("ada")
+    assert f"{file.name} is missing or damaged" in site.restore(code=2)
+    assert site.a.get(f"/v1/videos/{video}/content").status_code == 200
+    adapters.verify(site.endpoint.ada.location)
+
+
+def test_wrong_arguments_change_nothing_and_show_no_password(site: Site, tmp_path: Path) -> None:
+    storage.write_json(site.run.path("run.json"), {"base_sha256": "a"})
+    storage.write_json(tmp_path / "other/run.json", {"base_sha256": "b"})
+    folder = site.back_up().parent
+    site.lose()
+    before = contents(tmp_path)
+    url = f"postgresql+psycopg://magicid:hunter2@/magicid?host={tmp_path}"
+    for message, arguments in {
+        "there is no run": ("backup", folder, *site.settings, f"adapters={tmp_path}/typo"),
+        "is missing or damaged": ("backup", folder, *site.settings, f"data={tmp_path}/typo"),
+        "is inside": ("backup", tmp_path / "run/backup", *site.settings),
+        "give each run its own folder": ("backup", folder, *site.settings, f"adapters={tmp_path}/other"),
+        "not of the form key=value": ("backup", folder, url),
+        "the folder of the backups is missing": ("backup", f"database={url}"),
+        "no connection to the database": ("restore", folder, *site.settings, f"database={url}", "--yes"),
+        "has no complete backup": ("restore", tmp_path / "typo", *site.settings, "--yes"),
+        "another recipe or base model": ("restore", folder, *site.settings, f"adapters={tmp_path}/other", "--yes"),
+        "leave out --dump": ("restore", folder, *site.settings, "--dump", "day.dump", "--yes"),
+    }.items():
+        output = magicid(*arguments, code=2)
+        assert message in output
+        assert "hunter2" not in output
+    prompt = magicid("restore", folder, *site.settings, f"database={url}", code=1)
+    assert "Replace postgresql+psycopg://magicid:***@/magicid" in prompt
+    assert contents(tmp_path) == before
+
+
+def test_the_tables_of_a_newer_version_are_neither_copied_nor_replaced(site: Site) -> None:
+    site.back_up()
+    with closing(sqlite3.connect(site.folder / "data/records.sqlite")) as connection, connection:
+        connection.execute("update alembic_version set version_num = '9999'")
+    assert "newer version" in magicid("backup", site.folder / "backup", *site.settings, code=2)
+    assert "newer version" in site.restore(code=2)

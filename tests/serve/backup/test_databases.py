@@ -1,0 +1,145 @@
+"""Backups of both kinds of database, of earlier schemas, in a bucket, and in the formats of earlier versions."""
+
+from __future__ import annotations
+
+import os
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+import sqlalchemy as sa
+
+from magicid import adapters, storage
+from magicid.operations import erasure
+from magicid.people import consent, permission
+from serve.backup import database_copy
+from serve.database import Database, metadata
+from serve.records.audit import AuditLog
+from tests.object_store import s3_bucket
+from tests.serve.backup.site import POSTGRES_TOOLS, Site, magicid, shell
+from tests.serve.documented import section_blocks
+from tests.serve.enrolment_bench import ok
+from tests.serve.test_database import _TENANT, _check_tenant, _database_at_revision, _insert_tenant
+
+
+def all_rows(url: str) -> dict[str, list]:
+    with closing(Database(url)) as database, database.reading() as connection:
+        queries = {table.name: sa.select(table).order_by(*table.primary_key) for table in metadata.sorted_tables}
+        return {name: connection.execute(query).all() for name, query in queries.items()}
+
+
+def busy_site(folder: Path, url: str) -> Site:
+    """Return a stopped endpoint whose database has every kind of value."""
+    site = Site(folder, database=url)
+    site.video(site.trained())
+    site.create(site.b, "7", consent="form \\N\t17 ü")
+    ok(site.a.post("/v1/videos", json={"model": "face-world:ada", "prompt": 'a "nod"\\\n\\.\n\u2028ü'}))
+    site.endpoint.tenants.add_key("team-a", "a further key that is valid forever")
+    site.lose()
+    return site
+
+
+@pytest.fixture
+def _postgres_tools(monkeypatch) -> None:
+    monkeypatch.setenv("PATH", f"{POSTGRES_TOOLS}{os.pathsep}{os.environ['PATH']}")
+
+
+@pytest.mark.slow
+def test_an_endpoint_moves_to_postgresql_and_a_bucket_and_back(tmp_path: Path, make_postgres) -> None:
+    sqlite = f"sqlite:///{tmp_path}/data/records.sqlite"
+    postgres = make_postgres()
+    site = busy_site(tmp_path, sqlite)
+    rows = all_rows(sqlite)
+    with s3_bucket(tmp_path / "s3.log") as bucket:
+        cloud = [f"adapters={bucket}/run-1", f"clips={bucket}/clips", f"database={postgres}", f"data={tmp_path}/node"]
+        magicid("restore", site.back_up(), *cloud, "--yes")
+        assert all_rows(postgres) == rows
+        magicid("backup", f"{bucket}/backup", *cloud)
+        erasure.delete(f"{bucket}/run-1", "bruno")
+        storage.remove(f"{bucket}/run-1/adapters")
+        magicid("restore", f"{bucket}/backup/", *cloud, "--yes")
+        assert adapters.list_identities(f"{bucket}/run-1") == ["ada", site.get()["identity"]]
+        site.lose("run", "data")
+        magicid("restore", f"{bucket}/backup", *site.settings, "--yes")
+    assert all_rows(sqlite)["jobs"] == rows["jobs"]
+    ok(site.request_video(site.get()["identity"]))
+
+
+@pytest.mark.process_timing
+def test_postgresql_is_replaced_in_one_transaction(tmp_path: Path, make_postgres, monkeypatch) -> None:
+    url = make_postgres()
+    site = Site(tmp_path, database=url)
+    with site.endpoint.database.session() as connection:
+        connection.exec_driver_sql("create table notes as select 'of another program' as text")
+    site.back_up()
+    video = site.video("ada")
+    with monkeypatch.context() as patch:
+        patch.setattr(database_copy, "_DISCONNECT_S", 0.2)
+        assert "stop the endpoint" in magicid("restore", tmp_path / "backup", *site.settings, "--yes", code=2)
+    with monkeypatch.context() as patch:
+        patch.setattr(
+            database_copy, "create_or_upgrade", lambda connection: None
+        )  # It fails after the tables are gone.
+        assert "the database cannot be copied" in site.restore(code=2)
+    assert site.a.get(f"/v1/videos/{video}/content").status_code == 200
+    site.restore()
+    assert site.a.get(f"/v1/videos/{video}").status_code == 404
+    AuditLog(site.endpoint.database).write("test", subject="the numbers continue")
+    with pytest.raises(sa.exc.DBAPIError, match="append-only"), site.endpoint.database.session() as connection:
+        assert connection.exec_driver_sql("select text from notes").scalar() == "of another program"
+        connection.exec_driver_sql("delete from audit")
+    site.lose()
+
+
+@pytest.mark.parametrize("revision", ["0001", "0011"])
+def test_an_earlier_schema_is_migrated_by_the_restore_only(tmp_path: Path, database_url: str, revision: str) -> None:
+    with closing(_database_at_revision(database_url, revision)) as database:
+        with database.session() as connection:
+            connection.execute(_insert_tenant, _TENANT)
+        (tmp_path / "run").mkdir()
+        arguments = [tmp_path / "backup", f"adapters={tmp_path}/run", f"data={tmp_path}", f"database={database_url}"]
+        magicid("backup", *arguments)
+        with database.session() as connection:
+            assert connection.execute(sa.select(database_copy.VERSION)).scalar() == revision
+            connection.exec_driver_sql("delete from tenants")
+        database.close()
+        magicid("restore", *arguments, "--yes")
+        _check_tenant(database)
+
+
+@pytest.mark.usefixtures("_postgres_tools")
+def test_a_dump_and_bucket_copies_of_earlier_versions_restore(tmp_path: Path, make_postgres) -> None:
+    url = make_postgres()
+    site = busy_site(tmp_path, url)
+    rows = all_rows(url)
+    copy_day = """
+        pg_dump --format=custom --file=day.dump "$DATABASE"
+        mkdir -p backup/{2031-05-03,permission}/run-1; cp -a data/clips backup/2031-05-03/
+        cp -a run/{adapters,identities,uploads,run.json,recipe.toml} backup/2031-05-03/run-1/
+    """
+    shell(copy_day, tmp_path, DATABASE=url.replace("+psycopg", ""))
+    consent.withdraw(site.run.location, "bruno")
+    shell("cp -a run/consent backup/permission/run-1/", tmp_path)
+    site.lose("run", "data")
+    empty = make_postgres()
+    arguments = ["restore", tmp_path / "backup/2031-05-03", *site.settings, f"database={empty}", "--yes"]
+    assert "give that day's pg_dump file as --dump" in magicid(*arguments, code=2)
+    assert "the dump cannot be read" in magicid(*arguments, "--dump", __file__, code=2)
+    magicid(*arguments, "--dump", tmp_path / "day.dump")
+    restored = all_rows(empty)
+    assert [name for name in rows if restored[name] != rows[name]] == ["enrolments"]  # Its charges count from 0 again.
+    assert [row.consent for row in restored["enrolments"]] == [row.consent for row in rows["enrolments"]]
+    assert len(adapters.list_identities(site.run.location)) == 3
+    assert permission.read(site.run.location).denial_reason("bruno")
+
+
+def test_tenants_can_be_copied_to_a_new_endpoint(tmp_path: Path, make_postgres) -> None:
+    old = make_postgres()
+    new = make_postgres()
+    site = Site(tmp_path, database=old)
+    site.video("ada")
+    site.lose()
+    (move,) = section_blocks("backup.md", "Change the video model")
+    plain = {"DATABASE": old.replace("+psycopg", ""), "NEW": new.replace("+psycopg", "")}
+    shell(move.replace("postgresql+psycopg://magicid@postgres/new", f"'{new}'"), tmp_path, **plain)
+    assert (all_rows(new)["tenants"], all_rows(new)["jobs"]) == (all_rows(old)["tenants"], [])

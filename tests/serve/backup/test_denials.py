@@ -1,0 +1,93 @@
+"""Withdrawals, blocks and deletions stay in force across a restore."""
+
+from __future__ import annotations
+
+import pytest
+
+from magicid import adapters, storage
+from magicid.operations import erasure
+from magicid.people import blocks, consent, permission
+from magicid.runs import ledger, tombstones
+from tests.lifecycle.faults import Faults
+from tests.serve.backup.site import Site
+from tests.serve.endpoint import publish
+from tests.serve.enrolment_bench import ok
+
+HOUR_S = 3600
+
+
+@pytest.mark.parametrize(
+    ("lost", "later_backup"),
+    [(("data",), None), (("run",), None), (("run", "data"), ()), (("run", "data"), ("--only-permissions",))],
+    ids=["in the run", "in the database", "in a later backup", "in the copy of the permissions"],
+)
+def test_denials_since_the_backup_stay_in_force_wherever_they_survive(site: Site, lost, later_backup) -> None:
+    withdrawn, blocked, deleted = (site.enrol(site.a, name) for name in ("withdrawn", "blocked", "deleted"))
+    site.work()
+    videos = [site.video(identity) for identity in (deleted, "ada")]
+    first = site.back_up()
+    ok(site.a.put("/v1/identities/withdrawn/consent", json={"consent_status": "withdrawn", "consent": "letter"}))
+    for identity in (blocked, "bruno"):
+        ok(site.root.put(f"/v1/identities/{identity}/block", json={"reference": "ticket 7"}))
+    for name in ("deleted", "ada"):
+        ok(site.a.delete(f"/v1/identities/{name}"))
+    if later_backup is not None:
+        site.back_up(*later_backup)
+    site.lose(*lost)
+    site.restore(first)
+
+    refusals = permission.read(site.run.location)
+    assert [refusals.denial_reason(name) for name in (blocked, "bruno")] == [permission.BLOCKED] * 2
+    assert [refusals.denial_reason(name) for name in (deleted, "ada")] == [permission.DELETED] * 2
+    assert [site.request_video(identity).status_code for identity in (withdrawn, blocked)] == [403, 403]
+    assert site.get("withdrawn")["consent_status"] == "withdrawn"
+    assert site.a.get("/v1/identities/deleted").status_code == 404
+    assert [path for text in (deleted, "/ada/", *videos) for path in site.traces(text)] == []
+    assert site.endpoint.jobs.stored_ids(deleted) == site.endpoint.jobs.stored_ids("ada") == set()
+    assert sorted(ledger.read(site.run)) == sorted([withdrawn, blocked])
+    ok(site.a.put("/v1/identities/withdrawn/consent", json={"consent_status": "granted", "consent": "form 18"}))
+    assert site.get("withdrawn")["consent_status"] == "granted"
+
+
+def test_a_later_grant_and_a_lifted_block_stay_too(site: Site) -> None:
+    run = site.run.location
+    identity = site.create(site.a)
+    ok(site.a.put("/v1/identities/42/consent", json={"consent_status": "withdrawn", "consent": "letter"}))
+    ok(site.root.put("/v1/identities/ada/block", json={"reference": "ticket 7"}))
+    site.back_up()
+    consent.grant(run, identity, "form 18")
+    blocks.unblock(run, "ada")
+    site.restore()
+    assert [permission.read(run).denial_reason(name) for name in (identity, "ada")] == [None, None]
+
+
+def test_an_older_grant_does_not_outrank_a_withdrawal_in_a_run_that_was_lost(site: Site) -> None:
+    run = site.run.location
+    faults = Faults()
+    faults.clock_offset_s = -HOUR_S
+    with faults.installed():
+        for reference in ("form 1", "form 2"):
+            consent.grant(run, "ada", reference)
+    site.back_up()
+    site.lose("run")
+    consent.withdraw(run, "ada")
+    site.restore()
+    assert site.request_video("ada").status_code == 403
+
+
+def test_a_person_who_got_a_deleted_id_is_not_deleted(site: Site) -> None:
+    run = site.run.location
+    before = site.back_up()
+    faults = Faults()
+    faults.clock_offset_s = HOUR_S
+    erasure.delete(run, "ada")
+    site.back_up()
+    storage.remove(site.run.path(tombstones.TOMBSTONES))
+    with faults.installed():
+        new = publish(run, "ada", "team-a", 2.0)
+    site.restore(before)
+    assert (adapters.list_versions(run, "ada"), permission.is_deleted(run, "ada")) == ([new], False)
+    site.back_up()
+    site.lose("run")
+    site.restore()
+    assert (adapters.list_versions(run, "ada"), permission.is_deleted(run, "ada")) == ([new], False)
