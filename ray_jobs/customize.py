@@ -2,9 +2,9 @@
 
     python -m ray_jobs.customize --recipe face-world --identities examples/identities --out runs/demo
 
-People are processed in groups called waves. `waves.py` chooses the next wave, and `method.py` takes it through all
-stages. Two waves run at a time, so that one trains while the other generates clips. Repeating the command resumes the
-run. A bad photo, clip or identity is reported and skipped; `magicid.cli.exit_codes` lists the exit codes.
+People are processed in groups called waves. `wave_loop.py` starts a wave whenever the cluster has room, and
+`method.py` takes it through all stages. Repeating the command resumes the run.
+A bad photo, clip or identity is reported and skipped; `magicid.cli.exit_codes` lists the exit codes.
 
 Every job also trains the people whom the endpoint has queued in the run (`magicid.people.enrolment_queue`). The
 endpoint submits this job with `--enrolled-only`, which needs no manifest.
@@ -15,13 +15,11 @@ from __future__ import annotations
 import os
 import signal
 import sys
-import threading
-import time
 import traceback
 import uuid
-from collections.abc import Collection, Iterator, Sequence
-from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
-from contextlib import contextmanager
+from collections.abc import Collection, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import Any
 
 import ray
@@ -33,12 +31,11 @@ from magicid import adapters, recipe, storage
 from magicid.backbones import base_sha256
 from magicid.backbones.prompt_length import prompt_length
 from magicid.clips import distillation, prompts
-from magicid.errors import AdapterError, MagicIDError, cause
+from magicid.errors import AdapterError, MagicIDError, StorageError, cause
 from magicid.models.inspection.loaders import check_model
 from magicid.models.locations import is_remote, model_locations, require, resolve
 from magicid.outcomes import TrainResult
 from magicid.people import enrolment_queue
-from magicid.people.manifests import ManifestRow
 from magicid.planning import plan
 from magicid.recipe import Recipe
 from magicid.runs import handover, ledger
@@ -46,9 +43,9 @@ from magicid.runs.attempts import Attempts
 from magicid.runs.directory import Run
 from magicid.runs.lease import Lease
 from magicid.runs.ledger import Ledger
+from magicid.runs.lock import rewriting
 from magicid.schema import Prompt
 from magicid.training import loggers
-from ray_jobs import method
 from ray_jobs.arrivals import READERS, Arrivals
 from ray_jobs.cluster import check_manifest_location, connect, run_location, submission, with_shared_gpus
 from ray_jobs.gpus import fit_to_cluster
@@ -58,9 +55,8 @@ from ray_jobs.monitoring.metrics import FleetMetrics
 from ray_jobs.monitoring.progress import Display
 from ray_jobs.monitoring.summary import summarise, write_report
 from ray_jobs.monitoring.tracing import Traces, provider
-from ray_jobs.waves import wave_size, waves_at_once
+from ray_jobs.wave_loop import WaveLoop
 
-_POLL_S = 5.0  # how often the driver checks its waves
 _NONE_PUBLISHED, _ERROR, _INTERRUPTED, _SOME_FAILED = 1, 2, 3, 4  # exit codes
 _NAMED_FAILURES = 5
 
@@ -79,21 +75,11 @@ def train(identities: str | None, out: str, recipe_name: str, overrides: dict[st
         settings, explicit = run.recipe_for(recipe_name, overrides), recipe.explicit_keys(recipe_name, overrides)
     else:
         settings, explicit = run.recipe().with_overrides(overrides), set(overrides)
-    with _keeping_sigterm_handler():
-        connect(settings)
+    connect(settings)
     try:
         return customize(settings, people, out, explicit=explicit)
     except ray.exceptions.RayError as error:
         raise MagicIDError(cause(error), "run the same command again to resume") from error
-
-
-@contextmanager
-def _keeping_sigterm_handler() -> Iterator[None]:
-    """Restore the caller's SIGTERM handler, which `ray.init` replaces."""
-    handler = signal.getsignal(signal.SIGTERM)
-    yield
-    if handler is not None and threading.current_thread() is threading.main_thread():
-        signal.signal(signal.SIGTERM, handler)
 
 
 def customize(
@@ -145,7 +131,9 @@ def _load_prompts(settings: Recipe) -> list[Prompt]:
 
 def _drive(settings: Recipe, run: Run, people: str, display: Display, lease: Lease) -> TrainResult:
     """Process all identities, then write the report and print the summary. The caller must hold the run's lease."""
-    start_id, writer = uuid.uuid4().hex[:12], Ledger(run, lease.fence, may_write=lease.check)
+    start_id = uuid.uuid4().hex[:12]
+    with rewriting(run):  # a deletion may be removing a row from the ledger's files
+        writer = Ledger(run, lease.fence, may_write=lease.check)
     accounts = Accounts(settings, run, writer, display, FleetMetrics(), Traces(run.location, provider()))
     try:
         storage.remove(run.path("attempts"))  # left by killed drivers; attempts are counted per start
@@ -157,13 +145,16 @@ def _drive(settings: Recipe, run: Run, people: str, display: Display, lease: Lea
         job = Job(settings, run, base_sha256(settings), all_prompts, lease, accounts, arrivals, start_id)
         arrivals.begin()
         with job.trainers:
-            run_waves(job)
+            WaveLoop(job).run()
     finally:
         accounts.traces.close()
         writer.close()
-    report = write_report(accounts)
-    Attempts(run, start_id, 0).forget()
-    storage.remove(run.path("ray_train"))
+    with suppress(StorageError):  # the adapters are published, and the next job removes these files too
+        Attempts(run, start_id, 0).forget()
+        storage.remove(run.path("ray_train"))
+    report = write_report(accounts, with_page=bool(people))
+    while arrivals.resume_deletions():  # the report may have shown the person, so their deletion has removed it
+        report = write_report(accounts, with_page=bool(people))
     summarise(accounts, people or "the enrolment queue", report)
     return _result(arrivals)
 
@@ -204,36 +195,6 @@ def _result(arrivals: Arrivals) -> TrainResult:
         except AdapterError as error:
             failed.setdefault(name, error.problem)
     return TrainResult(folders, failed)
-
-
-def run_waves(job: Job) -> None:
-    """Process all identities in groups (waves), starting a new group whenever the cluster has capacity.
-
-    The manifest is reread periodically, so people who are added during the run are processed too.
-    """
-    arrivals, accounts, fleet = job.arrivals, job.accounts, job.recipe.fleet
-    waves: dict[Future[None], list[ManifestRow]] = {}
-    threads, last_read = ThreadPoolExecutor(), time.monotonic()
-    while True:
-        job.lease.check()
-        if time.monotonic() - last_read > fleet.manifest_s:
-            arrivals.refresh()
-            last_read = time.monotonic()
-        gpus = ray.cluster_resources().get("GPU", 0.0)
-        is_handing_over = not arrivals.people and handover.is_requested(job.run)
-        while len(waves) < waves_at_once(gpus) and not is_handing_over:
-            if not (rows := arrivals.start_wave(wave_size(job.recipe, gpus))):
-                break
-            waves[threads.submit(method.customize, job, rows)] = rows
-        if not waves:
-            return
-        finished, _ = wait(waves, min(_POLL_S, fleet.manifest_s), FIRST_COMPLETED)
-        for wave in finished:
-            arrivals.finish_wave(waves.pop(wave))
-            wave.result()
-        if finished and not waves:  # the job may end now, and commands may have waited for these people
-            arrivals.refresh()
-        accounts.report()
 
 
 def report_long_prompts(all_prompts: Sequence[Prompt], accounts: Accounts) -> None:

@@ -44,7 +44,7 @@ class JobWithoutRay(Job):
     """Runs the job's stages in this process. A failure is raised instead of being recorded."""
 
     def __init__(self, settings, run):
-        arrivals = mock.Mock(still_wanted=set, clips_in_flight={}, rows={})
+        arrivals = mock.Mock(still_wanted=set, rows={})
         prompts = load_prompts(settings.prompts)
         super().__init__(settings, run, base_sha256(settings), prompts, mock.Mock(), mock.Mock(), arrivals, "test")
         run.open(settings, self.base_sha256)
@@ -80,7 +80,11 @@ def adapter_of_a_run(settings, person, folder):
         Image.fromarray(pixels).save(file)
     job = JobWithoutRay(settings, Run(str(folder / "run")))
     with mock.patch.object(passes, "_pass", job.pass_here):
-        method.customize(job, [ManifestRow(person.name, photos, class_word=CLASS_WORD, captions=list(person.captions))])
+        method.customize(
+            job,
+            [ManifestRow(person.name, photos, class_word=CLASS_WORD, captions=list(person.captions))],
+            lambda _: None,
+        )
     assert job.run.has(faces_uri(person.name)), "the comparison must cover the face-identity loss"
     assert job.person.last_accepted_round == 2, "the comparison must cover a further round"
     return adapters.load(adapters.served(job.run.location, person.name).location + "/" + adapters.WEIGHTS_NAME)
