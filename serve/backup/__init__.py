@@ -7,5 +7,6 @@ files           copies files, and decides whether a restore keeps the file that 
 database_copy   copies the database to and from a SQLite file; `pg_dump` reads the dumps of earlier versions
 denials         keeps withdrawals, blocks and deletions in force
 later_rows      carries rows over from the database that a restore replaces
+run_files       restores the run, without its deleted people
 people, videos  make the restored rows agree with the run and with the clips
 """

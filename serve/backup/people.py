@@ -13,7 +13,7 @@ from magicid.people import consent, enrolment_queue, permission
 from magicid.people.enrolment_queue import UPLOADS
 from magicid.people.lists.consent import GRANTED, WITHDRAWN
 from magicid.people.lists.rows import ManifestRow
-from magicid.runs import ledger
+from magicid.runs import ledger, lifecycle
 from magicid.runs.directory import Run
 from serve.backup import files
 from serve.database import attestations, enrolment_photos, enrolments
@@ -119,8 +119,10 @@ def correct(connection: sa.Connection, run: Run, state: RunState, refusals: perm
         training = _training(enrolment, state)
         values = training | _charges(enrolment, state) | _sequences(enrolment, refusals)
         corrected = rows.update(connection, enrolment, **values) if values else enrolment
-        if corrected.revision > enrolment.revision and not corrected.is_open:
-            enrolment_queue.remove(run, enrolment.identity_id)
+        record = state.records.get(enrolment.identity_id)
+        has_work = enrolment.identity_id in state.queue or (record is not None and record.state in lifecycle.UNFINISHED)
+        if has_work and corrected.revision > enrolment.revision and not corrected.is_open:
+            enrolment_queue.cancel(run, enrolment.identity_id, corrected.revision)
         if training.get("status") == rows.FAILED:
             lost.append(enrolment.identity_id)
     return lost

@@ -19,19 +19,18 @@ import sqlalchemy as sa
 
 from magicid import storage
 from magicid.errors import StorageError
-from magicid.operations import erasure
 from magicid.people import permission
-from magicid.runs import layout
-from magicid.runs.directory import Run, identity_uri
+from magicid.runs.directory import Run
 from magicid.runs.lease import Lease
 from magicid.runs.tombstones import tombstone
 from magicid.storage import join, public_name
-from serve.backup import database_copy, denials, files, folders, later_rows, people, pg_dump, videos
-from serve.backup.create import LEDGER, RUN_PARTS
+from serve.backup import database_copy, denials, files, folders, later_rows, people, pg_dump, run_files, videos
 from serve.backup.folders import Backup
 from serve.database import Database, audit, enrolments
+from serve.enrolment import consent
 from serve.records import enrolment_rows, personal_data
 from serve.records.audit import AuditEntry
+from serve.records.enrolments import EnrolmentLimits, EnrolmentStore
 from serve.settings import ServeSettings
 
 _LEASE_S = 20.0
@@ -84,8 +83,9 @@ def restore(
         backed_up = _enrolled_ids(restored)
         later_log = _carry_over(database, restored, temporary / "replaced.sqlite", run, backup)
         with restored.session() as connection:
-            outdated = _restore_run(connection, backup, run)
+            outdated = run_files.restore(backup, run, _denial_log(connection))
             lost, unused = _correct_rows(connection, backup, run, settings.clips_location, outdated, restored.clock())
+        _copy_permissions(restored, run, settings)
         _restore_certificate(backup, Path(settings.data, folders.CERTIFICATE))
 
         lease.check()
@@ -163,51 +163,6 @@ def _carry_over(
     return later_log if is_readable else None
 
 
-def _restore_run(connection: sa.Connection, backup: Backup, run: Run) -> set[str]:
-    """Restore the run without its deleted people. Return the id hashes of the backup's deleted people."""
-    deletions = denials.Deletions(run.location, folders.run_copies(backup), _denial_log(connection))
-    outdated = deletions.outdated_in(backup.run_location)
-    deleted = outdated & deletions.outdated_in(run.location)
-    deletions.write_tombstones(deleted)
-
-    names = [name for name in backup.files_in(backup.run) if name.partition("/")[0] in RUN_PARTS]
-    owners = {name: layout.person_of_entry(name.split("/")[1]) for name in names if "/" in name}
-    retrained = _retrained(backup, run, {person for name, person in owners.items() if name == identity_uri(person)})
-    skipped = {name for name, person in owners.items() if tombstone(person) in outdated}
-    skipped |= {name for name, person in owners.items() if person in retrained and name.startswith("identities/")}
-    # A manifest or an identity's record marks its folder as complete, so it is written last.
-    markers = {name for name in names if name.endswith(("/manifest.json", "/identity.parquet"))}
-    for group in ({*names} - markers, markers):
-        files.put_back(backup, backup.run, sorted(group - skipped), run.location)
-    _restore_ledger(backup, run)
-
-    for identity_id in sorted(people.read_state(run).names):  # The ledger and the consent files may name them again.
-        if tombstone(identity_id) in deleted:
-            erasure.delete(run.location, identity_id)
-    return outdated
-
-
-def _retrained(backup: Backup, run: Run, identity_ids: Collection[str]) -> set[str]:
-    """Return the people whose checked photos have changed since the backup. Old and new ones must not be mixed."""
-
-    def has_changed(identity_id: str) -> bool:
-        name = identity_uri(identity_id)
-        current = files.read_if_present(run.path(name))
-        return files.is_valid(name, current) and current != storage.read_bytes(join(backup.run_location, name))
-
-    return {name for name, changed in zip(identity_ids, files.for_each(has_changed, identity_ids)) if changed}
-
-
-def _restore_ledger(backup: Backup, run: Run) -> None:
-    """Put the backup's ledger in place, unless the run's own ledger is intact."""
-    stored = storage.list_files(run.path("ledger"))
-    if not all(files.is_valid(file, storage.read_bytes(file)) for file in stored):
-        storage.remove(run.path("ledger"))
-    elif stored:
-        return
-    files.put_back(backup, backup.run, {LEDGER} & {*backup.files_in(backup.run)}, run.location)
-
-
 def _correct_rows(
     connection: sa.Connection, backup: Backup, run: Run, clips: str, outdated: Collection[str], now: float
 ) -> tuple[list[str], Sequence[str]]:
@@ -226,6 +181,14 @@ def _correct_rows(
     people.adopt(connection, state, refusals, now)
     lost = people.correct(connection, run, state, refusals)
     return lost, [*unused, *map(run.path, people.unused_uploads(connection, state))]
+
+
+def _copy_permissions(restored: Database, run: Run, settings: ServeSettings) -> None:
+    """Copy the run's withdrawals and blocks to the enrolments, as the endpoint does within a minute of its start."""
+    store = EnrolmentStore(restored, settings.base, EnrolmentLimits(settings.max_identities, settings.max_trainings))
+    refusals = permission.read(run.location)
+    for enrolment in store.of_all_tenants(only_in_queue=False):
+        consent.refreshed(store, enrolment, refusals)
 
 
 def _restore_certificate(backup: Backup, folder: Path) -> None:

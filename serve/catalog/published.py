@@ -2,10 +2,10 @@
 
 Adapters and aliases change while the endpoint runs. Because they may be on an object store, each folder listing is
 cached for `refresh_s` seconds and covers as little as possible. Looking up a known identity lists only that identity's
-folder. Looking up an unknown name lists only the folder names. Only `PublishedAdapters.people` lists everything. A file
+folder. Looking up an unknown name asks only for that folder. Only `PublishedAdapters.people` lists everything. A file
 is read only when it is needed and the listing shows that it is new or changed.
 
-Names from requests are only looked up in listings. They never become part of a path.
+A name from a request becomes a folder's name only if it is a valid identity id, which has no dots or slashes.
 """
 
 from __future__ import annotations
@@ -20,10 +20,12 @@ from typing import Any
 
 from magicid import adapters, storage
 from magicid.adapters import ALIASES_NAME, MANIFEST_NAME, Alias
+from magicid.adapters.versions import folder_of
 from magicid.errors import AdapterError, MagicIDError, StorageError
 from serve.records.tenants import Tenant, may_use
 
-_ALL, _NAMES = "*", "/"  # cache keys of the full listing and the name listing; neither is a valid identity id
+_ALL = "*"  # the cache key of the full listing, which is no valid identity id
+_LONGEST_NAME = 255  # that a folder can have
 _MAX_STALE_S = 30  # how stale the full listing may be while another thread refreshes it
 READERS = 16  # concurrent reads of small files, each of which takes tens of milliseconds on an object store
 
@@ -80,7 +82,7 @@ class PublishedAdapters:
         self._lock = threading.Lock()  # guards the listings, and is never held while reading storage
         self._refresh_locks: dict[str, threading.Lock] = {}  # concurrent lookups of one key share a single refresh
         self._listed: dict[str, dict[str, str]] = {}  # identity -> relative file path -> fingerprint
-        self._listed_at: dict[str, float] = {}  # keyed by identity id, `_ALL` or `_NAMES`
+        self._listed_at: dict[str, float] = {}  # keyed by identity id or `_ALL`
         self._files: dict[str, tuple[str, Any]] = {}  # location -> (fingerprint, parsed content)
         self._warned: set[str] = set()
 
@@ -105,11 +107,8 @@ class PublishedAdapters:
 
         The result has no versions if the identity does not exist or the tenant may not use it.
         """
-        if identity_id not in self._listed:
-            with self._refresh_lock(_NAMES):
-                self._list_names()
-            if identity_id not in self._listed:
-                return PublishedIdentity(identity_id)
+        if identity_id not in self._listed and not self._has_folder(identity_id):
+            return PublishedIdentity(identity_id)
         with self._refresh_lock(identity_id):
             if min(self._age(identity_id), self._age(_ALL)) >= self.refresh_s:
                 now, listing = self._clock(), adapters.listing(self._run, identity_id)
@@ -129,13 +128,13 @@ class PublishedAdapters:
         """Return the age in seconds of the cached listing for `key`, or infinity if there is none."""
         return self._clock() - self._listed_at.get(key, float("-inf"))
 
-    def _list_names(self) -> None:
-        """Add new identity names to the cache, unless the names were listed within the last `refresh_s` seconds."""
-        if min(self._age(_NAMES), self._age(_ALL)) >= self.refresh_s:
-            now, names = self._clock(), adapters.list_folders(self._run)
-            with self._lock:
-                self._listed = {name: {} for name in names} | self._listed
-                self._listed_at[_NAMES] = now
+    def _has_folder(self, name: str) -> bool:
+        """Return whether the run has adapters under this name. The cost does not grow with the number of people."""
+        try:
+            folder = folder_of(self._run, name)
+        except AdapterError:  # It is no valid id.
+            return False
+        return len(name) <= _LONGEST_NAME and storage.exists(folder)
 
     def _list_all(self) -> None:
         """Refresh the cached listing of all identities.

@@ -23,7 +23,7 @@ from tests.serve.enrolment_bench import ok
 
 def contents(folder: Path) -> dict[str, bytes]:
     names = [name for name in storage.list_relative(folder) if "records.sqlite" not in name and "/driver/" not in name]
-    return {name: (folder / name).read_bytes() for name in names if not name.startswith("backup/")}
+    return {name: (folder / name).read_bytes() for name in names if not name.startswith(("backup/", "run/ledger/"))}
 
 
 def test_the_documented_commands_restore_a_lost_machine(tmp_path: Path, monkeypatch) -> None:

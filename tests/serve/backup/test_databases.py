@@ -85,9 +85,10 @@ def test_postgresql_is_replaced_in_one_transaction(tmp_path: Path, make_postgres
     site.restore()
     assert site.a.get(f"/v1/videos/{video}").status_code == 404
     AuditLog(site.endpoint.database).write("test", subject="the numbers continue")
-    with pytest.raises(sa.exc.DBAPIError, match="append-only"), site.endpoint.database.session() as connection:
+    with site.endpoint.database.session() as connection:
         assert connection.exec_driver_sql("select text from notes").scalar() == "of another program"
-        connection.exec_driver_sql("delete from audit")
+        with pytest.raises(sa.exc.DBAPIError, match="append-only"):
+            connection.exec_driver_sql("delete from audit")
     site.lose()
 
 

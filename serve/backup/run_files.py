@@ -1,0 +1,73 @@
+"""Restores the files of a run, without those of deleted people. The caller must hold the run's lease."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+
+from magicid import storage
+from magicid.operations import erasure
+from magicid.runs import deletions, layout
+from magicid.runs.directory import Run, identity_uri
+from magicid.runs.tombstones import tombstone
+from magicid.storage import join
+from serve.backup import denials, files, folders, people
+from serve.backup.create import LEDGER, RUN_PARTS
+from serve.backup.folders import Backup
+from serve.records.audit import AuditEntry
+
+
+def restore(backup: Backup, run: Run, log: Iterable[AuditEntry]) -> set[str]:
+    """Restore the run, and complete its deletions. Return the id hashes of the backup's people who were deleted.
+
+    Raises:
+        StorageError: A file cannot be read, written or removed, or its backup is damaged.
+    """
+    for identity_id in deletions.pending(run):  # A request is stored before its tombstone.
+        deletions.request(run, identity_id)
+    recorded = denials.Deletions(run.location, folders.run_copies(backup), log)
+    outdated = recorded.outdated_in(backup.run_location)
+    deleted = outdated & recorded.outdated_in(run.location)
+    recorded.write_tombstones(deleted)
+
+    _restore_files(backup, run, outdated)
+    _restore_ledger(backup, run)
+
+    for identity_id in people.read_state(run).names:  # The ledger and the consent files may name them again.
+        if tombstone(identity_id) in deleted:
+            deletions.request(run, identity_id)
+    for identity_id in deletions.pending(run):
+        erasure.finish_as_driver(run.location, identity_id)
+    return outdated
+
+
+def _restore_files(backup: Backup, run: Run, outdated: Collection[str]) -> None:
+    names = [name for name in backup.files_in(backup.run) if name.partition("/")[0] in RUN_PARTS]
+    owners = {name: layout.person_of_entry(name.split("/")[1]) for name in names if "/" in name}
+    retrained = _retrained(backup, run, {person for name, person in owners.items() if name == identity_uri(person)})
+    skipped = {name for name, person in owners.items() if tombstone(person) in outdated}
+    skipped |= {name for name, person in owners.items() if person in retrained and name.startswith("identities/")}
+    # A manifest or an identity's record marks its folder as complete, so it is written last.
+    markers = {name for name in names if name.endswith(("/manifest.json", "/identity.parquet"))}
+    for group in ({*names} - markers, markers):
+        files.put_back(backup, backup.run, sorted(group - skipped), run.location)
+
+
+def _retrained(backup: Backup, run: Run, identity_ids: Collection[str]) -> set[str]:
+    """Return the people whose checked photos have changed since the backup. Old and new ones must not be mixed."""
+
+    def has_changed(identity_id: str) -> bool:
+        name = identity_uri(identity_id)
+        current = files.read_if_present(run.path(name))
+        return files.is_valid(name, current) and current != storage.read_bytes(join(backup.run_location, name))
+
+    return {name for name, changed in zip(identity_ids, files.for_each(has_changed, identity_ids)) if changed}
+
+
+def _restore_ledger(backup: Backup, run: Run) -> None:
+    """Put the backup's ledger in place, unless the run's own ledger is intact."""
+    stored = storage.list_files(run.path("ledger"))
+    if not all(files.is_valid(file, storage.read_bytes(file)) for file in stored):
+        storage.remove(run.path("ledger"))
+    elif stored:
+        return
+    files.put_back(backup, backup.run, {LEDGER} & {*backup.files_in(backup.run)}, run.location)
