@@ -17,7 +17,8 @@ from datetime import datetime
 from magicid import adapters, storage
 from magicid.people import blocks, consent, permission
 from magicid.people.lists.consent import GRANTED, WITHDRAWN
-from magicid.runs import tombstones
+from magicid.runs import deletions, tombstones
+from magicid.runs.directory import Run
 from magicid.runs.tombstones import TOMBSTONES, tombstone
 from magicid.storage import join
 from serve.backup import files
@@ -72,10 +73,12 @@ def _recorded_at(event: bytes | None) -> str:
 
 
 def repeat_lost_denials(run: str, enrolments: Iterable[Enrolment], log: Iterable[AuditEntry]) -> None:
-    """Record in the run each withdrawal and block that only the database knows. Raises StorageError."""
+    """Record in the run each withdrawal, block and enrolled person's deletion that only the database knows. Raises StorageError."""
     refusals = permission.read(run)
     for enrolment in enrolments:
         identity_id = enrolment.identity_id
+        if enrolment.error_code == DELETED and not refusals.is_deleted(identity_id):
+            deletions.request(Run(run), identity_id)
         event = refusals.latest_event(identity_id)
         is_lost = enrolment.consent_sequence > (event.sequence if event else 0) and enrolment.error_code != DELETED
         if is_lost and enrolment.consent_status == WITHDRAWN and not (event and event.denies):

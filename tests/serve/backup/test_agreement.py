@@ -11,6 +11,8 @@ from tests.serve.backup.site import Site
 from tests.serve.endpoint import publish
 from tests.serve.enrolment_bench import ok
 
+pytestmark = pytest.mark.slow
+
 EITHER_BACKUP = pytest.mark.parametrize("back_up", [Site.back_up, Site.back_up_as_earlier_versions_did])
 
 

@@ -21,6 +21,8 @@ from tests.serve.documented import section_blocks
 from tests.serve.enrolment_bench import ok
 from tests.serve.test_database import _TENANT, _check_tenant, _database_at_revision, _insert_tenant
 
+pytestmark = pytest.mark.slow
+
 
 def all_rows(url: str) -> dict[str, list]:
     with closing(Database(url)) as database, database.reading() as connection:
@@ -44,7 +46,7 @@ def _postgres_tools(monkeypatch) -> None:
     monkeypatch.setenv("PATH", f"{POSTGRES_TOOLS}{os.pathsep}{os.environ['PATH']}")
 
 
-@pytest.mark.slow
+@pytest.mark.process_timing
 def test_an_endpoint_moves_to_postgresql_and_a_bucket_and_back(tmp_path: Path, make_postgres) -> None:
     sqlite = f"sqlite:///{tmp_path}/data/records.sqlite"
     postgres = make_postgres()

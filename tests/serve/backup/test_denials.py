@@ -13,6 +13,8 @@ from tests.serve.backup.site import Site
 from tests.serve.endpoint import publish
 from tests.serve.enrolment_bench import ok
 
+pytestmark = pytest.mark.slow
+
 HOUR_S = 3600
 
 
@@ -47,6 +49,16 @@ def test_denials_since_the_backup_stay_in_force_wherever_they_survive(site: Site
     assert sorted(ledger.read(site.run)) == sorted([withdrawn, blocked])
     ok(site.a.put("/v1/identities/withdrawn/consent", json={"consent_status": "granted", "consent": "form 18"}))
     assert site.get("withdrawn")["consent_status"] == "granted"
+
+
+def test_a_deletion_by_command_that_only_the_database_remembers_stays_in_force(site: Site) -> None:
+    identity = site.create(site.a)
+    site.back_up()
+    erasure.delete(site.run.location, identity)
+    site.reconcile()
+    site.lose("run")
+    site.restore()
+    assert (permission.is_deleted(site.run.location, identity), site.traces(identity)) == (True, [])
 
 
 def test_a_later_grant_and_a_lifted_block_stay_too(site: Site) -> None:
