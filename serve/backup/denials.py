@@ -73,7 +73,7 @@ def _recorded_at(event: bytes | None) -> str:
 
 
 def repeat_lost_denials(run: str, enrolments: Iterable[Enrolment], log: Iterable[AuditEntry]) -> None:
-    """Record in the run each withdrawal, block and enrolled person's deletion that only the database knows. Raises StorageError."""
+    """Record in the run the withdrawals, blocks and deletions that only the database knows. Raises StorageError."""
     refusals = permission.read(run)
     for enrolment in enrolments:
         identity_id = enrolment.identity_id
