@@ -72,6 +72,11 @@ class Model(BaseModel):
         "with the person's photos. For an admin key, this counts the videos of all tenants.",
     )
     verified: int = Field(0, description="How many of those videos passed face verification.")
+    available: bool = Field(
+        True,
+        description="Whether videos of the default version may be generated. It is false if the person has withdrawn "
+        "consent, is blocked or was deleted.",
+    )
     warning: str | None = Field(
         None, description="Set if the person has not consented, is blocked or was deleted. It says how to remove them."
     )
@@ -125,6 +130,7 @@ class Catalog:
                     releases={version.version: version.release for version in person.versions},
                     default_version=default.version if default else None,
                     aliases=_offered_aliases(person),
+                    available=refusals.may_be_served(person.identity_id, (default or newest).consent or ""),
                     warning=self._warning(person, refusals),
                 )
             )
