@@ -11,6 +11,7 @@ import httpx
 import pytest
 
 from serve.middleware import body_bounds
+from serve.api.body import MAX_FIELDS
 from tests.serve.calls import error_of
 from tests.serve.endpoint import BASE, Endpoint, Server
 
@@ -44,7 +45,7 @@ def test_malformed_body_is_rejected(endpoint: Endpoint, client: httpx.Client) ->
     assert error_of(client.post(url, files=upload), 400)["param"] == "input_reference"
     twice = [("prompt", (None, "a")), ("prompt", (None, "b"))]
     assert error_of(client.post(url, files=twice), 400)["message"] == "prompt: was sent twice"
-    many = [(f"field{n}", (None, "")) for n in range(50)]
+    many = [(f"field{n}", (None, "")) for n in range(MAX_FIELDS + 1)]
     assert "Too many fields" in error_of(client.post(url, files=many), 400)["message"]
     assert endpoint.jobs.open_work().queued == 0
 
