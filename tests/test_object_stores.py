@@ -16,7 +16,7 @@ from magicid import recipe, storage
 from magicid.errors import StorageError
 from magicid.models import locations
 from magicid.models.download.fetch import upload
-from magicid.models.download.remote_hashes import HASHES
+from magicid.models.download.hash_record import HASHES
 from magicid.operations import erasure
 from magicid.people import consent, permission, sending
 from magicid.people.lists import photo_files

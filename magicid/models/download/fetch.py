@@ -8,7 +8,7 @@ from pathlib import Path
 
 from magicid import storage
 from magicid.errors import BackboneError
-from magicid.models.download import classifiers, hub, packs, remote_hashes
+from magicid.models.download import classifiers, hash_record, hub, packs
 from magicid.models.download.filling import fill, place
 from magicid.models.download.sources import Source
 from magicid.models.inspection.files import UPLOADING, Files
@@ -159,5 +159,5 @@ def upload(folder: Path, location: str) -> None:
         if remote_sizes.get(name) != length or name == RECORD:
             storage.upload(folder / name, storage.join(location, name))
             if name != RECORD:
-                remote_hashes.record_upload(location, name, file_hashes(folder, [name])[name])
+                hash_record.add(location, name, file_hashes(folder, [name])[name])
     storage.remove(marker)

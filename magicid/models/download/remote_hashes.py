@@ -1,7 +1,6 @@
 """Finds the SHA-256 of a remote model's files without copying the model to this machine.
 
-The Hugging Face Hub publishes the hashes of large files. In an object store, the file `HASHES` records each file's hash
-together with the version (size and ETag) that was hashed, so a replaced file is noticed.
+The Hugging Face Hub publishes the hashes of large files. For an object store, see `hash_record`.
 """
 
 from __future__ import annotations
@@ -14,11 +13,11 @@ from pathlib import Path
 
 from magicid import storage
 from magicid.errors import StorageError
-from magicid.models.download import cache
+from magicid.models.download import cache, hash_record
+from magicid.models.download.hash_record import HASHES
 from magicid.models.download.sources import hub_id
 from magicid.models.record import file_hashes
 
-HASHES = ".magicid-hashes.json"  # Hidden files are not part of a model.
 _COMMIT = "@commit"  # the key of the commit among a Hub model's cached hashes
 _THREADS = 4
 _log = logging.getLogger(__name__)
@@ -34,9 +33,9 @@ def of_model(location: str, is_wanted: Callable[[str], bool]) -> dict[str, str]:
     if repository := hub_id(location):
         return _of_hub_model(location, repository, is_wanted)
     names = [name for name in cache.list_uploaded(location).sizes if is_wanted(name)]
-    versions = {name: _version(location, name) for name in names}
-    known = _read(_cache_file(location)) | _read(storage.join(location, HASHES))
-    if unknown := [name for name in names if versions[name] not in known]:
+    keys = {name: hash_record.key_of(location, name) for name in names}
+    known = hash_record.read(_cache_file(location)) | hash_record.read(storage.join(location, HASHES))
+    if unknown := [name for name in names if keys[name] not in known]:
         _log.warning(
             "%s has no recorded hash for %d files; reading them once, without storing them",
             storage.public_name(location),
@@ -44,23 +43,17 @@ def of_model(location: str, is_wanted: Callable[[str], bool]) -> dict[str, str]:
         )
         with ThreadPoolExecutor(_THREADS) as pool:
             hashes = pool.map(lambda name: storage.sha256_stream(storage.join(location, name)), unknown)
-            known |= {versions[name]: sha256 for name, sha256 in zip(unknown, hashes)}
+            known |= {keys[name]: sha256 for name, sha256 in zip(unknown, hashes)}
         _write_if_allowed(_cache_file(location), known)
         _write_if_allowed(storage.join(location, HASHES), known)
-    return {name: known[version] for name, version in versions.items()}
-
-
-def record_upload(location: str, name: str, sha256: str) -> None:
-    """Record the hash of a file that was just uploaded to a model's folder in an object store. Raises StorageError."""
-    file = storage.join(location, HASHES)
-    storage.write_json(file, _read(file) | {_version(location, name): sha256})
+    return {name: known[key] for name, key in keys.items()}
 
 
 def _of_hub_model(location: str, repository: str, is_wanted: Callable[[str], bool]) -> dict[str, str]:
     from magicid.models.download import hub
 
     # Like a node's copy, the hashes stay those of the first commit that this node saw.
-    if not (known := _read(_cache_file(location))):
+    if not (known := hash_record.read(_cache_file(location))):
         snapshot = hub.look(repository)
         known = {name: snapshot.sha256.get(name, "") for name in snapshot.sizes}
         known[_COMMIT] = snapshot.commit
@@ -74,17 +67,9 @@ def _of_hub_model(location: str, repository: str, is_wanted: Callable[[str], boo
     return {name: sha256 for name, sha256 in known.items() if is_wanted(name)}
 
 
-def _version(location: str, name: str) -> str:
-    return f"{name} {storage.file_version(storage.join(location, name))}"
-
-
 def _cache_file(location: str) -> Path:
     copy = cache.folder_of(location)
     return copy.with_name(f"{copy.name}{HASHES}")
-
-
-def _read(file: str | Path) -> dict[str, str]:
-    return dict(storage.read_json(file)) if storage.exists(file) else {}
 
 
 def _write_if_allowed(file: str | Path, hashes: Mapping[str, str]) -> None:

@@ -12,7 +12,7 @@ from magicid.errors import StorageError
 from magicid.models import locations
 from magicid.models.download import cache
 from magicid.models.download.fetch import upload
-from magicid.models.download.remote_hashes import HASHES
+from magicid.models.download.hash_record import HASHES
 
 LOCAL = recipe.load("face-world")
 WEIGHTS = "transformer/diffusion_pytorch_model.safetensors"
