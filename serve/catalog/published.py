@@ -18,7 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Any
 
-from magicid import adapters, storage
+from magicid import adapters, storage, storage_errors
 from magicid.adapters import ALIASES_NAME, MANIFEST_NAME, Alias
 from magicid.errors import AdapterError, MagicIDError, StorageError
 from serve.records.tenants import Tenant, may_use
@@ -145,7 +145,9 @@ class PublishedAdapters:
         now = self._clock()
         try:
             listing = adapters.listing(self._run)
-        except StorageError:
+        except StorageError as error:
+            if storage_errors.transient(error):  # A store that is throttled or down must not get thousands of requests.
+                raise
             listing = self._list_one_by_one()
         with self._lock:
             newer = {key: listed_at for key, listed_at in self._listed_at.items() if listed_at > now}
@@ -161,12 +163,14 @@ class PublishedAdapters:
 
         An identity whose folder cannot be listed keeps its cached listing.
         """
-        listing = {}
+        listing: dict[str, dict[str, str]] = {}
         for name in adapters.list_folders(self._run):
             try:
                 listing |= adapters.listing(self._run, name)
                 self._warned.discard(name)
             except (AdapterError, StorageError) as error:
+                if storage_errors.transient(error):
+                    raise
                 listing[name] = self._listed.get(name, {})
                 self._warn_once(name, error)
         return listing

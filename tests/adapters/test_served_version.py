@@ -72,3 +72,16 @@ def test_one_unreadable_folder_hides_no_other_identity(tmp_path: Path, versions,
     for _ in range(2):
         assert [person.identity_id for person in published.people(ADMIN)] == ["zoe"]
     assert caplog.text.count("cannot list adapters/ada") == 1
+
+
+def test_an_outage_does_not_start_a_listing_of_every_identity(tmp_path: Path, versions, monkeypatch) -> None:
+    listed = []
+
+    def time_out(folder: str) -> None:
+        listed.append(folder)
+        raise StorageError("cannot list adapters", "try again") from TimeoutError()
+
+    monkeypatch.setattr(storage, "fingerprints", time_out)
+    with pytest.raises(StorageError):
+        PublishedAdapters(str(tmp_path), "b" * 64).people(ADMIN)
+    assert listed == [f"{tmp_path}/adapters"]
