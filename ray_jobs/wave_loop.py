@@ -26,7 +26,7 @@ from ray_jobs.clips.pause import Pause, PausedError
 from ray_jobs.job import Job
 from ray_jobs.wave_member import WaveMember
 
-POLL_S = 5.0  # how often the driver checks its waves
+POLL_S = 5.0  # how often the driver checks its waves, and looks for cancellations and deletions
 
 
 @dataclass
@@ -62,6 +62,8 @@ class WaveLoop:
             if time.monotonic() - last_read > manifest_s:
                 job.arrivals.refresh()
                 last_read = time.monotonic()
+            else:
+                job.arrivals.poll()
             gpus = ray.cluster_resources().get("GPU", 0.0)
             self._release_unevaluated()
             self._start_waves(gpus)
@@ -116,6 +118,7 @@ class WaveLoop:
             self._job.accounts.done(name)  # this version stays without metrics
         self._unevaluated = [person for person in self._unevaluated if person.id not in released]
         self._job.arrivals.finish_wave(released.values())
+        self._job.arrivals.refresh()  # a `retrain` command may have waited for this
 
     def _start_or_pause_evaluation(self, gpus: float) -> None:
         if not (self._evaluation or self._unevaluated):

@@ -14,6 +14,7 @@ from magicid.operations import erasure
 from magicid.people import enrolment_queue
 from magicid.runs import commands, ledger
 from magicid.runs.directory import Run
+from ray_jobs import wave_loop
 from ray_jobs.clips import passes
 from ray_jobs.training import trainers
 from ray_jobs.training.turns import STOPPED, Ended
@@ -144,6 +145,16 @@ def test_a_further_version_ends_the_evaluation_of_its_person_only(run):
     assert (has_metrics(run, FIRST), has_metrics(run, SECOND)) == ([False, True], [True])
 
 
+def test_the_retrain_command_does_not_wait_for_the_evaluation(run, tmp_path):
+    def retrain(accounts, name):
+        accounts.ledger.flush()
+        commands.send(run, commands.RETRAIN, [name])
+        wait_for_pause(run)
+
+    outcome = start(manifest(tmp_path, [person("ada")]), Path(run.location), at={"evaluation": retrain})
+    assert (outcome.states(), has_metrics(run, "ada")) == ({"ada": ledger.DONE}, [False, True])
+
+
 def test_a_deletion_pauses_the_evaluation_and_the_others_are_evaluated(run, tmp_path):
     def delete(*_):
         erasure.delete(run.location, "ada")
@@ -163,7 +174,7 @@ def test_without_an_evaluation_people_are_done_while_later_waves_train(run, tmp_
 
 
 @pytest.mark.parametrize("is_deleted", [False, True], ids=["cancelled", "deleted"])
-def test_a_running_training_learns_that_it_must_stop_and_its_time_is_charged(run, tmp_path, is_deleted):
+def test_a_running_training_learns_that_it_must_stop_and_its_time_is_charged(run, tmp_path, monkeypatch, is_deleted):
     def train_until_stopped(recipe, run, trainings, on_progress, on_end, is_wanted):
         assert is_wanted("ada")
         if is_deleted:
@@ -177,6 +188,8 @@ def test_a_running_training_learns_that_it_must_stop_and_its_time_is_charged(run
         accounts.ledger.flush()
         trainers.train = train_until_stopped  # `start` restores it
 
-    outcome = start(manifest(tmp_path, [person("ada")]), Path(run.location), at={"sft": before_training})
+    monkeypatch.setattr(wave_loop, "POLL_S", 0.05)
+    people = manifest(tmp_path, [person("ada")])
+    outcome = start(people, Path(run.location), settings(fleet__manifest_s=600), {"sft": before_training})
     charged = {name: (record.state, record.seconds["sft"]) for name, record in outcome.records.items()}
     assert (charged, outcome.rejected) == ({} if is_deleted else {"ada": (ledger.CANCELLED, 45.0)}, [])
