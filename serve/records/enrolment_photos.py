@@ -132,12 +132,12 @@ class PhotoStore:
         """
         with self._database.session() as connection:
             _check_changeable(enrolment_rows.lock(connection, identity_id))
-            statement = sa.delete(photos).where(*_named(identity_id, name)).returning(photos.c.uri)
-            uri: str | None = connection.execute(statement).scalar()
-            if uri is None:
-                action = "GET /v1/identities/{id} lists its photos"
-                raise UnknownPhoto("the identity has no photo with this name", action)
-            remove_file(uri)
+            uri: str | None = connection.execute(sa.select(photos.c.uri).where(*_named(identity_id, name))).scalar()
+        if uri is None:
+            raise UnknownPhoto("the identity has no photo with this name", "GET /v1/identities/{id} lists its photos")
+        remove_file(uri)  # Outside a transaction, because a slow bucket would hold up every writer of SQLite.
+        with self._database.session() as connection:
+            connection.execute(sa.delete(photos).where(*_named(identity_id, name), photos.c.uri == uri))
 
     def _check_count(self, others: int) -> None:
         if others >= self._max_photos:

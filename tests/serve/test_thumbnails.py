@@ -102,6 +102,13 @@ def test_a_deletion_that_the_storage_denies_can_be_repeated(bench):
     assert not bench.run.has(photo.uri)
 
 
+def test_the_database_accepts_writes_while_the_storage_removes_a_photo(bench):
+    upload(bench, "1.png", "dana/01.png")
+    photos = bench.endpoint.photos
+    photos.remove(bench.identity, "1.png", lambda _: upload(bench, "2.png", "dana/02.png"))
+    assert [photo.name for photo in photos.of(bench.identity)] == ["2.png"]
+
+
 @pytest.mark.parametrize("code", ["not_consented", "identity_blocked"])
 def test_no_face_is_shown_after_a_withdrawal_or_a_block(bench, code):
     train(bench)
