@@ -175,7 +175,7 @@ class Dispatcher:
         return self.seen_alive - alive
 
     def expire(self) -> None:
-        """Remove expired videos. Files are removed before their rows, so that no file is orphaned."""
+        """Remove expired videos and attempts. Files are removed before their rows, so that no file is orphaned."""
         removed = []
         for job in self.jobs.expired():
             try:
@@ -184,6 +184,7 @@ class Dispatcher:
             except StorageError as error:
                 _log.warning("expired video %s could not be removed: %s", job.id, error)
         self.jobs.forget(removed)
+        self.jobs.rejected_attempts.remove_expired()
 
 
 def _replica_was_lost(call: asyncio.Future[None]) -> bool:

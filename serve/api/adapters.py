@@ -31,11 +31,7 @@ def resolve_adapters(call: Call, body: CreateVideo) -> list[ScaledTarget]:
         requested = [(f"{base}:{name}", 1.0) for name in body.people] + requested
     elif body.model not in (None, base) or not requested:
         requested.insert(0, (body.model or base, unnamed_scales.pop(0) if unnamed_scales else 1.0))
-    if len(requested) > MAX_ADAPTERS:
-        raise _lora_error(
-            f"at most {MAX_ADAPTERS} adapters on one video are allowed, including the one in model, but the request "
-            f"has {len(requested)}: remove some"
-        )
+    check_adapter_count(len(requested))
     chosen = [ScaledTarget(own_ids.resolve(call, name, draw=random.random()), scale) for name, scale in requested]
     call.context.parts.catalog.check_permission(adapter.target for adapter in chosen)
     if unnamed_scales or (body.loras and chosen[0].target.identity_id is None):
@@ -45,6 +41,15 @@ def resolve_adapters(call: Call, body: CreateVideo) -> list[ScaledTarget]:
     if duplicate is not None:
         raise _lora_error(f"{duplicate} is named twice: list it once, with its strength as the scale")
     return chosen
+
+
+def check_adapter_count(count: int) -> None:
+    """Raise ApiError (400) if a video cannot have so many adapters."""
+    if count > MAX_ADAPTERS:
+        raise _lora_error(
+            f"at most {MAX_ADAPTERS} adapters on one video are allowed, including the one in model, but the request "
+            f"has {count}: remove some"
+        )
 
 
 def _check_people(call: Call, people: list[str], *, base_model_only: bool, base: str) -> None:

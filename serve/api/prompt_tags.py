@@ -10,6 +10,7 @@ import re
 from pydantic import ValidationError
 
 from serve.api import own_ids
+from serve.api.adapters import check_adapter_count
 from serve.api.call import Call
 from serve.api.errors import ApiError
 from serve.api.lora import Lora
@@ -41,11 +42,13 @@ def read_tags(call: Call, body: CreateVideo) -> CreateVideo:
     If a tag names the same person as the `model` field, it sets the strength of that adapter instead of adding one.
 
     Raises:
-        ApiError: 400 if a tag has an invalid strength, names an unavailable adapter, or is the prompt's only text.
+        ApiError: 400 if there are too many tags, or if a tag has an invalid strength, names an unavailable adapter or
+            is the prompt's only text.
     """
     tags = _TAG.findall(body.prompt)
     if not tags:
         return body
+    check_adapter_count(len(tags))  # Each tag costs several lookups.
     loras = [_parse_tag(call, name.strip(), strength.strip(), body.model) for name, strength in tags]
     prompt = without_tags(body.prompt)
     if not prompt.strip():

@@ -78,7 +78,8 @@ async def create_video(
     ) as is_retry:
         body, chosen, takes = await run_in_threadpool(_validate, call, body)
         await check_field(call, "prompt", takes[0].prompt, chosen[0].target.identity_id or call.context.base, body.user)
-        return await run_in_threadpool(_queue, call, body, chosen, takes, idempotency_key, is_retry)
+        job = await run_in_threadpool(_queue, call, body, chosen, takes, idempotency_key, is_retry)
+    return _video_response(await run_in_threadpool(call.video, job))
 
 
 def _validate(call: Call, body: CreateVideo) -> tuple[CreateVideo, list[ScaledTarget], list[VideoRequest]]:
@@ -102,7 +103,7 @@ def _queue(
     takes: list[VideoRequest],
     idempotency_key: str | None,
     is_retry: bool,
-) -> Response:
+) -> Job:
     """Store the videos of a valid request, or find the video of the request that it repeats."""
     key = hashlib.sha256(idempotency_key.encode()).hexdigest() if idempotency_key else None
     job, created = call.jobs.create(
@@ -127,7 +128,7 @@ def _queue(
     elif key and not _is_same_request(job, chosen, takes, body):
         message = "this Idempotency-Key was used for another video: use a new key"
         raise ApiError(422, "idempotency_key_reused", message, param="idempotency-key")
-    return _video_response(call.video(job))
+    return job
 
 
 @router.get("/v1/videos")

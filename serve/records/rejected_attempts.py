@@ -34,23 +34,29 @@ class RejectedAttempts:
         self._clock = clock
 
     def add(self, attempt: Attempt) -> bool:
-        """Remember a rejected attempt. Return False, and store nothing, if its tenant has too many already."""
+        """Remember a rejected attempt. Return False, without any write, if its tenant has too many already."""
         now = self._clock()
-        of_tenant = rejected_attempts.c.tenant == attempt.tenant
-        count = sa.select(sa.func.count()).select_from(rejected_attempts).where(of_tenant)
-        with self._database.session() as connection:
-            connection.execute(sa.delete(rejected_attempts).where(of_tenant, rejected_attempts.c.expires_at <= now))
-            if connection.execute(count).scalar_one() >= MAX_PER_TENANT:
+        is_live = (rejected_attempts.c.tenant == attempt.tenant, rejected_attempts.c.expires_at > now)
+        with self._database.reading() as connection:
+            if connection.execute(sa.select(sa.func.count()).where(*is_live)).scalar_one() >= MAX_PER_TENANT:
                 return False
+        with self._database.session() as connection:
             connection.execute(sa.insert(rejected_attempts).values(**asdict(attempt), expires_at=now + KEPT_S))
-            return True
+        return True
 
     def take(self, attempt: Attempt) -> bool:
-        """Return whether such an attempt was rejected, and forget it."""
+        """Return whether such an attempt was rejected, and forget it. If there is none, this writes nothing."""
         matches = [rejected_attempts.c[name] == value for name, value in asdict(attempt).items()]
         query = sa.select(rejected_attempts.c.id).where(*matches, rejected_attempts.c.expires_at > self._clock())
+        with self._database.reading() as connection:
+            if connection.execute(query).first() is None:
+                return False
+        unclaimed = query.limit(1).with_for_update(skip_locked=True)
         with self._database.session() as connection:
-            row_id = connection.execute(query.limit(1).with_for_update(skip_locked=True)).scalar()
-            if row_id is not None:
-                connection.execute(sa.delete(rejected_attempts).where(rejected_attempts.c.id == row_id))
-            return row_id is not None
+            row_id = connection.execute(unclaimed).scalar()
+            return connection.execute(sa.delete(rejected_attempts).where(rejected_attempts.c.id == row_id)).rowcount > 0
+
+    def remove_expired(self) -> None:
+        """Delete the attempts whose retries did not arrive, because their hashes derive from the tenants' data."""
+        with self._database.session() as connection:
+            connection.execute(sa.delete(rejected_attempts).where(rejected_attempts.c.expires_at <= self._clock()))

@@ -5,12 +5,18 @@ import pytest
 from starlette.testclient import TestClient
 
 from magicid.errors import StorageError
+from serve.dispatcher import Dispatcher
 from serve.records import rejected_attempts
 from serve.records.rejected_attempts import KEPT_S, Attempt
 from serve.records.tenants import TenantStore
+from serve.settings import ServeSettings
 from tests.serve.endpoint import Endpoint, Server
 
 BODY = {"model": "face-world:ada", "prompt": "a person jumps on the beach"}
+
+
+def unavailable(*_, **__):
+    raise StorageError("the store is unavailable", "retry")
 
 
 @pytest.fixture
@@ -61,14 +67,19 @@ def test_the_rate_limit_changes_nothing_about_whether_a_call_has_a_video(endpoin
 
 
 def test_the_retry_after_a_storage_outage_creates_a_video(endpoint, send, monkeypatch):
-    def unavailable(*_, **__):
-        raise StorageError("the store is unavailable", "retry")
-
     first = send(0).json()["id"]
     with monkeypatch.context() as patch:
         patch.setattr(endpoint.catalog, "resolve", unavailable)
         assert send(0).status_code == 503
     assert send(1).json()["id"] != first
+
+
+def test_a_failure_after_the_video_was_stored_is_no_rejection(endpoint, send, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(endpoint.jobs, "queue_position", unavailable)
+        assert send(0).status_code == 503
+    retried = send(1).json()["id"]
+    assert [job.id for job in endpoint.jobs.list(None)[0]] == [retried]
 
 
 def test_a_rejection_that_cannot_be_remembered_forbids_the_retry(send, monkeypatch):
@@ -84,8 +95,14 @@ def test_a_rejected_attempt_belongs_to_its_tenant_and_expires(database, store, c
     rejected = store.rejected_attempts
     attempt = Attempt("team-a", "hash", 0)
     assert [rejected.add(attempt) for _ in range(3)] == [True, True, False]
-    assert not any(map(rejected.take, [Attempt("team-b", "hash", 0), Attempt("team-a", "other", 0)]))
+    with monkeypatch.context() as patch:
+        patch.setattr(database, "session", None)  # None of these calls may take the write lock.
+        assert not rejected.add(attempt)
+        assert not any(map(rejected.take, [Attempt("team-b", "hash", 0), Attempt("team-a", "other", 0)]))
     assert rejected.take(attempt)
     clock.now += KEPT_S
     assert not rejected.take(attempt)
     assert [rejected.add(attempt) for _ in range(2)] == [True, True]
+    Dispatcher(ServeSettings(), store, None, None).expire()
+    with database.reading() as connection:
+        assert connection.exec_driver_sql("select count(*) from rejected_attempts").scalar() == 2

@@ -152,6 +152,7 @@ def test_prompt_tag_becomes_an_adapter_and_leaves_the_text(
         ("<lora:oil:1>", "prompt", "must contain text besides <lora:...>"),
         ("a <lora:oil> <lora:oil>", "lora", "oil is named twice"),
         ("a" + "<lora:oil>" * 5, "lora", "at most 4 adapters on one video"),
+        ("a" + "<lora:unknown>" * 200, "lora", "at most 4 adapters on one video"),  # No tag is looked up.
     ],
 )
 def test_invalid_prompt_tag_is_rejected_with_its_name(
