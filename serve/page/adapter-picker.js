@@ -1,8 +1,9 @@
 // The part of the video form that selects the person, the version, further people and further adapters.
 
-import { catalog, defaultVersion, displayName, identityOf, modelOf } from "./catalog.js";
-import { $, avatar, button, clear, element, option, show } from "./dom.js";
+import { avatarPath, catalog, defaultVersion, displayName, identityOf, modelOf } from "./catalog.js";
+import { $, button, clear, element, option, show } from "./dom.js";
 import { emit, on } from "./events.js";
+import { avatar } from "./images.js";
 
 const MAX_WITHOUT_SEARCH = 10; // A longer list of people gets a search box.
 
@@ -11,6 +12,8 @@ let extraAdapters = []; // The entries of `lora` that are no people of the video
 
 export const selectedModel = () =>
   catalog.models.find((model) => model.id === $("people").querySelector(":checked")?.value);
+
+export const hasSeveralPeople = () => extraPeople.length > 0;
 
 // Return the request's fields `model`, `people` and `lora`.
 export function adapterFields() {
@@ -67,7 +70,7 @@ function personChoice(model, checked) {
   const box = element(
     "div",
     { className: "box" },
-    avatar(name),
+    avatar(name, avatarPath(model)),
     element("span", { className: "name" }, name ?? "None"),
   );
   return element("label", { className: "person", title: model.id }, input, box);

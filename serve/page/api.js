@@ -10,14 +10,21 @@ const MAX_PAGE_SIZE = 100;
 export const session = { key: null, number: 0 };
 
 export class ApiError extends Error {
-  constructor(status, message, retryMs, param) {
+  constructor(status, message, retryMs, param, code) {
     super(message);
-    Object.assign(this, { status, retryMs, param });
+    Object.assign(this, { status, retryMs, param, code });
   }
 }
 
+// Turn an API message, such as "problem — action", into a sentence. An action that names a route is advice for
+// programmers, and is left out.
+export function asSentence(message) {
+  const text = message.replace(/(?:[:;.?]| —) (?:(?![:;.?—] ).)*\b(?:GET|POST|PUT|DELETE) \/v1\/.*$/, "");
+  return text[0].toUpperCase() + text.slice(1).replace(/([^.?])$/, "$1.");
+}
+
 export const errorMessage = (error) =>
-  error instanceof ApiError ? error.message : "The endpoint cannot be reached. Try again in a moment.";
+  error instanceof ApiError ? asSentence(error.message) : "The endpoint cannot be reached. Try again in a moment.";
 
 export const pause = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
@@ -36,7 +43,7 @@ export async function call(path, { json, ...options } = {}) {
   if (response.status === 401 && number === session.number) emit("key-rejected");
   const retryMs = 1000 * Number(response.headers.get("Retry-After") || 0);
   const message = error?.message ?? `The endpoint returned HTTP ${response.status}.`;
-  throw new ApiError(response.status, message, retryMs, error?.param);
+  throw new ApiError(response.status, message, retryMs, error?.param, error?.code);
 }
 
 export const callJson = async (path, options) => (await call(path, options)).json();

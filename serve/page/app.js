@@ -22,6 +22,12 @@ function showView() {
   if (isSignedIn && current === "studio") refreshVideos(); // Deleting a person also deletes videos.
 }
 
+// An operator may have trained a person or withdrawn a consent since the models were loaded.
+function switchView() {
+  showView();
+  if (isSignedIn) loadCatalog().catch(() => {}); // The polls report an unreachable endpoint.
+}
+
 function goTo(fragment) {
   history.pushState(null, "", fragment);
   showView();
@@ -88,11 +94,11 @@ $("door-form").addEventListener("submit", async (event) => {
   }
 });
 $("leave").addEventListener("click", () => signOut());
-addEventListener("hashchange", showView);
+addEventListener("hashchange", switchView);
 on("key-rejected", () => signOut("This API key is not valid."));
-on("generate-with", (identity) => {
+on("generate-with", (model) => {
   goTo("#videos");
-  selectAdapters(identity.model);
+  selectAdapters(model);
   $("prompt").focus();
 });
 

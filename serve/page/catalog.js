@@ -1,36 +1,63 @@
-// The models that the API key may use, the server's limits, and the names under which people are displayed.
+// The models that the API key may use, the server's limits, and the names and faces under which people are displayed.
 
 import { callJson, session } from "./api.js";
 import { emit, on } from "./events.js";
 
-export const catalog = { models: [], limits: null };
-const clientIds = new Map(); // An enrolled identity's run-wide id, which is random -> the id that its tenant chose.
+// `listed` is the API's list. `models` omits the people of whom no videos may be generated.
+export const catalog = { listed: [], models: [], limits: null };
+// An enrolled identity's run-wide id, which is random -> {id: the id that its tenant chose, avatarPath, isWithheld}.
+const enrolled = new Map();
+let announcedKey = "";
 
 export async function loadCatalog() {
   const { number } = session;
   const [models, limits] = await Promise.all([callJson("models"), catalog.limits ?? callJson("limits")]);
   if (number !== session.number) return;
-  const changed = JSON.stringify(models.data) !== JSON.stringify(catalog.models);
-  Object.assign(catalog, { models: models.data, limits });
-  if (changed) emit("models-changed");
+  Object.assign(catalog, { listed: models.data, limits });
+  updateModels();
 }
 
-export function rememberNames(identities) {
-  const unknown = identities.filter(({ identity }) => !clientIds.has(identity));
-  for (const { identity, id } of unknown) clientIds.set(identity, id);
-  if (unknown.some(({ identity }) => modelOf(identity))) emit("models-changed");
+export const isWithdrawn = (identity) => identity.consent_status !== "granted";
+export const isWithheld = (identity) => isWithdrawn(identity) || identity.blocked;
+
+export function rememberEnrolled(identities) {
+  for (const each of identities)
+    enrolled.set(each.identity, { id: each.id, avatarPath: each.avatar_url, isWithheld: isWithheld(each) });
+  updateModels();
+}
+
+// The list of models lags a few seconds behind a withdrawal, so the state of an enrolled identity counts too.
+const isUsable = (model) => model.available && !enrolled.get(model.identity)?.isWithheld;
+
+function updateModels() {
+  catalog.models = catalog.listed.filter(isUsable);
+  const key = JSON.stringify(catalog.listed.map((model) => [model, enrolled.get(model.identity)]));
+  if (key === announcedKey) return;
+  announcedKey = key;
+  emit("models-changed");
 }
 
 export const modelOf = (identity) => catalog.models.find((model) => model.identity === identity);
 
+// Return whether a person has a model that may not be used, because they withdrew consent or are blocked.
+export const isModelWithheld = (identity) =>
+  catalog.listed.some((model) => model.identity === identity && !isUsable(model));
+
+// Return the models of the people who were trained by a batch run, or whom another tenant shares with the key.
+export const unenrolledModels = () => catalog.models.filter(({ identity }) => identity && !enrolled.has(identity));
+
+export const avatarPath = (model) =>
+  enrolled.get(model.identity)?.avatarPath ?? `models/${encodeURIComponent(model.id)}/avatar`;
+
 // An adapter's name is an identity, optionally followed by "@" and a version.
 export const identityOf = (name) => name.split("@")[0];
 
-export const displayName = (name) => name.replace(/^[^@]+/, (identity) => clientIds.get(identity) ?? identity);
+export const displayName = (name) => name.replace(/^[^@]+/, (identity) => enrolled.get(identity)?.id ?? identity);
 
 export const defaultVersion = (model) => model?.default_version;
 
 on("signed-out", () => {
-  Object.assign(catalog, { models: [], limits: null });
-  clientIds.clear();
+  Object.assign(catalog, { listed: [], models: [], limits: null });
+  enrolled.clear();
+  announcedKey = "";
 });

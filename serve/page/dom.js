@@ -40,13 +40,6 @@ export function clear(...targets) {
   }
 }
 
-// Create a coloured circle with the first letter of a name, or a grey circle if there is no name.
-export function avatar(name) {
-  if (!name) return element("span", { className: "face base", ariaHidden: "true" }, "–");
-  const hue = [...name].reduce((sum, letter) => sum + letter.codePointAt(0), 0) % 6;
-  return element("span", { className: `face hue-${hue}`, ariaHidden: "true" }, [...name][0].toUpperCase());
-}
-
 // On a phone the columns are stacked, so the result of a click may be off the screen.
 export function scrollToIfStacked(target) {
   if (matchMedia("(max-width: 760px)").matches) target.scrollIntoView({ behavior: "smooth" });

@@ -2,10 +2,10 @@
 //
 //   key-rejected       The API responded with 401.
 //   signed-out         Every module must forget the tenant's data.
-//   models-changed     The models or their display names have changed.
+//   models-changed     The models, or their people's names or faces, have changed.
 //   request-changed    The video form now describes another request.
 //   use-again          The user wants the settings of this video in the form.
-//   generate-with      The user wants a video of this identity.
+//   generate-with      The user wants a video of the model with this name.
 //   identity-changed   A request has changed an identity: {id: its run-wide id, identity: its new state, isDeleted}.
 
 const target = new EventTarget();

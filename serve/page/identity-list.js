@@ -1,13 +1,15 @@
-// The list of enrolled identities, which is kept up to date by polling, and the form that creates one.
+// The list of everyone whom the key can use, which is kept up to date by polling, and the form that enrols a person.
 
 import { callJson, errorMessage, list, session } from "./api.js";
 import { showBudget } from "./budget.js";
-import { loadCatalog, rememberNames } from "./catalog.js";
-import { $, avatar, button, clear, element, replaceIfChanged, scrollToIfStacked, show } from "./dom.js";
+import { avatarPath, loadCatalog, rememberEnrolled, unenrolledModels } from "./catalog.js";
+import { $, button, clear, element, replaceIfChanged, scrollToIfStacked, show } from "./dom.js";
 import { on } from "./events.js";
 import { showIdentity } from "./identity-panel.js";
-import { asSentence, isBusy, isModelPending, pathOf, showStatus } from "./identity-text.js";
+import { displayStatus, isBusy, isModelPending, pathOf, showStatus } from "./identity-text.js";
+import { avatar } from "./images.js";
 import { Poller } from "./poller.js";
+import { showUnenrolled } from "./unenrolled-panel.js";
 
 const SELECTED_POLL_MS = 1000; // Only the selected identity is polled this often, and only while it trains.
 const LIST_POLL_MS = 10000;
@@ -53,7 +55,7 @@ async function load() {
     listedAt = Date.now();
   }
   const modelsKey = JSON.stringify(
-    identities.map((each) => [each.model, each.versions, each.consent_status, isBusy(each)]),
+    identities.map((each) => [each.model, each.versions, displayStatus(each)]),
   );
   const hasChanged = state.modelsKey !== null && modelsKey !== state.modelsKey;
   if (hasChanged || identities.some(isModelPending)) await Promise.all([loadCatalog(), showBudget()]);
@@ -64,37 +66,50 @@ function apply(loaded) {
   if (!loaded) return LIST_POLL_MS;
   if (state.modelsKey === null) state.selectedId = loaded.identities[0]?.identity ?? null;
   Object.assign(state, loaded);
-  rememberNames(state.identities);
   render();
   return selected() && (isBusy(selected()) || isModelPending(selected())) ? SELECTED_POLL_MS : LIST_POLL_MS;
 }
 
 function render() {
-  const { identities, selectedId } = state;
-  const hasSeveralTenants = new Set(identities.map(({ tenant }) => tenant)).size > 1;
-  const key = [selectedId, identities.map((each) => [each.identity, each.status, each.consent_status])];
+  rememberEnrolled(state.identities);
+  // Until all enrolled identities are loaded, an unknown model may belong to one of them.
+  const unenrolled = state.hasMore ? [] : unenrolledModels();
+  const entries = [...enrolledEntries(), ...unenrolled.map(unenrolledEntry)];
+  const shown = entries.slice(0, state.limit);
   const hadFocus = $("identities").contains(document.activeElement);
-  replaceIfChanged($("identities"), key, () => identities.map((each) => listItem(each, hasSeveralTenants)));
+  replaceIfChanged($("identities"), [state.selectedId, shown], () => shown.map(listItem));
   if (hadFocus && !$("identities").contains(document.activeElement))
     $("identities").querySelector("[aria-pressed=true]")?.focus();
-  $("no-identities").hidden = identities.length > 0;
-  $("more-identities").hidden = !state.hasMore;
-  $("new-identity").hidden = Boolean(selected());
+  $("no-identities").hidden = entries.length > 0;
+  $("more-identities").hidden = !state.hasMore && entries.length === shown.length;
+  const selectedModel = unenrolled.find(({ identity }) => identity === state.selectedId);
+  $("new-identity").hidden = Boolean(selected() ?? selectedModel);
   showIdentity(selected(), state.limits);
+  showUnenrolled(selectedModel);
 }
 
-function listItem(identity, showsTenant) {
+function enrolledEntries() {
+  const hasSeveralTenants = new Set(state.identities.map(({ tenant }) => tenant)).size > 1;
+  return state.identities.map((each) => ({
+    id: each.identity,
+    name: hasSeveralTenants ? `${each.id} (${each.tenant})` : each.id,
+    status: displayStatus(each),
+    facePath: each.avatar_url,
+  }));
+}
+
+const unenrolledEntry = (model) => ({
+  id: model.identity,
+  name: model.identity,
+  status: "ready",
+  facePath: avatarPath(model),
+});
+
+function listItem({ id, name, status, facePath }) {
   const tag = element("span");
-  showStatus(tag, identity);
-  const name = element(
-    "span",
-    { className: "name" },
-    showsTenant ? `${identity.id} (${identity.tenant})` : identity.id,
-  );
-  const choice = button("", () => select(identity.identity), {
-    ariaPressed: String(identity.identity === state.selectedId),
-  });
-  choice.append(avatar(identity.id), name, tag);
+  showStatus(tag, status);
+  const choice = button("", () => select(id), { ariaPressed: String(id === state.selectedId) });
+  choice.append(avatar(name, facePath), element("span", { className: "name" }, name), tag);
   return element("li", {}, choice);
 }
 
@@ -102,7 +117,7 @@ function listItem(identity, showsTenant) {
 function select(id) {
   state.selectedId = id;
   render();
-  scrollToIfStacked($(id ? "identity" : "new-identity"));
+  scrollToIfStacked($("enrolment").querySelector(".sheet:not([hidden])"));
   if (id) poller.refresh();
   else $("new-id").focus({ preventScroll: true });
 }
@@ -121,7 +136,7 @@ async function create(event) {
     $("new-identity").reset();
     select(created.identity);
   } catch (error) {
-    show($("new-problem"), asSentence(errorMessage(error)));
+    show($("new-problem"), errorMessage(error));
     $(FIELD_INPUTS[error.param])?.focus();
   } finally {
     $("create").disabled = false;
@@ -142,6 +157,7 @@ on("identity-changed", ({ id, identity, isDeleted }) => {
   render();
   poller.refresh();
 });
+on("models-changed", () => state.limits && render());
 on("signed-out", () => {
   state = initialState();
   clear($("identities"));

@@ -1,9 +1,18 @@
 // The panel of one enrolled identity: its training, its versions, its consent and its deletion.
 
-import { callJson, errorMessage, session } from "./api.js";
+import { asSentence, callJson, errorMessage, session } from "./api.js";
+import { isWithdrawn, isWithheld } from "./catalog.js";
 import { $, ago, button, clear, element, replaceIfChanged, show } from "./dom.js";
 import { emit, on } from "./events.js";
-import { asSentence, isBusy, isModelPending, isWithdrawn, pathOf, showStatus, statusNote } from "./identity-text.js";
+import {
+  displayStatus,
+  isBusy,
+  isModelPending,
+  pathOf,
+  showStatus,
+  statusNote,
+  trainingFigures,
+} from "./identity-text.js";
 import { isUploading, showPhotos } from "./photos.js";
 
 const RELEASE_NOTES = { preview: "a preview from the first training stage", held: "validated worse" };
@@ -20,11 +29,12 @@ export function showIdentity(identity, limits) {
   $("identity").hidden = !identity;
   if (!identity) return;
   $("identity-name").textContent = identity.id;
-  showStatus($("identity-state"), identity);
+  showStatus($("identity-state"), displayStatus(identity));
   $("identity-note").textContent = statusNote(identity, limits.min_photos);
   show($("identity-error"), identity.status === "failed" && identity.error && asSentence(identity.error.message));
   $("identity-progress").hidden = !isBusy(identity);
   $("identity-progress").value = identity.progress;
+  show($("identity-figures"), isBusy(identity) && trainingFigures(identity));
   showTraining(identity, limits);
   showPhotos(identity, limits);
   showVersions(identity);
@@ -41,8 +51,8 @@ function trainingLabel(identity) {
 }
 
 function showTraining(identity, limits) {
-  const canGenerate = Boolean(identity.model) && !isWithdrawn(identity);
-  const isIdle = !isBusy(identity) && !isWithdrawn(identity);
+  const canGenerate = Boolean(identity.model) && !isWithheld(identity);
+  const isIdle = !isBusy(identity) && !isWithheld(identity);
   $("generate").hidden = !canGenerate;
   $("generate").disabled = isModelPending(identity);
   $("cancel-training").hidden = !isBusy(identity);
@@ -61,10 +71,10 @@ function showVersions(identity) {
     const use = () => change("training-problem", "POST", "/rollback", { version });
     const action =
       index === current
-        ? element("span", { className: "tag ready", hidden: isWithdrawn(identity) }, "In use")
+        ? element("span", { className: "tag ready", hidden: isWithheld(identity) }, "In use")
         : button(label, use, {
             ariaLabel: `${label} ${index < current ? "to " : ""}${version}`,
-            disabled: isWithdrawn(identity),
+            disabled: isWithheld(identity),
           });
     return element(
       "li",
@@ -74,7 +84,7 @@ function showVersions(identity) {
     );
   };
   $("versions-section").hidden = !versions.length;
-  const key = [versions, isWithdrawn(identity), versions.map((version) => ago(version.created_at))];
+  const key = [versions, isWithheld(identity), versions.map((version) => ago(version.created_at))];
   replaceIfChanged($("versions"), key, () => versions.map(item).reverse());
 }
 
@@ -89,13 +99,13 @@ async function change(problemId, method, route, json) {
     if (number !== session.number) return;
     emit("identity-changed", method === "DELETE" ? { id, isDeleted: true } : { id, identity: response });
   } catch (error) {
-    if (shown?.identity === id) show($(problemId), asSentence(errorMessage(error)));
+    if (shown?.identity === id) show($(problemId), errorMessage(error));
   } finally {
     $("identity").ariaBusy = "false";
   }
 }
 
-$("generate").addEventListener("click", () => emit("generate-with", shown));
+$("generate").addEventListener("click", () => emit("generate-with", shown.model));
 $("train").addEventListener("click", () => change("training-problem", "POST", "/train"));
 $("cancel-training").addEventListener("click", () => {
   // This button takes the place of the one that starts the training, so a double click would hit it.

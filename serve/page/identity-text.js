@@ -1,6 +1,7 @@
 // The state of an enrolled identity, and the words that describe it in the list and in its panel.
 
-import { modelOf } from "./catalog.js";
+import { asSentence } from "./api.js";
+import { isWithdrawn, isWithheld, modelOf } from "./catalog.js";
 
 const STATUS_LABELS = {
   created: "Needs training",
@@ -10,6 +11,7 @@ const STATUS_LABELS = {
   failed: "Failed",
   cancelled: "Cancelled",
   withdrawn: "Withdrawn",
+  blocked: "Blocked",
 };
 // The names of the job's stages -> what a customer is told. Other stages get the general description.
 const STAGE_LABELS = {
@@ -24,35 +26,30 @@ const STAGE_LABELS = {
 };
 
 export const isBusy = (identity) => identity.status === "queued" || identity.status === "training";
-export const isWithdrawn = (identity) => identity.consent_status !== "granted";
 
 // The list of models can lag a few seconds behind an identity's first version.
 export const isModelPending = (identity) =>
-  Boolean(identity.model) && !isWithdrawn(identity) && !modelOf(identity.identity);
+  Boolean(identity.model) && !isWithheld(identity) && !modelOf(identity.identity);
 
 // The path of an identity's routes. The run-wide id is used because an admin may see one `id` in several tenants.
 export const pathOf = (identity) => `identities/${encodeURIComponent(identity.identity)}`;
 
-export function showStatus(tag, identity) {
-  const status = isWithdrawn(identity) ? "withdrawn" : identity.status;
+export function displayStatus(identity) {
+  if (identity.blocked) return "blocked";
+  return isWithdrawn(identity) ? "withdrawn" : identity.status;
+}
+
+export function showStatus(tag, status) {
   tag.className = `tag ${status}`;
   tag.textContent = STATUS_LABELS[status];
 }
 
-// The API's messages are lower-case clauses, such as "problem: action".
-export const asSentence = (text) => text[0].toUpperCase() + text.slice(1).replace(/([^.])$/, "$1.");
-
 // Say what is happening to an identity, or what the user should do next.
 export function statusNote(identity, minPhotos) {
+  if (identity.blocked) return "The operator has blocked all training and videos of this person.";
   if (isWithdrawn(identity)) return "Consent was withdrawn, so this person is neither trained nor shown in videos.";
   if (isBusy(identity))
-    return [
-      activity(identity),
-      timeLeft(identity),
-      identity.model && "Videos use the current version until the new one is ready.",
-    ]
-      .filter(Boolean)
-      .join(" ");
+    return activity(identity) + (identity.model ? " Videos use the current version until the new one is ready." : "");
   const missing = minPhotos - identity.photos.length;
   if (missing > 0)
     return `Add ${missing}${identity.photos.length ? " more" : ""} ${missing > 1 ? "photos" : "photo"} to start training.`;
@@ -73,8 +70,26 @@ function activity({ waiting_for: waitingFor, status, stage, progress }) {
   return `${progress} % done. ${STAGE_LABELS[stage] ?? "Training"}.`;
 }
 
-function timeLeft({ estimated_finish: finish }) {
-  if (!finish) return "";
-  const minutes = Math.max(1, Math.round((finish - Date.now() / 1000) / 60));
-  return `About ${minutes < 120 ? `${minutes} min` : `${Math.round(minutes / 60)} h`} left.`;
+// Describe a training in numbers, as in "Step 30 of 60 · 1 min 5 s elapsed · an estimated 4 min left".
+export function trainingFigures(identity) {
+  const { stage, step, steps, hpo_round: round, elapsed_seconds: elapsed, remaining_seconds: remaining } = identity;
+  return [
+    round > 1 && `Round ${round}`,
+    steps && `${stage?.endsWith("clips") ? "Clip" : "Step"} ${step} of ${steps}`,
+    elapsed !== null && `${exactDuration(elapsed)} elapsed`,
+    remaining !== null && `an estimated ${roughDuration(remaining)} left`,
+  ]
+    .filter(Boolean)
+    .join(" · ");
+}
+
+function exactDuration(seconds) {
+  const minutes = Math.floor(seconds / 60);
+  if (minutes >= 60) return `${Math.floor(minutes / 60)} h ${minutes % 60} min`;
+  return `${minutes ? `${minutes} min ` : ""}${Math.floor(seconds % 60)} s`;
+}
+
+function roughDuration(seconds) {
+  const minutes = Math.max(1, Math.round(seconds / 60));
+  return minutes < 120 ? `${minutes} min` : `${Math.round(minutes / 60)} h`;
 }

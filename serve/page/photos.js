@@ -1,10 +1,12 @@
 // An identity's photos: the drop zone, the uploads and the feedback on each photo.
-// The API never returns a photo, so only the files that were chosen in this tab have a thumbnail.
+// The API has the thumbnails of stored photos. The browser draws those of the other files that were chosen in this tab.
 
 import { ApiError, call, callWithRetries, errorMessage, session } from "./api.js";
+import { isWithheld } from "./catalog.js";
 import { $, button, clear, element, replaceIfChanged, show } from "./dom.js";
 import { emit, on } from "./events.js";
-import { asSentence, isBusy, isWithdrawn, pathOf } from "./identity-text.js";
+import { isBusy, pathOf } from "./identity-text.js";
+import { withImage } from "./images.js";
 
 const MAX_NAME_LENGTH = 90; // The API allows 100 characters, which leaves room for a number.
 const THUMBNAIL_PX = 128;
@@ -26,7 +28,7 @@ let queue = Promise.resolve();
 
 const uploadsOf = (identity) => uploads.filter((upload) => upload.identity === identity.identity);
 const photoPath = (identity, name) => `${pathOf(identity)}/photos/${encodeURIComponent(name)}`;
-const isLocked = (identity) => isBusy(identity) || isWithdrawn(identity);
+const isLocked = (identity) => isBusy(identity) || isWithheld(identity);
 
 export const isUploading = (identity) =>
   uploadsOf(identity).some(({ status }) => status === "waiting" || status === "checking");
@@ -36,10 +38,11 @@ export function showPhotos(identity, enrolmentLimits) {
   shown = identity;
   limits = enrolmentLimits;
   const local = uploadsOf(identity);
-  const stored = identity.photos.map(({ name, caption }) => {
+  const stored = identity.photos.map(({ name, caption, code, message, thumbnail_url: thumbnailPath }) => {
     const upload = local.find((each) => each.name === name);
     if (upload) upload.status = "stored";
-    return { name, status: "accepted", message: upload?.message, caption, thumbnail: upload?.thumbnail };
+    const thumbnail = thumbnailPath && upload?.thumbnail; // It fills the gap until the API's thumbnail has arrived.
+    return { name, status: "accepted", code, message, caption, thumbnail, thumbnailPath };
   });
   const photos = [...stored, ...local.filter(({ status }) => status !== "stored")];
   const megabytes = Number((limits.max_photo_bytes / 1e6).toPrecision(3));
@@ -56,7 +59,7 @@ export function showPhotos(identity, enrolmentLimits) {
   replaceIfChanged($("photos"), key, () => photos.map(photoItem));
 }
 
-function photoItem({ name, status, message, caption, thumbnail }) {
+function photoItem({ name, status, code, message, caption, thumbnail, thumbnailPath }) {
   const note = message || caption;
   const text = element(
     "div",
@@ -64,8 +67,10 @@ function photoItem({ name, status, message, caption, thumbnail }) {
     element("span", { className: "name" }, name),
     element("span", { className: `tag ${status}` }, LABELS[status]),
   );
+  if (code === "odd_photo") text.append(element("span", { className: "tag odd" }, "Someone else?"));
   if (note) text.append(element("p", { className: message ? `feedback ${status}` : "dim" }, note));
-  const item = element("li", {}, element("span", { className: "picture" }, thumbnail ?? ""), text);
+  const picture = withImage(element("span", { className: "picture" }, thumbnail ?? ""), thumbnailPath);
+  const item = element("li", {}, picture, text);
   const identity = shown;
   if (status === "accepted" && !isBusy(identity)) {
     item.append(button("Remove", () => remove(identity, name), { className: "quiet", ariaLabel: `Remove ${name}` }));
@@ -107,7 +112,7 @@ async function send(identity, upload, file) {
     ? { status: "rejected", message: "This file is too large. Upload a smaller copy of the photo." }
     : await verdictOf(photoPath(identity, upload.name), file);
   if (number !== session.number) return;
-  if (upload.status !== "stored" || result.status === "accepted") Object.assign(upload, result);
+  if (upload.status !== "stored") Object.assign(upload, result);
   emit("identity-changed", { id: identity.identity });
 }
 
@@ -118,7 +123,7 @@ async function verdictOf(path, file) {
     const { accepted, message } = await callWithRetries(path, { method: "PUT", body: file }, isTransient);
     return { status: accepted ? "accepted" : "rejected", message };
   } catch (error) {
-    return { status: "failed", message: asSentence(errorMessage(error)) };
+    return { status: "failed", message: errorMessage(error) };
   }
 }
 
@@ -140,7 +145,7 @@ async function remove(identity, name) {
     await call(photoPath(identity, name), { method: "DELETE" });
     forget(identity, name);
   } catch (error) {
-    show($("photo-problem"), asSentence(errorMessage(error)));
+    show($("photo-problem"), errorMessage(error));
   }
 }
 

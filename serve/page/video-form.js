@@ -1,15 +1,15 @@
 // The form that requests a video.
 
 import { adapterFields, selectAdapters, selectedModel } from "./adapter-picker.js";
-import { ApiError, callJson, callWithRetries, errorMessage } from "./api.js";
-import { catalog } from "./catalog.js";
+import { ApiError, callWithRetries, errorMessage } from "./api.js";
+import { catalog, loadCatalog } from "./catalog.js";
 import { $, clear, option, scrollToIfStacked, show } from "./dom.js";
 import { emit, on } from "./events.js";
+import "./prompt-field.js";
 import { showSnippets } from "./snippets.js";
 import { addVideo } from "./video-list.js";
-import { extraPeople, styles } from "./video-text.js";
+import { WITHHELD_NOTE, extraPeople, isRefusal, styles } from "./video-text.js";
 
-const COUNT_DELAY_MS = 400;
 // Request field -> the id of its input. An empty input uses the server's default.
 const INPUTS = {
   num_frames: "frames",
@@ -25,9 +25,6 @@ const INPUTS = {
 };
 const TEXT_FIELDS = ["size", "negative_prompt"];
 const FIXED_IN_FAST_MODE = ["num_inference_steps", "guidance_scale", "negative_prompt"];
-
-let countTimer = 0;
-let countedPrompt = "";
 
 // Fit the form to the server's limits and defaults.
 export function showLimits() {
@@ -79,20 +76,6 @@ function requestBody() {
   return body;
 }
 
-function countPrompt() {
-  const prompt = $("prompt").value.replaceAll("{class_word}", selectedModel()?.class_word ?? "person");
-  if (prompt === countedPrompt) return;
-  countedPrompt = prompt;
-  clearTimeout(countTimer);
-  countTimer = setTimeout(async () => {
-    // Errors are ignored, because submitting the form reports them.
-    const length = prompt && (await callJson("prompts/length", { method: "POST", json: { prompt } }).catch(() => null));
-    if (prompt !== countedPrompt) return;
-    $("length").textContent = length ? `${length.tokens} of ${length.limit} tokens` : "";
-    $("length").classList.toggle("over", Boolean(length) && length.tokens > length.limit);
-  }, COUNT_DELAY_MS);
-}
-
 // After a lost connection, the request may or may not have arrived. The Idempotency-Key makes retrying safe.
 function createVideo(json) {
   const key = [...crypto.getRandomValues(new Uint8Array(16))]
@@ -116,7 +99,9 @@ async function submit(event) {
     addVideo(await createVideo(requestBody()));
     scrollToIfStacked($("stage"));
   } catch (error) {
-    show($("problem"), errorMessage(error));
+    // The API names an enrolled person by the run-wide id, which the user never sees.
+    show($("problem"), isRefusal(error) ? WITHHELD_NOTE : errorMessage(error));
+    if (error.status === 403 || error.status === 404) loadCatalog().catch(() => {}); // The person leaves the picker.
     const field = $(INPUTS[error.param]);
     if (field) {
       reveal(field);
@@ -152,11 +137,9 @@ $("prompt").addEventListener("keydown", (event) => {
 on("use-again", useAgain);
 on("signed-out", () => {
   $("form").reset();
-  countedPrompt = "";
-  clear($("length"), $("python"), $("curl"), ...document.querySelectorAll(".budget"));
+  clear($("python"), $("curl"), ...document.querySelectorAll(".budget"));
   show($("problem"));
 });
 on("request-changed", () => {
-  countPrompt();
   if ($("code").open && selectedModel()) showSnippets(requestBody());
 });

@@ -6,7 +6,7 @@ import { $, ago, button, element } from "./dom.js";
 import { on } from "./events.js";
 import { Poller } from "./poller.js";
 import { showStage } from "./video-stage.js";
-import { isOpen, showStatus, statusNote, title } from "./video-text.js";
+import { isOpen, showStatus, showsWithheldPerson, statusNote, title } from "./video-text.js";
 
 const BUSY_POLL_MS = 1000;
 const IDLE_POLL_MS = 10000;
@@ -68,7 +68,8 @@ function render() {
     .map(([label, number]) => `${number} ${label}`)
     .join(" · ");
   $("nothing").hidden = videos.length > 0;
-  $("history-title").textContent = videos.some((video) => video.tenant) ? "All videos" : "Your videos"; // Only admins see tenants.
+  const isAdmin = videos.some((video) => video.tenant); // Only admins see tenants.
+  $("history-title").textContent = isAdmin ? "All videos" : "Your videos";
   $("older").hidden = !state.hasMore;
   for (const id of cards.keys()) if (!videos.some((video) => video.id === id)) removeCard(id);
   for (const [index, video] of videos.entries()) {
@@ -111,10 +112,9 @@ function updateCard(video) {
     const bar = card.picture.querySelector("progress") ?? element("progress", { max: 100, ariaLabel: "progress" });
     bar.value = video.progress;
     card.picture.replaceChildren(bar);
-  } else if (video.status !== "completed") {
-    card.picture.replaceChildren(
-      element("span", { className: "dim", ariaHidden: "true" }, video.status === "failed" ? "×" : "…"),
-    );
+  } else if (video.status !== "completed" || showsWithheldPerson(video)) {
+    releaseThumbnail(card);
+    card.picture.replaceChildren(element("span", { className: "dim", ariaHidden: "true" }, isOpen(video) ? "…" : "×"));
   } else if (!card.isThumbnailRequested) {
     loadThumbnail(video.id, card);
   }
@@ -125,7 +125,7 @@ async function loadThumbnail(id, card) {
   card.isThumbnailRequested = true;
   try {
     const blob = await (await call(`videos/${id}/content?variant=thumbnail`)).blob();
-    if (cards.get(id) !== card) return;
+    if (!card.isThumbnailRequested) return; // The card was removed, or its person withdrew consent.
     card.thumbnailUrl = URL.createObjectURL(blob);
     card.picture.replaceChildren(element("img", { src: card.thumbnailUrl, alt: "" }));
   } catch {
@@ -133,10 +133,14 @@ async function loadThumbnail(id, card) {
   }
 }
 
+function releaseThumbnail(card) {
+  if (card.thumbnailUrl) URL.revokeObjectURL(card.thumbnailUrl);
+  Object.assign(card, { thumbnailUrl: null, isThumbnailRequested: false });
+}
+
 function removeCard(id) {
-  const { item, thumbnailUrl } = cards.get(id);
-  if (thumbnailUrl) URL.revokeObjectURL(thumbnailUrl);
-  item.remove();
+  releaseThumbnail(cards.get(id));
+  cards.get(id).item.remove();
   cards.delete(id);
 }
 
@@ -144,6 +148,7 @@ $("older").addEventListener("click", () => {
   state.limit += PAGE_SIZE;
   refreshVideos();
 });
+on("models-changed", () => state.videos.length && render());
 on("signed-out", () => {
   state = initialState();
   for (const id of cards.keys()) removeCard(id);

@@ -1,9 +1,9 @@
 // The stage, which plays the selected video and shows its facts and actions.
 
 import { call, errorMessage } from "./api.js";
-import { $, button, clear, element, replaceIfChanged } from "./dom.js";
+import { $, button, clear, element, replaceIfChanged, show } from "./dom.js";
 import { emit, on } from "./events.js";
-import { facts, isOpen, showStatus, statusNote } from "./video-text.js";
+import { WITHHELD_NOTE, facts, isOpen, isRefusal, showStatus, showsWithheldPerson, statusNote } from "./video-text.js";
 
 let clip = { id: null, url: null }; // The downloaded video. The player cannot send the API key itself.
 
@@ -16,13 +16,16 @@ export function showStage(video, delayReason, refresh) {
   $("progress").hidden = !isOpen(video);
   $("progress").value = video.progress;
   $("words").textContent = video.prompt;
+  const unknownWords = video.unknown_words.map((word) => `"${word}"`).join(", ");
+  show($("words-warning"), unknownWords && `The model does not know ${unknownWords}, so the video may be distorted.`);
   $("facts").replaceChildren(
     ...facts(video).flatMap(([name, value]) => [element("dt", {}, name), element("dd", {}, String(value))]),
   );
   const waitingNote = video.status === "queued" ? delayReason : "";
-  if (clip.id !== video.id) releaseClip();
-  replaceIfChanged($("screen"), [video.id, video.status, waitingNote], () => [
-    screenContent(video, waitingNote, refresh),
+  const isWithheld = showsWithheldPerson(video);
+  if (clip.id !== video.id || isWithheld) releaseClip();
+  replaceIfChanged($("screen"), [video.id, video.status, waitingNote, isWithheld], () => [
+    isWithheld ? element("p", {}, WITHHELD_NOTE) : screenContent(video, waitingNote, refresh),
   ]);
   showActions(video, refresh);
 }
@@ -48,7 +51,7 @@ async function loadClip(video, placeholder, refresh) {
   } catch (error) {
     if (!placeholder.isConnected) return;
     clear($("screen")); // The next poll tries again.
-    $("screen").append(element("p", {}, errorMessage(error)));
+    $("screen").append(element("p", {}, isRefusal(error) ? WITHHELD_NOTE : errorMessage(error)));
   }
 }
 
@@ -58,11 +61,12 @@ function showActions(video, refresh) {
   const download = () => element("a", { href: clip.url, download: `${video.id}.mp4` }).click();
   const remove = () => confirm("Delete this video permanently?") && send("DELETE", `videos/${video.id}`);
   const isDownloaded = clip.id === video.id;
-  replaceIfChanged($("acts"), [video.id, video.status, isDownloaded], () =>
+  const isWithheld = showsWithheldPerson(video);
+  replaceIfChanged($("acts"), [video.id, video.status, isDownloaded, isWithheld], () =>
     [
       isDownloaded && button("Download", download),
       isOpen(video) && button("Cancel", () => send("POST", `videos/${video.id}/cancel`)),
-      button("Use again", () => emit("use-again", video)),
+      !isWithheld && button("Use again", () => emit("use-again", video)),
       !isOpen(video) && button("Delete", remove, { className: "danger" }),
     ].filter(Boolean),
   );
@@ -76,7 +80,7 @@ function releaseClip() {
 function clearStage() {
   releaseClip();
   $("stage").hidden = true;
-  clear($("screen"), $("acts"), $("facts"), $("words"));
+  clear($("screen"), $("acts"), $("facts"), $("words"), $("words-warning"));
 }
 
 on("signed-out", clearStage);

@@ -1,6 +1,7 @@
 // The words that describe a video, in its card and on the stage.
 
-import { catalog, displayName, identityOf } from "./catalog.js";
+import { asSentence } from "./api.js";
+import { catalog, displayName, identityOf, isModelWithheld } from "./catalog.js";
 
 const STATUS_LABELS = {
   queued: "Queued",
@@ -16,6 +17,13 @@ const NOT_STEERED = {
   other_recogniser: "the run used a different face model",
   unavailable: "the server lacks the face models",
 };
+
+export const WITHHELD_NOTE = "A person in this video has withdrawn consent, or was blocked or deleted.";
+
+// Return whether an API error says that a video's people may not be shown.
+export const isRefusal = (error) => error.code === "not_consented" || error.code === "identity_blocked";
+
+export const showsWithheldPerson = (video) => (video.lora ?? []).some(({ name }) => isModelWithheld(identityOf(name)));
 
 export const isOpen = (video) => video.status === "queued" || video.status === "in_progress";
 
@@ -45,7 +53,7 @@ export function statusNote(video) {
     return (video.queue_position ? `${video.queue_position} ahead in the queue` : "next in the queue") + attempt;
   }
   if (video.status === "in_progress") return `${video.progress} %`;
-  if (video.status === "failed") return displayStatus(video) === "cancelled" ? "" : (video.error?.message ?? "");
+  if (video.status === "failed") return displayStatus(video) === "cancelled" ? "" : asSentence(video.error.message);
   const warning = video.verified === false ? ", but may not look like the person" : "";
   return `in ${Math.max(1, video.completed_at - video.created_at)} s${warning}`;
 }

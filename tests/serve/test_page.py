@@ -9,6 +9,7 @@ import shlex
 import subprocess
 import sys
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import httpx
@@ -16,6 +17,9 @@ import pytest
 from playwright.sync_api import Browser, Page, expect
 
 from magicid import adapters, recipe
+from magicid.runs.directory import Run, identity_uri
+from magicid.schema import Identity
+from magicid.world import language
 from serve.readiness import FAILURE_DESCRIPTIONS, MACHINE, EngineStatus
 from serve.schema import GenerationResult, Likeness, VideoRequest
 from tests.distillation import with_fast
@@ -115,7 +119,7 @@ def test_version_and_strength_are_sent_and_errors_are_shown(endpoint: Endpoint, 
     page.get_by_label("Strength").fill("0.5")
     page.get_by_label("Size").fill("480x480")
     page.get_by_role("button", name="Generate video").click()
-    expect(page.locator("#problem")).to_contain_text("size must be WIDTHxHEIGHT, with no side above 192")
+    expect(page.locator("#problem")).to_contain_text("Size must be WIDTHxHEIGHT, with no side above 192")
     page.get_by_label("Size").fill("")
     page.get_by_label("Steps").fill("7")
     page.get_by_role("button", name="Generate video").click()
@@ -266,6 +270,36 @@ def test_choices_follow_the_model_and_prompt_tokens_are_counted(endpoint: Endpoi
     page.get_by_label("Number of videos").fill("3")
     page.get_by_role("button", name="Generate video").click()
     expect(page.locator(".card")).to_have_count(3)
+
+
+def test_examples_are_understood_and_unknown_words_are_named(endpoint: Endpoint, page: Page) -> None:
+    store_identity(endpoint.run, "ada")
+    run = Run(endpoint.run)
+    run.write(identity_uri("ada"), [replace(run.identity("ada"), class_word="woman")], Identity)
+    publish(endpoint.run, "ada", "team-a", value=2.0)  # The class word is read again for a new version.
+    sign_in(page, endpoint.keys["team-a"])
+    prompt = page.get_by_label("Prompt", exact=True)
+    examples = page.get_by_role("group", name="Try an example").get_by_role("button")
+    expect(examples.first).to_contain_text("a woman")
+    for suggestion in (prompt.get_attribute("placeholder"), *examples.all_inner_texts()):
+        assert None not in language.parse(suggestion), "it names a known action and a known place"
+        assert set(re.findall("[a-z]+", suggestion)) <= set(language.vocabulary())
+
+    prompt.fill("a woman walks through a park")
+    expect(page.locator("#prompt-warning")).to_contain_text(re.compile("through.*park"))
+    page.get_by_role("button", name="Generate video").click()
+    expect(page.locator("#words-warning")).to_contain_text("park")
+    screenshot(page, "unknown-words")
+    endpoint.claim()
+
+    examples.first.click()
+    expect(page.locator("#prompt-warning")).to_be_hidden()
+    page.get_by_role("button", name="Generate video").click()
+    expect(page.locator("#words")).to_have_text(examples.first.inner_text())
+    expect(page.locator("#words-warning")).to_be_hidden()
+    assert endpoint.claim().request.prompt == examples.first.inner_text()
+    page.get_by_role("radio", name="None").check()
+    expect(prompt).to_have_value(re.compile("a person"))  # The example does not keep ada's class word.
 
 
 def test_code_snippets_match_the_form_and_contain_no_key(

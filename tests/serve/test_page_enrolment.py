@@ -6,15 +6,18 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
+import numpy as np
 import pytest
+from PIL import Image
 from playwright.sync_api import Browser, Locator, Page, expect
 
-from magicid import adapters
+from magicid import adapters, recipe, storage
+from magicid.people import consent
 from magicid.runs.lease import Lease
-from serve.enrolment.photo_check import MESSAGES
+from serve.enrolment.photo_check import MESSAGES, InProcessPhotoChecks
 from serve.enrolment.progress import GPU, JOB, WAIT_REASONS
 from tests.serve.browser import browser, open_page, screenshot, sign_in
-from tests.serve.endpoint import BASE_SHA256, Server
+from tests.serve.endpoint import BASE, BASE_SHA256, Server, store_identity
 from tests.serve.enrolment_bench import Bench, ok
 
 __all__ = ["browser"]
@@ -22,6 +25,8 @@ __all__ = ["browser"]
 pytestmark = [pytest.mark.slow, pytest.mark.process_timing]
 
 MARKUP = "<img src=x onerror=alert(1)>"
+PHOTOS = Path(__file__).parents[2] / "examples" / "identities"
+WITHHELD_NOTE = "A person in this video has withdrawn consent, or was blocked or deleted."
 
 
 @pytest.fixture
@@ -58,7 +63,7 @@ def drop(page: Page, files: list[tuple[str, str]]) -> None:
 def test_a_person_is_created_and_each_photo_gets_its_feedback(bench: Bench, page: Page) -> None:
     bench.create(bench.b, "taken-by-team-b")
     open_people(page, bench.endpoint.keys["team-a"])
-    expect(page.get_by_text("No one has been added yet.")).to_be_visible()
+    expect(page.locator("#identities .name")).to_have_text(["ada"])
     page.get_by_label("Id", exact=True).fill("42")
     page.get_by_label("Class word").fill("woman")
     page.get_by_label("Consent reference").fill(MARKUP)
@@ -83,7 +88,7 @@ def test_a_person_is_created_and_each_photo_gets_its_feedback(bench: Bench, page
     expect(photos.locator(".tag")).to_have_text(["Accepted"] * 3 + ["Rejected"] * 2)
     expect(photos.locator(".feedback")).to_have_text([MESSAGES["several_faces"], MESSAGES["file_too_large"]])
     assert {photo["name"] for photo in bench.get()["photos"]} == {"image.jpg", "image.jpg (2)", odd_name}
-    assert page.locator("#enrolment img").count() == 0
+    assert page.locator("#enrolment img[onerror]").count() == 0
     expect(button(page, "Start training")).to_be_enabled()
     screenshot(page, "people-feedback")
     page.set_viewport_size({"width": 320, "height": 700})
@@ -131,10 +136,15 @@ def test_training_is_watched_cancelled_retried_and_used(bench: Bench, page: Page
     bench.reconcile()
     expect(note).to_have_text(WAIT_REASONS[JOB])
     screenshot(page, "people-queued")
-    lease = Lease.take(bench.run, 60)
+    lease = Lease.take(bench.run, 600)
+    storage.write_bytes(bench.run.path("recipe.toml"), recipe.load(BASE).to_toml().encode())
     bench.record(identity, state="running", stage="sft", done=30, total=60)
     expect(note).to_have_text(f"{bench.get()['progress']} % done. Learning the face.")
     assert page.locator("#identity-progress").evaluate("bar => bar.value") == bench.get()["progress"] > 0
+    bench.clock.now += 65
+    bench.record(identity, done=31)
+    figures = r"^Step 31 of 60 · 1 min 5 s elapsed · an estimated \d+ min left$"
+    expect(page.locator("#identity-figures")).to_have_text(re.compile(figures))
     screenshot(page, "people-training")
     bench.lacks_gpus = True
     bench.reconcile()
@@ -207,10 +217,94 @@ def test_consent_is_withdrawn_and_granted_and_the_person_is_deleted(bench: Bench
     button(page, "Grant consent").click()
     expect(page.locator("#consent-note")).to_have_text("Granted. Reference: form-18")
     button(page, "Delete this person").click()
-    expect(page.get_by_text("No one has been added yet.")).to_be_visible()
+    expect(page.locator("#identities .name")).to_have_text(["ada"])
     assert ok(bench.a.get("/v1/identities"))["data"] == []
     page.get_by_role("link", name="Videos").click()
     expect(page.get_by_role("radio")).to_have_count(2)  # The base model and ada remain.
+
+
+def test_a_withdrawn_person_leaves_the_picker_and_their_video_is_explained(bench: Bench, page: Page) -> None:
+    bench.finish(bench.enrol(bench.a))
+    ok(bench.a.post("/v1/videos", json={"model": bench.get()["model"], "prompt": "a person nods"}))
+    bench.endpoint.finish(bench.endpoint.claim())
+    sign_in(page, bench.endpoint.keys["team-a"])
+    expect(page.locator("#player")).to_be_visible()
+    page.get_by_role("radio", name="42", exact=True).check()
+    page.get_by_role("link", name="People").click()
+    button(page, "Withdraw consent").click()
+    expect(page.locator("#identity-state")).to_have_text("Withdrawn")
+    page.get_by_role("link", name="Videos").click()
+    for _ in ("before a reload", "after it"):
+        expect(page.locator("#screen")).to_have_text(WITHHELD_NOTE)
+        expect(page.locator("#people .name")).to_have_text(["ada", "None"])
+        expect(page.locator(".card img")).to_have_count(0)
+        assert "/v1/" not in page.locator("body").inner_text()
+        screenshot(page, "withdrawn")
+        page.reload()
+
+    page.get_by_role("link", name="People").click()
+    page.get_by_label("Reference of a new consent").fill("form-18")
+    button(page, "Grant consent").click()
+    button(page, "Generate a video").click()
+    expect(page.get_by_role("radio", name="42", exact=True)).to_be_checked()
+    expect(page.locator("#player")).to_be_visible()
+
+
+def test_errors_name_no_routes_when_the_page_is_out_of_date(bench: Bench, page: Page) -> None:
+    bench.create(bench.a)
+    open_people(page, bench.endpoint.keys["team-a"])
+    expect(button(page, "Remove 0.jpg")).to_be_visible()
+    page.route(re.compile(r"/v1/identities(\?.*|/[^/]+)$"), lambda route: route.abort())  # The polls bring no news.
+    ok(bench.a.delete("/v1/identities/42/photos/0.jpg"))
+    button(page, "Remove 0.jpg").click()
+    expect(page.locator("#photo-problem")).to_have_text("The identity has no photo with this name.")
+
+    with page.expect_response("**/v1/models"):
+        page.get_by_role("link", name="Videos").click()
+    consent.withdraw(bench.endpoint.run, "ada", "by phone", actor="operator")
+    page.get_by_label("Prompt", exact=True).fill("a person nods")
+    button(page, "Generate video").click()
+    expect(page.locator("#problem")).to_have_text(WITHHELD_NOTE)
+    expect(page.locator("#people .name")).to_have_text(["None"])
+    page.get_by_role("link", name="People").click()
+    expect(page.locator("#identities .name")).to_have_text(["42"])
+
+
+def test_faces_thumbnails_and_the_odd_photo_survive_a_reload(browser: Browser, tmp_path: Path) -> None:
+    bench = Bench(tmp_path, InProcessPhotoChecks(recipe.load(BASE)))
+    store_identity(bench.endpoint.run, "ada", [np.asarray(Image.open(PHOTOS / "ada/01.png").convert("RGB"))])
+    bench.create(bench.a, "dana", photos=0)
+    with Server(bench.endpoint.app) as server, open_page(browser, server.address, quick_timers=True) as page:
+        open_people(page, bench.endpoint.keys["team-a"])
+        expect(page.locator("#drop")).to_be_visible()
+        page.locator("#files").set_input_files([PHOTOS / "bruno/06.png", *sorted(PHOTOS.glob("dana/*.png"))[:3]])
+        expect(page.locator("#photos .tag.accepted")).to_have_count(4)
+        page.reload()
+        expect(page.locator("#identities .name")).to_have_text(["dana", "ada"])
+        expect(page.locator("#identities .face img")).to_have_count(2)
+        expect(page.locator("#photos img")).to_have_count(4)
+        page.wait_for_function("() => [...document.querySelectorAll('#enrolment img')].every(i => i.naturalWidth)")
+        expect(page.locator("#photos .feedback")).to_contain_text(["06.png"])
+        expect(page.locator("#photos li:has(.tag.odd) .name")).to_have_text(["06.png"])
+        screenshot(page, "people-odd-photo")
+        button(page, "Remove 06.png").click()
+        expect(page.locator("#photos .feedback")).to_have_count(0)
+
+        page.get_by_role("button", name="ada").click()
+        expect(page.locator("#unenrolled img")).to_be_visible()
+        screenshot(page, "people-batch")
+        button(page, "Generate a video").click()
+        expect(page.get_by_role("radio", name="ada")).to_be_checked()
+        expect(page.locator("#people img")).to_have_count(1)
+        screenshot(page, "faces")
+        button(page, "Sign out").click()
+        assert "blob:" not in page.content()
+
+
+def test_a_key_without_people_starts_at_the_form_that_adds_one(bench: Bench, page: Page) -> None:
+    sign_in(page, bench.endpoint.tenants.add("team-c"))
+    expect(page.get_by_text("No one has been added yet.")).to_be_visible()
+    expect(button(page, "Create")).to_be_visible()
 
 
 def test_an_admin_tells_apart_two_tenants_people_with_one_id(bench: Bench, page: Page) -> None:
@@ -219,6 +313,6 @@ def test_an_admin_tells_apart_two_tenants_people_with_one_id(bench: Bench, page:
     open_people(page, bench.endpoint.keys["root"])
     page.get_by_role("button", name="42 (team-a)").click()
     button(page, "Start training").click()
-    expect(page.locator("#identities .tag")).to_have_text(["Needs training", "Queued"])
+    expect(page.locator("#identities .tag")).to_have_text(["Needs training", "Queued", "Ready", "Ready"])
     assert [ok(client.get("/v1/identities/42"))["status"] for client in (bench.a, bench.b)] == ["queued", "created"]
     screenshot(page, "people-admin")
