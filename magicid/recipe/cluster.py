@@ -63,7 +63,8 @@ class Fleet(Section):
         {}, description="Fair-share weight of each owner (tenant). An owner that is not listed has weight 1."
     )
     quotas: dict[str, int] = Field(
-        {}, description="Maximum number of running identities for each owner. An owner that is not listed has no limit."
+        {},
+        description="Maximum number of identities in training for each owner. An owner that is not listed has no limit.",
     )
     ageing_s: float = Field(3600, gt=0, description="Seconds of waiting that count as much as one level of priority.")
     deadline_lead_s: float = Field(
@@ -74,7 +75,7 @@ class Fleet(Section):
     window: int = Field(
         0,
         ge=0,
-        description="Maximum number of running identities across all waves. 0 derives it from the number of GPUs.",
+        description="Maximum number of identities in training across all waves. 0 derives it from the number of GPUs.",
     )
     manifest_s: float = Field(
         30,
