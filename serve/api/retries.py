@@ -23,6 +23,8 @@ from serve.api.models import CreateVideo
 from serve.records.job_limits import CapacityError
 from serve.records.rejected_attempts import Attempt
 
+_MAX_STORED_COUNT = 2**31 - 1  # The database stores a 32-bit integer.
+
 IdempotencyKey = Annotated[
     str | None,
     Header(
@@ -36,7 +38,6 @@ RetryCount = Annotated[
     Header(
         alias="x-stainless-retry-count",
         ge=0,
-        le=1_000_000,
         description="The `openai` client sends this header. If it is above 0, the request is a retry and returns the "
         "most recent identical video, if there is one. The retry of a rejected request creates a new video.",
     ),
@@ -52,8 +53,8 @@ async def track_attempt(
         yield False
         return
     rejected = context.parts.jobs.rejected_attempts
-    attempt = Attempt(tenant, body.sha256(), retry_count)
-    previous = replace(attempt, retry_count=retry_count - 1)
+    attempt = Attempt(tenant, body.sha256(), min(retry_count, _MAX_STORED_COUNT))
+    previous = replace(attempt, retry_count=attempt.retry_count - 1)
     may_exist = retry_count > 0 and not await run_in_threadpool(rejected.take, previous)
     try:
         yield may_exist

@@ -51,6 +51,7 @@ def test_concurrent_rejected_calls_each_get_their_own_video(endpoint, send):
     ids += [send(2).json()["id"] for _ in range(2)]
     assert len(set(ids)) == 4
     assert send(3).json()["id"] == ids[-1], "the response to the previous attempt was lost"
+    assert send(10**30).json()["id"] == ids[-1]
 
 
 def test_the_rate_limit_changes_nothing_about_whether_a_call_has_a_video(endpoint, send, monkeypatch):
