@@ -37,7 +37,8 @@ def _command(kind: str, port: int, folder: Path) -> tuple[list[str], dict[str, s
     if kind == "moto":
         return [sys.executable, "-m", "moto.server", "-H", "127.0.0.1", "-p", str(port)], {}
     program = shutil.which("minio") or shutil.which("minio", path=Path(__file__).parents[1] / "build/minio/bin")
-    assert program, "MinIO is missing: run `micromamba create -y -p build/minio -c conda-forge minio-server`"
+    if program is None:
+        pytest.skip("MinIO is missing: run `micromamba create -y -p build/minio -c conda-forge minio-server`")
     address = f"127.0.0.1:{port}"
     settings = {
         "MINIO_ROOT_USER": KEY,

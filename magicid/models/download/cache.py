@@ -97,7 +97,8 @@ def list_uploaded(location: str) -> Files:
     for name in files.sizes:
         if name.endswith(".safetensors.index.json"):
             folder = name.rpartition("/")[0]
-            shards = {os.path.join(folder, shard) for shard in set(files.json(name)["weight_map"].values())}
+            weight_map = storage.read_json(storage.join(location, name))["weight_map"]
+            shards = {os.path.join(folder, shard) for shard in weight_map.values()}
             if missing := sorted(shards - files.sizes.keys()):  # A cached copy would never be completed.
                 raise broken(f"{files.display_name(missing[0])} is missing")
     return files

@@ -18,7 +18,6 @@ from magicid.models.download.hash_record import HASHES
 from magicid.models.download.sources import hub_id
 from magicid.models.record import file_hashes
 
-_COMMIT = "@commit"  # the key of the commit among a Hub model's cached hashes
 _THREADS = 4
 _log = logging.getLogger(__name__)
 
@@ -52,19 +51,14 @@ def of_model(location: str, is_wanted: Callable[[str], bool]) -> dict[str, str]:
 def _of_hub_model(location: str, repository: str, is_wanted: Callable[[str], bool]) -> dict[str, str]:
     from magicid.models.download import hub
 
-    # Like a node's copy, the hashes stay those of the first commit that this node saw.
-    if not (known := hash_record.read(_cache_file(location))):
-        snapshot = hub.look(repository)
-        known = {name: snapshot.sha256.get(name, "") for name in snapshot.sizes}
-        known[_COMMIT] = snapshot.commit
-    if any(is_wanted(hub.converted_name(name)) for name in known if name.endswith(hub.OLD_WEIGHTS)):
-        # The hash of a file that is converted after its download is known only then.
-        return file_hashes(cache.local_copy(location), filter(is_wanted, map(hub.converted_name, known)))
-    for name in filter(is_wanted, known):
-        if not known[name]:  # a small file, such as a configuration
-            known[name] = storage.sha256_bytes(hub.read(repository.partition("@")[0], name, known[_COMMIT]))
-    _write_if_allowed(_cache_file(location), known)
-    return {name: sha256 for name, sha256 in known.items() if is_wanted(name)}
+    snapshot = hub.look(repository)
+    names = [name for name in map(hub.converted_name, snapshot.sizes) if is_wanted(name)]
+    if not snapshot.sizes.keys() >= set(names):  # A file that is converted after its download has no hash before.
+        return file_hashes(cache.local_copy(location), names)
+    return {
+        name: snapshot.sha256.get(name) or storage.sha256_bytes(hub.read(snapshot.repository, name, snapshot.commit))
+        for name in names
+    }
 
 
 def _cache_file(location: str) -> Path:

@@ -97,8 +97,8 @@ def test_the_hub_s_hashes_are_used(hub, tmp_path):
     (hub.root / "studio/video/vae/diffusion_pytorch_model.fp16.safetensors").write_text("never downloaded")
     assert_works_without_weights("hf://studio/video", tmp_path)
     assert not [file for file in hub.downloads() if file.endswith(".safetensors")]
-    hub.error_statuses[""] = 404
-    assert hash_in_new_process("hf://studio/video") == locations.base_sha256(LOCAL), "the node remembers the hashes"
-    hub.error_statuses.clear()
+    (hub.root / "studio" / "video" / WEIGHTS).write_text("a later commit")
+    changed = hash_in_new_process("hf://studio/video")
+    assert changed != locations.base_sha256(LOCAL)
     locations.resolve("hf://studio/video")
-    assert hash_in_new_process("hf://studio/video") == locations.base_sha256(LOCAL)
+    assert hash_in_new_process("hf://studio/video") == changed
