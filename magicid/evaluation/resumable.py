@@ -42,6 +42,7 @@ def prepare(
     from magicid.errors import IdentityError
     from magicid.evaluation import folder, results
     from magicid.people import permission
+    from magicid.people.lists.photo_files import read_bytes
     from magicid.people.manifests import read_manifest
     from magicid.people.photos import decode_photo
 
@@ -64,7 +65,7 @@ def prepare(
     # A clip of several people lists all their ids, as in `ada+bo`.
     pending = [clip for clip in pending if skipped.isdisjoint(ids.key(clip.identity_id).split("+"))]
     people = folder.read_people(
-        consenting, metrics, lambda location: decode_photo(storage.read_bytes(location), location, settings.identities)
+        consenting, metrics, lambda location: decode_photo(read_bytes(location), location, settings.identities)
     )
     return pending, people
 

@@ -30,6 +30,7 @@ from magicid.errors import BackboneError, MagicIDError, PhotoError
 from magicid.evaluation.folder import INDEX
 from magicid.models.tokenizers import as_written
 from magicid.people.identities import check_consent
+from magicid.people.lists.photo_files import read_bytes
 from magicid.people.manifests import ManifestRow, read_manifest
 from magicid.people.photos import decode_photo
 from magicid.recipe import Recipe
@@ -215,7 +216,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         for row in rows:
             try:
                 check_consent(row, recipe.identities)
-                photos[row.id] = decode_photo(storage.read_bytes(row.photos[0]), row.photos[0], recipe.identities)
+                photos[row.id] = decode_photo(read_bytes(row.photos[0]), row.photos[0], recipe.identities)
             except MagicIDError as error:
                 print(f"{row.id} was skipped: {error}")
         generated = make_clips(model, photos, held_out(recipe, rows), options.out)

@@ -26,6 +26,7 @@ from magicid.errors import (
     BackboneError,
     IdentityError,
     MagicIDError,
+    ManifestError,
     PhotoError,
     RecipeError,
     StorageError,
@@ -33,8 +34,9 @@ from magicid.errors import (
     described,
 )
 from magicid.people.faces import Face, FaceReader, turned, unlike
-from magicid.people.lists.photo_files import file_size, read_bytes
+from magicid.people.lists.photo_files import file_size, read_bytes, reusing_archives
 from magicid.people.lists.photo_paths import as_on_disk
+from magicid.people.lists.zipped_photos import expand_archives
 from magicid.people.manifests import ManifestRow, read_manifest
 from magicid.people.originals import settings_sha256
 from magicid.people.permission import check_consent
@@ -99,6 +101,10 @@ def check_identity(
         )
     limits = identity_recipe.identities
     check_consent(row, limits)
+    try:
+        row = expand_archives(row)  # An archive may have been unavailable when the manifest was read.
+    except ManifestError as error:
+        raise IdentityError(f"{row.id}: {error.problem}", error.action) from error
     originals = [""] * len(row.photos)
     usable, warnings = _load_usable_photos(row, limits, recipe, faces, originals)
     usable, outliers = _drop_outliers(usable, limits, faces)
@@ -139,6 +145,7 @@ def check_identity(
     )
 
 
+@reusing_archives()
 def _load_usable_photos(
     row: ManifestRow, limits: recipes.Identities, recipe: Recipe, faces: FaceReader, originals: list[str]
 ) -> tuple[list[_Photo], list[str]]:

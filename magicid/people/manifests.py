@@ -24,7 +24,7 @@ from magicid.people.lists.photo_paths import short
 from magicid.people.lists.rows import ManifestRow, read_refusal, read_row
 from magicid.people.lists.sidecars import is_metadata
 from magicid.people.lists.tables import PARQUET, has_people, is_table, may_be_list, read_table
-from magicid.people.lists.zipped_photos import expand_archives
+from magicid.people.lists.zipped_photos import expand_archives, names_archive
 from magicid.people.photo_formats import PHOTO_ENDINGS, has_ending
 from magicid.schema import Rejected
 from magicid.storage import file_version, public_name, public_text, sha256_json
@@ -189,7 +189,7 @@ def _parse_record(record: dict[str, Any], base: str | None) -> ManifestRow:
         ManifestError: The record is invalid and does not deny consent.
     """
     try:
-        return _expand_photo_folder(expand_archives(read_row(record, base)))
+        return _expand_photo_folder(_expand_available_archives(read_row(record, base)))
     except ManifestError:
         if not _struck_consent(record) and (denial := read_refusal(record)):
             return denial
@@ -204,6 +204,21 @@ def _struck_consent(record: dict[str, Any]) -> ManifestRow | None:
         return read_refusal(record)
     except ManifestError:  # the id is invalid
         return None
+
+
+def _expand_available_archives(row: ManifestRow) -> ManifestRow:
+    """Replace a row's archives with their photos, unless the person has withdrawn or the storage is unavailable.
+
+    An outage must not keep the other rows, and their withdrawals, from being read. The check of the person's photos
+    opens the archive instead.
+    """
+    if not names_archive(row) or row.declared_status(required=False) == WITHDRAWN:
+        return row
+    try:
+        return expand_archives(row)
+    except StorageError as error:
+        _log.warning("the archive of %s is unavailable for now: %s", row.id, error.problem)
+        return row
 
 
 def _expand_photo_folder(row: ManifestRow) -> ManifestRow:

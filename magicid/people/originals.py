@@ -8,11 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 from magicid import storage
-from magicid.errors import StorageError
+from magicid.errors import ManifestError, StorageError
 from magicid.people.lists import photo_files
 from magicid.people.lists.rows import ManifestRow
+from magicid.people.lists.zipped_photos import expand_archives, names_archive
 from magicid.schema import Identity
 
 _THREADS = 8  # Object stores have a high latency per request.
@@ -29,10 +31,11 @@ def settings_sha256(row: ManifestRow) -> str:
     return storage.sha256_json([row.owner, row.class_word, row.overrides, row.captions])
 
 
+@photo_files.reusing_archives()
 def is_same(row: ManifestRow, person: Identity, *, unchanged: bool) -> bool:
     """Return whether a manifest row has the same settings and photo contents as when `person` was validated.
 
-    The photos' paths may differ.
+    The photos' paths may differ. If an archive is gone or unavailable, only the settings outside it are compared.
 
     Args:
         unchanged: Whether the photos' sizes and modification times (see `stamp`) are unchanged. If so, the photos are
@@ -41,6 +44,13 @@ def is_same(row: ManifestRow, person: Identity, *, unchanged: bool) -> bool:
     Raises:
         StorageError: A photo cannot be read.
     """
+    try:
+        with suppress(StorageError):
+            row = expand_archives(row)
+    except ManifestError:  # The archive was replaced with an unusable one.
+        return False
+    if names_archive(row):
+        return (row.owner, row.class_word, row.overrides) == (person.owner, person.class_word, person.overrides)
     if settings_sha256(row) != person.row_sha256 or len(row.photos) != len(person.originals):
         return False
     return unchanged or all(

@@ -85,7 +85,7 @@ def send(people: str, run: str, limits: Identities) -> Sent:
         if denying := [row for row in rows if row.id not in granting]:
             permission.note(run, denying, recorded_limits)
         local_photos = {row.id: [_path(photo) for photo in row.photos if "://" not in _path(photo)] for row in rows}
-        sizes = {photo: _local_size(photo) for photos in local_photos.values() for photo in photos}
+        sizes = {photo: size for photos in local_photos.values() for photo, size in _local_sizes(photos).items()}
         sent.missing = [photo for photos in local_photos.values() for photo in photos if sizes[photo] is None]
         _check_size(people, sum(sizes[photo] or 0 for name in granting for photo in local_photos[name]))
         refusals = permission.note(run, rows, recorded_limits)
@@ -150,6 +150,11 @@ def _path(photo: str) -> str:
     return photo.removeprefix("file://")
 
 
+@photo_files.reusing_archives()
+def _local_sizes(photos: list[str]) -> dict[str, int | None]:
+    return {photo: _local_size(photo) for photo in photos}
+
+
 def _local_size(photo: str) -> int | None:
     """Return a photo's size in bytes, or None if it is no readable file on this machine."""
     if "://" in photo:
@@ -167,6 +172,7 @@ def _read_sent_manifest(location: str) -> dict[str, dict[str, Any]]:
     return {str(line["id"]): line for line in map(json.loads, lines)}
 
 
+@photo_files.reusing_archives()
 def _upload_photos(row: ManifestRow, run: str, uploaded_sizes: dict[str, int], held_back: bool) -> list[str]:
     """Upload a person's photos that the run does not have yet, and return their paths for the uploaded manifest.
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import bz2
 import io
 import json
 import random
 import struct
 import zipfile
+from dataclasses import replace
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from threading import Thread
@@ -14,7 +16,9 @@ from threading import Thread
 import pytest
 
 from magicid import storage
-from magicid.errors import ManifestError, StorageError
+from magicid.errors import StorageError
+from magicid.evaluation import folder as evaluated
+from magicid.evaluation import resumable
 from magicid.operations import erasure
 from magicid.people import originals, sending
 from magicid.people.identities import check_identity
@@ -57,12 +61,17 @@ def read_ada(folder, archive, cell="ada.zip"):
     return ada
 
 
+def check(row, tmp_path):
+    return check_identity(row, RECIPE, PictureReader(), None, str(tmp_path / "run"))
+
+
 @pytest.fixture(params=["", "memory://"])
 def folder(request, tmp_path):
     return f"{request.param}{tmp_path}"
 
 
 ONE = zipped({"1.jpg": "first"})
+FACES = {f"{angle}.png": photo((angle, 25), seed=angle) for angle in (0, 10, 20)}
 ALBUM = "Takeout/Google Photos/Ada"
 # name: (the archive, the expected path, content and caption of each photo)
 READABLE = {
@@ -123,6 +132,10 @@ REJECTED = {
     "too large": (with_field(ONE, UNPACKED_SIZE, "<I", 3 * 10**9), "unpacks to 3.0 GB, but the limit is 2 GB"),
     "too many entries": (zipped({f"{n}/": "" for n in range(5001)}, zipfile.ZIP_STORED), "more than 5,000 entries"),
     "too many photos": (zipped({f"{n}.png": "" for n in range(1001)}, zipfile.ZIP_STORED), "1001 photos, more than"),
+    "a compressed table": (
+        zipped({"1.jpg": "", "metadata.csv": bz2.compress(b"file_name,text\n")}),
+        "metadata.csv is not a plain text table",
+    ),
     "too much text": (
         with_field(zipped({"1.txt": "", "1.jpg": ""}), UNPACKED_SIZE, "<I", 10**8),
         "more than 10 MB of text",
@@ -137,7 +150,8 @@ def test_an_unusable_archive_rejects_only_its_person(archive, message, tmp_path)
     assert message in f"{rejected.problem} {rejected.action}"
 
 
-def test_an_unusable_archive_hides_no_withdrawal(tmp_path):
+def test_the_archive_of_a_person_who_withdrew_is_not_opened(tmp_path, monkeypatch):
+    monkeypatch.delattr(storage, "read_range")
     (ada, _), _ = read_manifest(write_manifest(tmp_path, b"damaged", status="withdrawn"))
     assert ada.denies_consent
 
@@ -169,13 +183,47 @@ def test_a_photo_never_unpacks_to_more_than_its_stated_size(tmp_path):
         photo_files.read_bytes(ada.photos[0])
 
 
-def test_an_outage_is_not_the_archive_s_fault(tmp_path, monkeypatch):
+def test_an_outage_delays_only_the_person_whose_archive_it_affects(tmp_path, monkeypatch):
     def unavailable(*_):
         raise StorageError("cannot read it", "wait") from ConnectionResetError()
 
+    with monkeypatch.context() as patch:
+        patch.setattr(storage, "read_range", unavailable)
+        ada = read_ada(tmp_path, zipped(FACES))
+        with pytest.raises(StorageError, match="cannot read it"):
+            check(ada, tmp_path)
+    person = check(ada, tmp_path)
+    assert len(person.photos) == 3
+    assert originals.is_same(read_ada(tmp_path, zipped(FACES)), person, unchanged=False)
     monkeypatch.setattr(storage, "read_range", unavailable)
-    with pytest.raises(ManifestError, match="cannot read the manifest"):
-        read_manifest(write_manifest(tmp_path, ONE))
+    assert originals.is_same(ada, person, unchanged=False)
+
+
+def test_deleting_the_archive_does_not_change_a_checked_person(tmp_path):
+    person = check(read_ada(tmp_path, zipped({**FACES, "0.txt": "a person"})), tmp_path)
+    (tmp_path / "ada.zip").unlink()
+    (ada, _), _ = read_manifest(str(tmp_path / "people.csv"))
+    assert originals.is_same(ada, person, unchanged=False)
+    assert not originals.is_same(replace(ada, class_word="woman"), person, unchanged=False)
+
+
+def test_a_check_reads_the_index_once(tmp_path, monkeypatch):
+    ada = read_ada(tmp_path, zipped(FACES))
+    spans = []
+    read_range = storage.read_range
+    monkeypatch.setattr(storage, "read_range", lambda *span: spans.append(span) or read_range(*span))
+    check(ada, tmp_path)
+    assert len(spans) == 1
+
+
+def test_an_evaluation_reads_zipped_photos(tmp_path, monkeypatch):
+    monkeypatch.setattr(evaluated, "list_clips", lambda *_, **__: [])
+    monkeypatch.setattr(evaluated, "read_people", lambda rows, _, read: [read(each) for each in rows[0].photos])
+    manifest = write_manifest(tmp_path, zipped(FACES))
+    _, photos = resumable.prepare(
+        settings=RECIPE, metrics=None, clips="clips", identities=manifest, out=str(tmp_path / "out")
+    )
+    assert [pixels.shape for pixels in photos] == [(40, 40, 3)] * 3
 
 
 def test_archives_mix_with_photos_and_with_folders_named_like_archives(folder):
@@ -199,14 +247,13 @@ def test_an_archive_is_read_from_a_signed_url(tmp_path):
 
 
 def test_zipped_photos_are_checked_and_a_change_is_noticed(folder, tmp_path):
-    photos = {f"{angle}.png": photo((angle, 25), seed=angle) for angle in (0, 10, 20)}
-    archive = zipped({**photos, "bad.png": "intact"}, zipfile.ZIP_STORED).replace(b"intact", b"broken")
-    person = check_identity(read_ada(folder, archive), RECIPE, PictureReader(), None, str(tmp_path / "run"))
-    assert person.originals == [*map(storage.sha256_bytes, photos.values()), ""]
+    archive = zipped({**FACES, "bad.png": "intact"}, zipfile.ZIP_STORED).replace(b"intact", b"broken")
+    person = check(read_ada(folder, archive), tmp_path)
+    assert person.originals == [*map(storage.sha256_bytes, FACES.values()), ""]
     assert person.warnings == [f"bad.png in the archive {folder}/ada.zip is damaged"]
     stamp = originals.stamp(read_ada(folder, archive).photos)
     for replaced, is_same in (({}, True), ({"0.png": "other"}, False)):
-        ada = read_ada(folder, zipped({**photos, **replaced, "bad.png": ""}))
+        ada = read_ada(folder, zipped({**FACES, **replaced, "bad.png": ""}))
         assert originals.stamp(ada.photos) != stamp
         assert originals.is_same(ada, person, unchanged=False) is is_same
 

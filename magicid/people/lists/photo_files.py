@@ -9,12 +9,24 @@ import os
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 
-from magicid import storage
+from magicid import storage, storage_errors
 from magicid.errors import ManifestError, StorageError
 from magicid.people.lists.archives import Archive
 
 _AFTER_ZIP = re.compile(r"(?<=\.zip)/", re.IGNORECASE)
+_open_archives: ContextVar[dict[str, Archive]] = ContextVar("open_archives")
+
+
+@contextmanager
+def reusing_archives() -> Iterator[None]:
+    """Open each archive only once in this thread during the block, or during the decorated function."""
+    token = _open_archives.set({})
+    try:
+        yield
+    finally:
+        _open_archives.reset(token)
 
 
 def open_archive(location: str) -> Archive | None:
@@ -75,7 +87,7 @@ def _archive_size(location: str) -> int | None:
     try:
         return storage.file_size(location) or None  # An object store gives a folder the size 0.
     except StorageError as error:
-        if storage.is_missing(error):
+        if storage.is_missing(error) and not storage_errors.transient(error):  # fsspec calls any HTTP failure missing.
             return None
         raise
 
@@ -83,8 +95,11 @@ def _archive_size(location: str) -> int | None:
 @contextmanager
 def _opened(location: str, size: int, path: str) -> Iterator[tuple[Archive, str]]:
     """Open the archive that holds a photo, and report its faults like those of any other unreadable file."""
+    archives = _open_archives.get({})
     try:
-        archive = Archive(location, size)
+        if location not in archives:
+            archives[location] = Archive(location, size)
+        archive = archives[location]
         archive.check_readable(path)
         yield archive, path
     except ManifestError as error:

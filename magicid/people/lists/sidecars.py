@@ -26,6 +26,7 @@ Read = Callable[[str], bytes]
 _ENDINGS = (".txt", ".caption", ".json")  # in order of precedence
 _KEYS = ("caption", "text", "prompt")
 _GOOGLE_PHOTOS_KEY = '"photoTakenTime"'  # Google Photos exports a JSON file without a caption beside every photo.
+_MAX_ALBUM_BYTES = 10**6
 _THREADS = 16  # for reading caption files
 _log = logging.getLogger(__name__)
 
@@ -120,7 +121,7 @@ def _describes_album(file: str, read: Read | None) -> bool:
     """Return whether a file is the `metadata.json` that Google Photos exports with an album. It has no captions."""
     if file.lower().endswith(".json"):
         with suppress(ValueError, RecursionError):
-            content = json.loads((read or storage.read_bytes)(file))
+            content = json.loads(read(file) if read else storage.read_bytes(file, _MAX_ALBUM_BYTES))
             return isinstance(content, dict) and "title" in content and "file_name" not in content
     return False
 

@@ -42,6 +42,7 @@ _log = logging.getLogger(__name__)
 
 _JSON = (".jsonl", ".ndjson", ".json")
 _WORKBOOKS = (".xlsx", ".xlsm", ".xlsb", ".ods")
+_WORKBOOK_SIGNATURES = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
 PARQUET = (".parquet", ".pq")
 _ENDINGS = (*_JSON, ".csv", ".tsv", ".tab", *PARQUET, *_WORKBOOKS, ".xls")
 _COMPRESSIONS: dict[str, tuple[bytes, Callable[..., Any]]] = {
@@ -113,6 +114,12 @@ def parse_table(data: bytes, columns: Columns, part: str = "") -> Iterator[Recor
     columns.log_ignored()
 
 
+def is_packed(name: str, data: bytes) -> bool:
+    """Return whether a table is compressed, a Parquet file or a workbook, and so may unpack to many times its size."""
+    signatures = (b"PAR1", *_WORKBOOK_SIGNATURES, *(signature for signature, _ in _COMPRESSIONS.values()))
+    return data.startswith(signatures) or _extension(name) in (*PARQUET, *_WORKBOOKS)
+
+
 def _extension(name: str) -> str:
     """Return a file's extension in lower case, ignoring a compression suffix such as `.gz`."""
     stem, ending = posixpath.splitext(name.lower())
@@ -138,7 +145,7 @@ def _choose_reader(start: bytes, shown: str) -> Callable[[bytes, Columns], Itera
     ending = _extension(shown)
     if start.startswith(b"PAR1") or ending in PARQUET:
         return _read_parquet
-    if start.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0")) or ending in _WORKBOOKS:
+    if start.startswith(_WORKBOOK_SIGNATURES) or ending in _WORKBOOKS:
         return lambda data, columns: _records(read_sheet(data, columns), columns, "give every column a name")
     if start.lstrip().lower().startswith((b"<html", b"<!doc", b"<table", b"<?xml")):
         raise ManifestError(f"{shown} is a web page or XML, not a table", "save it as CSV or Excel")

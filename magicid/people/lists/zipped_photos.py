@@ -13,7 +13,7 @@ from magicid.people.lists.archives import Archive
 from magicid.people.lists.limits import MAX_ARCHIVE_CAPTION_BYTES
 from magicid.people.lists.photo_paths import check_photo_count
 from magicid.people.lists.rows import ManifestRow
-from magicid.people.lists.tables import ARCHIVE_ENDINGS
+from magicid.people.lists.tables import ARCHIVE_ENDINGS, is_packed
 from magicid.storage import public_name
 
 
@@ -26,7 +26,7 @@ def expand_archives(row: ManifestRow) -> ManifestRow:
         ManifestError: An archive is damaged, encrypted, unreadable, beyond a limit, without photos, or not a zip file.
         StorageError: The storage is unavailable for now.
     """
-    if not any(map(_is_archive_name, row.photos)):
+    if not names_archive(row):
         return row
     photos: list[tuple[str, str]] = []
     for location, given in itertools.zip_longest(row.photos, row.captions, fillvalue=""):
@@ -35,6 +35,11 @@ def expand_archives(row: ManifestRow) -> ManifestRow:
         check_photo_count(len(photos))
     captions = [caption for _, caption in photos]
     return replace(row, photos=[photo for photo, _ in photos], captions=captions if any(captions) else [])
+
+
+def names_archive(row: ManifestRow) -> bool:
+    """Return whether a row names an archive instead of the photos in it."""
+    return any(map(_is_archive_name, row.photos))
 
 
 def _is_archive_name(location: str) -> bool:
@@ -81,5 +86,12 @@ def _photos_in(archive: Archive) -> list[tuple[str, str]]:
             "leave only photos and their captions in it",
         )
     folders.warn_of_unused_files(archive.display_name, files)
-    captions = sidecars.captions(photos, files, read=lambda file: archive.read(paths[file]))
+
+    def read(file: str) -> bytes:
+        data = archive.read(paths[file])
+        if sidecars.is_metadata(file) and is_packed(file, data):  # It would escape the limit above.
+            raise ManifestError(f"{file} is not a plain text table", "in an archive, save captions as CSV or JSON")
+        return data
+
+    captions = sidecars.captions(photos, files, read=read)
     return list(itertools.zip_longest((paths[photo] for photo in photos), captions, fillvalue=""))
