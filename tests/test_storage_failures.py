@@ -86,7 +86,8 @@ def test_a_removal_that_the_storage_ignores_is_an_error(monkeypatch, request):
         with pytest.raises(StorageError, match="accepted the deletion, but still lists 1 of 1 files"):
             storage.remove(location)
     with pytest.raises(StorageError, match="accepts files, but they cannot be deleted"):
-        storage.check_writable(folder)
+        storage.check_deletable(folder)
+    storage.check_writable(folder)  # A video can still be written there.
 
 
 def test_a_file_written_after_its_removal_is_no_failure(monkeypatch, request):

@@ -27,7 +27,7 @@ from magicid.planning.detection import check_generation, local_gpus
 from magicid.planning.sizes import Sizes, sizes
 from magicid.recipe import Recipe, shipped
 from magicid.recipe.needed import rewarded
-from magicid.storage import check_creates_once, check_writable, public_name
+from magicid.storage import check_creates_once, check_deletable, public_name
 
 Level = Literal["ok", "warning", "error"]
 
@@ -309,7 +309,7 @@ def _storage(out: str) -> Iterator[Finding]:
     The storage must also support exclusive file creation, which the driver uses to lock the run.
     """
     try:
-        check_writable(out)
+        check_deletable(out)
         check_creates_once(out)  # the driver's lease needs exclusive file creation
     except StorageError as error:
         yield Finding("error", "storage", error.problem, error.action)

@@ -51,7 +51,7 @@ class Run:
             StorageError: the run cannot be written, was started with another recipe or base model, or was started by a
                 version of magicid that tokenized prompts incorrectly.
         """
-        storage.check_writable(self.location)
+        storage.check_deletable(self.location)
         marker = self.path("run.json")
         if not storage.exists(marker):
             storage.create_bytes(self.path("recipe.toml"), recipe.to_toml().encode())

@@ -10,7 +10,7 @@ import os
 import posixpath
 import uuid
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import fsspec
@@ -183,14 +183,26 @@ def remove_partials(location: str | Path) -> None:
 
 
 def check_writable(location: str | Path) -> None:
+    """Write a small probe file, and remove it if that is allowed. Raises StorageError if it cannot be written."""
+    probe = _write_probe(location)
+    with suppress(StorageError):
+        remove(probe)
+
+
+def check_deletable(location: str | Path) -> None:
     """Write and remove a small probe file. Raises StorageError if the location denies either."""
-    probe = join(location, f"{_PROBE}-{uuid.uuid4().hex[:8]}")
-    write_bytes(probe, b"probe")
+    probe = _write_probe(location)
     try:
         remove(probe)
     except StorageError as error:
         problem = f"{public_name(location)} accepts files, but they cannot be deleted: {error.problem}"
         raise StorageError(problem, error.action) from error
+
+
+def _write_probe(location: str | Path) -> str:
+    probe = join(location, f"{_PROBE}-{uuid.uuid4().hex[:8]}")
+    write_bytes(probe, b"probe")
+    return probe
 
 
 def check_creates_once(location: str | Path) -> None:
