@@ -64,7 +64,7 @@ class Fleet(Section):
     )
     quotas: dict[str, int] = Field(
         {},
-        description="Maximum number of identities in training for each owner. An owner that is not listed has no limit.",
+        description="Maximum number of identities in training for each owner. An unlisted owner has no limit.",
     )
     ageing_s: float = Field(3600, gt=0, description="Seconds of waiting that count as much as one level of priority.")
     deadline_lead_s: float = Field(
