@@ -29,7 +29,7 @@ from magicid.errors import GenerationError, GpuMemoryError, MagicIDError, Storag
 from magicid.out_of_memory import explained
 from magicid.recipe import Recipe
 from magicid.runs.attempts import Attempts
-from magicid.runs.directory import CAPTION_SUFFIX, Run, clip_file, text_uri
+from magicid.runs.directory import CAPTION_SUFFIX, Run, clip_file, clip_uri, text_uri
 from magicid.schema import STATIC_CLIP, Clip
 
 _log = logging.getLogger(__name__)
@@ -78,12 +78,15 @@ class Generator:
     def _finished(self, clip: Clip) -> Clip | None:
         """Return the clip with its file locations and hashes if its files exist and are intact, or else None.
 
-        The MP4 is always written last, so a clip without an MP4 is unfinished.
+        The MP4 is always written last, so a clip without an MP4 is unfinished. A person's clip that an earlier version
+        stored in `clips/` is reused where it is.
         """
-        video_uri, latents_uri = files(clip)
+        places = dict([files(clip), (clip_uri(clip.clip_id, ".mp4"), clip_uri(clip.clip_id, ".safetensors"))])
         try:
-            if not storage.exists(self.run.path(video_uri)):
+            video_uri = next((uri for uri in places if self.run.has(uri)), None)
+            if video_uri is None:
                 return None
+            latents_uri = places[video_uri]
             video = storage.read_bytes(self.run.path(video_uri))
             frames, _ = decode_mp4(video)
             storage.read_arrays(self.run.path(latents_uri))

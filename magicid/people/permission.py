@@ -40,6 +40,7 @@ _WITHDRAWN_BY = {
     consent_log.DELETION: "the person withdrew consent and was deleted",
     consent_log.DAMAGED: "the last consent event is damaged, which counts as a withdrawal",
 }
+_WATCH_LOCKS = 64  # People share these locks, so that a `Watch` keeps nothing for everyone whom it has ever seen.
 _PERSON_DATA_FOLDERS = {
     SENT_PHOTOS: "sent photos",
     "identities": "photos",
@@ -308,19 +309,20 @@ class Watch:
         self._clock = clock
         self._cached: tuple[float, Refusals] | None = None
         self._people: dict[str, tuple[float, Refusals]] = {}
-        self._locks: dict[str, threading.Lock] = {}
+        self._locks = [threading.Lock() for _ in range(_WATCH_LOCKS)]
 
     def of(self, identity_id: str, refresh_s: float) -> Refusals:
         """Return a result that is valid for one person, rereading it once it is `refresh_s` old. Raises StorageError.
 
         The cost does not grow with the size of the run, and simultaneous calls for one person share a single read.
         """
-        with self._locks.setdefault(identity_id, threading.Lock()):
+        with self._locks[hash(identity_id) % _WATCH_LOCKS]:
             cached = self._people.get(identity_id)
             now = self._clock()
             if cached is None or now - cached[0] >= refresh_s:
                 cached = (now, read(self._run, cached[1] if cached else None, only=[identity_id]))
-                self._people[identity_id] = cached
+                fresh = {name: entry for name, entry in self._people.copy().items() if now - entry[0] < refresh_s}
+                self._people = fresh | {identity_id: cached}  # An entry that a parallel call loses is only read again.
             return cached[1]
 
     def now(self, refresh_s: float) -> Refusals:

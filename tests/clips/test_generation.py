@@ -37,3 +37,13 @@ def test_out_of_memory_propagates_and_uses_up_no_attempt(tmp_path) -> None:
         pytest.raises(GpuMemoryError, match="during video encoding"),
     ):
         next(generator.make([replace(clip, still_uri="still.safetensors")]))
+
+
+def test_a_persons_clip_is_stored_under_their_id_unless_an_earlier_version_has_made_it(tmp_path) -> None:
+    recipe = tiny_recipe("wan-480p", tiny_folder("wan-480p", tmp_path / "model"), repository__base_clips=2)
+    generator = Generator(recipe, Run(str(tmp_path / "run")), job="1")
+    clips = base_clips(recipe, generator.backbone.base_sha256, [Prompt("p", "a person nods", "training")], "person")
+    (earlier,) = generator.make(clips[:1])
+    reused, new = generator.make([replace(clip, identity_id="ada", method="sft") for clip in clips])
+    assert (reused.video_uri, reused.attempts) == (earlier.video_uri, 0)
+    assert new.video_uri == f"personal/ada/{new.clip_id}.mp4"

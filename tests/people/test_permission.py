@@ -129,3 +129,5 @@ def test_a_watch_rereads_one_person_only_when_its_result_is_old(tmp_path: Path) 
     permission.note(run, rows(ada="no", bo="no"), LIMITS)
     assert watch.of("ada", 2).denial_reason("ada") is None
     assert watch.of("ada", 0).withdrawn == {"ada": "no"}
+    watch.of("bo", 0)
+    assert list(watch._people) == ["bo"], "stale results are dropped"
