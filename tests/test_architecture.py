@@ -21,7 +21,7 @@ ORDER = {
     """,
     "ray_jobs": """
         imports ray_data process_limits ray_start cluster gpus people clips short_tasks monitoring training
-        waves wave_member arrivals job publishing measuring method customize evaluate submit
+        waves wave_member arrivals job publishing measuring method wave_loop customize evaluate submit
     """,
     "serve": """
         database schema logs records middleware settings admin catalog enrolment backup moderation clips page name_lookup
@@ -117,6 +117,7 @@ def test_only_the_permission_module_decides_whether_a_person_may_be_used() -> No
     permission = ("magicid/people/permission.py", "magicid/people/consent.py", "magicid/people/consent_log.py")
     permission += ("magicid/people/blocks.py",)
     deletion = ("magicid/runs/", "magicid/operations/erasure", "magicid/people/same_photos.py")
+    deletion += ("serve/backup/denials.py",)  # It restores the tombstones themselves.
     allowed = {"magicid.runs.tombstones": (*permission, *deletion), "magicid.people.consent_log": permission}
     wrong = []
     for file in MODULES.values():

@@ -20,9 +20,9 @@ import sqlalchemy as sa
 from magicid import storage
 from magicid.errors import StorageError
 from magicid.people import permission
+from magicid.people.blocks import id_hash
 from magicid.runs.directory import Run
 from magicid.runs.lease import Lease
-from magicid.runs.tombstones import tombstone
 from magicid.storage import join, public_name
 from serve.backup import database_copy, denials, files, folders, later_rows, people, pg_dump, run_files, videos
 from serve.backup.folders import Backup
@@ -167,13 +167,11 @@ def _correct_rows(
     connection: sa.Connection, backup: Backup, run: Run, clips: str, outdated: Collection[str], now: float
 ) -> tuple[list[str], Sequence[str]]:
     """Make the rows agree with the run and the clips. Return the people without an adapter, and the unused files."""
-    unused = videos.restore(
-        connection, backup, clips, _denial_log(connection), lambda name: tombstone(name) in outdated
-    )
+    unused = videos.restore(connection, backup, clips, _denial_log(connection), lambda name: id_hash(name) in outdated)
     for table in personal_data.TABLES.values():
         for column in () if table.retained else table.columns:
             for identity_id in connection.execute(sa.select(column).distinct()).scalars().all():
-                if identity_id and tombstone(identity_id) in outdated:
+                if identity_id and id_hash(identity_id) in outdated:
                     personal_data.remove_person(connection, identity_id)
     state = people.read_state(run)
     refusals = permission.read(run.location)

@@ -6,9 +6,9 @@ from collections.abc import Collection, Iterable
 
 from magicid import storage
 from magicid.operations import erasure
+from magicid.people.blocks import id_hash
 from magicid.runs import deletions, layout
 from magicid.runs.directory import Run, identity_uri
-from magicid.runs.tombstones import tombstone
 from magicid.storage import join
 from serve.backup import denials, files, folders, people
 from serve.backup.create import LEDGER, RUN_PARTS
@@ -33,7 +33,7 @@ def restore(backup: Backup, run: Run, log: Iterable[AuditEntry]) -> set[str]:
     _restore_ledger(backup, run)
 
     for identity_id in people.read_state(run).names:  # The ledger and the consent files may name them again.
-        if tombstone(identity_id) in deleted:
+        if id_hash(identity_id) in deleted:
             deletions.request(run, identity_id)
     for identity_id in deletions.pending(run):
         erasure.finish_as_driver(run.location, identity_id)
@@ -44,7 +44,7 @@ def _restore_files(backup: Backup, run: Run, outdated: Collection[str]) -> None:
     names = [name for name in backup.files_in(backup.run) if name.partition("/")[0] in RUN_PARTS]
     owners = {name: layout.person_of_entry(name.split("/")[1]) for name in names if "/" in name}
     retrained = _retrained(backup, run, {person for name, person in owners.items() if name == identity_uri(person)})
-    skipped = {name for name, person in owners.items() if tombstone(person) in outdated}
+    skipped = {name for name, person in owners.items() if id_hash(person) in outdated}
     skipped |= {name for name, person in owners.items() if person in retrained and name.startswith("identities/")}
     # A manifest or an identity's record marks its folder as complete, so it is written last.
     markers = {name for name in names if name.endswith(("/manifest.json", "/identity.parquet"))}
