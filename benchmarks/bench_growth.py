@@ -154,20 +154,14 @@ def seconds_until_ready(bench: Bench) -> float:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--people", type=int, nargs=2, default=[1_000, 10_000])
-    results = []
+    print(f"{'':26}{'people':>8}" + "".join(f"{count:>19}" for count in COUNTS))
     for people in parser.parse_args().people:
         with tempfile.TemporaryDirectory() as folder:
             bench = Bench(Path(folder))
             fill(bench, people)
-            results.append(count_work(bench))
-            print(f"{people:,} people: ready {seconds_until_ready(bench):.1f} s after the publication", flush=True)
-    few, many = results
-    print(f"{'':26}" + "".join(f"{count:>24}" for count in COUNTS))
-    for name in few:
-        pairs = [(few[name][count], many[name][count]) for count in COUNTS]
-        print(
-            f"{name:26}" + "".join(f"{small:10}{large:8}{large / small if small else 1:6.1f}" for small, large in pairs)
-        )
+            for name, counts in count_work(bench).items():
+                print(f"{name:26}{people:8}" + "".join(f"{counts[count]:19}" for count in COUNTS), flush=True)
+            print(f"{'seconds until ready':26}{people:8}{seconds_until_ready(bench):19.1f}", flush=True)
 
 
 if __name__ == "__main__":
