@@ -38,7 +38,7 @@ from magicid.schema import BASE_CLIP, CANDIDATE_CLIP, EVALUATION_CLIP, STATIC_CL
 from ray_jobs.clips import layout, stages
 from ray_jobs.clips.passes import CLIPS_PER_BLOCK
 from ray_jobs.training.turns import slots_with_room
-from ray_jobs.waves import evaluation_limit, next_wave, room, wave_size, waves_at_once
+from ray_jobs.waves import evaluation_limit, next_wave, room, take_turns, wave_size, waves_at_once
 
 # Assumed, not measured. Names that end in _S are seconds.
 START_S, READ_GIB_S = 30.0, 0.25  # a process starts, and then reads its weights at so many GiB per second
@@ -235,14 +235,16 @@ class Simulation:
         has_limit = False
         while True:
             here = [row for row in self.rows if self.records[row.id].arrived <= _now()]
-            while size := room(self.recipe, self.gpus, list(waves.values())):
+            unevaluated = [name for name in self.published if self.records[name].state == ledger.RUNNING]
+            has_newcomer = any(self.records[row.id].arrived and self.records[row.id].began is None for row in here)
+            is_evaluations_turn = unevaluated and take_turns(self.recipe, self.gpus) and not has_newcomer
+            while not is_evaluations_turn and (size := room(self.recipe, self.gpus, list(waves.values()))):
                 if not (rows := next_wave(here, self.records, self.recipe.fleet, size, _now())):
                     break
                 self._update([row.id for row in rows], state=ledger.RUNNING, began=_now())
                 waves[asyncio.create_task(self._wave(rows, first=not self.begun))] = len(rows)
                 self.begun.append(_now())
-            limit = evaluation_limit(self.gpus, list(waves.values()))
-            unevaluated = [name for name in self.published if self.records[name].state == ledger.RUNNING]
+            limit = evaluation_limit(self.recipe, self.gpus, list(waves.values()))
             if evaluation and limit is not None and not has_limit:
                 self.pause.set()
             if not evaluation and unevaluated and limit != 0:

@@ -9,6 +9,7 @@ import os
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Any
 
 import ray
 
@@ -89,6 +90,12 @@ def with_shared_gpus(recipe: Recipe) -> Recipe:
     trainers = max(1, resources.slots) * resources.workers_per_slot
     share = int(1000 / math.ceil((1 + trainers) / gpus)) / 1000  # no share spans two GPUs
     return recipe.with_overrides({"resources.generator.gpus": share, "resources.worker_gpus": share})
+
+
+def runs_ray_serve() -> bool:
+    """Return whether Ray Serve runs on the connected cluster. Its replicas may then hold any number of the GPUs."""
+    actors: list[Any] = ray.util.list_named_actors(all_namespaces=True)
+    return any(actor["namespace"] == "serve" for actor in actors)
 
 
 def hide_gpus() -> None:

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
+from queue import SimpleQueue
 from threading import Lock
 from typing import Any, TypeVar
 
@@ -43,6 +44,9 @@ class Job:
         prompts: all prompts. They are split into the attributes `prompts` (training) and `heldout` (evaluation).
         lease: the driver's exclusive lease on the run, which is checked before every stage.
         name: the id of this driver process, under which attempts are counted.
+
+    Attributes:
+        dropped: receives the id of each person who drops out between two stages, when no worker has work for them.
     """
 
     def __init__(
@@ -54,6 +58,7 @@ class Job:
         self.heldout = [prompt for prompt in prompts if prompt.split == "heldout"]
         self.lease, self.accounts, self.arrivals = lease, accounts, arrivals
         self.trainers = JobTrainers(recipe, run, arrivals.is_wanted)
+        self.dropped: SimpleQueue[str] = SimpleQueue()
         self._shared_clips_locks = {stage: Lock() for stage in ledger.STAGES}
 
     def check(self, rows: Sequence[ManifestRow]) -> list[WaveMember]:
@@ -98,7 +103,7 @@ class Job:
         """Generate and score the clips that `wanted` lists for each person, and store them in `person.made[stage]`.
 
         All people's clips go through one Ray Data pipeline, whose pools `max_processes` limits. Returns the people who
-        continue to the next stage.
+        continue to the next stage. The remaining clips of a person who is cancelled or deleted meanwhile are skipped.
         """
         needed = dict(
             self._map_isolating_failures(self._still_active(people), lambda person: (person.id, wanted(self, person)))
@@ -122,11 +127,12 @@ class Job:
 
             missing = [clip for key, clip in all_clips.items() if key not in made]
             made |= passes.make(
-                self.recipe, self.run, self.name, missing, self.accounts.add_clips, generated, max_processes
-            )
+                self.recipe, self.run, self.name, missing, self.accounts.add_clips, generated, max_processes,
+                self.arrivals.is_wanted,
+            )  # fmt: skip
         self.accounts.reject_clips(clip for clip in made.values() if clip.again is not None)
         for person in people:
-            results = [made[passes.key(clip)] for clip in needed[person.id]]
+            results = [made[passes.key(clip)] for clip in needed[person.id] if passes.key(clip) in made]
             person.made[stage] = [clip for clip in results if clip.error is None]
         return people
 
@@ -211,6 +217,9 @@ class Job:
         if not people:
             return []
         active_ids = self.arrivals.still_wanted([person.id for person in people])
+        for person in people:
+            if person.id not in active_ids:
+                self.dropped.put(person.id)
         return [person for person in people if person.id in active_ids]
 
     def _map_isolating_failures(self, people: Sequence[MemberOrRow], work: Callable[[MemberOrRow], T]) -> list[T]:
@@ -229,6 +238,7 @@ class Job:
                 if record and record.state == ledger.RUNNING:  # otherwise cancelled or already reset
                     wrapped = MagicIDError(cause(error), "submit the run again to retry")
                     self.accounts.failed(person.id, error if isinstance(error, MagicIDError) else wrapped)
+            self.dropped.put(person.id)
             return None
 
         with ThreadPoolExecutor(MAX_SHORT_TASKS) as threads:

@@ -5,14 +5,13 @@ Only the report and the manifests need these clips, so they are generated after 
 
 from __future__ import annotations
 
-from typing import Any
-
 import ray
 
 from magicid.clips import wanted
 from magicid.clips.wanted import AdapterFile
 from magicid.schema import CURVE_CLIP, EVALUATION_CLIP, Clip, Identity
 from ray_jobs import short_tasks
+from ray_jobs.cluster import runs_ray_serve
 from ray_jobs.job import Job
 from ray_jobs.wave_member import WaveMember
 
@@ -77,7 +76,4 @@ def _heldout_clips(
 
 def _would_block_videos(job: Job) -> bool:
     """Return whether this is the endpoint's job, and shares a single GPU with videos that would wait for hours."""
-    if job.arrivals.people or ray.cluster_resources().get("GPU") != 1:
-        return False
-    actors: list[Any] = ray.util.list_named_actors(all_namespaces=True)
-    return any(actor["namespace"] == "serve" for actor in actors)  # Ray Serve runs on this cluster
+    return not job.arrivals.people and ray.cluster_resources().get("GPU") == 1 and runs_ray_serve()

@@ -2,12 +2,14 @@
 
     waiting ─▶ a wave, in its own thread ─▶ published ─▶ the evaluation, in its own thread ─▶ done
 
-A wave ends with its publications, so nobody waits for an evaluation. One evaluation runs at a time, for the people of
-any waves. It is paused when it must give up GPUs or one of its people, and later resumes with the missing clips.
+A wave ends with its publications, so no new arrival waits for an evaluation. One evaluation runs at a time, for the
+people of any waves. It is paused when it must give up GPUs or one of its people, and later resumes with the missing
+clips. A person who is cancelled, fails or is deleted leaves their wave when its current stage ends.
 """
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
@@ -18,11 +20,13 @@ from typing import Any
 
 import ray
 
+from magicid import ids
 from magicid.errors import StorageError
 from magicid.people.manifests import ManifestRow
-from magicid.runs import handover
+from magicid.runs import handover, ledger
 from ray_jobs import measuring, method, waves
-from ray_jobs.clips.pause import Pause, PausedError
+from ray_jobs.clips.pause import Pause, PausedError, StoppedPeople
+from ray_jobs.cluster import runs_ray_serve
 from ray_jobs.job import Job
 from ray_jobs.wave_member import WaveMember
 
@@ -31,7 +35,7 @@ POLL_S = 5.0  # how often the driver checks its waves, and looks for cancellatio
 
 @dataclass
 class _Evaluation:
-    """A running evaluation. `limit` is the result of `waves.evaluation_limit` with which it started."""
+    """A running evaluation. `limit` is the most processes that it may use in a pool; None means no limit."""
 
     future: Future[None]
     people: list[WaveMember]
@@ -47,7 +51,9 @@ class WaveLoop:
     def __init__(self, job: Job) -> None:
         self._job = job
         self._pause = Pause(job.run, job.name)
-        self._waves: dict[Future[None], list[ManifestRow]] = {}  # each with the people whom it has not published
+        self._stopped = StoppedPeople(job.run, job.name)
+        self._batch = {name for name in job.arrivals.rows if not ids.is_enrolled(name)}  # the manifest at the start
+        self._waves: dict[Future[None], list[ManifestRow]] = {}  # each with the people who are still in it
         self._published: SimpleQueue[WaveMember] = SimpleQueue()  # filled by the waves' threads
         self._unevaluated: list[WaveMember] = []
         self._evaluation: _Evaluation | None = None
@@ -66,8 +72,10 @@ class WaveLoop:
                 job.arrivals.poll()
             gpus = ray.cluster_resources().get("GPU", 0.0)
             self._release_unevaluated()
-            self._start_waves(gpus)
             with suppress(StorageError):  # the next round tries again
+                self._stop_unwanted_clips()  # first, so that a person who starts again is no longer stopped
+            self._start_waves(gpus)
+            with suppress(StorageError):
                 self._start_or_pause_evaluation(gpus)
             running = [*self._waves, self._evaluation.future] if self._evaluation else [*self._waves]
             if running:
@@ -76,8 +84,7 @@ class WaveLoop:
                 time.sleep(POLL_S)
             else:
                 return
-            self._collect_waves()
-            self._collect_evaluation()
+            self._collect()
             if not (self._waves or self._evaluation):  # the job may end now, and commands may have waited for this
                 job.arrivals.refresh()
             job.accounts.report()
@@ -86,24 +93,61 @@ class WaveLoop:
         """Return how many people each running wave is still training."""
         return [sum(self._job.arrivals.is_wanted(row.id) for row in rows) for rows in self._waves.values()]
 
+    def _stop_unwanted_clips(self) -> None:
+        is_wanted = self._job.arrivals.is_wanted
+        self._stopped.replace(row.id for rows in self._waves.values() for row in rows if not is_wanted(row.id))
+
+    def _is_evaluations_turn(self, gpus: float) -> bool:
+        """Return whether the next wave must wait, so that a batch on a small cluster gets its metrics wave by wave.
+
+        It never waits if it would hold up an enrolled person, a row that was added later or a further version.
+        """
+        job = self._job
+        if not (self._batch and (self._evaluation or self._unevaluated) and waves.take_turns(job.recipe, gpus)):
+            return False
+        records = filter(None, map(job.accounts.ledger.records.get, list(job.arrivals.rows)))
+        waiting = [record for record in records if record.state == ledger.WAITING]
+        is_only_batch = all(record.identity_id in self._batch and record.revision == 1 for record in waiting)
+        return is_only_batch and measuring.is_enabled(job)
+
     def _start_waves(self, gpus: float) -> None:
         job = self._job
         if not job.arrivals.people and handover.is_requested(job.run):
+            return
+        if self._is_evaluations_turn(gpus):
             return
         while size := waves.room(job.recipe, gpus, self._in_training()):
             if not (rows := job.arrivals.start_wave(size)):
                 return
             self._waves[_in_thread(method.customize, job, rows, self._published.put)] = rows
 
-    def _collect_waves(self) -> None:
-        """Take over the people whom the waves have published, and release the others of each wave that has ended."""
-        ended = [wave for wave in self._waves if wave.done()]  # first, so that all their publications are queued
+    def _collect(self) -> None:
+        """Take over the published people, and release those who dropped out or whose wave or evaluation has ended."""
+        # These come first, so that everything that the ended threads have reported is in the queues below.
+        ended = [wave for wave in self._waves if wave.done()]
+        evaluation = self._evaluation if self._evaluation and self._evaluation.future.done() else None
         while not self._published.empty():
             self._unevaluated.append(person := self._published.get())
-            self._waves = {wave: [row for row in rows if row.id != person.id] for wave, rows in self._waves.items()}
+            self._take_out(person.id)
+        dropped = []
+        while not self._job.dropped.empty():
+            dropped += self._take_out(self._job.dropped.get())
+        if dropped:
+            self._job.arrivals.finish_wave(dropped)
         for wave in ended:
             self._job.arrivals.finish_wave(self._waves.pop(wave))
             wave.result()
+        if evaluation:
+            self._end_evaluation(evaluation)
+
+    def _take_out(self, identity_id: str) -> list[ManifestRow]:
+        """Remove a person from their wave or evaluation, and return their row. The threads keep their own lists."""
+        rows = [row for rows in self._waves.values() for row in rows]
+        self._waves = {wave: [row for row in rows if row.id != identity_id] for wave, rows in self._waves.items()}
+        if evaluation := self._evaluation:
+            rows += [person.row for person in evaluation.people]
+            evaluation.people = [person for person in evaluation.people if person.id != identity_id]
+        return [row for row in rows if row.id == identity_id]
 
     def _needs_evaluation(self, person: WaveMember) -> bool:
         arrivals = self._job.arrivals
@@ -124,21 +168,22 @@ class WaveLoop:
         if not (self._evaluation or self._unevaluated):
             return
         job = self._job
-        limit = waves.evaluation_limit(gpus, self._in_training()) if measuring.is_enabled(job) else None
+        limit = waves.evaluation_limit(job.recipe, gpus, self._in_training()) if measuring.is_enabled(job) else None
         if running := self._evaluation:
-            holds_gpus = running.limit is None and limit is not None
+            holds_gpus = limit is not None and limit < (running.limit or math.inf)
             if holds_gpus or not all(map(self._needs_evaluation, running.people)):
                 self._pause.request()
-        elif limit != 0:
+            return
+        if limit and runs_ray_serve():  # its replicas may never release their GPUs, so only the free ones count
+            limit = waves.evaluation_limit(job.recipe, ray.available_resources().get("GPU", 0.0), self._in_training())
+        if limit != 0:
             self._pause.withdraw()
             size = waves.wave_size(job.recipe, gpus)
             people = self._unevaluated[:size]
             del self._unevaluated[:size]
             self._evaluation = _Evaluation(_in_thread(method.evaluate, job, people, limit), people, limit)
 
-    def _collect_evaluation(self) -> None:
-        if not ((evaluation := self._evaluation) and evaluation.future.done()):
-            return
+    def _end_evaluation(self, evaluation: _Evaluation) -> None:
         self._evaluation = None
         if isinstance(evaluation.future.exception(), PausedError):
             self._unevaluated[:0] = evaluation.people

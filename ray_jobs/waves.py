@@ -61,18 +61,27 @@ def wave_size(recipe: Recipe, gpus: float) -> int:
     return math.ceil(recipe.fleet.window / waves_at_once(gpus)) or size
 
 
-def evaluation_limit(gpus: float, waves: Sequence[int]) -> int | None:
+def evaluation_limit(recipe: Recipe, gpus: float, waves: Sequence[int]) -> int | None:
     """Return the most processes that an evaluation may use in a pool: 0 if it must wait, and None for no limit.
 
-    While a wave runs, the evaluation leaves it at least half of the GPUs. The arguments are those of `room`.
+    While a wave runs, the evaluation leaves it at least half of the GPUs, and enough to train one person. The arguments
+    are those of `room`.
     """
-    return int(gpus / 2) if waves else None
+    return max(0, int(min(gpus / 2, gpus - _slot_gpus(recipe)))) if waves else None
+
+
+def take_turns(recipe: Recipe, gpus: float) -> bool:
+    """Return whether the cluster is too small to run an evaluation beside a wave."""
+    return evaluation_limit(recipe, gpus, [1]) == 0
 
 
 def _slots(recipe: Recipe, gpus: float) -> int:
     """Return how many people can train at once on this many GPUs."""
-    resources = recipe.resources
-    return int(gpus / (resources.workers_per_slot * (resources.worker_gpus or 1.0)))
+    return int(gpus / _slot_gpus(recipe))
+
+
+def _slot_gpus(recipe: Recipe) -> float:
+    return recipe.resources.workers_per_slot * (recipe.resources.worker_gpus or 1.0)
 
 
 def next_wave(

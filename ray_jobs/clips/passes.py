@@ -22,7 +22,7 @@ from magicid.recipe import Recipe
 from magicid.runs.directory import Run, rows_folder
 from magicid.schema import CURVE_CLIP, EVALUATION_CLIP, Clip, Made, MetricRow, ScoredClip, from_row, to_row
 from ray_jobs.clips import layout, stages
-from ray_jobs.clips.pause import PausableGroup, Pause, PausedError
+from ray_jobs.clips.pause import PausableGroup, Pause, PausedError, StoppableStageGroup
 from ray_jobs.clips.rows import best, failure, is_measured
 from ray_jobs.cluster import WAITING_TRAINERS
 from ray_jobs.ray_data import add_stage, dataset_of, results, until_done
@@ -41,6 +41,7 @@ def make(
     finished: Callable[[list[Made]], None],
     generated: Callable[[Sequence[Clip | Made]], None] = lambda _: None,
     max_processes: int | None = None,
+    is_wanted: Callable[[str], bool] = lambda _: True,
 ) -> dict[Key, Made]:
     """Generate and score the clips in `wanted`, and return a summary of each by (identity id, clip id).
 
@@ -51,6 +52,8 @@ def make(
         finished: called with each block of clips once its results are stored.
         generated: called with each block of clips once it has been generated, which takes most of the time.
         max_processes: a limit for the size of each actor pool.
+        is_wanted: whether a person's clips are still needed. It must stay False for the `StoppedPeople`, whose skipped
+            clips are absent from the result.
 
     Raises:
         MagicIDError: a phase failed repeatedly without finishing a clip.
@@ -61,15 +64,21 @@ def make(
     needed = stages.with_work(recipe, wanted)
     phases = [replace(phase, max_processes=max_processes) for phase in layout.phases(recipe, needed)]
 
+    def is_needed(clip: Clip) -> bool:
+        return clip.identity_id is None or is_wanted(clip.identity_id)
+
     def complete(phase: layout.Phase, clips: Sequence[Clip]) -> list[Any]:
         done: dict[Key, Any] = {}
 
         def missing() -> list[Clip]:
-            is_paused = phase is phases[0] and _is_evaluation(clips) and Pause(run, job).is_requested()
-            return [] if is_paused else [clip for clip in clips if key(clip) not in done]
+            todo = [clip for clip in clips if key(clip) not in done]
+            if phase is not phases[0]:  # a clip that has been generated is always scored
+                return todo
+            is_paused = _is_evaluation(clips) and Pause(run, job).is_requested()
+            return [] if is_paused else list(filter(is_needed, todo))
 
         def work(todo: Sequence[Clip]) -> None:
-            for block in filter(None, _pass(phase, run, job, todo)):  # a pause leaves blocks empty
+            for block in filter(None, _pass(phase, run, job, todo)):  # skipped clips leave blocks empty
                 done.update({key(clip): clip for clip in block})
                 if phase is phases[0]:
                     generated(block)
@@ -82,9 +91,10 @@ def make(
     rows: list[Any] = list(wanted)
     for phase in phases:
         rows = complete(phase, rows)
-    if len(rows) < len(wanted):
+    made = {key(row): row for row in rows}
+    if any(is_needed(clip) for clip in wanted if key(clip) not in made):
         raise PausedError
-    return {key(row): row for row in rows}
+    return made
 
 
 def _is_evaluation(clips: Sequence[Clip]) -> bool:
@@ -99,7 +109,7 @@ def _pass(phase: layout.Phase, run: Run, job: str, clips: Sequence[Clip]) -> Ite
     recipe, parts, main = phase.recipe, blocks(clips), phase.processes[0]
     if main.gpus:
         WAITING_TRAINERS.wait_for_earlier()
-    group = PausableGroup if _is_evaluation(clips) else stages.StageGroup
+    group = PausableGroup if _is_evaluation(clips) else StoppableStageGroup
     dataset = dataset_of(parts)
     for process in phase.processes:
         with_work = [

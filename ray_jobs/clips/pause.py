@@ -1,11 +1,12 @@
-"""Lets the driver pause an evaluation between two clips, so that its GPUs and its people become free.
+"""Lets the driver pause an evaluation, and stop the clips of people who were cancelled or deleted.
 
 Ray Data cannot cancel a running block, and a killed process would cost its clip an attempt. The generators therefore
-look for a file before each clip, and skip the clip if the file exists.
+read the driver's requests from files, and skip the clips that these concern.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import suppress
 
 import pyarrow as pa
@@ -13,6 +14,7 @@ import pyarrow as pa
 from magicid import storage
 from magicid.errors import StorageError
 from magicid.runs.directory import Run
+from magicid.schema import Clip
 from ray_jobs.clips.stages import StageGroup
 from ray_jobs.ray_data import packed, unpacked
 
@@ -40,6 +42,43 @@ class Pause:
         with suppress(StorageError):
             return storage.exists(self._file)
         return False
+
+
+class StoppedPeople:
+    """The people for whom the driver process `job` wants no further clips. All processes see them.
+
+    They share one file, because a deletion would remove a person's own file. It holds only hashes of their ids.
+    """
+
+    def __init__(self, run: Run, job: str) -> None:
+        self._file = run.path("attempts", job, "GenerateClips-_shared-stopped.json")
+        self._written: list[str] | None = []  # None after a failed write, which may have changed the file
+
+    def replace(self, identity_ids: Iterable[str]) -> None:
+        """Stop exactly these people. The file is written only if that changes it. Raises StorageError."""
+        hashes = sorted(map(storage.sha256_json, identity_ids))
+        if hashes != self._written:
+            self._written = None
+            storage.write_json(self._file, {"people": hashes})
+            self._written = hashes
+
+    def without_theirs(self, clips: list[Clip]) -> list[Clip]:
+        """Return the clips that belong to no stopped person, or all of them while the storage is unavailable."""
+        with suppress(StorageError):
+            if storage.exists(self._file):
+                hashes = storage.read_json(self._file)["people"]
+                return [clip for clip in clips if storage.sha256_json(clip.identity_id) not in hashes]
+        return clips
+
+
+class StoppableStageGroup(StageGroup):
+    """A `StageGroup` that looks for `StoppedPeople` before it generates a block, and leaves their clips out."""
+
+    def __call__(self, batch: pa.Table) -> pa.Table:
+        clips = unpacked(batch)
+        if self._of[0].pool == "generator":  # a clip that has been generated is always scored
+            clips = StoppedPeople(self.run, self.job).without_theirs(clips)
+        return super().__call__(packed(clips)) if clips else packed([])
 
 
 class PausableGroup(StageGroup):

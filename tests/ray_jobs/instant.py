@@ -97,6 +97,7 @@ def start(
     likeness: Callable[[Clip], float] = lambda _: 0.9,
     rejected_photos: MagicIDError | None = None,
     report: Callable[[Accounts], str] = lambda _: "",
+    serve_gpus: int | None = None,
 ) -> Outcome:
     """Start or resume a run.
 
@@ -106,9 +107,11 @@ def start(
         likeness: gives the identity reward of a clip.
         rejected_photos: the error with which every photo check fails, if any.
         report: writes the final report.
+        serve_gpus: how many of the GPUs Ray Serve holds. None means that it does not run.
     """
     run_recipe, run, outcome, at = run_recipe or settings(), Run(str(out)), Outcome(), dict(at or {})
     progress = Accounts.progress
+    namespace = "other" if serve_gpus is None else "serve"
 
     def hooked(accounts: Accounts, name: str, stage: str, *rest: Any) -> None:
         progress(accounts, name, stage, *rest)
@@ -184,6 +187,8 @@ def start(
                 (customize, "write_report", lambda accounts, **_: report(accounts)),
                 (customize, "base_sha256", lambda _: "base"),
                 (customize.ray, "cluster_resources", lambda: {"CPU": 2.0, "GPU": float(gpus)}),
+                (customize.ray, "available_resources", lambda: {"GPU": float(gpus - (serve_gpus or 0))}),
+                (customize.ray.util, "list_named_actors", lambda **_: [{"namespace": namespace}]),
             ):  # fmt: skip
                 stack.enter_context(patch.object(owner, name, stand_in))
             customize._drive(run_recipe, run, people, Display(Console(file=io.StringIO())), lease)

@@ -78,13 +78,11 @@ def test_a_late_cancellation_spares_the_next_revision(run):
 
 
 @pytest.mark.parametrize(
-    ("gpus", "namespace", "is_evaluated"),
-    [(0, "serve", True), (1, "serve", False), (1, "other", True), (2, "serve", True)],
+    ("gpus", "serve_gpus", "is_evaluated"), [(0, 0, True), (1, 1, False), (1, None, True), (2, 1, True)]
 )
-def test_the_endpoints_job_leaves_a_shared_gpu_to_the_videos(run, monkeypatch, gpus, namespace, is_evaluated):
-    monkeypatch.setattr("ray.util.list_named_actors", lambda all_namespaces: [{"name": "a", "namespace": namespace}])
+def test_the_endpoints_job_leaves_a_shared_gpu_to_the_videos(run, gpus, serve_gpus, is_evaluated):
     enqueue(run, FIRST)
-    outcome = start("", Path(run.location), gpus=gpus)
+    outcome = start("", Path(run.location), gpus=gpus, serve_gpus=serve_gpus)
     assert (states(outcome), outcome.events[-1] != "publish") == ({FIRST: "done"}, is_evaluated)
 
 

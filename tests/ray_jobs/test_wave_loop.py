@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import Counter
 from pathlib import Path
 from threading import Barrier, Event
 
@@ -10,12 +11,16 @@ import pytest
 import ray
 
 from magicid import adapters, storage
+from magicid.errors import MagicIDError
 from magicid.operations import erasure
 from magicid.people import enrolment_queue
-from magicid.runs import commands, ledger
+from magicid.runs import commands, deletions, ledger
 from magicid.runs.directory import Run
+from magicid.schema import TRAINED_CLIP, Clip
 from ray_jobs import wave_loop
+from ray_jobs.arrivals import Arrivals
 from ray_jobs.clips import passes
+from ray_jobs.clips.pause import StoppedPeople
 from ray_jobs.training import trainers
 from ray_jobs.training.turns import STOPPED, Ended
 from tests.ray_jobs.instant import manifest, person, settings, start
@@ -28,8 +33,7 @@ WAIT_S = 60
 
 
 @pytest.fixture
-def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
-    monkeypatch.setattr("ray.util.list_named_actors", lambda all_namespaces: [])
+def run(tmp_path: Path) -> Run:
     return Run(str(tmp_path / "run"))
 
 
@@ -111,12 +115,13 @@ def test_a_new_person_starts_during_an_evaluation_which_makes_way_and_resumes(ru
         )
 
 
-def test_an_evaluation_leaves_half_of_the_gpus_to_a_wave(run, monkeypatch):
+@pytest.mark.parametrize(("serve_gpus", "limit"), [(None, 4), (4, 2)])
+def test_an_evaluation_leaves_a_wave_half_of_the_gpus_that_serve_does_not_hold(run, monkeypatch, serve_gpus, limit):
     make, limits, second_trains = passes.make, [], Event()
 
-    def noting_the_limit(recipe, run, job, wanted, finished, generated, max_processes):
+    def noting_the_limit(recipe, run, job, wanted, finished, generated, max_processes, is_wanted):
         limits.extend({(clip.identity_id, max_processes) for clip in wanted if clip.kind == "evaluation"})
-        return make(recipe, run, job, wanted, finished, generated, max_processes)
+        return make(recipe, run, job, wanted, finished, generated, max_processes, is_wanted)
 
     def first(*_):
         enrol(run, SECOND)
@@ -128,8 +133,90 @@ def test_an_evaluation_leaves_half_of_the_gpus_to_a_wave(run, monkeypatch):
 
     monkeypatch.setattr(passes, "make", noting_the_limit)
     enrol(run, FIRST)
-    start("", Path(run.location), at={f"{FIRST}/sft": first, f"{SECOND}/sft": second}, gpus=8)
-    assert limits[0] == (FIRST, 4)
+    start("", Path(run.location), at={f"{FIRST}/sft": first, f"{SECOND}/sft": second}, gpus=8, serve_gpus=serve_gpus)
+    assert limits[0] == (FIRST, limit)
+
+
+def test_an_evaluation_beside_a_wave_pauses_when_the_cluster_shrinks(run):
+    second_trains = Event()
+    is_paused = Event()
+
+    def first(*_):
+        enrol(run, SECOND)
+        assert second_trains.wait(WAIT_S)
+
+    def second(*_):
+        second_trains.set()
+        assert is_paused.wait(WAIT_S)
+
+    def shrink(*_):
+        ray.cluster_resources = lambda: {"GPU": 1.0}  # `start` restores it
+        wait_for_pause(run)
+        is_paused.set()
+
+    enrol(run, FIRST)
+    at = {f"{FIRST}/sft": first, f"{SECOND}/sft": second, f"{FIRST}/evaluation": shrink}
+    start("", Path(run.location), at=at, gpus=2)
+    assert has_metrics(run, FIRST) == has_metrics(run, SECOND) == [True]
+
+
+@pytest.mark.parametrize("gpus", [0, 1])
+def test_a_batch_on_a_small_cluster_is_evaluated_wave_by_wave(run, tmp_path, gpus):
+    seen = []
+    at = {"bo/check": lambda *_: seen.extend(has_metrics(run, "ada"))}
+    start(manifest(tmp_path, [person("ada"), person("bo")]), Path(run.location), settings(fleet__window=1), at, gpus)
+    assert seen == [True]
+
+
+def test_a_new_person_does_not_wait_for_the_evaluation_of_a_batch(run, tmp_path):
+    seen = []
+
+    def evaluates(*_):
+        enrol(run, FIRST)
+        wait_for_pause(run)
+
+    at = {"ada/evaluation": evaluates, f"{FIRST}/sft": lambda *_: seen.extend(has_metrics(run, "ada"))}
+    start(manifest(tmp_path, [person("ada"), person("bo")]), Path(run.location), settings(fleet__window=1), at)
+    assert (seen, has_metrics(run, "ada")) == ([False], [True])
+
+
+@pytest.mark.parametrize("how", ["cancelled", "failed", "deleted"])
+def test_a_person_who_ends_gets_no_more_clips_and_leaves_before_the_wave_ends(run, tmp_path, monkeypatch, how):
+    finish_wave = Arrivals.finish_wave
+    released = Counter()
+
+    def counting(arrivals, rows):
+        released.update(row.id for row in rows)
+        finish_wave(arrivals, rows)
+
+    def end_ada(accounts, _):
+        accounts.ledger.flush()
+        if how == "cancelled":
+            commands.send(run, commands.CANCEL, ["ada"])
+        elif how == "failed":
+            accounts.failed("ada", MagicIDError("it broke", "retry"))
+        else:
+            erasure.delete(run.location, "ada")
+        wait_until(lambda: any("stopped" in file for file in storage.list_files(run.path("attempts"))))
+        (job,) = Path(run.path("attempts")).iterdir()
+        clip = Clip("0" * 24, TRAINED_CLIP, "ada", "sft", "", "", 0)
+        assert StoppedPeople(run, job.name).without_theirs([clip]) == []
+        assert not released, "a worker may still write"
+
+    def hold_bo(accounts, _):
+        if how == "deleted":
+            wait_until(lambda: not deletions.pending(run))
+            return
+        accounts.ledger.flush()
+        commands.send(run, commands.RETRY, ["ada"])
+        wait_until(lambda: accounts.ledger.records["ada"].state == ledger.DONE)
+
+    monkeypatch.setattr(Arrivals, "finish_wave", counting)
+    people = manifest(tmp_path, [person("ada"), person("bo")])
+    outcome = start(people, Path(run.location), at={"ada/photo clips": end_ada, "bo/hpo": hold_bo}, gpus=8)
+    assert set(outcome.states().values()) == {ledger.DONE}
+    assert released == {"ada": 1 if how == "deleted" else 2, "bo": 1}
+    assert outcome.trained[0] == "bo/sft"
 
 
 def test_a_further_version_ends_the_evaluation_of_its_person_only(run):

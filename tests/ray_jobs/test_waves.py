@@ -190,8 +190,14 @@ def test_the_room_follows_the_window_and_the_workers_of_a_slot() -> None:
 
 
 def test_an_evaluation_takes_every_gpu_only_while_no_wave_runs() -> None:
-    assert [evaluation_limit(gpus, [1]) for gpus in (0, 1, 2, 64)] == [0, 0, 1, 32]
-    assert [evaluation_limit(gpus, []) for gpus in (0, 64)] == [None, None]
+    settings = recipe.load("wan-480p")
+    assert [evaluation_limit(settings, gpus, [1]) for gpus in (0, 1, 2, 64)] == [0, 0, 1, 32]
+    assert [evaluation_limit(settings, gpus, []) for gpus in (0, 64)] == [None, None]
+
+
+def test_an_evaluation_leaves_enough_gpus_to_train_one_person() -> None:
+    sharded = recipe.load("wan-480p", {"resources.workers_per_slot": 6})
+    assert [evaluation_limit(sharded, gpus, [1]) for gpus in (4, 6, 8, 16)] == [0, 0, 2, 8]
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""A paused evaluation stops between two clips, keeps the generated ones, and resumes. The pools run in this process."""
+"""A pass skips the clips of a paused evaluation and of stopped people. The pools run in this process."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from magicid import recipe
 from magicid.runs.directory import Run
 from magicid.schema import EVALUATION_CLIP, TRAINED_CLIP, Clip
 from ray_jobs.clips import passes, stages
-from ray_jobs.clips.pause import Pause, PausedError
+from ray_jobs.clips.pause import Pause, PausedError, StoppedPeople
 from ray_jobs.ray_data import packed, unpacked
 from tests.ray_jobs.clips import probes
 
@@ -31,8 +31,8 @@ def pools(monkeypatch):
     return sizes
 
 
-def clips(kind: str) -> list[Clip]:
-    return [Clip(f"{number:024x}", kind, "ada", "sft", "", "", 0) for number in range(12)]
+def clips(kind: str, name: str = "ada") -> list[Clip]:
+    return [Clip(f"{number:024x}", kind, name, "sft", "", "", 0) for number in range(12)]
 
 
 @pytest.mark.parametrize("recipe_name", ["wan-480p", "wan22-480p"], ids=["one phase", "two phases"])
@@ -55,6 +55,32 @@ def test_a_pause_ends_the_pass_after_the_current_clip(pools, tmp_path, monkeypat
     pause.withdraw()
     assert len(passes.make(settings, run, "job", wanted[6:], finished.extend)) == 6
     assert generated == wanted
+
+
+@pytest.mark.parametrize("recipe_name", ["wan-480p", "wan22-480p"], ids=["one phase", "two phases"])
+def test_a_stopped_person_gets_no_clip_after_the_current_block(pools, tmp_path, monkeypatch, recipe_name):
+    settings = recipe.load(recipe_name)
+    run = Run(str(tmp_path))
+    stopped = StoppedPeople(run, "job")
+    ada = clips(TRAINED_CLIP)
+    bo = clips(TRAINED_CLIP, "bo")
+    generated = []
+    finished = []
+
+    def generate(stage, block):
+        generated.extend(block)
+        stopped.replace(["ada"])
+        return probes.Probe.process(stage, block)
+
+    monkeypatch.setattr(probes.Generate, "process", generate)
+    made = passes.make(
+        settings, run, "job", ada + bo, finished.extend, is_wanted=lambda name: name != "ada" or not generated
+    )
+    assert generated == ada[: passes.CLIPS_PER_BLOCK] + bo
+    assert list(made) == list(map(passes.key, finished)) == list(map(passes.key, generated)), "all are charged"
+
+    stopped.replace([])
+    assert stopped.without_theirs(ada) == ada
 
 
 def test_a_pause_leaves_other_passes_alone(pools, tmp_path):
