@@ -1,8 +1,7 @@
-"""Completes FastAPI's OpenAPI document, so that client generators can use it with their default options."""
+"""Completes FastAPI's OpenAPI document, so that client generators can use it."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Any
 
 from fastapi.routing import APIRoute
@@ -30,12 +29,11 @@ def complete(document: Schema) -> Schema:
         schemas.pop(name, None)
     for schema in schemas.values():
         _name_nullable_types(schema)
+        _remove_null_defaults(schema)
     for path in document["paths"].values():
         for operation in path.values():
             operation["responses"].pop("422", None)  # This API reports validation errors as 400.
             _limit_media_types(operation)
-            for schema in _objects_in(operation.get("requestBody"), schemas):
-                _move_defaults_to_descriptions(schema)
     return document
 
 
@@ -79,23 +77,8 @@ def _name_nullable_types(schema: Schema) -> None:
                 option.setdefault("title", field["title"])
 
 
-def _objects_in(value: Any, schemas: Schema) -> Iterator[Schema]:
-    """Yield the object schemas that a part of the document contains or refers to."""
-    if isinstance(value, dict):
-        if "$ref" in value:
-            value = schemas[value["$ref"].rpartition("/")[2]]
-        if "properties" in value:
-            yield value
-        value = list(value.values())
-    if isinstance(value, list):
-        for item in value:
-            yield from _objects_in(item, schemas)
-
-
-def _move_defaults_to_descriptions(schema: Schema) -> None:
-    """Remove the defaults of a request's fields, because openapi-typescript makes a field with a default required."""
-    for field in schema["properties"].values():
-        default = field.pop("default", None)
-        if default not in (None, "", [], {}):
-            text = str(default).lower() if isinstance(default, bool) else default
-            field["description"] = f"{field.get('description', '')} The default is `{text}`.".lstrip()
+def _remove_null_defaults(schema: Schema) -> None:
+    """Remove `default: null` from an object's fields, as FastAPI does. Generators read it as a value to send."""
+    for field in schema.get("properties", {}).values():
+        if "default" in field and field["default"] is None:
+            del field["default"]

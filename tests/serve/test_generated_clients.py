@@ -114,7 +114,8 @@ def test_the_python_client_completes_the_whole_flow(bench, app_folder, environme
 @pytest.mark.skipif(shutil.which("npm") is None, reason="Node.js and npm are not installed")
 def test_the_typescript_client_compiles_and_completes_the_whole_flow(bench, app_folder, environment):
     run(app_folder, "npm", "ci", "--ignore-scripts", "--no-audit", "--no-fund")
-    run(app_folder, "node_modules/.bin/openapi-typescript", "openapi.json", "--output", "magicid.d.ts")
+    options = ["--output", "magicid.d.ts", "--default-non-nullable", "false"]
+    run(app_folder, "node_modules/.bin/openapi-typescript", "openapi.json", *options)
     shutil.copy(EXAMPLES / "generated_client.ts", app_folder)
     (app_folder / "type_errors.ts").write_text(TYPE_ERRORS)
     options = ["--strict", "--module", "nodenext", "--target", "es2022"]
@@ -136,6 +137,6 @@ def test_the_schema_suits_both_generators(endpoint):
                 assert "application/octet-stream" in content, operation["operationId"]
     schemas = document["components"]["schemas"]
     for name in ("CreateVideo", "CreateVideoForm", "Lora", "CreateIdentity", "CancelVideos"):
-        assert not [field for field in schemas[name]["properties"].values() if "default" in field], name
+        assert not [field for field in schemas[name]["properties"].values() if field.get("default", 0) is None], name
     for name in ("Video", "Identity"):
         assert "enum" in schemas[name]["properties"]["status"]
