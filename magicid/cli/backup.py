@@ -76,7 +76,8 @@ def restore(
     chosen = folders.choose(folder)
     if not yes:
         target = f"{Database(loaded.database_url).name} and the videos in {public_name(loaded.clips_location)}"
-        typer.confirm(f"Replace {target} with {public_name(chosen.location)}?", abort=True)
+        removal = f"remove deleted people and later photos from the run {public_name(loaded.adapters)}"
+        typer.confirm(f"Replace {target} with {public_name(chosen.location)}, and {removal}?", abort=True)
     result = restore_backup(loaded, chosen, dump, lambda text: typer.echo(text, err=True))
     typer.echo(f"{public_name(chosen.location)} was restored to {public_name(loaded.adapters)}")
     for line in _remarks(result):

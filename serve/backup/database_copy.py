@@ -135,8 +135,10 @@ def replace(database: Database, copy: Database) -> None:
     """Replace the database's tables with those of a migrated copy, in one transaction. Other tables are left alone."""
     if database.file and not _is_intact(database.file):
         database.close()
+        kept = f"{database.file}.damaged-{int(time.time())}"  # It may be the only record of later withdrawals.
         for suffix in ("-wal", "-shm", ""):
-            Path(f"{database.file}{suffix}").unlink(missing_ok=True)
+            if (file := Path(f"{database.file}{suffix}")).exists():
+                file.rename(kept + suffix)
     with copy.reading() as source, database.session() as target:
         database.exclusively(target, "migrate")
         metadata.drop_all(target)

@@ -56,13 +56,27 @@ def restore_consent(run: str, copies: Sequence[str]) -> None:
     backed_up = dict(zip(sources, files.for_each(lambda name: _read_best(sources[name]), sources)))
     current = dict(zip(sources, files.for_each(lambda name: files.read_if_present(join(run, name)), sources)))
     intact = {name for name, data in current.items() if files.is_valid(name, data)}
-    # A run that was used after its loss numbers a person's events from 1 again. The backup's higher numbers are then
-    # older, and must not outrank them.
-    events = [name for name in intact if name.endswith(".json")]
-    newer = [name for name in events if _recorded_at(current[name]) > _recorded_at(backed_up[name])]
-    restarted = set(map(posixpath.dirname, newer))
-    missing = [name for name in sources if name not in intact and posixpath.dirname(name) not in restarted]
+    # A run that was used after its loss numbers a person's events from 1 again. The higher numbers in the copies from
+    # before the loss are then older, and must not outrank them.
+    times = files.for_each(lambda name: _recorded_at(current[name] if name in intact else backed_up[name]), sources)
+    latest: dict[str, str] = defaultdict(str)
+    outranked = set()
+    for name, at in sorted(zip(sources, times)):
+        person = posixpath.dirname(name)
+        if at and at < latest[person] and name not in intact and _was_restarted(run, person, sources):
+            outranked.add(name)
+        latest[person] = max(latest[person], at)
+    missing = [name for name in sources if name not in intact and name not in outranked]
     files.for_each(lambda name: storage.write_bytes(join(run, name), backed_up[name]), missing)
+
+
+def _was_restarted(run: str, person: str, sources: dict[str, list[str]]) -> bool:
+    """Return whether two different events in a person's folder have had the same number."""
+    return any(
+        len({_recorded_at(files.read_if_present(each)) for each in (join(run, name), *locations)} - {""}) > 1
+        for name, locations in sources.items()
+        if posixpath.dirname(name) == person
+    )
 
 
 def _recorded_at(event: bytes | None) -> str:
@@ -102,7 +116,7 @@ class Deletions:
         self._run = run
         self._in_force = tombstones.erased(run)
         sources = _sources([run, *copies], TOMBSTONES)
-        contents = files.for_each(lambda name: _read_best(sources[name]), sources)
+        contents = files.for_each(lambda name: _latest_tombstone(sources[name]), sources)
         self._tombstones = {
             posixpath.basename(name).removesuffix(".json"): data for name, data in zip(sources, contents)
         }
@@ -138,6 +152,12 @@ class Deletions:
         for identity_id in self._logged:
             if tombstone(identity_id) in people and tombstone(identity_id) not in known:
                 tombstones.remember(self._run, identity_id)
+
+
+def _latest_tombstone(locations: Sequence[str]) -> bytes:
+    """Return the copy that records the last deletion, because an id can be allowed and deleted again."""
+    copies = [storage.read_bytes(location) for location in locations]
+    return max(copies, key=lambda data: (math.isfinite(_deleted_at(data)), _deleted_at(data)))
 
 
 def _deleted_at(data: bytes) -> float:

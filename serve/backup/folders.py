@@ -87,7 +87,11 @@ class Backup:
     @cached_property
     def sizes(self) -> dict[str, int]:
         """The size in bytes of every file, by its path in the backup."""
-        return {name: size for name, size in storage.file_sizes(self.location).items() if not name.endswith(".partial")}
+        sizes = storage.file_sizes(self.location)
+        for name in sizes:
+            if name.startswith("/") or ".." in name.split("/"):  # A bucket allows names that would leave the target.
+                raise self.damage(repr(name))
+        return {name: size for name, size in sizes.items() if not name.endswith(".partial")}
 
     def files_in(self, folder: str) -> list[str]:
         """Return the paths of the files below one of the backup's folders, relative to that folder."""
@@ -124,6 +128,7 @@ def make_private(location: str) -> None:
 def list_backups(folder: str) -> list[Backup]:
     """Return the backups in a folder, complete or not, newest first. Raises StorageError."""
     backups = [Backup(join(folder, name)) for name in reversed(storage.list_folder(folder)[1]) if name != SHARED]
+    backups.sort(key=lambda backup: not _DATED.fullmatch(backup.name))  # A renamed backup counts as the oldest.
     return [backup for backup in backups if backup.is_backup]
 
 

@@ -32,6 +32,12 @@ def carry_over(replaced: sa.Connection, restored: sa.Connection) -> list[AuditEn
     return later_log
 
 
+def continues(replaced: sa.Connection, restored: sa.Connection) -> bool:
+    """Return whether the replaced database has the backup's last audit entry, which one created after a loss lacks."""
+    last = restored.execute(sa.select(sa.func.max(audit.c.at))).scalar()
+    return last is None or replaced.execute(sa.select(audit.c.id).where(audit.c.at == last)).first() is not None
+
+
 def _add_missing(table: sa.Table, replaced: sa.Connection, restored: sa.Connection) -> list[dict[str, Any]]:
     """Insert the rows whose primary key the restored table lacks, and return them."""
     key = table.primary_key.columns

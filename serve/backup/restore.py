@@ -46,7 +46,7 @@ class Restored:
         later_people: The ids of the people who enrolled after the backup, and who were added to the database.
         lost_adapters: The ids of the people who were ready, but have no adapter in the run or in the backup.
         undone: The removals, revocations and changes of tenants that the restore has undone. None if the replaced
-            database was unreadable, so that they are unknown.
+            database was unreadable or new, so that they are unknown.
     """
 
     later_people: list[str]
@@ -125,6 +125,8 @@ def _migrate_backup(restored: Database, backup: Backup) -> None:
     with restored.reading() as connection:
         database_copy.check_revision(connection, "the backup")
     restored.migrate()
+    with restored.session() as connection:  # A plain copy of a database has it. Names may clash until `free_names`.
+        connection.exec_driver_sql("drop index if exists enrolments_by_name")
 
 
 def _enrolled_ids(database: Database) -> set[str]:
@@ -143,7 +145,7 @@ def _carry_over(
     """Restore the run's consent files, and save what only the replaced database knows.
 
     Returns:
-        Its audit entries since the backup, or None if it is unreadable.
+        Its audit entries since the backup, or None if it is unreadable or was created anew.
     """
     is_readable = database_copy.is_readable(database)
     if is_readable:
@@ -152,6 +154,7 @@ def _carry_over(
     with database_copy.open_file(file) as replaced:
         replaced.migrate()
         with replaced.reading() as source, restored.session() as target:
+            is_continued = is_readable and later_rows.continues(source, target)
             later_log = later_rows.carry_over(source, target)
             known = [
                 each
@@ -160,7 +163,7 @@ def _carry_over(
             ]
             latest = {enrolment.identity_id: enrolment for enrolment in known}
             denials.repeat_lost_denials(run.location, latest.values(), _denial_log(target))
-    return later_log if is_readable else None
+    return later_log if is_continued else None
 
 
 def _correct_rows(

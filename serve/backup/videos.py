@@ -15,7 +15,7 @@ from serve.records import personal_data
 from serve.records.audit import AuditEntry
 from serve.schema import COMPLETED
 
-_VIDEO_ID = re.compile(r"video_[0-9a-f]+")  # `serve.clips.clip_uri` puts it into the name of each file.
+_VIDEO_ID = re.compile(r"video_[0-9a-f]+(?=-\d+\.)")  # `serve.clips.clip_uri` puts it into the name of each file.
 
 
 def restore(

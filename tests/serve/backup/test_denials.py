@@ -73,7 +73,8 @@ def test_a_later_grant_and_a_lifted_block_stay_too(site: Site) -> None:
     assert [permission.read(run).denial_reason(name) for name in (identity, "ada")] == [None, None]
 
 
-def test_an_older_grant_does_not_outrank_a_withdrawal_in_a_run_that_was_lost(site: Site) -> None:
+@pytest.mark.parametrize("copied", [False, True])
+def test_an_older_grant_does_not_outrank_a_withdrawal_in_a_run_that_was_lost(site: Site, copied) -> None:
     run = site.run.location
     faults = Faults()
     faults.clock_offset_s = -HOUR_S
@@ -83,6 +84,8 @@ def test_an_older_grant_does_not_outrank_a_withdrawal_in_a_run_that_was_lost(sit
     site.back_up()
     site.lose("run")
     consent.withdraw(run, "ada")
+    if copied:
+        site.back_up("--only-permissions")
     site.restore()
     assert site.request_video("ada").status_code == 403
 

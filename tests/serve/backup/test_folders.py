@@ -1,0 +1,19 @@
+"""The names of backups and of their files are not trusted."""
+
+import pytest
+
+from magicid import storage
+from magicid.errors import StorageError
+from serve.backup import folders
+
+
+def test_a_name_that_leaves_the_backup_is_refused(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(storage, "file_sizes", lambda _: {"clips/../../outside": 1})
+    with pytest.raises(StorageError, match="damaged"):
+        folders.Backup(str(tmp_path)).files_in("clips")
+
+
+def test_a_renamed_backup_is_not_the_newest(tmp_path) -> None:
+    for name in ("before-upgrade", "2031-05-03-020000"):
+        storage.write_bytes(str(tmp_path / name / folders.INDEX), b'{"files": {}}')
+    assert folders.choose(str(tmp_path)).name == "2031-05-03-020000"
