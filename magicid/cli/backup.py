@@ -105,5 +105,8 @@ def _remarks(result: Restored) -> list[str]:
         return [*lines, f"warning the earlier database was unreadable: repeat every {commands} since the backup"]
     for entry in result.undone:
         command = " ".join([entry.action.removeprefix("tenant."), entry.subject, entry.detail.get("identity", "")])
-        lines.append(f"warning the restore has undone `magicid admin {command.strip()}`: repeat it if it still applies")
+        values = f" (it set {entry.detail})" if entry.action == "tenant.set" else ""
+        lines.append(
+            f"warning the restore has undone `magicid admin {command.strip()}`: repeat it if it still applies{values}"
+        )
     return lines

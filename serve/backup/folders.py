@@ -11,6 +11,7 @@ In a bucket they gave `run/` the run's own name, and kept the database in a sepa
 
 from __future__ import annotations
 
+import json
 import os
 import posixpath
 import re
@@ -52,7 +53,12 @@ class Backup:
     @cached_property
     def index(self) -> dict[str, Any]:
         """The content of `backup.json`, or {} for the backup of an earlier version."""
-        return dict(storage.read_json(join(self.location, INDEX))) if INDEX in self._entries[0] else {}
+        if INDEX not in self._entries[0]:
+            return {}
+        try:
+            return dict(json.loads(storage.read_bytes(join(self.location, INDEX))))
+        except (ValueError, TypeError):
+            return {"run": RUN}  # A damaged index makes only this backup incomplete.
 
     @property
     def database(self) -> str | None:
@@ -82,7 +88,9 @@ class Backup:
     @property
     def is_complete(self) -> bool:
         """Whether the backup has ended. For an earlier version's backup, this only means that it reached the run."""
-        return "files" in self.index if self.index else self.is_backup and self.run in self.run_folders
+        if self.index or self.database == DATABASE:
+            return "files" in self.index
+        return self.is_backup and self.run in self.run_folders
 
     @cached_property
     def sizes(self) -> dict[str, int]:

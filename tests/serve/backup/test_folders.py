@@ -17,3 +17,11 @@ def test_a_renamed_backup_is_not_the_newest(tmp_path) -> None:
     for name in ("before-upgrade", "2031-05-03-020000"):
         storage.write_bytes(str(tmp_path / name / folders.INDEX), b'{"files": {}}')
     assert folders.choose(str(tmp_path)).name == "2031-05-03-020000"
+
+
+def test_a_backup_with_a_damaged_or_removed_index_is_skipped(tmp_path) -> None:
+    storage.write_bytes(str(tmp_path / "2031-05-01" / folders.INDEX), b'{"files": {}}')
+    storage.write_bytes(str(tmp_path / "2031-05-02" / folders.INDEX), b'{"fil')
+    for name in (folders.DATABASE, "run/run.json"):
+        storage.write_bytes(str(tmp_path / "2031-05-03" / name), b"{}")
+    assert folders.choose(str(tmp_path)).name == "2031-05-01"
