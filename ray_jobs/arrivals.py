@@ -362,9 +362,13 @@ class Arrivals:
     def _apply_command(self, command: commands.Command) -> None:
         name = command.identity_id
         record = self.ledger.records.get(name)
+        row = self.rows.get(name)
+        is_cancel = command.action == commands.CANCEL
+        if is_cancel and row and record and record.revision < row.training_revision <= (command.revision or 0):
+            del self.rows[name]  # otherwise `finish_wave` would queue the cancelled revision
         if record is None or not commands.accepts(record, command.action):
             return
-        if command.action == commands.CANCEL and (command.revision is None or record.revision <= command.revision):
+        if is_cancel and (command.revision is None or record.revision <= command.revision):
             self.accounts.cancelled(name)
         if command.action == commands.RETRY and name in self.rows:
             # A grant by command since the manifest was read fills in empty consent cells.

@@ -12,7 +12,6 @@ person. Any process can resume it: a repeated command, the endpoint, or a driver
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
@@ -30,7 +29,7 @@ from magicid.runs.tombstones import tombstone
 
 __all__ = [
     "check_spelling", "delete", "delete_adapters", "erase_person", "find_runs", "finish_as_driver",
-    "keep_in_hand", "pushed_to", "remove_metrics", "remove_training_data", "resume_all", "sweep", "tombstone",
+    "pushed_to", "remove_metrics", "remove_training_data", "resume_all", "sweep", "tombstone",
     "traces_of",
 ]  # fmt: skip
 
@@ -79,15 +78,13 @@ def check_spelling(location: str, identity_id: str) -> None:
         raise IdentityError(problem, f"delete {number} if that is the same person")
 
 
-def delete(location: str, identity_id: str, *, thorough: bool = True) -> list[str]:
+def delete(location: str, identity_id: str) -> list[str]:
     """Request a person's deletion from a run, and remove their data, including their published adapters and aliases.
 
     While a job holds the run, the deletion stays pending (`deletions.is_pending`), and that job completes it.
 
     Args:
         identity_id: The person's id, in any letter case.
-        thorough: Whether to search the results that users have added to `evaluation/` and `curve/` even for an enrolled
-            person. That search is the only part of their deletion that lists everyone in the run.
 
     Returns:
         The removed files and folders and the rewritten tables, relative to the run; [] if nothing was left.
@@ -101,7 +98,7 @@ def delete(location: str, identity_id: str, *, thorough: bool = True) -> list[st
     removed = [] if deletions.request(run, identity_id) else _remove_summaries(run)
     fence = lease.newest_fence(run)
     was_idle = _is_idle(run)
-    swept, is_clean = _sweep_until_clean(run, identity_id, thorough=thorough)
+    swept, is_clean = _sweep_until_clean(run, identity_id)
     if is_clean and was_idle and fence == lease.newest_fence(run):  # No driver has started in between.
         deletions.complete(run, identity_id)
     return removed + swept
@@ -120,7 +117,7 @@ def resume_all(location: str) -> None:
     errors = []
     for identity_id in pending:
         try:
-            delete(location, identity_id, thorough=False)
+            delete(location, identity_id)
         except StorageError as error:
             errors.append(error)
     if errors:
@@ -137,7 +134,7 @@ def finish_as_driver(location: str, identity_id: str) -> bool:
     """
     run = Run(location)
     _remove_summaries(run)
-    _, is_clean = _sweep_until_clean(run, identity_id, thorough=False)
+    _, is_clean = _sweep_until_clean(run, identity_id)
     if is_clean:
         deletions.complete(run, identity_id)
     return is_clean
@@ -146,21 +143,21 @@ def finish_as_driver(location: str, identity_id: str) -> bool:
 def _is_idle(run: Run) -> bool:
     """Return whether neither the run's last driver nor its workers can still write."""
     newest = lease.newest(run)
-    return newest is None or not lease.is_unexpired(newest)
+    return newest is None or not (lease.is_starting(newest) or lease.is_unexpired(newest))
 
 
-def _sweep_until_clean(run: Run, identity_id: str, *, thorough: bool) -> tuple[list[str], bool]:
+def _sweep_until_clean(run: Run, identity_id: str) -> tuple[list[str], bool]:
     """Return what the sweeps removed, and whether the last one found nothing."""
     removed: list[str] = []
     for _ in range(_SWEEPS):
-        found = erase_person(run.location, identity_id, thorough=thorough) + delete_adapters(run.location, identity_id)
+        found = erase_person(run.location, identity_id) + delete_adapters(run.location, identity_id)
         if not found:
             return list(dict.fromkeys(removed)), True
         removed += found
     return list(dict.fromkeys(removed)), False
 
 
-def erase_person(location: str, identity_id: str, *, thorough: bool = True) -> list[str]:
+def erase_person(location: str, identity_id: str) -> list[str]:
     """Write a person's tombstone, and sweep the run once for their data, except for their published adapters.
 
     The adapters are removed last, because the endpoint reads them to find out which tenant owns the identity. Most
@@ -182,11 +179,11 @@ def erase_person(location: str, identity_id: str, *, thorough: bool = True) -> l
             if "." in entry:
                 storage.remove_partials(run.path(entry))
     with rewriting(run):  # The search needs the lock too: another process may be about to write back an old copy.
-        return removed + _erase_from_shared_files(run, identity_id, hashes, thorough=thorough)
+        return removed + _erase_from_shared_files(run, identity_id, hashes)
 
 
-def _erase_from_shared_files(run: Run, identity_id: str, hashes: set[str], *, thorough: bool) -> list[str]:
-    shared = shared_files(run, identity_id, with_added_results=thorough or not ids.is_enrolled(identity_id))
+def _erase_from_shared_files(run: Run, identity_id: str, hashes: set[str]) -> list[str]:
+    shared = shared_files(run, identity_id)
     files = [name for name, match in shared[Deletion.FILE] if match.belongs_to(identity_id, hashes)]
     with_rows = shared[Deletion.ROWS] + [(name, match) for name, match in shared[Deletion.CONSENT] if match.is_partial]
     tables = [SharedTable(run, name, match, identity_id, hashes) for name, match in with_rows]
@@ -213,24 +210,13 @@ def delete_adapters(location: str, identity_id: str) -> list[str]:
     return removed
 
 
-def keep_in_hand(location: str, identity_id: str, clip_ids: Iterable[str]) -> None:
-    """Add clip ids to a deleted person's tombstone, so that sweeps remove those clips from `clips/` too.
-
-    Only a worker of an earlier version stores a person's clips there.
-
-    Raises:
-        StorageError: The tombstone could not be written.
-    """
-    tombstones.remember(location, identity_id, made=clip_ids)
-
-
 def sweep(location: str, identity_id: str) -> None:
     """Remove the files that workers wrote for a deleted person before they learned of the deletion.
 
     Raises:
         StorageError: A file could not be read or removed. Calling again continues.
     """
-    erase_person(location, identity_id, thorough=False)
+    erase_person(location, identity_id)
     delete_adapters(location, identity_id)
 
 

@@ -38,14 +38,10 @@ def own_entries(run: Run, identity_id: str, folders: Collection[str] = layout.PE
     return [f"{folder}/{name}" for folder, name in listed if ids.key(layout.person_of_entry(name)) == key]
 
 
-def shared_files(run: Run, identity_id: str, *, with_added_results: bool) -> dict[Deletion, list[tuple[str, Match]]]:
+def shared_files(run: Run, identity_id: str) -> dict[Deletion, list[tuple[str, Match]]]:
     """List the files that the person may share with others, grouped by the action that a deletion takes on them.
 
     Each entry is a relative path together with its declaration in `magicid.runs.layout`.
-
-    Args:
-        with_added_results: Whether to look for results that a user has added to `layout.EVALUATION_FOLDERS`, which
-            lists an entry for everyone in the run.
 
     Raises:
         StorageError: The run cannot be listed.
@@ -60,12 +56,11 @@ def shared_files(run: Run, identity_id: str, *, with_added_results: bool) -> dic
     consent_folders = ("consent", "consent/first-grants", f"consent/events/{id_hash}", f"consent/blocks/{id_hash}")
     consent_files = [f"{folder}/{name}" for folder, name in list_folders(run, consent_folders)]
     matches += [(name, layout.match(name)) for name in consent_files]
-    if with_added_results:
-        people = set(storage.list_names(run.path("identities")))
-        for folder, entry in list_folders(run, layout.EVALUATION_FOLDERS):
-            if entry not in people:  # The user has added it, so it can have rows of anyone.
-                below = _files_below(run, f"{folder}/{entry}")
-                matches += [(name, layout.match(name, layout.EVALUATION_FILES)) for name in below]
+    people = set(storage.list_names(run.path("identities")))
+    for folder, entry in list_folders(run, layout.EVALUATION_FOLDERS):
+        if entry not in people:  # The user has added it, so it can have rows of anyone.
+            below = _files_below(run, f"{folder}/{entry}")
+            matches += [(name, layout.match(name, layout.EVALUATION_FILES)) for name in below]
     return {
         deletion: [(name, match) for name, match in matches if match and match.kind.deletion is deletion]
         for deletion in Deletion

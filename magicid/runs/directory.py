@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 from magicid import __version__, schema, storage
 from magicid import recipe as recipes
 from magicid.errors import MagicIDError, RecipeError, StorageError
-from magicid.models.locations import resolve
+from magicid.models.locations import resolve_tokenizers
 from magicid.models.tokenizers import class_reads_otherwise
 from magicid.recipe import NO_CONTENT, Recipe
 from magicid.schema import Clip, Identity
@@ -66,7 +66,7 @@ class Run:
                 f"{self.location} was started with base model {stored['base_sha256'][:12]}, now {base_sha256[:12]}",
                 "give another --out, or the base model of that run",
             )
-        if "text" not in stored and class_reads_otherwise(resolve(recipe.backbone.path)):
+        if "text" not in stored and class_reads_otherwise(resolve_tokenizers(recipe.backbone.path)):
             raise StorageError(
                 f"{self.location} was started by a version that did not tokenize prompts as the model's "
                 "tokenizer.json specifies, so its clips follow garbled text",

@@ -78,7 +78,7 @@ class Lease:
         fence = (previous["fence"] if previous else 0) + 1
         content = {
             "fence": fence, "holder": uuid.uuid4().hex, "host": socket.gethostname(), "pid": os.getpid(),
-            "began": time.time(), "submission": submission, **_processes(),
+            "began": time.time(), "submission": submission, "lease_s": lease_s, **_processes(),
         }  # fmt: skip
         if not storage.create_bytes(_path(location, "lease", fence), json.dumps(content).encode()):
             raise LeaseError(
@@ -164,6 +164,11 @@ def is_unexpired(lease: dict[str, Any], now: float | None = None) -> bool:
     """
     beat = lease["beat"]
     return beat.get("state") == "driving" and bool((time.time() if now is None else now) - beat["at"] < beat["lease_s"])
+
+
+def is_starting(lease: dict[str, Any]) -> bool:
+    """Return whether a lease's first heartbeat is still to come. This compares the clocks of different machines."""
+    return not lease["beat"] and bool(time.time() - lease["began"] < lease.get("lease_s", 0.0))
 
 
 def _wait_until_free(

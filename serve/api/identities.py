@@ -101,7 +101,7 @@ def _delete(call: Call, identity_id: str, name: str, owners: set[str], *, is_enr
         videos = _purge(call, identity_id, owners)  # An early purge stops the person's videos sooner.
     status: deletion_status.Status = "pending"
     try:
-        removed = erasure.delete(run.location, identity_id, thorough=False)
+        removed = erasure.delete(run.location, identity_id)
         with ThreadPoolExecutor(1) as pool:  # Comparing photos may be slow, so it runs during the wait.
             comparison = pool.submit(_with_same_photos, call, identity_id, records)
             sleep(call.context.parts.catalog.published.refresh_s)
@@ -130,7 +130,7 @@ def _delete(call: Call, identity_id: str, name: str, owners: set[str], *, is_enr
 def _resume(call: Call, requested_id: str, pending: list[str]) -> IdentityDeleted:
     """Answer a repeated request for a person who has left the database, and sweep the run again if that is needed."""
     run = call.context.settings.adapters
-    removed = [path for name in pending for path in erasure.delete(run, name, thorough=False)]
+    removed = [path for name in pending for path in erasure.delete(run, name)]
     versions, files = _versions_and_files(removed)
     status = deletion_status.of(call, *pending)
     return IdentityDeleted(

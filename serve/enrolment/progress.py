@@ -102,8 +102,13 @@ def _failure(record: Record, photos: Sequence[Photo]) -> tuple[str, str]:
 
     The job's own message may name folders and hosts, so the client learns only the stage and the affected photos.
     """
-    if record.error_code == TooFewUsablePhotos.code:
-        names = ", ".join(photo.name for photo in photos if photo.uri.rpartition("/")[2] in record.unusable_photos)
-        return record.error_code, f"Too few photos show the same person clearly. Replace {names or 'them'}, then retry."
+    problem = record.problem or ""
+    # A job of an earlier version stored no code, and named the photos only in its message.
+    is_old = not record.error_code and record.stage == "check" and "usable photos" in problem
+    if is_old or record.error_code == TooFewUsablePhotos.code:
+        unusable = problem if is_old else record.unusable_photos
+        names = ", ".join(photo.name for photo in photos if photo.uri.rpartition("/")[2] in unusable)
+        message = f"Too few photos show the same person clearly. Replace {names or 'them'}, then retry."
+        return TooFewUsablePhotos.code, message
     action = "Train again to resume it. If it fails again, use other photos, or ask the operator to check the log."
     return "training_failed", f"The training failed in the stage '{record.stage}'. {action}"

@@ -19,7 +19,7 @@ from magicid.errors import MagicIDError, StorageError
 from magicid.operations import erasure
 from magicid.people import enrolment_queue, permission
 from magicid.people.lists.consent import GRANTED, declared_status
-from magicid.runs import handover, lease, ledger, lifecycle
+from magicid.runs import commands, handover, lease, ledger, lifecycle
 from magicid.runs.directory import Run
 from magicid.runs.ledger import Record
 from serve.enrolment import blocked_copies, consent, progress, verification
@@ -141,7 +141,12 @@ class Reconciler:
             else:
                 self._cancel(identity_id, max(enrolment.revision, queued_revision or 0))
             self._change(enrolment, in_queue=False)
+        elif record and is_unfinished and not record.has_published and not self._has_command(identity_id):
+            self._cancel(identity_id, enrolment.revision)  # An earlier version cancelled by only removing the row.
         return False
+
+    def _has_command(self, identity_id: str) -> bool:
+        return any(command.identity_id == identity_id for command in commands.pending(self._run))
 
     def _pass_to_job(self, enrolment: Enrolment, queued_revision: int | None) -> bool:
         """Write the row of a requested training. Return False instead if it has to wait for verification."""
@@ -166,7 +171,7 @@ class Reconciler:
     def _sweep_if_deleted(self, identity_id: str) -> None:
         """Repeat the person's deletion if there is one, because it may have missed the file that was just written."""
         if permission.is_deleted(self._run.location, identity_id):
-            erasure.delete(self._run.location, identity_id, thorough=False)
+            erasure.delete(self._run.location, identity_id)
 
     def _keep_job_running(self, active: Sequence[Enrolment], records: Mapping[str, Record]) -> None:
         """Submit the job if no driver is running, and record for each open enrolment what it is waiting for."""
