@@ -36,7 +36,7 @@ def retrieve_thumbnail(call: Authorized, identity_id: IdentityId, name: StoredNa
     check_consent(enrolment)
     thumbnail = call.context.parts.photos.thumbnail(enrolment.identity_id, name)
     if thumbnail is None:
-        raise UnknownPhoto("the identity has no photo with this name and a thumbnail", "upload the photo")
+        raise UnknownPhoto("the identity has no such photo, or the photo has no thumbnail", "upload the photo")
     return Response(thumbnail, media_type=MEDIA_TYPE)
 
 

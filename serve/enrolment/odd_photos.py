@@ -1,4 +1,4 @@
-"""Finds the photos that show someone else than the rest of an identity's photos.
+"""Finds the photos that show a different person from the rest of an identity's photos.
 
 The warnings are computed from the stored face embeddings, so they follow every upload and deletion and need no model.
 """

@@ -53,7 +53,7 @@ def _of_hub_model(location: str, repository: str, is_wanted: Callable[[str], boo
 
     snapshot = hub.look(repository)
     names = [name for name in map(hub.converted_name, snapshot.sizes) if is_wanted(name)]
-    if not snapshot.sizes.keys() >= set(names):  # A file that is converted after its download has no hash before.
+    if not snapshot.sizes.keys() >= set(names):  # The Hub has no hash of a file that is converted locally.
         return file_hashes(cache.local_copy(location), names)
     return {
         name: snapshot.sha256.get(name) or storage.sha256_bytes(hub.read(snapshot.repository, name, snapshot.commit))
