@@ -55,7 +55,7 @@ class Arrivals:
         self._refusals = permission.Refusals(self.run.location)
         self._seen_deleted: frozenset[str] = frozenset()  # the id hashes of the tombstones that were listed last
         self._swept: set[str] = set()  # deleted identities in flight whose files were removed once
-        self._deletion_errors: set[str] = set()  # the errors that were logged
+        self._deletion_errors: dict[str, str] = {}  # the last logged problem of each deletion that failed
         self._retrain_requests: set[str] = set()  # identities with a pending `retrain` command
         self._lock = threading.RLock()
 
@@ -87,7 +87,7 @@ class Arrivals:
 
     def poll(self) -> None:
         """Apply only deletions and cancellations. This lists two small folders, so it may run every few seconds."""
-        self._attempt_each(self.resume_deletions, self._apply_commands, raises=False)
+        self._attempt_each(partial(self.resume_deletions, skips_failed=True), self._apply_commands, raises=False)
 
     def _attempt_each(self, *updates: Callable[[], object], raises: bool) -> None:
         """Run each update separately, so that a broken manifest blocks neither enrolments nor commands."""
@@ -287,11 +287,14 @@ class Arrivals:
 
     # ---- deletions and commands -------------------------------------------------------------------------------
 
-    def resume_deletions(self) -> bool:
+    def resume_deletions(self, *, skips_failed: bool = False) -> bool:
         """Continue the run's pending deletions, and return whether one of them was completed.
 
         A deleted person leaves the job at once. Their deletion is completed when their wave has ended, because its
         workers can write until then. A deletion that fails is logged and stays pending.
+
+        Args:
+            skips_failed: whether to leave out the deletions that failed before, whose sweeps are costly to repeat.
 
         Raises:
             StorageError: the requests cannot be listed.
@@ -299,13 +302,15 @@ class Arrivals:
         completed = []
         with self._lock:
             for requested in deletions.pending(self.run):
+                if skips_failed and requested in self._deletion_errors:
+                    continue
                 try:
                     completed.append(
                         self._resume_deletion(ids.known_as(requested, {*self.ledger.records, *self._in_flight}))
                     )
                 except StorageError as error:
-                    if error.problem not in self._deletion_errors:
-                        self._deletion_errors.add(error.problem)
+                    if error.problem != self._deletion_errors.get(requested):
+                        self._deletion_errors[requested] = error.problem
                         self.accounts.display.say(f"a deletion stays pending: {error}", "yellow")
         return any(completed)
 

@@ -60,6 +60,13 @@ class WaveLoop:
 
     def run(self) -> None:
         """Return when no work is left. An error of a wave or of an evaluation is raised."""
+        try:
+            self._loop()
+        except BaseException:  # also Ctrl-C and SIGTERM, which stop neither the other threads nor the workers at once
+            self._job.lease.note_interruption()
+            raise
+
+    def _loop(self) -> None:
         job = self._job
         manifest_s = job.recipe.fleet.manifest_s
         last_read = time.monotonic()

@@ -143,7 +143,7 @@ def finish_as_driver(location: str, identity_id: str) -> bool:
 def _is_idle(run: Run) -> bool:
     """Return whether neither the run's last driver nor its workers can still write."""
     newest = lease.newest(run)
-    return newest is None or not (lease.is_starting(newest) or lease.is_unexpired(newest))
+    return newest is None or not lease.may_still_write(newest)
 
 
 def _sweep_until_clean(run: Run, identity_id: str) -> tuple[list[str], bool]:

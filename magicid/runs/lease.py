@@ -48,6 +48,7 @@ class Lease:
         self._stop, self._renew_lock, self._last_heartbeat = threading.Event(), threading.Lock(), 0.0
         self._lost_reason: str | None = None
         self._beats = 0
+        self._is_interrupted = False
         self._thread = threading.Thread(target=self._renew_periodically, daemon=True)
         self._write_heartbeat("driving")
         self._thread.start()
@@ -98,6 +99,10 @@ class Lease:
         if self._lost_reason:
             raise LeaseError(self._lost_reason, "this driver has stopped; `magicid status` shows whether another runs")
 
+    def note_interruption(self) -> None:
+        """Record that this driver is ending in the middle of its work, so that its workers may outlive `release`."""
+        self._is_interrupted = True
+
     def release(self) -> None:
         """Release the lease, so that another driver can take it without waiting."""
         if not self._stop.is_set():
@@ -105,6 +110,7 @@ class Lease:
             self._thread.join()
             if not self._lost_reason:
                 self._write_heartbeat("released")
+                self._lost_reason = f"this driver has released {storage.public_name(self.run.location)}"
 
     def _renew_periodically(self) -> None:
         while not self._lost_reason and not self._stop.wait(self.lease_s / 4):
@@ -128,6 +134,8 @@ class Lease:
     def _write_heartbeat(self, state: str) -> None:
         began, self._beats = time.monotonic(), self._beats + 1
         content = {"state": state, "number": self._beats, "at": time.time(), "lease_s": self.lease_s}
+        if self._is_interrupted:
+            content["interrupted"] = True
         storage.write_json(_path(self._folder, "beat", self.fence), content)
         self._last_heartbeat = began
 
@@ -166,9 +174,17 @@ def is_unexpired(lease: dict[str, Any], now: float | None = None) -> bool:
     return beat.get("state") == "driving" and bool((time.time() if now is None else now) - beat["at"] < beat["lease_s"])
 
 
-def is_starting(lease: dict[str, Any]) -> bool:
-    """Return whether a lease's first heartbeat is still to come. This compares the clocks of different machines."""
-    return not lease["beat"] and bool(time.time() - lease["began"] < lease.get("lease_s", 0.0))
+def may_still_write(lease: dict[str, Any]) -> bool:
+    """Return whether a lease's driver or its workers may still write. This compares the clocks of different machines.
+
+    A driver that has no heartbeat yet, was killed or was interrupted counts for `lease_s` after its last sign of life.
+    """
+    beat = lease["beat"]
+    if not beat:
+        return bool(time.time() - lease["began"] < lease.get("lease_s", 0.0))
+    if beat.get("interrupted"):
+        return bool(time.time() - beat["at"] < beat["lease_s"])
+    return is_unexpired(lease)
 
 
 def _wait_until_free(

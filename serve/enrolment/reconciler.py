@@ -19,7 +19,7 @@ from magicid.errors import MagicIDError, StorageError
 from magicid.operations import erasure
 from magicid.people import enrolment_queue, permission
 from magicid.people.lists.consent import GRANTED, declared_status
-from magicid.runs import commands, handover, lease, ledger, lifecycle
+from magicid.runs import commands, deletions, handover, lease, ledger, lifecycle
 from magicid.runs.directory import Run
 from magicid.runs.ledger import Record
 from serve.enrolment import blocked_copies, consent, progress, verification
@@ -27,7 +27,7 @@ from serve.enrolment.training_job import TrainingJob
 from serve.records import enrolment_rows as rows
 from serve.records.enrolment_photos import Photo, PhotoStore
 from serve.records.enrolment_rows import Enrolment, UnknownIdentity
-from serve.records.enrolments import EnrolmentStore
+from serve.records.enrolments import DELETED, EnrolmentStore
 
 FULL_PASS_S = 60.0  # Seconds between checks of all enrolments for late costs, consent and pending deletions.
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 5.0, 600.0  # The pause between submissions of a job that makes no progress.
@@ -76,6 +76,8 @@ class Reconciler:
                 current = consent.refreshed(self._store, before, refusals)
                 if is_full_pass:
                     current = self._cancel_if_blocked_copy(current)
+                    if before.error_code == DELETED and not refusals.is_deleted(before.identity_id):
+                        deletions.request(self._run, before.identity_id)  # The API process died before it did this.
                 after = self._copy_record(current, record)
                 # GPU time is no sign of progress, because a job that always dies at the same step uses it too.
                 has_advanced |= after.progress > before.progress

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from magicid import storage
-from magicid.errors import StorageError
+from magicid.errors import LeaseError, StorageError
 from magicid.operations import erasure
 from magicid.operations.erasure_tables import SharedTable
 from magicid.runs import deletions, lease, lock
@@ -21,6 +21,22 @@ def test_a_driver_without_its_first_heartbeat_keeps_a_deletion_pending(tmp_path)
     assert deletions.is_pending(run, "ada")
     file = run.path("driver", "lease-00000001.json")
     storage.write_json(file, {**storage.read_json(file), "began": 0})
+    erasure.delete(run.location, "ada")
+    assert not deletions.is_pending(run, "ada")
+
+
+def test_a_deletion_waits_for_the_workers_of_an_interrupted_driver(tmp_path):
+    run = Run(str(tmp_path))
+    driver = lease.Lease.take(run, 60)
+    driver.note_interruption()
+    driver.release()
+    with pytest.raises(LeaseError, match="has released"):  # Its remaining threads start no further stage.
+        driver.check()
+    erasure.delete(run.location, "ada")
+    assert deletions.is_pending(run, "ada")
+    assert not lease.alive(lease.newest(run)), "another driver may start at once"
+    file = run.path("driver", "beat-00000001.json")
+    storage.write_json(file, {**storage.read_json(file), "at": 0})
     erasure.delete(run.location, "ada")
     assert not deletions.is_pending(run, "ada")
 

@@ -10,8 +10,8 @@ from typing import Any
 import httpx
 import pytest
 
-from serve.middleware import body_bounds
 from serve.api.body import MAX_FIELDS
+from serve.middleware import body_bounds
 from tests.serve.calls import error_of
 from tests.serve.endpoint import BASE, Endpoint, Server
 

@@ -73,6 +73,14 @@ def test_a_deletion_that_the_storage_denies_fails_keeps_its_owner_and_is_resumed
     assert ok(bench.a.delete(PERSON))["status"] == "complete"
 
 
+def test_a_deletion_whose_api_process_died_before_it_reached_the_run_is_resumed(bench):
+    identity = bench.enrol(bench.a)
+    assert files_of(bench, identity)
+    bench.endpoint.enrolments.mark_deleted(identity)
+    bench.reconcile(after_s=FULL_PASS_S)
+    assert (files_of(bench, identity), deletions.pending(bench.run)) == ([], [])
+
+
 def test_a_report_that_was_begun_before_a_deletion_is_built_again(bench, monkeypatch, tmp_path):
     identity = bench.enrol(bench.a)
     statuses = []
