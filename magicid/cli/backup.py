@@ -10,7 +10,6 @@ from magicid.errors import MagicIDError
 from magicid.terminal import escape_controls, exits_on_error
 
 if TYPE_CHECKING:
-    from serve.backup.restore import Restored
     from serve.settings import ServeSettings
 
 Settings = Annotated[
@@ -48,7 +47,7 @@ def backup(
     if only_permissions:
         typer.echo(f"the permissions were backed up to {public_name(create.back_up_permissions(loaded, folder))}")
         return
-    made = create.back_up(loaded, folder)
+    made = create.back_up(loaded, folder, _report)
     sizes = [entry["size"] for entry in made.index["files"].values()]
     typer.echo(f"{len(sizes)} files ({sum(sizes) / 1e6:.1f} MB) were backed up to {public_name(made.location)}")
 
@@ -59,6 +58,9 @@ def restore(
     settings: Settings = None,
     dump: str | None = typer.Option(
         None, help="The `pg_dump` file of a backup that an earlier version's commands made."
+    ),
+    same_run: bool = typer.Option(
+        False, "--same-run", help="Confirm that `adapters` is the run that was backed up, although it has moved."
     ),
     yes: bool = typer.Option(False, "--yes", help="Do not ask for confirmation."),
 ) -> None:
@@ -78,10 +80,8 @@ def restore(
         target = f"{Database(loaded.database_url).name} and the videos in {public_name(loaded.clips_location)}"
         removal = f"remove deleted people and later photos from the run {public_name(loaded.adapters)}"
         typer.confirm(f"Replace {target} with {public_name(chosen.location)}, and {removal}?", abort=True)
-    result = restore_backup(loaded, chosen, dump, lambda text: typer.echo(text, err=True))
+    restore_backup(loaded, chosen, dump, _report, same_run)
     typer.echo(f"{public_name(chosen.location)} was restored to {public_name(loaded.adapters)}")
-    for line in _remarks(result):
-        typer.echo(escape_controls(line))
 
 
 def _load(folder: str, values: list[str] | None) -> ServeSettings:
@@ -97,16 +97,5 @@ def _load(folder: str, values: list[str] | None) -> ServeSettings:
     return load({key: value for key, _, value in pairs})
 
 
-def _remarks(result: Restored) -> list[str]:
-    lines = [f"{name} enrolled after the backup, and was added to the database" for name in result.later_people]
-    lines += [f"warning {name} has no adapter any more, and must be trained again" for name in result.lost_adapters]
-    if result.undone is None:
-        commands = "`magicid admin rotate`, `revoke`, `set` and `remove`"
-        return [*lines, f"warning the earlier database was unreadable: repeat every {commands} since the backup"]
-    for entry in result.undone:
-        command = " ".join([entry.action.removeprefix("tenant."), entry.subject, entry.detail.get("identity", "")])
-        values = f" (it set {entry.detail})" if entry.action == "tenant.set" else ""
-        lines.append(
-            f"warning the restore has undone `magicid admin {command.strip()}`: repeat it if it still applies{values}"
-        )
-    return lines
+def _report(line: str) -> None:
+    typer.echo(escape_controls(line), err=True)

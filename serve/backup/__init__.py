@@ -2,6 +2,7 @@
 
 create          `magicid backup`
 restore         `magicid restore`, as a list of steps
+same_run        refuses to restore into a run that is not the backup's
 folders         the layout of a backup, including those that the shell commands of earlier versions made
 files           copies files, and decides whether a restore keeps the file that it finds
 database_copy   copies the database to and from a SQLite file; `pg_dump` reads the dumps of earlier versions

@@ -4,42 +4,51 @@ from __future__ import annotations
 
 import tempfile
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import closing
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
+import sqlalchemy as sa
+
 from magicid import __version__, schema, storage
 from magicid.errors import StorageError
-from magicid.people.enrolment_queue import UPLOADS
 from magicid.runs import ledger
 from magicid.runs.directory import Run
 from magicid.storage import join, public_name
 from serve.backup import database_copy, denials, files, folders
 from serve.backup.folders import Backup
-from serve.database import Database
+from serve.backup.people import PERSONAL_FOLDERS
+from serve.database import Database, enrolments, jobs
+from serve.records.enrolment_rows import READY
+from serve.schema import COMPLETED
 from serve.settings import ServeSettings
 
-RUN_PARTS = ("run.json", "recipe.toml", "prompts.parquet", "adapters", "identities", UPLOADS)
+RUN_PARTS = ("run.json", "recipe.toml", "prompts.parquet", *PERSONAL_FOLDERS)
 """The files and folders of a run that a backup has, besides the ledger and `denials.FOLDERS`."""
 LEDGER = "ledger/snapshot-00000000-00000000.parquet"  # No driver has the fence 0, so every driver's files come later.
 
 _Index = dict[str, dict[str, Any]]  # The size and the SHA-256 of each file, by its path in the backup.
 
 
-def back_up(settings: ServeSettings, folder: str) -> Backup:
+def back_up(settings: ServeSettings, folder: str, report: Callable[[str], None] = lambda _: None) -> Backup:
     """Write a new backup into a folder of backups, and return it. An interrupted backup is never restored.
 
+    Args:
+        report: Receives a warning if some clips or adapters that the database refers to are missing.
+
     Raises:
-        StorageError: The run or the database does not exist, the folder belongs to another run, or a copy failed.
+        StorageError: The run, the database or all clips are missing, the folder belongs to another run, or a copy
+            failed.
     """
     run = _check_folder(settings, folder)
     with tempfile.TemporaryDirectory() as temporary:
         # The order matters. Files are written before the rows and the ledger records that refer to them.
         file = Path(temporary, folders.DATABASE)
         _snapshot(settings, file)
-        header = {"run": public_name(run.location), "magicid": __version__}
+        videos, ready = _expected(file)
+        header = {"run": public_name(run.location), "started": datetime.now(UTC).isoformat(), "magicid": __version__}
         location = _start(folder, header)
         storage.upload(file, join(location, folders.DATABASE))
         index = {folders.DATABASE: {"size": file.stat().st_size, "sha256": storage.sha256_file(file)}}
@@ -48,6 +57,8 @@ def back_up(settings: ServeSettings, folder: str) -> Backup:
     index |= _copy(join(settings.data, folders.CERTIFICATE), [""], location, folders.CERTIFICATE)
     index |= _copy(run.location, RUN_PARTS, location, folders.RUN)
     index |= _copy(run.location, denials.FOLDERS, location, folders.RUN)
+    _check_clips(videos, index, settings.clips_location, report)
+    _check_adapters(ready, index, run, report)
     storage.write_json(join(location, folders.INDEX), header | {"files": index})
     return Backup(location)
 
@@ -73,7 +84,7 @@ def _check_folder(settings: ServeSettings, folder: str) -> Run:
         if f"{folders.absolute(folder)}/".startswith(f"{source}/"):
             raise StorageError(f"{public_name(folder)} is inside {public_name(source)}", "choose a separate folder")
     # A restore applies the deletions in all backups of a folder, and two runs can use one id for different people.
-    owner = next((backup.index["run"] for backup in folders.list_backups(folder) if backup.index), None)
+    owner = next((backup.index["run"] for backup in folders.list_backups(folder) if "files" in backup.index), None)
     if owner not in (None, public_name(run.location)):
         raise StorageError(f"{public_name(folder)} has the backups of {owner}", "give each run its own folder")
     return run
@@ -85,6 +96,34 @@ def _snapshot(settings: ServeSettings, file: Path) -> None:
             action = "run this where `magicid serve` runs, or add the server's data=FOLDER or database=URL"
             raise StorageError(f"the server database {database.name} is missing or damaged", action)
         database_copy.snapshot(database, file)
+
+
+def _expected(file: Path) -> tuple[list[str], list[str]]:
+    """Return the clips of a snapshot's finished videos, and the ids of its ready people."""
+    videos = sa.select(jobs.c.video_uri).where(jobs.c.status == COMPLETED)
+    ready = sa.select(enrolments.c.identity_id).where(enrolments.c.status == READY)
+    with database_copy.open_file(file) as snapshot, snapshot.reading() as connection:
+        has_enrolments = sa.inspect(connection).has_table(enrolments.name)  # Earlier schemas lack the table.
+        return list(connection.scalars(videos)), list(connection.scalars(ready)) if has_enrolments else []
+
+
+def _check_clips(videos: list[str], index: _Index, location: str, report: Callable[[str], None]) -> None:
+    """Warn about missing clips, which may just have expired. If all are missing, the setting is probably wrong."""
+    missing = sum(f"{folders.CLIPS}/{name}" not in index for name in videos)
+    problem = f"{public_name(location)} lacks the clips of {missing} of the {len(videos)} finished videos"
+    if videos and missing == len(videos):
+        raise StorageError(problem, "add the server's clips=FOLDER, or delete those videos if their clips are lost")
+    if missing:
+        report(f"warning {problem}")
+
+
+def _check_adapters(ready: list[str], index: _Index, run: Run, report: Callable[[str], None]) -> None:
+    if ready and not any(name.startswith(f"{folders.RUN}/") for name in index):
+        problem = f"the run {public_name(run.location)} is empty, although people are ready"
+        raise StorageError(problem, "mount its storage, or add the server's adapters=RUN")
+    saved = {name.split("/")[2] for name in index if name.startswith(f"{folders.RUN}/adapters/")}
+    for identity_id in sorted(set(ready) - saved):
+        report(f"warning {identity_id} is ready, but has no adapter in {public_name(run.location)}")
 
 
 def _start(folder: str, header: dict[str, str]) -> str:

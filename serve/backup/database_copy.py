@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sqlite3
 import time
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import closing, contextmanager
 from pathlib import Path
 
@@ -20,9 +20,13 @@ VERSION = sa.Table("alembic_version", sa.MetaData(), sa.Column("version_num", sa
 TABLES = {table.name: table for table in (VERSION, *metadata.sorted_tables)}
 BATCH = 1000  # rows
 _DISCONNECT_S = 2.0  # PostgreSQL lists a connection for a moment after it was closed.
-_OTHER_CLIENTS = sa.text(
-    "select count(*) from pg_stat_activity where datname = current_database() and usename = current_user"
-    " and backend_type = 'client backend' and pid <> pg_backend_pid()"
+_OTHER_CLIENTS = sa.text(  # PostgreSQL hides the type of another role's session from an ordinary user.
+    "select count(*) from pg_stat_activity where datname = current_database() and usename is not null"
+    " and coalesce(backend_type, 'client backend') = 'client backend' and pid <> pg_backend_pid()"
+)
+_OTHER_OWNER = sa.text(
+    "select pg_get_userbyid(relowner) from pg_class"
+    " where oid = to_regclass(:table) and pg_get_userbyid(relowner) <> current_user"
 )
 
 
@@ -106,8 +110,17 @@ def check_unused(database: Database) -> None:
     """Raise StorageError if another process has the database open, as a running endpoint always does."""
     database.close()
     if _is_open_elsewhere(database.file) if database.file else _has_other_clients(database):
-        action = "stop the endpoint, close other sessions of its database user, and repeat the command"
+        action = "stop the endpoint, close the database's other sessions, and repeat the command"
         raise StorageError("another process is using the database", action)
+
+
+def check_owner(database: Database) -> None:
+    """Raise StorageError if the tables belong to another PostgreSQL role, which could not use the restored ones."""
+    if database.is_sqlite:
+        return
+    with database.reading() as connection:
+        if owner := connection.scalar(_OTHER_OWNER, {"table": VERSION.name}):
+            raise StorageError(f"the tables belong to the role {owner}", "connect as that role in database=URL")
 
 
 def _is_open_elsewhere(file: Path) -> bool:
@@ -131,11 +144,17 @@ def _has_other_clients(database: Database) -> bool:
     return True
 
 
-def replace(database: Database, copy: Database) -> None:
-    """Replace the database's tables with those of a migrated copy, in one transaction. Other tables are left alone."""
+def replace(database: Database, copy: Database, report: Callable[[str], None]) -> None:
+    """Replace the database's tables with those of a migrated copy, in one transaction. Other tables are left alone.
+
+    Args:
+        report: Receives the new name of a damaged SQLite file, which is kept.
+    """
     if database.file and not _is_intact(database.file):
         database.close()
-        kept = f"{database.file}.damaged-{int(time.time())}"  # It may be the only record of later withdrawals.
+        kept = f"{database.file}.damaged-{int(time.time())}"
+        if database.file.exists():
+            report(f"warning the damaged database is kept as {kept}, because it may record later withdrawals")
         for suffix in ("-wal", "-shm", ""):
             if (file := Path(f"{database.file}{suffix}")).exists():
                 file.rename(kept + suffix)

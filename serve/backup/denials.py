@@ -10,18 +10,20 @@ import json
 import math
 import posixpath
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime
 
 from magicid import adapters, storage
+from magicid.errors import StorageError
 from magicid.people import blocks, consent, permission
 from magicid.people.lists.consent import GRANTED, WITHDRAWN
 from magicid.runs import deletions, tombstones
 from magicid.runs.directory import Run
 from magicid.runs.tombstones import TOMBSTONES, tombstone
-from magicid.storage import join
+from magicid.storage import join, public_name
 from serve.backup import files
+from serve.backup.folders import Hashes
 from serve.records.audit import AuditEntry
 from serve.records.enrolment_rows import Enrolment
 from serve.records.enrolments import DELETED
@@ -31,31 +33,47 @@ FOLDERS = (permission.FOLDER, TOMBSTONES)
 _REFERENCE = "repeated after a restore"
 _SKEW_S = 60.0  # Times of different machines are compared with this margin.
 
+_Copies = dict[str, str | None]  # The copies of one file: each location, with its SHA-256 if that was recorded.
 
-def _sources(copies: Sequence[str], folder: str) -> dict[str, list[str]]:
-    """Return the locations of all copies of each file in a folder of the run, by the file's path in the run."""
-    sources = defaultdict(list)
-    for copy in copies:
+
+def _sources(copies: Mapping[str, Hashes], folder: str) -> dict[str, _Copies]:
+    """Return the copies of each file in a folder of the run, by the file's path in the run."""
+    sources: dict[str, _Copies] = defaultdict(dict)
+    for copy, hashes in copies.items():
         for name in storage.list_relative(join(copy, folder)):
-            if not name.endswith(".partial"):
-                sources[f"{folder}/{name}"].append(join(copy, folder, name))
+            path = f"{folder}/{name}"
+            if not name.endswith(".partial") and (hashes is None or path in hashes):
+                sources[path][join(copy, path)] = None if hashes is None else hashes[path]
     return sources
 
 
-def _read_best(locations: Sequence[str]) -> bytes:
-    """Return the first valid copy of a file. If all are damaged, return the last, because even that denies a person."""
-    for location in locations:
-        if files.is_valid(location, data := storage.read_bytes(location)):
+def _read_unchanged(copies: _Copies) -> Iterator[bytes]:
+    """Yield the content of each copy, except of those that have changed since they were backed up."""
+    for location, sha256 in copies.items():
+        data = storage.read_bytes(location)
+        if sha256 in (None, storage.sha256_bytes(data)):
+            yield data
+
+
+def _read_best(name: str, copies: _Copies) -> bytes:
+    """Return the first valid copy of a file. If none is valid, return the last, because even that denies a person."""
+    data = None
+    for data in _read_unchanged(copies):
+        if files.is_valid(name, data):
             break
+    if data is None:
+        action = "move that backup out of the folder, restore another one, and repeat later withdrawals and blocks"
+        raise StorageError(f"{public_name(next(iter(copies)))} is damaged and has no other copy", action)
     return data
 
 
-def restore_consent(run: str, copies: Sequence[str]) -> None:
+def restore_consent(run: str, copies: Mapping[str, Hashes]) -> None:
     """Add the consent events and blocks of all copies of the run that the run lacks. Raises StorageError."""
     sources = _sources(copies, permission.FOLDER)
-    backed_up = dict(zip(sources, files.for_each(lambda name: _read_best(sources[name]), sources)))
     current = dict(zip(sources, files.for_each(lambda name: files.read_if_present(join(run, name)), sources)))
     intact = {name for name, data in current.items() if files.is_valid(name, data)}
+    lacking = [name for name in sources if name not in intact]
+    backed_up = dict(zip(lacking, files.for_each(lambda name: _read_best(name, sources[name]), lacking)))
     # A run that was used after its loss numbers a person's events from 1 again. The higher numbers in the copies from
     # before the loss are then older, and must not outrank them.
     times = files.for_each(lambda name: _recorded_at(current[name] if name in intact else backed_up[name]), sources)
@@ -66,15 +84,15 @@ def restore_consent(run: str, copies: Sequence[str]) -> None:
         if at and at < latest[person] and name not in intact and _was_restarted(run, person, sources):
             outranked.add(name)
         latest[person] = max(latest[person], at)
-    missing = [name for name in sources if name not in intact and name not in outranked]
+    missing = [name for name in lacking if name not in outranked]
     files.for_each(lambda name: storage.write_bytes(join(run, name), backed_up[name]), missing)
 
 
-def _was_restarted(run: str, person: str, sources: dict[str, list[str]]) -> bool:
+def _was_restarted(run: str, person: str, sources: dict[str, _Copies]) -> bool:
     """Return whether two different events in a person's folder have had the same number."""
     return any(
-        len({_recorded_at(files.read_if_present(each)) for each in (join(run, name), *locations)} - {""}) > 1
-        for name, locations in sources.items()
+        len({*map(_recorded_at, (files.read_if_present(join(run, name)), *_read_unchanged(copies)))} - {""}) > 1
+        for name, copies in sources.items()
         if posixpath.dirname(name) == person
     )
 
@@ -112,10 +130,10 @@ def repeat_lost_denials(run: str, enrolments: Iterable[Enrolment], log: Iterable
 class Deletions:
     """The people whom the run, one of its copies or the audit log records as deleted. Methods raise StorageError."""
 
-    def __init__(self, run: str, copies: Sequence[str], log: Iterable[AuditEntry]) -> None:
+    def __init__(self, run: str, copies: Mapping[str, Hashes], log: Iterable[AuditEntry]) -> None:
         self._run = run
         self._in_force = tombstones.erased(run)
-        sources = _sources([run, *copies], TOMBSTONES)
+        sources = _sources({run: None, **copies}, TOMBSTONES)
         contents = files.for_each(lambda name: _latest_tombstone(sources[name]), sources)
         self._tombstones = {
             posixpath.basename(name).removesuffix(".json"): data for name, data in zip(sources, contents)
@@ -124,6 +142,17 @@ class Deletions:
         self._logged = {entry.subject: entry.at for entry in log if entry.action == "identity.delete"}
         for identity_id, at in self._logged.items():
             self._times[tombstone(identity_id)] = max(at, self._times.get(tombstone(identity_id), at))
+
+    def forget_lifted(self, copy: str, made: str, present: Iterable[str]) -> None:
+        """Forget the deletions whose id the operator had allowed again when a copy of the run was made.
+
+        Args:
+            made: The copy's ISO 8601 time. If it is unknown, nothing is forgotten.
+            present: The people who have files. A missing tombstone alone proves nothing, because it may have been lost.
+        """
+        for person in {*map(tombstone, present)} - tombstones.erased(copy) - self._in_force:
+            if self._times.get(person, math.inf) + _SKEW_S < _seconds(made):
+                del self._times[person]
 
     def outdated_in(self, copy: str) -> set[str]:
         """Return the id hashes of the deleted people whose data in the run, or in a copy of it, must not be used.
@@ -154,10 +183,10 @@ class Deletions:
                 tombstones.remember(self._run, identity_id)
 
 
-def _latest_tombstone(locations: Sequence[str]) -> bytes:
+def _latest_tombstone(copies: _Copies) -> bytes:
     """Return the copy that records the last deletion, because an id can be allowed and deleted again."""
-    copies = [storage.read_bytes(location) for location in locations]
-    return max(copies, key=lambda data: (math.isfinite(_deleted_at(data)), _deleted_at(data)))
+    contents = list(_read_unchanged(copies)) or [b"{}"]  # A damaged tombstone still denies, but its time is unknown.
+    return max(contents, key=lambda data: (math.isfinite(_deleted_at(data)), _deleted_at(data)))
 
 
 def _deleted_at(data: bytes) -> float:

@@ -1,6 +1,6 @@
 """The layout of a folder of backups, and the choice of the backup to restore.
 
-    <time>/backup.json       names the run; once the backup is complete, it also has each file's size and SHA-256
+    <time>/backup.json       the run and the start time; once the backup is complete, also each file's size and SHA-256
     <time>/database.sqlite   the rows of the database
     <time>/clips/, <time>/certificate/, <time>/run/
     permission/run/          the latest withdrawals, blocks and deletions, which all backups share
@@ -33,6 +33,9 @@ SHARED = "permission"
 NAME_FORMAT = "%Y-%m-%d-%H%M%S"
 _EARLIER_DATABASE = "records.sqlite"
 _DATED = re.compile(r"\d{4}-\d\d-\d\d(-\d{6})?")
+
+Hashes = dict[str, str] | None
+"""The SHA-256 of a folder's files by relative path, or None if they were not recorded."""
 
 
 @dataclass(frozen=True)
@@ -94,8 +97,10 @@ class Backup:
 
     @cached_property
     def sizes(self) -> dict[str, int]:
-        """The size in bytes of every file, by its path in the backup."""
+        """The size in bytes of every file, by its path in the backup. Files that `backup.json` lacks are left out."""
         sizes = storage.file_sizes(self.location)
+        if "files" in self.index:
+            sizes = {name: size for name, size in sizes.items() if name in self.index["files"]}
         for name in sizes:
             if name.startswith("/") or ".." in name.split("/"):  # A bucket allows names that would leave the target.
                 raise self.damage(repr(name))
@@ -104,6 +109,14 @@ class Backup:
     def files_in(self, folder: str) -> list[str]:
         """Return the paths of the files below one of the backup's folders, relative to that folder."""
         return [name.removeprefix(f"{folder}/") for name in sorted(self.sizes) if name.startswith(f"{folder}/")]
+
+    def hashes_in(self, folder: str) -> Hashes:
+        """Return the SHA-256 of the files below one of the backup's folders, by their paths relative to that folder."""
+        if "files" not in self.index:
+            return None
+        prefix = f"{folder}/"
+        entries = self.index["files"].items()
+        return {name.removeprefix(prefix): entry["sha256"] for name, entry in entries if name.startswith(prefix)}
 
     def check_files(self) -> None:
         """Raise StorageError if a file of `backup.json` is missing or has another size."""
@@ -123,11 +136,13 @@ class Backup:
 
 def absolute(location: str) -> str:
     """Return a folder's URL or absolute path, without a trailing slash."""
+    location = location.removeprefix("file://")
     return location.rstrip("/") if "://" in location else os.path.abspath(location)
 
 
 def make_private(location: str) -> None:
     """Create a local folder that only its owner can read, because it will hold photos and signing keys."""
+    location = absolute(location)
     if "://" not in location:
         with storage.wrap_storage_errors("create", location, "check the write permission, or choose another folder"):
             Path(location).mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -151,11 +166,14 @@ def choose(location: str) -> Backup:
     raise StorageError(f"{public_name(location)} has no complete backup", "give the folder that `magicid backup` wrote")
 
 
-def run_copies(backup: Backup) -> list[str]:
-    """Return the locations of all copies of the run in and beside a backup, newest first. Raises StorageError."""
+def run_copies(backup: Backup) -> dict[str, Hashes]:
+    """Return all copies of the run in and beside a backup by location, newest first. Raises StorageError."""
     folder = posixpath.dirname(backup.location)
     names = {RUN, backup.run, posixpath.basename(backup.index.get("run", RUN))}
     others = [Backup(join(folder, SHARED)), *list_backups(folder), backup]
-    return list(
-        dict.fromkeys(join(other.location, name) for other in others for name in other.run_folders if name in names)
-    )
+    return {
+        join(other.location, name): other.hashes_in(name)
+        for other in others
+        for name in other.run_folders
+        if name in names
+    }

@@ -14,22 +14,33 @@ from serve.database import (
     enrolment_photos,
     enrolments,
     former_keys,
+    grants,
+    rejected_attempts,
     retired_keys,
     tenants,
 )
 from serve.records.audit import AuditEntry
+from serve.records.tenants import _rename_former_tenant
 
+_ACCESS_CHANGES = ("tenant.grant", "tenant.revoke", "tenant.set")
 _OVERLAP_S = 3600.0  # An entry can be committed after the backup although its time is earlier.
 
 
-def carry_over(replaced: sa.Connection, restored: sa.Connection) -> list[AuditEntry]:
-    """Add later tenants, key rotations, enrolments and audit entries to the restored rows. Return those entries."""
-    for table in (tenants, retired_keys, enrolment_hashes):
+def carry_over(replaced: sa.Connection, restored: sa.Connection, now: float) -> list[AuditEntry]:
+    """Give the restored rows the later tenants, removals of tenants, key rotations, enrolments and audit entries.
+
+    Returns:
+        The later grants, revocations and changes of tenants, which are not carried over.
+    """
+    for table in (retired_keys, enrolment_hashes):
         _add_missing(table, replaced, restored)
     _add_enrolments(replaced, restored)
     later_log = _add_audit_entries(replaced, restored)
-    _keep_rotations(replaced, restored, [entry.subject for entry in later_log if entry.action == "tenant.remove"])
-    return later_log
+    removed = {entry.subject for entry in later_log if entry.action == "tenant.remove"}
+    _remove_tenants(restored, removed)
+    up_to_date = removed | _add_tenants(replaced, restored, now)
+    _keep_rotations(replaced, restored)
+    return [entry for entry in later_log if entry.action in _ACCESS_CHANGES and entry.subject not in up_to_date]
 
 
 def continues(replaced: sa.Connection, restored: sa.Connection) -> bool:
@@ -53,14 +64,26 @@ def _insert(table: sa.Table, rows: Collection[Mapping[Any, Any]], restored: sa.C
         restored.execute(sa.insert(table), [dict(row) for row in rows])
 
 
-def _keep_rotations(replaced: sa.Connection, restored: sa.Connection, removed: Collection[str]) -> None:
-    """Give the tenants whose key was rotated their current keys, so that a leaked key does not work again.
+def _remove_tenants(restored: sa.Connection, names: Collection[str]) -> None:
+    """Remove these tenants, whose names may now belong to other customers. The copy has no cascading foreign keys."""
+    for column in (former_keys.c.tenant, grants.c.tenant, rejected_attempts.c.tenant, tenants.c.name):
+        restored.execute(sa.delete(column.table).where(column.in_(names)))
 
-    Args:
-        removed: The tenants that were removed since the backup. Such a name may now belong to another customer.
-    """
+
+def _add_tenants(replaced: sa.Connection, restored: sa.Connection, now: float) -> set[str]:
+    """Add the later tenants with their keys and grants, but without a predecessor's videos. Return their names."""
+    names = {row["name"] for row in _add_missing(tenants, replaced, restored)}
+    for name in names:
+        _rename_former_tenant(restored, name, now)
+    for table in (former_keys, grants):
+        _insert(table, replaced.execute(sa.select(table).where(table.c.tenant.in_(names))).mappings().all(), restored)
+    return names
+
+
+def _keep_rotations(replaced: sa.Connection, restored: sa.Connection) -> None:
+    """Give the tenants whose key was rotated their current keys, so that a leaked key does not work again."""
     is_retired = tenants.c.key_hash.in_(sa.select(retired_keys.c.key_hash))
-    rotated = restored.execute(sa.select(tenants.c.name).where(is_retired, tenants.c.name.not_in(removed))).scalars()
+    rotated = restored.execute(sa.select(tenants.c.name).where(is_retired)).scalars()
     for name in rotated.all():
         current = sa.select(*(tenants.c[column.name] for column in retired_keys.c)).where(tenants.c.name == name)
         for key in replaced.execute(current).mappings():

@@ -21,6 +21,8 @@ from serve.enrolment import progress
 from serve.records import enrolment_rows as rows
 from serve.records.enrolment_rows import Enrolment
 
+PERSONAL_FOLDERS = ("adapters", "identities", UPLOADS)
+"""The folders that a backup copies in which each subfolder is named after a person."""
 _LOST = "The adapter was lost, and the backup does not have it. Train again."
 _UNKNOWN_TRAINING = "The training was cancelled, because the server was restored from a backup. Train again."
 
@@ -44,6 +46,11 @@ class RunState:
     names: frozenset[str]
 
 
+def with_files(location: str) -> set[str]:
+    """Return the ids of the people who have photos or adapters in a run or in its copy. Raises StorageError."""
+    return {name for folder in PERSONAL_FOLDERS for name in storage.list_folder(storage.join(location, folder))[1]}
+
+
 def read_state(run: Run) -> RunState:
     """Read what a run knows about its people. Raises StorageError."""
 
@@ -58,9 +65,7 @@ def read_state(run: Run) -> RunState:
     histories: dict[str, list[consent.ConsentEvent]] = {}
     for event in consent.history(run.location):
         histories.setdefault(event.identity_id, []).append(event)
-    folders = {
-        name for folder in ("adapters", "identities", UPLOADS) for name in storage.list_folder(run.path(folder))[1]
-    }
+    folders = with_files(run.location)
     enrolled = list(filter(ids.is_enrolled, folders))
     return RunState(
         records=records,
@@ -177,7 +182,6 @@ def free_names(connection: sa.Connection) -> None:
         taken.add(name)
 
 
-def unused_uploads(connection: sa.Connection, state: RunState) -> set[str]:
-    """Return the uploaded files that no row refers to. Their owner could neither see nor remove them."""
-    query = sa.union(sa.select(enrolment_photos.c.uri), sa.select(attestations.c.uri))
-    return set(state.uploads) - set(connection.execute(query).scalars())
+def uploads(connection: sa.Connection) -> set[str]:
+    """Return the paths in the run of the photos and selfies that a database refers to."""
+    return set(connection.scalars(sa.union(sa.select(enrolment_photos.c.uri), sa.select(attestations.c.uri))))

@@ -7,12 +7,10 @@ who is denied, and repeating it gives the same result.
 
 from __future__ import annotations
 
-import json
 import os
 import tempfile
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection
 from contextlib import ExitStack, closing
-from dataclasses import dataclass
 from pathlib import Path
 
 import sqlalchemy as sa
@@ -24,7 +22,18 @@ from magicid.people.blocks import id_hash
 from magicid.runs.directory import Run
 from magicid.runs.lease import Lease
 from magicid.storage import join, public_name
-from serve.backup import database_copy, denials, files, folders, later_rows, people, pg_dump, run_files, videos
+from serve.backup import (
+    database_copy,
+    denials,
+    files,
+    folders,
+    later_rows,
+    people,
+    pg_dump,
+    run_files,
+    same_run,
+    videos,
+)
 from serve.backup.folders import Backup
 from serve.database import Database, audit, enrolments
 from serve.enrolment import consent
@@ -35,33 +44,26 @@ from serve.settings import ServeSettings
 
 _LEASE_S = 20.0
 _DENIALS = ("identity.delete", "identity.block", "identity.unblock", "video.delete")
-_ACCESS_CHANGES = ("tenant.remove", "tenant.revoke", "tenant.set")
-
-
-@dataclass(frozen=True)
-class Restored:
-    """What the operator must know after a restore.
-
-    Attributes:
-        later_people: The ids of the people who enrolled after the backup, and who were added to the database.
-        lost_adapters: The ids of the people who were ready, but have no adapter in the run or in the backup.
-        undone: The removals, revocations and changes of tenants that the restore has undone. None if the replaced
-            database was unreadable or new, so that they are unknown.
-    """
-
-    later_people: list[str]
-    lost_adapters: list[str]
-    undone: list[AuditEntry] | None
+_UNKNOWN_HISTORY = (
+    "warning the earlier database was lost or damaged: repeat every `magicid admin rotate`, `add`, `remove`, `set`, "
+    "`grant` and `revoke` since the backup and, if the run was lost too, every withdrawal, block and deletion"
+)
 
 
 def restore(
-    settings: ServeSettings, backup: Backup, dump: str | None = None, report: Callable[[str], None] = lambda _: None
-) -> Restored:
+    settings: ServeSettings,
+    backup: Backup,
+    dump: str | None = None,
+    report: Callable[[str], None] = lambda _: None,
+    is_same_run: bool = False,
+) -> None:
     """Restore a backup to the database, the clips and the run that the settings name. The endpoint must be stopped.
 
     Args:
         dump: The location of the database's `pg_dump` file, if the backup has no database.
-        report: Receives a message if the restore has to wait.
+        report: Receives each line that the operator must read. Warnings come before the database is replaced, because a
+            repeated restore could no longer give them.
+        is_same_run: Whether the operator has confirmed that the run is the backup's, although it may not look so.
 
     Raises:
         LeaseError: A job is running.
@@ -69,7 +71,7 @@ def restore(
     """
     run = Run(folders.absolute(settings.adapters))
     backup.check_files()
-    _check_same_run(backup, run)
+    same_run.check(backup, run, is_same_run)
     with ExitStack() as stack:
         stack.enter_context(database_copy.database_errors("remove the cause, and repeat the command"))
         temporary = Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -77,31 +79,29 @@ def restore(
         _migrate_backup(restored, backup)
         database = stack.enter_context(closing(Database(settings.database_url)))
         database_copy.check_unused(database)
+        database_copy.check_owner(database)
         lease = Lease.take(run, _LEASE_S, report)
         stack.callback(lease.release)
 
         backed_up = _enrolled_ids(restored)
-        later_log = _carry_over(database, restored, temporary / "replaced.sqlite", run, backup)
+        uploads = _carry_over(database, restored, temporary / "replaced.sqlite", run, backup, report)
         with restored.session() as connection:
-            outdated = run_files.restore(backup, run, _denial_log(connection))
-            lost, unused = _correct_rows(connection, backup, run, settings.clips_location, outdated, restored.clock())
+            log = _denial_log(connection)
+            deleted = run_files.restore(backup, run, log, report)
+            clips = settings.clips_location
+            unused = videos.restore(connection, backup, clips, log, lambda name: id_hash(name) in deleted, report)
+            _correct_people(connection, run, deleted, restored.clock(), report)
+            # Photos that the replaced database does not know may belong to another endpoint, as in a drill.
+            unused += map(run.path, uploads - people.uploads(connection))
+        for name in sorted(_enrolled_ids(restored) - backed_up):
+            report(f"{name} enrolled after the backup, and is added to the database")
         _copy_permissions(restored, run, settings)
         _restore_certificate(backup, Path(settings.data, folders.CERTIFICATE))
 
         lease.check()
         database_copy.check_unused(database)
-        database_copy.replace(database, restored)
+        database_copy.replace(database, restored, report)
         files.for_each(storage.remove, unused)
-        undone = None if later_log is None else [entry for entry in later_log if entry.action in _ACCESS_CHANGES]
-        return Restored(sorted(_enrolled_ids(restored) - backed_up), lost, undone)
-
-
-def _check_same_run(backup: Backup, run: Run) -> None:
-    markers = [files.read_if_present(join(each, "run.json")) for each in (run.location, backup.run_location)]
-    valid = [json.loads(data) for data in markers if data and files.is_valid("run.json", data)]
-    if len({(marker.get("base_sha256"), marker.get("recipe_sha256")) for marker in valid}) > 1:
-        problem = f"{public_name(run.location)} has another recipe or base model than the run in the backup"
-        raise StorageError(problem, "give adapters= the run that was backed up, or an empty folder")
 
 
 def _fetch_database(backup: Backup, dump: str | None, temporary: Path) -> Path:
@@ -140,13 +140,9 @@ def _denial_log(connection: sa.Connection) -> list[AuditEntry]:
 
 
 def _carry_over(
-    database: Database, restored: Database, file: Path, run: Run, backup: Backup
-) -> list[AuditEntry] | None:
-    """Restore the run's consent files, and save what only the replaced database knows.
-
-    Returns:
-        Its audit entries since the backup, or None if it is unreadable or was created anew.
-    """
+    database: Database, restored: Database, file: Path, run: Run, backup: Backup, report: Callable[[str], None]
+) -> set[str]:
+    """Restore the run's consent files, and save what only the replaced database knows. Return its uploads' paths."""
     is_readable = database_copy.is_readable(database)
     if is_readable:
         database_copy.snapshot(database, file)
@@ -154,8 +150,10 @@ def _carry_over(
     with database_copy.open_file(file) as replaced:
         replaced.migrate()
         with replaced.reading() as source, restored.session() as target:
-            is_continued = is_readable and later_rows.continues(source, target)
-            later_log = later_rows.carry_over(source, target)
+            if not (is_readable and later_rows.continues(source, target)):
+                report(_UNKNOWN_HISTORY)
+            for entry in later_rows.carry_over(source, target, restored.clock()):
+                report(_undone_warning(entry))
             known = [
                 each
                 for connection in (target, source)
@@ -163,14 +161,19 @@ def _carry_over(
             ]
             latest = {enrolment.identity_id: enrolment for enrolment in known}
             denials.repeat_lost_denials(run.location, latest.values(), _denial_log(target))
-    return later_log if is_continued else None
+            return people.uploads(source)
 
 
-def _correct_rows(
-    connection: sa.Connection, backup: Backup, run: Run, clips: str, outdated: Collection[str], now: float
-) -> tuple[list[str], Sequence[str]]:
-    """Make the rows agree with the run and the clips. Return the people without an adapter, and the unused files."""
-    unused = videos.restore(connection, backup, clips, _denial_log(connection), lambda name: id_hash(name) in outdated)
+def _undone_warning(entry: AuditEntry) -> str:
+    command = " ".join([entry.action.removeprefix("tenant."), entry.subject, entry.detail.get("identity", "")])
+    values = f" (it set {entry.detail})" if entry.action == "tenant.set" else ""
+    return f"warning the restore undoes `magicid admin {command.strip()}`{values}: repeat it if it still applies"
+
+
+def _correct_people(
+    connection: sa.Connection, run: Run, outdated: Collection[str], now: float, report: Callable[[str], None]
+) -> None:
+    """Remove the rows of the deleted people, and make the enrolments agree with the run."""
     for table in personal_data.TABLES.values():
         for column in () if table.retained else table.columns:
             for identity_id in connection.execute(sa.select(column).distinct()).scalars().all():
@@ -180,8 +183,8 @@ def _correct_rows(
     refusals = permission.read(run.location)
     people.free_names(connection)
     people.adopt(connection, state, refusals, now)
-    lost = people.correct(connection, run, state, refusals)
-    return lost, [*unused, *map(run.path, people.unused_uploads(connection, state))]
+    for name in people.correct(connection, run, state, refusals):
+        report(f"warning {name} has no adapter any more, and must be trained again")
 
 
 def _copy_permissions(restored: Database, run: Run, settings: ServeSettings) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 
 from magicid import storage
 from magicid.operations import erasure
@@ -16,8 +16,11 @@ from serve.backup.folders import Backup
 from serve.records.audit import AuditEntry
 
 
-def restore(backup: Backup, run: Run, log: Iterable[AuditEntry]) -> set[str]:
+def restore(backup: Backup, run: Run, log: Iterable[AuditEntry], report: Callable[[str], None]) -> set[str]:
     """Restore the run, and complete its deletions. Return the id hashes of the backup's people who were deleted.
+
+    Args:
+        report: Receives a warning for each person whose files are erased from the run.
 
     Raises:
         StorageError: A file cannot be read, written or removed, or its backup is damaged.
@@ -25,8 +28,14 @@ def restore(backup: Backup, run: Run, log: Iterable[AuditEntry]) -> set[str]:
     for identity_id in deletions.pending(run):  # A request is stored before its tombstone.
         deletions.request(run, identity_id)
     recorded = denials.Deletions(run.location, folders.run_copies(backup), log)
+    present = people.with_files(run.location)
+    everyone = present | people.with_files(backup.run_location)
+    recorded.forget_lifted(backup.run_location, backup.index.get("started", ""), everyone)
     outdated = recorded.outdated_in(backup.run_location)
     deleted = outdated & recorded.outdated_in(run.location)
+    for identity_id in sorted(present):
+        if id_hash(identity_id) in deleted:
+            report(f"warning {identity_id} is erased from the run, because that id was deleted")
     recorded.write_tombstones(deleted)
 
     _restore_files(backup, run, outdated)

@@ -24,10 +24,14 @@ def restore(
     location: str,
     log: Iterable[AuditEntry],
     is_deleted: Callable[[str], bool],
+    report: Callable[[str], None],
 ) -> list[str]:
     """Put the clips of the restored videos back, except for deleted videos and those of deleted people.
 
     The rows of these videos are removed, and so are those of finished videos whose clip is lost.
+
+    Args:
+        report: Receives a warning with the number of lost clips.
 
     Returns:
         The clips in `location` that have no row. No deletion would ever find them, so the caller must remove them.
@@ -47,7 +51,10 @@ def restore(
     wanted = [name for name in backup.files_in(folders.CLIPS) if not has_no_row(name)]
     files.put_back(backup, folders.CLIPS, wanted, location)
     stored = set(storage.list_relative(location))
+    lost = {row.id for row in videos if row.id in kept and row.status == COMPLETED and row.video_uri not in stored}
+    if lost:
+        report(f"warning finished videos that are removed because their clip is lost: {len(lost)}")
     for row in videos:
-        if row.id not in kept or (row.status == COMPLETED and row.video_uri not in stored):
+        if row.id not in kept or row.id in lost:
             personal_data.remove_videos(connection, [row.id])
     return [storage.join(location, name) for name in sorted(stored) if has_no_row(name)]

@@ -52,6 +52,9 @@ class Site(Bench):
         return Path(magicid("backup", self.folder / "backup", *self.settings, *options).split()[-1])
 
     def back_up_as_earlier_versions_did(self) -> None:
+        for name, content in (("run.json", b"{}"), ("recipe.toml", b"")):  # The commands expect that a job has run.
+            storage.create_bytes(self.run.path(name), content)
+        (self.folder / "run/identities").mkdir(exist_ok=True)
         shell(EARLIER_BACKUP, self.folder)
 
     def lose(self, *parts: str) -> None:
@@ -60,10 +63,10 @@ class Site(Bench):
         for part in parts:
             shutil.rmtree(self.folder / part)
 
-    def restore(self, backup: Path | None = None, code: int = 0) -> str:
+    def restore(self, backup: Path | None = None, *options: str, code: int = 0) -> str:
         """Stop the endpoint, restore a backup and start it again. Return the command's output."""
         self.endpoint.database.close()
-        output = magicid("restore", backup or self.folder / "backup", *self.settings, "--yes", code=code)
+        output = magicid("restore", backup or self.folder / "backup", *self.settings, *options, "--yes", code=code)
         self.endpoint.tenants._clear_key_cache()
         self.restart_dispatcher()
         return output

@@ -7,7 +7,7 @@ import pytest
 from magicid import adapters, storage
 from magicid.runs import layout
 from tests.ray_jobs import instant
-from tests.serve.backup.site import Site
+from tests.serve.backup.site import Site, magicid
 from tests.serve.endpoint import publish
 from tests.serve.enrolment_bench import ok
 
@@ -44,7 +44,7 @@ def test_a_training_is_charged_after_the_run_was_lost(site: Site, back_up) -> No
 def test_no_one_stays_ready_without_an_adapter(site: Site) -> None:
     identity = site.trained()
     site.lose(f"run/adapters/{identity}")
-    site.back_up()
+    assert f"{identity} is ready, but has no adapter" in magicid("backup", site.folder / "backup", *site.settings)
     assert f"{identity} has no adapter any more" in site.restore()
     assert (site.get()["status"], site.get()["error"]["code"]) == ("failed", "training_failed")
     ok(site.a.post("/v1/identities/42/train"))
@@ -140,28 +140,54 @@ def test_every_video_has_its_clip_and_every_clip_its_video(site: Site) -> None:
     later = site.video("ada")
     ok(site.a.delete(f"/v1/videos/{deleted}"))
     storage.remove(*site.traces(kept))
+    notes = site.folder / "data/clips/video_backup/notes.txt"
+    storage.write_bytes(str(notes), b"not a clip")
     site.restore()
     assert [video["id"] for video in ok(site.a.get("/v1/videos"))["data"]] == [kept]
     assert site.a.get(f"/v1/videos/{kept}/content").status_code == 200
     assert site.traces(deleted) == site.traces(later) == []
+    assert notes.exists()
 
 
 def test_a_rotated_key_stays_invalid_and_other_changes_of_tenants_are_listed(site: Site) -> None:
     tenants = site.endpoint.tenants
     tenants.grant("team-a", "bruno")
     site.back_up()
-    keys = [site.endpoint.keys["team-a"], tenants.rotate("team-a"), tenants.add("team-c"), site.endpoint.keys["team-b"]]
+    keys = [site.endpoint.keys["team-a"], tenants.rotate("team-a"), tenants.add("team-c")]
+    tenants.rotate("team-c", keep_s=3600)
     tenants.revoke("team-a", "bruno")
-    tenants.remove("team-b")
-    keys.append(tenants.add("team-b"))
+    tenants.change("team-a", weight=2.0)
+    for name in ("team-b", "team-c"):
+        tenants.grant(name, "ada")
     output = site.restore()
-    assert [getattr(tenants.authenticate(key), "name", None) for key in keys] == [
-        None,
-        "team-a",
-        "team-c",
-        "team-b",
-        None,
-    ]
+    assert [getattr(tenants.authenticate(key), "name", None) for key in keys] == [None, "team-a", "team-c"]
+    assert tenants.authenticate(keys[2]).grants == {"ada"}
     assert "`magicid admin revoke team-a bruno`" in output
-    assert "`magicid admin remove team-b`" in output
-    assert [entry.action for entry in site.endpoint.audit.read(subject="team-c")] == ["tenant.add"]
+    assert "`magicid admin set team-a` (it set {'weight': 2.0})" in output
+    assert "`magicid admin grant team-b ada`" in output
+    assert "team-c" not in output
+    assert site.endpoint.audit.read(subject="team-c")[0].action == "tenant.add"
+
+
+def test_two_customers_with_one_tenant_name_stay_apart(site: Site) -> None:
+    tenants = site.endpoint.tenants
+    tenants.grant("team-a", "bruno")
+    video = site.video("ada")
+    site.back_up()
+    for name in ("team-a", "team-b"):
+        tenants.remove(name)
+    key = tenants.add("team-a")
+    site.restore()
+    assert [client.get("/v1/identities").status_code for client in (site.a, site.b)] == [401, 401]
+    assert tenants.authenticate(key).grants == set()
+    site.a.headers["Authorization"] = f"Bearer {key}"
+    assert [client.get(f"/v1/videos/{video}").status_code for client in (site.a, site.root)] == [404, 200]
+
+
+def test_an_id_that_was_enrolled_again_restores_from_a_backup_of_earlier_versions(site: Site) -> None:
+    site.create(site.a)
+    site.back_up_as_earlier_versions_did()
+    ok(site.a.delete("/v1/identities/42"))
+    identity = site.create(site.a)
+    site.restore()
+    assert site.get()["identity"] == identity

@@ -14,10 +14,11 @@ import pytest
 from magicid import adapters, storage
 from magicid.people import consent, permission
 from magicid.runs.lease import Lease
-from serve.backup import restore
+from serve.backup import database_copy, restore
 from tests.lifecycle.faults import Faults, Killed
 from tests.serve.backup.site import Site, magicid
 from tests.serve.documented import section_blocks
+from tests.serve.endpoint import publish
 from tests.serve.enrolment_bench import ok
 
 
@@ -48,6 +49,7 @@ def test_the_documented_commands_restore_a_lost_machine(tmp_path: Path, monkeypa
 
 
 def test_an_interrupted_backup_is_not_restored(site: Site) -> None:
+    storage.write_bytes(str(site.folder / "backup/2020-01-01/backup.json"), b"{")  # It must not prevent the next one.
     complete = site.back_up()
     faults = Faults()
     with faults.installed(), faults.killed_after(6), pytest.raises(Killed):
@@ -82,19 +84,20 @@ def test_an_interrupted_restore_serves_no_denied_person_and_can_be_repeated(site
 
 
 def test_a_file_that_is_removed_during_the_backup_is_left_out(site: Site, monkeypatch) -> None:
-    video = site.video("ada")
+    video, _ = (site.video("ada") for _ in range(2))
+    (clip,) = site.traces(video)
     list_relative = storage.list_relative
 
     def expire_after_listing(location: str) -> list[str]:
         names = list_relative(location)
         if "/data/clips" in location:
-            storage.remove(location)
+            storage.remove(clip)
         return names
 
     with monkeypatch.context() as patch:
         patch.setattr(storage, "list_relative", expire_after_listing)
-        site.back_up()
-    site.restore()
+        assert "lacks the clips of 1 of the 2" in magicid("backup", site.folder / "backup", *site.settings)
+    assert "because their clip is lost: 1" in site.restore()
     assert site.a.get(f"/v1/videos/{video}").status_code == 404
 
 
@@ -119,7 +122,11 @@ def test_a_damaged_database_is_replaced(site: Site) -> None:
     site.lose()
     (site.folder / "data/records.sqlite").write_bytes(b"damaged" * 1000)
     assert "is missing or damaged" in magicid("backup", site.folder / "backup", *site.settings, code=2)
-    site.restore()
+    output = site.restore()
+    (kept,) = (site.folder / "data").glob("records.sqlite.damaged-*[0-9]")
+    assert kept.read_bytes() == b"damaged" * 1000
+    assert f"is kept as {kept}" in output
+    assert "every withdrawal, block and deletion" in output
     ok(site.request_video("ada"))
 
 
@@ -147,6 +154,7 @@ def test_wrong_arguments_change_nothing_and_show_no_password(site: Site, tmp_pat
         "there is no run": ("backup", folder, *site.settings, f"adapters={tmp_path}/typo"),
         "is missing or damaged": ("backup", folder, *site.settings, f"data={tmp_path}/typo"),
         "is inside": ("backup", tmp_path / "run/backup", *site.settings),
+        "run/copy is inside": ("backup", f"file://{tmp_path}/run/copy", *site.settings),
         "give each run its own folder": ("backup", folder, *site.settings, f"adapters={tmp_path}/other"),
         "not of the form key=value": ("backup", folder, url),
         "the folder of the backups is missing": ("backup", f"database={url}"),
@@ -169,3 +177,52 @@ def test_the_tables_of_a_newer_version_are_neither_copied_nor_replaced(site: Sit
         connection.execute("update alembic_version set version_num = '9999'")
     assert "newer version" in magicid("backup", site.folder / "backup", *site.settings, code=2)
     assert "newer version" in site.restore(code=2)
+
+
+def test_another_run_is_refused_but_a_moved_one_is_restored(site: Site, tmp_path: Path) -> None:
+    other = str(tmp_path / "other")
+    publish(other, "ada", "team-b", 3.0)
+    ok(site.a.delete("/v1/identities/ada"))
+    site.back_up_as_earlier_versions_did()
+    (earlier,) = (tmp_path / "backup").iterdir()
+    backup = site.back_up()
+    before = contents(tmp_path / "other")
+    for each in (earlier, backup):
+        assert "add --same-run" in site.restore(each, f"adapters={other}", code=2)
+    assert contents(tmp_path / "other") == before
+
+    moved = str((tmp_path / "run").rename(tmp_path / "moved"))
+    site.restore(backup, f"adapters={moved}")
+    publish(moved, "cy", "team-a")
+    assert "add --same-run" in site.restore(backup, f"adapters={moved}", code=2)
+    site.restore(backup, f"adapters={moved}", "--same-run")
+    assert adapters.list_identities(moved) == ["bruno", "cy"]
+
+
+def test_a_drill_with_its_own_database_leaves_the_later_photos_of_the_run(site: Site, tmp_path: Path) -> None:
+    backup = site.back_up()
+    identity = site.create(site.a)
+    site.restore(backup, f"data={tmp_path}/drill")
+    assert len(storage.list_relative(site.run.path("uploads", identity))) == 3
+
+
+def test_a_backup_without_the_clips_or_the_run_is_not_completed(site: Site, tmp_path: Path) -> None:
+    site.video(site.trained())
+    arguments = ("backup", tmp_path / "backup", *site.settings)
+    assert "add the server's clips=" in magicid(*arguments, f"clips={tmp_path}/typo", code=2)
+    (tmp_path / "mount").mkdir()
+    assert "mount is empty" in magicid(*arguments, f"adapters={tmp_path}/mount", code=2)
+    assert "has no complete backup" in site.restore(code=2)
+
+
+def test_a_new_database_is_reported_before_it_is_replaced(site: Site, monkeypatch) -> None:
+    site.back_up()
+    site.lose("data")
+    (site.folder / "data").mkdir()
+    site.endpoint.database.migrate()  # A supervisor has restarted the server.
+
+    def fail(*_) -> None:
+        raise sqlite3.OperationalError
+
+    monkeypatch.setattr(database_copy, "replace", fail)
+    assert "repeat every `magicid admin rotate`" in site.restore(code=2)

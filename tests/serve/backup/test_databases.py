@@ -68,16 +68,21 @@ def test_an_endpoint_moves_to_postgresql_and_a_bucket_and_back(tmp_path: Path, m
 
 
 @pytest.mark.process_timing
-def test_postgresql_is_replaced_in_one_transaction(tmp_path: Path, make_postgres, monkeypatch) -> None:
+def test_postgresql_is_replaced_by_its_owner_in_one_transaction(tmp_path: Path, make_postgres, monkeypatch) -> None:
     url = make_postgres()
     site = Site(tmp_path, database=url)
+    role = f"{sa.make_url(url).database}_operator"
+    as_other_role = f"database={url.replace('postgres@', f'{role}@')}"
     with site.endpoint.database.session() as connection:
         connection.exec_driver_sql("create table notes as select 'of another program' as text")
+        connection.exec_driver_sql(f"create role {role} login")
     site.back_up()
     video = site.video("ada")
     with monkeypatch.context() as patch:
         patch.setattr(database_copy, "_DISCONNECT_S", 0.2)
-        assert "stop the endpoint" in magicid("restore", tmp_path / "backup", *site.settings, "--yes", code=2)
+        for settings in (site.settings, [*site.settings, as_other_role]):
+            assert "stop the endpoint" in magicid("restore", tmp_path / "backup", *settings, "--yes", code=2)
+    assert "belong to the role postgres" in site.restore(None, as_other_role, code=2)
     with monkeypatch.context() as patch:
         patch.setattr(
             database_copy, "create_or_upgrade", lambda connection: None

@@ -10,7 +10,7 @@ from magicid.people import blocks, consent, permission
 from magicid.runs import ledger, tombstones
 from tests.lifecycle.faults import Faults
 from tests.serve.backup.site import Site
-from tests.serve.endpoint import publish
+from tests.serve.endpoint import publish, store_identity
 from tests.serve.enrolment_bench import ok
 
 pytestmark = pytest.mark.slow
@@ -106,3 +106,54 @@ def test_a_person_who_got_a_deleted_id_is_not_deleted(site: Site) -> None:
     site.lose("run")
     site.restore()
     assert (adapters.list_versions(run, "ada"), permission.is_deleted(run, "ada")) == ([new], False)
+
+
+def test_a_person_with_an_id_that_was_allowed_again_before_the_backup_needs_no_adapter(site: Site) -> None:
+    run = site.run.location
+    store_identity(run, "cy")
+    faults = Faults()
+    faults.clock_offset_s = -HOUR_S
+    with faults.installed():
+        before = site.back_up()
+        erasure.delete(run, "cy")
+    site.back_up("--only-permissions")
+    storage.remove(site.run.path(tombstones.TOMBSTONES))
+    store_identity(run, "cy")
+    site.back_up()
+    site.restore()
+    assert ("cy" in site.run.identity_ids(), permission.is_deleted(run, "cy")) == (True, False)
+    assert "cy is erased from the run" in site.restore(before)
+
+
+def test_the_second_deletion_of_an_id_stays_in_force(site: Site) -> None:
+    run = site.run.location
+    faults = Faults()
+    faults.clock_offset_s = -HOUR_S
+    with faults.installed():
+        erasure.delete(run, "ada")
+    site.back_up("--only-permissions")
+    storage.remove(site.run.path(tombstones.TOMBSTONES))
+    publish(run, "ada", "team-a", 2.0)
+    between = site.back_up()
+    erasure.delete(run, "ada")
+    site.back_up()
+    site.lose("run")
+    site.restore(between)
+    assert (adapters.list_identities(run), permission.is_deleted(run, "ada")) == (["bruno"], True)
+
+
+def test_a_consent_record_that_changed_in_a_backup_or_was_added_to_it_is_not_used(site: Site) -> None:
+    run = site.run.location
+    consent.withdraw(run, "ada", "letter 1")
+    backups = [site.back_up() for _ in range(2)]
+    older, newer = (next(backup.glob("run/consent/events/*/*.json")) for backup in backups)
+    newer.write_text(newer.read_text().replace("letter 1", "letter 7"))
+    consent.grant(run, "ada", "form 2")
+    grant = storage.list_files(site.run.path("consent/events"))[-1]
+    storage.write_bytes(str(newer.with_name(grant.rpartition("/")[2])), storage.read_bytes(grant))
+    site.lose("run")
+    site.restore()
+    assert [event.reference for event in consent.history(run)] == ["letter 1"]
+    older.write_bytes(newer.read_bytes())
+    site.lose("run")
+    assert "is damaged and has no other copy" in site.restore(code=2)
