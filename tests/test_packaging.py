@@ -20,6 +20,7 @@ PRODUCT = ("magicid", "ray_jobs", "serve")
 DEVELOPMENT = ("tests", "benchmarks", "docs", "examples")
 # VBench (with easydict) needs older libraries than magicid, and one benchmark reads SimpleTuner from a checkout.
 INSTALLED_BY_HAND = {"vbench", "easydict", "simpletuner"}
+GENERATED_CLIENT = "magicid_client"  # openapi-python-client writes it; see docs/clients.md.
 # The linter keeps imports in these two forms. Matching them is much faster than parsing every file.
 IMPORT = re.compile(r"^ *(?:from (\w[\w.]*) import [(\s]*(\w+)|import ([\w.]+)(?: as \w+)?(?:  #.*)?$)", re.M)
 MODULE_FILE = re.compile(r"^([\w/]+?)(?:/__init__)?\.(?:py|[\w.-]*so),", re.M)
@@ -58,7 +59,7 @@ def test_the_product_imports_only_its_dependencies_and_extras() -> None:
 def test_development_code_imports_only_the_dependencies_and_the_dev_extra() -> None:
     # Scripts and some tests import the files and folders beside them by name.
     siblings = {path.stem for pattern in ("benchmarks/*", "tests/training/*.py") for path in ROOT.glob(pattern)}
-    local = {*PRODUCT, *DEVELOPMENT, *INSTALLED_BY_HAND, *siblings}
+    local = {*PRODUCT, *DEVELOPMENT, *INSTALLED_BY_HAND, *siblings, GENERATED_CLIENT}
     assert undeclared(source_of(DEVELOPMENT), [*PROJECT["dependencies"], *EXTRAS["dev"]], local) == []
 
 

@@ -12,6 +12,7 @@ person. Any process can resume it: a repeated command, the endpoint, or a driver
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
@@ -29,7 +30,7 @@ from magicid.runs.tombstones import tombstone
 
 __all__ = [
     "check_spelling", "delete", "delete_adapters", "erase_person", "find_runs", "finish_as_driver",
-    "pushed_to", "remove_metrics", "remove_training_data", "resume_all", "sweep", "tombstone",
+    "keep_in_hand", "pushed_to", "remove_metrics", "remove_training_data", "resume_all", "sweep", "tombstone",
     "traces_of",
 ]  # fmt: skip
 
@@ -208,6 +209,17 @@ def delete_adapters(location: str, identity_id: str) -> list[str]:
             removed += [f"{folder}/{name}/{version}" for version in adapters.delete(location, name)]
         storage.remove(storage.join(location, folder, name))
     return removed
+
+
+def keep_in_hand(location: str, identity_id: str, clip_ids: Iterable[str]) -> None:
+    """Add clip ids to a deleted person's tombstone, so that sweeps remove those clips from `clips/` too.
+
+    Only programs that store a person's clips there, as earlier versions did, need this.
+
+    Raises:
+        StorageError: The tombstone could not be written.
+    """
+    tombstones.remember(location, identity_id, made=clip_ids)
 
 
 def sweep(location: str, identity_id: str) -> None:

@@ -181,7 +181,7 @@ def may_still_write(lease: dict[str, Any]) -> bool:
     """
     beat = lease["beat"]
     if not beat:
-        return bool(time.time() - lease["began"] < lease.get("lease_s", 0.0))
+        return bool(time.time() - lease.get("began", 0.0) < lease.get("lease_s", 0.0))
     if beat.get("interrupted"):
         return bool(time.time() - beat["at"] < beat["lease_s"])
     return is_unexpired(lease)

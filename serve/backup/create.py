@@ -27,7 +27,7 @@ from serve.settings import ServeSettings
 
 RUN_PARTS = ("run.json", "recipe.toml", "prompts.parquet", *PERSONAL_FOLDERS)
 """The files and folders of a run that a backup has, besides the ledger and `denials.FOLDERS`."""
-LEDGER = "ledger/snapshot-00000000-00000000.parquet"  # No driver has the fence 0, so every driver's files come later.
+LEDGER = "ledger/snapshot-00000000-00000000.parquet"  # Lease numbers start at 1, so every driver's files sort later.
 
 _Index = dict[str, dict[str, Any]]  # The size and the SHA-256 of each file, by its path in the backup.
 

@@ -20,7 +20,7 @@ from serve.database import (
     tenants,
 )
 from serve.records.audit import AuditEntry
-from serve.records.tenants import _rename_former_tenant
+from serve.records.tenants import rename_former_tenant
 
 _ACCESS_CHANGES = ("tenant.grant", "tenant.revoke", "tenant.set")
 _OVERLAP_S = 3600.0  # An entry can be committed after the backup although its time is earlier.
@@ -74,7 +74,7 @@ def _add_tenants(replaced: sa.Connection, restored: sa.Connection, now: float) -
     """Add the later tenants with their keys and grants, but without a predecessor's videos. Return their names."""
     names = {row["name"] for row in _add_missing(tenants, replaced, restored)}
     for name in names:
-        _rename_former_tenant(restored, name, now)
+        rename_former_tenant(restored, name, now)
     for table in (former_keys, grants):
         _insert(table, replaced.execute(sa.select(table).where(table.c.tenant.in_(names))).mappings().all(), restored)
     return names

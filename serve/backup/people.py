@@ -156,7 +156,7 @@ def _ended(status: str, code: str | None = None, message: str | None = None) -> 
 
 
 def _charges(enrolment: Enrolment, state: RunState) -> dict[str, Any]:
-    """Return the columns to change if the ledger has lost GPU time. Otherwise as much further time would be free."""
+    """Return the columns to change if the ledger has lost GPU time. Otherwise later time would go unbilled."""
     record = state.records.get(enrolment.identity_id)
     total = record.device_seconds if record else 0.0
     lost = enrolment.charged_seconds - total

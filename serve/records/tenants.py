@@ -142,7 +142,7 @@ class TenantStore:
         try:
             with self._database.session() as connection:
                 connection.execute(sa.insert(tenants).values(values | limits | key_columns))
-                _rename_former_tenant(connection, name, now)
+                rename_former_tenant(connection, name, now)
                 for identity_id in set(grants):
                     _grant(connection, name, identity_id)
                 self._log.write("tenant.add", subject=name, connection=connection)
@@ -411,7 +411,7 @@ def _prepare_key(name: str, key: str | None) -> tuple[str, dict[str, Any]]:
     return key, keys.to_columns(key)
 
 
-def _rename_former_tenant(connection: sa.Connection, name: str, now: float) -> None:
+def rename_former_tenant(connection: sa.Connection, name: str, now: float) -> None:
     """Move a removed tenant's jobs and usage to `<name>~<current time>`, so that a new tenant can reuse the name."""
     former_jobs = sa.select(jobs.c.id).where(jobs.c.tenant == name).order_by(jobs.c.id)  # The lock order of heartbeats.
     connection.execute(former_jobs.with_for_update())

@@ -76,10 +76,14 @@ def test_invalid_people_are_rejected(
 def test_people_are_rejected_without_the_face_detector(
     endpoint: Endpoint, client: httpx.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def missing(folder: str) -> Path:
-        raise BackboneError(f"no model folder {folder}", "fetch it")
+    resolve = locations.resolve
 
-    monkeypatch.setattr(locations, "resolve", missing)
+    def only_the_video_model(folder: str) -> Path:
+        if folder != "world:video":
+            raise BackboneError(f"no model folder {folder}", "fetch it")
+        return resolve(folder)
+
+    monkeypatch.setattr(locations, "resolve", only_the_video_model)
     response = client.post("/v1/videos", json={"prompt": "a", "people": ["ada", "eve"]})
     assert "the face detector is missing" in error_of(response, 400)["message"]
     assert post(client, model=f"{BASE}:ada")["status"] == "queued"
