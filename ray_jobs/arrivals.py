@@ -290,8 +290,8 @@ class Arrivals:
     def resume_deletions(self, *, skips_failed: bool = False) -> bool:
         """Continue the run's pending deletions, and return whether one of them was completed.
 
-        A deleted person leaves the job at once. Their deletion is completed when their wave has ended, because its
-        workers can write until then. A deletion that fails is logged and stays pending.
+        A deleted person leaves the job at once. Their deletion is completed when their wave's current stage has ended,
+        because its workers can write until then. A deletion that fails is logged and stays pending.
 
         Args:
             skips_failed: whether to leave out the deletions that failed before, whose sweeps are costly to repeat.

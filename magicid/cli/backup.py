@@ -90,7 +90,7 @@ def _load(folder: str, values: list[str] | None) -> ServeSettings:
 
     key, equals, _ = folder.partition("=")
     if equals and key in ServeSettings.model_fields:
-        raise MagicIDError("the folder of the backups is missing", "give it before the settings")
+        raise MagicIDError("no backup folder was given", "give it before the settings")
     pairs = [value.partition("=") for value in values or []]
     if not all(equals and key.isidentifier() for key, equals, _ in pairs):
         raise MagicIDError("a setting is not of the form key=value", "write adapters=RUN or database=URL, for example")

@@ -155,11 +155,11 @@ def report(
     if not directory.has("run.json"):
         raise StorageError(f"{run} is not a run directory: it has no run.json", "give the --out of a run")
     location = directory.path("report.html")
-    deleted = None
-    while deleted != (
-        deleted := permission.read_deletions(run).deleted
-    ):  # The page may show a person deleted meanwhile.
+    while True:
+        deleted_before = permission.read_deletions(run).deleted
         storage.write_bytes(location, build_report(directory).encode())
+        if permission.read_deletions(run).deleted == deleted_before:  # Otherwise the page may show a deleted person.
+            break
     typer.echo(location)
     if open_path:
         typer.launch(location)

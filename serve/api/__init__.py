@@ -63,6 +63,7 @@ def create_api(settings: ServeSettings, parts: Parts) -> FastAPI:
     app.add_middleware(ApiBodyBounds, settings.max_body_bytes, body_bounds.BODY_S, allow_upload)
     app.add_middleware(Guard)
     cross_origin.install(app, settings.allowed_origins)  # outermost, so that error responses get CORS headers too
+    # Replacing this method is FastAPI's documented way to change the schema, but mypy rejects the assignment.
     generate_openapi = app.openapi
     app.openapi = lambda: app.openapi_schema or openapi.complete(generate_openapi())  # type: ignore[method-assign]
     return app

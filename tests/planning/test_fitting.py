@@ -162,6 +162,7 @@ def test_five_second_videos_change_neither_the_default_length_nor_the_results(na
     assert found.recipe.content_sha256 == recipe.content_sha256
 
 
+# The linter takes the imported fixture's name for a redefinition.
 def test_a_replica_rejects_a_length_that_does_not_fit_and_names_one_that_does(fake_gpus):  # noqa: F811
     def fit_length(frames):
         return fit_to_gpu(ServeSettings(recipe="wan22-5b", replica_gpus=1, max_frames=frames))[0]

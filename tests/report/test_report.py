@@ -133,7 +133,7 @@ def test_a_browser_plays_the_pairs_and_highlights_the_hovered_pair(page: str, tm
     (tmp_path / "report.html").write_text(page)
     with browser() as chromium:
         if chromium is None:
-            pytest.skip("no browser here")
+            pytest.skip("Chromium is not installed")
         tab = chromium.new_page(viewport={"width": 390, "height": 800})
         problems: list[str] = []
         tab.on("pageerror", lambda error: problems.append(str(error)))
@@ -161,7 +161,7 @@ def test_every_metric_fits_the_screen_and_the_main_table_has_the_prompt_score(tm
     run.append("evaluation/ada", [dataclasses.replace(row, seed=1, **dict.fromkeys(REPORTED, 0.5))], MetricRow)
     with browser() as chromium:
         if chromium is None:
-            pytest.skip("no browser here")
+            pytest.skip("Chromium is not installed")
         tab = chromium.new_page(reduced_motion="reduce")
         tab.set_content(build_report(run))
         assert "prompt score" in tab.locator(".estimates thead").first.inner_text()

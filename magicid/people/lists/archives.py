@@ -23,6 +23,7 @@ _MAX_INDEX_BYTES = 1000 * MAX_ARCHIVE_ENTRIES  # An entry takes about 80 bytes a
 _ENCRYPTED_FLAG = 0x1
 _UTF8_FLAG = 0x800
 _UNSAFE_IN_LOCATION = re.compile(r"[\x00-\x1f\x7f?#%:]")
+# zipfile raises all of these for a damaged archive, including NotImplementedError for an unknown version or flag.
 _DAMAGE = (zipfile.BadZipFile, zlib.error, struct.error, EOFError, NotImplementedError, ValueError, OSError)
 _SMALLER_ACTION = "make an archive with only the best photos; twenty are enough"
 _AGAIN_ACTION = "download or create the archive again, as one file"
@@ -70,6 +71,7 @@ class Archive:
             )
         # zipfile puts no bound on the memory that its other methods use.
         if entry.compress_type not in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED):
+            # The type stubs omit `compressor_names`.
             method = zipfile.compressor_names.get(entry.compress_type, f"method {entry.compress_type}")  # type: ignore[attr-defined]
             raise ManifestError(
                 f"the archive {self.display_name} is compressed with {method}, which is not supported",

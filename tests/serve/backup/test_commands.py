@@ -157,7 +157,7 @@ def test_wrong_arguments_change_nothing_and_show_no_password(site: Site, tmp_pat
         "run/copy is inside": ("backup", f"file://{tmp_path}/run/copy", *site.settings),
         "give each run its own folder": ("backup", folder, *site.settings, f"adapters={tmp_path}/other"),
         "not of the form key=value": ("backup", folder, url),
-        "the folder of the backups is missing": ("backup", f"database={url}"),
+        "no backup folder was given": ("backup", f"database={url}"),
         "no connection to the database": ("restore", folder, *site.settings, f"database={url}", "--yes"),
         "has no complete backup": ("restore", tmp_path / "typo", *site.settings, "--yes"),
         "another recipe or base model": ("restore", folder, *site.settings, f"adapters={tmp_path}/other", "--yes"),
