@@ -15,7 +15,7 @@ from serve.backup import files
 from serve.backup.folders import Backup
 from serve.backup.people import PERSONAL_FOLDERS
 
-_ACTION = "give adapters= the run that was backed up, or an empty folder"
+_ACTION = "set `adapters` to the run that was backed up, or to an empty folder"
 
 
 def check(backup: Backup, run: Run, is_confirmed: bool) -> None:
