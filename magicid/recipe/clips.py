@@ -62,6 +62,12 @@ class Rewards(Section):
     semantics: str = Field(
         description="Vision-language model for the prompt reward: a transformers folder, or `world:prompt`."
     )
+    definition: Literal["frame", "person"] = Field(
+        "frame",
+        description="What the identity and motion rewards measure. `person` follows the face that matches the person, "
+        "counts the person's absence, and ignores camera motion, flicker and cuts. `frame` takes each frame's largest "
+        "face and all optical flow, as in the paper.",
+    )
     detection_size: int = Field(640, ge=32, description="Side of the face detector's square input, in pixels.")
     semantics_question: Literal["rating", "shows"] = Field(
         "rating",
@@ -128,6 +134,11 @@ class Selection(Section):
         "all",
         description="`all` compares all clips, as in the paper. `prompt` compares only clips of the same prompt, "
         "and also their first frames as still clips.",
+    )
+    still_copies: Literal["compete", "own"] = Field(
+        "compete",
+        description="How still copies are paired if `fronts` is `prompt`. With `own`, a clip that moves wins against "
+        "its own still copy. With `compete`, the copies compete with all clips of their prompt on every reward.",
     )
     same_prompt: bool = Field(
         True,

@@ -63,6 +63,19 @@ class Sft(Section):
         lt=1,
         description="Fraction of the steps that train on single frames, which are much cheaper. The paper uses 0.",
     )
+    picture_shift: float = Field(
+        0.0,
+        ge=0,
+        description="Shift of the training timesteps in the steps on single frames. With 1, half of those steps are "
+        "below noise level 0.5, where facial detail is learned. 0 uses `trainer.shift`.",
+    )
+    min_likeness: float = Field(
+        0.0,
+        ge=0,
+        le=1,
+        description="A person stops after SFT if the face similarity of their last stills, by the reward's recogniser, "
+        "is below this value. 0 turns the check off.",
+    )
     tokens: int = Field(
         0,
         ge=0,

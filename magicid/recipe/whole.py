@@ -21,6 +21,7 @@ from magicid.recipe.fast import FAST, STANDARD, Fast, Quality
 from magicid.recipe.memory import Memory
 from magicid.recipe.people import Identities
 from magicid.recipe.section import Section
+from magicid.recipe.stills import Stills
 from magicid.recipe.training import Hpo, Lora, Sft, Trainer, Training
 from magicid.recipe.video import FACE_WORLD_PERSON, Backbone, Sampling
 from magicid.storage import sha256_json
@@ -29,10 +30,13 @@ from magicid.storage import sha256_json
 IDENTITY_SECTIONS = ("sft", "hpo", "selection")
 
 
-NO_CONTENT = ("resources", "memory", "fleet", "training")  # sections that change no result
+NO_CONTENT = ("resources", "memory", "fleet", "training", "stills")  # sections that change no result
 
 # Keys that the first runs did not have. They are hashed only if they differ from their defaults.
-_LATER_KEYS = ("repository.quality", "evaluation.quality", "sft.auto_caption", "hpo.rounds", "hpo.target_likeness")
+_LATER_KEYS = (
+    "repository.quality", "evaluation.quality", "sft.auto_caption", "hpo.rounds", "hpo.target_likeness",
+    "rewards.definition", "selection.still_copies", "sft.picture_shift",
+)  # fmt: skip
 
 S = TypeVar("S", bound=Section)
 
@@ -61,6 +65,7 @@ class Recipe(Section):
     selection: Selection
     lora: Lora = Lora()
     sft: Sft = Sft()
+    stills: Stills = Stills()
     hpo: Hpo = Hpo()
     trainer: Trainer = Field(Trainer(), validate_default=True)
     training: Training = Training()
@@ -91,6 +96,7 @@ class Recipe(Section):
         content = self.model_dump(mode="json", exclude=set(NO_CONTENT))
         content["evaluation"].pop("verified")  # only interprets a metric
         content["sft"].pop("preview")  # only publishes an adapter that is trained anyway
+        content["sft"].pop("min_likeness")  # only stops a person, who may then continue without it
         content["sampling"].pop("steering")  # only the endpoint steers
         for key in {"person_width", *self.backbone.rounding()}:  # a run makes clips of one person
             content["backbone"].pop(key, None)

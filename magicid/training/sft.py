@@ -137,7 +137,8 @@ def _settings_sha256(
     content = dict(clips)
     for clip_id in clips:
         content |= {f"{clip_id}/{name}": tensor for name, tensor in texts[clip_id].items()}
-    omitted = {"steps", "preview", "auto_caption", *([] if settings.pictures else ["pictures"])}
+    unused = [key for key in ("pictures", "picture_shift") if not getattr(settings, key)]  # Older checkpoints lack them.
+    omitted = {"steps", "preview", "auto_caption", "min_likeness", *unused}
     return sha256_json(
         {
             "sft": settings.model_dump(mode="json", exclude=omitted),
