@@ -124,6 +124,7 @@ class ScoredClip(Clip):
     seconds: dict[str, float] = field(default_factory=dict)  # stage -> seconds of its latest work on this clip
     landmarks: list[list[float] | None] | None = None  # (F, 10): x and y of the five points of the same faces, px
     still_semantics: float | None = None  # semantics_reward of its first frame held still
+    has_cut: bool | None = None  # whether the clip jumps from one shot to another; null if that was not checked
 
 
 @dataclass(frozen=True, slots=True)
