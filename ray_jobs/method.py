@@ -103,8 +103,8 @@ def candidate_clips(job: Job, person: WaveMember) -> list[Clip]:
 def choose_adapter(job: Job, person: WaveMember) -> None:
     """Make the round's best checkpoint the person's adapter, and decide whether the person gets another round.
 
-    The choice uses the reward models, not the evaluation metrics, so that the evaluation stays independent. A further
-    round that made the adapter worse is discarded.
+    The choice uses the reward models, not the evaluation metrics, so that the evaluation stays independent. A round
+    that made the adapter worse is discarded. If that is the first round, the person keeps their SFT adapter.
     """
     if not person.in_hpo:
         return
@@ -120,3 +120,6 @@ def choose_adapter(job: Job, person: WaveMember) -> None:
         if accepted.needs_another_round:
             person.hpo_round += 1
             person.in_hpo = True
+    elif choice and choice.sft_fallback:
+        person.scores = choice.best
+        person.sft_fallback = choice.sft_fallback

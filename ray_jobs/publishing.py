@@ -33,7 +33,9 @@ def comparison_clips(job: Job, person: WaveMember) -> list[Clip]:
     if person.revision.number == 1 or person.revision.published or not person.recipe.hpo.steps:
         return []
     served = job.call(short_tasks.served_adapter, person.id)
-    if served is None or (person.scores and person.reference and person.reference.sha256 == served.sha256):
+    if served is None or served.sha256 == person.adapter.sha256:
+        return []
+    if person.scores and person.reference and person.reference.sha256 == served.sha256:
         return []
     recipe = person.validation_recipe(decides_promotion=True)
     old, new = (
@@ -45,13 +47,17 @@ def comparison_clips(job: Job, person: WaveMember) -> list[Clip]:
 
 
 def publish(job: Job, person: WaveMember) -> None:
-    """Publish the person's finished adapter, and flag it if it was held back or does not resemble the person."""
+    """Publish the person's finished adapter, and flag it if it lacks HPO, is held back or has a poor likeness."""
     manifest = _manifest(job, person, adapters.HELD if _is_worse(job, person) else adapters.FINAL)
     rounds = range(person.revision.first_round, person.last_accepted_round + 1)
     revision = job.call(short_tasks.publish, person.id, person.adapter, manifest, rounds)
     job.accounts.published(person.id, revision.published, revision.number, promoted=revision.promoted)
     least = person.recipe.identities.outlier_similarity
     was_validated = person.recipe.hpo.steps and person.recipe.hpo.validates
+    if person.sft_fallback:
+        problem = f"the SFT adapter was published, because {person.sft_fallback}"
+        action = "lower hpo.learning_rate in the person's overrides, and run `magicid retrain`"
+        job.accounts.reject("adapter", person.id, MagicIDError(problem, action))
     if not revision.promoted:
         problem = f"version {revision.published} is kept but not served, because it validates worse than the served one"
         action = f"to serve it anyway, run `magicid adapters alias RUN {person.id}@{revision.published} prod`"
@@ -84,4 +90,5 @@ def _manifest(job: Job, person: WaveMember, release: str) -> adapters.AdapterMan
         release=release,
         training_revision=person.revision.number,
         steps=person.steps,
+        sft_fallback=person.sft_fallback,
     )

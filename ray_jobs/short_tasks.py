@@ -69,7 +69,7 @@ def choose_pairs(run: str, recipe: Recipe, identity_id: str, clip_ids: list[str]
 def choose_adapter(
     run: str, identity_id: str, trained: list[str], kept: Mapping[int, list[str]], hpo_round: int = 1
 ) -> Choice | None:
-    """Choose a round's best checkpoint by the rewards of its validation clips, and store the scores of all checkpoints.
+    """Choose a round's best candidate by the rewards of its validation clips, and store the scores of all candidates.
 
     Returns None if there are no clips that can be compared.
 
@@ -90,7 +90,7 @@ def choose_adapter(
     if kept and not judged:
         scored = _clip_reader(directory, identity_id)
         judged = candidates.judge(scored(trained), {step: scored(names) for step, names in kept.items()})
-    choice = choose(judged, stored(1))
+    choice = choose(judged, stored(1), starts_from_sft=hpo_round == 1)
     if choice and not any(candidate.chosen for candidate in judged):
         directory.write(candidates_uri(identity_id, hpo_round), choice.candidates, Candidate)
     return choice

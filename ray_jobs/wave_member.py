@@ -27,6 +27,7 @@ class WaveMember:
         steps: the optimizer steps that `adapter` was trained for.
         reference: the adapter from which the last accepted round started; None before the first.
         scores: the validation scores of `adapter`, if it has any.
+        sft_fallback: why `adapter` is still the SFT adapter after HPO; empty if it is not.
         is_worse: whether continuing made the served adapter worse.
         comparison: the ids of the served version's and of the new version's clips that decide the promotion.
     """
@@ -40,6 +41,7 @@ class WaveMember:
     candidates: dict[int, tuple[AdapterFile, list[Clip]]] = field(default_factory=dict)
     reference: AdapterFile | None = None
     scores: Candidate | None = None
+    sft_fallback: str = ""
     is_worse: bool = False
     comparison: tuple[list[str], list[str]] | None = None
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 
 import numpy as np
 
@@ -24,11 +25,14 @@ from magicid.schema import Candidate, ScoredClip
 # Between consecutive checkpoints in the face world, a clip's identity reward varies by 0.03 and its motion
 # reward by 12% (standard deviations). Differences within the margins below are treated as noise.
 LIKENESS_NOISE = 0.05  # in units of the identity reward (cosine similarity)
+MOTION_NOISE = 0.12  # Two standard errors of the kept fraction of the motion reward, on four clips.
 MOTION_KEPT = 0.8  # The fraction of an earlier adapter's motion reward that a checkpoint must keep.
 SEMANTICS_KEPT = 0.9  # The fraction of an earlier adapter's prompt reward that a checkpoint must keep, before noise.
 # A clip's prompt reward mostly stays the same over a round, but sometimes changes by half of its scale. Its margin for
 # noise therefore depends on the number of clips. This is the standard deviation of that change in the face world.
 SEMANTICS_DEVIATION = 2.0
+_LEAST_MOTION = 1e-9  # With it, two adapters whose shared clips all stand still count as moving alike.
+_NO_FACE = "no face was found"  # In `identity_error`, this is a finding about the clip. Other errors are failures.
 
 
 def judge(trained: Sequence[ScoredClip], kept: Mapping[int, Sequence[ScoredClip]]) -> list[Candidate]:
@@ -44,19 +48,24 @@ def judge(trained: Sequence[ScoredClip], kept: Mapping[int, Sequence[ScoredClip]
     (`Candidate.semantics`) is estimated like the likeness and limited to its scale of 1 to 10. It is None if no shared
     clip has one.
 
+    A checkpoint's clip that has lost the face of the starting adapter's clip counts with an identity reward of 0. A
+    clip that could not be generated or scored is left out. A clip with a cut says nothing about motion, so it counts as
+    unchanged, unless most of the checkpoint's clips have gained a cut. Those clips then count as motionless.
+
     Args:
         trained: The starting adapter's scored clips of the person. In the first round, this is the SFT adapter.
         kept: The scored clips of each checkpoint, by HPO step.
 
     Returns:
-        The candidates in order of step, with the starting adapter at step 0. A checkpoint whose clips show no face is
-        omitted. The list is empty if the starting adapter's clips, or those of all checkpoints, show no face.
+        The candidates in order of step, with the starting adapter at step 0. A checkpoint without a clip that counts
+        is omitted. The list is empty if no checkpoint remains, or if the starting adapter's clips show no face.
     """
-    complete = {step: _scored_by_seed(clips) for step, clips in {0: trained, **kept}.items()}
-    complete = {step: clips for step, clips in sorted(complete.items()) if clips}
-    if 0 not in complete or len(complete) == 1:
+    start = _scored_by_seed(trained)
+    checkpoints = {step: _comparable_by_seed(clips, start) for step, clips in sorted(kept.items())}
+    if not (start and any(checkpoints.values())):
         return []
-    common, start = set.intersection(*map(set, complete.values())), complete[0]
+    complete = {0: start} | {step: clips for step, clips in checkpoints.items() if clips}
+    common = set.intersection(*map(set, complete.values()))
     likeness, motion = _mean_rewards(start, start)
     candidates = []
     for step, clips in complete.items():
@@ -72,7 +81,7 @@ def judge(trained: Sequence[ScoredClip], kept: Mapping[int, Sequence[ScoredClip]
             Candidate(
                 step=step,
                 likeness=likeness + means[0] - baseline[0],
-                motion=motion * means[1] / max(baseline[1], 1e-6),
+                motion=motion * (means[1] + _LEAST_MOTION) / (baseline[1] + _LEAST_MOTION),
                 video_uri=clips[min(seeds or clips)].video_uri,
                 semantics=semantics,
                 clips=compared,
@@ -119,8 +128,30 @@ def is_worse(new: Candidate, current: Candidate, sft: Candidate | None = None) -
             such a limit, `new` must not fall further.
     """
     sft = sft or current
-    keeps_likeness = new.likeness >= current.likeness - LIKENESS_NOISE
-    return not (keeps_likeness and _keeps_motion(new, current, sft) and _keeps_semantics(new, current, sft))
+    return not (
+        _keeps_likeness(new, current) and _keeps_motion(new, current, sft) and _keeps_semantics(new, current, sft)
+    )
+
+
+def loses_to_sft(checkpoint: Candidate, sft: Candidate) -> bool:
+    """Return whether the SFT adapter should be published rather than this checkpoint of the first round.
+
+    The rule is that of `is_worse`, with one exception. Falling back gives up all of HPO's likeness, so a checkpoint
+    that gains more than `LIKENESS_NOISE` must miss `MOTION_KEPT` by more than `MOTION_NOISE`.
+    """
+    if checkpoint.likeness > sft.likeness + LIKENESS_NOISE:
+        checkpoint = replace(checkpoint, motion=checkpoint.motion + MOTION_NOISE * sft.motion)
+    return is_worse(checkpoint, sft)
+
+
+def describe_loss(new: Candidate, current: Candidate) -> str:
+    """Format the rewards by which `is_worse` finds `new` worse, as in "face similarity fell from 0.60 to 0.35"."""
+    rewards = (
+        ("face similarity", current.likeness, new.likeness, _keeps_likeness(new, current)),
+        ("motion", current.motion, new.motion, _keeps_motion(new, current, current)),
+        ("prompt reward", current.semantics, new.semantics, _keeps_semantics(new, current, current)),
+    )
+    return ", ".join(f"{name} fell from {old:.2f} to {now:.2f}" for name, old, now, is_kept in rewards if not is_kept)
 
 
 def needs_another_round(chosen: Candidate | None, rounds_done: int, rounds: int, target_likeness: float) -> bool:
@@ -160,6 +191,22 @@ def _scored_by_seed(clips: Sequence[ScoredClip]) -> dict[int, ScoredClip]:
     return {clip.seed: clip for clip in clips if None not in (clip.identity_reward, clip.motion_reward)}
 
 
+def _comparable_by_seed(clips: Sequence[ScoredClip], start: Mapping[int, ScoredClip]) -> dict[int, ScoredClip]:
+    """Return the clips of a checkpoint that count, by seed, with the rewards that `judge` gives lost faces and cuts."""
+    scored = _scored_by_seed(clips)
+    for clip in clips:
+        if clip.seed in start and clip.identity_reward is None and _NO_FACE in (clip.identity_error or ""):
+            scored[clip.seed] = replace(clip, identity_reward=0.0, motion_reward=clip.motion_reward or 0.0)
+    shared = scored.keys() & start.keys()
+    new_cuts = {seed for seed in shared if scored[seed].has_cut and not start[seed].has_cut}
+    for seed in shared:
+        if seed in new_cuts and len(new_cuts) > len(shared) / 2:
+            scored[seed] = replace(scored[seed], motion_reward=0.0)
+        elif scored[seed].has_cut or start[seed].has_cut:
+            scored[seed] = replace(scored[seed], motion_reward=start[seed].motion_reward)
+    return scored
+
+
 def _mean_rewards(clips: Mapping[int, ScoredClip], seeds: Iterable[int]) -> tuple[float, float]:
     """Return the mean identity reward and the mean motion reward of the clips with these seeds."""
     likeness, motion = np.array([(clips[seed].identity_reward, clips[seed].motion_reward) for seed in seeds]).mean(0)
@@ -178,6 +225,10 @@ def _estimate_semantics(
     if not changes:
         return None, 0
     return float(np.clip(np.mean(list(before.values())) + np.mean(changes), 1, 10)), len(changes)
+
+
+def _keeps_likeness(new: Candidate, current: Candidate) -> bool:
+    return new.likeness >= current.likeness - LIKENESS_NOISE
 
 
 def _keeps_motion(new: Candidate, current: Candidate, sft: Candidate) -> bool:

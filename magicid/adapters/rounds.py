@@ -37,7 +37,7 @@ class Choice:
     """The result of validating a round's checkpoints.
 
     Attributes:
-        best: The best checkpoint.
+        best: The best checkpoint, or the SFT adapter (step 0) if all checkpoints of the first round lose to it.
         is_worse: Whether it validates worse than the adapter from which the round started.
         candidates: That adapter (step 0) and the checkpoints, with the best one marked as chosen.
     """
@@ -45,6 +45,14 @@ class Choice:
     best: Candidate
     is_worse: bool
     candidates: list[Candidate]
+
+    @property
+    def sft_fallback(self) -> str:
+        """The reason why the SFT adapter was chosen, or an empty string if a checkpoint was."""
+        if self.best.step:
+            return ""
+        closest = candidates.best(self.best, self.candidates[1:])
+        return f"HPO made the adapter worse: at step {closest.step}, {candidates.describe_loss(closest, self.best)}"
 
 
 @dataclass(frozen=True)
@@ -81,22 +89,27 @@ def checkpoint_steps(steps: int, every: int) -> range:
     return range(every, steps, every) if every else range(0)
 
 
-def choose(judged: Sequence[Candidate], first_round: Sequence[Candidate]) -> Choice | None:
-    """Choose a round's best checkpoint, or return None if `judged` is empty.
+def choose(judged: Sequence[Candidate], first_round: Sequence[Candidate], *, starts_from_sft: bool) -> Choice | None:
+    """Choose a round's best candidate, or return None if `judged` is empty.
 
-    A checkpoint that is already marked as chosen stays chosen, because it may have been published.
+    Checkpoints that are not worse than the adapter from which the round started come first. A candidate that
+    is already marked as chosen stays chosen, because it may have been published.
 
     Args:
         judged: The round's result of `candidates.judge`.
         first_round: The candidates of the person's first round, or an empty list during that round. Its step 0 is the
             SFT adapter, against which the limits also hold, so that small losses cannot add up over the rounds.
+        starts_from_sft: Whether this is the first round after SFT, in which the SFT adapter is a candidate too.
     """
     if not judged:
         return None
     current = judged[0]
     sft = first_round[0] if first_round else current
     best = next((candidate for candidate in judged if candidate.chosen), None)
-    best = best or replace(candidates.best(sft, judged[1:], current), chosen=True)
+    if best is None:
+        checkpoints = [row for row in judged[1:] if not (starts_from_sft and candidates.loses_to_sft(row, sft))]
+        not_worse = [row for row in checkpoints if not candidates.is_worse(row, current, sft)]
+        best = replace(candidates.best(sft, not_worse or checkpoints, current) if checkpoints else sft, chosen=True)
     marked = [best if candidate.step == best.step else candidate for candidate in judged]
     return Choice(best, candidates.is_worse(best, current, sft), marked)
 
@@ -104,17 +117,17 @@ def choose(judged: Sequence[Candidate], first_round: Sequence[Candidate]) -> Cho
 def accept(choice: Choice | None, hpo: Hpo, number: int, *, continues_served: bool = False) -> Accepted | None:
     """Return the checkpoint that a round contributes, or None if the round is discarded, which ends the training.
 
-    The first round always counts; without validation, its last step does. A further round counts only if it was
-    validated and did not make the adapter worse.
+    The first round counts unless the SFT adapter was chosen; without validation, its last step does. A further round
+    counts only if it was validated and did not make the adapter worse.
 
     Args:
-        choice: The result of `choose`. It is None if validation is off or its clips show no face.
+        choice: The result of `choose`. It is None if validation is off or no clips could be compared.
         number: The round's number within this training, from 1.
         continues_served: Whether the training started from a version that is being served.
     """
     if choice is None:
         return Accepted(hpo.steps) if number == 1 else None
-    if number > 1 and choice.is_worse:
+    if choice.sft_fallback or (number > 1 and choice.is_worse):
         return None
     is_held_back = choice.is_worse and continues_served
     wants_more = candidates.needs_another_round(choice.best, number, hpo.rounds, hpo.target_likeness)

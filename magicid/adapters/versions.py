@@ -46,6 +46,7 @@ class AdapterManifest:
             validated worse than the served one and was therefore not promoted.
         training_revision: The training of this identity that produced the adapter, counted from 1.
         steps: The optimizer steps of SFT and of all HPO rounds together; 0 if unknown.
+        sft_fallback: Why the job published the SFT adapter although it ran HPO. It is empty for all other versions.
     """
 
     base_sha256: str
@@ -61,6 +62,7 @@ class AdapterManifest:
     release: str = FINAL
     training_revision: int = 1
     steps: int = 0
+    sft_fallback: str = ""
 
 
 _DEFAULTS = AdapterManifest("", "", 0, 0)  # for the keys that manifests from earlier releases lack

@@ -81,7 +81,7 @@ class Rounds:
             if not checkpoints:
                 return adapter if history else None, [*history, Round(number, [], discarded=True)]
             judged = self._judge(adapter, checkpoints) if hpo.validates else []
-            choice = choose(judged, history[0].candidates if history else [])
+            choice = choose(judged, history[0].candidates if history else [], starts_from_sft=not history)
             accepted = accept(choice, hpo, number)
             history.append(Round(number, choice.candidates if choice else [], discarded=accepted is None))
             if accepted:

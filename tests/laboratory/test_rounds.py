@@ -48,9 +48,10 @@ WEAK = {"sft": (0.3, 1.0, 9.0), "sft+4": (0.4, 0.85, 9.0)}
         (WEAK | {"sft+4+2": (0.67, 0.85, 9.0), "sft+4+4": (0.7, 0.85, 2.0)}, "sft+4+2", [False, False]),
         (WEAK | {"sft+4+4": (0.7, 0.72, 9.0)}, "sft+4", [False, True]),
         (WEAK, "sft+4", [False, True]),
-        (WEAK | {"sft+4": (0.7, 0.1, 9.0)}, "sft+4", [False]),
+        (WEAK | {"sft+4": (0.7, 0.1, 9.0)}, "sft", [True]),
+        ({"sft": WEAK["sft"]}, "sft", [True]),
     ],
-    ids=["target at once", "target later", "limit", "earlier checkpoint", "erosion", "no face", "first is kept"],
+    ids=["target at once", "target later", "limit", "earlier checkpoint", "erosion", "no face", "frozen", "broken"],
 )
 def test_rounds_end_at_the_target_at_the_limit_or_at_a_worse_round(rewards, published, discarded) -> None:
     adapter, history = scripted(rewards).validated()
