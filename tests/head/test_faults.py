@@ -14,9 +14,10 @@ from magicid.runs.directory import Run
 from magicid.schema import ScoredClip
 from tests.head.conftest import RUN
 from tests.object_store import s3_bucket
-from tests.ray_jobs import chaos, job
+from tests.ray_jobs import job
+from tests.ray_jobs.chaos import places, results, scenarios, trial
 
-pytestmark = [pytest.mark.process_timing, pytest.mark.xdist_group("ray"), pytest.mark.timeout(2 * chaos.ONE_START_S)]
+pytestmark = [pytest.mark.process_timing, pytest.mark.xdist_group("ray"), pytest.mark.timeout(2 * trial.ONE_START_S)]
 
 FOLDERS = ("backbone.path", "rewards.motion")
 # The passes that this leaves out follow the last fault, and do not change the adapter.
@@ -36,12 +37,12 @@ def upload_people(folder: Path, destination: str, names: list[str]) -> str:
 @pytest.mark.parametrize(
     ("faults", "names", "overrides"),
     [
-        pytest.param(chaos.TWO_FAULTS, ["ada"], WITHOUT_MEASUREMENTS, id="short", marks=pytest.mark.slow),
-        pytest.param(chaos.FOUR_FAULTS, ["ada", "bruno"], {}, id="long", marks=pytest.mark.soak),
+        pytest.param(scenarios.TWO_FAULTS, ["ada"], WITHOUT_MEASUREMENTS, id="short", marks=pytest.mark.slow),
+        pytest.param(scenarios.FOUR_FAULTS, ["ada", "bruno"], {}, id="long", marks=pytest.mark.soak),
     ],
 )
 def test_faults_do_not_change_the_results(faults, names, overrides, finished, home, tmp_path) -> None:
-    reference = chaos.reference(chaos.Place(str(finished)))
+    reference = results.reference(places.Place(str(finished)))
     undisturbed = Run(str(finished))
     expected_latents = job.latents(undisturbed)
     if overrides:
@@ -58,7 +59,7 @@ def test_faults_do_not_change_the_results(faults, names, overrides, finished, ho
         command += ["--identities", upload_people(home / "people", f"{bucket}/people", names)]
         command += [f"--{key}={json.dumps(value)}" for key, value in settings.items()]
 
-        outcome = chaos.run_with_faults(faults, reference, tmp_path, chaos.Place(out), command)
+        outcome = scenarios.run_with_faults(faults, reference, tmp_path, places.Place(out), command)
         assert outcome.problems == []
         assert outcome.adapters == len(reference.adapters) == len(names)
         disturbed = Run(out)
