@@ -1,7 +1,9 @@
-"""Repeatable fault injection for the state machine: a process that is killed, and a clock that is wrong."""
+"""Repeatable fault injection for the state machine: a killed process, a wrong clock and a failed listing."""
 
 from __future__ import annotations
 
+import errno
+import os
 import sys
 import time
 from collections.abc import Iterator
@@ -68,6 +70,38 @@ class Faults:
         with ExitStack() as stack:
             for owner, name, replacement in replacements:
                 stack.enter_context(patch.object(owner, name, replacement))
+            yield
+
+
+class FailingListing:
+    """Fails one listing of the local folders with this name, as a shared disk does with a stale file handle.
+
+    Attributes:
+        failures: The number of listings that have failed.
+    """
+
+    def __init__(self, folder: str) -> None:
+        self.failures = 0
+        self._folder = folder
+        self._is_armed = False
+
+    def arm(self, *_: object) -> None:
+        """Make the next listing fail. The arguments are ignored, so that this can be the hook of a stage."""
+        self._is_armed = True
+
+    @contextmanager
+    def installed(self) -> Iterator[None]:
+        """Patch `os.scandir`."""
+        scandir = os.scandir
+
+        def fail_if_armed(path="."):
+            if self._is_armed and str(path).endswith(f"/{self._folder}"):
+                self._is_armed = False
+                self.failures += 1
+                raise OSError(errno.ESTALE, "stale file handle")
+            return scandir(path)
+
+        with patch.object(os, "scandir", fail_if_armed):
             yield
 
 

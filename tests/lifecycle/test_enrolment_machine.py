@@ -35,7 +35,7 @@ from ray_jobs.monitoring.accounts import Accounts
 from serve.api import create_api
 from serve.catalog import Catalog
 from serve.enrolment.reconciler import FULL_PASS_S
-from tests.lifecycle.faults import Killed
+from tests.lifecycle.faults import FailingListing, Killed
 from tests.lifecycle.test_state_machine import rows_of
 from tests.ray_jobs import instant
 from tests.runs.declared import read_files
@@ -189,17 +189,10 @@ class Enrolments(RuleBasedStateMachine):
 
     @rule(stage=STAGE)
     def fail_a_listing_of_the_queue(self, stage: str) -> None:
-        scandir = os.scandir
-        errors = []
-
-        def fail_once(path="."):
-            if errors and str(path).endswith("/queue"):
-                raise errors.pop()
-            return scandir(path)
-
+        listing = FailingListing("queue")
         self.enrol()
-        with patch.object(os, "scandir", fail_once):
-            self.start_job(**{stage: lambda *_: errors.append(OSError(errno.ESTALE, "stale file handle"))})
+        with listing.installed():
+            self.start_job(**{stage: listing.arm})
         self.run_undisturbed()
 
     @rule(stage=STAGE, is_killed=st.booleans())

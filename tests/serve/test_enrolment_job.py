@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import errno
-import os
 from pathlib import Path
 
 from magicid import adapters
 from magicid.people import consent, permission
 from magicid.recipe import Identities
 from serve.enrolment.reconciler import FULL_PASS_S
+from tests.lifecycle.faults import FailingListing
 from tests.ray_jobs import instant
 from tests.serve.enrolment_bench import Bench, ok
 
@@ -44,22 +43,13 @@ def test_a_cancelled_training_resumes_and_further_ones_continue_or_start_again(t
     assert bench.get()["gpu_seconds"] == 5 * 2.0  # Each of the five trainings reports two seconds.
 
 
-def test_a_failed_listing_of_the_queue_cancels_no_training(tmp_path, monkeypatch):
+def test_a_failed_listing_of_the_queue_cancels_no_training(tmp_path):
     bench = Bench(tmp_path)
     identities = [bench.enrol(client) for client in (bench.a, bench.b)]
-    scandir = os.scandir
-    errors = []
-
-    def fail_once(path="."):
-        if errors and str(path).endswith("/queue"):
-            raise errors.pop()
-        return scandir(path)
-
-    monkeypatch.setattr(os, "scandir", fail_once)
-    outcome = instant.start(
-        "", Path(bench.run.location), at={"sft": lambda *_: errors.append(OSError(errno.ESTALE, ""))}
-    )
-    assert (errors, outcome.states()) == ([], dict.fromkeys(identities, "done"))
+    listing = FailingListing("queue")
+    with listing.installed():
+        outcome = instant.start("", Path(bench.run.location), at={"sft": listing.arm})
+    assert (listing.failures, outcome.states()) == (1, dict.fromkeys(identities, "done"))
 
 
 def test_the_job_does_not_read_the_reference_of_an_operators_grant_as_a_refusal(tmp_path):
