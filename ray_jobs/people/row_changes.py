@@ -7,6 +7,8 @@ from contextlib import suppress
 from magicid import storage
 from magicid.errors import IdentityError, PhotoError, StorageError
 from magicid.people import originals
+from magicid.people.lists import photo_files
+from magicid.people.lists.zipped_photos import expand_archives
 from magicid.people.manifests import ManifestRow
 from magicid.people.photos import check_size
 from magicid.runs import lifecycle
@@ -36,7 +38,8 @@ def is_as_begun(row: ManifestRow, run: Run, ledger: Ledger) -> bool:
     Photos that were only moved count as unchanged. Their new location is recorded in the ledger, so that a resumed run
     need not read and compare them again.
     """
-    record, row_sha256 = ledger.records[row.id], content_sha256(row)
+    record = ledger.records[row.id]
+    row_sha256 = content_sha256(row)
     same = record.row_sha256 in ("", row_sha256)
     if record.row_sha256 and not record.photos:  # started by an older magicid version
         return same
@@ -54,6 +57,7 @@ def is_as_begun(row: ManifestRow, run: Run, ledger: Ledger) -> bool:
     return same
 
 
+@photo_files.reusing_archives()
 def _has_replaced_photo(row: ManifestRow, person: Identity, run: Run) -> bool:
     """Return whether a photo can be read now that was missing or too large when the person's photos were checked.
 
@@ -61,13 +65,16 @@ def _has_replaced_photo(row: ManifestRow, person: Identity, run: Run) -> bool:
     """
     if all(person.originals):
         return False
+    photos = expand_archives(row).photos  # an archive may have been unavailable when the manifest was read
+    if len(photos) != len(person.originals):  # an archive is gone, so the hashes cannot be matched with the photos
+        return False
     limits = run.recipe().for_identity(person.overrides).identities
     last_read = max((index for index, digest in enumerate(person.originals) if digest), default=0)
     may_be_full = sum(map(bool, person.originals)) >= limits.max_photos
-    for photo, digest in zip(row.photos[:last_read] if may_be_full else row.photos, person.originals):
+    for photo, digest in zip(photos[:last_read] if may_be_full else photos, person.originals):
         with suppress(StorageError, PhotoError):
             if not digest:
-                check_size(storage.file_size(photo), photo, limits)
-                storage.read_bytes(photo, 1)
+                check_size(photo_files.file_size(photo), photo, limits)
+                photo_files.read_bytes(photo)
                 return True
     return False

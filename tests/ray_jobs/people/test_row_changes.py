@@ -1,0 +1,46 @@
+"""A photo that could not be read at the check counts as a change once it is replaced, also inside a zip archive."""
+
+from __future__ import annotations
+
+import zipfile
+
+import pytest
+
+from magicid import recipe, storage
+from magicid.people import originals
+from magicid.people.lists.zipped_photos import expand_archives
+from magicid.people.manifests import ManifestRow
+from magicid.runs import lifecycle
+from magicid.runs.directory import Run, identity_uri
+from magicid.runs.ledger import Ledger
+from magicid.schema import Identity
+from ray_jobs.people.row_changes import content_sha256, is_as_begun
+
+
+@pytest.mark.parametrize("is_expanded", [True, False])
+@pytest.mark.parametrize(("second_photo", "is_same"), [("a photo", False), ("", True), (None, True)])
+def test_a_photo_that_replaces_an_empty_one_in_an_archive_is_a_change(tmp_path, second_photo, is_same, is_expanded):
+    archive = tmp_path / "ada.zip"
+
+    def pack(content: str, comment: bytes) -> None:
+        with zipfile.ZipFile(archive, "w") as file:
+            file.writestr("1.png", "the first photo")
+            file.writestr("2.png", content)
+            file.comment = comment
+
+    pack("", b"")
+    listed = ManifestRow(id="ada", owner="a", photos=[str(archive)])
+    row = expand_archives(listed)
+    run = Run(str(tmp_path / "run"))
+    run.open(recipe.load("face-world"), "base")
+    digests = [storage.sha256_bytes(b"the first photo"), ""]
+    person = Identity("ada", "a", [], row.class_word, originals=digests, row_sha256=originals.settings_sha256(row))
+    run.write(identity_uri("ada"), [person], Identity)
+    ledger = Ledger(run, 1, every_s=0)
+    ledger.apply("ada", lifecycle.Listed("a", priority=0, deadline=None, revision=1, at=1.0))
+    ledger.apply("ada", lifecycle.PhotosChecked(content_sha256(row), originals.stamp(row.photos)))
+    if second_photo is None:
+        archive.unlink()
+    else:
+        pack(second_photo, b"packed again")
+    assert is_as_begun(row if is_expanded else listed, run, ledger) == is_same
