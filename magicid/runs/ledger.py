@@ -25,7 +25,7 @@ from dataclasses import replace
 from typing import Any
 
 from magicid import schema, storage
-from magicid.errors import LeaseError, MagicIDError, StorageError, described
+from magicid.errors import LeaseError, MagicIDError, StorageError, TooFewUsablePhotos, described
 from magicid.runs import lifecycle
 from magicid.runs.directory import Run
 from magicid.runs.lifecycle import CANCELLED, DONE, FAILED, RUNNING, STATES, WAITING, Record
@@ -38,6 +38,7 @@ STAGES = (
 )  # fmt: skip
 
 _NAME = re.compile(r"(snapshot|events)-(\d+)-(\d+)\.(?:parquet|jsonl)$")
+_OLD_PHOTO_NAME = re.compile(r"/([^\s/;:,]+)")  # the messages of earlier versions name a photo as <folder>/<file>
 _MERGED = 40  # the number of event files that are merged into one file of the next level
 _SNAPSHOT_CHANGES = 1000  # a snapshot is written if more records than this changed, and they are over half of the run
 _EVERY_S, _EVERY_S_PER_RECORD, _EVERY_S_AT_MOST = 2.0, 0.012, 120.0  # large runs write progress less often
@@ -241,13 +242,22 @@ def _read(files: list[str]) -> dict[str, Record]:
     if snapshots:
         first = _order(snapshots[-1])
         for row in storage.iter_table(snapshots[-1]):
-            records[row["identity_id"]] = schema.from_row(Record, row)
+            records[row["identity_id"]] = _to_record(row)
     for location in files:
         if "/events-" in location and _order(location) > first:
             for line in storage.read_bytes(location).splitlines():
                 row = json.loads(line)
-                records[row["identity_id"]] = schema.from_row(Record, row)
+                records[row["identity_id"]] = _to_record(row)
     return records
+
+
+def _to_record(row: dict[str, Any]) -> Record:
+    """Convert a stored row. A row of an earlier version has no error code, which is then derived from its message."""
+    record = schema.from_row(Record, row)
+    problem = record.problem or ""
+    if "error_code" not in row and (record.state, record.stage) == (FAILED, "check") and "usable photos" in problem:
+        return replace(record, error_code=TooFewUsablePhotos.code, unusable_photos=_OLD_PHOTO_NAME.findall(problem))
+    return record
 
 
 def _files(run: Run) -> list[str]:

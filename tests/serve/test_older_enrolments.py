@@ -1,8 +1,13 @@
 """The endpoint understands the failures and cancellations that an earlier version left in a run."""
 
+import json
 from types import SimpleNamespace
 from unittest.mock import Mock
 
+import pyarrow as pa
+import pytest
+
+from magicid import storage
 from magicid.runs import commands, ledger
 from magicid.runs.directory import Run
 from serve.enrolment import progress
@@ -11,14 +16,23 @@ from serve.enrolment.reconciler import Reconciler
 NAME = "enrolled-" + "1" * 16
 
 
-def test_a_failure_without_a_code_still_names_the_unusable_photos(tmp_path):
-    writer = ledger.Ledger(Run(str(tmp_path)), 1, every_s=0)
-    writer.update(NAME, owner="a", state=ledger.FAILED, stage="check", problem="0 usable photos: f00.png is blurred")
-    writer.close()
-    photos = [SimpleNamespace(name="beach", uri="uploads/f00.png"), SimpleNamespace(name="park", uri="uploads/b.png")]
-    code, message = progress._failure(writer.records[NAME], photos)
+@pytest.mark.parametrize("file", ["events-1-1.jsonl", "snapshot-1-1.parquet"])
+def test_a_failure_without_a_code_still_names_the_unusable_photos(tmp_path, file):
+    run = Run(str(tmp_path))
+    problem = f"{NAME} has 1 usable photos, 3 are needed: {NAME}/f00d shows no face; {NAME}/beef: it is blurred"
+    row = {"identity_id": NAME, "owner": "a", "state": "failed", "stage": "check", "problem": problem}
+    if file.endswith(".jsonl"):
+        storage.write_bytes(run.path("ledger", file), json.dumps(row).encode())
+    else:
+        storage.write_table(run.path("ledger", file), [row], pa.schema(dict.fromkeys(row, pa.string())))
+    record = ledger.read(run)[NAME]
+    ledger.Ledger(run, 2, every_s=0).close()
+    assert ledger.read(run) == {NAME: record}, "the next job stores the code"
+    uploads = {"beach": "f00d", "park": "cafe", "party": "beef"}
+    photos = [SimpleNamespace(name=name, uri=f"uploads/{NAME}/{upload}") for name, upload in uploads.items()]
+    code, message = progress._failure(record, photos)
     assert code == "photos_unusable"
-    assert "Replace beach, then" in message
+    assert "Replace beach, party, then" in message
 
 
 def test_a_cancellation_that_only_removed_the_row_is_sent_once(tmp_path):
