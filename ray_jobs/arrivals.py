@@ -325,6 +325,7 @@ class Arrivals:
             self._swept.add(name)
             return False
         self._swept.discard(name)
+        self.accounts.store_final_cost(name)
         return erasure.finish_as_driver(self.run.location, name)
 
     def _notice_tombstones(self) -> None:

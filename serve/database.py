@@ -303,6 +303,15 @@ enrolment_hashes = sa.Table(
     sa.Column("id_hash", sa.String, primary_key=True),
 )
 
+# The GPU time that was charged for each deleted enrolment. The job reports the final total after that row is gone.
+final_charges = sa.Table(
+    "final_charges",
+    metadata,
+    sa.Column("id_hash", sa.String, primary_key=True),
+    sa.Column("tenant", sa.String, nullable=False),
+    sa.Column("charged_seconds", sa.Double, nullable=False),
+)
+
 # Per adapter version and tenant: the videos that were compared with the person's photos, and those that were verified.
 verified = sa.Table(
     "verified",

@@ -182,6 +182,7 @@ RUN_FILES = (
     StoredFile("attempts/*/PhotoChecker-{person}-photos.json", Deletion.FILE),
     StoredFile("attempts/*/{stage}-_shared-*.json", Deletion.KEEP),
     StoredFile("attempts/*/{stage}-{person}-{clip}.json", Deletion.FILE),
+    StoredFile("charges/*.json", Deletion.KEEP),  # Named by a hash of the id. The endpoint removes it.
     # Summaries.
     REJECTED,
     StoredFile("report.html", Deletion.SUMMARY),

@@ -8,10 +8,11 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
+from magicid import ids
 from magicid.errors import MagicIDError
 from magicid.people.manifests import ManifestRow
 from magicid.recipe import Recipe
-from magicid.runs import layout, ledger, lifecycle
+from magicid.runs import charges, layout, ledger, lifecycle
 from magicid.runs.directory import Run
 from magicid.runs.ledger import Ledger
 from magicid.schema import Identity, Made, Rejected, to_row
@@ -29,7 +30,7 @@ FLAGGED_KINDS = ("adapter", "prompt")  # reported, but still published or used
 class Accounts:
     """Reports a run's events to the ledger of identity states, the console, Prometheus and OpenTelemetry.
 
-    Several threads may call it at once. Events for an identity that has been deleted are dropped.
+    Several threads may call it at once. Of a deleted identity's events, only an enrolled person's costs are kept.
 
     Args:
         metrics: a `metrics.FleetMetrics`.
@@ -57,7 +58,10 @@ class Accounts:
         self._rejected_clips: defaultdict[str, set[str]] = defaultdict(set)  # clip ids by identity id
         self._devices = devices(recipe)
         self._running_seconds: dict[str, float] = {}  # the elapsed time of each identity's running training
-        self._lock = threading.Lock()  # guards `rejected`
+        self._deleted_seconds: dict[
+            str, float
+        ] = {}  # the device-seconds of enrolled people who have no record any more
+        self._lock = threading.Lock()  # guards `rejected` and `_deleted_seconds`
         self._logged_ledger_error: MagicIDError | None = None  # avoids logging the same error twice
 
     def begin(self, row: ManifestRow) -> None:
@@ -113,23 +117,22 @@ class Accounts:
     def add_training(self, identity_id: str, stage: str, tries: int, seconds: float) -> None:
         """Record the attempts of a finished training stage, and the part of its `seconds` that is not recorded yet."""
         recorded = self._running_seconds.pop(identity_id, 0.0) // RECORDING_INTERVAL_S * RECORDING_INTERVAL_S
+        self._charge(identity_id, {stage: max(0.0, seconds - recorded) * self._devices[stage]})
         if not self.ledger.apply(identity_id, lifecycle.TrainingEnded(stage, tries)):
             return
-        self.ledger.apply(identity_id, lifecycle.Charged({stage: max(0.0, seconds - recorded) * self._devices[stage]}))
         self.metrics.tried(stage, tries)
         self.traces.attempts(identity_id, stage, tries)
 
     def add_training_time(self, identity_id: str, stage: str, seconds: float) -> None:
         """Add the elapsed time of a running training to the Prometheus counter, and its whole minutes to the ledger.
 
-        The time is then charged even if the driver dies or the person is deleted before the training ends.
+        The time is then charged even if the driver dies before the training ends.
         """
         self.metrics.spent(identity_id, {stage: seconds * self._devices[stage]})
         before = self._running_seconds.get(identity_id, 0.0)
         self._running_seconds[identity_id] = before + seconds
         if intervals := (before + seconds) // RECORDING_INTERVAL_S - before // RECORDING_INTERVAL_S:
-            charged = intervals * RECORDING_INTERVAL_S * self._devices[stage]
-            self.ledger.apply(identity_id, lifecycle.Charged({stage: charged}))
+            self._charge(identity_id, {stage: intervals * RECORDING_INTERVAL_S * self._devices[stage]})
 
     def add_clips(self, made: Sequence[Made]) -> None:
         """Record the device-seconds and the generation attempts of finished clips."""
@@ -140,8 +143,21 @@ class Accounts:
             seconds = {stage: value * self._devices[stage] for stage, value in worked.items()}
             self.metrics.spent(identity_id, seconds)
             if identity_id is not None:
-                self.ledger.apply(identity_id, lifecycle.Charged(seconds))
+                self._charge(identity_id, seconds)
         self.metrics.tried("GenerateClips", sum(clip.attempts for clip in made))
+
+    def _charge(self, identity_id: str, seconds: Mapping[str, float]) -> None:
+        with self._lock:
+            if identity_id in self._deleted_seconds:
+                self._deleted_seconds[identity_id] += sum(seconds.values())
+            else:
+                self.ledger.apply(identity_id, lifecycle.Charged(seconds))
+
+    def store_final_cost(self, identity_id: str) -> None:
+        """Pass a forgotten person's total to the endpoint, once no worker has work for them. Raises StorageError."""
+        if seconds := self._deleted_seconds.get(identity_id):
+            charges.put(self.run, identity_id, seconds)
+        self._deleted_seconds.pop(identity_id, None)
 
     # ---- rejections -------------------------------------------------------------------------------------------
 
@@ -221,6 +237,9 @@ class Accounts:
 
     def forget(self, identity_id: str) -> None:
         """Drop the ledger record, the trace and the rejections of a person who was deleted."""
+        with self._lock:
+            if (record := self.ledger.records.get(identity_id)) and ids.is_enrolled(identity_id):
+                self._deleted_seconds.setdefault(identity_id, record.device_seconds)
         try:
             self.ledger.forget(identity_id)
         finally:  # also if the storage is unavailable

@@ -8,15 +8,16 @@ from collections.abc import Sequence
 import sqlalchemy as sa
 
 from magicid.errors import TooFewUsablePhotos
+from magicid.people.blocks import id_hash
 from magicid.runs import ledger
 from magicid.runs.directory import Run
 from magicid.runs.ledger import Record
 from serve.enrolment import schedule
 from serve.records import enrolment_rows as rows
-from serve.records import usage
+from serve.records import final_charges, usage
 from serve.records.enrolment_photos import Photo, digest, read_photos
 from serve.records.enrolment_rows import Enrolment
-from serve.records.enrolments import EnrolmentStore
+from serve.records.enrolments import DELETED, EnrolmentStore
 
 JOB, TURN, GPU, RETRY = "job", "turn", "gpu", "retry"
 VERIFICATION = "verification"
@@ -63,7 +64,10 @@ def apply(store: EnrolmentStore, run: Run, record: Record, photos: Sequence[Phot
     with store.locked(record.identity_id) as (connection, enrolment):
         now = store.clock()
         if (uncharged := record.device_seconds - enrolment.charged_seconds) > 0:
-            usage.add(connection, enrolment.tenant, now, training_seconds=uncharged)
+            if enrolment.error_code == DELETED:  # The job's final total may have been charged already.
+                final_charges.charge(connection, id_hash(record.identity_id), record.device_seconds, now)
+            else:
+                usage.add(connection, enrolment.tenant, now, training_seconds=uncharged)
             enrolment = rows.update(connection, enrolment, charged_seconds=record.device_seconds)
         if record.revision > enrolment.revision:  # The database was restored from a backup that is older than the run.
             return rows.update(connection, enrolment, revision=record.revision + enrolment.is_open)
@@ -102,12 +106,8 @@ def _failure(record: Record, photos: Sequence[Photo]) -> tuple[str, str]:
 
     The job's own message may name folders and hosts, so the client learns only the stage and the affected photos.
     """
-    problem = record.problem or ""
-    # A job of an earlier version stored no code, and named the photos only in its message.
-    is_old = not record.error_code and record.stage == "check" and "usable photos" in problem
-    if is_old or record.error_code == TooFewUsablePhotos.code:
-        unusable = problem if is_old else record.unusable_photos
-        names = ", ".join(photo.name for photo in photos if photo.uri.rpartition("/")[2] in unusable)
+    if record.error_code == TooFewUsablePhotos.code:
+        names = ", ".join(photo.name for photo in photos if photo.uri.rpartition("/")[2] in record.unusable_photos)
         message = f"Too few photos show the same person clearly. Replace {names or 'them'}, then retry."
         return TooFewUsablePhotos.code, message
     action = "Train again to resume it. If it fails again, use other photos, or ask the operator to check the log."

@@ -19,7 +19,7 @@ from magicid.errors import MagicIDError, StorageError
 from magicid.operations import erasure
 from magicid.people import enrolment_queue, permission
 from magicid.people.lists.consent import GRANTED, declared_status
-from magicid.runs import commands, deletions, handover, lease, ledger, lifecycle
+from magicid.runs import charges, commands, deletions, handover, lease, ledger, lifecycle
 from magicid.runs.directory import Run
 from magicid.runs.ledger import Record
 from serve.enrolment import blocked_copies, consent, progress, verification
@@ -66,6 +66,7 @@ class Reconciler:
         # The order of these reads matters. Every row in the queue was requested before the database is read, and a
         # withdrawal that made the job fail a person was recorded before the consent log is read.
         queued, _ = self._queue.read()
+        totals = charges.pending(self._run) if is_full_pass else {}  # This pass marks their people as deleted.
         enrolments = self._store.of_all_tenants(only_in_queue=not is_full_pass)
         records = self._read_ledger() if enrolments else {}
         refusals = self._read_permission(enrolments, is_full_pass)
@@ -90,6 +91,9 @@ class Reconciler:
         if is_full_pass:
             self._next_full_pass = now + FULL_PASS_S
             self._resume_deletions()
+        for id_hash, device_seconds in totals.items():
+            self._store.charge_deleted(id_hash, device_seconds)
+            charges.remove(self._run, id_hash)
 
     def _resume_deletions(self) -> None:
         try:

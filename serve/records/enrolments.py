@@ -16,7 +16,7 @@ from magicid import ids
 from magicid.people import blocks
 from magicid.people.lists.consent import GRANTED, WITHDRAWN
 from serve.database import Database, attestations, enrolment_photos, enrolments
-from serve.records import budget, enrolment_hashes, events
+from serve.records import budget, enrolment_hashes, events, final_charges
 from serve.records import enrolment_rows as rows
 from serve.records.attestations import AttestationStore
 from serve.records.enrolment_photos import digest, read_photos
@@ -204,6 +204,7 @@ class EnrolmentStore:
         """
         message = "The person was deleted. DELETE /v1/identities/{id} removes the remaining data."
         with self.locked(identity_id) as (connection, enrolment):
+            final_charges.take_over(connection, enrolment)
             for table in (enrolment_photos, attestations):
                 connection.execute(sa.delete(table).where(table.c.identity_id == identity_id))
             if enrolment.is_open:
@@ -212,6 +213,11 @@ class EnrolmentStore:
                 connection, enrolment, status=rows.CANCELLED, error_code=DELETED, error_message=message,
                 consent_status=WITHDRAWN, consent="",
             )  # fmt: skip
+
+    def charge_deleted(self, id_hash: str, device_seconds: float) -> None:
+        """Charge the part of a deleted person's total GPU time that has not been charged yet."""
+        with self._database.session() as connection:
+            final_charges.charge(connection, id_hash, device_seconds, self.clock())
 
     def end(
         self, connection: sa.Connection, enrolment: Enrolment, status: str, code: str = "", message: str = ""

@@ -56,6 +56,7 @@ TABLES: dict[str, TablePeople] = {
     "enrolment_hashes": TablePeople(
         retained="It holds only hashes, which keep a block in force after the person's deletion."
     ),
+    "final_charges": TablePeople(retained="It holds only a hash of the id, under which the last GPU time is charged."),
     "audit": TablePeople(
         (audit.c.subject, audit.c.detail["identity"].as_string()),
         retained="The audit log is append-only, and it is the evidence of the deletion.",

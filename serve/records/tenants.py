@@ -15,7 +15,7 @@ import sqlalchemy as sa
 
 from magicid import ids
 from magicid.errors import MagicIDError
-from serve.database import Database, audit, former_keys, grants, jobs, shares, tenants, usage, verified
+from serve.database import Database, audit, final_charges, former_keys, grants, jobs, shares, tenants, usage, verified
 from serve.records import budget, keys
 from serve.records.audit import AuditLog
 from serve.records.budget import TenantBudget
@@ -416,7 +416,7 @@ def rename_former_tenant(connection: sa.Connection, name: str, now: float) -> No
     former_jobs = sa.select(jobs.c.id).where(jobs.c.tenant == name).order_by(jobs.c.id)  # The lock order of heartbeats.
     connection.execute(former_jobs.with_for_update())
     former = f"{name}~{datetime.fromtimestamp(now, UTC):%Y%m%dT%H%M%S%f}"
-    for table in (jobs, shares, usage, verified):
+    for table in (final_charges, jobs, shares, usage, verified):
         connection.execute(sa.update(table).where(table.c.tenant == name).values(tenant=former))
 
 
