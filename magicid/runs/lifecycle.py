@@ -52,6 +52,7 @@ class Record:
     promoted: bool = True  # whether that version became the one that is served by default
     error_code: str = ""  # the `code` of the error with which the identity failed
     unusable_photos: list[str] = field(default_factory=list)  # their file names, if too few photos were usable
+    sft_fallback: str = ""  # why the last finished version is the SFT adapter although HPO ran; otherwise empty
 
     @property
     def device_seconds(self) -> float:
@@ -242,11 +243,12 @@ class Published(Event):
     version: str
     revision: int
     promoted: bool
+    sft_fallback: str = ""
 
     def applied(self, record: Record) -> Record:
         return replace(
             record, adapter=self.version, published_revision=self.revision, promoted=self.promoted,
-            stage="evaluation", done=0.0, total=0.0,
+            sft_fallback=self.sft_fallback, stage="evaluation", done=0.0, total=0.0,
         )  # fmt: skip
 
 

@@ -216,9 +216,11 @@ class Accounts:
         self.ledger.apply(identity_id, lifecycle.Previewed(version))
         self.display.say(f"published a preview of {identity_id}: {version}")
 
-    def published(self, identity_id: str, version: str, revision: int, *, promoted: bool) -> None:
+    def published(
+        self, identity_id: str, version: str, revision: int, *, promoted: bool, sft_fallback: str = ""
+    ) -> None:
         """Record and log the finished version of an identity's revision. Its evaluation is still to come."""
-        self.ledger.apply(identity_id, lifecycle.Published(version, revision, promoted))
+        self.ledger.apply(identity_id, lifecycle.Published(version, revision, promoted, sft_fallback))
         self.display.say(f"published {identity_id}: {version}")
 
     def done(self, identity_id: str) -> None:
