@@ -127,6 +127,11 @@ class Status:
         return [record for record in self.records if record.state == ledger.DONE]
 
     @property
+    def sft_fallbacks(self) -> list[Record]:
+        """The records of the identities whose last version is their SFT adapter, because HPO made it worse."""
+        return [record for record in self.records if record.sft_fallback]
+
+    @property
     def under_way(self) -> list[Record]:
         """The records of the identities that have started and not finished."""
         return [record for record in self.records if record.state == ledger.RUNNING]
@@ -269,11 +274,15 @@ def to_json(status: Status) -> dict[str, Any]:
     under_way         [{identity, owner, stage, done, total, began}]; done and total in steps or clips
     failed            [{identity, owner, stage, problem, action, attempts, failed_clips, ended}]
     not_consented     [{identity, problem, action}]: identities whose adapters may not be used; omitted if empty
+    sft_fallbacks     [{identity, version, reason}]: versions that are the SFT adapter despite HPO; omitted if empty
     """
     driver = status.driver
     not_consented = [
         {"identity": name, "problem": error.problem, "action": error.action}
         for name, error in refusals.errors(status.location, status.not_consented).items()
+    ]
+    fallbacks = [
+        {"identity": r.identity_id, "version": r.adapter, "reason": r.sft_fallback} for r in status.sft_fallbacks
     ]
     return {
         "format": FORMAT,
@@ -315,4 +324,5 @@ def to_json(status: Status) -> dict[str, Any]:
             for r in status.failed
         ],
         **({"not_consented": not_consented} if not_consented else {}),
+        **({"sft_fallbacks": fallbacks} if fallbacks else {}),
     }  # fmt: skip

@@ -38,6 +38,8 @@ def render(status: Status) -> RenderableType:
         parts += [Text(), _planned(status.planned, status.done)]
     if status.failed:
         parts += [Text(), render_failed(status, SHOWN_FAILED)]
+    if status.sft_fallbacks:
+        parts += [Text(), _sft_fallbacks(status.sft_fallbacks)]
     if status.not_consented:
         errors = refusals.errors(status.location, status.not_consented).values()
         rows: list[list[str | Text]] = [
@@ -111,6 +113,14 @@ def _running(status: Status) -> RenderableType:
 
 def _progress(record: Record) -> str:
     return f"{record.done:.0f} of {record.total:.0f}" if record.total > 1 else DASH
+
+
+def _sft_fallbacks(records: Sequence[Record]) -> RenderableType:
+    rows = [[r.identity_id, r.adapter or DASH, r.sft_fallback] for r in records[:SHOWN_FAILED]]
+    table = _table(["SFT adapter published", "version", "reason"], rows)
+    if len(rows) == len(records):
+        return table
+    return Group(table, Text(f"and {len(records) - len(rows)} more: use --json for all", style="dim"))
 
 
 def _cost(status: Status) -> Table:
