@@ -1,5 +1,7 @@
 """Publishes a person's adapter: optionally a preview after SFT, and then the finished version.
 
+The finished version is the SFT adapter if HPO made that worse. A preview of the same weights then becomes that version.
+
 A further version of an identity is first compared with the version that is being served. It is promoted by moving the
 alias `prod`, so that `magicid adapters rollback` can undo the change. If it validates worse, it is kept but held back.
 """
@@ -8,6 +10,7 @@ from __future__ import annotations
 
 from magicid import adapters
 from magicid.adapters import candidates
+from magicid.adapters.versions import VERSION_LENGTH
 from magicid.clips import wanted
 from magicid.errors import MagicIDError
 from magicid.schema import Clip
@@ -30,7 +33,8 @@ def comparison_clips(job: Job, person: WaveMember) -> list[Clip]:
     None are needed if the last accepted HPO round started from the served version, because its validation clips have
     made that comparison. Without HPO, the run has no reward models for a comparison.
     """
-    if person.revision.number == 1 or person.revision.published or not person.recipe.hpo.steps:
+    is_published = person.revision.published == person.adapter.sha256[:VERSION_LENGTH]
+    if person.revision.number == 1 or is_published or not person.recipe.hpo.steps:
         return []
     served = job.call(short_tasks.served_adapter, person.id)
     if served is None or served.sha256 == person.adapter.sha256:
@@ -51,7 +55,9 @@ def publish(job: Job, person: WaveMember) -> None:
     manifest = _manifest(job, person, adapters.HELD if _is_worse(job, person) else adapters.FINAL)
     rounds = range(person.revision.first_round, person.last_accepted_round + 1)
     revision = job.call(short_tasks.publish, person.id, person.adapter, manifest, rounds)
-    job.accounts.published(person.id, revision.published, revision.number, promoted=revision.promoted)
+    job.accounts.published(
+        person.id, revision.published, revision.number, promoted=revision.promoted, sft_fallback=person.sft_fallback
+    )
     least = person.recipe.identities.outlier_similarity
     was_validated = person.recipe.hpo.steps and person.recipe.hpo.validates
     if person.sft_fallback:
