@@ -30,6 +30,10 @@ REWARDED = (BASE_CLIP, TRAINED_CLIP, STATIC_CLIP)  # the kinds that are scored a
 
 REWARD_NAMES = ("identity", "motion", "semantics")  # the order of the columns of every rewards matrix (N, 3)
 
+# The values of `rewards.definition`. Scores of different definitions cannot be compared.
+FRAME_DEFINITION = "frame"  # each frame's largest face and all optical flow, as in the paper and in older runs
+PERSON_DEFINITION = "person"  # the face that matches the person, and the person's own motion
+
 
 @dataclass(frozen=True)
 class Identity:
@@ -109,9 +113,10 @@ class Clip:
 class ScoredClip(Clip):
     """A clip with its raw rewards. If a reward could not be computed, it is null and its `*_error` column says why.
 
-    `embeddings` holds one face embedding per frame, or null for a frame without a face. The identity reward for any
-    person can be computed from them with a dot product. `identity_reward` is null for the base model's clips, because
-    all identities share those clips.
+    `embeddings` holds the embedding of each frame's largest face, or null for a frame without a face, and
+    `other_embeddings` those of its smaller faces. They depend on no person, because all identities share the base
+    model's clips. `selection.with_identity_reward` matches them with a person's photos, and fills in `identity_reward`,
+    `presence` and `person_landmarks`.
     """
 
     embeddings: list[list[float] | None] | None = None  # (F, D)
@@ -125,6 +130,13 @@ class ScoredClip(Clip):
     landmarks: list[list[float] | None] | None = None  # (F, 10): x and y of the five points of the same faces, px
     still_semantics: float | None = None  # semantics_reward of its first frame held still
     has_cut: bool | None = None  # whether the clip jumps from one shot to another; null if that was not checked
+    # The definition of its rewards. Stored rows without this column were scored before there was a second one.
+    definition: str = field(default=PERSON_DEFINITION, metadata={"if_missing": FRAME_DEFINITION})
+    duration_s: float | None = None
+    other_embeddings: list[list[list[float]]] | None = None  # (F, faces, D); null if no frame has a second face
+    other_landmarks: list[list[list[float]]] | None = None  # (F, faces, 10)
+    presence: float | None = None  # the fraction of the clip in which the person is visible or only briefly absent
+    person_landmarks: list[list[float] | None] | None = None  # (F, 10); null where no face is surely the person's
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,6 +174,7 @@ class RewardRow:
     semantics_scaled: float | None
     upper_front: bool
     lower_front: bool
+    definition: str = FRAME_DEFINITION
 
 
 @dataclass(frozen=True)
@@ -257,6 +270,7 @@ class MetricRow:
     siglip_t: float | None = None  # as clip_t and clip_i, by SigLIP
     siglip_i: float | None = None
     model_revision: int = 0  # `VideoModel.revision` of the code that sampled the clip
+    definition: str = FRAME_DEFINITION  # which face the face metrics measure
 
 
 T = TypeVar("T")
@@ -291,6 +305,12 @@ def _columns(cls: type) -> dict[str, bool]:
     return {f.name: typing.get_origin(hints[f.name]) is dict for f in dataclasses.fields(cls)}
 
 
+@functools.cache
+def _values_if_missing(cls: type) -> dict[str, Any]:
+    """Return the values of the columns that older rows lack, where they differ from the fields' defaults."""
+    return {f.name: f.metadata["if_missing"] for f in dataclasses.fields(cls) if "if_missing" in f.metadata}
+
+
 def to_row(value: Any) -> dict[str, Any]:
     """Convert a dataclass instance to a dict."""
     return {name: getattr(value, name) for name in _columns(type(value))}  # type: ignore[arg-type]
@@ -298,7 +318,7 @@ def to_row(value: Any) -> dict[str, Any]:
 
 def from_row(cls: type[T], row: dict[str, Any]) -> T:
     """Convert a dict to the dataclass. Unknown columns are ignored, and missing ones take their defaults."""
-    values = {}
+    values = dict(_values_if_missing(cls))  # type: ignore[arg-type]
     for name, is_mapping in _columns(cls).items():  # type: ignore[arg-type]
         if name in row:
             value = row[name]

@@ -12,6 +12,7 @@ Source: Bansal et al., Universal Guidance for Diffusion Models, arXiv:2302.07121
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -25,12 +26,15 @@ from magicid.backbones.regions import follow
 from magicid.models.face_detector import FaceDetector
 from magicid.models.locations import resolve
 from magicid.rewards.likeness import Likeness, person_of
+from magicid.rewards.matching import MAX_FACES, FrameFaces, is_nearby, match_person, without_bystanders
 from magicid.rewards.recogniser import Recogniser
+from magicid.schema import PERSON_DEFINITION
 
 LEVELS = (0.87, 0.75, 0.6, 0.38)
 """The noise levels (0..1) at which a clip is steered, once each. At higher levels, no face is recognisable."""
 
-FindFaces = Callable[[NDArray[np.uint8]], tuple[NDArray[np.floating[Any]], NDArray[np.float32]]]
+Detections = tuple[NDArray[np.floating[Any]], NDArray[np.float32]]
+FindFaces = Callable[[NDArray[np.uint8]], Detections]
 """A face detector that maps an RGB image to boxes with scores (N, 5), largest first, and landmarks (N, 5, 2)."""
 
 
@@ -43,14 +47,29 @@ class Steering:
             `likeness` uses.
         strength: the root-mean-square change of the clean latents in each steering step.
         seed: the seed for the random augmentations of the faces.
+        definition: with "person", the faces that match the people are steered, and bystanders are left alone. With
+            "frame", a single person's face is each frame's largest.
 
     Attributes:
         moved_toward: positions in `people` of the people whose gradient has moved the clip so far.
     """
 
-    def __init__(self, likeness: Likeness, find: FindFaces, people: Tensor, strength: float, seed: int = 0) -> None:
-        self._likeness, self._find, self._people, self._strength = likeness, find, people, strength
-        self._levels, self._random = list(LEVELS), torch.Generator().manual_seed(seed)
+    def __init__(
+        self,
+        likeness: Likeness,
+        find: FindFaces,
+        people: Tensor,
+        strength: float,
+        seed: int = 0,
+        definition: str = PERSON_DEFINITION,
+    ) -> None:
+        self._likeness = likeness
+        self._find = find
+        self._people = people
+        self._strength = strength
+        self._definition = definition
+        self._levels = list(LEVELS)
+        self._random = torch.Generator().manual_seed(seed)
         self.moved_toward: set[int] = set()
 
     def is_due(self, sigma: float) -> bool:
@@ -82,7 +101,11 @@ class Steering:
 
     def _faces(self, clean: Tensor) -> Sequence[NDArray[np.float32]]:
         """Return each person's face landmarks (F, 5, 2), with NaN for frames in which they are not visible."""
-        detections = [self._find(frame) for frame in self._likeness.autoencoder.decode(clean)[0]]
+        frames = self._likeness.autoencoder.decode(clean)[0]
+        detections = [self._find(frame) for frame in frames]
+        if self._definition == PERSON_DEFINITION and self._may_show_others(detections):
+            kept = self._faces_of_people(frames, detections)
+            detections = [(boxes[indices], marks[indices]) for (boxes, marks), indices in zip(detections, kept)]
         count = len(self._people)
         if count == 1:
             face_indices = np.array([[0 if len(boxes) else -1 for boxes, _ in detections]])
@@ -94,6 +117,36 @@ class Steering:
             np.stack([marks[i] if i >= 0 else missing for i, (_, marks) in zip(track, detections)])
             for track in face_indices
         ]
+
+    def _may_show_others(self, detections: Sequence[Detections]) -> bool:
+        """Return whether the clip has more faces than people, or a single face that jumps to another place."""
+        if any(len(boxes) > len(self._people) for boxes, _ in detections):
+            return True
+        faces = [marks[0] for _, marks in detections if len(marks)]
+        return len(self._people) == 1 and not all(itertools.starmap(is_nearby, itertools.pairwise(faces)))
+
+    def _faces_of_people(self, frames: NDArray[np.uint8], detections: Sequence[Detections]) -> list[list[int]]:
+        """Recognise the detected faces, and return the indices of those in each frame that belong to the people."""
+        limit = MAX_FACES + len(self._people) - 1
+        found = [self._recognise(frame, marks[:limit]) for frame, (_, marks) in zip(frames, detections)]
+        people = self._people.float().cpu().numpy()[:, None]
+        if not all(np.isfinite(values).all() for values in (people, *(faces.embeddings for faces in found))):
+            return [[] for _ in found]
+        if len(people) > 1:
+            return without_bystanders(found, list(people))
+        match = match_person(found, people[0], duration_s=None)
+        return [[match.faces[number]] if match and number in match.faces else [] for number in range(len(found))]
+
+    @torch.no_grad()
+    def _recognise(self, frame_HWC: NDArray[np.uint8], landmarks_N52: NDArray[np.float32]) -> FrameFaces:
+        if not len(landmarks_N52):
+            return FrameFaces.of([])
+        recogniser = self._likeness.recogniser
+        picture = torch.tensor(frame_HWC, device=self._likeness.autoencoder.device).permute(2, 0, 1).float()
+        with torch.autocast(picture.device.type, enabled=False):
+            crops = recogniser.align(picture.expand(len(landmarks_N52), -1, -1, -1), landmarks_N52)
+            embeddings = torch.nn.functional.normalize(recogniser.embed_crops(crops))
+        return FrameFaces(embeddings.cpu().numpy(), landmarks_N52)
 
 
 class Steerer:
@@ -112,6 +165,7 @@ class Steerer:
     def __init__(self, backbone: PipelineBackbone) -> None:
         recipe = backbone.recipe
         self.recogniser = recipe.rewards.identity
+        self._definition = recipe.rewards.definition
         folder, size = resolve(recipe.rewards.identity), recipe.rewards.detection_size
         self._likeness = Likeness(backbone, Recogniser.from_pretrained(folder, backbone.device))
         self._detector = FaceDetector.from_pretrained(
@@ -127,4 +181,4 @@ class Steerer:
         `strength` is the root-mean-square change of the clean latents in each steering step.
         """
         known = torch.stack([person_of(photos) for photos in people])
-        return Steering(self._likeness, self._detector.boxes, known, strength, seed)
+        return Steering(self._likeness, self._detector.boxes, known, strength, seed, self._definition)

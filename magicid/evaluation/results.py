@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import logging
 import warnings
 from collections import Counter
 from collections.abc import Iterable, Sequence
@@ -28,6 +29,7 @@ MEASURES = tuple(names.MEASURES)
 _RUN_SUBDIRECTORIES = ("evaluation", "curve")
 BY = ("method", "setting", "step")
 T = TypeVar("T")
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -64,7 +66,8 @@ def read(locations: Iterable[str]) -> list[MetricRow]:
     code, only the newest revision is kept.
 
     Raises:
-        StorageError: A location has no result files, or a file lacks the required columns.
+        StorageError: A location has no result files, a file lacks the required columns, or one method's faces were
+            measured by different values of `rewards.definition`. If only different methods were, a warning is logged.
     """
     rows: dict[tuple[Any, ...], MetricRow] = {}
     for given in locations:
@@ -79,7 +82,26 @@ def read(locations: Iterable[str]) -> list[MetricRow]:
                     row = dataclasses.replace(row, setting=f"{name}, {row.setting}" if row.setting else name)
                 key = (row.identity_id, row.method, row.setting, row.step, row.train_seed, row.clip_id)
                 rows[key] = row
-    return without_superseded([row for row in rows.values() if row.method != "validation"])
+    current = without_superseded([row for row in rows.values() if row.method != "validation"])
+    _check_definitions(current)
+    return current
+
+
+def _check_definitions(rows: Sequence[MetricRow]) -> None:
+    """Reject rows of different definitions that would be averaged, and warn about those that would be compared."""
+    measured = [row for row in rows if row.face_sim is not None]
+    if len({row.definition for row in measured}) < 2:
+        return
+    for (method, *_), members in grouped(measured, BY).items():
+        if len({row.definition for row in members}) > 1:
+            raise StorageError(
+                f"the results of {method!r} were measured with different values of rewards.definition",
+                "read them separately, or measure all clips with one recipe",
+            )
+    _log.warning(
+        "these results were measured with different values of rewards.definition, so their face metrics are comparable "
+        "only for clips that show one face throughout"
+    )
 
 
 def without_superseded(rows: Sequence[MetricRow]) -> list[MetricRow]:

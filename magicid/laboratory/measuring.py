@@ -46,13 +46,17 @@ class Measuring:
         """
         return list(self._pool.map(_embed_photos, photos))
 
-    def rewards(self, clips: Sequence[ScoredClip], videos: Sequence[Video], kinds: Kinds) -> Iterator[ScoredClip]:
+    def rewards(
+        self, clips: Sequence[ScoredClip], videos: Sequence[Video], kinds: Kinds, rates_stills: bool = True
+    ) -> Iterator[ScoredClip]:
         """Submit clips for scoring, and yield them in order with their face embeddings and prompt rewards.
 
-        The caller computes the motion reward, whose network may need the GPU.
+        The caller computes the motion reward, whose network may need the GPU. If `rates_stills` is true, the still
+        copies also get a prompt reward.
         """
         futures = [
-            self._pool.submit(_score_rewards, clips[batch], videos[batch], kinds) for batch in _batch_slices(len(clips))
+            self._pool.submit(_score_rewards, clips[batch], videos[batch], kinds, rates_stills)
+            for batch in _batch_slices(len(clips))
         ]
         return (clip for future in futures for clip in future.result())
 
@@ -106,14 +110,18 @@ def _embed_photos(photos: Frames) -> tuple[NDArray[np.float32], NDArray[np.float
     return for_reward, for_metric
 
 
-def _score_rewards(clips: Sequence[ScoredClip], videos: Sequence[Video], kinds: Kinds) -> list[ScoredClip]:
+def _score_rewards(
+    clips: Sequence[ScoredClip], videos: Sequence[Video], kinds: Kinds, rates_stills: bool
+) -> list[ScoredClip]:
     assert _identity is not None
     assert _semantics is not None
     scored = []
     for clip, (frames, fps) in zip(clips, videos):
-        rated = with_semantics(clip, frames, fps, _semantics) if clip.kind in kinds.get("semantics", ()) else clip
+        rated = clip
+        if clip.kind in kinds.get("semantics", ()):
+            rated = with_semantics(clip, frames, fps, _semantics, rates_stills)
         try:
-            scored.append(with_embeddings(rated, frames, _identity))
+            scored.append(with_embeddings(rated, frames, _identity, fps))
         except RewardError as error:
             scored.append(replace(rated, identity_error=str(error)))
     return scored

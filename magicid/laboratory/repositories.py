@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import io
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from PIL import Image
 
@@ -23,7 +24,7 @@ from magicid.laboratory.people import CLASS_WORD, StudySubject
 from magicid.laboratory.training import Say
 from magicid.models import locations
 from magicid.recipe import STANDARD, Recipe
-from magicid.recipe.needed import rewarded
+from magicid.recipe.needed import rates_stills, rewarded
 from magicid.rewards.dynamics import MotionReward
 from magicid.rewards.scoring import with_motion
 from magicid.runs.directory import Run, photo_uri
@@ -31,6 +32,14 @@ from magicid.schema import Clip, Identity, ScoredClip
 from magicid.training.lora import LoraState
 
 _STANDARD_MODE = {"repository.quality": STANDARD, "evaluation.quality": STANDARD}  # A study never uses fast mode.
+
+
+class _Scoring(NamedTuple):
+    """Everything besides a clip's pixels that decides its scores."""
+
+    rewards: tuple[str, ...]
+    definition: str
+    rates_still: bool
 
 
 class Repositories:
@@ -56,7 +65,7 @@ class Repositories:
         self._motion = MotionReward.from_pretrained(motion_folder, self._device, rewards.motion_window)
         self._prompts = [prompt for prompt in load_prompts(backbone.recipe.prompts) if prompt.split == "training"]
         self._generators: dict[int, Generator] = {}  # by `repository.sampling_steps`
-        self._scored: dict[tuple[Clip, tuple[str, ...]], ScoredClip] = {}  # by request and names of the rewards
+        self._scored: dict[tuple[Clip, _Scoring], ScoredClip] = {}
 
     def add(self, person: StudySubject, references: list[list[float]]) -> Identity:
         """Store a person's photos, and return their identity. `references` are the photos' face embeddings."""
@@ -109,16 +118,27 @@ class Repositories:
     def _score(self, settings: Recipe, clips: Sequence[Clip]) -> list[ScoredClip]:
         """Generate and score those of the clips that are new, and return all of them with their raw rewards."""
         kinds = rewarded(settings)
-        rewards = {clip: tuple(name for name in kinds if clip.kind in kinds[name]) for clip in clips}
-        if missing := [clip for clip in clips if (clip, rewards[clip]) not in self._scored]:
-            made = [ScoredClip(**vars(clip)) for clip in self._generate(settings, missing)]
+        definition = settings.rewards.definition
+        rates_still = rates_stills(settings.selection)
+        scoring = {
+            clip: _Scoring(
+                tuple(name for name in kinds if clip.kind in kinds[name]),
+                definition,
+                rates_still and bool(clip.still_uri),
+            )
+            for clip in clips
+        }
+        if missing := [clip for clip in clips if (clip, scoring[clip]) not in self._scored]:
+            made = [ScoredClip(**vars(clip), definition=definition) for clip in self._generate(settings, missing)]
             videos = [read_clip(self.run.path(str(clip.video_uri))) for clip in made]
-            scored = self._measuring.rewards(made, videos, kinds)
+            scored = self._measuring.rewards(made, videos, kinds, rates_still)
             for request, clip, (frames, _) in zip(missing, scored, videos, strict=True):
-                names = rewards[request]
-                self._scored[request, names] = with_motion(clip, frames, self._motion) if "motion" in names else clip
+                needs_motion = "motion" in scoring[request].rewards
+                self._scored[request, scoring[request]] = (
+                    with_motion(clip, frames, self._motion) if needs_motion else clip
+                )
             self._say(f"{len(missing)} clips generated and scored")
-        return [self._scored[clip, rewards[clip]] for clip in clips]
+        return [self._scored[clip, scoring[clip]] for clip in clips]
 
 
 def captions_of(recipe: Recipe, person: StudySubject, captions: bool) -> list[str]:

@@ -18,6 +18,7 @@ _ROTATE_ACTION = "rotate the photo and save it again"
 # The keys are counterclockwise quarter turns, as in np.rot90.
 _ROTATION_NAMES = {1: "a quarter turn to the left", 2: "half a turn", 3: "a quarter turn to the right"}
 _MAX_TILT_DEGREES = 60  # People tilt their heads by up to 45 degrees.
+_BACKGROUND_FRACTION = 1 / 3  # A face below this fraction of the main face's size is in the background.
 _MAX_TURNED_SIDE = 2048  # Rotations are tried on a copy of at most this many pixels a side, because copying is slow.
 
 
@@ -49,9 +50,9 @@ class FaceReader(Protocol):
 
 
 def one_face(pixels_HWC: NDArray[np.uint8], name: str, limits: recipe.Identities, faces: FaceReader) -> Face:
-    """Return the single face in a photo that is at least `limits.min_face_px` pixels wide and high.
+    """Return a photo's main face, which must be at least `limits.min_face_px` pixels wide and high.
 
-    Smaller faces, such as those in the background, are ignored.
+    Faces of less than a third of its size are in the background and are ignored, whatever the photo's resolution.
 
     Args:
         name: The photo's name in error messages.
@@ -60,18 +61,18 @@ def one_face(pixels_HWC: NDArray[np.uint8], name: str, limits: recipe.Identities
         PhotoError: The photo has no face, several large faces or only small faces, or it is rotated.
     """
     detected = _detect(pixels_HWC, limits, faces)
-    large = [face for face in detected if shorter_side(face) >= limits.min_face_px]
     if not detected:
         if problem := turned(pixels_HWC, limits, faces):
             raise PhotoError(f"{name} {problem}", _ROTATE_ACTION, "rotated")
         raise PhotoError(f"{name} shows no face", "use a photo in which the face is clearly visible", "no_face")
-    if not large:
-        size = max(shorter_side(face) for face in detected)
+    size = max(shorter_side(face) for face in detected)
+    if size < limits.min_face_px:
         raise PhotoError(
             f"{name} shows a face of {size:.0f} px, {limits.min_face_px} are needed",
             "give a larger photo of the face",
             "face_too_small",
         )
+    large = [face for face in detected if shorter_side(face) >= _BACKGROUND_FRACTION * size]
     if len(large) > 1:
         raise PhotoError(f"{name} shows {len(large)} faces", "give a photo of one person, or crop it", "several_faces")
     if quarter_turns := _quarter_turns_from_landmarks(large[0]):

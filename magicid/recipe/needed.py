@@ -23,6 +23,11 @@ def needs_still(settings: Selection) -> bool:
     return bool(settings.still_pairs or (settings.dynamic_pairs and settings.fronts == "prompt"))
 
 
+def rates_stills(settings: Selection) -> bool:
+    """Return whether still copies get a prompt reward, which they need only to compete with other clips."""
+    return settings.still_copies == "compete"
+
+
 def rewarded(recipe: Recipe) -> dict[str, tuple[str, ...]]:
     """Map each reward that the recipe uses ("identity", "motion", "semantics") to the kinds of clips that it scores.
 

@@ -121,15 +121,25 @@ class IdentityReward:
         Raises:
             RewardError: the image has the wrong shape or dtype, or a model fails or returns non-finite values.
         """
-        image = checked_frames(image_HWC[None])[0]
-        boxes, landmarks = self._faces.boxes(image)
-        if not len(boxes):
-            return []
-        embeddings = self._recognise([image] * len(boxes), landmarks)
-        return [
-            Face(box[:4], points, float(box[4]), embedding)
-            for box, points, embedding in zip(boxes, landmarks, embeddings)
-        ]
+        return self.detect_all(image_HWC[None])[0]
+
+    def detect_all(self, frames: NDArray[np.uint8], limit: int | None = None) -> list[list[Face]]:
+        """Return the faces of each of the uint8 RGB frames (F, H, W, 3), largest first and at most `limit` per frame.
+
+        Raises:
+            RewardError: the frames have the wrong shape or dtype, or a model fails or returns non-finite values.
+        """
+        frames = checked_frames(frames)
+        detections = [self._faces.boxes(frame) for frame in frames]
+        faces: list[list[Face]] = [[] for _ in frames]
+        for rank in range(max(len(boxes[:limit]) for boxes, _ in detections)):  # A batch has one face per frame.
+            numbers = [number for number, (boxes, _) in enumerate(detections) if len(boxes) > rank]
+            landmarks = np.stack([detections[number][1][rank] for number in numbers])
+            embeddings = self._recognise([frames[number] for number in numbers], landmarks)
+            for number, points, embedding in zip(numbers, landmarks, embeddings):
+                box = detections[number][0][rank]
+                faces[number].append(Face(box[:4], points, float(box[4]), embedding))
+        return faces
 
     def embed(self, frames: NDArray[np.uint8]) -> FloatArray:
         """Return the unit embedding of each frame's largest face, as float32 (frames, embedding size).
@@ -150,16 +160,13 @@ class IdentityReward:
         The shapes are (frames, embedding size) and (frames, 5, 2), with landmarks in pixels. Both are NaN for a frame
         without a face.
         """
-        frames = checked_frames(frames)
-        landmarks = np.full((len(frames), 5, 2), np.nan, dtype=np.float32)
-        for number, frame in enumerate(frames):
-            boxes, points = self._faces.boxes(frame)
-            if len(boxes):
-                landmarks[number] = points[0]
-        rows = np.full((len(frames), self.dimension), np.nan, dtype=np.float32)
-        face_frames = np.flatnonzero(~np.isnan(landmarks).any((1, 2)))
-        if len(face_frames):
-            rows[face_frames] = self._recognise([frames[number] for number in face_frames], landmarks[face_frames])
+        found = self.detect_all(frames, limit=1)
+        rows = np.full((len(found), self.dimension), np.nan, dtype=np.float32)
+        landmarks = np.full((len(found), 5, 2), np.nan, dtype=np.float32)
+        for number, faces in enumerate(found):
+            if faces:
+                rows[number] = faces[0].embedding
+                landmarks[number] = faces[0].landmarks
         return rows, landmarks
 
     @property

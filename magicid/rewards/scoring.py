@@ -13,21 +13,39 @@ import numpy as np
 from numpy.typing import NDArray
 
 from magicid.errors import RewardError
-from magicid.rewards.identity import IdentityReward, by_frame
-from magicid.schema import STATIC_CLIP, ScoredClip
+from magicid.rewards.identity import IdentityReward
+from magicid.rewards.matching import MAX_FACES
+from magicid.schema import FRAME_DEFINITION, STATIC_CLIP, ScoredClip
 
 if TYPE_CHECKING:
     from magicid.rewards.dynamics import MotionReward
     from magicid.rewards.semantics import SemanticsReward
 
 
-def with_embeddings(clip: ScoredClip, frames: NDArray[np.uint8], model: IdentityReward) -> ScoredClip:
-    """Return the clip with each frame's face embedding and landmarks. Raises RewardError if no frame shows a face."""
-    faces = model.largest(frames[:1] if clip.kind == STATIC_CLIP else frames)  # A photo clip's frames are all equal.
-    if np.isnan(faces[0]).all():
+def with_embeddings(
+    clip: ScoredClip, frames: NDArray[np.uint8], model: IdentityReward, fps: float | None = None
+) -> ScoredClip:
+    """Return the clip with the embeddings and landmarks of the faces that its `definition` needs.
+
+    `fps` is the clip's frame rate, by which a brief absence of the person is measured.
+
+    Raises:
+        RewardError: No frame shows a face.
+    """
+    limit = 1 if clip.definition == FRAME_DEFINITION else MAX_FACES
+    found = model.detect_all(frames[:1] if clip.kind == STATIC_CLIP else frames, limit)  # A photo's frames are equal.
+    if not any(found):
         raise RewardError("no face was found in any frame", "nothing to do: the clip is not used")
-    embeddings, landmarks = map(by_frame, faces)
-    return replace(clip, embeddings=embeddings, landmarks=landmarks)
+    others = [faces[1:] for faces in found]
+    has_others = any(others)
+    return replace(
+        clip,
+        embeddings=[faces[0].embedding.tolist() if faces else None for faces in found],
+        landmarks=[faces[0].landmarks.ravel().tolist() if faces else None for faces in found],
+        other_embeddings=[[face.embedding.tolist() for face in faces] for faces in others] if has_others else None,
+        other_landmarks=[[f.landmarks.ravel().tolist() for f in faces] for faces in others] if has_others else None,
+        duration_s=len(frames) / fps if fps else None,
+    )
 
 
 def with_motion(clip: ScoredClip, frames: NDArray[np.uint8], model: MotionReward) -> ScoredClip:
@@ -35,11 +53,11 @@ def with_motion(clip: ScoredClip, frames: NDArray[np.uint8], model: MotionReward
     return replace(clip, motion_reward=model.score(frames))
 
 
-def with_semantics(clip: ScoredClip, frames: NDArray[np.uint8], fps: int, model: SemanticsReward) -> ScoredClip:
-    """Return the clip with its prompt reward (1 to 10), and with that of its still copy if it has one."""
-    still = np.repeat(frames[:1], len(frames), axis=0)
-    return replace(
-        clip,
-        semantics_reward=model.score(frames, clip.prompt, fps),
-        still_semantics=model.score(still, clip.prompt, fps) if clip.still_uri else None,
-    )
+def with_semantics(
+    clip: ScoredClip, frames: NDArray[np.uint8], fps: int, model: SemanticsReward, rates_still: bool = True
+) -> ScoredClip:
+    """Return the clip with its prompt reward (1 to 10), and if `rates_still` with that of its still copy, if any."""
+    clip = replace(clip, semantics_reward=model.score(frames, clip.prompt, fps))
+    if not (clip.still_uri and rates_still):
+        return clip
+    return replace(clip, still_semantics=model.score(np.repeat(frames[:1], len(frames), axis=0), clip.prompt, fps))

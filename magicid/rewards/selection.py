@@ -13,13 +13,11 @@ records a reason for everything that it drops.
 
 The paper compares clips across all prompts, but the prompt determines how much a clip moves, so such pairs teach little
 about motion. With `selection.fronts = "prompt"`, only clips of the same prompt are compared. Each clip of the SFT
-adapter then also gets a still copy, which repeats its first frame and competes in the dynamic pairs.
+adapter then also gets a still copy, which repeats its first frame. With `selection.still_copies = "own"`, a clip that
+moves wins against its own copy, so that winner and loser differ in nothing but motion. With "compete", the copies
+compete in the Pareto fronts like any other clip.
 
-The two ways of comparing were measured on the eight test people of docs/results.md, with 36 clips per person:
-
-- Across all prompts, winner and loser have the same prompt in only 7% of the pairs.
-- Within each prompt, a person gets about 30 pairs. In 71% of them the loser is a still copy, so winner and loser differ
-  in little but motion.
+A clip that has a cut or loses the person never wins a pair.
 
 Stored tables and messages use these symbols:
 
@@ -27,33 +25,24 @@ Stored tables and messages use these symbols:
     V_id, V_s, V_t       photo clips, the base model's clips and the SFT adapter's clips
     V_still              still copies of the SFT adapter's clips
     P_id, P_dy           static and dynamic pairs
-    P_still              pairs of an SFT clip and its own still copy, which only older recipes use
+    P_still              the pairs of `selection.still_pairs`, which only older recipes use
 """
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
-from typing import Any
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 from numpy.typing import NDArray
 
 from magicid import recipe
-from magicid.errors import RewardError
+from magicid.errors import SelectionError
 from magicid.recipe.needed import USED
-from magicid.rewards.identity import identity_reward
-from magicid.schema import (
-    BASE_CLIP,
-    STATIC_CLIP,
-    STILL_CLIP,
-    TRAINED_CLIP,
-    FaceClip,
-    Pair,
-    Rejected,
-    ScoredClip,
-)
+from magicid.rewards.fronts import dominance, dominates, lower_front, upper_front
+from magicid.rewards.still_copies import least_motion, with_stills
+from magicid.rewards.stored_faces import LOOKED_AT, with_faces, with_identity_reward
+from magicid.schema import BASE_CLIP, STATIC_CLIP, STILL_CLIP, TRAINED_CLIP, Pair, Rejected, ScoredClip
 from magicid.storage import sha256_json
 
 __all__ = [
@@ -62,9 +51,7 @@ __all__ = [
 ]  # fmt: skip
 
 STATIC_PAIR, DYNAMIC_PAIR, STILL_PAIR = "P_id", "P_dy", "P_still"
-# The number of leading frames that the face-identity loss uses. Later frames cost more, because decoding a frame
-# requires all earlier ones.
-LOOKED_AT = 9
+MIN_PRESENCE = 0.8  # A clip with a lower `presence` has lost the person, and wins no pair.
 
 
 @dataclass(frozen=True)
@@ -73,7 +60,7 @@ class Selection:
 
     Attributes:
         pairs: the static pairs and then the dynamic pairs, each sorted by descending difference in identity reward.
-            Older recipes append pairs of a clip and its own still copy.
+            The pairs of a clip and its own still copy come last, sorted by descending motion.
         dropped: the excluded clips and pairs, with the reasons.
         upper: the ids of the clips that no other clip beats in every reward (the upper Pareto front).
         lower: the ids of the clips that beat no other clip in every reward (the lower Pareto front).
@@ -85,104 +72,6 @@ class Selection:
     lower: list[str] = field(default_factory=list)
 
 
-# ---- rewards and fronts ---------------------------------------------------------------------------------------------
-
-
-def with_identity_reward(
-    clips: Sequence[ScoredClip], references: Sequence[Sequence[float]] | NDArray[Any]
-) -> list[ScoredClip]:
-    """Return copies of the clips with their identity reward, computed from stored face embeddings without a model.
-
-    Args:
-        clips: a clip without embeddings gets a reward of None and a reason in `identity_error`.
-        references: one person's unit embeddings (N, D), from the same recogniser.
-    """
-    known_faces = np.asarray(references, dtype=np.float64)
-    scored = []
-    for clip in clips:
-        reward, reason = None, clip.identity_error
-        rows = [row for row in clip.embeddings or [] if row is not None]
-        if rows:
-            try:
-                reward, reason = identity_reward(np.asarray(rows, dtype=np.float64), known_faces), None
-            except (RewardError, ValueError) as error:
-                reason = str(error)
-        if reward is None and not reason:
-            reason = "no face was found in any frame" if clip.embeddings else "its face embeddings were not computed"
-        scored.append(dataclasses.replace(clip, identity_reward=reward, identity_error=reason))
-    return scored
-
-
-def with_stills(clips: Sequence[ScoredClip]) -> list[ScoredClip]:
-    """Return the clips, followed by a still copy of each clip that has a `still_uri`.
-
-    A still copy repeats the clip's first frame, so its motion reward is 0. `with_identity_reward` computes its identity
-    reward from the first frame's face embedding.
-    """
-    return [*clips, *(_still(clip) for clip in clips if clip.still_uri)]
-
-
-def _still(clip: ScoredClip) -> ScoredClip:
-    return ScoredClip(
-        clip_id=f"{clip.clip_id}-still",
-        kind=STILL_CLIP,
-        identity_id=clip.identity_id,
-        method="still",
-        prompt_id=clip.prompt_id,
-        prompt=clip.prompt,
-        seed=clip.seed,
-        latents_uri=clip.still_uri,
-        text_uri=clip.text_uri,
-        source_id=clip.clip_id,
-        embeddings=(clip.embeddings or [])[:1],
-        motion_reward=0.0,
-        semantics_reward=clip.still_semantics,
-        semantics_error=clip.semantics_error,
-    )
-
-
-def dominates(a: NDArray[Any], b: NDArray[Any]) -> NDArray[np.bool_]:
-    """Return whether `a` is strictly greater than `b` in every reward.
-
-    The rewards are on the last axis, and the other axes are broadcast. A NaN reward gives False.
-    """
-    return np.asarray((np.asarray(a) > np.asarray(b)).all(axis=-1))
-
-
-def upper_front(rewards: NDArray[Any]) -> NDArray[np.bool_]:
-    """Return a mask of the clips that no other clip beats in every reward (the upper Pareto front).
-
-    `rewards` has shape (clips, rewards), with NaN for a missing reward. A clip with a missing reward is never on the
-    front and beats no other clip.
-    """
-    return ~_beats(rewards).any(axis=0) & ~np.isnan(rewards).any(axis=1)
-
-
-def lower_front(rewards: NDArray[Any]) -> NDArray[np.bool_]:
-    """Return a mask of the clips that beat no other clip in every reward (the lower Pareto front).
-
-    `rewards` has shape (clips, rewards), with NaN for a missing reward. A clip with a missing reward is never on the
-    front, and no other clip beats it.
-    """
-    return ~_beats(rewards).any(axis=1) & ~np.isnan(rewards).any(axis=1)
-
-
-def _beats(rewards: NDArray[Any]) -> NDArray[np.bool_]:
-    """Return a matrix whose entry (i, j) is True if clip i is better than clip j in every reward.
-
-    `rewards` has shape (clips, rewards).
-    """
-    if np.ndim(rewards) != 2 or (len(rewards) and not rewards.shape[1]):
-        raise ValueError(f"rewards must have shape (N, R), not {np.shape(rewards)}")
-    beats = np.ones((len(rewards), len(rewards)), bool)
-    for column in rewards.T:  # one reward at a time needs no (N, N, R) array
-        beats &= column[:, None] > column[None, :]
-    return beats
-
-
-# ---- pairs ----------------------------------------------------------------------------------------------------------
-
-
 def select_pairs(identity_id: str, scored: Sequence[ScoredClip], settings: recipe.Selection) -> Selection:
     """Select the preference pairs of one identity.
 
@@ -192,11 +81,14 @@ def select_pairs(identity_id: str, scored: Sequence[ScoredClip], settings: recip
     In a dynamic pair, the winner is a clip that no other clip beats in every reward, and the loser is a clip that beats
     no other clip in every reward. The pair trains with the winner's prompt. With `fronts = "all"`, all clips of the
     base model and the SFT adapter are compared, and `same_prompt` gives priority to pairs that share a prompt. With
-    `fronts = "prompt"`, only clips of the same prompt are compared, including the still copies, and the winner must
-    beat the loser in every reward.
+    `fronts = "prompt"`, only clips of the same prompt are compared, and the winner must beat the loser in every reward.
 
     For both kinds, the pairs with the largest gap (winner's identity reward - loser's identity reward) are taken. The
     gap must exceed `min_identity_gap`, and for dynamic pairs it must also be positive.
+
+    With `still_copies = "own"`, a clip that moves also wins a dynamic pair against its own still copy, whatever their
+    other rewards are. These pairs and the Pareto pairs are each entitled to half of `dynamic_pairs`, and either kind
+    may use what the other leaves.
 
     Only the rewards in `settings.rewards` count, and clips that lack one of them are dropped. Without the motion
     reward, static pairs ignore `motion_tolerance`. With the identity reward alone, any clip can be the winner or the
@@ -209,8 +101,12 @@ def select_pairs(identity_id: str, scored: Sequence[ScoredClip], settings: recip
 
     Returns:
         The selection. If no pair can be formed, `pairs` is empty and `dropped` gives the reasons.
+
+    Raises:
+        SelectionError: the clips were scored by different reward definitions.
     """
-    pairing, names = _Pairing(identity_id, settings), USED[settings.rewards]
+    pairing = _Pairing(identity_id, settings)
+    names = USED[settings.rewards]
     clips = pairing.usable(scored)
 
     def complete(names: Sequence[str], *kinds: str) -> list[ScoredClip]:
@@ -219,21 +115,16 @@ def select_pairs(identity_id: str, scored: Sequence[ScoredClip], settings: recip
     sampled = complete(names if settings.dynamic_pairs else names[:2], BASE_CLIP, TRAINED_CLIP)
     photos = complete(names[:2], STATIC_CLIP) if settings.static_pairs else []
     pairs = pairing.static_pairs(photos, [clip for clip in sampled if clip.kind == BASE_CLIP])
-    compared = sampled + (complete(names, STILL_CLIP) if settings.fronts == "prompt" else [])
-    dynamic, upper, lower = pairing.dynamic_pairs(compared, names)
     stills = [clip for clip in clips if clip.kind == STILL_CLIP]
+    compared = sampled
+    own_copy_pairs = []
+    if settings.fronts == "prompt" and settings.still_copies == "compete":
+        compared = sampled + complete(names, STILL_CLIP)
+    elif settings.fronts == "prompt" and settings.dynamic_pairs and "motion" in names:
+        own_copy_pairs = pairing.own_copy_pairs([clip for clip in clips if clip.kind == TRAINED_CLIP], stills)
+    dynamic, upper, lower = pairing.dynamic_pairs(compared, names, own_copy_pairs)
     pairs += dynamic + pairing.still_pairs([clip for clip in sampled if clip.kind == TRAINED_CLIP], stills)
     return Selection(pairs, pairing.dropped, upper, lower)
-
-
-def with_faces(clips: Sequence[ScoredClip]) -> list[FaceClip]:
-    """Return the SFT adapter's clips that show a face in their first frames, for use in the face-identity loss."""
-    return [
-        FaceClip(clip.clip_id, clip.latents_uri, clip.text_uri, clip.landmarks[:LOOKED_AT])
-        for clip in sorted(clips, key=lambda clip: clip.clip_id)
-        if clip.kind == TRAINED_CLIP and clip.latents_uri and clip.text_uri
-        if clip.landmarks and any(clip.landmarks[:LOOKED_AT])
-    ]
 
 
 @dataclass(frozen=True)
@@ -253,6 +144,13 @@ class _Pairing:
                 self._drop(clip, clip.error or "it has no latents", "run again to generate it")
             else:
                 usable.append(clip)
+                if flaw := _flaw(clip):
+                    self._drop(clip, f"it cannot win a pair, because {flaw}", "nothing to do")
+        if len(definitions := {clip.definition for clip in usable}) > 1:
+            raise SelectionError(
+                f"the clips were scored by different reward definitions ({' and '.join(sorted(definitions))})",
+                "score all clips with one value of rewards.definition, in a new run directory",
+            )
         return usable
 
     def complete(self, clips: Sequence[ScoredClip], names: Sequence[str]) -> list[ScoredClip]:
@@ -302,20 +200,22 @@ class _Pairing:
         ]
 
     def dynamic_pairs(
-        self, clips: Sequence[ScoredClip], names: Sequence[str]
+        self, clips: Sequence[ScoredClip], names: Sequence[str], own_copy_pairs: Sequence[Pair]
     ) -> tuple[list[Pair], list[str], list[str]]:
         """Compare the clips by the rewards in `names`, and pair the best clips with the worst.
 
-        Return the pairs, the clip ids of the upper Pareto front (possible winners), and those of the lower front
-        (possible losers).
+        Return these pairs and `own_copy_pairs` up to their common limit, the clip ids of the upper Pareto front
+        (possible winners), and those of the lower front (possible losers).
         """
         settings = self.settings
         if not settings.dynamic_pairs:
             return [], [], []
-        if not clips:
+        if not clips and not own_copy_pairs:
             self._record_no_pairs(DYNAMIC_PAIR, "no complete V_s or V_t clip")
             return [], [], []
-        beats = _beats(np.array([[getattr(c, f"{name}_reward") for name in names] for c in clips], dtype=np.float64))
+        rewards = np.array([[getattr(clip, f"{name}_reward") for name in names] for clip in clips], dtype=np.float64)
+        can_win = np.array([not _flaw(clip) for clip in clips], dtype=bool)
+        beats = dominance(rewards.reshape(-1, len(names))) & can_win[:, None]
         prompts = np.unique([clip.prompt for clip in clips], return_inverse=True)[1]
         same_prompt = prompts[:, None] == prompts[None, :]
         if settings.fronts == "prompt":
@@ -323,7 +223,9 @@ class _Pairing:
         # With one reward the clips are totally ordered, so each front would hold a single clip.
         single_reward = len(names) == 1
         upper, lower = (np.asarray(~beats.any(axis=axis) | single_reward) for axis in (0, 1))
-        gap, min_gap = _gaps(clips, clips), max(0.0, settings.min_identity_gap)
+        upper &= can_win
+        gap = _gaps(clips, clips)
+        min_gap = max(0.0, settings.min_identity_gap)
         wide = gap > min_gap  # The gap must be positive, so a clip is never paired with itself.
         fronts = upper[:, None] & lower[None, :]
         if settings.fronts == "prompt":
@@ -331,17 +233,34 @@ class _Pairing:
         ranked = _ranked(gap, fronts & wide, clips, clips)
         # The sort is stable, so the order by gap is preserved.
         chosen = sorted(ranked, key=lambda pair: not same_prompt[pair]) if settings.same_prompt else ranked
-        taken = set(chosen[: settings.dynamic_pairs])
+        taken = set(chosen[: settings.dynamic_pairs - min(len(own_copy_pairs), settings.dynamic_pairs // 2)])
+        copies = own_copy_pairs[: settings.dynamic_pairs - len(taken)]
+        surplus = len(ranked) - len(taken) + len(own_copy_pairs) - len(copies)
         self._record_excluded(DYNAMIC_PAIR, int((fronts & ~wide).sum()), _gap_message(min_gap))
-        self._record_excluded(DYNAMIC_PAIR, len(ranked) - len(taken), "beyond selection.dynamic_pairs")
-        if not ranked:
+        self._record_excluded(DYNAMIC_PAIR, surplus, "beyond selection.dynamic_pairs")
+        if not ranked and not copies:
             self._record_no_pairs(DYNAMIC_PAIR, f"none of {int(fronts.sum())} pairs of the fronts fits")
         pairs = [
             self._pair(DYNAMIC_PAIR, rank, clips[i], clips[j], clips[i])
             for rank, (i, j) in enumerate(pair for pair in ranked if pair in taken)
         ]
+        pairs += [replace(pair, rank=rank) for rank, pair in enumerate(copies, len(pairs))]
         ids = np.array([clip.clip_id for clip in clips])
         return pairs, ids[upper].tolist(), ids[lower].tolist()
+
+    def own_copy_pairs(self, trained: Sequence[ScoredClip], stills: Sequence[ScoredClip]) -> list[Pair]:
+        """Pair each of the SFT adapter's clips that shows the person moving with its own still copy, by motion."""
+        least = least_motion(trained)
+        pairs: list[Pair] = []
+        for clip, still in _with_own_copies(trained, stills):
+            if clip.identity_reward is None or clip.motion_reward is None:
+                continue  # `complete` has recorded the reason.
+            if clip.motion_reward >= least:
+                pairs.append(self._pair(DYNAMIC_PAIR, len(pairs), clip, still, clip))
+            else:
+                problem = f"it does not beat its still copy, because it moves less than {least:.2g} px per frame"
+                self._drop(clip, problem, "nothing to do")
+        return pairs
 
     def still_pairs(self, trained: Sequence[ScoredClip], stills: Sequence[ScoredClip]) -> list[Pair]:
         """Pair the SFT adapter's clips that move most with their own still copies, which are the losers.
@@ -350,14 +269,10 @@ class _Pairing:
         """
         if not self.settings.still_pairs:
             return []
-        still_by_source = {still.source_id: still for still in stills}
-        moving = sorted(trained, key=lambda clip: (-float(clip.motion_reward or 0.0), clip.clip_id))
-        chosen = [clip for clip in moving if clip.clip_id in still_by_source][: self.settings.still_pairs]
+        chosen = _with_own_copies(trained, stills)[: self.settings.still_pairs]
         if not chosen:
-            self._record_no_pairs(STILL_PAIR, f"{len(moving)} complete V_t and {len(still_by_source)} V_still clips")
-        return [
-            self._pair(STILL_PAIR, rank, clip, still_by_source[clip.clip_id], clip) for rank, clip in enumerate(chosen)
-        ]
+            self._record_no_pairs(STILL_PAIR, f"{len(trained)} complete V_t and {len(stills)} V_still clips")
+        return [self._pair(STILL_PAIR, rank, clip, still, clip) for rank, (clip, still) in enumerate(chosen)]
 
     def _pair(self, kind: str, rank: int, winner: ScoredClip, loser: ScoredClip, prompted: ScoredClip) -> Pair:
         """Build a pair that trains with the prompt of the clip `prompted`. Its id is a hash of its content."""
@@ -390,6 +305,23 @@ class _Pairing:
     def _record_no_pairs(self, kind: str, problem: str) -> None:
         action = "check the reasons above, or relax the recipe's selection settings"
         self.dropped.append(Rejected("pair", self.identity_id, f"no {kind} pair: {problem}", action))
+
+
+def _flaw(clip: ScoredClip) -> str:
+    """Return the reason why a clip must not win any pair, or "" if it may win."""
+    if clip.has_cut:
+        return "it has a cut"
+    if clip.presence is not None and clip.presence < MIN_PRESENCE:
+        return f"the person is missing from {1 - clip.presence:.0%} of it"
+    return ""
+
+
+def _with_own_copies(clips: Sequence[ScoredClip], stills: Sequence[ScoredClip]) -> list[tuple[ScoredClip, ScoredClip]]:
+    """Return each clip that may win and has a still copy, together with that copy, sorted by descending motion."""
+    still_by_source = {still.source_id: still for still in stills}
+    winners = [clip for clip in clips if clip.clip_id in still_by_source and not _flaw(clip)]
+    winners.sort(key=lambda clip: (-(clip.motion_reward or 0.0), clip.clip_id))
+    return [(clip, still_by_source[clip.clip_id]) for clip in winners]
 
 
 def _rewards(clip: ScoredClip) -> list[float | None]:

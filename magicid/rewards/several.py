@@ -12,6 +12,8 @@ from scipy.optimize import linear_sum_assignment
 
 from magicid.backbones.regions import follow
 from magicid.rewards.identity import Face
+from magicid.rewards.matching import FrameFaces, discounted, excused_frames, without_bystanders
+from magicid.schema import PERSON_DEFINITION
 
 
 @dataclass(frozen=True)
@@ -35,17 +37,27 @@ class Likenesses:
         return float(self.right.min())
 
 
-def likenesses(frames: Sequence[Sequence[Face]], people: Sequence[NDArray[Any]]) -> Likenesses | None:
+def likenesses(
+    frames: Sequence[Sequence[Face]],
+    people: Sequence[NDArray[Any]],
+    definition: str = PERSON_DEFINITION,
+    duration_s: float | None = None,
+) -> Likenesses | None:
     """Return how closely a clip's faces resemble each of several people.
 
     `frames` holds the faces detected in each frame. `people` holds each person's unit face embeddings, one row per
     photo.
 
     Each face is tracked and matched to one person for the whole clip, so a face that changes identity scores low.
+    Under the `definition` "person", bystanders are ignored, and a person's absence lowers their score as it does in
+    `matching.match_person`. `duration_s` is the clip's duration in seconds.
 
     Returns:
         None if no frame has a face.
     """
+    if definition == PERSON_DEFINITION:
+        kept = without_bystanders([FrameFaces.of(faces) for faces in frames], people)
+        frames = [[faces[index] for index in indices] for faces, indices in zip(frames, kept)]
     detections = [np.array([[*face.box, face.score] for face in faces]).reshape(-1, 5) for faces in frames]
     track_count = min(len(people), max(map(len, detections)))
     tracks = follow(detections, track_count) if track_count else None
@@ -55,9 +67,14 @@ def likenesses(frames: Sequence[Sequence[Face]], people: Sequence[NDArray[Any]])
     for row, track in zip(cosine, tracks):
         faces = np.stack([frames[frame][face].embedding for frame, face in enumerate(track) if face >= 0])
         row[:] = [(faces @ photos.T).mean() for photos in people]
-    right, wrong = np.zeros(len(people)), np.full(len(people), np.nan)
+    right = np.zeros(len(people))
+    wrong = np.full(len(people), np.nan)
     for track, person in zip(*linear_sum_assignment(-cosine)):
         right[person] = cosine[track, person]
+        if definition == PERSON_DEFINITION:
+            seen = np.flatnonzero(tracks[track] >= 0).tolist()
+            excused = excused_frames(seen, len(frames), duration_s, last_seen=seen[-1])
+            right[person] = discounted(right[person], len(seen) / (len(frames) - excused))
         if len(people) > 1:
             wrong[person] = np.delete(cosine[track], person).mean()
     return Likenesses(right, wrong, float(np.mean([len(boxes) >= len(people) for boxes in detections])))

@@ -39,10 +39,10 @@ from magicid.errors import GpuMemoryError, MagicIDError, RewardError, StorageErr
 from magicid.models.locations import resolve
 from magicid.people.photos import read_image
 from magicid.recipe import Recipe
-from magicid.recipe.needed import rewarded
+from magicid.recipe.needed import rates_stills, rewarded
 from magicid.rewards import scoring
 from magicid.runs.attempts import Attempts
-from magicid.runs.directory import Run
+from magicid.runs.directory import Run, identity_uri
 from magicid.schema import STATIC_CLIP, Clip, ScoredClip
 from ray_jobs import process_limits
 from ray_jobs.clips.rows import MeasuredClip, is_measured, keep, metric_row
@@ -180,7 +180,7 @@ class GenerateClips(ClipStage):
             seconds: dict[str, float] = {}
             with self.timed(seconds):
                 (made,) = self.generator.make([clip])
-            yield ScoredClip(**vars(made), seconds=seconds)
+            yield ScoredClip(**vars(made), seconds=seconds, definition=self.recipe.rewards.definition)
 
 
 class EncodePhotos(GenerateClips):
@@ -190,7 +190,7 @@ class EncodePhotos(GenerateClips):
 
 
 class ScoreIdentity(Scorer):
-    """Computes the face embedding of each frame.
+    """Computes the embeddings of the faces in each frame.
 
     The identity reward for any person can later be computed from these embeddings with a dot product.
     """
@@ -203,7 +203,7 @@ class ScoreIdentity(Scorer):
         self.model = face_reader(self.recipe, self.recipe.rewards.identity, self.recipe.rewards.detection_size)
 
     def score(self, clip: ScoredClip, frames: np.ndarray, fps: int) -> ScoredClip:
-        return scoring.with_embeddings(clip, frames, self.model)
+        return scoring.with_embeddings(clip, frames, self.model, fps)
 
 
 class ScoreMotion(Scorer):
@@ -240,7 +240,13 @@ class ScoreSemantics(Scorer):
         )
 
     def score(self, clip: ScoredClip, frames: np.ndarray, fps: int) -> ScoredClip:
-        return scoring.with_semantics(clip, frames, fps, self.model)
+        return scoring.with_semantics(clip, frames, fps, self.model, bool(clip.still_uri) and self._rates_still(clip))
+
+    def _rates_still(self, clip: Clip) -> bool:
+        """Return whether the clip's still copy needs a prompt reward, which a person's overrides may change."""
+        name = str(clip.identity_id)
+        overrides = self.run.identity(name).overrides if self.run.has(identity_uri(name)) else {}
+        return rates_stills(self.recipe.for_identity(overrides).selection)
 
 
 class MeasureClips(Scorer):

@@ -21,9 +21,10 @@ from magicid.people.photos import read_image
 from magicid.recipe import Recipe
 from magicid.rewards.frames import evenly_spaced
 from magicid.rewards.identity import FloatArray, IdentityReward, identity_reward, references_of
+from magicid.rewards.matching import MAX_FACES, FrameFaces, match_person
 from magicid.rewards.several import likenesses
 from magicid.runs.directory import Run, identity_uri
-from magicid.schema import Identity
+from magicid.schema import FRAME_DEFINITION, PERSON_DEFINITION, Identity
 from serve.schema import Job, Likeness, SteeringStatus, Target
 
 if TYPE_CHECKING:
@@ -116,10 +117,24 @@ class Judge:
     Args:
         same_person: The lowest cosine at which two faces count as the same person; None if it is unknown.
         run: The location of the run whose adapters are served.
+        definition: "person" rates the face that matches the person and counts their absence, and "frame" rates each
+            frame's largest face.
+        fps: The frame rate of the clips, by which a brief absence is measured.
     """
 
-    def __init__(self, faces: IdentityReward, same_person: float | None, run: str) -> None:
-        self.faces, self.same_person, self.run = faces, same_person, run
+    def __init__(
+        self,
+        faces: IdentityReward,
+        same_person: float | None,
+        run: str,
+        definition: str = PERSON_DEFINITION,
+        fps: float | None = None,
+    ) -> None:
+        self.faces = faces
+        self.same_person = same_person
+        self.run = run
+        self.definition = definition
+        self.fps = fps
 
     @classmethod
     def from_recipe(cls, recipe: Recipe, run: str) -> Judge | None:
@@ -146,7 +161,7 @@ class Judge:
         except MagicIDError as error:
             _log.warning("videos are generated without a likeness rating: %s", error)
             return None
-        return cls(faces, evaluation.same_person, run)
+        return cls(faces, evaluation.same_person, run, recipe.rewards.definition, recipe.sampling.fps)
 
     def rate(self, job: Job, frames: NDArray[np.uint8]) -> tuple[Likeness | None, ...]:
         """Return the clip's face similarity to each adapter's person, with None for an adapter that has no photos.
@@ -158,15 +173,16 @@ class Judge:
             MagicIDError: A photo cannot be read, or the recogniser fails.
         """
         photos = [self._photos(adapter.target) for adapter in job.adapters]
-        sampled, people = frames[evenly_spaced(len(frames), _FRAMES)], job.request.people
+        sampled = frames[evenly_spaced(len(frames), _FRAMES)]
+        people = job.request.people
+        duration_s = len(frames) / self.fps if self.fps else None
         cosines: list[float | None] = [None] * len(photos)
         if people:
             known = [person for person in photos[:people] if person is not None]
             if len(known) == people:  # Otherwise the faces cannot be assigned to the people.
-                cosines[:people] = self._rate_side_by_side(sampled, known)
+                cosines[:people] = self._rate_side_by_side(sampled, known, duration_s)
         elif any(person is not None for person in photos):
-            faces = self.faces.embed(sampled)
-            cosines = [None if person is None else identity_reward(faces, person) or 0.0 for person in photos]
+            cosines = self._rate_each(sampled, photos, duration_s)
         return tuple(None if cosine is None else self._likeness(cosine) for cosine in cosines)
 
     def _photos(self, target: Target) -> FloatArray | None:
@@ -175,8 +191,25 @@ class Judge:
             return None
         return references_of([read_image(Run(self.run).path(uri)) for uri in person.photos], self.faces)
 
-    def _rate_side_by_side(self, frames: NDArray[np.uint8], photos: Sequence[FloatArray]) -> list[float]:
-        scores = likenesses([self.faces.detect(frame) for frame in frames], photos)
+    def _rate_each(
+        self, frames: NDArray[np.uint8], photos: Sequence[FloatArray | None], duration_s: float | None
+    ) -> list[float | None]:
+        """Rate the clip for each person separately, so the people of a blend may all match the same face."""
+        if self.definition == FRAME_DEFINITION:
+            largest = self.faces.embed(frames)
+            return [None if person is None else identity_reward(largest, person) or 0.0 for person in photos]
+        found = [FrameFaces.of(faces) for faces in self.faces.detect_all(frames, MAX_FACES)]
+
+        def likeness(person: FloatArray) -> float:
+            match = match_person(found, person, duration_s)
+            return match.likeness if match else 0.0
+
+        return [None if person is None else likeness(person) for person in photos]
+
+    def _rate_side_by_side(
+        self, frames: NDArray[np.uint8], photos: Sequence[FloatArray], duration_s: float | None
+    ) -> list[float]:
+        scores = likenesses([self.faces.detect(frame) for frame in frames], photos, self.definition, duration_s)
         return [0.0] * len(photos) if scores is None else scores.right.tolist()
 
     def _likeness(self, cosine: float) -> Likeness:

@@ -26,6 +26,7 @@ from magicid.evaluation.metrics.motion import (
 from magicid.evaluation.metrics.pose import PoseMetrics, head_motion_columns, landmark_pose
 from magicid.evaluation.metrics.video import I3DEmbedder, VideoMetrics, frechet_distance
 from magicid.models.inspection.loaders import check_model
+from magicid.rewards.identity import Face
 from magicid.world.classifier import ActionPlaceClassifier
 from magicid.world.head_motion import LENGTHS, head_motion
 from magicid.world.language import caption
@@ -40,6 +41,9 @@ class KnownFaces:
         rows = np.stack([np.cos(np.radians(degrees)), np.sin(np.radians(degrees))], 1)
         rows[degrees == 255] = np.nan
         return rows.astype(np.float32)
+
+    def detect_all(self, frames, limit):
+        return [[] if np.isnan(row).any() else [Face(np.ones(4), np.eye(5, 2), 1.0, row)] for row in self.embed(frames)]
 
 
 class KnownClassifier:
@@ -230,9 +234,10 @@ def test_landmarks_give_a_pose() -> None:
 # ---- faces ----------------------------------------------------------------------------------------------------------
 
 
-def test_face_metrics_match_known_values() -> None:
-    (row,) = faces().measure([Sample(angles(0, 90, 255, 255), 8, "", REFERENCES)])
-    assert row["face_sim"] == pytest.approx(0.5, abs=1e-6)
+@pytest.mark.parametrize(("definition", "face_sim"), [("frame", 0.5), ("person", 0.25)])
+def test_face_metrics_match_known_values(definition, face_sim) -> None:
+    (row,) = faces(definition=definition).measure([Sample(angles(0, 90, 255, 255), 8, "", REFERENCES)])
+    assert row["face_sim"] == pytest.approx(face_sim, abs=1e-6)
     assert row["face_sim_missing0"] == pytest.approx(0.25, abs=1e-6)
     assert row["face_detect_rate"] == 0.5
 

@@ -13,7 +13,7 @@ from PIL import Image
 
 from magicid import recipe as recipes
 from magicid.errors import IdentityError, PhotoError
-from magicid.people.faces import one_face, unlike
+from magicid.people.faces import one_face, shorter_side, unlike
 from magicid.people.identities import ManifestRow, check_identity
 from magicid.rewards.identity import IdentityReward
 from tests import real_faces
@@ -96,6 +96,22 @@ def test_a_photo_that_lost_its_exif_is_reported_as_rotated(tmp_path: Path, faces
         "a quarter turn to the right", "half a turn", "a quarter turn to the left"
     ]  # fmt: skip
     assert len(person.photos) == 3
+
+
+@pytest.mark.parametrize("size", [(3024, 4032), (960, 1280), (300, 400)])
+def test_a_second_face_counts_by_its_size_beside_the_main_face_at_any_resolution(size, faces: IdentityReward) -> None:
+    def scene(bystander_width: int) -> np.ndarray:
+        canvas = Image.new("RGB", size, (150, 160, 170))
+        scale = size[0] / 3024
+        for name, width, corner in (("a2", 2400, (0, 1500)), ("d", bystander_width, (1500, 100))):
+            image = Image.fromarray(real_faces.photo(name))
+            image = image.resize((round(width * scale), round(width * scale * image.height / image.width)))
+            canvas.paste(image, (round(corner[0] * scale), round(corner[1] * scale)))
+        return np.asarray(canvas)
+
+    assert shorter_side(one_face(scene(220), "1.jpg", LIMITS, faces)) > size[0] / 4
+    with pytest.raises(PhotoError, match="shows 2 faces"):
+        one_face(scene(1200), "1.jpg", LIMITS, faces)
 
 
 def test_face_size_is_also_checked_at_clip_size(tmp_path: Path, faces: IdentityReward) -> None:

@@ -359,6 +359,7 @@ def test_a_still_first_frame_can_lose_with_per_prompt_fronts() -> None:
         clip("blind", "V_t", None, 9.0, 9.0, "jumps", embeddings=[None, [1, 0, 0]], still_semantics=3.0),
     ]
     clips = [replace(c, still_uri=f"{c.clip_id}-still.safetensors") if c.kind == "V_t" else c for c in clips]
+    clips = [replace(c, definition="frame") for c in clips]
     scored = with_identity_reward(with_stills(clips), references)
     selected = select_pairs("ann", scored, rules(static_pairs=0, fronts="prompt"))
     # "jumps" moves more than "nods" and is never compared with it; its own first frame resembles the person more.

@@ -11,7 +11,9 @@ from numpy.typing import NDArray
 from magicid.evaluation.metrics.sample import Columns, Sample, map_samples
 from magicid.rewards.frames import evenly_spaced
 from magicid.rewards.identity import identity_reward
+from magicid.rewards.matching import MAX_FACES, FrameFaces, embeddings_of, match_person
 from magicid.rewards.several import Likenesses, likenesses
+from magicid.schema import FRAME_DEFINITION, PERSON_DEFINITION
 
 if TYPE_CHECKING:
     from magicid.rewards.identity import IdentityReward
@@ -27,13 +29,16 @@ class FaceMetrics:
     Args:
         recogniser: A face recogniser loaded with `IdentityReward.from_pretrained`.
         threads: Number of clips to process concurrently.
+        definition: "person" measures the face that matches the person, and "frame" each frame's largest face. Without
+            reference photos, the largest face is always measured.
     """
 
     columns = ("face_sim", "face_sim_missing0", "face_detect_rate", "face_consistency")
 
-    def __init__(self, recogniser: IdentityReward, threads: int = 1) -> None:
+    def __init__(self, recogniser: IdentityReward, threads: int = 1, definition: str = PERSON_DEFINITION) -> None:
         self.recogniser = recogniser
         self.threads = threads
+        self.definition = definition
 
     def measure(self, samples: Sequence[Sample]) -> list[Columns]:
         return map_samples(self._measure_clip, samples, self.threads)
@@ -41,12 +46,30 @@ class FaceMetrics:
     def _measure_clip(self, sample: Sample) -> Columns:
         try:
             frames = sample.frames[evenly_spaced(len(sample.frames), FACE_FRAMES)]
+            duration_s = len(sample.frames) / sample.fps
             if sample.references is not None and sample.further:
+                people = [sample.references, *sample.further]
                 faces = [self.recogniser.detect(frame) for frame in frames]
-                return people_columns(likenesses(faces, [sample.references, *sample.further]))
-            return face_columns(self.recogniser.embed(frames), sample.references)
+                return people_columns(likenesses(faces, people, self.definition, duration_s))
+            if sample.references is None or self.definition == FRAME_DEFINITION:
+                return face_columns(self.recogniser.embed(frames), sample.references)
+            found = [FrameFaces.of(faces) for faces in self.recogniser.detect_all(frames, MAX_FACES)]
+            return person_columns(found, sample.references, duration_s)
         except Exception as error:
             return {"error": f"face_sim: {error}"}
+
+
+def person_columns(frames: Sequence[FrameFaces], references: NDArray[Any], duration_s: float) -> Columns:
+    """Compute the columns of `face_columns` for the face that matches the person, given all faces of each frame.
+
+    `face_sim` is lowered if the person is absent for more than a moment, so such a clip does not count as verified.
+    """
+    embeddings = np.full((len(frames), references.shape[-1]), np.nan)
+    match = match_person(frames, references, duration_s)
+    if match is None:
+        return face_columns(embeddings, references)
+    embeddings[list(match.scored_faces)] = embeddings_of(frames, match.scored_faces)
+    return {**face_columns(embeddings, references), "face_sim": match.likeness}
 
 
 def people_columns(found: Likenesses | None) -> Columns:
@@ -71,7 +94,7 @@ def face_columns(embeddings: NDArray[Any], references: NDArray[Any] | None) -> C
     """Compute a clip's face metrics from the face embeddings of its F frames and of the person's N photos.
 
     Args:
-        embeddings: Unit-norm embeddings (F, D) of the largest face in each frame. A frame without a face has a NaN row.
+        embeddings: Unit-norm embeddings (F, D) of one face in each frame. A frame without a face has a NaN row.
         references: Unit-norm embeddings (N, D) of the person's photos, or None to skip the two similarity columns.
 
     Returns:

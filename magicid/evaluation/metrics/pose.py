@@ -17,6 +17,8 @@ from numpy.typing import NDArray
 
 from magicid.evaluation.metrics.motion import MOTION_FPS, thinned
 from magicid.evaluation.metrics.sample import Columns, Sample, batched
+from magicid.rewards.matching import MAX_FACES, FrameFaces, match_person
+from magicid.schema import PERSON_DEFINITION
 from magicid.world.head_motion import head_motion
 
 if TYPE_CHECKING:
@@ -44,7 +46,11 @@ class PoseMetrics:
         self.estimator = estimator
 
     def measure(self, samples: Sequence[Sample]) -> list[Columns]:
-        poses = batched(self.estimator.poses, [replace(s, frames=thinned(s.frames, s.fps)) for s in samples])
+        clips = [replace(sample, frames=thinned(sample.frames, sample.fps)) for sample in samples]
+        if isinstance(self.estimator, LandmarkPose):
+            poses = [self.estimator.clip_poses(clip.frames, clip.references) for clip in clips]
+        else:
+            poses = batched(self.estimator.poses, clips)
         rates = [sample.fps / max(1, round(sample.fps / MOTION_FPS)) for sample in samples]
         return list(map(head_motion_columns, poses, rates))
 
@@ -66,24 +72,32 @@ def head_motion_columns(poses: NDArray[Any], rate: float) -> Columns:
 
 
 class LandmarkPose:
-    """Estimates head poses from the five landmarks of the largest face. Use it when no trained pose regressor applies.
+    """Estimates head poses from the five landmarks of a face. Use it when no trained pose regressor applies.
 
     The head's size is estimated as half a head height = 1.5 x the eye-to-mouth distance. Yaw and pitch follow from the
     position of the nose relative to the eyes and the mouth.
+
+    Args:
+        definition: "person" follows the face that matches the person, and "frame" takes each frame's largest face.
     """
 
-    def __init__(self, faces: IdentityReward) -> None:
+    def __init__(self, faces: IdentityReward, definition: str = PERSON_DEFINITION) -> None:
         self.faces = faces
+        self.definition = definition
 
     def poses(self, frames: NDArray[np.uint8]) -> NDArray[np.float32]:
-        return np.stack([self._clip(clip) for clip in frames])
+        return np.stack([self.clip_poses(clip) for clip in frames])
 
-    def _clip(self, frames: NDArray[np.uint8]) -> NDArray[np.float32]:
-        detections = [self.faces.detect(frame)[:1] for frame in frames]
+    def clip_poses(self, frames: NDArray[np.uint8], references: NDArray[Any] | None = None) -> NDArray[np.float32]:
+        """Return one clip's poses (F, 6). Without the person's embeddings (photos, D), the largest face is taken."""
+        found = [FrameFaces.of(self.faces.detect(frame)[:MAX_FACES]) for frame in frames]
+        track = {number: 0 for number, faces in enumerate(found) if len(faces)}
+        if references is not None and self.definition == PERSON_DEFINITION:
+            match = match_person(found, references, duration_s=None)
+            track = match.faces if match else {}
         rows = np.full((len(frames), 6), np.nan, np.float32)
-        for row, faces in zip(rows, detections):
-            if faces:
-                row[:] = landmark_pose(faces[0].landmarks)
+        for number, face in track.items():
+            rows[number] = landmark_pose(found[number].landmarks[face])
         rows[:, :2] /= np.exp(np.nanmean(rows[:, 5])) if not np.isnan(rows[:, 5]).all() else 1
         return rows
 

@@ -22,6 +22,7 @@ from magicid.evaluation.metrics.vbench import VBenchMetrics
 from magicid.evaluation.metrics.video import ClassifierVideoEmbedder, I3DEmbedder, VideoMetrics
 from magicid.evaluation.names import MEASURES
 from magicid.rewards.frames import checked_frames
+from magicid.schema import PERSON_DEFINITION
 
 if TYPE_CHECKING:
     from magicid.recipe import Evaluation, Recipe
@@ -77,7 +78,7 @@ class Metrics:
         parts: list[Metric] = [FlickerMetrics()]
         faces = _load_recogniser(recipe, device) if settings.identity else None
         if faces is not None:
-            parts.append(FaceMetrics(faces, threads))
+            parts.append(FaceMetrics(faces, threads, recipe.rewards.definition))
         if settings.motion == DIS:
             parts.append(MotionMetrics(threads=threads))
         elif settings.motion:
@@ -85,7 +86,7 @@ class Metrics:
         if settings.vbench:
             parts.append(VBenchMetrics.from_pretrained(settings.vbench, device))
         if settings.pose == LANDMARKS and faces is not None:
-            parts.append(PoseMetrics(LandmarkPose(faces)))
+            parts.append(PoseMetrics(LandmarkPose(faces, recipe.rewards.definition)))
         elif settings.pose and settings.pose != LANDMARKS:
             from magicid.world.pose import HeadPose
 
@@ -112,19 +113,20 @@ class Metrics:
         """Measure several clips, passing them to the networks in batches.
 
         Returns:
-            One dict per clip, with a value for every metric and with `fps`, `frames`, `height`, `width` and `error`.
-                `error` explains why a configured metric is null, or is None if nothing failed. A failure on one clip
-                does not affect the other clips.
+            One dict per clip, with a value for every metric and with `fps`, `frames`, `height`, `width`, `definition`
+                and `error`. `error` explains why a configured metric is null, or is None if nothing failed. A failure
+                on one clip does not affect the other clips.
 
         Raises:
             RewardError: A clip's frames are not uint8 RGB (F, H, W, 3).
             GpuMemoryError: The GPU does not have enough memory for a single clip.
         """
-        rows = []
+        definition = self._recipe.rewards.definition if self._recipe else PERSON_DEFINITION
+        rows: list[Columns] = []
         for sample in samples:
             count, height, width = checked_frames(sample.frames).shape[:3]
             sizes = {"fps": round(sample.fps), "frames": count, "height": height, "width": width}
-            rows.append({**dict.fromkeys(COLUMNS), **sizes})
+            rows.append({**dict.fromkeys(COLUMNS), **sizes, "definition": definition})
         reasons: list[list[str]] = [[] for _ in samples]
         for part in self.parts:
             for row, errors, values in zip(rows, reasons, self._measure_isolating_failures(part, samples)):

@@ -1,0 +1,54 @@
+"""Scores of the two values of `rewards.definition` are never mixed."""
+
+from dataclasses import replace
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from magicid import recipe, schema
+from magicid.errors import RecipeError, SelectionError, StorageError
+from magicid.evaluation import results
+from magicid.rewards.selection import select_pairs, with_identity_reward
+from magicid.runs.directory import Run
+from magicid.schema import MetricRow, ScoredClip
+from tests.rewards.test_selection import clip, rules
+
+
+def test_rows_of_an_older_run_keep_their_definition_and_their_reward(tmp_path):
+    leaves = clip("leaves", "V_t", embeddings=[[1.0, 0.0], None])
+    table = pa.Table.from_pylist(schema.to_rows([leaves]), schema.arrow_schema(ScoredClip))
+    (tmp_path / "scored").mkdir()
+    older_columns = table.column_names[: table.column_names.index("has_cut")]
+    pq.write_table(table.select(older_columns), tmp_path / "scored" / "part.parquet")
+    (stored,) = Run(str(tmp_path)).read_parts("scored", ScoredClip)
+    assert stored.definition == "frame"
+    assert [each.identity_reward for each in with_identity_reward([stored, leaves], [[1.0, 0.0]])] == [1.0, 0.5]
+
+
+def test_selection_rejects_clips_of_both_definitions():
+    with pytest.raises(SelectionError, match=r"different reward definitions \(frame and person\)"):
+        select_pairs("ann", [clip("new", "V_t"), clip("shared", "V_s", definition="frame")], rules())
+
+
+def test_a_run_cannot_change_its_definition(tmp_path):
+    new = recipe.load("face-world")
+    (tmp_path / "recipe.toml").write_text(new.to_toml().replace('definition = "person"\n', ""))
+    with pytest.raises(StorageError, match=r'rewards.definition = "person" \(was "frame"\)'):
+        Run(str(tmp_path)).check_recipe(new)
+
+
+def test_a_person_cannot_override_the_definition():
+    with pytest.raises(RecipeError, match="cannot override"):
+        recipe.load("face-world").for_identity({"rewards.definition": "frame"})
+
+
+def test_results_of_both_definitions_are_not_averaged_and_are_compared_only_with_a_warning(tmp_path, caplog):
+    old = MetricRow("a", "ada", "hpo", "p", 0, 0.5, 1.0, 1.0, 1.0, 8, 13, 48, 48, None)
+    files = [str(tmp_path / name) for name in ("old.parquet", "new.parquet")]
+    results.write(files[0], [old])
+    results.write(files[1], [replace(old, clip_id="b", definition="person")])
+    with pytest.raises(StorageError, match=r"'hpo' were measured with different values of rewards\.definition"):
+        results.read(files)
+    assert len(results.read([f"{files[0]}=old", files[1]])) == 2
+    assert "comparable only for clips that show one face" in caplog.text

@@ -1,0 +1,100 @@
+"""Pair selection with `selection.still_copies = "own"`, and the clips that never win."""
+
+import math
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from magicid import recipe
+from magicid.recipe.needed import rates_stills
+from magicid.rewards.scoring import with_semantics
+from magicid.rewards.selection import select_pairs, with_identity_reward, with_stills
+from tests.rewards.test_selection import clip, names, rules
+
+
+def trained(name, **columns):
+    return clip(name, "V_t", still_uri=f"{name}.still", **columns)
+
+
+def select(clips, **settings):
+    settings = {"fronts": "prompt", "still_copies": "own", "static_pairs": 0, **settings}
+    return select_pairs("ann", with_stills(clips), rules(**settings))
+
+
+def test_a_clip_beats_its_own_copy_without_a_prompt_reward_or_a_face_in_the_first_frame():
+    clips = [trained("slow", motion=1.0, semantics=None), trained("fast", motion=2.0, semantics=None)]
+    assert names(select(clips).pairs, "P_dy") == [("fast", "fast-still"), ("slow", "slow-still")]
+
+
+@pytest.mark.parametrize(
+    ("flaw", "reason"),
+    [
+        ({"motion": 0.01}, "moves less than"),
+        ({"motion": None}, "no motion reward"),
+        ({"identity": None}, "no identity reward"),
+        ({"has_cut": True}, "it has a cut"),
+        ({"presence": 0.5}, "missing from 50%"),
+    ],
+)
+def test_a_flawed_clip_does_not_beat_its_copy(flaw, reason):
+    selected = select([trained("flawed", **flaw)])
+    assert selected.pairs == []
+    assert any(reason in row.problem for row in selected.dropped if row.name == "flawed")
+
+
+def test_a_clip_that_moves_far_less_than_the_others_counts_as_frozen():
+    clips = [trained(name, motion=motion) for name, motion in (("a", 3.0), ("b", 2.0), ("frozen", 0.1))]
+    assert [pair.winner_id for pair in select(clips).pairs] == ["a", "b"]
+
+
+@pytest.mark.parametrize(
+    "settings", [{}, {"fronts": "all"}, {"still_copies": "compete"}, {"rewards": "id"}, {"still_pairs": 5}]
+)
+def test_a_clip_with_a_cut_neither_wins_nor_keeps_another_clip_from_winning(settings):
+    clips = [
+        trained("cut", identity=0.9, motion=9.0, semantics=9.0, has_cut=True),
+        trained("good", identity=0.6, motion=2.0, semantics=6.0),
+        trained("poor", identity=0.2, motion=1.0, semantics=2.0),
+    ]
+    pairs = select(clips, **settings).pairs
+    assert "cut" not in {pair.winner_id for pair in pairs}
+    assert ("good", "poor") in names(pairs, "P_dy")
+
+
+@pytest.mark.parametrize(("limit", "pareto", "copies"), [(4, 2, 2), (10, 4, 6), (40, 4, 8)])
+def test_neither_kind_of_pair_crowds_out_the_other(limit, pareto, copies):
+    clips = [
+        trained(f"{prompt}{level}", identity=level / 4, motion=level, semantics=level, prompt=prompt)
+        for prompt in "abcd"
+        for level in (1, 2)
+    ]
+    pairs = select(clips, dynamic_pairs=limit).pairs
+    assert [pair.loser_kind for pair in pairs] == ["V_t"] * pareto + ["V_still"] * copies
+    assert [pair.rank for pair in pairs] == list(range(pareto + copies))
+
+
+def test_a_person_who_vanishes_does_not_beat_one_who_stays():
+    def seen(name, likeness, frames, **rewards):
+        face = [likeness, math.sqrt(1 - likeness**2)]
+        return clip(name, "V_t", embeddings=[face] * frames + [None] * (61 - frames), **rewards)
+
+    clips = [seen("vanishes", 0.62, 1, motion=6.0, semantics=7.1), seen("stays", 0.58, 61, motion=1.5, semantics=7.0)]
+    assert select(with_identity_reward(clips, [[1.0, 0.0]])).pairs == []
+    by_frame = with_identity_reward([replace(each, definition="frame") for each in clips], [[1.0, 0.0]])
+    assert names(select(by_frame).pairs, "P_dy") == [("vanishes", "stays")]
+
+
+@pytest.mark.parametrize(("still_copies", "ratings"), [("own", 1), ("compete", 2)])
+def test_only_copies_that_compete_are_rated(still_copies, ratings):
+    class Model:
+        calls = 0
+
+        def score(self, frames, prompt, fps):
+            self.calls += 1
+            return 5.0
+
+    model = Model()
+    settings = recipe.Selection(motion_tolerance=0, still_copies=still_copies)
+    with_semantics(trained("a"), np.zeros((2, 8, 8, 3), np.uint8), 8, model, rates_stills(settings))
+    assert model.calls == ratings
