@@ -17,7 +17,7 @@ from magicid import storage
 from magicid.errors import StorageError
 from magicid.runs import layout
 from magicid.runs.directory import Run
-from magicid.runs.lock import check_held, rewriting
+from magicid.runs.lock import rewriting
 
 _VIDEO_SUFFIXES = (".mp4", ".mov", ".mkv", ".webm", ".avi")
 
@@ -80,9 +80,7 @@ class SharedTable:
             is_useless = not any(keep) and (kind.pattern.endswith(".json") or kind in layout.EVALUATION_FILES)
             if is_useless or self.declared.is_partial:
                 return changes + self._remove(self.name)
-            data = content.encode(keep)
-            check_held(self.run)
-            storage.write_bytes(self.run.path(self.name), data)
+            storage.write_bytes(self.run.path(self.name), content.encode(keep))
             return [*changes, f"{self.name}: {keep.count(False)} rows"]
 
     def _is_theirs(self, row: dict[str, Any]) -> bool:

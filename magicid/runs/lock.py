@@ -23,35 +23,38 @@ WAIT_S = 120.0  # The longest wait for a lock whose holder is alive.
 _POLL_S = 0.05
 
 _threads = threading.RLock()  # The threads of one process take turns without polling the storage.
-_held: dict[str, Lease] = {}  # The locks that the owner of `_threads` holds, by run.
+_held: set[str] = set()  # The runs whose lock the owner of `_threads` holds.
 
 
 @contextmanager
 def rewriting(run: Run) -> Iterator[None]:
     """Hold the run's lock during the block. A thread that already holds it may enter again.
 
+    A process can stall until its lock has expired, and must then not write its old copy of a file. The storage layer
+    therefore checks the lock before each write of this thread in the block.
+
     Raises:
-        StorageError: The run cannot be written, or other processes held the lock for `WAIT_S` seconds.
+        StorageError: The run cannot be written, other processes held the lock for `WAIT_S` seconds, or it has expired.
     """
     with _threads:
         if run.location in _held:
             yield
             return
         held = _acquire(run)
-        _held[run.location] = held
+        _held.add(run.location)
         try:
-            yield
+            with storage.guarding_writes(lambda: _check(held)):
+                yield
         finally:
-            del _held[run.location]
+            _held.remove(run.location)
             held.release()
 
 
-def check_held(run: Run) -> None:
-    """Raise StorageError if the lock expired during a stall. Call this inside `rewriting`, just before a write."""
+def _check(held: Lease) -> None:
     try:
-        _held[run.location].check()
+        held.check()
     except LeaseError as error:
-        raise StorageError(f"the lock {storage.public_name(run.path(FOLDER))} has expired", "try again") from error
+        raise StorageError(f"the lock {storage.public_name(held.run.path(FOLDER))} has expired", "try again") from error
 
 
 def _acquire(run: Run) -> Lease:

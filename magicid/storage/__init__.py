@@ -33,14 +33,15 @@ from magicid.storage.formats import (
     write_json,
     write_table,
 )
+from magicid.storage.guard import guarding_writes
 from magicid.storage.hashes import sha256_bytes, sha256_file, sha256_json
 from magicid.storage.listing import file_sizes, fingerprints, list_files, list_folder, list_names, list_relative
 from magicid.storage.locations import join, public_name, public_text
 
 __all__ = [
     "check_creates_once", "check_deletable", "check_writable", "create_bytes", "download", "exists", "file_size",
-    "file_sizes", "file_version", "fingerprints", "is_missing", "iter_table", "join", "list_files", "list_folder",
-    "list_names", "list_relative", "open_fs", "public_name", "public_text", "read_arrays", "read_bytes", "read_json",
-    "read_range", "read_table", "remove", "remove_partials", "sha256_bytes", "sha256_file", "sha256_json",
+    "file_sizes", "file_version", "fingerprints", "guarding_writes", "is_missing", "iter_table", "join", "list_files",
+    "list_folder", "list_names", "list_relative", "open_fs", "public_name", "public_text", "read_arrays", "read_bytes",
+    "read_json", "read_range", "read_table", "remove", "remove_partials", "sha256_bytes", "sha256_file", "sha256_json",
     "sha256_stream", "upload", "wrap_storage_errors", "write_arrays", "write_bytes", "write_json", "write_table",
 ]  # fmt: skip

@@ -19,6 +19,7 @@ from fsspec.implementations.local import LocalFileSystem
 from magicid import storage_errors
 from magicid.errors import StorageError
 from magicid.storage.connection import call_with_retries, open_fs, protocols_of
+from magicid.storage.guard import check_write
 from magicid.storage.hashes import sha256_bytes
 from magicid.storage.listing import is_present, list_folder
 from magicid.storage.locations import join, public_name
@@ -83,16 +84,21 @@ def sha256_stream(location: str | Path) -> str:
     return call_with_retries("read", location, _READ_ACTION, digest)
 
 
-def write_bytes(location: str | Path, data: bytes) -> str:
-    """Write a file atomically and return its SHA-256. Raises StorageError, for example on a full disk."""
+def write_bytes(location: str | Path, data: bytes, *, staging: str = "") -> str:
+    """Write a file atomically and return its SHA-256. Raises StorageError, for example on a full disk.
+
+    Args:
+        staging: The folder for the temporary file of a local write, which a killed process leaves behind. By default,
+            and if that folder is on another disk, the file's own folder is used.
+    """
     fs, path = open_fs(location)
 
     def write() -> None:
         if isinstance(fs, LocalFileSystem):
-            with _temporary(path, data) as temporary:
-                os.replace(temporary, path)
+            _replace_local(path, data, staging and fs._strip_protocol(staging))
         else:
             _make_folder(fs, path)
+            check_write()
             with _naming_missing_bucket(fs, path):
                 fs.pipe_file(path, data)
 
@@ -247,11 +253,23 @@ def _metadata(fs: fsspec.AbstractFileSystem, path: str, keyword: str) -> dict[st
     return dict(fs.metadata(path) if keyword == "Metadata" else fs.info(path).get("metadata") or {})
 
 
+def _replace_local(path: str, data: bytes, staging: str = "") -> None:
+    try:
+        with _temporary(path, data, staging) as temporary:
+            check_write()
+            os.replace(temporary, path)
+    except OSError as error:
+        if not staging or error.errno != errno.EXDEV:
+            raise
+        _replace_local(path, data)
+
+
 @contextmanager
-def _temporary(path: str, data: bytes) -> Iterator[str]:
-    """Write the data to a temporary sibling of `path`, yield its name, and remove it afterwards."""
-    folder = os.path.dirname(path)
-    os.makedirs(folder, exist_ok=True)
+def _temporary(path: str, data: bytes, staging: str = "") -> Iterator[str]:
+    """Write the data to a temporary file in `staging` or else beside `path`, yield its name, and remove it again."""
+    folder = staging or os.path.dirname(path)
+    for each in {folder, os.path.dirname(path)}:
+        os.makedirs(each, exist_ok=True)
     temporary = os.path.join(folder, f".{os.path.basename(path)}.{uuid.uuid4().hex[:8]}.partial")
     try:
         with open(temporary, "wb") as file:

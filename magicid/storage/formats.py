@@ -34,19 +34,21 @@ def read_json(location: str | Path) -> Any:
         raise StorageError(f"{public_name(location)} is not valid JSON: {error}", "remove it and run again") from error
 
 
-def write_table(location: str | Path, rows: Iterable[dict[str, Any]], schema: pa.Schema) -> str:
+def write_table(location: str | Path, rows: Iterable[dict[str, Any]], schema: pa.Schema, *, staging: str = "") -> str:
     """Write rows atomically as one Parquet file with the given schema, and return its SHA-256.
 
-    `rows` may be a generator. Only one batch of rows is held as Python objects at a time.
+    `rows` may be a generator. Only one batch of rows is held as Python objects at a time. `write_bytes` explains
+    `staging`.
     """
-    buffer, remaining = io.BytesIO(), iter(rows)
+    buffer = io.BytesIO()
+    remaining = iter(rows)
     with pq.ParquetWriter(buffer, schema) as writer:
         batch = list(itertools.islice(remaining, _BATCH_ROWS))
         while True:
             writer.write_table(pa.Table.from_pylist(batch, schema=schema))
             if not (batch := list(itertools.islice(remaining, _BATCH_ROWS))):
                 break
-    return write_bytes(location, buffer.getvalue())
+    return write_bytes(location, buffer.getvalue(), staging=staging)
 
 
 def read_table(location: str | Path, columns: list[str] | None = None) -> list[dict[str, Any]]:
