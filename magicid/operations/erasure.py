@@ -20,7 +20,7 @@ from magicid import adapters, ids, storage
 from magicid.errors import AdapterError, IdentityError, StorageError
 from magicid.operations.erasure_paths import AT_ONCE, own_entries, shared_files
 from magicid.operations.erasure_tables import SharedTable
-from magicid.operations.erasure_traces import files_named_by, traces_of
+from magicid.operations.erasure_traces import files_named_by, remove_unfinished_tables, traces_of
 from magicid.people import consent, same_photos
 from magicid.runs import deletions, layout, lease, tombstones
 from magicid.runs.directory import PERSONAL_CLIPS, SENT_LIST, Run, revision_uri
@@ -129,16 +129,20 @@ def finish_as_driver(location: str, identity_id: str) -> bool:
     """Continue a pending deletion, complete it if nothing is left, and return whether it is complete.
 
     Only the holder of the run's lease may call this, once it has forgotten the person and no worker has work for them.
+    The deletion stays pending while the workers of an earlier driver, which was killed or interrupted, may still write.
 
     Raises:
         StorageError: A file could not be read or removed. The deletion stays pending.
     """
     run = Run(location)
+    own_lease = lease.newest(run)
+    has_earlier_workers = own_lease is not None and lease.earlier_workers_may_write(own_lease)
     _remove_summaries(run)
     _, is_clean = _sweep_until_clean(run, identity_id)
-    if is_clean:
-        deletions.complete(run, identity_id)
-    return is_clean
+    if has_earlier_workers or not is_clean:
+        return False
+    deletions.complete(run, identity_id)
+    return True
 
 
 def _is_idle(run: Run) -> bool:
@@ -171,14 +175,13 @@ def erase_person(location: str, identity_id: str) -> list[str]:
     tombstones.remember(location, identity_id, made=hashes, photos=photos, pushed_to=pushed_to(location, identity_id))
 
     entries = own_entries(run, identity_id)
-    own_files = files_named_by(run, hashes) + [name for name in entries if not name.startswith(f"{_ADAPTERS}/")]
+    earlier_clips = files_named_by(run, hashes)
+    own_files = earlier_clips + [name for name in entries if not name.startswith(f"{_ADAPTERS}/")]
     # Summaries go first: once the rest is gone, a further sweep cannot know that they still show the person.
     removed = _remove_summaries(run) if entries or own_files else []
+    if earlier_clips:
+        remove_unfinished_tables(run, identity_id)
     removed += _remove(run, own_files)
-    if ids.is_enrolled(identity_id):  # Their entries were looked up, which misses unfinished writes.
-        for entry in layout.entries_of(ids.key(identity_id)):
-            if "." in entry:
-                storage.remove_partials(run.path(entry))
     with rewriting(run):  # The search needs the lock too: another process may be about to write back an old copy.
         return removed + _erase_from_shared_files(run, identity_id, hashes)
 
@@ -241,7 +244,9 @@ def remove_training_data(location: str, identity_id: str) -> None:
         StorageError: A file could not be read or removed. Calling again continues.
     """
     run, folder = Run(location), f"training/{identity_id}"
-    _remove(run, files_named_by(run, traces_of(run, identity_id)))  # They go before the tables that name them.
+    if earlier_clips := files_named_by(run, traces_of(run, identity_id)):
+        remove_unfinished_tables(run, identity_id)
+        _remove(run, earlier_clips)  # They go before the tables that name them.
     entries = own_entries(run, identity_id, _DERIVED_FOLDERS)
     entries += [f"{folder}/{name}" for name in storage.list_names(run.path(folder))]
     photos = {f"identities/{identity_id}/{name}" for name in storage.list_names(run.path("identities", identity_id))}
@@ -254,7 +259,8 @@ def remove_metrics(location: str, identity_id: str) -> None:
 
     The clips stay for reuse.
     """
-    _remove(Run(location), [f"{folder}/{identity_id}" for folder in layout.EVALUATION_FOLDERS])
+    tables = [f"{folder}/{identity_id}" for folder in layout.EVALUATION_FOLDERS]
+    _remove(Run(location), sorted({*tables, *map(layout.folder_of_table, tables)}))
 
 
 def pushed_to(location: str, identity_id: str) -> list[str]:

@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable
 from concurrent.futures import ThreadPoolExecutor
 
 from magicid import ids, storage
+from magicid.people.enrolment_queue import QUEUE
 from magicid.runs import layout
 from magicid.runs.directory import Run
 from magicid.runs.layout import Deletion, Match
@@ -13,6 +14,7 @@ from magicid.runs.tombstones import tombstone
 
 AT_ONCE = 16  # Files that are read or removed concurrently, which hides the latency of an object store.
 _UNSEARCHED = layout.PERSONAL_FOLDERS | {"clips", "text", "consent"}  # They grow with the run.
+_MAX_LOOKUPS = 100  # For more names, one listing of their folder is faster, although it grows with the run.
 
 
 def list_folders(run: Run, folders: Iterable[str]) -> list[tuple[str, str]]:
@@ -29,11 +31,17 @@ def own_entries(run: Run, identity_id: str, folders: Collection[str] = layout.PE
     The id is compared ignoring case, which takes a listing of each folder. An enrolled person's id has only one
     spelling, so their paths are looked up instead. Raises StorageError if the run cannot be listed.
     """
+    if not ids.is_enrolled(identity_id):
+        return listed_entries(run, identity_id, folders)
+    listed = {QUEUE} & {*folders}  # It holds only unfinished trainings, and a listing also finds unfinished writes.
+    looked_up = {*folders} - listed
+    entries = [entry for entry in layout.entries_of(ids.key(identity_id)) if entry.partition("/")[0] in looked_up]
+    return _existing(run, entries) + listed_entries(run, identity_id, listed)
+
+
+def listed_entries(run: Run, identity_id: str, folders: Collection[str]) -> list[str]:
+    """List the entries of these folders that are named after a person, in any letter case. Raises StorageError."""
     key = ids.key(identity_id)
-    if ids.is_enrolled(key):
-        entries = [entry for entry in layout.entries_of(key) if entry.partition("/")[0] in folders]
-        with ThreadPoolExecutor(AT_ONCE) as pool:
-            return [entry for entry, exists in zip(entries, pool.map(run.has, entries)) if exists]
     listed = list_folders(run, folders)
     return [f"{folder}/{name}" for folder, name in listed if ids.key(layout.person_of_entry(name)) == key]
 
@@ -56,15 +64,28 @@ def shared_files(run: Run, identity_id: str) -> dict[Deletion, list[tuple[str, M
     consent_folders = ("consent", "consent/first-grants", f"consent/events/{id_hash}", f"consent/blocks/{id_hash}")
     consent_files = [f"{folder}/{name}" for folder, name in list_folders(run, consent_folders)]
     matches += [(name, layout.match(name)) for name in consent_files]
-    people = set(storage.list_names(run.path("identities")))
-    for folder, entry in list_folders(run, layout.EVALUATION_FOLDERS):
-        if entry not in people:  # The user has added it, so it can have rows of anyone.
-            below = _files_below(run, f"{folder}/{entry}")
-            matches += [(name, layout.match(name, layout.EVALUATION_FILES)) for name in below]
+    for entry in _added_results(run):
+        matches += [(name, layout.match(name, layout.EVALUATION_FILES)) for name in _files_below(run, entry)]
     return {
         deletion: [(name, match) for name, match in matches if match and match.kind.deletion is deletion]
         for deletion in Deletion
     }
+
+
+def _added_results(run: Run) -> list[str]:
+    """List the entries of the evaluation folders that users have added, and that can therefore have anyone's rows."""
+    entries = [entry for entry in list_folders(run, layout.EVALUATION_FOLDERS) if entry[1] != layout.ENROLLED]
+    records = sorted({f"identities/{name}" for _, name in entries})
+    if len(records) <= _MAX_LOOKUPS:
+        known = set(_existing(run, records))
+    else:
+        known = {f"{folder}/{name}" for folder, name in list_folders(run, ["identities"])}
+    return [f"{folder}/{name}" for folder, name in entries if f"identities/{name}" not in known]
+
+
+def _existing(run: Run, names: list[str]) -> list[str]:
+    with ThreadPoolExecutor(AT_ONCE) as pool:
+        return [name for name, exists in zip(names, pool.map(run.has, names)) if exists]
 
 
 def _files_below(run: Run, entry: str) -> list[str]:

@@ -17,13 +17,24 @@ from magicid import adapters, storage, storage_errors
 from magicid.clips import wanted
 from magicid.clips.prompts import for_class
 from magicid.errors import MagicIDError, StorageError
-from magicid.operations.erasure_paths import AT_ONCE, list_folders, own_entries
+from magicid.operations.erasure_paths import AT_ONCE, list_folders, listed_entries, own_entries
 from magicid.recipe import Recipe
 from magicid.runs import layout, tombstones
 from magicid.runs.directory import PERSONAL_CLIPS, Run, caption_uri, clip_uri
 from magicid.schema import Clip, Identity, Prompt
 
 HEX = re.compile(r"[0-9a-f]{12,}")
+
+
+def remove_unfinished_tables(run: Run, identity_id: str) -> None:
+    """Remove the temporary files that earlier versions left beside a person's tables when they were killed.
+
+    This lists everyone's tables. Tables are made from clips, so it is needed only if `files_named_by` finds some.
+    Raises StorageError.
+    """
+    for name in listed_entries(run, identity_id, layout.TABLE_FOLDERS):
+        if name.endswith(".partial"):
+            storage.remove(run.path(name))
 
 
 def files_named_by(run: Run, hashes: set[str]) -> list[str]:
@@ -62,7 +73,7 @@ def traces_of(run: Run, identity_id: str) -> set[str]:
     entries = own_entries(run, identity_id)
     with ThreadPoolExecutor(AT_ONCE) as pool:
         hashes.update(*pool.map(lambda entry: set(_declared_hashes(run, entry)), entries))
-    for spelling in {layout.person_of_entry(entry.partition("/")[2]) for entry in entries}:
+    for spelling in {layout.person_of_entry(posixpath.basename(entry)) for entry in entries}:
         hashes.update(map(_clip_id, storage.list_names(run.path(PERSONAL_CLIPS, spelling))))
         with _skip_damaged_files():
             for person in _with_each_class_word(run, run.identity(spelling)):

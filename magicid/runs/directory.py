@@ -19,6 +19,7 @@ from magicid.errors import MagicIDError, RecipeError, StorageError
 from magicid.models.locations import resolve_tokenizers
 from magicid.models.tokenizers import class_reads_otherwise
 from magicid.recipe import NO_CONTENT, Recipe
+from magicid.runs import layout
 from magicid.schema import Clip, Identity
 
 SENT_LIST, SENT_PHOTOS = "sent.jsonl", "sent"
@@ -129,7 +130,9 @@ class Run:
 
     def write(self, name: str, values: Sequence[Any], cls: type) -> None:
         """Write dataclasses as one Parquet table. `name` is relative to the run."""
-        storage.write_table(self.path(name), schema.to_rows(values), schema.arrow_schema(cls))
+        folder = layout.staging_folder(name)
+        staging = self.path(folder) if folder else ""
+        storage.write_table(self.path(name), schema.to_rows(values), schema.arrow_schema(cls), staging=staging)
 
     def read(self, name: str, cls: type[T]) -> list[T]:
         """Read one Parquet table as dataclasses."""
@@ -153,19 +156,24 @@ class Run:
         folders = map(_HPO_FOLDER.fullmatch, storage.list_names(self.path("training", identity_id)))
         return sorted(int(folder[1] or 1) for folder in folders if folder)
 
-    def append(self, folder: str, values: Iterable[Any], cls: type) -> None:
-        """Append rows to the table in `folder` as a new Parquet file. It is written atomically and never modified."""
+    def append(self, folder: str, values: Iterable[Any], cls: type, *, part: str = "") -> None:
+        """Append rows to the table `folder` as one Parquet file, which is written atomically.
+
+        Args:
+            part: the file's name within the table, so that a repeated write replaces it. By default it is random.
+        """
         rows = list(values)
         if rows:
-            self.write(f"{folder}/part-{uuid.uuid4().hex}.parquet", rows, cls)
+            self.write(f"{layout.folder_of_table(folder)}/part-{part or uuid.uuid4().hex}.parquet", rows, cls)
 
     def read_parts(self, folder: str, cls: type[T], without: Collection[str] = ()) -> list[T]:
-        """Read the rows of all Parquet files in `folder`, in no particular order. Return [] if there are none.
+        """Read the rows of all parts of the table `folder`, in no particular order. Return [] if there are none.
 
         Args:
             without: large columns to skip. Their fields get their default values.
         """
-        files = storage.list_files(self.path(folder), ".parquet")
+        folders = dict.fromkeys([folder, layout.folder_of_table(folder)])  # Earlier versions used only the first.
+        files = [file for each in folders for file in storage.list_files(self.path(each), ".parquet")]
         columns = [field.name for field in dataclasses.fields(cls) if field.name not in without]  # type: ignore[arg-type]
         return [schema.from_row(cls, row) for file in files for row in storage.read_table(file, columns)]
 
@@ -186,7 +194,7 @@ def ahead_uri(identity_id: str) -> str:
 
 
 def rows_folder(clip: Clip) -> str:
-    """Return the run-relative folder of the Parquet files in which this clip's metadata and scores are stored."""
+    """Return the table, for `Run.append` and `Run.read_parts`, that stores this clip's metadata and scores."""
     if clip.kind == schema.BASE_CLIP:
         return "scored/_shared"
     if clip.kind == schema.CURVE_CLIP:

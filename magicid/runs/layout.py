@@ -28,6 +28,7 @@ from magicid import ids
 
 PEOPLE_SEPARATOR = "+"  # A clip of several people has the id `ada+bruno`.
 ID_PATTERN = "[A-Za-z0-9][A-Za-z0-9_-]*"
+ENROLLED = "_enrolled"  # The subfolder of each evaluation folder for enrolled people. It is no valid id.
 
 _PLACEHOLDERS = {
     "{person}": f"(?P<person>{ID_PATTERN})",
@@ -38,6 +39,7 @@ _PLACEHOLDERS = {
     "*": "[^/]*",
 }
 _PLACEHOLDER = re.compile(f"({'|'.join(map(re.escape, _PLACEHOLDERS))})")
+_ENTRY = re.compile(r".*\{person\}[^/]*")  # A pattern up to the end of the component that names the person.
 _PARTIAL = re.compile(r"(?P<folder>.*/)?\.(?P<name>[^/]+)\.[0-9a-f]+\.partial")
 
 
@@ -169,6 +171,8 @@ RUN_FILES = (
     StoredFile("pairs/{person}.faces.parquet", Deletion.FILE, hashes=("clip_id",)),
     StoredFile("evaluation/{person}/*.parquet", Deletion.FILE, hashes=_CLIP_HASHES),
     StoredFile("curve/{person}/*.parquet", Deletion.FILE, hashes=_CLIP_HASHES),
+    StoredFile(f"evaluation/{ENROLLED}/{{person}}/*.parquet", Deletion.FILE, hashes=_CLIP_HASHES),
+    StoredFile(f"curve/{ENROLLED}/{{person}}/*.parquet", Deletion.FILE, hashes=_CLIP_HASHES),
     # Training and published adapters.
     StoredFile("training/{person}/**", Deletion.FILE),
     StoredFile("adapters/{person}/*/manifest.json", Deletion.FILE, hashes=("sha256", "version")),
@@ -207,6 +211,9 @@ EVALUATION_FILES = (
 
 EVALUATION_FOLDERS = ("evaluation", "curve")
 """The folders of a run from which `magicid results` reads metrics. Users may add their own evaluation files there."""
+
+TABLE_FOLDERS = ("pairs", "rewards")
+"""The folders that hold every person's tables side by side, without a subfolder for each person."""
 
 PERSONAL_FOLDERS = frozenset(file.top for file in RUN_FILES if file.pattern.startswith(f"{file.top}/{{person}}"))
 """Folders in which each entry belongs to one person, as `<id>/...` or `<id>.<extension>`."""
@@ -261,9 +268,29 @@ def declared_in(folder: str) -> list[StoredFile]:
 
 
 def entries_of(identity_id: str) -> list[str]:
-    """Return each file or folder that `PERSONAL_FOLDERS` can hold directly for an id, such as `pairs/ada.parquet`."""
-    entries = {"/".join(kind.pattern.split("/")[:2]) for kind in RUN_FILES if kind.top in PERSONAL_FOLDERS}
-    return sorted(entry.replace("{person}", identity_id) for entry in entries if "{person}" in entry)
+    """Return each file or folder that `PERSONAL_FOLDERS` can hold under an id, such as `pairs/ada.parquet`."""
+    found = (_ENTRY.match(kind.pattern) for kind in RUN_FILES if kind.top in PERSONAL_FOLDERS)
+    return sorted({entry[0].replace("{person}", identity_id) for entry in found if entry})
+
+
+def folder_of_table(table: str) -> str:
+    """Return the folder in which new parts of a table, such as `evaluation/ada`, are stored.
+
+    The metrics of enrolled people are grouped in a subfolder. A deletion can then search the evaluation folders for the
+    results that users added without listing everyone who ever enrolled.
+    """
+    top, _, name = table.partition("/")
+    return f"{top}/{ENROLLED}/{name}" if top in EVALUATION_FOLDERS and ids.is_enrolled(name) else table
+
+
+def staging_folder(name: str) -> str:
+    """Return the folder for the temporary file of a table's write, or "" if that is the table's own folder.
+
+    An unfinished write in `TABLE_FOLDERS` could only be found by listing everyone's tables, so it goes to a folder that
+    is removed with the person.
+    """
+    top, _, entry = name.partition("/")
+    return f"scored/{person_of_entry(entry)}" if top in TABLE_FOLDERS else ""
 
 
 def undeclared(names: Iterable[str]) -> list[str]:

@@ -76,10 +76,13 @@ class Lease:
         location = run.path(folder)
         if previous is not None:
             _wait_until_free(run, folder, previous, lease_s, waiting)
+            if previous["beat"].get("state") != "released":  # It may have been interrupted during the wait.
+                previous["beat"] = _read_beat(location, previous["fence"])
         fence = (previous["fence"] if previous else 0) + 1
         content = {
             "fence": fence, "holder": uuid.uuid4().hex, "host": socket.gethostname(), "pid": os.getpid(),
             "began": time.time(), "submission": submission, "lease_s": lease_s, **_processes(),
+            "earlier_writes_until": _inherited_deadline(previous),
         }  # fmt: skip
         if not storage.create_bytes(_path(location, "lease", fence), json.dumps(content).encode()):
             raise LeaseError(
@@ -175,16 +178,38 @@ def is_unexpired(lease: dict[str, Any], now: float | None = None) -> bool:
 
 
 def may_still_write(lease: dict[str, Any]) -> bool:
-    """Return whether a lease's driver or its workers may still write. This compares the clocks of different machines.
+    """Return whether a lease's driver, its workers or those of an earlier driver may still write.
 
     A driver that has no heartbeat yet, was killed or was interrupted counts for `lease_s` after its last sign of life.
+    This compares the clocks of different machines.
     """
+    return time.time() < _own_deadline(lease) or earlier_workers_may_write(lease)
+
+
+def earlier_workers_may_write(lease: dict[str, Any]) -> bool:
+    """Return whether the workers of a driver that was killed or interrupted before this lease may still write."""
+    return time.time() < _earlier_deadline(lease)
+
+
+def _own_deadline(lease: dict[str, Any]) -> float:
+    """Return the Unix time until which a lease's driver or its workers may write, unless it renews the lease."""
     beat = lease["beat"]
     if not beat:
-        return bool(time.time() - lease.get("began", 0.0) < lease.get("lease_s", 0.0))
-    if beat.get("interrupted"):
-        return bool(time.time() - beat["at"] < beat["lease_s"])
-    return is_unexpired(lease)
+        return float(lease.get("began", 0.0) + lease.get("lease_s", 0.0))
+    has_workers = beat.get("interrupted") or beat.get("state") == "driving"
+    return float(beat["at"] + beat["lease_s"]) if has_workers else 0.0
+
+
+def _earlier_deadline(lease: dict[str, Any]) -> float:
+    return float(lease.get("earlier_writes_until", 0.0))
+
+
+def _inherited_deadline(previous: dict[str, Any] | None) -> float:
+    """Return the Unix time until which the workers of the previous lease, or of any before it, may write."""
+    if previous is None:
+        return 0.0
+    latest = time.time() + float(previous.get("lease_s", 0.0))  # The previous driver's clock may be far ahead.
+    return max(min(_own_deadline(previous), latest), _earlier_deadline(previous))
 
 
 def _wait_until_free(

@@ -64,11 +64,11 @@ def keep(run: Run, clips: Sequence[ScoredClip]) -> list[Made]:
     All clips must belong in the same folder. Raises StorageError if the file cannot be written.
     """
     first = clips[0]
-    name = f"{rows_folder(first)}/part-{block_name(clips)}.parquet"
+    table = rows_folder(first)
     if is_measured(first):
-        run.write(name, [_metrics(clip) for clip in clips], MetricRow)
+        run.append(table, map(_metrics, clips), MetricRow, part=block_name(clips))
     else:
-        run.write(name, clips, ScoredClip)
+        run.append(table, clips, ScoredClip, part=block_name(clips))
     return [_summary(clip) for clip in clips]
 
 

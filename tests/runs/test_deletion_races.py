@@ -1,16 +1,14 @@
-"""A deletion stays pending while another process may undo it, and it finds the results that users added."""
+"""A deletion stays pending while another process may undo it."""
 
-import json
+import time
 
 import pytest
 
 from magicid import storage
-from magicid.errors import LeaseError, StorageError
+from magicid.errors import LeaseError
 from magicid.operations import erasure
-from magicid.operations.erasure_tables import SharedTable
-from magicid.runs import deletions, lease, lock
+from magicid.runs import deletions, lease
 from magicid.runs.directory import Run
-from magicid.schema import Rejected
 
 
 def test_a_driver_without_its_first_heartbeat_keeps_a_deletion_pending(tmp_path):
@@ -41,30 +39,38 @@ def test_a_deletion_waits_for_the_workers_of_an_interrupted_driver(tmp_path):
     assert not deletions.is_pending(run, "ada")
 
 
-def test_a_deletion_that_lost_the_lock_does_not_write_its_old_copy(tmp_path, monkeypatch):
+@pytest.mark.parametrize("ending", ["interrupted", "killed"])
+def test_later_drivers_wait_for_the_workers_of_an_earlier_one(tmp_path, monkeypatch, ending):
     run = Run(str(tmp_path))
-    run.write("rejected.parquet", [Rejected("photo", name, "blurred", "replace it") for name in "ab"], Rejected)
-    remove_rows = SharedTable.remove_rows
+    first = lease.Lease.take(run, 60)
+    first.note_interruption()
+    first.release()
+    if ending == "killed":
+        beat = {"state": "driving", "at": time.time(), "lease_s": 60}
+        storage.write_json(run.path("driver", "beat-00000001.json"), beat)
+        monkeypatch.setattr(lease, "_known_dead", lambda _: True)
+    deletions.request(run, "ada")
+    for _ in range(3):  # The third of these drivers no longer finds the first one's files.
+        driver = lease.Lease.take(run, 60)
+        storage.write_bytes(run.path("training/ada/sft/lora.safetensors"), b"late")
+        assert not erasure.finish_as_driver(run.location, "ada")
+        assert not run.has("training/ada")
+        driver.release()
+        erasure.delete(run.location, "ada")
+        assert deletions.is_pending(run, "ada")
 
-    def after_a_stall(table):
-        held = lock._held[run.location]
-        storage.write_json(run.path(lock.FOLDER, f"lease-{held.fence + 1:08d}.json"), {})
-        held._last_heartbeat -= lock.LEASE_S
-        return remove_rows(table)
-
-    monkeypatch.setattr(SharedTable, "remove_rows", after_a_stall)
-    with pytest.raises(StorageError, match="has expired"):
-        erasure.delete(run.location, "a")
-    assert len(run.read("rejected.parquet", Rejected)) == 2
+    later = time.time() + 60
+    monkeypatch.setattr(time, "time", lambda: later)
+    driver = lease.Lease.take(run, 60)
+    assert erasure.finish_as_driver(run.location, "ada")
+    driver.release()
+    assert not deletions.is_pending(run, "ada")
 
 
-def test_a_resumed_deletion_removes_an_enrolled_persons_added_results(tmp_path):
-    name = "enrolled-" + "1" * 16
+def test_a_driver_does_not_wait_for_one_that_ended_normally(tmp_path):
     run = Run(str(tmp_path))
-    file = run.path("evaluation", "comparison", "clips.jsonl")
-    storage.write_bytes(
-        file, b'{"identity": "%s", "file": "a.mp4"}\n{"identity": "bruno", "file": "b.mp4"}\n' % name.encode()
-    )
-    deletions.request(run, name)
-    erasure.resume_all(run.location)
-    assert json.loads(storage.read_bytes(file)) == {"identity": "bruno", "file": "b.mp4"}
+    lease.Lease.take(run, 60).release()
+    driver = lease.Lease.take(run, 60)
+    deletions.request(run, "ada")
+    assert erasure.finish_as_driver(run.location, "ada")
+    driver.release()
