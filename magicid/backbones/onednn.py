@@ -5,6 +5,7 @@ PyTorch skips oneDNN for such small inputs, although oneDNN takes a fifth of the
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
@@ -15,6 +16,7 @@ from torch.overrides import TorchFunctionMode
 
 # PyTorch skips oneDNN for a single clip with fewer values (C x F x H). See `use_mkldnn` in ATen's Convolution.cpp.
 _ONEDNN_THRESHOLD = 20480
+_ONES = (1, 1, 1)
 
 
 def convolutions_for(clips_BCFHW: Tensor) -> AbstractContextManager[Any]:
@@ -40,4 +42,33 @@ def _conv3d(
     if isinstance(padding, str):  # "same" padding may be asymmetric.
         return torch.conv3d(clips, weight, bias, stride, padding, dilation, groups)
     padding, stride, dilation = ([n] * 3 if isinstance(n, int) else list(n) for n in (padding, stride, dilation))
+    is_frozen = not weight.requires_grad and (bias is None or not bias.requires_grad)
+    is_plain = groups == 1 and {*stride, *dilation} == {1} and all(map(operator.lt, padding, weight.shape[2:]))
+    if clips.requires_grad and is_frozen and is_plain:
+        return _FrozenConvolution.apply(clips, weight, bias, padding)  # type: ignore[no-any-return]  # `apply` is untyped
     return torch.mkldnn_convolution(clips, weight, bias, padding, stride, dilation, groups)
+
+
+class _FrozenConvolution(torch.autograd.Function):
+    """A convolution with frozen weights and stride 1, whose backward pass also runs in oneDNN.
+
+    The gradient of the input is itself a convolution, with the kernel mirrored and its channels swapped.
+    """
+
+    @staticmethod
+    def forward(context: Any, clips: Tensor, weight: Tensor, bias: Tensor | None, padding: list[int]) -> Tensor:
+        context.save_for_backward(weight)
+        context.padding = padding
+        return torch.mkldnn_convolution(clips, weight, bias, padding, _ONES, _ONES, 1)
+
+    @staticmethod
+    def backward(context: Any, gradient: Tensor) -> tuple[Tensor, None, None, None]:
+        (weight,) = context.saved_tensors
+        mirrored = weight.flip(2, 3, 4).transpose(0, 1).contiguous()
+        padding = [side - 1 - padded for side, padded in zip(weight.shape[2:], context.padding)]
+        return (
+            torch.mkldnn_convolution(gradient.contiguous(), mirrored, None, padding, _ONES, _ONES, 1),
+            None,
+            None,
+            None,
+        )

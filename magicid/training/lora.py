@@ -70,9 +70,9 @@ def activate(transformer: nn.Module, adapter: AdapterName) -> None:
     for module in transformer.modules():
         if isinstance(module, BaseTunerLayer):
             module.set_adapter(adapter)
-    for name in (POLICY, REFERENCE):
-        for parameter in parameters(transformer, name).values():
-            parameter.requires_grad_(name == POLICY)
+            for layers in (getattr(module, name) for name in module.adapter_layer_names):
+                for name in {POLICY, REFERENCE} & set(layers):
+                    layers[name].requires_grad_(name == POLICY)
 
 
 def initial_state(shapes: dict[str, tuple[int, ...]], seed: int) -> LoraState:
