@@ -45,7 +45,7 @@ SEEDED = ("repository", "sft", "hpo")  # The recipe sections whose seed changes 
 # A study shows one person per clip, samples only in standard mode, knows the captions and publishes nothing.
 UNUSED_KEYS = (
     "backbone.person_width", "evaluation.verified", "evaluation.quality", "repository.quality", "sft.auto_caption",
-    "sft.preview",
+    "sft.preview", "sft.min_likeness",
 )  # fmt: skip
 TRUE_SEED = 700_000  # The seed offset of rendered training clips, far from the seeds of held-out clips.
 
@@ -181,17 +181,19 @@ class Study:
         starts = self._starts(self.plan.variants)
         adapters: dict[Start, list[LoraState]] = {}
         # Starts with the same training data share one SFT. The paper's is measured even if no variant starts from it.
-        by_data: dict[tuple[int, bool, float], list[Start]] = {(0, False, 0.0): []} if self.plan.sft_steps else {}
+        by_data: dict[tuple[int, bool, float, float], list[Start]] = {}
+        if self.plan.sft_steps:
+            by_data[0, False, 0.0, 0.0] = []
         for start in starts:
-            by_data.setdefault((start.moving, start.captions, start.pictures), []).append(start)
-        for (moving, captions, pictures), sharing in sorted(by_data.items()):
+            by_data.setdefault((start.moving, start.captions, start.pictures, start.picture_shift), []).append(start)
+        for (moving, captions, pictures, picture_shift), sharing in sorted(by_data.items()):
             if moving:
                 examples = [self._moving_examples(person, captions, moving) for person in self.people]
             else:
                 examples = [self._photo_examples(repositories, identity, captions) for identity in identities]
             method = Start(captions, 0, moving=moving).method
             steps = [start.steps for start in sharing]
-            trained = self._train_sft(method, examples, self.plan.sft_steps, steps, pictures)
+            trained = self._train_sft(method, examples, self.plan.sft_steps, steps, pictures, picture_shift)
             adapters |= {start: trained[start.steps] for start in sharing}
         return adapters
 
@@ -247,6 +249,7 @@ class Study:
         at: Sequence[int],
         starts: Sequence[int] = (),
         pictures: float = 0.0,
+        picture_shift: float = 0.0,
     ) -> dict[int, list[LoraState]]:
         """Train and evaluate an SFT adapter for each person, or load the saved adapters if the results already exist.
 
@@ -255,13 +258,14 @@ class Study:
             examples: Each person's training data.
             at: The steps after which the adapters are evaluated.
             starts: The steps from which preference training will continue. They are evaluated too.
-            pictures: The fraction of steps that train on single frames.
+            pictures, picture_shift: The values of the recipe keys with these names in the section `sft`.
 
         Returns:
             For each step in `starts`, one adapter per person. Other evaluated steps may be included.
         """
         at = sorted({*at, *starts})
-        setting = f"sft.pictures={pictures:g}" if pictures else ""
+        changes = {"pictures": pictures, "picture_shift": picture_shift}
+        setting = ", ".join(f"sft.{key}={value:g}" for key, value in changes.items() if value)
         adapter_file = self.rows.folder / f"{'-'.join(filter(None, [method, setting, self.rows.suffix]))}.safetensors"
         files = [file for step in at for file in self._files(method, setting, step)]
         if all(file.exists() for file in [adapter_file, *files]):
@@ -272,7 +276,7 @@ class Study:
                 return {
                     s: [{key: stack[key][k] for key in stack} for k in person_indices] for s, stack in saved.items()
                 }
-        settings = self.recipe.sft.model_copy(update={"pictures": pictures})
+        settings = self.recipe.sft.model_copy(update=changes)
         train = self._train_tokens if method == "magicme" else self._trainer.sft
         trained = [
             train(f"{method} of {person.name}", clips, texts, settings, at, ids)
@@ -418,7 +422,8 @@ def settings_sha256(recipe: Recipe, base_sha256: str, *, steered: bool) -> str:
     unused = [*UNUSED_KEYS, *(f"{name}.seed" for name in SEEDED)]
     unused += [] if steered else ["sampling.steering"]
     unused += [] if recipe.hpo.rounds > 1 else ["hpo.rounds", "hpo.target_likeness"]
-    sections = recipe.model_dump(mode="json", exclude={"fast", "memory"})
+    unused += [key for key in recipe.unused_later_keys() if key not in ("hpo.rounds", "hpo.target_likeness")]
+    sections = recipe.model_dump(mode="json", exclude={"fast", "memory", "stills"})
     for section, key in (name.split(".") for name in unused):
         sections[section].pop(key, None)
     return storage.sha256_json({**sections, "base_sha256": base_sha256})

@@ -36,18 +36,20 @@ class Start(NamedTuple):
         steps: The number of SFT steps.
         pictures: The fraction of SFT steps that train on single frames.
         moving: The number of additional SFT clips made from each photo by panning, rotating and zooming.
+        picture_shift: The shift of the noise levels in the steps on single frames, or 0 for that of the other steps.
     """
 
     captions: bool
     steps: int
     pictures: float = 0.0
     moving: int = 0
+    picture_shift: float = 0.0
 
     @classmethod
     def of(cls, settings: recipe.Recipe) -> Start:
         """Extract the SFT settings from a recipe."""
         sft = settings.sft
-        return cls(sft.captions, sft.steps, sft.pictures, sft.moving)
+        return cls(sft.captions, sft.steps, sft.pictures, sft.moving, sft.picture_shift)
 
     @property
     def method(self) -> str:

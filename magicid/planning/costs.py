@@ -60,13 +60,16 @@ class Costs:
         """Return the FLOPs of one HPO step over the whole batch, assuming that the reference model's errors are cached.
 
         Each preference pair costs two training passes, one for the winner and one for the loser. The face-identity loss
-        adds one training pass and one forward pass of the reference model. If the model has several expert
-        transformers, only one of them uses that loss, so its cost is divided by the number of experts.
+        adds one training pass and one forward pass of the reference model, both over `hpo.face_frames`. If the model
+        has several expert transformers, only one of them uses that loss, so its cost is divided by their number.
         """
-        training_pass = training_flops(self.forward(), checkpointing=self.recipe.trainer.gradient_checkpointing)
+        hpo = self.recipe.hpo
+        checkpointing = self.recipe.trainer.gradient_checkpointing
+        face_forward = self.forward(min(hpo.face_frames, self.recipe.sampling.frames))
+        face_loss = training_flops(face_forward, checkpointing=checkpointing) + face_forward.total
         experts = len(video_models.get(self.recipe.backbone.kind).experts)
-        face_loss = (training_pass + self.forward().total) / experts if self.recipe.hpo.likeness else 0.0
-        return self.recipe.hpo.batch_size * (2 * training_pass + face_loss)
+        pair = 2 * training_flops(self.forward(), checkpointing=checkpointing)
+        return hpo.batch_size * (pair + (face_loss / experts if hpo.likeness else 0.0))
 
     def reference_errors(self) -> float:
         """Return the FLOPs of computing the frozen reference model's errors for one pair and one noise sample.

@@ -31,8 +31,8 @@ from magicid.training.engine import Engine
 from magicid.training.engines import create_engine
 from magicid.training.hpo import train_hpo
 from magicid.training.likeness import Followed, Likeness, OwnClip
-from magicid.training.pairs import PairTensors
-from magicid.training.sft import first_frames, train_sft
+from magicid.training.pairs import PairTensors, first_frames
+from magicid.training.sft import train_sft
 
 _CPU_FLOPS = 2e12  # per part: half a minute on two cores
 _VAE_FLOPS = 6e7  # roughly, to encode and decode one pixel of a frame; only used to size the CPU's clip

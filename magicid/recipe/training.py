@@ -9,6 +9,16 @@ from pydantic import Field
 
 from magicid.recipe.section import Section
 
+# The number of leading frames that the face-identity loss decodes. Later frames cost more, because decoding a frame
+# requires all earlier ones.
+DECODED_FRAMES = 9
+
+
+def _whole_latent_frames(value: int) -> int:
+    if value and value % 4 != 1:
+        raise ValueError("must be 0 or 4k+1 (1, 5, 9, ...)")
+    return value
+
 
 class Lora(Section):
     """The adapter's architecture."""
@@ -89,12 +99,7 @@ class Sft(Section):
         "has a finished version gets no preview.",
     )
 
-    @pydantic.field_validator("frames")
-    @classmethod
-    def _whole_latent_frames(cls, value: int) -> int:
-        if value and value % 4 != 1:
-            raise ValueError("must be 0 or 4k+1 (1, 5, 9, ...)")
-        return value
+    _check_frames = pydantic.field_validator("frames")(_whole_latent_frames)
 
 
 class Hpo(Section):
@@ -125,6 +130,25 @@ class Hpo(Section):
         1.0,
         ge=0,
         description="Weight of the loss that keeps the prediction for those clips close to the reference adapter's.",
+    )
+    face_frames: int = Field(
+        0,
+        ge=0,
+        description="Number of leading frames of a clip that the transformer processes for the face-identity loss, "
+        "which decodes only the first nine. 0 uses the whole clip.",
+    )
+    error_level: float = Field(
+        0.0,
+        ge=0,
+        description="Mean velocity error for which `beta` and `hold` are stated. Training measures the reference "
+        "model's error on the first pairs, and rescales both to it. 0 uses them as they are.",
+    )
+    pairs_only_rate: float = Field(
+        1.0,
+        gt=0,
+        le=1,
+        description="Multiplier of the learning rate where the face-identity loss is on but cannot apply: for Wan "
+        "2.2's high-noise expert, and if no clip shows a usable face.",
     )
     static_share: float = Field(
         0.5, ge=0, le=1, description="Maximum fraction of a step's pairs that are identity pairs (P_id)."
@@ -160,6 +184,13 @@ class Hpo(Section):
         description="Face similarity of the validation clips, by the reward's recogniser, from which a person gets no "
         "further round. With 1, everyone gets all rounds.",
     )
+
+    @pydantic.field_validator("face_frames")
+    @classmethod
+    def _covers_the_decoded_frames(cls, value: int) -> int:
+        if 0 < value < DECODED_FRAMES:
+            raise ValueError(f"must be 0 or at least {DECODED_FRAMES}")
+        return _whole_latent_frames(value)
 
     @property
     def validates(self) -> bool:

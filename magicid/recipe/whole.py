@@ -35,7 +35,8 @@ NO_CONTENT = ("resources", "memory", "fleet", "training", "stills")  # sections 
 # Keys that the first runs did not have. They are hashed only if they differ from their defaults.
 _LATER_KEYS = (
     "repository.quality", "evaluation.quality", "sft.auto_caption", "hpo.rounds", "hpo.target_likeness",
-    "rewards.definition", "selection.still_copies", "sft.picture_shift",
+    "rewards.definition", "selection.still_copies", "sft.picture_shift", "hpo.face_frames", "hpo.error_level",
+    "hpo.pairs_only_rate",
 )  # fmt: skip
 
 S = TypeVar("S", bound=Section)
@@ -83,10 +84,19 @@ class Recipe(Section):
     def content_sha256(self) -> str:
         """Hash of the settings that affect a run's results. Cluster resources and scheduling are not included."""
         content = self._content()
-        for name, key in (dotted.split(".") for dotted in _LATER_KEYS):
-            if content[name][key] == type(getattr(self, name)).model_fields[key].default:
-                content[name].pop(key)
+        for name, key in (dotted.split(".") for dotted in self.unused_later_keys()):
+            content[name].pop(key)
         return sha256_json(content)
+
+    def unused_later_keys(self) -> list[str]:
+        """Return the dotted keys that the first runs did not have and that are at their default. Hashes omit them."""
+        unused = []
+        for dotted in _LATER_KEYS:
+            name, key = dotted.split(".")
+            section = getattr(self, name)
+            if getattr(section, key) == type(section).model_fields[key].default:
+                unused.append(dotted)
+        return unused
 
     def _content(self) -> dict[str, Any]:
         """Return the settings that affect a run's results, as a nested dict.

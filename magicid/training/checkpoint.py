@@ -26,7 +26,7 @@ from magicid.training.lora import LoraState, state_sha256
 _KEEP = 2
 _META = "magicid"  # A single metadata key, because safetensors writes several keys in random order.
 # The `Checkpoint` fields that are stored unchanged in the metadata.
-_METADATA_FIELDS = ("step", "reference_sha256", "settings_sha256", "seed", "history")
+_METADATA_FIELDS = ("step", "reference_sha256", "settings_sha256", "seed", "history", "unlogged")
 _log = logging.getLogger(__name__)
 
 ReferenceErrors = dict[str, tuple[float, float]]  # "<pair id>/<draw>" -> (winner, loser)
@@ -42,6 +42,7 @@ class Checkpoint:
         reference_errors: the frozen reference model's cached float32 errors. Maps "<pair id>/<noise draw>" to the
             errors on the pair's winner and loser.
         history: the log rows so far.
+        unlogged: the metrics of each step since the last log row.
     """
 
     step: int
@@ -52,6 +53,7 @@ class Checkpoint:
     seed: int
     reference_errors: ReferenceErrors = field(default_factory=dict)
     history: list[dict[str, float]] = field(default_factory=list)
+    unlogged: list[dict[str, float]] = field(default_factory=list)
 
 
 @dataclass(frozen=True)
@@ -149,7 +151,7 @@ def _to_bytes(checkpoint: Checkpoint) -> bytes:
 
 def _from_bytes(data: bytes) -> Checkpoint:
     tensors = safetensors.torch.load(data)
-    meta = json.loads(safetensors_metadata(data)[_META])
+    meta = {"unlogged": [], **json.loads(safetensors_metadata(data)[_META])}  # Older checkpoints lack `unlogged`.
     if state_sha256(dict(sorted(tensors.items()))) != meta["content_sha256"]:
         raise ValueError("its content differs from its hash")
 

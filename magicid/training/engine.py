@@ -118,6 +118,11 @@ class Engine:
         """Differentiate a scalar loss, and add `weight` times its gradient to this worker's accumulated gradients."""
         self.accumulate(self.gradients(loss), weight)
 
+    def mean_gradient(self) -> Tensor:
+        """Return the gradient accumulated so far, averaged over the workers, as one float32 vector on the CPU."""
+        flat = torch.cat([total.flatten().cpu() for total in self._sum or [torch.zeros(1)]])
+        return self.sum_over_workers(flat) / self.world_size if self.world_size > 1 else flat
+
     def discard(self) -> None:
         """Discard the gradients accumulated in this step."""
         self._sum, self._has_gradient = None, False

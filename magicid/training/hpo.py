@@ -13,8 +13,9 @@ pairs. The pairs preserve motion, while the face recogniser's gradient improves 
 
 from __future__ import annotations
 
+import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
@@ -28,7 +29,7 @@ from magicid.storage import sha256_json
 from magicid.training.checkpoint import CheckpointStore, ReferenceErrors
 from magicid.training.engine import Engine
 from magicid.training.likeness import Followed, levels_with_faces, likeness_gradients, with_decodable_faces
-from magicid.training.loop import LogRow, Progress, TrainingResult, noise_levels, to_device, velocity_errors
+from magicid.training.loop import SPEED, LogRow, Progress, TrainingResult, noise_levels, to_device, velocity_errors
 from magicid.training.lora import POLICY, REFERENCE, LoraState, state_sha256
 from magicid.training.loss import HpoLoss, hpo_loss_from_errors
 from magicid.training.pairs import PairOrder, PairTensors, Visit, draw_number, draws, visits_of_step
@@ -45,7 +46,9 @@ LOGGED = (
 )
 # Also logged with the face-identity loss: the face cosine and the distance to the reference's velocity.
 FOLLOWED = ("likeness", "held")
-_SATURATED = 1e-12  # Below this mean gradient factor all pairs are learned, and their gradient may underflow to zero.
+SATURATED = 1e-3  # A step whose mean gradient factor is lower counts as saturated: its pairs teach almost nothing.
+_UNDERFLOW = 1e-12  # Below this mean gradient factor all pairs are learned, and their gradient may underflow to zero.
+_MEASURED_PAIRS = 16  # The number of pairs on which the reference model's error level is measured.
 
 
 class Pairs(Protocol):
@@ -140,33 +143,47 @@ def train_hpo(
         pair = pairs[visit.pair_id]
         return pair.winner.shape, pair.loser.shape
 
+    short_of_memory = trainer.gradient_checkpointing
+
+    def micro_batches(step: int) -> Iterator[tuple[PairBatch, tuple[Tensor, Tensor]]]:
+        """Yield this worker's pairs of a step, with the reference model's errors on the winners and losers."""
+        for part in progress.together(partial(progress.shares, order.batch(step), shapes)):
+            batch = progress.together(partial(load_batch, engine, pairs, part, settings, trainer))
+            kept = progress.reference_errors
+            yield (
+                batch,
+                reference_errors(engine, backbone, batch, guidance_scale, kept, short_of_memory=short_of_memory),
+            )
+
+    if settings.error_level:
+        settings = _rescaled(settings, _error_level(engine, micro_batches, settings.batch_size))
     levels = levels_with_faces(trainer) if followed else None
     followed = progress.together(partial(with_decodable_faces, followed)) if followed and levels else None
+    rate = settings.pairs_only_rate if settings.likeness and not followed else 1.0
     logged = LOGGED + FOLLOWED if followed else LOGGED
-    short_of_memory = trainer.gradient_checkpointing
     for step in range(start, settings.steps):
         started = time.perf_counter()
         sums = torch.zeros(len(logged), dtype=torch.float64)
-        for part in progress.together(partial(progress.shares, order.batch(step), shapes)):
-            batch = progress.together(partial(load_batch, engine, pairs, part, settings, trainer))
-            cached_errors = reference_errors(
-                engine, backbone, batch, guidance_scale, progress.reference_errors, short_of_memory=short_of_memory
-            )
+        for batch, cached_errors in micro_batches(step):
             loss = pair_gradients(
                 engine, backbone, batch, cached_errors, settings, guidance_scale, short_of_memory=short_of_memory
             )
             sums[: len(LOGGED)] += _weighted_log_sums(loss, batch.weights)
             if not settings.noise_draws:
                 progress.reference_errors.clear()  # Fresh draws are never repeated, so the cache is useless.
+        pair_gradient = engine.mean_gradient()
+        norms = {"pair_gradient_norm": float(pair_gradient.norm())}
         if followed and levels:
             for micro_batch in _face_micro_batches(progress, followed, settings, step):
                 sums[len(LOGGED) :] += likeness_gradients(
                     engine, backbone, followed, micro_batch, settings, levels, trainer.shift, guidance_scale
                 )
+            norms["face_gradient_norm"] = float(torch.dist(engine.mean_gradient(), pair_gradient))
         means = progress.agree(sums / settings.batch_size, step)
-        row = dict(zip(logged, means.tolist()))
-        norm = engine.step(rate_factor(settings, step), saturated=row["gradient_factor"] < _SATURATED)
-        row |= {"gradient_norm": norm, "steps_per_second": 1 / (time.perf_counter() - started)}
+        row = dict(zip(logged, means.tolist())) | norms
+        row["saturated"] = float(row["gradient_factor"] < SATURATED)
+        norm = engine.step(rate * rate_factor(settings, step), saturated=row["gradient_factor"] < _UNDERFLOW)
+        row |= {"gradient_norm": norm, SPEED: 1 / (time.perf_counter() - started)}
         # Validate before checkpointing, so that a checkpoint implies a finished validation. Every training draw has its
         # own generator, so random numbers used in validation do not affect the training.
         if settings.validate_every and (step + 1) % settings.validate_every == 0:
@@ -175,6 +192,27 @@ def train_hpo(
         progress.after_step(step + 1, settings.steps, row, on_log)
         on_step(step + 1)
     return progress.result(settings.steps)
+
+
+def _error_level(
+    engine: Engine, micro_batches: Callable[[int], Iterator[tuple[PairBatch, tuple[Tensor, Tensor]]]], batch_size: int
+) -> float:
+    """Return the reference model's mean error on the winners of the first steps, which cache and reuse these errors."""
+    steps = math.ceil(_MEASURED_PAIRS / batch_size)
+    total = torch.zeros(1, dtype=torch.float64)
+    for step in range(steps):
+        for batch, (winner, _) in micro_batches(step):
+            total += float((winner.double() * batch.weights).sum())
+    return float(engine.sum_over_workers(total)) / (steps * batch_size)
+
+
+def _rescaled(settings: recipe.Hpo, error_level: float) -> recipe.Hpo:
+    """Return the settings with `beta` and `hold` converted from `settings.error_level` to the measured level.
+
+    Both multiply squared velocity errors, whose size depends on the model and on the scale of its latents.
+    """
+    factor = settings.error_level / error_level
+    return settings.model_copy(update={"beta": settings.beta * factor, "hold": settings.hold * factor})
 
 
 def rate_factor(settings: recipe.Hpo, step: int) -> float:
@@ -330,9 +368,10 @@ def _weighted_log_sums(loss: HpoLoss, weights: Tensor) -> Tensor:
 def _settings_sha256(
     settings: recipe.Hpo, trainer: recipe.Trainer, guidance_scale: float, pairs: Pairs, followed: Followed | None
 ) -> str:
-    newer_settings = {"likeness": settings.likeness, "hold": settings.likeness, "decay": settings.decay}
-    # Omit unused newer settings, so that older checkpoints still resume.
-    unused = [key for key, used in newer_settings.items() if not used]
+    # Omit newer settings that have no effect, so that older checkpoints still resume.
+    newer = ("likeness", "decay", "face_frames", "error_level", "pairs_only_rate")
+    unused = [key for key in newer if getattr(settings, key) == recipe.Hpo.model_fields[key].default]
+    unused += [] if settings.likeness else ["hold"]
     decided_by_the_job = ("steps", "validate_every", "validation_clips", "rounds", "target_likeness")
     return sha256_json(
         {

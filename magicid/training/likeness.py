@@ -37,7 +37,7 @@ from magicid.training.engine import Engine
 from magicid.training.loop import to_device
 from magicid.training.lora import POLICY, REFERENCE
 from magicid.training.loss import velocity_error
-from magicid.training.pairs import Visit, draws, read_latents, read_text
+from magicid.training.pairs import Visit, draws, first_frames, read_latents, read_text
 
 MOST_NOISE = 0.9  # Above this noise level, the predicted clip is too blurred to recognise a face.
 _log = logging.getLogger(__name__)
@@ -164,7 +164,7 @@ def likeness_gradients(
                 "select the clips with `with_decodable_faces` first",
             )
         looks.append(faces)
-    clean = torch.stack([clip.latents for clip in clips]).to(device)
+    clean = torch.stack([first_frames(clip.latents, settings.face_frames) for clip in clips]).to(device)
     keys = [(visit.pair_id, visit.number) for visit, _ in part]
     drawn = draws(settings.seed, keys, clean.shape[1:], shift, levels)
     noise, sigma = drawn.noise.to(device), drawn.sigma.to(device)

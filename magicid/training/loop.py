@@ -6,6 +6,7 @@ import math
 import pickle
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from statistics import fmean, harmonic_mean
 from typing import TypeVar
 
 import torch
@@ -22,6 +23,7 @@ from magicid.training.pairs import Visit, by_shape, rank_slice
 
 LogRow = dict[str, float]
 T = TypeVar("T")
+SPEED = "steps_per_second"
 
 
 @dataclass(frozen=True)
@@ -54,6 +56,7 @@ class Progress:
     reference_sha256: str = ""
     reference_errors: ReferenceErrors = field(default_factory=dict)
     history: list[LogRow] = field(default_factory=list)
+    unlogged: list[LogRow] = field(default_factory=list)  # One row for each step since the last log row.
 
     def begin(self, start: LoraState | None, *, learning_rate: float, weight_decay: float, max_grad_norm: float) -> int:
         """Load the newest checkpoint into the engine, and return the number of completed steps.
@@ -73,7 +76,9 @@ class Progress:
             seed=self.seed,
         )
         if checkpoint:
-            self.reference_errors, self.history = dict(checkpoint.reference_errors), list(checkpoint.history)
+            self.reference_errors = dict(checkpoint.reference_errors)
+            self.history = list(checkpoint.history)
+            self.unlogged = list(checkpoint.unlogged)
         return checkpoint.step if checkpoint else 0
 
     def _resume(self) -> Checkpoint | None:
@@ -139,12 +144,17 @@ class Progress:
         return totals[:-1]
 
     def after_step(self, done: int, total: int, row: LogRow, on_log: Callable[[LogRow], None]) -> None:
-        """Log and save a checkpoint when their intervals are due, and always after the last step."""
+        """Record a step's `row`, and log and save a checkpoint when they are due and after the last step.
+
+        A log row holds the means over all steps since the previous one.
+        """
         last = done == total
+        self.unlogged.append(row)
         if done % self.trainer.log_every == 0 or last:
-            self.history.append({"step": float(done), **row})
-            row = self.history[-1]
-            self.together(lambda: on_log(row) if self.engine.rank == 0 else None)
+            means = {"step": float(done), **_averaged(self.unlogged)}
+            self.history.append(means)
+            self.unlogged = []
+            self.together(lambda: on_log(means) if self.engine.rank == 0 else None)
         if self.checkpoints is not None and (done % self.trainer.checkpoint_every == 0 or last):
             self._save(self.checkpoints, done)
 
@@ -161,12 +171,21 @@ class Progress:
             seed=self.seed,
             reference_errors=self.reference_errors,
             history=self.history,
+            unlogged=self.unlogged,
         )
         self.together(lambda: checkpoints.save(checkpoint) if self.engine.rank == 0 else None)
 
     def result(self, steps: int) -> TrainingResult:
         """Return the trained LoRA with its step count and log history."""
         return TrainingResult(self.engine.lora_state(), steps, self.history)
+
+
+def _averaged(rows: Sequence[LogRow]) -> LogRow:
+    """Average the rows of several steps. The speed is their number divided by their total time."""
+    return {
+        name: (harmonic_mean if name == SPEED else fmean)([row[name] for row in rows if name in row])
+        for name in rows[-1]
+    }
 
 
 def _picklable(error: Exception) -> Exception:

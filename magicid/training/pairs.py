@@ -21,6 +21,8 @@ from magicid.rewards.selection import STATIC_PAIR
 from magicid.schema import Pair
 from magicid.storage import join, read_arrays, sha256_json
 
+FRAMES_PER_LATENT = 4  # True for every supported model. `Sampling` accepts only clip lengths that match it.
+
 
 @dataclass(frozen=True)
 class PairTensors:
@@ -58,6 +60,14 @@ class Visit:
 def read_latents(run: str, uri: str) -> Tensor:
     """Read a clip's latents as float32 (C, F, H, W). Raises StorageError if the file cannot be read."""
     return torch.from_numpy(read_arrays(join(run, uri))["latents"]).float()
+
+
+def first_frames(latents: Tensor, frames: int) -> Tensor:
+    """Shorten a clip's latents (C, F, H, W) to those of its first `frames` video frames. 0 keeps all frames.
+
+    The VAEs are causal, so the result equals the latents of the shorter clip.
+    """
+    return latents[:, : (frames - 1) // FRAMES_PER_LATENT + 1] if frames else latents
 
 
 def read_text(run: str, uri: str) -> TextEmbeddings:

@@ -18,11 +18,10 @@ from magicid.errors import TrainingError
 from magicid.storage import sha256_bytes, sha256_json
 from magicid.training.checkpoint import CheckpointStore
 from magicid.training.engine import Engine
-from magicid.training.loop import LogRow, Progress, TrainingResult, noise_levels, to_device, velocity_errors
-from magicid.training.pairs import Visit, draws, read_latents, read_text, visits_of_step
+from magicid.training.loop import SPEED, LogRow, Progress, TrainingResult, noise_levels, to_device, velocity_errors
+from magicid.training.pairs import Visit, draws, first_frames, read_latents, read_text, visits_of_step
 
 K = TypeVar("K")
-FRAMES_PER_LATENT = 4  # True for every supported model. `Sampling` accepts only clip lengths that match it.
 
 
 def train_sft(
@@ -65,11 +64,12 @@ def train_sft(
         started = time.perf_counter()
         batch = batch_of_step(list(clips), settings, step)
         step_latents = shown_in_step(clips, settings, step)
+        shift = (is_picture_step(settings, step) and settings.picture_shift) or trainer.shift
         sums = torch.zeros(1, dtype=torch.float64)
         for part in progress.shares(batch, lambda visit: clips[visit.pair_id].shape):
             clean = torch.stack([step_latents[visit.pair_id].float() for visit, _ in part]).to(device)
             keys = [(visit.pair_id, visit.number) for visit, _ in part]
-            drawn = draws(settings.seed, keys, clean.shape[1:], trainer.shift, trainer.noise_range)
+            drawn = draws(settings.seed, keys, clean.shape[1:], shift, trainer.noise_range)
             noise, sigma = drawn.noise.to(device), drawn.sigma.to(device)
             captions = to_device(stack_text([texts[visit.pair_id] for visit, _ in part]), device)
             loss = velocity_errors(engine, backbone, clean, noise, sigma, captions, settings.guidance_scale)
@@ -78,7 +78,7 @@ def train_sft(
             sums[0] += float((loss.detach() * weights).sum())
         (mean,) = progress.agree(sums / settings.batch_size, step).tolist()
         norm = engine.step()
-        row = {"loss": mean, "gradient_norm": norm, "steps_per_second": 1 / (time.perf_counter() - started)}
+        row = {"loss": mean, "gradient_norm": norm, SPEED: 1 / (time.perf_counter() - started)}
         progress.after_step(step + 1, settings.steps, row, on_log)
         on_step(step + 1)
     return progress.result(settings.steps)
@@ -105,22 +105,20 @@ def read_examples(
     return clips, texts
 
 
+def is_picture_step(settings: recipe.Sft, step: int) -> bool:
+    """Return whether a step (counted from 0) trains on single frames.
+
+    `settings.pictures` is the fraction of such steps, which are spread evenly over the training. With
+    `settings.frames = 1`, all steps do.
+    """
+    return settings.frames == 1 or int((step + 1) * settings.pictures) > int(step * settings.pictures)
+
+
 def shown_in_step(clips: Mapping[K, Tensor], settings: recipe.Sft, step: int) -> Mapping[K, Tensor]:
-    """Return the latents that a step trains on.
-
-    Some steps train on single images, and get only the first latent frame of each clip. `settings.pictures` is the
-    fraction of such steps, which are spread evenly over the training.
-    """
-    pictures = int((step + 1) * settings.pictures) > int(step * settings.pictures)
-    return {name: latents[..., :1, :, :] for name, latents in clips.items()} if pictures else clips
-
-
-def first_frames(latents: Tensor, frames: int) -> Tensor:
-    """Shorten a photo clip's latents (C, F, H, W) to those of its first `frames` video frames. 0 keeps all frames.
-
-    The VAEs are causal and a photo clip is static, so the result equals the latents of a shorter photo clip.
-    """
-    return latents[:, : (frames - 1) // FRAMES_PER_LATENT + 1] if frames else latents
+    """Return the latents that a step trains on: whole clips, or the first latent frame of each in a picture step."""
+    if is_picture_step(settings, step):
+        return {name: latents[..., :1, :, :] for name, latents in clips.items()}
+    return clips
 
 
 def batch_of_step(clip_ids: list[str], settings: recipe.Sft, step: int) -> list[Visit]:
@@ -137,7 +135,9 @@ def _settings_sha256(
     content = dict(clips)
     for clip_id in clips:
         content |= {f"{clip_id}/{name}": tensor for name, tensor in texts[clip_id].items()}
-    unused = [key for key in ("pictures", "picture_shift") if not getattr(settings, key)]  # Older checkpoints lack them.
+    unused = [
+        key for key in ("pictures", "picture_shift") if not getattr(settings, key)
+    ]  # Older checkpoints lack them.
     omitted = {"steps", "preview", "auto_caption", "min_likeness", *unused}
     return sha256_json(
         {

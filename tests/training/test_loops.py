@@ -20,53 +20,18 @@ from tiny_backbone import (
     tiny_text,
     trainer_settings,
 )
-from torch import Tensor
+from tiny_training import CLIPS, SFT, TEXTS, Killed, equal, kill_at, make_engine, reference_of
 
-from magicid import recipe
 from magicid.backbones.base import add_noise
 from magicid.errors import NonFiniteLossError, ReferenceMovedError, StorageError, TrainingError
 from magicid.storage import sha256_json
 from magicid.training import lora
 from magicid.training.checkpoint import CheckpointStore
-from magicid.training.engine import Engine
 from magicid.training.engines import create_engine
 from magicid.training.hpo import LOGGED, load_batch, rate_factor, reference_errors, train_hpo
 from magicid.training.loop import Progress
 from magicid.training.pairs import Visit, draw
 from magicid.training.sft import shown_in_step, train_sft
-
-CLIPS = {f"photo{i}": torch.randn(SHAPE, generator=torch.Generator().manual_seed(i)) for i in range(3)}
-TEXTS = {name: tiny_text("a") for name in CLIPS}
-SFT = recipe.Sft.model_validate({"steps": 6, "learning_rate": 1e-2, "batch_size": 2})
-
-
-class Killed(Exception):
-    """Simulates the process being killed."""
-
-
-def make_engine(**changes: object) -> tuple[Engine, TinyBackbone, recipe.Trainer]:
-    backbone, trainer = TinyBackbone(), trainer_settings(**changes)
-    engine = create_engine(
-        backbone.transformer, backbone.lora_target_modules(), LORA, trainer, kind="torch", device="cpu"
-    )
-    return engine, backbone, trainer
-
-
-def kill_at(step: int):
-    def hook(done: int) -> None:
-        if done == step:
-            raise Killed
-
-    return hook
-
-
-def equal(a: dict[str, Tensor], b: dict[str, Tensor]) -> bool:
-    return a.keys() == b.keys() and all(torch.equal(a[name], b[name]) for name in a)
-
-
-def reference_of(engine: Engine) -> lora.LoraState:
-    state = lora.initial_state(engine.shapes, 5)
-    return {name: tensor + 0.05 for name, tensor in state.items()}
 
 
 def test_hpo_resumes_bit_for_bit(tmp_path: Path) -> None:
@@ -134,7 +99,7 @@ def test_hpo_learns_to_prefer_winners_and_logs_all_metrics() -> None:
     settings = hpo_settings(steps=40, beta=200.0, noise_draws=1, learning_rate=3e-3)
     reference = reference_of(engine)
     train_hpo(engine, backbone, MemoryPairs(), reference, settings, trainer, 6.0, on_log=rows.append)
-    assert set(LOGGED) | {"step", "gradient_norm", "steps_per_second"} == set(rows[0])
+    assert set(LOGGED) | {"step", "gradient_norm", "pair_gradient_norm", "saturated", "steps_per_second"} == set(rows[0])
     assert rows[0]["loss"] == pytest.approx(torch.tensor(2.0).log().item(), abs=1e-7)
     assert rows[0]["gradient_factor"] == 0.5
     late = rows[-10:]
@@ -187,8 +152,11 @@ def test_settings_hash_matches_checkpoints_from_before_newer_settings(tmp_path: 
     """The expected hash is the one stored when HPO had no `likeness`, `hold` or `decay` setting."""
     engine, backbone, trainer = make_engine()
     settings, pairs = hpo_settings(steps=2), MemoryPairs()
-    new = {"likeness", "hold", "decay", "validation_clips", "rounds", "target_likeness"}
-    before = settings.model_dump(mode="json", exclude={"steps", "validate_every", *new})
+    first_keys = {
+        "learning_rate", "weight_decay", "batch_size", "beta", "anchor", "static_share", "max_grad_norm", "noise_draws",
+        "seed",
+    }  # fmt: skip
+    before = settings.model_dump(mode="json", include=first_keys)
     pinned = sha256_json({"hpo": before, "shift": trainer.shift, "guidance_scale": 6.0, "pairs": pairs.sha256})
     store = CheckpointStore(str(tmp_path), "hpo")
     train_hpo(engine, backbone, pairs, reference_of(engine), settings, trainer, 6.0, store)

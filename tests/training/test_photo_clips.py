@@ -8,7 +8,7 @@ import torch
 
 from magicid.backbones import load_backbone
 from magicid.clips.mp4 import inflate_photo
-from magicid.training.sft import first_frames
+from magicid.training.pairs import first_frames
 from tests.tiny_models import tiny_hunyuan_folder, tiny_recipe, tiny_wan_folder
 
 

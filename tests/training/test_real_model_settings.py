@@ -1,0 +1,98 @@
+"""The training settings that carry the face world's recipe over to real models."""
+
+import numpy as np
+import pytest
+import torch
+from tiny_backbone import MemoryPairs, followed, hpo_settings, tiny_text
+from tiny_training import CLIPS, SFT, TEXTS, Killed, equal, kill_at, make_engine, reference_of
+
+from magicid import recipe
+from magicid.errors import RecipeError
+from magicid.training import likeness, loop, loss
+from magicid.training.checkpoint import CheckpointStore
+from magicid.training.hpo import train_hpo
+from magicid.training.likeness import Followed, OwnClip
+from magicid.training.sft import train_sft
+
+
+def recorded_passes(backbone):
+    """Return a list that receives the number of latent frames and the noise levels of each forward pass."""
+    passes = []
+    predict = backbone.predict_velocity
+
+    def record(latents, sigma, *others):
+        passes.append((latents.shape[2], sigma.tolist()))
+        return predict(latents, sigma, *others)
+
+    backbone.predict_velocity = record
+    return passes
+
+
+def hpo_change(faces, store=None, noise_range=(0.0, 1.0), on_step=lambda step: None, **changes):
+    """Train with both losses, and return how each LoRA tensor changed."""
+    engine, backbone, trainer = make_engine(noise_range=noise_range)
+    reference = reference_of(engine)
+    settings = hpo_settings(likeness=2.0, hold=10.0, **changes)
+    trained = train_hpo(
+        engine, backbone, MemoryPairs(), reference, settings, trainer, 6.0, store, followed=faces, on_step=on_step
+    )
+    return {name: tensor - reference[name] for name, tensor in trained.lora_state.items()}
+
+
+def flat(state):
+    return torch.cat([tensor.flatten() for tensor in state.values()])
+
+
+def test_pictures_train_at_lower_noise_levels_than_clips():
+    engine, backbone, trainer = make_engine(shift=5.0)
+    passes = recorded_passes(backbone)
+    settings = SFT.model_copy(update={"steps": 16, "batch_size": 30, "pictures": 0.5, "picture_shift": 1.0})
+    train_sft(engine, backbone, CLIPS, TEXTS, settings, trainer)
+    pictures, clips = (np.array([sigma for frames, sigma in passes if frames == count]) for count in (1, 2))
+    # A logit-normal level with shift s is below 0.5 with the probability Phi(-ln s).
+    assert (pictures < 0.5).mean() == pytest.approx(0.5, abs=0.1)
+    assert (clips < 0.5).mean() == pytest.approx(0.054, abs=0.05)
+
+
+@pytest.mark.parametrize("scale", [0.1, 10.0])
+def test_hpo_does_not_depend_on_the_scale_of_the_models_errors(scale, monkeypatch):
+    fixed = flat(hpo_change(followed()))
+    measured = flat(hpo_change(followed(), error_level=1.0))
+    for module in (loop, likeness):
+        monkeypatch.setattr(module, "velocity_error", lambda *velocities: scale * loss.velocity_error(*velocities))
+    assert torch.dist(flat(hpo_change(followed(), error_level=1.0)), measured) < 0.01 * measured.norm()
+    assert torch.dist(flat(hpo_change(followed())), fixed) > 0.1 * fixed.norm()
+
+
+def test_a_training_with_a_measured_error_level_resumes_bit_for_bit(tmp_path):
+    store = CheckpointStore(str(tmp_path), "hpo")
+    with pytest.raises(Killed):
+        hpo_change(followed(), store, on_step=kill_at(3), error_level=1.0)
+    assert equal(hpo_change(followed(), store, error_level=1.0), hpo_change(followed(), error_level=1.0))
+
+
+@pytest.mark.parametrize(
+    ("faces", "noise_range", "share"),
+    [(followed(), (0.0, 0.875), 1.0), (followed(), (0.875, 1.0), 0.1), (None, (0.0, 1.0), 0.1)],
+    ids=["low-noise expert", "high-noise expert", "no clip with a face"],
+)
+def test_the_preference_loss_alone_trains_at_a_tenth_of_the_rate(faces, noise_range, share):
+    rate = recipe.load("wan22-480p").hpo.pairs_only_rate
+    change = hpo_change(faces, noise_range=noise_range, steps=1, learning_rate=0.01, pairs_only_rate=rate)
+    assert float(flat(change).abs().max()) == pytest.approx(0.01 * share, rel=0.01)  # AdamW's first step is its rate.
+
+
+def test_the_face_identity_loss_processes_only_the_frames_that_it_needs():
+    engine, backbone, trainer = make_engine()
+    passes = recorded_passes(backbone)
+    clip = OwnClip("own", torch.randn(4, 16, 4, 4), tiny_text("own"), np.zeros((1, 5, 2)))
+    faces = Followed(followed().likeness, {"own": clip}, followed().person)
+    settings = hpo_settings(steps=1, likeness=1.0, face_frames=9)
+    train_hpo(engine, backbone, MemoryPairs(), reference_of(engine), settings, trainer, 6.0, followed=faces)
+    assert [frames for frames, _ in passes] == [2, 2, 3, 3]  # Reference and policy, on the pairs and then on the clip.
+
+
+@pytest.mark.parametrize(("frames", "problem"), [(5, "at least 9"), (10, "4k[+]1")])
+def test_face_frames_must_cover_the_decoded_frames(frames, problem):
+    with pytest.raises(RecipeError, match=problem):
+        recipe.load("face-world", {"hpo.face_frames": frames})
