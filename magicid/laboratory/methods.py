@@ -24,7 +24,8 @@ class Variant:
     Attributes:
         method: The variant's name in the result tables.
         overrides: Recipe overrides by dotted key. Supported keys are those in the recipe sections `repository`, `hpo`
-            and `selection`, plus `sft.steps`, `sft.captions`, `sft.moving` and `sft.pictures`.
+            and `selection`, plus `sft.steps`, `sft.captions`, `sft.moving`, `sft.pictures` and
+            `sft.picture_shift`.
         named: Whether the results list the overrides. Set it to False if `method` already identifies the variant.
         steps: The HPO steps after which the adapter is evaluated. If empty, the plan's `hpo_steps` apply.
         rounds: The number of HPO rounds that every person gets. `steps` refers to the last of them.

@@ -13,11 +13,13 @@ from typing import Any
 from magicid.errors import RecipeError
 from magicid.recipe.whole import Recipe, parse_value, set_dotted, validate
 
+_SHARED_SETTINGS = "_measured"  # A shipped file that recipes extend, but that is not a complete recipe.
+
 
 def shipped() -> list[str]:
     """Return the names of the shipped recipes."""
-    folder = resources.files("magicid.recipes")
-    return sorted(entry.name.removesuffix(".toml") for entry in folder.iterdir() if entry.name.endswith(".toml"))
+    files = (entry.name for entry in resources.files("magicid.recipes").iterdir())
+    return sorted({name.removesuffix(".toml") for name in files if name.endswith(".toml")} - {_SHARED_SETTINGS})
 
 
 def parse_overrides(arguments: list[str]) -> dict[str, Any]:
@@ -91,9 +93,9 @@ def _values(text: str, name: str) -> dict[str, Any]:
         raise RecipeError(f"recipe {name} is not valid TOML: {error}", "correct that line") from error
     if (base := values.pop("extends", None)) is None:
         return values
-    if base not in shipped():
+    if base not in (*shipped(), _SHARED_SETTINGS):
         raise RecipeError(f"recipe {name} extends {base!r}", f"it can extend one of {', '.join(shipped())}")
-    return _merge(_values(_read(base), base), values)
+    return _merge(_values(_read_shipped(base), base), values)
 
 
 def _merge(base: dict[str, Any], values: dict[str, Any]) -> dict[str, Any]:
@@ -102,9 +104,13 @@ def _merge(base: dict[str, Any], values: dict[str, Any]) -> dict[str, Any]:
     return {**base, **values, **{key: _merge(base[key], values[key]) for key in sections}}
 
 
+def _read_shipped(name: str) -> str:
+    return (resources.files("magicid.recipes") / f"{name}.toml").read_text("utf-8")
+
+
 def _read(name: str) -> str:
     if name in shipped():
-        return (resources.files("magicid.recipes") / f"{name}.toml").read_text("utf-8")
+        return _read_shipped(name)
     path = Path(name)
     if path.suffix.lower() == ".toml" and path.is_file():
         try:

@@ -1,0 +1,72 @@
+"""The GPU recipes learn with the face world's measured settings. Each difference is listed here with its reason."""
+
+import pytest
+
+from magicid import recipe
+
+LEARNING_SECTIONS = ("prompts", "repository", "rewards", "selection", "lora", "sft", "hpo", "trainer")
+GPU_RECIPES = sorted(set(recipe.shipped()) - {"face-world", "hunyuan-paper"})
+
+# These keys of those sections name models, or change only memory, rounding, displays and how often files are written.
+NOT_LEARNING = {
+    "rewards.identity", "rewards.motion", "rewards.semantics", "rewards.motion_range", "trainer.zero_stage",
+    "trainer.precision", "trainer.gradient_checkpointing", "trainer.checkpoint_every", "trainer.log_every",
+}  # fmt: skip
+
+REASONS = {
+    "prompts.name": "The face world's model knows only its own actions and places.",
+    "repository.sampling_steps": "It is about the same fraction of each model's own number of steps.",
+    "rewards.detection_size": "The face world's frames have 48 pixels.",
+    "rewards.semantics_frames": "The face world's vision-language model was trained on all 13 frames of a clip.",
+    "selection.motion_tolerance": "It is in pixels per frame, so it grows with the size of a frame.",
+    "lora.rank": "A wider model gets a higher rank; 32 is what public trainers use for these models.",
+    "lora.alpha": "It equals the rank, so that the adapter's scale is 1 in all recipes.",
+    "sft.steps": "A model of billions of parameters needs the steps that public trainers take for a person.",
+    "sft.learning_rate": "Such a model needs the learning rate that public trainers use for it.",
+    "sft.batch_size": "One real clip fills a GPU, and public trainers also use 1.",
+    "sft.pictures": "A step on one frame costs a thirtieth of a step on a real clip, but a quarter in the face world.",
+    "sft.picture_shift": "Real models learn facial detail at low noise levels, which their video shift rarely reaches.",
+    "hpo.learning_rate": "It is a fifth to a third of SFT's rate in all recipes, as the test below checks.",
+    "hpo.batch_size": "A second pair per step would add an hour per person; docs/results/ablations.md measures 1.",
+    "hpo.rounds": "A further round costs hours on a real model, so the user decides whether to pay for it.",
+    "hpo.target_likeness": "It decides only about further rounds, and its scale depends on the face recogniser.",
+    "trainer.shift": "Each model trains with the shift that its authors sample with.",
+}
+
+
+def learning_settings(name):
+    sections = recipe.load(name).model_dump(mode="json", include=set(LEARNING_SECTIONS))
+    values = {f"{section}.{key}": value for section, keys in sections.items() for key, value in keys.items()}
+    return {key: value for key, value in values.items() if key not in NOT_LEARNING}
+
+
+def test_every_difference_from_the_face_world_has_a_reason():
+    measured = learning_settings("face-world")
+    different = {
+        key for name in GPU_RECIPES for key, value in learning_settings(name).items() if value != measured[key]
+    }
+    assert different == set(REASONS)
+
+
+@pytest.mark.parametrize("name", ["face-world", *GPU_RECIPES])
+def test_hpo_learns_more_slowly_than_sft(name):
+    settings = recipe.load(name)
+    assert 0.19 < settings.hpo.learning_rate / settings.sft.learning_rate < 0.34
+
+
+@pytest.mark.parametrize("name", GPU_RECIPES)
+def test_a_gpu_recipe_decides_on_at_least_four_clips(name):
+    hpo = recipe.load(name).hpo
+    assert hpo.validates
+    assert hpo.validation_clips >= 4
+
+
+def test_the_papers_recipe_keeps_the_papers_definitions():
+    paper = recipe.load("hunyuan-paper")
+    assert (paper.rewards.definition, paper.selection.still_copies) == ("frame", "compete")
+    assert (paper.hpo.error_level, paper.sft.picture_shift, paper.prompts.name) == (0, 0, "human-actions")
+
+
+def test_the_shared_settings_are_not_offered_as_a_recipe():
+    with pytest.raises(recipe.RecipeError, match="no recipe '_measured'"):
+        recipe.load("_measured")
