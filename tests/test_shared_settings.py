@@ -42,9 +42,8 @@ def learning_settings(name):
 
 def test_every_difference_from_the_face_world_has_a_reason():
     measured = learning_settings("face-world")
-    different = {
-        key for name in GPU_RECIPES for key, value in learning_settings(name).items() if value != measured[key]
-    }
+    others = [learning_settings(name) for name in GPU_RECIPES]
+    different = {key for key, value in measured.items() if any(other[key] != value for other in others)}
     assert different == set(REASONS)
 
 

@@ -94,14 +94,21 @@ class Plan:
     overrides: Mapping[str, Any] = field(default_factory=dict)
 
 
+WHOLE_FRAMES: Mapping[str, Any] = {
+    "rewards.definition": "frame", "selection.still_copies": "compete", "hpo.error_level": 0.0, "hpo.face_frames": 0,
+    "hpo.pairs_only_rate": 1.0, "repository.sampling_steps": 7,
+}  # fmt: skip
+"""Overrides for rewards of whole frames and fixed loss weights.
+
+All plans except `recipe` and `dev-robustness` were measured with them.
+"""
+
 ONE_ROUND: Mapping[str, Any] = {
+    **WHOLE_FRAMES,
     "repository.base_clips": 20, "hpo.rounds": 1, "hpo.target_likeness": 1.0, "hpo.validation_clips": 1,
     "hpo.steps": 60, "hpo.validate_every": 30,
 }  # fmt: skip
-"""Overrides for one HPO round of 60 steps and 20 base model clips, with which all plans but two were measured.
-
-The exceptions are `dev-rounds` and `recipe`.
-"""
+"""Overrides for one HPO round of 60 steps and 20 base model clips, which the ablations call the short schedule."""
 
 PREFERENCES: Mapping[str, Any] = {
     **ONE_ROUND,
@@ -217,6 +224,7 @@ DEV_ROUNDS = Plan(
     ),
     hpo_steps=(60,),
     prompts=20,
+    overrides=WHOLE_FRAMES,
 )
 
 # Repeats the first variant of DEV_ROUNDS with 20 base model clips instead of 4.

@@ -11,7 +11,7 @@ from magicid.recipe.section import Section
 
 # The number of leading frames that the face-identity loss decodes. Later frames cost more, because decoding a frame
 # requires all earlier ones.
-DECODED_FRAMES = 9
+LOOKED_AT = 9
 
 
 def _whole_latent_frames(value: int) -> int:
@@ -188,8 +188,8 @@ class Hpo(Section):
     @pydantic.field_validator("face_frames")
     @classmethod
     def _covers_the_decoded_frames(cls, value: int) -> int:
-        if 0 < value < DECODED_FRAMES:
-            raise ValueError(f"must be 0 or at least {DECODED_FRAMES}")
+        if 0 < value < LOOKED_AT:
+            raise ValueError(f"must be 0 or at least {LOOKED_AT}")
         return _whole_latent_frames(value)
 
     @property

@@ -39,9 +39,10 @@ from numpy.typing import NDArray
 from magicid import recipe
 from magicid.errors import SelectionError
 from magicid.recipe.needed import USED
+from magicid.recipe.training import LOOKED_AT
 from magicid.rewards.fronts import dominance, dominates, lower_front, upper_front
 from magicid.rewards.still_copies import least_motion, with_stills
-from magicid.rewards.stored_faces import LOOKED_AT, with_faces, with_identity_reward
+from magicid.rewards.stored_faces import with_faces, with_identity_reward
 from magicid.schema import BASE_CLIP, STATIC_CLIP, STILL_CLIP, TRAINED_CLIP, Pair, Rejected, ScoredClip
 from magicid.storage import sha256_json
 

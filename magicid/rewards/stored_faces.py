@@ -10,13 +10,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from magicid.errors import RewardError
+from magicid.recipe.training import LOOKED_AT
 from magicid.rewards.identity import by_frame, identity_reward
 from magicid.rewards.matching import FrameFaces, landmarks_of, match_person
 from magicid.schema import FRAME_DEFINITION, TRAINED_CLIP, FaceClip, ScoredClip
-
-# The number of leading frames that the face-identity loss uses. Later frames cost more, because decoding a frame
-# requires all earlier ones.
-LOOKED_AT = 9
 
 
 def with_identity_reward(
