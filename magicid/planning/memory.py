@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 from magicid.planning.sizes import Sizes
 from magicid.recipe import Recipe
-from magicid.rewards import CORRELATION_VALUES, FACE_PIXELS, MAX_FLOW_BATCH
+from magicid.rewards import FACE_PIXELS, flow_batch
 
 GIB = 2**30
 CUDA_OVERHEAD_GIB = 1.5  # per process: the CUDA context, cuDNN's workspaces and fragmentation
@@ -144,10 +144,13 @@ def motion_memory(recipe: Recipe) -> MemoryNeed:
     once.
     """
     pixels = recipe.sampling.height * recipe.sampling.width
-    correlations = (pixels // 64) ** 2
-    batch = max(1, min(MAX_FLOW_BATCH, recipe.sampling.frames - 1, CORRELATION_VALUES // correlations))
+    cells = pixels // 64
+    correlations = cells**2
+    batch = max(1, min(flow_batch(cells), recipe.sampling.frames - 1))
     # The peak is either where the correlation pyramid is built, or where the encoders run beside it.
     activations = batch * max(13.4 * correlations + 70 * pixels, 5.4 * correlations + 400 * pixels)
+    if recipe.rewards.definition == "person":  # Aligned pairs share no frames, so twice as many frames are encoded.
+        activations = max(activations, batch * 2 * 400 * pixels)
     return _need(5.3e6 * 4, 0.0, activations, 0.0, on_gpu=True)
 
 

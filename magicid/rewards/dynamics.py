@@ -1,5 +1,8 @@
 """The motion reward (R_dy in the paper): the mean magnitude of RAFT's optical flow between consecutive frames.
 
+With `rewards.definition = "person"`, camera motion and flicker are removed from each frame pair before RAFT sees it
+(`steady.py`), and cuts earn nothing (`cuts.py`). The reward then measures motion relative to the background.
+
 Jitter also earns this reward. `rewards.motion_window = 3` first averages the flow over three frame pairs, so that
 jitter cancels out (see docs/results.md).
 
@@ -8,8 +11,11 @@ Source: MagicID, the dynamics reward; Teed and Deng, RAFT, ECCV 2020, arXiv:2003
 
 from __future__ import annotations
 
+import itertools
 import json
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Literal
 
 import numpy as np
 import torch
@@ -20,11 +26,23 @@ from torch import Tensor, nn
 from magicid.errors import RewardError
 from magicid.models.download import raft_weights
 from magicid.models.inspection.choice import raft_file
-from magicid.rewards import CORRELATION_VALUES, MAX_FLOW_BATCH
+from magicid.rewards import flow_batch
+from magicid.rewards.cuts import find_cuts
 from magicid.rewards.frames import checked_frames
+from magicid.rewards.steady import steady_pair
 
 SHORTEST_SIDE = 128  # In pixels. RAFT's correlation pyramid has four levels, starting at 1/8 resolution.
 GRID = 8
+
+Definition = Literal["frame", "person"]
+
+
+@dataclass(frozen=True)
+class Motion:
+    """A clip's motion reward in pixels per frame, and whether it has a cut. Only the definition `person` finds cuts."""
+
+    reward: float
+    has_cut: bool
 
 
 class MotionReward:
@@ -35,14 +53,19 @@ class MotionReward:
         updates: the number of RAFT's refinement steps.
         window: the number of frame pairs whose flow is averaged per pixel before taking its magnitude. A window of 1
             gives the paper's motion reward. Larger values cancel back-and-forth jitter.
+        definition: `frame` counts all optical flow. `person` leaves out camera motion, flicker and cuts.
     """
 
-    def __init__(self, model: nn.Module, updates: int = 12, window: int = 1) -> None:
+    def __init__(self, model: nn.Module, updates: int = 12, window: int = 1, definition: Definition = "frame") -> None:
         self.model = model.eval()
-        self.updates, self.window = updates, window
+        self.updates = updates
+        self.window = window
+        self.definition = definition
 
     @classmethod
-    def from_pretrained(cls, folder: str | Path, device: str = "cpu", window: int = 1) -> MotionReward:
+    def from_pretrained(
+        cls, folder: str | Path, device: str = "cpu", window: int = 1, definition: Definition = "frame"
+    ) -> MotionReward:
         """Load RAFT from a folder with `model.safetensors`, or with one .pth file from torchvision or RAFT's authors.
 
         A `config.json` in the folder may set `architecture` (raft_small or raft_large) and `num_flow_updates` (default
@@ -70,9 +93,8 @@ class MotionReward:
             model.feature_encoder = _FrameFeatures(model.feature_encoder)
         except Exception as error:
             raise RewardError(f"cannot load the motion model {folder}: {error}", action) from error
-        return cls(model.to(device), int(config.get("num_flow_updates", 12)), window)
+        return cls(model.to(device), int(config.get("num_flow_updates", 12)), window, definition)
 
-    @torch.no_grad()
     def flow(self, frames: NDArray[np.uint8]) -> NDArray[np.float32]:
         """Return the optical flow between consecutive frames as float32 (F-1, 2, H, W), with x and y in input pixels.
 
@@ -85,46 +107,69 @@ class MotionReward:
             RewardError: the frames have the wrong shape or dtype, or the network fails or returns non-finite values.
         """
         frames = checked_frames(frames, least=2)
-        height, width = frames.shape[1:3]
+        return self._pair_flow(frames[:-1], frames[1:]).numpy()
+
+    def measure(self, frames: NDArray[np.uint8]) -> Motion:
+        """Return the motion reward of uint8 RGB frames (F, H, W, 3), and whether they have a cut.
+
+        The reward is the mean flow magnitude over all pixels and frame pairs. The flow is first averaged over a sliding
+        window of `self.window` frame pairs. If the clip has fewer pairs, all of them are averaged.
+
+        Raises:
+            RewardError: as for `flow`.
+        """
+        if self.definition == "frame":
+            flow = torch.from_numpy(self.flow(frames))
+            has_cut = False
+        else:
+            flow, changes = self._steady_flow(checked_frames(frames, least=2))
+            cuts = find_cuts(changes)
+            flow[torch.from_numpy(cuts)] = 0
+            has_cut = bool(cuts.any())
+        return Motion(float(mean_length(flow[None], self.window)[0]), has_cut)
+
+    def score(self, frames: NDArray[np.uint8]) -> float:
+        """Return only the reward of `measure`, in pixels per frame."""
+        return self.measure(frames).reward
+
+    def score_many(self, clips_NFHWC: NDArray[np.uint8], batch: int = 32) -> list[float]:
+        """Return the motion reward of each of several equally sized clips. `batch` no longer has an effect."""
+        return [self.score(frames) for frames in clips_NFHWC]
+
+    def _steady_flow(self, frames: NDArray[np.uint8]) -> tuple[Tensor, list[float]]:
+        """Return the flow without camera motion and flicker, and each frame pair's mean change in grey levels.
+
+        The flow has a thumbnail's size (F-1, 2, h, w), but its unit is the frames' pixel.
+        """
+        batch = _batch_size(*frames.shape[1:3])
+        flows = []
+        changes = []
+        for start in range(0, len(frames) - 1, batch):
+            pairs = [steady_pair(*pair) for pair in itertools.pairwise(frames[start : start + batch + 1])]
+            flow = self._pair_flow(np.stack([pair.first for pair in pairs]), np.stack([pair.second for pair in pairs]))
+            changed = torch.from_numpy(np.stack([pair.changed() for pair in pairs]))
+            flows.append(F.interpolate(flow, size=changed.shape[1:], mode="area") * changed[:, None])
+            changes += [float(pair.difference.mean()) for pair in pairs]
+        return torch.cat(flows), changes
+
+    @torch.no_grad()
+    def _pair_flow(self, first: NDArray[np.uint8], second: NDArray[np.uint8]) -> Tensor:
+        """Return the flow (N, 2, H, W) from each frame of `first` to that of `second`, both (N, H, W, 3)."""
+        height, width = first.shape[1:3]
         device = next(self.model.parameters()).device
-        images = _network_input(frames)
-        cells = (images.shape[-2] // GRID) * (images.shape[-1] // GRID)
-        batch = max(1, min(MAX_FLOW_BATCH, CORRELATION_VALUES // cells**2))
+        batch = _batch_size(height, width)
         parts = []
         try:
-            for start in range(0, len(images) - 1, batch):
-                stop = min(start + batch, len(images) - 1)
-                first, second = images[start:stop].to(device), images[start + 1 : stop + 1].to(device)
-                flow = self.model(first, second, num_flow_updates=self.updates)[-1]
+            for start in range(0, len(first), batch):
+                images = (_network_input(frames[start : start + batch]).to(device) for frames in (first, second))
+                flow = self.model(*images, num_flow_updates=self.updates)[-1]
                 parts.append(_original_size(flow.float(), height, width).cpu())
         except Exception as error:
             raise RewardError(f"RAFT failed: {error}", "check the model folder and the clip") from error
-        result = torch.cat(parts).numpy()
-        if not np.isfinite(result).all():
+        result = torch.cat(parts)
+        if not np.isfinite(result.numpy()).all():
             raise RewardError("RAFT returned non-finite flow", "check the model folder")
         return result
-
-    def score(self, frames: NDArray[np.uint8]) -> float:
-        """Return the motion reward: the mean flow magnitude over all pixels and frame pairs, in pixels per frame.
-
-        The flow is first averaged over a sliding window of `self.window` frame pairs. If the clip has fewer pairs, all
-        of them are averaged.
-        """
-        return float(mean_length(torch.from_numpy(self.flow(frames))[None], self.window)[0])
-
-    @torch.no_grad()
-    def score_many(self, clips_NFHWC: NDArray[np.uint8], batch: int = 32) -> list[float]:
-        """Return the motion reward of each of several equally sized clips, running `batch` clips at a time."""
-        clips, frames, height, width, _ = clips_NFHWC.shape
-        device, scores = next(self.model.parameters()).device, []
-        for start in range(0, clips, batch):
-            part = clips_NFHWC[start : start + batch]
-            images = _network_input(part.reshape(-1, height, width, 3)).to(device).unflatten(0, (len(part), frames))
-            first, second = images[:, :-1].flatten(0, 1), images[:, 1:].flatten(0, 1)
-            flow = self.model(first, second, num_flow_updates=self.updates)[-1]
-            flow = _original_size(flow.float(), height, width).unflatten(0, (len(part), frames - 1))
-            scores += mean_length(flow, self.window).tolist()
-        return scores
 
 
 class _FrameFeatures(nn.Module):
@@ -136,7 +181,7 @@ class _FrameFeatures(nn.Module):
 
     def forward(self, frames: Tensor) -> Tensor:
         first, second = frames.chunk(2)
-        if not torch.equal(first[1:], second[:-1]):  # The pairs come from several clips.
+        if not torch.equal(first[1:], second[:-1]):  # The pairs were aligned, so they share no frames.
             return self.encoder(frames)  # type: ignore[no-any-return]
         features = self.encoder(torch.cat([first, second[-1:]]))
         return torch.cat([features[:-1], features[1:]])
@@ -167,6 +212,12 @@ def mean_length(flow: Tensor, window: int) -> Tensor:
 def _resized(height: int, width: int) -> tuple[int, int]:
     scale = max(1.0, SHORTEST_SIDE / min(height, width))
     return round(height * scale), round(width * scale)
+
+
+def _batch_size(height: int, width: int) -> int:
+    """Return how many pairs of frames of this size RAFT processes at once."""
+    rows, columns = (-(-side // GRID) for side in _resized(height, width))
+    return flow_batch(rows * columns)
 
 
 def _network_input(frames: NDArray[np.uint8]) -> Tensor:
