@@ -62,7 +62,9 @@ class Repositories:
         self._device = str(backbone.device)
         rewards = backbone.recipe.rewards
         motion_folder = locations.resolve(rewards.motion)
-        self._motion = MotionReward.from_pretrained(motion_folder, self._device, rewards.motion_window)
+        self._motion = MotionReward.from_pretrained(
+            motion_folder, self._device, rewards.motion_window, rewards.definition
+        )
         self._prompts = [prompt for prompt in load_prompts(backbone.recipe.prompts) if prompt.split == "training"]
         self._generators: dict[int, Generator] = {}  # by `repository.sampling_steps`
         self._scored: dict[tuple[Clip, _Scoring], ScoredClip] = {}

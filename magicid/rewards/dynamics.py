@@ -39,10 +39,10 @@ Definition = Literal["frame", "person"]
 
 @dataclass(frozen=True)
 class Motion:
-    """A clip's motion reward in pixels per frame, and whether it has a cut. Only the definition `person` finds cuts."""
+    """A clip's motion reward in pixels per frame, and whether it has a cut. The definition `frame` leaves that None."""
 
     reward: float
-    has_cut: bool
+    has_cut: bool | None
 
 
 class MotionReward:
@@ -120,7 +120,7 @@ class MotionReward:
         """
         if self.definition == "frame":
             flow = torch.from_numpy(self.flow(frames))
-            has_cut = False
+            has_cut = None
         else:
             flow, changes = self._steady_flow(checked_frames(frames, least=2))
             cuts = find_cuts(changes)

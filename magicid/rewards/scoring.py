@@ -49,8 +49,9 @@ def with_embeddings(
 
 
 def with_motion(clip: ScoredClip, frames: NDArray[np.uint8], model: MotionReward) -> ScoredClip:
-    """Return the clip with its motion reward, in pixels per frame."""
-    return replace(clip, motion_reward=model.score(frames))
+    """Return the clip with its motion reward, in pixels per frame, and with the result of the search for cuts."""
+    motion = model.measure(frames)
+    return replace(clip, motion_reward=motion.reward, has_cut=motion.has_cut)
 
 
 def with_semantics(

@@ -216,7 +216,9 @@ class ScoreMotion(Scorer):
         from magicid.rewards.dynamics import MotionReward
 
         rewards = self.recipe.rewards
-        self.model = MotionReward.from_pretrained(resolve(rewards.motion), self.device, rewards.motion_window)
+        self.model = MotionReward.from_pretrained(
+            resolve(rewards.motion), self.device, rewards.motion_window, rewards.definition
+        )
 
     def score(self, clip: ScoredClip, frames: np.ndarray, fps: int) -> ScoredClip:
         return scoring.with_motion(clip, frames, self.model)

@@ -53,7 +53,7 @@ def test_a_scorer_out_of_memory_stops_the_job_and_the_next_start_generates_nothi
     generated, finished = [], []
 
     with (
-        mock.patch.object(MotionReward, "score", side_effect=torch.OutOfMemoryError()),
+        mock.patch.object(MotionReward, "measure", side_effect=torch.OutOfMemoryError()),
         pytest.raises(MagicIDError) as raised,
     ):
         passes.make(settings, run, "first", wanted, finished.extend, generated.extend)
