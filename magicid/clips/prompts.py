@@ -3,6 +3,9 @@
 The paper uses 20 prompts for training and 40 others for evaluation. A stored prompt contains the placeholder
 `{class_word}`, which `for_class` fills in. All people with the same class word therefore share the same base model
 clips.
+
+The set `portrait-actions` keeps the face large and visible, so that the rewards can score it. `human-actions` has wider
+scenes, like the paper's. A stored recipe names its set, so the texts of a released set must never change.
 """
 
 from __future__ import annotations
@@ -27,9 +30,11 @@ _BATCH = 20  # The number of prompts per request.
 _MAX_LENGTH = 400
 _REQUEST = """\
 Write {count} different prompts for a text-to-video model. Each is one English sentence about one person who does
-something that moves the whole body or the face, in a named place, with light or weather where it helps. Write {token}
-for the person, exactly once in each sentence, as in "A {token} jumps over a puddle on a rainy street". No names,
-no age, no looks. Answer with a JSON list of {count} strings and nothing else."""
+one action that moves the body or the face and takes under four seconds, in a named place, with light where it helps.
+Start with the shot size: close-up, medium close-up or medium shot. Keep the face visible, and mention no other people.
+Write {token} for the person, exactly once in each sentence, as in "Medium shot of a {token} jumping over a
+puddle on a quiet street, facing the camera". No names, no age, no looks.
+Answer with a JSON list of {count} strings and nothing else."""
 _PLAIN = r'[^{}":()<>“”]*'
 _ACTION_PROMPT = re.compile(
     rf"{_PLAIN}\b(an?|the|one) ([\w-]+ ){{0,3}}{re.escape(TOKEN)},? [\w-]+,? \w+{_PLAIN}", re.IGNORECASE

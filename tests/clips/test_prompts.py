@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from magicid import recipe
-from magicid.clips.prompts import for_class, for_people, load_prompts, sample_texts, shipped, usable
+from magicid.clips.prompts import PEOPLE, for_class, for_people, load_prompts, sample_texts, shipped, usable
 from magicid.errors import RecipeError
 from magicid.recipe import Prompts
 from magicid.storage import sha256_json
@@ -46,6 +46,37 @@ def test_the_real_world_set_is_varied() -> None:
     assert min(len(p.text.split()) for p in prompts) >= 10
     verbs = {re.sub(r".*\{class_word\} (in a \w+ \w+ )?", "", p.text).split()[0] for p in prompts}
     assert len(verbs) >= 40
+
+
+def test_portrait_prompts_show_one_visible_person_doing_one_action_at_a_named_shot_size() -> None:
+    texts = [prompt.text for prompt in load_prompts(Prompts(name="portrait-actions"))]
+    form = r"(Close-up|Medium close-up|Medium shot) of a \{class_word\} (\w+ing) ([^,.]+), facing the camera\."
+    further_actions = {"and", "then", "while", "as", "until"}
+    other_people = {*PEOPLE, "people", "friend", "friends", "crowd", "crowded", "busy", "audience", "vendor", "party"}
+    hidden_face = {"away", "back", "behind", "covering", "mask", "sunglasses", "spinning"}
+    parts = [re.fullmatch(form, text) for text in texts]
+    assert all(parts)
+    for part in parts:
+        assert not set(part[3].split()) & (further_actions | other_people | hidden_face), part[0]
+    assert len(set(texts)) == 60
+    assert len({part[1] for part in parts[:3]}) == 3  # Even a short run sees every shot size.
+    assert len({part[2] for part in parts}) >= 50
+
+
+def test_a_language_model_is_asked_for_prompts_like_the_portrait_set() -> None:
+    requests = []
+
+    def repeat_the_example(request: str, seed: int) -> str:
+        requests.append(" ".join(request.split()))
+        return json.dumps(re.findall(r'"(.+)"', requests[0]))
+
+    assert sample_texts(repeat_the_example, 1, "model")[0].startswith("Medium shot of a {class_word} ")
+    for demand in ("shot size", "face visible", "no other people", "one action", "under four seconds"):
+        assert demand in requests[0]
+
+
+def test_recipes_that_name_no_set_and_the_papers_recipe_keep_their_prompts() -> None:
+    assert Prompts().name == recipe.load("hunyuan-paper").prompts.name == "human-actions"
 
 
 def test_the_class_word_is_filled_in() -> None:
