@@ -62,9 +62,7 @@ class Repositories:
         self._device = str(backbone.device)
         rewards = backbone.recipe.rewards
         motion_folder = locations.resolve(rewards.motion)
-        self._motion = MotionReward.from_pretrained(
-            motion_folder, self._device, rewards.motion_window, rewards.definition
-        )
+        self._motion = MotionReward.from_pretrained(motion_folder, self._device, rewards.motion_window)
         self._prompts = [prompt for prompt in load_prompts(backbone.recipe.prompts) if prompt.split == "training"]
         self._generators: dict[int, Generator] = {}  # by `repository.sampling_steps`
         self._scored: dict[tuple[Clip, _Scoring], ScoredClip] = {}
@@ -131,6 +129,7 @@ class Repositories:
             for clip in clips
         }
         if missing := [clip for clip in clips if (clip, scoring[clip]) not in self._scored]:
+            self._motion.definition = definition  # A variant may override it.
             made = [ScoredClip(**vars(clip), definition=definition) for clip in self._generate(settings, missing)]
             videos = [read_clip(self.run.path(str(clip.video_uri))) for clip in made]
             scored = self._measuring.rewards(made, videos, kinds, rates_still)
