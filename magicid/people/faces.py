@@ -18,7 +18,7 @@ _ROTATE_ACTION = "rotate the photo and save it again"
 # The keys are counterclockwise quarter turns, as in np.rot90.
 _ROTATION_NAMES = {1: "a quarter turn to the left", 2: "half a turn", 3: "a quarter turn to the right"}
 _MAX_TILT_DEGREES = 60  # People tilt their heads by up to 45 degrees.
-_BACKGROUND_FRACTION = 1 / 3  # A face below this fraction of the main face's size is in the background.
+_BACKGROUND_FRACTION = 0.5  # A face below this fraction of the main face's size is in the background.
 _MAX_TURNED_SIDE = 2048  # Rotations are tried on a copy of at most this many pixels a side, because copying is slow.
 
 
@@ -52,7 +52,7 @@ class FaceReader(Protocol):
 def one_face(pixels_HWC: NDArray[np.uint8], name: str, limits: recipe.Identities, faces: FaceReader) -> Face:
     """Return a photo's main face, which must be at least `limits.min_face_px` pixels wide and high.
 
-    Faces of less than a third of its size are in the background and are ignored, whatever the photo's resolution.
+    Faces of less than half its size are in the background and are ignored, whatever the photo's resolution.
 
     Args:
         name: The photo's name in error messages.

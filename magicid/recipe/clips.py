@@ -110,7 +110,8 @@ class Selection(Section):
     dynamic_pairs: int = Field(
         100,
         ge=0,
-        description="Maximum number of dynamic pairs (P_dy in the paper), which are chosen by Pareto dominance.",
+        description="Maximum number of dynamic pairs (P_dy in the paper), which are chosen by Pareto dominance. "
+        "The pairs of a clip and its own still copy count too, and each kind is entitled to half.",
     )
     motion_tolerance: float = Field(
         ge=0,

@@ -144,7 +144,7 @@ def made_earlier(run: Run, wanted: Sequence[Clip]) -> dict[Key, Made]:
 
     def read_folder(folder: str, clips: Sequence[Clip]) -> dict[Key, Made]:
         row_class: type[ScoredClip | MetricRow] = MetricRow if is_measured(clips[0]) else ScoredClip
-        rows = run.read_parts(folder, row_class, without=("embeddings", "video_features"))
+        rows = run.read_parts(folder, row_class, without=("embeddings", "other_embeddings", "video_features"))
         good = {name: to_row(row) for name, row in best(rows).items() if not failure(row)}
         known = [clip for clip in clips if clip.clip_id in good]
         known = [clip for clip in known if not clip.still_uri or good[clip.clip_id]["still_uri"]]

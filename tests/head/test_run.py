@@ -49,9 +49,9 @@ def test_every_clip_has_its_rewards_or_a_reason(finished: Path, home: Path) -> N
             {"ScoreSemantics"} if compared else set()
         )
         assert set(row.seconds) == expected_stages
-        if row.kind == "V_t":  # its frozen first frame is scored too
+        if row.kind == "V_t":  # its frozen first frame is stored, but needs no prompt reward
             assert storage.read_arrays(str(finished / str(row.still_uri)))["latents"].ndim == 4
-            assert 1 <= (row.still_semantics or 0) <= 10
+            assert row.still_semantics is None
         assert storage.sha256_bytes(storage.read_bytes(finished / str(row.video_uri))) == row.video_sha256
         assert (row.embeddings is None) == (row.identity_error is not None)
         assert row.motion_reward is not None

@@ -111,7 +111,7 @@ def test_a_second_face_counts_by_its_size_beside_the_main_face_at_any_resolution
 
     assert shorter_side(one_face(scene(220), "1.jpg", LIMITS, faces)) > size[0] / 4
     with pytest.raises(PhotoError, match="shows 2 faces"):
-        one_face(scene(1200), "1.jpg", LIMITS, faces)
+        one_face(scene(1500), "1.jpg", LIMITS, faces)
 
 
 def test_face_size_is_also_checked_at_clip_size(tmp_path: Path, faces: IdentityReward) -> None:

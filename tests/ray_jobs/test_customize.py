@@ -88,7 +88,7 @@ def test_the_best_adapter_is_chosen_by_its_clips_and_the_choice_is_kept(tmp_path
     run.write(identity_uri("ada"), [Identity("ada", "team", [], references=[[1.0, 0.0]])], Identity)
 
     def clip(name: str, kind: str, face: list[float]) -> ScoredClip:
-        return ScoredClip(name, kind, "ada", "hpo", "", "a person nods", 7, embeddings=[face, None], motion_reward=2.0)
+        return ScoredClip(name, kind, "ada", "hpo", "", "a person nods", 7, embeddings=[face, face], motion_reward=2.0)
 
     rows = [clip("sft", "V_t", [0.6, 0.8]), clip("25", "candidate", [0.8, 0.6]), clip("50", "candidate", [0.0, 1.0])]
     run.append("scored/ada", rows, ScoredClip)

@@ -98,7 +98,8 @@ def test_a_production_recipe_runs_on_a_tiny_folder(name: str, tmp_path: Path) ->
         trained = through(stage, trained)
     (clip,) = trained
     by_prompt = recipe.selection.fronts == "prompt"
-    assert (clip.still_uri is not None, clip.still_semantics is not None) == (by_prompt, by_prompt)
+    assert (clip.still_uri is not None, clip.still_semantics is not None) == (by_prompt, False)
+    assert clip.definition == recipe.rewards.definition
     if by_prompt:  # its first frame, held still
         latents = storage.read_arrays(run.path(str(clip.still_uri)))["latents"]
         frames = generate.generator.backbone.decode(load_latents(run, clip))[0]

@@ -29,7 +29,7 @@ def test_pairs_and_both_fronts_are_kept_in_the_run(tmp_path: Path) -> None:
     assert (pair.winner_id, pair.loser_id, pair.loser_latents_uri) == ("moves", "moves-still", "s")
     rows = {row.clip_id: row for row in run.read("rewards/ada.parquet", RewardRow)}
     fronts = {name: (row.upper_front, row.lower_front) for name, row in rows.items()}
-    assert fronts == {"moves": (True, False), "stands": (True, True), "moves-still": (False, True)}
+    assert fronts == {"moves": (True, True), "stands": (True, True), "moves-still": (False, False)}
     assert (rows["moves-still"].motion, rows["moves-still"].semantics) == (0.0, 3.0)
 
     run.write("scored/bob/part-1.parquet", [replace(stands, clip_id="other", identity_id="bob")], ScoredClip)

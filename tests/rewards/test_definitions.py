@@ -1,6 +1,7 @@
 """Scores of the two values of `rewards.definition` are never mixed."""
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -9,9 +10,10 @@ import pytest
 from magicid import recipe, schema
 from magicid.errors import RecipeError, SelectionError, StorageError
 from magicid.evaluation import results
+from magicid.laboratory import repositories
 from magicid.rewards.selection import select_pairs, with_identity_reward
 from magicid.runs.directory import Run
-from magicid.schema import MetricRow, ScoredClip
+from magicid.schema import Clip, MetricRow, ScoredClip
 from tests.rewards.test_selection import clip, rules
 
 
@@ -41,6 +43,25 @@ def test_a_run_cannot_change_its_definition(tmp_path):
 def test_a_person_cannot_override_the_definition():
     with pytest.raises(RecipeError, match="cannot override"):
         recipe.load("face-world").for_identity({"rewards.definition": "frame"})
+
+
+def test_a_study_scores_a_clip_again_for_another_definition_or_for_competing_copies(tmp_path, monkeypatch):
+    asked = []
+
+    def rewards(clips, videos, kinds, rates_stills):
+        asked.append((clips[0].definition, rates_stills))
+        return clips
+
+    settings = recipe.load("face-world")
+    backbone = SimpleNamespace(recipe=settings, device="cpu")
+    study = repositories.Repositories(Run(str(tmp_path)), backbone, SimpleNamespace(rewards=rewards), print)
+    monkeypatch.setattr(study, "_generate", lambda settings, clips: clips)
+    monkeypatch.setattr(repositories, "read_clip", lambda path: (None, 8))
+    monkeypatch.setattr(repositories, "with_motion", lambda clip, frames, model: clip)
+    request = Clip("a", "V_t", "ada", "sft", "p", "a person nods", 0, video_uri="a.mp4", still_uri="a.still")
+    for overrides in ({}, {"rewards.definition": "frame"}, {"selection.still_copies": "compete"}, {}):
+        study._score(settings.with_overrides(overrides), [request])
+    assert asked == [("person", False), ("frame", False), ("person", True)]
 
 
 def test_results_of_both_definitions_are_not_averaged_and_are_compared_only_with_a_warning(tmp_path, caplog):

@@ -2,14 +2,16 @@
 
 import math
 from dataclasses import replace
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
 from magicid import recipe
-from magicid.recipe.needed import rates_stills
-from magicid.rewards.scoring import with_semantics
 from magicid.rewards.selection import select_pairs, with_identity_reward, with_stills
+from magicid.runs.directory import Run, identity_uri
+from magicid.schema import Identity
+from ray_jobs.clips.stages import ScoreSemantics
 from tests.rewards.test_selection import clip, names, rules
 
 
@@ -85,16 +87,16 @@ def test_a_person_who_vanishes_does_not_beat_one_who_stays():
     assert names(select(by_frame).pairs, "P_dy") == [("vanishes", "stays")]
 
 
-@pytest.mark.parametrize(("still_copies", "ratings"), [("own", 1), ("compete", 2)])
-def test_only_copies_that_compete_are_rated(still_copies, ratings):
-    class Model:
-        calls = 0
+@pytest.mark.parametrize(("overrides", "still_rating"), [({}, None), ({"selection.still_copies": "compete"}, 5.0)])
+def test_still_copies_are_rated_only_for_a_person_whose_copies_compete(tmp_path, overrides, still_rating):
+    run = Run(str(tmp_path))
+    run.write(identity_uri("ann"), [Identity("ann", "team", [], overrides=overrides)], Identity)
 
-        def score(self, frames, prompt, fps):
-            self.calls += 1
-            return 5.0
+    class Stage(ScoreSemantics):
+        def __init__(self):
+            self.recipe = recipe.load("face-world")
+            self.run = run
+            self.model = SimpleNamespace(score=lambda frames, prompt, fps: 5.0)
 
-    model = Model()
-    settings = recipe.Selection(motion_tolerance=0, still_copies=still_copies)
-    with_semantics(trained("a"), np.zeros((2, 8, 8, 3), np.uint8), 8, model, rates_stills(settings))
-    assert model.calls == ratings
+    scored = Stage().score(trained("a", semantics=None), np.zeros((2, 8, 8, 3), np.uint8), 8)
+    assert (scored.semantics_reward, scored.still_semantics) == (5.0, still_rating)
