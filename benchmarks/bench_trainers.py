@@ -35,7 +35,9 @@ def main() -> None:
     parser.add_argument("--people", type=int, default=8, help="number of people who share one trainer")
     parser.add_argument("--cold", type=int, default=2, help="number of people who each get a new trainer")
     options = parser.parse_args()
-    settings = recipe.load("face-world", {"sft.steps": options.steps, "resources.slots": 1, "evaluation.clips": 0})
+    settings = recipe.load(
+        "face-world", {"stills.times": 0, "sft.steps": options.steps, "resources.slots": 1, "evaluation.clips": 0}
+    )
     connect(settings)
     with tempfile.TemporaryDirectory() as folder:
         run, base = Run(folder), base_sha256(settings)

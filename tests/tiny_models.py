@@ -147,6 +147,7 @@ def tiny_recipe(name: str, folder: Path, **changes: Any) -> recipe.Recipe:
         "sampling.width": 64 if name == "wan22-5b" else 48,
         "sampling.steps": 3,
         "repository.sampling_steps": 0,
+        "stills.times": 0,
         "lora.rank": 4,
         "lora.alpha": 8,
     }

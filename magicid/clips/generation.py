@@ -201,10 +201,14 @@ class Generator:
         """
         if clip.kind == STATIC_CLIP:
             return self._write_embeddings(clip_file(clip, CAPTION_SUFFIX), clip.prompt)
-        if clip.prompt not in self._texts:
+        return self.store_prompt(clip.prompt)
+
+    def store_prompt(self, prompt: str) -> str:
+        """Write the embeddings of a prompt that describes no particular person, and return their run-relative URI."""
+        if prompt not in self._texts:
             settings_sha256 = text_settings_sha256(self.recipe, self.backbone.base_sha256)
-            self._texts[clip.prompt] = self._write_embeddings(text_uri(clip.prompt, settings_sha256), clip.prompt)
-        return self._texts[clip.prompt]
+            self._texts[prompt] = self._write_embeddings(text_uri(prompt, settings_sha256), prompt)
+        return self._texts[prompt]
 
     def _write_embeddings(self, uri: str, prompt: str) -> str:
         if not storage.exists(self.run.path(uri)):

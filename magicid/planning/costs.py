@@ -50,6 +50,11 @@ class Costs:
         """Return the FLOPs of sampling one video that a user requests with the recipe's defaults."""
         return self.recipe.passes(quality) * self.forward().total
 
+    def still(self) -> float:
+        """Return the FLOPs of sampling one of the stills that SFT generates."""
+        stills = self.recipe.stills
+        return self.recipe.passes(steps=stills.steps) * self.forward(stills.frames).total
+
     def sft_step(self) -> float:
         """Return the mean FLOPs of one SFT step over its whole batch."""
         sft, checkpointing = self.recipe.sft, self.recipe.trainer.gradient_checkpointing

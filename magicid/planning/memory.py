@@ -75,7 +75,7 @@ def training_memory(recipe: Recipe, size: Sizes) -> MemoryNeed:
     """Estimate a training worker's peak memory. The estimate is for HPO, which needs more memory than SFT.
 
     The peak occurs either in the backward pass of one transformer block, or when the face-identity loss decodes a face
-    region of the maximum size.
+    region of the maximum size. SFT's stills are decoded between steps, so their activations add to neither.
     """
     trainer, profile = recipe.trainer, size.model.memory_profile(size.transformer)
     weights = loaded = _transformer_bytes(recipe, size)
@@ -92,12 +92,16 @@ def training_memory(recipe: Recipe, size: Sizes) -> MemoryNeed:
     if recipe.backbone.storage_dtype:  # the backward pass keeps one block's weights in 16 bits
         working += size.parameters.transformer / size.blocks * _BYTES[recipe.backbone.dtype]
     face = _face_bytes(recipe, size) if recipe.hpo.likeness else 0.0
+    if face or recipe.stills.times:
+        weights += _vae_bytes(recipe, size)
     if face:
-        weights += _vae_bytes(recipe, size) + _RECOGNISER_BYTES
+        weights += _RECOGNISER_BYTES
     if recipe.memory.offload_activations:
         activations, offloaded = max(working, _OFFLOADED_FACE * face), saved + profile.forward / 2 * unit + face
     else:  # the layers before and after the blocks keep at most half of a forward pass
         activations, offloaded = saved + max(working, profile.forward / 2 * unit + face), 0.0
+    if recipe.stills.times:
+        activations = max(activations, _still_bytes(recipe, size))
     adapters = _adapter_parameters(recipe, size) * _TRAINED_ADAPTER_BYTES
     host = max(loaded + _float8_source_bytes(recipe, size), offloaded)
     return _need(weights, adapters, activations, host, on_gpu=recipe.resources.worker_gpus > 0)
@@ -242,6 +246,14 @@ def _decoding_bytes(recipe: Recipe, size: Sizes) -> float:
     network = profile.decoding * _vae_scale(recipe, size) * (min(pixels, profile.tile_pixels) if tiled else pixels)
     clip = recipe.sampling.frames * pixels
     return max(network + _CLIP_BYTES * clip, _JOINED_TILES_BYTES * clip)
+
+
+def _still_bytes(recipe: Recipe, size: Sizes) -> float:
+    """Return the activation bytes for decoding one of SFT's stills, which is a single frame that is always tiled."""
+    profile = size.model.memory_profile(size.transformer)
+    pixels = recipe.sampling.height * recipe.sampling.width
+    network = profile.decoding * _vae_scale(recipe, size) * min(pixels, profile.tile_pixels)
+    return network + _JOINED_TILES_BYTES * pixels
 
 
 def _face_bytes(recipe: Recipe, size: Sizes) -> float:

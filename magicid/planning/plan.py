@@ -27,6 +27,7 @@ CACHE_FACTOR = 1.62
 SFT, HPO, CLIPS = "sft", "hpo", "GenerateClips"  # the ledger's categories of device-seconds
 PERSON, EVALUATION, CLASS_WORD = "person", "evaluation", "class word"
 VALIDATION = "choice of the best adapter"
+STILLS = "stills during SFT"
 
 
 @dataclass(frozen=True)
@@ -77,6 +78,9 @@ def stages(recipe: Recipe, costs: Costs) -> list[Stage]:
 
     base = recipe.repository.base_clips if hpo.steps and needs_base(recipe.selection) else 0
     work = [training("SFT", f"{sft.steps} steps", experts * sft.steps * costs.sft_step(), sft.batch_size, SFT)]
+    if stills := len(recipe.stills.due_steps(sft.steps)) * recipe.stills.count:
+        workers = recipe.resources.workers_per_slot  # each of them takes the same forward passes
+        work.append(Stage(STILLS, f"{stills} stills", workers * stills * costs.still(), workers, SFT, PERSON))
     work += clips("clips of the base model", base, CLASS_WORD, schema.BASE_CLIP)
     if hpo.steps:
         work += clips("clips of the SFT model", recipe.repository.trained_clips, PERSON, schema.TRAINED_CLIP)

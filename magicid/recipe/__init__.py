@@ -14,6 +14,7 @@ from magicid.recipe.memory import Memory
 from magicid.recipe.people import Identities
 from magicid.recipe.reading import explicit_keys, format_overrides, from_toml, load, parse_overrides, shipped
 from magicid.recipe.section import Section
+from magicid.recipe.stills import Stills
 from magicid.recipe.training import Hpo, Lora, Sft, Trainer, Training
 from magicid.recipe.video import ATTENTION, SAVINGS, Backbone, Sampling
 from magicid.recipe.whole import IDENTITY_SECTIONS, NO_CONTENT, Recipe, S, known_keys, parse_value
@@ -21,6 +22,6 @@ from magicid.recipe.whole import IDENTITY_SECTIONS, NO_CONTENT, Recipe, S, known
 __all__ = [
     "ATTENTION", "FAST", "IDENTITY_SECTIONS", "NO_CONTENT", "SAVINGS", "STANDARD", "Backbone", "Evaluation", "Fast",
     "Fleet", "Hpo", "Identities", "Lora", "Memory", "Pool", "Prompts", "Quality", "Recipe", "RecipeError", "Repository",
-    "Resources", "Rewards", "S", "Sampling", "Section", "Selection", "Sft", "Trainer", "Training", "explicit_keys",
-    "format_overrides", "from_toml", "known_keys", "load", "parse_overrides", "parse_value", "shipped",
+    "Resources", "Rewards", "S", "Sampling", "Section", "Selection", "Sft", "Stills", "Trainer", "Training",
+    "explicit_keys", "format_overrides", "from_toml", "known_keys", "load", "parse_overrides", "parse_value", "shipped",
 ]  # fmt: skip

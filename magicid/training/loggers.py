@@ -10,6 +10,9 @@ the curves. No account is needed. Files are written to `training.folder` if it i
     wandb         pip install wandb. Upload with: wandb sync FOLDER/wandb/offline-run-*
                   With WANDB_MODE=online and an API key in the environment, they are uploaded directly.
 
+The loggers also get SFT's stills, as `stills/<number>`, and their face similarity, as `still_likeness`. A logger that
+writes to `training.folder` or to a server gets the images only with `stills.export`.
+
 A logger that fails is disabled with one warning, and training continues.
 """
 
@@ -17,12 +20,17 @@ from __future__ import annotations
 
 import importlib.util
 import logging
+import math
 import os
 import tempfile
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+from PIL import Image
 
 from magicid import extras, storage
 from magicid.errors import MagicIDError
@@ -30,14 +38,32 @@ from magicid.errors import MagicIDError
 # The package that each logger imports.
 PACKAGES = {"tensorboard": "tensorboardX", "mlflow": "mlflow", "wandb": "wandb"}
 KEPT_EVERY_S = 60.0  # Seconds between copies of the log files to their destination during training.
+IMAGE_SIDE = 416  # The maximum longer side of a logged image, in pixels. Every copy of the log files repeats them.
+_MLFLOW_ARTIFACTS = "mlflow-artifacts"
 
 _log = logging.getLogger(__name__)
 
 Row = dict[str, float]
 
 
-Logger = tuple[Callable[[int, Row], None], Callable[[], None]]
-"""A logger's two functions: log one step's values, and close. It writes to a local folder that `Curves` uploads."""
+class Logger(NamedTuple):
+    """The functions of an open logger, which writes to a local folder that `Curves` uploads.
+
+    Attributes:
+        log: takes a step and its values.
+        log_image: takes a step, a name and an image.
+    """
+
+    log: Callable[[int, Row], None]
+    close: Callable[[], None]
+    log_image: Callable[[int, str, Image.Image], None]
+
+
+def uses_server(name: str) -> bool:
+    """Return whether the environment sends this logger's data elsewhere than to the folder that `Curves` uploads."""
+    if name == "wandb":
+        return os.environ.get("WANDB_MODE", "offline") not in ("offline", "dryrun", "disabled")
+    return name == "mlflow" and bool(os.environ.get("MLFLOW_TRACKING_URI"))
 
 
 def check(names: Sequence[str]) -> None:
@@ -62,10 +88,16 @@ class Curves:
         place: the destination for their files, as any fsspec URL. Each logger gets a subfolder.
         title: the name of the training, such as `ada/hpo`.
         run: the location of the run directory. The logging tools use it to group the trainings of one run.
+        with_images: the loggers that may receive images of the person.
     """
 
-    def __init__(self, names: Sequence[str], place: str, title: str, run: str) -> None:
-        self._destination, self._title, self._run = place, title, storage.public_name(run)
+    def __init__(
+        self, names: Sequence[str], place: str, title: str, run: str, with_images: Collection[str] = ()
+    ) -> None:
+        self._destination = place
+        self._title = title
+        self._run = storage.public_name(run)
+        self._with_images = with_images
         self._loggers: dict[str, Logger] = {}
         self._names = list(names)
         self._folder: tempfile.TemporaryDirectory[str] | None = None
@@ -76,21 +108,40 @@ class Curves:
         if not self._names:
             return
         step = int(row["step"])
+        self._open_all(step)
+        values = {key: value for key, value in row.items() if key != "step"}
+        for name, logger in list(self._loggers.items()):
+            self._try(name, partial(logger.log, step, values))
+        if time.monotonic() - self._uploaded_at > KEPT_EVERY_S:
+            self._upload()
+
+    def log_stills(self, step: int, likeness: float | None, images: Sequence[Image.Image]) -> None:
+        """Send a step's stills and their face similarity to the loggers. They are uploaded with the next row."""
+        if not self._names:
+            return
+        self._open_all(step)
+        if likeness is not None:
+            self.log({"step": step, "still_likeness": likeness})
+        for number, image in enumerate(images, 1):
+            small = image.copy()
+            small.thumbnail((IMAGE_SIDE, IMAGE_SIDE))
+            for name, logger in list(self._loggers.items()):
+                if name in self._with_images:
+                    self._try(name, partial(logger.log_image, step, f"stills/{number}", small))
+        self._uploaded_at = -math.inf  # Not now, because TensorBoard's writer thread may not have written them yet.
+
+    def _open_all(self, step: int) -> None:
+        """Open the loggers, unless they are open. `step` is the first step that they will get."""
         if self._folder is None:
             self._folder = tempfile.TemporaryDirectory(prefix="magicid-curves-")
             for name in self._names:
                 self._try(name, partial(self._open, name, step))
-        values = {key: value for key, value in row.items() if key != "step"}
-        for name, (log, _) in list(self._loggers.items()):
-            self._try(name, partial(log, step, values))
-        if time.monotonic() - self._uploaded_at > KEPT_EVERY_S:
-            self._upload()
 
     def _open(self, name: str, step: int) -> None:
         assert self._folder is not None
         folder = Path(self._folder.name, name)
         folder.mkdir()
-        self._loggers[name] = _MAKE[name](folder, self._title, self._run, step)
+        self._loggers[name] = _MAKE[name](folder, self._title, self._run, step, self._destination)
 
     def _try(self, name: str, action: Callable[[], None]) -> None:
         try:
@@ -116,14 +167,14 @@ class Curves:
         """Close every logger and upload its files."""
         if self._folder is None:
             return
-        for name, (_, close) in list(self._loggers.items()):
-            self._try(name, close)
+        for name, logger in list(self._loggers.items()):
+            self._try(name, logger.close)
         self._upload()
         self._folder.cleanup()
         self._folder, self._loggers = None, {}
 
 
-def _tensorboard(folder: Path, title: str, run: str, step: int) -> Logger:
+def _tensorboard(folder: Path, title: str, run: str, step: int, destination: str) -> Logger:
     from tensorboardX import SummaryWriter
 
     # `purge_step` hides what an interrupted attempt logged from this step on. TensorBoard reads files in name order.
@@ -134,30 +185,46 @@ def _tensorboard(folder: Path, title: str, run: str, step: int) -> Logger:
             writer.add_scalar(key, value, step)
         writer.flush()
 
-    return log, writer.close
+    def log_image(step: int, name: str, image: Image.Image) -> None:
+        writer.add_image(name, np.asarray(image), step, dataformats="HWC")
+        writer.flush()
+
+    return Logger(log, writer.close, log_image)
 
 
-def _mlflow(folder: Path, title: str, run: str, step: int) -> Logger:
+def _mlflow(folder: Path, title: str, run: str, step: int, destination: str) -> Logger:
     os.environ.setdefault("MLFLOW_ALLOW_FILE_STORE", "true")
     from mlflow.entities import Metric
     from mlflow.tracking import MlflowClient
 
     client = MlflowClient(os.environ.get("MLFLOW_TRACKING_URI") or folder.as_uri())
     experiment = client.get_experiment_by_name("magicid")
-    experiment_id = experiment.experiment_id if experiment else client.create_experiment("magicid")
+    on_server = uses_server("mlflow")
+    # MLflow stores where the artifacts are, so it must be given the place to which they will be uploaded.
+    location = None if on_server else storage.join(storage.public_name(destination), _MLFLOW_ARTIFACTS)
+    experiment_id = experiment.experiment_id if experiment else client.create_experiment("magicid", location)
     run_id = client.create_run(experiment_id, run_name=title, tags={"magicid.run": run}).info.run_id
     client.log_param(run_id, "training", title)
     for artifacts in folder.glob("*/*/artifacts"):  # MLflow needs these folders, and empty folders are not uploaded.
-        (artifacts / "README").write_text("No artifacts: adapters are in the run directory.\n")
+        (artifacts / "README").write_text(f"Stills are in {_MLFLOW_ARTIFACTS}, and adapters in the run directory.\n")
 
     def log(step: int, values: Row) -> None:
         now = int(time.time() * 1000)
         client.log_batch(run_id, [Metric(key, value, now, step) for key, value in values.items()])
 
-    return log, partial(client.set_terminated, run_id)
+    def log_image(step: int, name: str, image: Image.Image) -> None:
+        artifact = f"{name}/step-{step:06d}.png"
+        if on_server:
+            client.log_image(run_id, image, artifact)
+            return
+        file = folder.parent / _MLFLOW_ARTIFACTS / run_id / "artifacts" / artifact
+        file.parent.mkdir(parents=True, exist_ok=True)
+        image.save(file)
+
+    return Logger(log, partial(client.set_terminated, run_id), log_image)
 
 
-def _wandb(folder: Path, title: str, run: str, step: int) -> Logger:
+def _wandb(folder: Path, title: str, run: str, step: int, destination: str) -> Logger:
     import wandb
 
     wandb_run = wandb.init(
@@ -168,9 +235,13 @@ def _wandb(folder: Path, title: str, run: str, step: int) -> Logger:
         mode=os.environ.get("WANDB_MODE", "offline"),  # type: ignore[arg-type]
         settings=wandb.Settings(silent=True, console="off", x_disable_stats=True, disable_git=True),
     )
-    return lambda step, values: wandb_run.log(values, step=step), wandb_run.finish
+    return Logger(
+        lambda step, values: wandb_run.log(values, step=step),
+        wandb_run.finish,
+        lambda step, name, image: wandb_run.log({name: wandb.Image(image)}, step=step),
+    )
 
 
-_MAKE: dict[str, Callable[[Path, str, str, int], Logger]] = {
+_MAKE: dict[str, Callable[[Path, str, str, int, str], Logger]] = {
     "tensorboard": _tensorboard, "mlflow": _mlflow, "wandb": _wandb,
 }  # fmt: skip

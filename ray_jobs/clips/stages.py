@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import logging
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -49,6 +50,8 @@ from ray_jobs.clips.rows import MeasuredClip, is_measured, keep, metric_row
 from ray_jobs.cluster import own_device
 from ray_jobs.imports import preload
 from ray_jobs.ray_data import packed, unpacked
+
+_log = logging.getLogger(__name__)
 
 
 class ClipStage:
@@ -184,9 +187,23 @@ class GenerateClips(ClipStage):
 
 
 class EncodePhotos(GenerateClips):
-    """Replaces `GenerateClips` in a pass that has only photos, which need no transformer."""
+    """Replaces `GenerateClips` in a pass that has only photos, which need no transformer.
+
+    It also encodes the prompts of the stills that SFT generates, because a training worker has no text encoder.
+    """
 
     parts = ("vae", "text")
+
+    def process(self, clips: list[Clip]) -> Iterator[ScoredClip]:
+        from magicid.training.stills import still_prompts
+
+        for identity_id in {clip.identity_id for clip in clips if clip.identity_id and self.recipe.stills.times}:
+            try:
+                for prompt in still_prompts(self.recipe.stills, self.run.identity(identity_id).class_word):
+                    self.generator.store_prompt(prompt)
+            except Exception as error:  # the person trains without stills
+                _log.warning("%s: the stills' prompts could not be encoded: %s", identity_id, described(error))
+        yield from super().process(clips)
 
 
 class ScoreIdentity(Scorer):

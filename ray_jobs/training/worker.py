@@ -1,13 +1,13 @@
 """A training worker, which holds the base transformer and the training engine, and trains one task at a time.
 
 The text encoders are never loaded, because latents and text embeddings come from the run directory. The VAE and the
-face recogniser are loaded only if HPO uses the face-identity loss.
+face recognisers are loaded only when SFT's stills or HPO's face-identity loss first need them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Literal
 
 import pyarrow as pa
@@ -16,9 +16,11 @@ import torch
 from magicid import adapters, storage
 from magicid.adapters.rounds import checkpoint_steps
 from magicid.backbones import load_backbone
+from magicid.backbones.pipeline import PipelineBackbone
 from magicid.models.locations import resolve
 from magicid.out_of_memory import explained
 from magicid.recipe import Fleet, Recipe
+from magicid.rewards.identity import IdentityReward
 from magicid.rewards.likeness import Likeness, person_of
 from magicid.rewards.recogniser import Recogniser
 from magicid.runs.directory import Run, faces_uri, pairs_uri, training_uri
@@ -27,12 +29,13 @@ from magicid.training.checkpoint import CheckpointStore
 from magicid.training.engines import create_engine
 from magicid.training.hpo import train_hpo
 from magicid.training.likeness import Followed, OwnClips
-from magicid.training.loggers import Curves
+from magicid.training.loggers import Curves, uses_server
 from magicid.training.loop import LogRow, TrainingResult
 from magicid.training.lora import LoraState
 from magicid.training.pairs import PairStore
 from magicid.training.sft import read_examples, train_sft
 from ray_jobs import process_limits
+from ray_jobs.training.stills import StillMaker
 from ray_jobs.training.turns import Training
 
 CPU = torch.device("cpu")
@@ -40,6 +43,7 @@ WEIGHTS_FILE = adapters.WEIGHTS_NAME  # the published format; written last, so i
 REPORTED = ("loss", "accuracy", "gradient_factor", "likeness")
 
 OnProgress = Callable[[int, dict[str, float]], None]
+_TrainStage = Callable[[Training, Recipe, CheckpointStore, "_StepMonitor"], TrainingResult]
 
 
 class TrainingWorker:
@@ -66,11 +70,25 @@ class TrainingWorker:
         process_limits.limit_memory(recipe.fleet.memory_limit_gib)
 
     @cached_property
+    def _decoder(self) -> PipelineBackbone:
+        """The VAE, loaded on first use. Tiles keep a still's memory low; the face-identity loss turns them off."""
+        recipe = self.recipe.with_overrides({"backbone.tile_vae": True})
+        return load_backbone(recipe, parts=("vae",), device=self.engine.device)
+
+    @cached_property
+    def _faces(self) -> IdentityReward:
+        """The face detector and recogniser that score the stills on the CPU, loaded on first use."""
+        return IdentityReward.from_pretrained(
+            resolve(self.recipe.rewards.identity),
+            detection_size=self.recipe.rewards.detection_size,
+            detection_threshold=self.recipe.identities.detection_threshold,
+        )
+
+    @cached_property
     def _likeness(self) -> Likeness:
         """The VAE and the face recogniser of the face-identity loss, loaded on first use."""
-        device = self.engine.device
-        recogniser = Recogniser.from_pretrained(resolve(self.recipe.rewards.identity), device)
-        return Likeness(load_backbone(self.recipe, parts=("vae",), device=device), recogniser)
+        recogniser = Recogniser.from_pretrained(resolve(self.recipe.rewards.identity), self.engine.device)
+        return Likeness(self._decoder, recogniser)
 
     def train(self, task: Training, progress: OnProgress) -> None:
         """Train one stage of one identity and write its adapter, unless that adapter already exists.
@@ -85,11 +103,16 @@ class TrainingWorker:
         monitor = _StepMonitor(
             progress, curves, self._snapshot_callback(task, recipe, recipe.evaluation.every), recipe.fleet, task.steps
         )
+        stills = StillMaker(
+            self.engine, self.backbone, self.run, task.identity_id, task.steps, curves,
+            lambda: (self._decoder, self._faces),
+        )  # fmt: skip
+        train = partial(self._sft, stills) if task.stage == "sft" else self._hpo
         self.engine.on_update = monitor.between_steps
         try:
             progress(0, {})
             experts = range(len(self.backbone.model.experts))
-            results = [self._train_expert(expert, task, recipe, monitor) for expert in experts]
+            results = [self._train_expert(train, expert, task, recipe, monitor) for expert in experts]
             monitor.between_steps()
             if self.engine.rank == 0:
                 self._write(task, results)
@@ -101,7 +124,9 @@ class TrainingWorker:
         """Return the location of a file in the task's training folder."""
         return self.run.path(task.uri(name))
 
-    def _train_expert(self, expert: int, task: Training, recipe: Recipe, monitor: _StepMonitor) -> TrainingResult:
+    def _train_expert(
+        self, train: _TrainStage, expert: int, task: Training, recipe: Recipe, monitor: _StepMonitor
+    ) -> TrainingResult:
         """Train the LoRA of one expert transformer on that expert's noise levels. Most models have one expert."""
         monitor.first_step()
         monitor.expert_position = (expert, len(self.backbone.model.experts))
@@ -110,24 +135,34 @@ class TrainingWorker:
             trainer = recipe.trainer.model_copy(update={"noise_range": self.backbone.noise_range})
             recipe = recipe.model_copy(update={"trainer": trainer})
         checkpoints = CheckpointStore(self._path(task, _name("checkpoints", expert)), task.stage)
-        train = self._sft if task.stage == "sft" else self._hpo
         with explained("training", recipe):
             return train(task, recipe, checkpoints, monitor)
 
     def _curves(self, task: Training) -> Curves:
         """Return the loggers (such as TensorBoard) for the task's training curves. They write only on rank 0."""
-        settings, name = self.recipe.training, f"{task.identity_id}/{task.folder}"
+        settings = self.recipe.training
+        name = f"{task.identity_id}/{task.folder}"
         place = storage.join(settings.folder, name) if settings.folder else self._path(task, "logs")
-        return Curves(settings.loggers if self.engine.rank == 0 else [], place, name, self.run.location)
+        names = settings.loggers if self.engine.rank == 0 else []
+        # Deleting a person does not reach images outside the run directory.
+        in_run = [logger for logger in names if not (settings.folder or uses_server(logger))]
+        return Curves(names, place, name, self.run.location, names if self.recipe.stills.export else in_run)
 
     def _sft(
-        self, task: Training, recipe: Recipe, checkpoints: CheckpointStore, monitor: _StepMonitor
+        self, stills: StillMaker, task: Training, recipe: Recipe, checkpoints: CheckpointStore, monitor: _StepMonitor
     ) -> TrainingResult:
+        def on_step(step: int) -> None:
+            stills.after_step(step)  # first, while the time limit for work between steps applies
+            monitor.step(step)
+
         clips, texts = read_examples(self.run.location, task.examples, recipe.sft)
-        return train_sft(
+        result = train_sft(
             self.engine, self.backbone, clips, texts, recipe.sft, recipe.trainer, checkpoints,
-            on_log=monitor.log, on_step=monitor.step,
+            on_log=monitor.log, on_step=on_step,
         )  # fmt: skip
+        monitor.between_steps()
+        stills.after_expert()
+        return result
 
     def _face_target(self, task: Training, recipe: Recipe) -> Followed | None:
         """Return the inputs of the face-identity loss, or None if it is off or no clip shows a face."""

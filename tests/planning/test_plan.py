@@ -78,11 +78,12 @@ def test_reference_errors_are_counted_once_for_each_draw() -> None:
 
 def test_stages_follow_the_recipe() -> None:
     h100 = cards.CARDS["h100"]
-    whole = plan.plan(recipe.load("hunyuan-480p"), h100)
+    whole = plan.plan(recipe.load("hunyuan-480p", {"stills.times": 0}), h100)
     assert [stage.amount for stage in whole.stages] == [
         "700 steps", "4 clips", "36 clips", "100 steps", "4 clips", "24 clips", "12 clips",
     ]  # fmt: skip
     without = {
+        "stills.times": 0,
         "selection.static_pairs": 0,
         "selection.dynamic_pairs": 0,
         "selection.still_pairs": 18,
@@ -90,7 +91,7 @@ def test_stages_follow_the_recipe() -> None:
     assert plan.plan(recipe.load("hunyuan-480p", without), h100).stages[1].amount == "36 clips"
     assert whole.total(3) == pytest.approx(3 * whole.hours("person", "evaluation") + whole.hours("class word"))
     few = plan.plan(recipe.load("hunyuan-480p", {"hpo.steps": 0, "evaluation.clips": 0}), h100)
-    assert [stage.name for stage in few.stages] == ["SFT"]
+    assert [stage.name for stage in few.stages if stage.name != plan.STILLS] == ["SFT"]
     # one person's training is on one GPU, however many there are; many people keep all of them busy
     assert whole.hours_on(1000, 1) > whole.stages[0].hours(whole.speed)
     assert whole.hours_on(8, 1000) == pytest.approx(whole.total(1000) / 8)
@@ -105,6 +106,24 @@ def test_choosing_the_best_adapter_takes_a_twentieth_at_most(name: str) -> None:
     counted = plan.plan(recipe.load(name))
     hours = {stage.name: stage.hours(counted.speed) for stage in counted.stages}
     assert 0 < hours[plan.VALIDATION] <= 0.05 * counted.hours("person")
+
+
+@pytest.mark.parametrize("name", recipe.shipped())
+def test_stills_take_a_twentieth_at_most(name: str) -> None:
+    counted, without = (plan.plan(recipe.load(name, keys)) for keys in ({}, {"stills.times": 0}))
+    assert without.hours("person") >= 0.95 * counted.hours("person")
+
+
+def test_stills_are_counted_as_sft_on_every_worker() -> None:
+    def added_flops(workers: int = 1) -> float:
+        common = {"sft.steps": 100, "resources.workers_per_slot": workers, "stills.count": 3}
+        on, off = (plan.plan(recipe.load("wan-480p", common | {"stills.times": n, "stills.steps": 10})) for n in (4, 0))
+        return (on.person_seconds()["sft"] - off.person_seconds()["sft"]) * on.speed
+
+    settings = recipe.load("wan-480p")
+    picture = costs.Costs(settings, costs.sizes(settings)).forward(1).total
+    assert added_flops() == pytest.approx(4 * 3 * 10 * 2 * picture)  # guidance takes two passes per step
+    assert added_flops(workers=2) == pytest.approx(2 * added_flops())
 
 
 def test_the_first_adapter_waits_for_no_evaluation_and_the_preview_only_for_sft() -> None:
@@ -127,7 +146,7 @@ def test_a_cache_makes_clips_cheaper_and_no_training() -> None:
     counted = plan.plan(recipe.load("hunyuan-480p"))
     cached = {stage.name: stage.hours(counted.speed) for stage in counted.with_cache().stages}
     for stage in counted.stages:
-        factor = 1.0 if stage.name in ("SFT", "HPO") else plan.CACHE_FACTOR
+        factor = 1.0 if stage.name in ("SFT", plan.STILLS, "HPO") else plan.CACHE_FACTOR
         assert cached[stage.name] == pytest.approx(stage.hours(counted.speed) / factor)
     as_json = plan.to_json(counted, people=10, gpus=1)
     assert as_json["gpu_hours_cached"]["all"] < as_json["gpu_hours"]["all"]

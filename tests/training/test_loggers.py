@@ -8,8 +8,10 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
+from PIL import Image
 
 from magicid import recipe, storage
 from magicid.errors import MagicIDError, RecipeError
@@ -74,6 +76,47 @@ def test_wandb_keeps_an_offline_run(tmp_path: Path) -> None:
     assert b"accuracy" in file.read_bytes()
 
 
+def record_stills(name: str, place: Path, *, with_images: bool = True) -> Curves:
+    curves = Curves([name], str(place), "ada/sft", "run", [name] if with_images else [])
+    curves.log_stills(20, 0.25, [Image.new("RGB", (832, 480))])
+    return curves
+
+
+@pytest.mark.parametrize("with_images", [True, False])
+def test_tensorboard_shows_the_stills_if_it_may_get_images(tmp_path: Path, with_images: bool) -> None:
+    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+    curves = record_stills("tensorboard", tmp_path, with_images=with_images)
+    curves.log({"step": 25.0, "loss": 0.5})
+    assert storage.list_files(tmp_path), "the files are uploaded while the training runs"
+    curves.close()
+    events = EventAccumulator(str(tmp_path / "tensorboard")).Reload()
+    assert [(event.step, event.value) for event in events.Scalars("still_likeness")] == [(20, 0.25)]
+    images = [(tag, event.step, event.width) for tag in events.Tags()["images"] for event in events.Images(tag)]
+    assert images == [("stills/1", 20, loggers.IMAGE_SIDE)] * with_images
+
+
+def test_mlflow_finds_the_uploaded_stills(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("MLFLOW_TRACKING_URI", raising=False)
+    monkeypatch.setenv("MLFLOW_ALLOW_FILE_STORE", "true")
+    tracking = pytest.importorskip("mlflow.tracking", reason="the extra `mlflow` is not installed")
+    record_stills("mlflow", tmp_path).close()
+    client = tracking.MlflowClient((tmp_path / "mlflow").as_uri())
+    (run,) = client.search_runs([client.get_experiment_by_name("magicid").experiment_id])
+    assert run.data.metrics == {"still_likeness": 0.25}
+    assert [file.path for file in client.list_artifacts(run.info.run_id, "stills/1")] == ["stills/1/step-000020.png"]
+
+
+def test_wandb_gets_the_stills_at_their_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    wandb = mock.Mock()
+    monkeypatch.setitem(sys.modules, "wandb", wandb)
+    record_stills("wandb", tmp_path).close()
+    assert wandb.init().log.call_args_list == [
+        mock.call({"still_likeness": 0.25}, step=20),
+        mock.call({"stills/1": wandb.Image()}, step=20),
+    ]
+
+
 def test_files_are_uploaded_to_the_run_storage(tmp_path: Path) -> None:
     record(["tensorboard"], "memory://curves/training/ada/hpo/logs")
     (file,) = storage.list_files("memory://curves")
@@ -115,7 +158,7 @@ def test_a_failing_logger_does_not_stop_training(
     def close() -> None:
         raise AssertionError("a disabled logger must not be closed")
 
-    monkeypatch.setitem(loggers._MAKE, "wandb", lambda *_: (log, close))
+    monkeypatch.setitem(loggers._MAKE, "wandb", lambda *_: loggers.Logger(log, close, log))
     with caplog.at_level(logging.WARNING):
         record(["wandb", "tensorboard"], str(tmp_path))
     assert [r.message for r in caplog.records] == [

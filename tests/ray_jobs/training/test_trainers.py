@@ -17,12 +17,14 @@ import torch
 from magicid import recipe, storage
 from magicid.backbones import load_backbone
 from magicid.errors import TrainingError
+from magicid.runs import stills
 from magicid.runs.directory import Run, training_uri
 from ray_jobs.cluster import WaitingTrainers, connect
 from ray_jobs.training import resident, trainers
 from ray_jobs.training.turns import STOPPED, Ended, Training, Turns, slots_with_room
 from ray_jobs.training.worker import WEIGHTS_FILE
 from tests.ray_jobs.job import ROOT
+from tests.ray_jobs.training.still_inputs import prepare_stills
 from tests.tiny_models import tiny_hunyuan_folder, tiny_recipe
 
 
@@ -239,13 +241,15 @@ def test_two_workers_share_a_model_and_one_loses_the_storage(tmp_path: Path, mon
     settings = tiny_recipe(
         "hunyuan-480p", tiny_hunyuan_folder(tmp_path / "video"), sft__steps=4, trainer__checkpoint_every=1,
         trainer__precision="float32", trainer__zero_stage=3, resources__workers_per_slot=2,
-        resources__worker_cpus=0.5, resources__worker_gpus=1,
+        resources__worker_cpus=0.5, resources__worker_gpus=1, rewards__identity="world:identity", stills__times=2,
+        stills__steps=2,
     )  # fmt: skip
     run, backbone = Run(str(tmp_path / "run")), load_backbone(settings, parts=("text",))
     text = backbone.encode_prompts(["a woman"])
     storage.write_arrays(run.path("text.safetensors"), {name: tensor.numpy() for name, tensor in text.items()})
     storage.write_arrays(run.path("photo.safetensors"), {"latents": torch.randn(backbone.latent_shape()).numpy()})
     examples = [{"clip_id": "photo", "latents_uri": "photo.safetensors", "text_uri": "text.safetensors"}]
+    prepare_stills(settings, run, "bo")  # the other people's stills fail on rank 0 only
     people = [
         Training("training-alone", "sft", 4, {}, examples),
         Training("none", "sft", 4),
@@ -264,3 +268,4 @@ def test_two_workers_share_a_model_and_one_loses_the_storage(tmp_path: Path, mon
         "training-alone": (False, 2), "none": (True, 1), "bo": (False, 1),
     }  # fmt: skip
     assert all(run.has(training_uri(name, "sft", WEIGHTS_FILE)) for name in ("training-alone", "bo"))
+    assert [(made.step, made.error) for made in stills.read(run, "bo")] == [(2, ""), (4, "")]

@@ -1,0 +1,161 @@
+"""Generates, scores and stores the stills of one person's SFT, between the steps of a training worker.
+
+Every worker takes the same forward passes, as ZeRO-3 requires. Rank 0 alone reads, decodes, scores and writes. A
+failure is logged and stored in place of the stills, and the training continues.
+
+A model with two experts trains them one after the other, and an image needs both. The finished high-noise expert
+therefore denoises each still's first part once, and the low-noise expert completes it at every interval.
+"""
+
+from __future__ import annotations
+
+import io
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING
+
+import numpy as np
+from PIL import Image
+from torch import Tensor
+
+from magicid import storage
+from magicid.backbones.base import TextEmbeddings
+from magicid.clips.wanted import text_settings_sha256
+from magicid.errors import GenerationError, cause
+from magicid.rewards.identity import IdentityReward, identity_reward
+from magicid.runs import stills
+from magicid.runs.directory import Run, text_uri
+from magicid.runs.stills import Still, StillSet
+from magicid.training.pairs import read_text
+from magicid.training.stills import denoise, still_prompts
+
+if TYPE_CHECKING:
+    from magicid.backbones.pipeline import PipelineBackbone
+    from magicid.training.engine import Engine
+    from magicid.training.loggers import Curves
+
+MAX_ATTEMPTS = 2  # so that stills which crash the process do not use up the training's own attempts
+UNFINISHED = "they are being generated, or their process was interrupted"
+
+_log = logging.getLogger(__name__)
+
+Prompted = list[tuple[str, TextEmbeddings]]
+
+
+class StillMaker:
+    """Makes the stills of one SFT training. All workers must make the same calls.
+
+    Args:
+        steps: the number of SFT steps of each expert.
+        load_models: returns a backbone with the VAE, and the face recogniser. It is called only when they are needed.
+    """
+
+    def __init__(
+        self, engine: Engine, backbone: PipelineBackbone, run: Run, identity_id: str, steps: int, curves: Curves,
+        load_models: Callable[[], tuple[PipelineBackbone, IdentityReward]],
+    ) -> None:  # fmt: skip
+        self._engine = engine
+        self._backbone = backbone
+        self._run = run
+        self._identity_id = identity_id
+        self._steps = steps
+        self._curves = curves
+        self._load_models = load_models
+        self._due_steps = backbone.recipe.stills.due_steps(steps)
+        self._last_expert = len(backbone.model.experts) - 1
+        self._starts: list[Tensor] = []  # the high-noise expert's result for each still
+
+    def after_step(self, step: int) -> None:
+        """Make stills if they are due after this step. The last step is left to `after_expert`."""
+        if step in self._due_steps[:-1] and self._backbone.expert == self._last_expert:
+            self._make(step)
+
+    def after_expert(self) -> None:
+        """Do the work that needs the finished LoRA of the expert in memory, also if it came from a checkpoint."""
+        if not self._due_steps:
+            return
+        if self._backbone.expert == self._last_expert:
+            self._make(self._steps)
+        elif prompted := self._on_all_workers(self._read_prompts):
+            with self._tolerating_failure():
+                self._starts = self._denoise(prompted)
+
+    def _make(self, step: int) -> None:
+        if not (prompted := self._on_all_workers(lambda: self._begin(step), step)):
+            return
+        with self._tolerating_failure(step):
+            if self._last_expert and not self._starts:
+                raise GenerationError("the high-noise expert did not start them", "see the worker's log")
+            latents = self._denoise(prompted)
+            if self._engine.rank == 0:
+                self._finish(step, [prompt for prompt, _ in prompted], latents)
+
+    def _on_all_workers(self, read: Callable[[], Prompted], step: int = 0) -> Prompted:
+        """Call `read` on rank 0 and return its result everywhere, so that all workers generate stills or none does."""
+        prompted: Prompted = []
+        if self._engine.rank == 0:
+            with self._tolerating_failure(step):
+                prompted = read()
+        return list(self._engine.from_first(prompted))
+
+    def _begin(self, step: int) -> Prompted:
+        """Record an attempt at this step's stills and return their prompts, or [] if they have no attempt left."""
+        unfinished = [stored for stored in stills.read(self._run, self._identity_id) if stored.error == UNFINISHED]
+        attempts = sum(stored.attempts for stored in unfinished if stored.step == step)
+        if attempts >= MAX_ATTEMPTS:
+            return []
+        stills.store(self._run, self._identity_id, StillSet(step, error=UNFINISHED, attempts=attempts + 1))
+        return self._read_prompts()
+
+    def _read_prompts(self) -> Prompted:
+        """Return each still's prompt with the embeddings that were stored when the photos were encoded."""
+        recipe = self._backbone.recipe
+        settings_sha256 = text_settings_sha256(recipe, self._backbone.base_sha256)
+        prompts = still_prompts(recipe.stills, self._run.identity(self._identity_id).class_word)
+        uris = [text_uri(prompt, settings_sha256) for prompt in prompts]
+        if not all(map(self._run.has, uris)):
+            raise GenerationError("their prompts were not encoded with the photos", "set `stills` at the start")
+        return [(prompt, read_text(self._run.location, uri)) for prompt, uri in zip(prompts, uris)]
+
+    def _denoise(self, prompted: Prompted) -> list[Tensor]:
+        """Denoise one still at a time. Each has the same seed at every step, so that only the adapter differs."""
+        return [
+            denoise(self._engine, self._backbone, text, seed, self._starts[seed] if self._starts else None)
+            for seed, (_, text) in enumerate(prompted)
+        ]
+
+    def _finish(self, step: int, prompts: list[str], latents: list[Tensor]) -> None:
+        """Decode, score and store a step's stills, and send them to the loggers."""
+        decoder, faces = self._load_models()
+        references = np.asarray(self._run.identity(self._identity_id).references)
+        scored = []
+        images = []
+        for number, (prompt, clean) in enumerate(zip(prompts, latents), 1):
+            pixels = decoder.decode(clean[:, :, :1])[0, 0]  # the VAEs are causal, so the first frame needs no other
+            scores = [identity_reward(face.embedding[None], references) for face in faces.detect(pixels)]
+            uri = stills.image_uri(self._identity_id, step, number)
+            images.append(Image.fromarray(pixels))
+            storage.write_bytes(self._run.path(uri), _jpeg(images[-1]))
+            scored.append(Still(prompt, uri, max((score for score in scores if score is not None), default=None)))
+        still_set = StillSet(step, scored)
+        stills.store(self._run, self._identity_id, still_set)
+        self._curves.log_stills(self._last_expert * self._steps + step, still_set.likeness, images)
+
+    @contextmanager
+    def _tolerating_failure(self, step: int = 0) -> Iterator[None]:
+        """Log any error of the block instead of raising it, and store it as the outcome of `step` unless that is 0."""
+        try:
+            yield
+        except Exception as error:
+            problem = storage.public_text(cause(error))
+            _log.warning("%s: the stills failed, and the training continues: %s", self._identity_id, problem)
+            if step and self._engine.rank == 0:
+                with suppress(Exception):  # the storage itself may be the cause
+                    stills.store(self._run, self._identity_id, StillSet(step, error=problem))
+
+
+def _jpeg(image: Image.Image) -> bytes:
+    buffer = io.BytesIO()
+    image.save(buffer, "JPEG", quality=95, subsampling=0)
+    return buffer.getvalue()

@@ -1,0 +1,159 @@
+"""A training worker's stills: they equal ordinary samples, and neither change nor endanger the training."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+
+from magicid import adapters, storage
+from magicid.backbones import load_backbone
+from magicid.recipe import Stills
+from magicid.runs import layout, stills
+from magicid.runs.directory import Run
+from ray_jobs.training import stills as still_making
+from ray_jobs.training.turns import Training
+from ray_jobs.training.worker import TrainingWorker
+from tests.ray_jobs.training.still_inputs import prepare_stills
+from tests.tiny_models import tiny_folder, tiny_recipe
+
+STRANGER, PERSON = (SimpleNamespace(embedding=np.array(vector)) for vector in ([0.0, 1.0], [0.6, 0.8]))
+
+
+class Killed(BaseException):
+    """Stands in for the end of the process."""
+
+
+class Bench:
+    """A worker on a tiny model, whose face recogniser sees a stranger and, with a smaller face, the person."""
+
+    def __init__(self, folder, name="hunyuan-480p"):
+        self.recipe = tiny_recipe(
+            name, tiny_folder(name, folder / "video"), sft__steps=2, sft__learning_rate=0.05, stills__times=2,
+            stills__count=2, stills__steps=4, trainer__checkpoint_every=1, trainer__precision="float32",
+            **({"sampling__shift": 5.0} if name == "wan22-480p" else {}),  # so that each expert takes two steps
+        )  # fmt: skip
+        self.run = Run(str(folder / "run"))
+        self.task = Training("ada", "sft", 2, examples=prepare_stills(self.recipe, self.run, "ada"))
+        self.worker = TrainingWorker(self.recipe, self.run, engine="torch")
+        self.worker._faces = SimpleNamespace(detect=lambda pixels: [STRANGER, PERSON])
+
+    def train(self):
+        self.worker.train(self.task, lambda step, metrics: None)
+        return storage.read_bytes(self.run.path(self.task.uri()))
+
+    def forget(self):
+        storage.remove(self.run.path("training"))
+
+    def outcomes(self):
+        return [(made.step, made.score_text) for made in stills.read(self.run, "ada")]
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory):
+    bench = Bench(tmp_path_factory.mktemp("stills"))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Stills, "due_steps", lambda *_: [])
+        bench.without_stills = bench.train()
+    assert bench.outcomes() == []
+    return bench
+
+
+@pytest.fixture
+def bench(shared):
+    shared.forget()
+    return shared
+
+
+def raising(error):
+    def call(*_):
+        raise error
+
+    return call
+
+
+def test_the_last_step_is_always_due() -> None:
+    assert Stills(times=3).due_steps(100) == [34, 67, 100]
+    assert Stills(times=5).due_steps(2) == [1, 2]
+    assert Stills(times=0).due_steps(100) == []
+
+
+def test_stills_score_the_matching_face_and_leave_the_adapter_unchanged(bench) -> None:
+    assert bench.train() == bench.without_stills
+    assert bench.outcomes() == [(1, "0.60"), (2, "0.60")]
+    images = [still for made in stills.read(bench.run, "ada") for still in made.stills]
+    assert len({storage.read_bytes(bench.run.path(still.uri)) for still in images}) == 4
+    assert all("woman" in still.prompt and layout.match(still.uri).person == "ada" for still in images)
+
+
+def test_a_still_without_a_face_has_no_score(bench, monkeypatch) -> None:
+    monkeypatch.setattr(bench.worker._faces, "detect", lambda pixels: [])
+    bench.train()
+    assert bench.outcomes() == [(1, "no face"), (2, "no face")]
+
+
+@pytest.mark.parametrize("part", ["read_text", "denoise", "identity_reward", "_jpeg"])
+def test_failing_stills_do_not_fail_the_training(bench, monkeypatch, part) -> None:
+    monkeypatch.setattr(still_making, part, raising(MemoryError("too large")))
+    assert bench.train() == bench.without_stills
+    assert [(made.step, made.error) for made in stills.read(bench.run, "ada")] == [
+        (step, "MemoryError: too large") for step in (1, 2)
+    ]
+
+
+def test_a_resumed_training_keeps_earlier_stills_and_makes_the_last_ones(bench, monkeypatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(still_making.StillMaker, "after_expert", raising(Killed()))
+        with pytest.raises(Killed):
+            bench.train()
+    assert bench.outcomes() == [(1, "0.60")]
+    assert bench.train() == bench.without_stills
+    assert bench.outcomes() == [(1, "0.60"), (2, "0.60")]
+
+
+def test_stills_that_keep_killing_the_worker_are_given_up(bench, monkeypatch) -> None:
+    monkeypatch.setattr(still_making, "denoise", raising(Killed()))
+    for _ in range(1 + still_making.MAX_ATTEMPTS):  # step 1 has a checkpoint, so it is not repeated
+        with pytest.raises(Killed):
+            bench.train()
+    assert bench.train() == bench.without_stills
+    assert bench.outcomes() == [(1, "no stills"), (2, "no stills")]
+
+
+@pytest.mark.parametrize(
+    ("keys", "environment", "with_images"),
+    [
+        ({}, {}, ["tensorboard", "mlflow", "wandb"]),
+        ({}, {"MLFLOW_TRACKING_URI": "sqlite:///server.db", "WANDB_MODE": "online"}, ["tensorboard"]),
+        ({"training.folder": "curves"}, {}, []),
+        ({"training.folder": "curves", "stills.export": True}, {}, ["tensorboard", "mlflow", "wandb"]),
+    ],
+)
+def test_images_leave_the_run_only_on_request(bench, monkeypatch, keys, environment, with_images) -> None:
+    for name, default in (("MLFLOW_TRACKING_URI", ""), ("WANDB_MODE", "offline")):
+        monkeypatch.setenv(name, environment.get(name, default))
+    recipe = bench.recipe.with_overrides({"training.loggers": ["tensorboard", "mlflow", "wandb"], **keys})
+    monkeypatch.setattr(bench.worker, "recipe", recipe)
+    assert bench.worker._curves(bench.task)._with_images == with_images
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["hunyuan-480p", "wan-480p", "wan22-480p", "wan22-5b"])
+def test_the_last_stills_equal_the_pipelines_samples_of_the_adapter(tmp_path, monkeypatch, name) -> None:
+    bench = Bench(tmp_path, name)
+    bench.train()
+    storage.remove(bench.run.path(bench.task.uri()))  # resume from the last checkpoint of each expert
+    decoded = []
+    decode = bench.worker._decoder.decode
+    monkeypatch.setattr(bench.worker._decoder, "decode", lambda latents: decoded.append(latents) or decode(latents))
+    bench.train()
+    assert bench.outcomes() == [(1, "0.60"), (2, "0.60")]
+
+    pipeline = load_backbone(bench.recipe).with_sampling(frames=1, steps=4)
+    prompts = [still.prompt for still in stills.read(bench.run, "ada")[-1].stills]
+    untrained = pipeline.sample(prompts, [0, 1])
+    pipeline.load_adapter(adapters.load(bench.run.path(bench.task.uri())))
+    torch.testing.assert_close(torch.cat(decoded), pipeline.sample(prompts, [0, 1]), atol=1e-3, rtol=0)
+    assert (torch.cat(decoded) - untrained).abs().max() > 0.02
