@@ -102,6 +102,12 @@ class NonFiniteLossError(TrainingError):
     """The loss became NaN or infinite; the last good checkpoint is kept."""
 
 
+class FaceNotLearned(TrainingError):
+    """The stills after SFT do not resemble the person, so the job stopped before it generated their clips."""
+
+    code = "face_not_learned"
+
+
 class ReferenceMovedError(TrainingError):
     """The frozen reference model of preference training has changed since the training began."""
 

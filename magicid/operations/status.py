@@ -12,23 +12,26 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field
 from functools import cached_property
 from typing import Any
 
 from magicid import storage
 from magicid.adapters import refusals
-from magicid.errors import MagicIDError, StorageError
+from magicid.errors import FaceNotLearned, MagicIDError, StorageError
 from magicid.planning.plan import Plan, of_run
-from magicid.runs import lease, ledger
+from magicid.runs import lease, ledger, stills
 from magicid.runs.directory import Run
 from magicid.runs.ledger import Record
+from magicid.runs.stills import StillSet
 
 FORMAT = 1  # the version of `to_json`'s output; it increases when a key changes its meaning or is removed
 INTERRUPTED = "interrupted"  # running according to the ledger, but no driver is alive; the next job resumes it
 STATES = (ledger.WAITING, ledger.RUNNING, INTERRUPTED, ledger.DONE, ledger.FAILED, ledger.CANCELLED)
 NEVER, DRIVING, STOPPED, ENDED, LOST = "never started", "running", "stopped", "ended", "lost"
 GO_ON = "run the same command again to resume"
+MAX_WITH_STILLS = 16  # the most identities whose stills are read, because each takes a request to the storage
 _RATE_FROM_S = 60.0  # no remaining time is estimated earlier, because start-up would distort the rate
 
 
@@ -93,6 +96,7 @@ class Status:
         attempts: the number of training attempts, summed over all identities and stages.
         planned: the cost per person estimated from FLOP counts, or None for a run without GPUs.
         not_consented: the identities whose adapters may not be used, each with the reason.
+        stills: the SFT stills of up to `MAX_WITH_STILLS` identities that are running or were stopped after SFT.
     """
 
     location: str
@@ -105,6 +109,7 @@ class Status:
     failed: list[Record] = field(default_factory=list)
     planned: Plan | None = None
     not_consented: Mapping[str, str] = field(default_factory=dict)
+    stills: Mapping[str, list[StillSet]] = field(default_factory=dict)
 
     @cached_property  # a run may have thousands of tenants to sum over
     def states(self) -> Counter[str]:
@@ -173,7 +178,20 @@ def read(run: Run, now: float | None = None, not_consented: Mapping[str, str] | 
         failed=[record for record in records if record.state == ledger.FAILED],
         planned=_planned(run),
         not_consented=not_consented or {},
+        stills=_stills(run, records),
     )
+
+
+def _stills(run: Run, records: list[Record]) -> dict[str, list[StillSet]]:
+    """Read the stills of the running and the stopped identities. Those that are in SFT come first."""
+    relevant = [r for r in records if r.state == ledger.RUNNING or r.error_code == FaceNotLearned.code]
+    relevant.sort(key=lambda record: (record.stage != "sft", record.state != ledger.RUNNING))
+    found = {}
+    for record in relevant[:MAX_WITH_STILLS]:
+        with suppress(StorageError):  # the status does not depend on them
+            if sets := stills.read(run, record.identity_id):
+                found[record.identity_id] = sets
+    return found
 
 
 def _planned(run: Run) -> Plan | None:
@@ -273,6 +291,8 @@ def to_json(status: Status) -> dict[str, Any]:
     attempts          the number of training attempts
     under_way         [{identity, owner, stage, done, total, began}]; done and total in steps or clips
     failed            [{identity, owner, stage, problem, action, attempts, failed_clips, ended}]
+    stills            [{identity, step, likeness or null, error, stills: [{prompt, uri, likeness or null}]}]: SFT's
+                      stills of up to 16 running or stopped identities; uri is relative to the run
     not_consented     [{identity, problem, action}]: identities whose adapters may not be used; omitted if empty
     sft_fallbacks     [{identity, version, reason}]: versions that are the SFT adapter despite HPO; omitted if empty
     """
@@ -322,6 +342,14 @@ def to_json(status: Status) -> dict[str, Any]:
                 "action": r.action, "attempts": dict(r.attempts), "failed_clips": r.failed_clips, "ended": r.ended,
             }
             for r in status.failed
+        ],
+        "stills": [
+            {
+                "identity": name, "step": still_set.step, "likeness": still_set.likeness, "error": still_set.error,
+                "stills": [asdict(still) for still in still_set.stills],
+            }
+            for name, sets in status.stills.items()
+            for still_set in sets
         ],
         **({"not_consented": not_consented} if not_consented else {}),
         **({"sft_fallbacks": fallbacks} if fallbacks else {}),

@@ -15,7 +15,7 @@ from rich.text import Text
 from magicid.adapters import refusals
 from magicid.operations.status import DRIVING, ENDED, INTERRUPTED, STATES, STOPPED, NoRun, Status, Tenant, duration
 from magicid.planning.plan import Plan
-from magicid.runs import ledger
+from magicid.runs import ledger, stills
 from magicid.runs.ledger import Record
 from magicid.storage import public_name
 from magicid.terminal import by_reason
@@ -32,6 +32,8 @@ def render(status: Status) -> RenderableType:
     parts: list[RenderableType] = [_header(status), _tenants(status)]
     if status.under_way:
         parts += [Text(), _running(status)]
+    if status.stills:
+        parts += [Text(), _stills(status)]
     if status.seconds:
         parts += [Text(), _cost(status)]
     if status.planned:
@@ -121,6 +123,14 @@ def _sft_fallbacks(records: Sequence[Record]) -> RenderableType:
     if len(rows) == len(records):
         return table
     return Group(table, Text(f"and {len(records) - len(rows)} more: use --json for all", style="dim"))
+
+
+def _stills(status: Status) -> RenderableType:
+    """Return a table of the face similarity of SFT's stills, and where to look at them."""
+    rows = [[name, stills.describe(sets)] for name, sets in status.stills.items()]
+    run = public_name(status.location)
+    where = f"images: {run}/{stills.folder_uri('ID')}, or `magicid report {run}`"
+    return Group(_table(["stills", "face similarity during SFT"], rows), Text(where, style="dim"))
 
 
 def _cost(status: Status) -> Table:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import jinja2
@@ -18,9 +18,10 @@ from magicid.report.reading import STAGES, Contents, IdentityData, read
 from magicid.report.scale import Scale, ends
 from magicid.rewards.frames import evenly_spaced
 from magicid.runs.directory import Run
+from magicid.runs.stills import Still, StillSet
 from magicid.schema import BASE_CLIP, STATIC_CLIP, STILL_CLIP, TRAINED_CLIP, MetricRow, Pair, Rejected
 
-ROWS_SHOWN = 6  # The maximum number of held-out prompts, and of pairs, shown per identity.
+ROWS_SHOWN = 6  # The maximum number of held-out prompts, of pairs, and of a step's stills shown per identity.
 ROWS_OF_ALL = 96  # The same limit, summed over all identities. Each identity gets at least one row.
 REASONS_SHOWN = 14
 CANDIDATES_SHOWN = 8  # The maximum number of validation clips shown per identity.
@@ -107,6 +108,7 @@ class PersonView:
     reasons: list[Reason]
     reasons_hidden: int
     pair_counts: dict[str, int]
+    stills: list[tuple[StillSet, list[tuple[Still, str | None]]]] = field(default_factory=list)  # With their images.
 
 
 def build_report(run: Run, limit: int = 50) -> str:
@@ -187,6 +189,10 @@ def _person_view(person: IdentityData, index: int, contents: Contents, media: Me
         reasons=reasons[:REASONS_SHOWN],
         reasons_hidden=sum(max(1, reason.count) for reason in reasons[REASONS_SHOWN:]),
         pair_counts={kind: sum(pair.kind == kind for pair in pairs) for kind in ("P_id", "P_dy", "P_still")},
+        stills=[
+            (still_set, [(still, media.photo(still.uri)) for still in still_set.stills[:rows_shown]])
+            for still_set in person.stills
+        ],
     )
 
 

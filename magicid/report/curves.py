@@ -70,6 +70,20 @@ _HPO = (
         None,
         (0, 1),
     ),
+    Group(
+        "Gradient norm of each loss term",
+        ("pair_gradient_norm", "face_gradient_norm"),
+        "The larger of the preference loss's and the face-identity loss's gradients decides the update.",
+        None,
+        (0, 0),
+    ),
+    Group(
+        "Saturated steps",
+        ("saturated",),
+        "The share of steps in which the pairs give almost no gradient. If it stays near 1, lower hpo.beta.",
+        None,
+        (0, 1),
+    ),
     Group("Velocity errors", _ERRORS, "Solid lines are the policy. Dashed lines are the frozen reference."),
 )
 _SFT = (Group("SFT loss", ("loss",), "The velocity prediction error on clips made from the photos."),)

@@ -73,7 +73,7 @@ class Media:
         return picture(Image.fromarray(frames[0]), POSTER_SIDE)
 
     def photo(self, uri: str) -> str | None:
-        """Return a reference photo as a data URI, or None if it cannot be read."""
+        """Return a reference photo or a still as a data URI, or None if it cannot be read."""
         try:
             with Image.open(io.BytesIO(storage.read_bytes(self.run.path(uri)))) as image:
                 return picture(image.convert("RGB"), PHOTO_SIDE)

@@ -9,11 +9,13 @@ from functools import partial
 from typing import Any, TypeVar
 
 from magicid import adapters, storage
-from magicid.errors import MagicIDError
+from magicid.errors import FaceNotLearned, MagicIDError
 from magicid.evaluation.results import grouped, without_superseded
 from magicid.people import permission
 from magicid.recipe import FAST, STANDARD
+from magicid.runs import ledger, stills
 from magicid.runs.directory import Run, candidates_uri, training_uri
+from magicid.runs.stills import StillSet
 from magicid.schema import STILL_CLIP, Candidate, Identity, MetricRow, Pair, Rejected, RewardRow
 
 STAGES = ("sft", "hpo")
@@ -31,6 +33,7 @@ class IdentityData:
         validation: The validation clips as (step, URI), sorted by step.
         candidates: The HPO checkpoints from which the first round's adapter was chosen.
         rounds: The scores of each HPO round's starting adapter and of its chosen checkpoint, by round.
+        stills: The stills that SFT has generated so far.
     """
 
     identity: Identity
@@ -44,6 +47,7 @@ class IdentityData:
     manifests: list[dict[str, Any]]  # Oldest first.
     candidates: list[Candidate] = field(default_factory=list)
     rounds: dict[int, tuple[Candidate, Candidate]] = field(default_factory=dict)
+    stills: list[StillSet] = field(default_factory=list)
 
 
 @dataclass(frozen=True)
@@ -106,6 +110,7 @@ def read(run: Run, limit: int) -> Contents:
 
     settings = attempt(run.recipe, None) if toml else None
     rejected = table("rejected.parquet", Rejected)
+    rejected += [row for row in attempt(partial(_stopped_after_sft, run), []) if row not in rejected]
 
     def person(name: str) -> IdentityData | None:
         identity = attempt(lambda: run.identity(name), None)
@@ -133,6 +138,7 @@ def read(run: Run, limit: int) -> Contents:
             ),
             candidates=candidates,
             rounds={number: (rows[0], row) for number, rows in rounds.items() for row in rows if row.chosen},
+            stills=attempt(partial(stills.read, run, name), []),
         )
 
     no_ids: list[str] = []
@@ -158,6 +164,15 @@ def read(run: Run, limit: int) -> Contents:
         quality=settings.evaluation.quality if settings else STANDARD,
         passes=(settings.passes(STANDARD), settings.passes(FAST)) if settings and settings.makes_fast_clips else (),
     )
+
+
+def _stopped_after_sft(run: Run) -> list[Rejected]:
+    """Return the people whose face SFT did not learn. `rejected.parquet` has them only once the job has ended."""
+    return [
+        Rejected("identity", record.identity_id, str(record.problem), str(record.action))
+        for record in ledger.read(run).values()
+        if record.error_code == FaceNotLearned.code
+    ]
 
 
 def _held_out(rows: list[MetricRow]) -> list[MetricRow]:

@@ -14,9 +14,10 @@ from rich.console import Console
 from magicid import recipe, storage
 from magicid.errors import StorageError
 from magicid.operations import status, status_view
-from magicid.runs import lease, ledger
+from magicid.runs import lease, ledger, stills
 from magicid.runs.directory import Run
 from magicid.runs.ledger import Ledger
+from magicid.runs.stills import Still, StillSet
 
 NOW = 1_800_000_000.0
 
@@ -154,7 +155,7 @@ def test_json_is_complete_and_stable(run: Run) -> None:
     data = json.loads(json.dumps(status.to_json(status.read(run, NOW))))
     assert list(data) == [
         "format", "run", "at", "driver", "states", "stages", "tenants", "device_seconds", "device_seconds_total",
-        "planned_person", "left_s", "attempts", "under_way", "failed",
+        "planned_person", "left_s", "attempts", "under_way", "failed", "stills",
     ]  # fmt: skip
     assert data["format"] == 1
     assert data["driver"] == {
@@ -174,6 +175,20 @@ def test_json_is_complete_and_stable(run: Run) -> None:
     }  # fmt: skip
     (_, b) = data["tenants"]
     assert (b["owner"], b["states"]["waiting"], b["oldest_wait_s"], b["device_seconds"]) == ("b", 1, 600.0, {})
+
+
+def test_the_stills_of_a_running_person_are_shown(run: Run) -> None:
+    image = stills.image_uri("bo", 40, 1)
+    stills.store(run, "bo", StillSet(20, [Still("a person", "x", None)]))
+    stills.store(run, "bo", StillSet(40, [Still("a person", image, 0.25), Still("a person", "y", None)]))
+    stills.store(run, "bo", StillSet(60, error="no decoder"))
+    current = status.read(run, NOW)
+    assert "no face at step 20, 0.25 at step 40, no stills at step 60" in rendered(current)
+    _, scored, failed = status.to_json(current)["stills"]
+    assert (scored["identity"], scored["likeness"], scored["stills"][0]["uri"]) == ("bo", 0.25, image)
+    assert failed["error"] == "no decoder"
+    Path(run.path(stills.folder_uri("bo"), "scores.json")).write_text("[1]")
+    assert status.read(run, NOW).stills == {}
 
 
 def rendered(current: status.Status, width: int = 160) -> str:
