@@ -19,6 +19,7 @@ from magicid.runs.directory import hpo_folder
 from magicid.schema import BASE_CLIP, Clip
 from ray_jobs import measuring, publishing, short_tasks
 from ray_jobs.job import Job
+from ray_jobs.learned_face import stop_if_not_learned
 from ray_jobs.monitoring.progress import describe_pairs
 from ray_jobs.wave_member import WaveMember
 
@@ -28,6 +29,7 @@ def customize(job: Job, rows: Sequence[ManifestRow], on_published: Callable[[Wav
     people = job.check(rows)
     people = job.make("photo clips", people, photo_clips)
     people = job.train("sft", people, photo_examples)
+    people = job.each("sft", people, stop_if_not_learned)
     people = job.each("trained clips", people, publishing.publish_preview)
 
     while people:  # one HPO round

@@ -21,7 +21,7 @@ ORDER = {
     """,
     "ray_jobs": """
         imports ray_data process_limits ray_start cluster gpus people clips short_tasks monitoring training
-        waves wave_member arrivals job publishing measuring method wave_loop customize evaluate submit
+        waves wave_member arrivals job learned_face publishing measuring method wave_loop customize evaluate submit
     """,
     "serve": """
         database schema logs records middleware settings admin catalog enrolment backup moderation clips page

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import sqlalchemy as sa
 
-from magicid.errors import TooFewUsablePhotos
+from magicid.errors import FaceNotLearned, TooFewUsablePhotos
 from magicid.people.blocks import id_hash
 from magicid.runs import ledger
 from magicid.runs.directory import Run
@@ -110,5 +110,8 @@ def _failure(record: Record, photos: Sequence[Photo]) -> tuple[str, str]:
         names = ", ".join(photo.name for photo in photos if photo.uri.rpartition("/")[2] in record.unusable_photos)
         message = f"Too few photos show the same person clearly. Replace {names or 'them'}, then retry."
         return TooFewUsablePhotos.code, message
+    if record.error_code == FaceNotLearned.code:
+        message = "The model did not learn the face. Add sharp photos in which the face is large, then train again."
+        return FaceNotLearned.code, message
     action = "Train again to resume it. If it fails again, use other photos, or ask the operator to check the log."
     return "training_failed", f"The training failed in the stage '{record.stage}'. {action}"

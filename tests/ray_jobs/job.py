@@ -19,12 +19,14 @@ from magicid.schema import Pair, ScoredClip
 
 ROOT = Path(__file__).parent.parent.parent
 PAIRS = {"selection.static_pairs": 20, "selection.dynamic_pairs": 40}  # also select the paper's pairs, which need V_s
+FEW_STILLS = {"stills.times": 1, "stills.count": 1, "sft.min_likeness": 0}  # a few steps cannot learn a face
 SMALL = {
     **PAIRS,
     "repository.trained_clips": 4,
     "repository.base_clips": 4,
     "sampling.steps": 2,
     "sft.steps": 6,
+    **FEW_STILLS,
     "hpo.steps": 6,
     "hpo.rounds": 1,
     "hpo.validation_clips": 1,
@@ -40,7 +42,7 @@ SMALL = {
 NOT_AHEAD = {"RAY_prestart_worker_first_driver": "0"}  # otherwise Ray prestarts an idle worker for each logical CPU
 # Overrides that run a production recipe on a small model while keeping its GPU shares.
 ON_GPUS = {
-    **PAIRS,
+    **PAIRS, **FEW_STILLS,
     "backbone.dtype": "float32", "sampling.steps": 2, "identities.min_photos": 2, "identities.min_face_px": 20,
     "prompts.name": "face-world", "rewards.identity": "world:identity", "rewards.motion": "world:motion",
     "rewards.semantics": "world:prompt", "rewards.detection_size": 128, "rewards.motion_range": [0.0, 1.0],

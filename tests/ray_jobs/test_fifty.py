@@ -26,6 +26,7 @@ TENANTS = {"north": 8, "south": 12, "west": 30}
 LOST_AT = 10  # the node is killed once this many identities are done
 PHOTOS, END_S = 4, 4800
 REDUCED = {
+    "stills.times": 0,
     "repository.trained_clips": 4, "repository.base_clips": 4, "sampling.steps": 3, "sft.steps": 8, "hpo.steps": 8,
     "hpo.batch_size": 2, "hpo.noise_draws": 2, "hpo.validate_every": 0, "trainer.checkpoint_every": 4,
     "evaluation.clips": 0, "selection.motion_tolerance": 9,

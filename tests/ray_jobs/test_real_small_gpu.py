@@ -37,6 +37,7 @@ SHORT_JOB = {
     "sampling.frames": FRAMES, "sampling.height": HEIGHT, "sampling.width": WIDTH, "sampling.steps": 2,
     "identities.min_photos": 2, "rewards.semantics_frames": 2, "repository.trained_clips": 2,
     "repository.base_clips": 2,
+    "stills.times": 1, "stills.count": 1, "stills.steps": 2, "sft.min_likeness": 0,  # random weights show no face
     "repository.sampling_steps": 0, "selection.still_pairs": 2, "sft.steps": 2, "hpo.steps": 2, "hpo.validate_every": 0,
     "trainer.log_every": 1, "evaluation.clips": 1,
 }  # fmt: skip

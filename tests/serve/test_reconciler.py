@@ -12,7 +12,7 @@ import pytest
 import ray
 
 from magicid import recipe, storage
-from magicid.errors import TooFewUsablePhotos
+from magicid.errors import FaceNotLearned, TooFewUsablePhotos
 from magicid.operations import erasure
 from magicid.people import consent
 from magicid.runs import lifecycle
@@ -189,6 +189,15 @@ def test_training_uses_and_reserves_the_budget(bench):
     assert error_of(bench.a.post(f"{PERSON}/train"), 429)["code"] == "budget_spent"
     bench.finish(second, seconds={"sft": 60.0})
     assert error_of(bench.a.post("/v1/videos", json={"prompt": "a person nods"}), 429)["code"] == "budget_spent"
+
+
+def test_a_face_that_was_not_learned_has_its_own_error_code(bench):
+    identity = bench.enrol(bench.a)
+    bench.ledger.update(identity, owner="team-a", state="running")
+    bench.ledger.apply(identity, lifecycle.Failed(FaceNotLearned(bench.run.location, "any advice"), at=0.0))
+    bench.record(identity)
+    assert (bench.get()["status"], bench.get()["error"]["code"]) == ("failed", "face_not_learned")
+    assert bench.run.location not in bench.a.get(PERSON).text
 
 
 def test_a_failure_names_the_clients_photos_and_no_server_path(bench):

@@ -18,6 +18,7 @@ from tests.ray_jobs.chaos.results import Reference, clip_names, in_flight, publi
 
 PEOPLE = job.ROOT / "examples/demo.jsonl"
 SMALLEST: dict[str, object] = {
+    "stills.times": 0,
     "repository.trained_clips": 4, "repository.base_clips": 4, "sampling.steps": 2, "sft.steps": 4, "hpo.steps": 8,
     "hpo.batch_size": 2, "hpo.noise_draws": 2, "hpo.validate_every": 0, "trainer.checkpoint_every": 2,
     "trainer.log_every": 1, "evaluation.clips": 0, "resources.slots": 1,

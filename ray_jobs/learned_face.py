@@ -1,0 +1,62 @@
+"""Stops a person after SFT if their stills show that the adapter has not learned the face (`sft.min_likeness`).
+
+The clips, HPO and the evaluation cost several times as much as SFT, and they refine a likeness but do not create one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from magicid.errors import FaceNotLearned, StorageError
+from magicid.runs import stills
+from magicid.runs.stills import StillSet
+from ray_jobs.job import Job
+from ray_jobs.wave_member import WaveMember
+
+CLEAR_CHANGE = 0.05  # a smaller change of the face similarity between two steps suggests no trend
+_PHOTOS = "the photos show the face too small, blurred or covered"
+
+
+def stop_if_not_learned(job: Job, person: WaveMember) -> None:
+    """Log the face similarity of a person's stills, and check that of the last ones.
+
+    A person whose last stills are missing or unreadable continues. So does one who continues a published version, or
+    whose training has already published its version.
+
+    Raises:
+        FaceNotLearned: the last stills show no face, or their face similarity is below `sft.min_likeness`.
+    """
+    if person.revision.continues or person.revision.published:
+        return
+    try:
+        sets = stills.read(job.run, person.id)
+    except StorageError as error:
+        job.accounts.display.say(f"the stills of {person.id} are not checked: {error.problem}", "yellow")
+        return
+    if not sets:
+        return
+    job.accounts.display.say(f"face similarity in the stills of {person.id}: {stills.describe(sets)}")
+    # The manifest row may have changed this key since the photo check stored the person's overrides.
+    minimum = job.recipe.for_identity(person.row.overrides).sft.min_likeness
+    last = sets[-1]
+    is_judged = minimum and job.recipe.stills.times and last.stills and last.step == person.recipe.sft.steps
+    if is_judged and (last.likeness is None or last.likeness < minimum):
+        outcome = "show no face" if last.likeness is None else f"match the photos by {last.likeness:.2f}"
+        raise FaceNotLearned(
+            f"SFT has not learned the face: its last stills {outcome}, and sft.min_likeness is {minimum:g}",
+            f"look at {stills.folder_uri(person.id)} in the run; likely causes: {likely_causes(sets)}; correct that "
+            "and run `magicid retrain`, or run again with --sft.min_likeness=0 to continue with this adapter",
+        )
+
+
+def likely_causes(sets: Sequence[StillSet]) -> str:
+    """Name the likely causes of a low face similarity from its course during SFT. The last set must have stills."""
+    last = sets[-1].likeness
+    earlier = [still_set.likeness for still_set in sets[:-1] if still_set.likeness is not None]
+    if last is None:
+        return "sft.learning_rate is so high that the images broke up, or stills.prompts ask for no visible face"
+    if earlier and last < max(earlier) - CLEAR_CHANGE:
+        return f"sft.learning_rate is too high, because the similarity fell from {max(earlier):.2f}"
+    if earlier and last > earlier[0] + CLEAR_CHANGE:
+        return f"sft.steps is too low, because the similarity rose from {earlier[0]:.2f}, or {_PHOTOS}"
+    return f"sft.learning_rate or sft.steps is too low, {_PHOTOS}, or their captions lack the class word"
