@@ -112,6 +112,15 @@ def test_long_clips_run_in_parts_without_losing_a_pair() -> None:
     np.testing.assert_allclose(flow[:, 0, 0, 0], np.diff(levels), atol=1e-3)
 
 
+@pytest.mark.parametrize("definition", ["frame", "person"])
+@pytest.mark.parametrize(("height", "width", "pairs"), [(512, 512, 15), (505, 505, 15), (480, 832, 6), (704, 1280, 1)])
+def test_batches_stay_within_the_limit_of_cudnns_grid_sampler(definition, height, width, pairs) -> None:
+    network = KnownFlow()
+    MotionReward(network, definition=definition).score_many(reds([0] * (pairs + 2), height, width)[None])
+    assert [size[0] for size in network.sizes] == [pairs, 1]
+    assert all(count * (rows // 8) * (columns // 8) < 65_536 for count, _, rows, columns in network.sizes)
+
+
 def test_a_single_frame_has_no_motion_reward() -> None:
     with pytest.raises(RewardError, match="1 frames"):
         MotionReward(KnownFlow()).score(reds([0], 16, 16))
