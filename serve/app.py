@@ -94,16 +94,17 @@ def read_engine_status(status: DeploymentStatusOverview) -> EngineStatus:
 
 def open_reconciler(settings: ServeSettings) -> Callable[[], None]:
     """Return the function that makes one pass of the `Reconciler`. Without enrolment, it only resumes deletions."""
-    from magicid.operations import erasure
     from magicid.runs.directory import Run
     from serve.catalog.models import REFRESH_S
     from serve.enrolment.reconciler import Reconciler
     from serve.enrolment.training_job import RayTrainingJob, lacks_gpus
-    from serve.parts import open_enrolments
+    from serve.parts import open_deleter, open_enrolments, open_tenants
 
-    if not settings.enrolment:
-        return functools.partial(erasure.resume_all, settings.adapters)
     loaded_recipe = recipe.load(settings.recipe)
+    enrolments, photos = open_enrolments(settings, loaded_recipe)
+    deleter = open_deleter(settings, enrolments, open_tenants(settings))
+    if not settings.enrolment:
+        return deleter.resume_all
 
     def serving_leaves_no_gpu() -> bool:
         if settings.ray_jobs_address:  # Training has its own cluster.
@@ -112,7 +113,7 @@ def open_reconciler(settings: ServeSettings) -> Callable[[], None]:
         return lacks_gpus(loaded_recipe.resources, ray.cluster_resources().get("GPU", 0.0), serving)
 
     reconciler = Reconciler(
-        *open_enrolments(settings, loaded_recipe), Run(settings.adapters), RayTrainingJob(settings),
+        enrolments, photos, Run(settings.adapters), RayTrainingJob(settings), resume_deletions=deleter.resume_all,
         max_attempts=settings.training_attempts, catalog_s=REFRESH_S, lacks_gpus=serving_leaves_no_gpu,
     )  # fmt: skip
     return reconciler.reconcile

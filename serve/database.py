@@ -312,6 +312,18 @@ final_charges = sa.Table(
     sa.Column("charged_seconds", sa.Double, nullable=False),
 )
 
+# The deletions that were accepted over HTTP and are not yet carried out (see `serve.deletion`).
+deletion_requests = sa.Table(
+    "deletion_requests",
+    metadata,
+    sa.Column("identity_id", sa.String, primary_key=True),
+    sa.Column("name", sa.String, nullable=False),
+    sa.Column("owners", sa.JSON, nullable=False),
+    sa.Column("tenant", sa.String, nullable=False),
+    sa.Column("request_id", sa.String, nullable=False),
+    sa.Column("requested_at", sa.Double, nullable=False),
+)
+
 # Per adapter version and tenant: the videos that were compared with the person's photos, and those that were verified.
 verified = sa.Table(
     "verified",

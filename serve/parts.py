@@ -14,18 +14,22 @@ from magicid.errors import RecipeError, StorageError
 from magicid.models import locations
 from magicid.moderation import labels, policy
 from magicid.recipe import Recipe
+from magicid.runs.directory import Run
 from magicid.storage import check_writable
 from serve import webhooks
 from serve.api.call import Parts
 from serve.api.limits import Limits
 from serve.api.links import Links
 from serve.catalog import Catalog
+from serve.catalog.models import REFRESH_S
 from serve.database import Database
+from serve.deletion import Deleter
 from serve.enrolment.photo_check import InProcessPhotoChecks, PhotoChecks
 from serve.moderation.checks import ContentChecks, Moderation, PolicyChecks, probe
 from serve.readiness import EngineStatus, ReadinessChecks
 from serve.records import usage
 from serve.records.audit import AuditLog
+from serve.records.deletion_requests import DeletionRequestStore
 from serve.records.enrolment_photos import PhotoStore
 from serve.records.enrolments import EnrolmentLimits, EnrolmentStore
 from serve.records.jobs import JobStore
@@ -107,6 +111,21 @@ def open_enrolments(settings: ServeSettings, loaded_recipe: Recipe) -> tuple[Enr
     return store, PhotoStore(database, photo_limits.max_photos)
 
 
+def open_deleter(settings: ServeSettings, enrolments: EnrolmentStore, tenants: TenantStore) -> Deleter:
+    """Return the component that deletes people. It shares the stores, so that it clears the caller's key cache."""
+    database = open_database(settings.database_url)
+    return Deleter(
+        run=Run(settings.adapters),
+        clips_location=settings.clips_location,
+        catalog_s=REFRESH_S,
+        requests=DeletionRequestStore(database),
+        jobs=open_jobs(settings),
+        tenants=tenants,
+        enrolments=enrolments,
+        audit=AuditLog(database),
+    )
+
+
 def open_signer(settings: ServeSettings) -> Signer:
     """Return the signer of the videos' provenance metadata.
 
@@ -162,11 +181,14 @@ def open_parts(
     database, loaded_recipe = open_database(settings.database_url), recipe.load(settings.recipe)
     enrolments, photos = open_enrolments(settings, loaded_recipe)
     moderation = open_moderation(settings, content_checks)
+    tenants = TenantStore(database)
+    base = settings.base or loaded_recipe.name
+    base_sha256 = backbones.base_sha256(loaded_recipe)
     return Parts(
         jobs=open_jobs(settings),
-        tenants=TenantStore(database),
+        tenants=tenants,
         audit=AuditLog(database),
-        catalog=Catalog(settings.adapters, settings.base or loaded_recipe.name, backbones.base_sha256(loaded_recipe)),
+        catalog=Catalog(settings.adapters, base, base_sha256, is_enrolled=enrolments.has),
         recipe=loaded_recipe,
         signer=open_signer(settings),
         links=Links(database),
@@ -176,5 +198,6 @@ def open_parts(
         enrolments=enrolments,
         photos=photos,
         photo_checks=photo_checks or InProcessPhotoChecks(loaded_recipe),
+        deleter=open_deleter(settings, enrolments, tenants),
         moderation=moderation,
     )

@@ -23,6 +23,7 @@ from serve.api.links import Links
 from serve.api.models import Video
 from serve.catalog import Catalog
 from serve.clips import Clips
+from serve.deletion import Deleter
 from serve.enrolment.photo_check import PhotoChecks
 from serve.moderation.checks import Moderation
 from serve.readiness import EngineStatus, ReadinessChecks
@@ -50,6 +51,7 @@ class Parts:
         engine: Returns the status of the GPU replicas.
         readiness: Reports failures that prevent videos from being generated.
         photo_checks: Accepts or rejects uploaded photos.
+        deleter: Deletes people from the run and from the database.
         moderation: Applies the moderation policy; None if the endpoint has none.
     """
 
@@ -66,6 +68,7 @@ class Parts:
     enrolments: EnrolmentStore
     photos: PhotoStore
     photo_checks: PhotoChecks
+    deleter: Deleter
     moderation: Moderation | None = None
 
 

@@ -15,10 +15,11 @@ from serve.schema import Target
 def identity_id(call: Call, name: str) -> str:
     """Return the generated id if `name` is the caller's own id for an enrolled person, and otherwise `name`."""
     parts = call.context.parts
-    if enrolment_queue.is_enrolled(name) or parts.catalog.published.person(name, call.tenant).versions:
+    published = parts.catalog.published
+    enrolment = None if enrolment_queue.is_enrolled(name) else parts.enrolments.find(name, call.tenant.name)
+    if enrolment is None or (published.may_exist(name) and published.person(name, call.tenant).versions):
         return name
-    enrolment = parts.enrolments.find(name, call.tenant.name)
-    return enrolment.identity_id if enrolment else name
+    return enrolment.identity_id
 
 
 def resolve(call: Call, model: str, *, draw: float) -> Target:

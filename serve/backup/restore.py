@@ -35,7 +35,7 @@ from serve.backup import (
     videos,
 )
 from serve.backup.folders import Backup
-from serve.database import Database, audit, enrolments
+from serve.database import Database, audit, deletion_requests, enrolments
 from serve.enrolment import consent
 from serve.records import enrolment_rows, personal_data
 from serve.records.audit import AuditEntry
@@ -174,6 +174,7 @@ def _correct_people(
     connection: sa.Connection, run: Run, outdated: Collection[str], now: float, report: Callable[[str], None]
 ) -> None:
     """Remove the rows of the deleted people, and make the enrolments agree with the run."""
+    connection.execute(sa.delete(deletion_requests))  # The restore repeats the deletions that are still in force.
     for table in personal_data.TABLES.values():
         for column in () if table.retained else table.columns:
             for identity_id in connection.execute(sa.select(column).distinct()).scalars().all():

@@ -90,7 +90,7 @@ class Catalog:
     Args:
         run: The run directory, as a path or URL.
         base: The base model's name.
-        base_sha256, refresh_s, clock: See `PublishedAdapters`.
+        base_sha256, refresh_s, clock, is_enrolled: See `PublishedAdapters`.
 
     Attributes:
         class_words: The class word of each person, such as "man".
@@ -104,10 +104,11 @@ class Catalog:
         *,
         refresh_s: float = REFRESH_S,
         clock: Callable[[], float] = time.monotonic,
+        is_enrolled: Callable[[str], bool] = lambda _: False,
     ) -> None:
         run = absolute(run)
         self._base = base
-        self.published = PublishedAdapters(run, base_sha256, refresh_s=refresh_s, clock=clock)
+        self.published = PublishedAdapters(run, base_sha256, refresh_s=refresh_s, clock=clock, is_enrolled=is_enrolled)
         self.class_words = ClassWords(run)
         self._permission = permission.Watch(run, clock)
         self._warned: set[str] = set()

@@ -2,10 +2,11 @@
 
 Adapters and aliases change while the endpoint runs. Because they may be on an object store, each folder listing is
 cached for `refresh_s` seconds and covers as little as possible. Looking up a known identity lists only that identity's
-folder. Looking up an unknown name asks only for that folder. Only `PublishedAdapters.people` lists everything. A file
-is read only when it is needed and the listing shows that it is new or changed.
+folder. Only `PublishedAdapters.people` lists everything. A file is read only when it is needed and the listing shows
+that it is new or changed.
 
-A name from a request becomes a folder's name only if it is a valid identity id, which has no dots or slashes.
+A name from a request is only compared with the ids that the endpoint has generated and with the names of the folders.
+Any other name never becomes part of a path.
 """
 
 from __future__ import annotations
@@ -18,14 +19,15 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Any
 
-from magicid import adapters, storage, storage_errors
+from magicid import adapters, ids, storage, storage_errors
 from magicid.adapters import ALIASES_NAME, MANIFEST_NAME, Alias
 from magicid.adapters.versions import folder_of
 from magicid.errors import AdapterError, MagicIDError, StorageError
 from serve.records.tenants import Tenant, may_use
 
 _ALL = "*"  # the cache key of the full listing, which is no valid identity id
-_LONGEST_NAME = 255  # that a folder can have
+_NAMES = "/"  # the cache key of the folders' names
+_RARE_REFRESHES = 30  # `may_exist` accepts folder names that are this many times as old as other listings
 _MAX_STALE_S = 30  # how stale the full listing may be while another thread refreshes it
 READERS = 16  # concurrent reads of small files, each of which takes tens of milliseconds on an object store
 
@@ -72,13 +74,21 @@ class PublishedAdapters:
         base_sha256: The base model's hash. Adapters for other base models are ignored.
         refresh_s: How long a listing is cached, in seconds.
         clock: Returns monotonic time in seconds.
+        is_enrolled: Returns whether the endpoint has generated this id. The folders are not listed to find such people.
     """
 
     def __init__(
-        self, run: str, base_sha256: str, *, refresh_s: float = 2, clock: Callable[[], float] = time.monotonic
-    ) -> None:
-        self._run, self._folder, self._base_sha256 = run, storage.join(run, "adapters"), base_sha256
-        self.refresh_s, self._clock = refresh_s, clock
+        self, run: str, base_sha256: str, *, refresh_s: float = 2, clock: Callable[[], float] = time.monotonic,
+        is_enrolled: Callable[[str], bool] = lambda _: False,
+    ) -> None:  # fmt: skip
+        self._run = run
+        self._folder = storage.join(run, "adapters")
+        self._base_sha256 = base_sha256
+        self.refresh_s = refresh_s
+        self._clock = clock
+        self._is_enrolled = is_enrolled
+        self._names: set[str] = set()  # of the folders
+        self._names_at = float("-inf")
         self._lock = threading.Lock()  # guards the listings, and is never held while reading storage
         self._refresh_locks: dict[str, threading.Lock] = {}  # concurrent lookups of one key share a single refresh
         self._listed: dict[str, dict[str, str]] = {}  # identity -> relative file path -> fingerprint
@@ -107,7 +117,7 @@ class PublishedAdapters:
 
         The result has no versions if the identity does not exist or the tenant may not use it.
         """
-        if identity_id not in self._listed and not self._has_folder(identity_id):
+        if identity_id not in self._listed and not self._is_stored(identity_id, self.refresh_s):
             return PublishedIdentity(identity_id)
         with self._refresh_lock(identity_id):
             if min(self._age(identity_id), self._age(_ALL)) >= self.refresh_s:
@@ -121,6 +131,13 @@ class PublishedAdapters:
             self._read_changed({identity_id: files})
         return self._person(identity_id, files, tenant)
 
+    def may_exist(self, name: str) -> bool:
+        """Return whether the run had adapters under this name recently. Raises StorageError.
+
+        Use this for a name that is not expected to exist. It lists the folders' names much more rarely than `person`.
+        """
+        return name in self._listed or self._is_stored(name, _RARE_REFRESHES * self.refresh_s)
+
     def _refresh_lock(self, key: str) -> threading.Lock:
         return self._refresh_locks.setdefault(key, threading.Lock())
 
@@ -128,13 +145,23 @@ class PublishedAdapters:
         """Return the age in seconds of the cached listing for `key`, or infinity if there is none."""
         return self._clock() - self._listed_at.get(key, float("-inf"))
 
-    def _has_folder(self, name: str) -> bool:
-        """Return whether the run has adapters under this name. The cost does not grow with the number of people."""
+    def _is_stored(self, name: str, max_age_s: float) -> bool:
+        """Return whether a name is an enrolled person's id, or was a folder's name at most `max_age_s` seconds ago."""
+        if ids.is_enrolled(name) and self._is_enrolled(name):
+            return True
+        with self._refresh_lock(_NAMES):
+            now = self._clock()
+            if now - self._names_at >= max_age_s:
+                self._names = set(filter(self._is_id, adapters.list_folders(self._run)))
+                self._names_at = now
+            return name in self._names
+
+    def _is_id(self, folder: str) -> bool:
         try:
-            folder = folder_of(self._run, name)
-        except AdapterError:  # It is no valid id.
+            folder_of(self._run, folder)
+        except AdapterError:  # The operator has put another file there.
             return False
-        return len(name) <= _LONGEST_NAME and storage.exists(folder)
+        return True
 
     def _list_all(self) -> None:
         """Refresh the cached listing of all identities.

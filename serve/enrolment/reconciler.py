@@ -15,7 +15,7 @@ from contextlib import suppress
 from typing import Any
 
 from magicid import storage
-from magicid.errors import MagicIDError, StorageError
+from magicid.errors import MagicIDError
 from magicid.operations import erasure
 from magicid.people import enrolment_queue, permission
 from magicid.people.lists.consent import GRANTED, declared_status
@@ -40,6 +40,7 @@ class Reconciler:
 
     Args:
         max_attempts: The number of submissions without progress after which an enrolment fails.
+        resume_deletions: Continues the pending deletions. It is called every `FULL_PASS_S` seconds.
         lacks_gpus: Returns whether training has to wait for a GPU.
         catalog_s: The seconds for which API processes cache their list of adapters. An identity becomes ready this long
             after its adapter was published, so that every process accepts its model name by then.
@@ -47,11 +48,18 @@ class Reconciler:
 
     def __init__(
         self, store: EnrolmentStore, photos: PhotoStore, run: Run, job: TrainingJob, *, max_attempts: int,
-        catalog_s: float, lacks_gpus: Callable[[], bool] = lambda: False,
+        catalog_s: float, resume_deletions: Callable[[], None], lacks_gpus: Callable[[], bool] = lambda: False,
     ) -> None:  # fmt: skip
-        self._store, self._photos, self._run, self._job = store, photos, run, job
-        self._max_attempts, self._catalog_s, self._lacks_gpus = max_attempts, catalog_s, lacks_gpus
-        self._queue, self._permission = enrolment_queue.QueueReader(run), permission.Watch(run.location)
+        self._store = store
+        self._photos = photos
+        self._run = run
+        self._job = job
+        self._max_attempts = max_attempts
+        self._catalog_s = catalog_s
+        self._resume_deletions = resume_deletions
+        self._lacks_gpus = lacks_gpus
+        self._queue = enrolment_queue.QueueReader(run)
+        self._permission = permission.Watch(run.location)
         self._ledger_files: Mapping[str, str] = {}
         self._records: Mapping[str, Record] = {}
         self._published_at: dict[tuple[str, int], float] = {}  # By identity id and revision: when it was first seen.
@@ -94,12 +102,6 @@ class Reconciler:
         for id_hash, device_seconds in totals.items():
             self._store.charge_deleted(id_hash, device_seconds)
             charges.remove(self._run, id_hash)
-
-    def _resume_deletions(self) -> None:
-        try:
-            erasure.resume_all(self._run.location)
-        except StorageError as error:
-            _log.error("a deletion stays pending: %s", error)
 
     def _read_ledger(self) -> Mapping[str, Record]:
         """Return the ledger's records. The ledger of a large run is slow to read, so it is read only if it changed."""

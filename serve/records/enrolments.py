@@ -106,6 +106,11 @@ class EnrolmentStore:
             return enrolment
         raise UnknownIdentity
 
+    def has(self, identity_id: str) -> bool:
+        """Return whether any tenant has an enrolment with exactly this identity id."""
+        with self._database.reading() as connection:
+            return bool(_count(connection, enrolments.c.identity_id == identity_id))
+
     def page(self, tenant: str | None, limit: int, after: Enrolment | None = None) -> list[Enrolment]:
         """Return up to `limit` enrolments of one tenant, or of all tenants if it is None, newest first."""
         order = (enrolments.c.created_at, enrolments.c.identity_id)

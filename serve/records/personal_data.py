@@ -11,7 +11,18 @@ from typing import Any
 import sqlalchemy as sa
 
 from magicid import ids
-from serve.database import attestations, audit, enrolment_photos, enrolments, grants, jobs, metadata, outbox, verified
+from serve.database import (
+    attestations,
+    audit,
+    deletion_requests,
+    enrolment_photos,
+    enrolments,
+    grants,
+    jobs,
+    metadata,
+    outbox,
+    verified,
+)
 from serve.schema import MAX_ADAPTERS
 
 VIDEO_PEOPLE: list[tuple[sa.ColumnElement[Any], sa.ColumnElement[Any]]] = [
@@ -57,6 +68,10 @@ TABLES: dict[str, TablePeople] = {
         retained="It holds only hashes, which keep a block in force after the person's deletion."
     ),
     "final_charges": TablePeople(retained="It holds only a hash of the id, under which the last GPU time is charged."),
+    "deletion_requests": TablePeople(
+        (deletion_requests.c.identity_id,),
+        retained="The row must outlive the others, so `serve.deletion` removes it as the deletion's last step.",
+    ),
     "audit": TablePeople(
         (audit.c.subject, audit.c.detail["identity"].as_string()),
         retained="The audit log is append-only, and it is the evidence of the deletion.",

@@ -28,11 +28,13 @@ from magicid.schema import Identity
 from serve.api import Parts, create_api
 from serve.api.links import Links
 from serve.catalog import Catalog
+from serve.deletion import Deleter
 from serve.enrolment.photo_check import InProcessPhotoChecks, PhotoChecks
 from serve.parts import open_signer
 from serve.readiness import EngineStatus, ReadinessChecks
 from serve.records import usage
 from serve.records.audit import AuditLog
+from serve.records.deletion_requests import DeletionRequestStore
 from serve.records.enrolment_photos import PhotoStore
 from serve.records.enrolments import EnrolmentLimits, EnrolmentStore
 from serve.records.jobs import JobStore
@@ -96,7 +98,6 @@ class Endpoint:
             max_queued=self.settings.max_queued,
         )
         self.tenants, self.audit = TenantStore(self.database), AuditLog(self.database)
-        self.catalog = Catalog(self.run, BASE, BASE_SHA256, refresh_s=0)
         self.keys = {name: self.tenants.add(name) for name in ("team-a", "team-b")}
         self.keys["root"] = self.tenants.add("root", admin=True)
         self.engine = EngineStatus(1)
@@ -104,6 +105,11 @@ class Endpoint:
         limits = EnrolmentLimits(self.settings.max_identities, self.settings.max_trainings, min_photos=3)
         self.enrolments, self.photos = EnrolmentStore(self.database, BASE, limits), PhotoStore(self.database, 20)
         self.photo_checks = photo_checks or InProcessPhotoChecks(recipe.load(BASE))
+        self.catalog = Catalog(self.run, BASE, BASE_SHA256, refresh_s=0, is_enrolled=self.enrolments.has)
+        self.deleter = Deleter(
+            Run(self.run), self.settings.clips_location, 0, DeletionRequestStore(self.database), self.jobs,
+            self.tenants, self.enrolments, self.audit,
+        )  # fmt: skip
         self.parts = Parts(
             jobs=self.jobs,
             tenants=self.tenants,
@@ -118,6 +124,7 @@ class Endpoint:
             enrolments=self.enrolments,
             photos=self.photos,
             photo_checks=self.photo_checks,
+            deleter=self.deleter,
         )
         self.app = create_api(self.settings, self.parts)
         # FastAPI prepares each route at its first request, which is slower than most tests. Routes hold no state.

@@ -80,7 +80,7 @@ class Bench:
         self.reconciler = Reconciler(
             self.endpoint.enrolments, self.endpoint.photos, self.run, self.job,
             max_attempts=self.endpoint.settings.training_attempts, catalog_s=CATALOG_S,
-            lacks_gpus=lambda: self.lacks_gpus,
+            lacks_gpus=lambda: self.lacks_gpus, resume_deletions=self.endpoint.deleter.resume_all,
         )  # fmt: skip
 
     def reconcile(self, after_s: float = 0):

@@ -14,7 +14,7 @@ from magicid.people.manifests import ManifestRow
 from magicid.recipe import Identities
 from magicid.runs.directory import clip_uri
 from magicid.schema import MetricRow, ScoredClip
-from serve.api import identities
+from serve import deletion
 from serve.database import metadata
 from serve.schema import GenerationResult, Likeness
 from tests.report.fake_run import fill
@@ -82,7 +82,7 @@ def test_deleting_a_person_removes_all_their_data(tmp_path: Path) -> None:
 
 
 def test_response_reports_photos_that_another_person_shares(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(identities.same_photos, "kept_with", lambda run, name: {"bruno": 2})
+    monkeypatch.setattr(deletion.same_photos, "kept_with", lambda run, name: {"bruno": 2})
     endpoint = Endpoint(tmp_path)
     endpoint.tenants.grant("team-a", "bruno")
     with Server(endpoint.app) as server, as_tenant(server, endpoint, "team-a") as owner:
@@ -190,7 +190,8 @@ def tables_containing(endpoint: Endpoint, text: str) -> set[str]:
 
 def test_video_accepted_with_a_stale_catalog_is_deleted_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     endpoint = Endpoint(tmp_path)
-    endpoint.catalog.published.refresh_s, late = 60.0, []
+    endpoint.catalog.published.refresh_s = endpoint.deleter.catalog_s = 60.0
+    late = []
     with Server(endpoint.app) as server, as_tenant(server, endpoint, "team-a") as owner:
         assert post(owner, model=f"{BASE}:ada", seed=1)["status"] == "queued"
 
@@ -199,7 +200,7 @@ def test_video_accepted_with_a_stale_catalog_is_deleted_too(tmp_path: Path, monk
             assert not storage.exists(endpoint.ada.location)
             late.append(post(owner, model=f"{BASE}:ada", seed=2)["id"])
 
-        monkeypatch.setattr(identities, "sleep", during_the_wait)
+        monkeypatch.setattr(deletion, "sleep", during_the_wait)
         assert owner.delete("/v1/identities/ada").json()["videos"] == 2
         error_of(owner.get(f"/v1/videos/{late[0]}"), 404)
 

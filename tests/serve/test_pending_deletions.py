@@ -70,6 +70,7 @@ def test_a_deletion_that_the_storage_denies_fails_keeps_its_owner_and_is_resumed
     assert (bench.get()["error"]["code"], deletions.pending(bench.run)) == ("identity_deleted", [identity])
     bench.reconcile(after_s=FULL_PASS_S)
     assert (files_of(bench, identity), deletions.pending(bench.run)) == ([], [])
+    error_of(bench.a.get(PERSON), 404)
     assert ok(bench.a.delete(PERSON))["status"] == "complete"
 
 

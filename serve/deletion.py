@@ -1,0 +1,188 @@
+"""Carries out the deletion of a person at the endpoint: their files in the run, their videos and their database rows.
+
+The request is stored in the database before anything is removed, and it is removed last. If the API process fails or
+dies in between, a repeated request or the dispatcher carries it out again. The run has its own request
+(`magicid.runs.deletions`), which stays pending for as long as a job can write for the person.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass, field
+from itertools import product
+from time import sleep
+from typing import Any, Literal
+
+from magicid import ids, storage
+from magicid.errors import MagicIDError, StorageError
+from magicid.operations import erasure
+from magicid.people import blocks, same_photos
+from magicid.runs import deletions, ledger
+from magicid.runs.directory import Run
+from magicid.runs.ledger import Record
+from serve.clips import remove_all
+from serve.enrolment import progress
+from serve.records.audit import AuditLog
+from serve.records.deletion_requests import DeletionRequest, DeletionRequestStore
+from serve.records.enrolment_rows import UnknownIdentity
+from serve.records.enrolments import EnrolmentStore
+from serve.records.jobs import JobStore
+from serve.records.tenants import TenantError, TenantStore
+
+Status = Literal["pending", "complete"]
+RESUME_AFTER_S = 30.0  # A younger request is left to its API process, which reports what it has removed.
+_log = logging.getLogger("magicid.serve")
+
+
+@dataclass
+class Removed:
+    """What a deletion has removed, and which copies it has left.
+
+    Attributes:
+        adapters: The adapter versions.
+        files: The number of other files, folders and tables of the run.
+        videos: The number of videos, of all tenants.
+        photos_kept_with: For each other person of any tenant who has some of the same photos, their number.
+        pushed_to: The locations to which the person's adapters were pushed.
+    """
+
+    adapters: list[str] = field(default_factory=list)
+    files: int = 0
+    videos: int = 0
+    photos_kept_with: dict[str, int] = field(default_factory=dict)
+    pushed_to: list[str] = field(default_factory=list)
+
+
+def receipt(tenant: str, name: str, *idempotency_key: str) -> str:
+    """Return the hash under which a tenant can ask about a deletion, when no row names the person any more."""
+    return storage.sha256_json([tenant, "deletion", ids.key(name), *idempotency_key])
+
+
+def receipts_of(request: DeletionRequest) -> set[str]:
+    """Return the receipts of the caller and of the owners, for the identity id and for the owners' id."""
+    by_name = {receipt(owner, request.name) for owner in request.owners}
+    return by_name | {receipt(tenant, request.identity_id) for tenant in (*request.owners, request.tenant)}
+
+
+@dataclass
+class Deleter:
+    """Carries out and resumes deletions. Its methods raise StorageError or a SQLAlchemy error.
+
+    Attributes:
+        clips_location: The folder or URL where videos are stored.
+        catalog_s: The seconds for which API processes may still accept video requests for a deleted person.
+    """
+
+    run: Run
+    clips_location: str
+    catalog_s: float
+    requests: DeletionRequestStore
+    jobs: JobStore
+    tenants: TenantStore
+    enrolments: EnrolmentStore
+    audit: AuditLog
+
+    def carry_out(self, request: DeletionRequest, removed: Removed, *, is_resumed: bool = False) -> Status:
+        """Carry out a stored request, add the results to `removed`, and return the deletion's status.
+
+        Args:
+            is_resumed: Whether the request's first attempt has failed, so that its client may ask again.
+        """
+        identity_id = request.identity_id
+        records: dict[str, Record] = {}
+        with suppress(StorageError):  # A damaged ledger must not keep the person's photos in the run.
+            records = ledger.read(self.run)
+        try:
+            self.enrolments.mark_deleted(identity_id)
+        except UnknownIdentity:
+            removed.videos += self._purge(request)  # An early purge stops the person's videos sooner.
+        if ids.is_enrolled(identity_id) and (record := records.get(identity_id)):
+            with suppress(MagicIDError):  # This charges the GPU time that the reconciler has not seen yet.
+                progress.apply(self.enrolments, self.run, record, [])
+        self.sweep(identity_id, removed)
+        with ThreadPoolExecutor(1) as pool:  # Comparing photos may be slow, so it runs during the wait.
+            comparison = pool.submit(self._with_same_photos, identity_id, records)
+            sleep(self.catalog_s)
+            removed.photos_kept_with |= comparison.result()
+        removed.pushed_to += erasure.pushed_to(self.run.location, identity_id)
+        removed.videos += self._purge(request)
+        status = self.status_in_run(identity_id)
+        if status == "pending" or is_resumed:
+            self.enrolments.hashes.add(identity_id, receipts_of(request))
+        self._write_audit_entry(request, status, removed)
+        self.requests.remove(identity_id)
+        return status
+
+    def sweep(self, identity_id: str, removed: Removed) -> None:
+        """Delete the person from the run, and add the results to `removed`."""
+        paths = erasure.delete(self.run.location, identity_id)
+        versions = [path.rpartition("/")[2] for path in paths if path.startswith("adapters/")]
+        removed.adapters += versions
+        removed.files += len(paths) - len(versions)
+
+    def status_in_run(self, *identity_ids: str) -> Status:
+        """Return whether the run's deletion of any of these people is still pending."""
+        return "pending" if any(deletions.is_pending(self.run, name) for name in identity_ids) else "complete"
+
+    def resume_all(self) -> None:
+        """Carry out the interrupted requests, and continue the run's pending deletions. Their errors are logged."""
+        overdue_at = self.enrolments.clock() - RESUME_AFTER_S
+        for request in self.requests.unfinished():
+            if request.requested_at <= overdue_at:
+                try:
+                    self.carry_out(request, Removed(), is_resumed=True)
+                except MagicIDError as error:
+                    _log.error("a deletion stays pending: %s", error)
+        try:
+            erasure.resume_all(self.run.location)
+        except StorageError as error:
+            _log.error("a deletion stays pending: %s", error)
+
+    def _with_same_photos(self, identity_id: str, records: Mapping[str, Record]) -> dict[str, int]:
+        """Return `same_photos.kept_with`, without reading the records of enrolled people who never had these photos."""
+        if identity_id not in records:  # The ledger does not describe the run.
+            return same_photos.kept_with(self.run, identity_id)
+        tenants = {record.owner for name, record in records.items() if ids.is_enrolled(name)}
+        holders: set[str] = set()
+        for photo in same_photos.photos_of(self.run, identity_id):
+            holders |= self.enrolments.hashes.holders([blocks.photo_hash(each, photo) for each in tenants])
+        candidates = [name for name in records if not ids.is_enrolled(name) or blocks.id_hash(name) in holders]
+        return same_photos.kept_with(self.run, identity_id, candidates)
+
+    def _purge(self, request: DeletionRequest) -> int:
+        """Delete the person's video files, grants and database rows, and return the number of deleted videos.
+
+        `serve.records.personal_data` lists the tables that are affected.
+        """
+        self._revoke_grants(request.identity_id)
+        videos = 0
+        # Without an owner there are no videos, but the other tables may still have rows.
+        for spelling, owner in product(self.jobs.stored_ids(request.identity_id), request.owners or [""]):
+            remove_all(self.clips_location, *self.jobs.of_identity(spelling, owner))  # The rows name the files.
+            purged = self.jobs.purge_identity(spelling, owner)
+            remove_all(self.clips_location, *purged)  # Videos may have finished in between.
+            videos += len(purged)
+        return videos
+
+    def _revoke_grants(self, identity_id: str) -> None:
+        """Revoke every tenant's permission to use the identity.
+
+        The tenant store writes each revocation to the audit log, and clears its key cache.
+        """
+        for tenant in self.tenants.list():
+            if ids.known_as(identity_id, tenant.grants) in tenant.grants:
+                with suppress(TenantError):  # The tenant was removed in the meantime.
+                    self.tenants.revoke(tenant.name, identity_id)
+
+    def _write_audit_entry(self, request: DeletionRequest, status: Status, removed: Removed) -> None:
+        detail: dict[str, Any] = {"owners": request.owners, "adapters": removed.adapters, "status": status}
+        detail |= {"files": removed.files, "videos": removed.videos}
+        copies = {"photos_kept_with": removed.photos_kept_with, "pushed_to": removed.pushed_to}
+        detail |= {name: value for name, value in copies.items() if value}
+        self.audit.write(
+            "identity.delete", subject=request.identity_id, tenant=request.tenant, request_id=request.request_id,
+            detail=detail,
+        )  # fmt: skip

@@ -1,0 +1,116 @@
+"""An interrupted DELETE is finished without its client, and a repeated one can be kept from deleting someone else."""
+
+from __future__ import annotations
+
+import pytest
+
+from magicid import storage
+from magicid.errors import StorageError
+from magicid.operations import erasure
+from magicid.runs import deletions
+from magicid.runs.lease import Lease
+from serve import deletion
+from serve.enrolment.reconciler import FULL_PASS_S
+from tests.serve.calls import error_of
+from tests.serve.endpoint import publish
+from tests.serve.enrolment_bench import Bench, ok
+
+PERSON = "/v1/identities/42"
+KEY = {"Idempotency-Key": "first deletion"}
+STEPS = {"run": (erasure, "delete"), "wait": (deletion, "sleep"), "last": (deletion.Deleter, "status_in_run")}
+
+
+@pytest.fixture
+def bench(tmp_path):
+    return Bench(tmp_path)
+
+
+def interrupt(client, url, step):
+    def fail(*_):
+        raise StorageError("the process ends", "start another")
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(*STEPS[step], fail)
+        error_of(client.delete(url), 503)
+
+
+@pytest.mark.parametrize("resumed_by", ["endpoint", "client"])
+@pytest.mark.parametrize("step", STEPS)
+@pytest.mark.parametrize("name", ["42", "ada"])
+def test_an_interrupted_deletion_removes_the_videos_and_rows_too(bench, name, step, resumed_by):
+    endpoint = bench.endpoint
+    identity = name
+    if name == "42":
+        identity = bench.enrol(bench.a)
+        bench.finish(identity)
+    endpoint.tenants.grant("team-b", identity)
+    ok(bench.b.post("/v1/videos", json={"model": f"face-world:{identity}", "prompt": "a person nods"}))
+    video = endpoint.file(endpoint.finish(endpoint.claim()))
+    url = f"/v1/identities/{name}"
+    interrupt(bench.a, url, step)
+    assert [request.owners for request in endpoint.deleter.requests.unfinished()] == [["team-a"]]
+
+    if resumed_by == "endpoint":
+        bench.reconcile(after_s=FULL_PASS_S)
+    else:
+        assert ok(bench.a.delete(url))["status"] == "complete"
+    assert not storage.exists(video)
+    assert not bench.run.has(f"adapters/{identity}")
+    assert (endpoint.jobs.stored_ids(identity), endpoint.deleter.requests.unfinished()) == (set(), [])
+    (entry,) = [entry for entry in endpoint.audit.read(subject=identity) if entry.action == "identity.delete"]
+    assert (entry.tenant, entry.detail["status"]) == ("team-a", "complete")
+    if resumed_by == "endpoint":
+        assert ok(bench.a.delete(url))["status"] == "complete"
+    error_of(bench.b.delete(url), 404)
+
+
+def test_the_endpoint_leaves_a_young_request_to_its_api_process(bench):
+    interrupt(bench.a, "/v1/identities/ada", "run")
+    bench.endpoint.deleter.resume_all()
+    assert bench.run.has("adapters/ada")
+    bench.clock.now += deletion.RESUME_AFTER_S
+    bench.endpoint.deleter.resume_all()
+    assert not bench.run.has("adapters/ada")
+
+
+def test_a_deletion_is_not_reported_complete_while_its_videos_cannot_be_removed(bench, monkeypatch):
+    identity = bench.enrol(bench.a)
+
+    def deny(*_):
+        raise StorageError("the removal is denied", "check the permissions")
+
+    monkeypatch.setattr(deletion, "remove_all", deny)
+    error_of(bench.a.delete(PERSON), 503)
+    bench.reconcile(after_s=FULL_PASS_S)
+    assert not deletions.is_pending(bench.run, identity), "the run's own files are gone"
+    error_of(bench.a.delete(PERSON), 503)
+
+
+@pytest.mark.parametrize("successor", ["enrolled", "published"])
+def test_a_request_with_an_idempotency_key_never_deletes_the_next_person_with_that_id(bench, successor):
+    bench.create(bench.a)
+    driver = Lease.take(bench.run, 60)
+    assert ok(bench.a.delete(PERSON, headers=KEY))["status"] == "pending"
+    if successor == "enrolled":
+        folder = f"uploads/{bench.create(bench.a)}"
+    else:
+        publish(bench.run.location, "42", "team-a")
+        folder = "adapters/42"
+    assert ok(bench.a.delete(PERSON, headers=KEY))["status"] == "pending"
+    driver.release()
+    bench.reconcile(after_s=FULL_PASS_S)
+    assert [ok(bench.a.delete(PERSON, headers=KEY))["status"] for _ in range(2)] == ["complete", "complete"]
+    assert bench.run.has(folder)
+    error_of(bench.b.delete(PERSON, headers=KEY), 404)
+
+    assert ok(bench.a.delete(PERSON, headers={"Idempotency-Key": "second deletion"}))["status"] == "complete"
+    assert not bench.run.has(folder)
+
+
+def test_a_request_without_a_key_deletes_the_person_who_has_the_id_now(bench):
+    driver = Lease.take(bench.run, 60)
+    for _ in range(2):
+        identity = bench.create(bench.a)
+        assert ok(bench.a.delete(PERSON))["status"] == "pending"
+        assert not bench.run.has(f"uploads/{identity}")
+    driver.release()

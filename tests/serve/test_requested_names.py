@@ -1,0 +1,57 @@
+"""A model name from a request is looked up among the stored ids, and never becomes part of a path itself."""
+
+from __future__ import annotations
+
+import fsspec
+import pytest
+
+from magicid import adapters, storage
+from tests.serve.calls import error_of
+from tests.serve.endpoint import publish
+from tests.serve.enrolment_bench import Bench, ok
+
+
+@pytest.fixture
+def bench(tmp_path):
+    return Bench(tmp_path)
+
+
+def request(bench, name):
+    return bench.a.post("/v1/videos", json={"model": f"face-world:{name}", "prompt": "a person nods"})
+
+
+def test_no_requested_name_reaches_the_storage(bench, monkeypatch):
+    bench.finish(bench.enrol(bench.a, "own-name"))
+    storage.write_bytes(bench.run.path("adapters", "notes.txt"), b"")
+    opened = []
+    url_to_fs = fsspec.core.url_to_fs
+    monkeypatch.setattr(fsspec.core, "url_to_fs", lambda url, **kw: opened.append(url) or url_to_fs(url, **kw))
+    unknown = ["no-such-name", "enrolled-" + "0" * 16, "n" * 280, "../x", "notes.txt"]
+    for name in unknown:
+        error_of(request(bench, name), 404)
+    ok(request(bench, "own-name"))
+    assert opened
+    assert [url for url in opened if any(name in url for name in ("own-name", *unknown))] == []
+
+
+def test_only_the_names_of_published_people_need_a_listing_which_is_cached(bench, monkeypatch):
+    identity = bench.enrol(bench.a)
+    publish(bench.run.location, identity, "team-a")
+    published = bench.endpoint.catalog.published
+    published.refresh_s = 2
+    published._clock = bench.clock
+    listings = []
+    list_folders = adapters.list_folders
+    monkeypatch.setattr(adapters, "list_folders", lambda run: listings.append(run) or list_folders(run))
+    ok(request(bench, identity))
+    assert listings == []
+    for name in ("42", "ada", "42"):
+        ok(request(bench, name))
+    assert len(listings) == 1
+
+    publish(bench.run.location, "42", "team-a")
+    bench.clock.now += 59
+    assert identity in ok(request(bench, "42"))["model"]
+    bench.clock.now += 1
+    assert ok(request(bench, "42"))["model"].startswith("face-world:42@")
+    assert len(listings) == 2
