@@ -2,10 +2,11 @@
 
     python -m benchmarks.bench_growth [--people 1000 10000]
 
-Each earlier person has a consent event, a checked identity, an adapter, a clip, pairs, metrics and a ledger record, all
-of a few bytes, on a local disk. The routes, the reconciler and the driver are the product's. The models and Ray are
-replaced by the tests' stand-ins. Storage operations and listed entries are counted, so the load of the machine does not
-matter. Only the delay from a publication to `ready` is measured in wall-clock seconds.
+Each earlier person has a consent event, a checked identity, an adapter, a clip, pairs, rewards, metrics and a ledger
+record, all of a few bytes, on a local disk. The run also has one table of results that a user added. The routes, the
+reconciler and the driver are the product's. The models and Ray are replaced by the tests' stand-ins. Storage operations
+and listed entries are counted, so the load of the machine does not matter. Only the delay from a publication to `ready`
+is measured in wall-clock seconds.
 """
 
 from __future__ import annotations
@@ -15,7 +16,6 @@ import dataclasses
 import json
 import os
 import tempfile
-import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -28,8 +28,8 @@ import fsspec
 import sqlalchemy as sa
 
 from magicid import storage
-from magicid.runs import ledger
-from magicid.runs.directory import identity_uri
+from magicid.runs import layout, ledger
+from magicid.runs.directory import identity_uri, pairs_uri, rewards_uri
 from magicid.runs.tombstones import tombstone
 from magicid.schema import Identity
 from serve.database import enrolments
@@ -40,7 +40,7 @@ from tests.ray_jobs import instant
 from tests.serve.endpoint import publish
 from tests.serve.enrolment_bench import Bench, ok
 
-COUNTS = ("operations", "listed", "unfinished writes")
+COUNTS = ("operations", "listed")
 
 
 def fill(bench: Bench, people: int) -> None:
@@ -51,18 +51,16 @@ def fill(bench: Bench, people: int) -> None:
     for name in names:
         event = json.dumps({"identity_id": name, "status": "granted", "source": "command"}).encode()
         files = {f"consent/events/{tombstone(name)}/00000001.json": event, identity_uri(name): table}
-        others = (
-            "adapters/{}/aliases.json",
-            f"personal/{{}}/{'0' * 32}.mp4",
-            "pairs/{}.parquet",
-            "evaluation/{}/a.parquet",
-        )
-        for path, data in (files | {pattern.format(name): b"{}" for pattern in others}).items():
+        metrics = layout.folder_of_table(f"evaluation/{name}")
+        clip = f"personal/{name}/{'0' * 32}.mp4"
+        others = (f"adapters/{name}/aliases.json", clip, pairs_uri(name), rewards_uri(name), f"{metrics}/a.parquet")
+        for path, data in (files | dict.fromkeys(others, b"{}")).items():
             file = Path(bench.run.path(path))
             file.parent.mkdir(parents=True, exist_ok=True)
             file.write_bytes(data)
         bench.ledger.update(name, owner="team-b", state=ledger.DONE)
     bench.ledger.close()
+    storage.write_bytes(bench.run.path("evaluation/comparison/clips.jsonl"), b'{"identity": "ada", "file": "a.mp4"}\n')
     rows = [
         Enrolment(name, "team-b", name, "person", "granted", "", 1, status=enrolment_rows.READY, revision=1)
         for name in names
@@ -73,15 +71,10 @@ def fill(bench: Bench, people: int) -> None:
 
 @contextmanager
 def counting() -> Iterator[Counter[str]]:
-    """Count the storage operations and the listed entries of the block, by the names in `COUNTS`.
-
-    The search for the temporary files of unfinished writes is counted separately, because only a disk needs it.
-    """
+    """Count the storage operations and the listed entries of the block, by the names in `COUNTS`."""
     counts: Counter[str] = Counter()
     open_filesystem = fsspec.core.url_to_fs  # Each storage operation calls it once.
     scandir = os.scandir
-    remove_partials = storage.remove_partials
-    thread = threading.local()
 
     def opened(location: str, **options: Any) -> Any:
         counts["operations"] += 1
@@ -89,18 +82,10 @@ def counting() -> Iterator[Counter[str]]:
 
     def listed(path: Any) -> Any:
         with scandir(path) as entries:
-            counts[getattr(thread, "count", "listed")] += sum(1 for _ in entries)
+            counts["listed"] += sum(1 for _ in entries)
         return scandir(path)
 
-    def searched(location: str) -> None:
-        with patch.object(thread, "count", "unfinished writes", create=True):
-            remove_partials(location)
-
-    with (
-        patch.object(fsspec.core, "url_to_fs", opened),
-        patch.object(os, "scandir", listed),
-        patch.object(storage, "remove_partials", searched),
-    ):
+    with patch.object(fsspec.core, "url_to_fs", opened), patch.object(os, "scandir", listed):
         yield counts
 
 
@@ -115,13 +100,14 @@ def count_work(bench: Bench) -> dict[str, Counter[str]]:
     def relative(location: str, original: Callable[[str], list[str]] = storage.list_relative) -> list[str]:
         return [] if location == bench.run.location else original(location)  # The stand-in checks the whole run.
 
-    def request() -> None:
-        ok(bench.a.post("/v1/videos", json={"model": f"face-world:{identity}", "prompt": "a person nods"}))
+    def request(name: str = identity) -> None:
+        ok(bench.a.post("/v1/videos", json={"model": f"face-world:{name}", "prompt": "a person nods"}))
 
     steps = {
         "a job for one new person": train,
         "first video request": request,
         "a later video request": request,
+        "first request by own id": lambda: request("42"),
         "deletion over HTTP": lambda: ok(bench.a.delete("/v1/identities/42")),
     }
     results = {}

@@ -9,15 +9,12 @@ from starlette.responses import StreamingResponse
 
 from serve.api.call import Bearer, Context, VideoId, authorize, enforce_rate_limit
 from serve.api.errors import ApiError
+from serve.api.file_schemas import file_content
 from serve.clips import MEDIA_TYPES
 from serve.records.jobs import NotFound
 from serve.schema import FAILED, Job
 
-# openapi-python-client returns the bytes of a response only if the schema lists application/octet-stream.
-_FILE_CONTENT = {
-    media_type: {"schema": {"type": "string", "format": "binary"}}
-    for media_type in (*MEDIA_TYPES.values(), "application/octet-stream")
-}
+_FILE_CONTENT = file_content(*MEDIA_TYPES.values())
 
 router = APIRouter(tags=["videos"])
 

@@ -158,7 +158,9 @@ class Identity(BaseModel):
     revision: int = Field(description="The number of trainings that were requested.")
     gpu_seconds: float = Field(description="The GPU time of all of this identity's trainings.")
     model: str | None = Field(description="The name for the `model` field of a video request, once a version exists.")
-    avatar_url: str | None = Field(description="The `thumbnail_url` of the oldest photo that is no `odd_photo`.")
+    avatar_url: str | None = Field(
+        description="The `thumbnail_url` of the oldest photo that does not have the code `odd_photo`."
+    )
     photos: list[IdentityPhoto] = Field(description="The accepted photos, oldest first.")
     photos_changed: bool = Field(
         description="Whether the photos or captions differ from those of the last training that became ready. If so, "

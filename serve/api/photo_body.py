@@ -10,18 +10,18 @@ from starlette.datastructures import UploadFile
 
 from magicid.people.photo_formats import format_of
 from serve.api.errors import ApiError
+from serve.api.file_schemas import FILE
 
 _FORM = "multipart/form-data"
 _MAX_PARTS = 8  # The parser may read a few parts too many, so that the error can say what is wrong with them.
-_FILE = {"type": "string", "format": "binary"}
 _FORM_ACTION = "send one file part that has a filename, or send the photo as the whole body"
 
 
 def openapi_body(title: str, text_fields: Mapping[str, str]) -> dict[str, Any]:
     """Return a route's `openapi_extra`, given the form's name and the description of each optional text field."""
     texts = {name: {"type": "string", "description": description} for name, description in text_fields.items()}
-    form = {"title": title, "type": "object", "required": ["file"], "properties": {"file": _FILE, **texts}}
-    content = {"application/octet-stream": {"schema": _FILE}, _FORM: {"schema": form}}
+    form = {"title": title, "type": "object", "required": ["file"], "properties": {"file": FILE, **texts}}
+    content = {"application/octet-stream": {"schema": FILE}, _FORM: {"schema": form}}
     return {"requestBody": {"required": True, "content": content}}
 
 

@@ -12,18 +12,15 @@ from serve.api import enrolled, own_ids
 from serve.api.call import Authorized, Call
 from serve.api.enrolled import IdentityId, StoredName
 from serve.api.errors import ApiError
+from serve.api.file_schemas import file_content
 from serve.enrolment.thumbnails import MEDIA_TYPE, encode_thumbnail
 from serve.records.enrolment_photos import digest
 from serve.records.enrolment_rows import Enrolment, UnknownPhoto
 from serve.records.enrolments import check_consent
 
-_BINARY = {"schema": {"type": "string", "format": "binary"}}
-# Generated Python clients return a body only if the schema also offers it as application/octet-stream.
 _JPEG_RESPONSE: dict[str, Any] = {
     "response_class": Response,
-    "responses": {
-        200: {"description": "A JPEG.", "content": {MEDIA_TYPE: _BINARY, "application/octet-stream": _BINARY}}
-    },
+    "responses": {200: {"description": "A JPEG.", "content": file_content(MEDIA_TYPE)}},
 }
 
 router = APIRouter()

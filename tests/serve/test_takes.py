@@ -8,7 +8,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from serve.api.models import MAX_SEED, MAX_TAKES
+from serve.schema import MAX_SEED, MAX_TAKES
 from tests.serve.calls import as_tenant, error_of, post
 from tests.serve.endpoint import BASE, Endpoint, Server
 

@@ -1,0 +1,150 @@
+"""The body of a request for a video."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validator
+
+from magicid.recipe import Quality
+from magicid.storage import sha256_json
+from serve.api.lora import Lora, Loras, flatten_any_of
+from serve.api.texts import PLAIN, Name, PlainText, Text, from_json
+from serve.schema import MAX_ADAPTERS, MAX_CANDIDATES, MAX_PEOPLE, MAX_SEED, MAX_TAKES
+
+MAX_PROMPT = 4000  # in characters; text encoders accept only a few hundred tokens
+MAX_OVERSHOOT = 4  # a request may exceed the model's length or size by this factor and gets the nearest supported value
+MAX_METADATA_KEYS = 16
+MAX_METADATA_KEY = 64  # in characters
+MAX_METADATA_VALUE = 512  # in characters
+
+
+def _not_blank(text: str) -> str:
+    if not text.strip():
+        raise ValueError("must not be blank")
+    return text
+
+
+People = Annotated[list[Name], Field(min_length=2, max_length=MAX_PEOPLE), from_json('a list such as ["ada", "bruno"]')]
+Metadata = Annotated[
+    dict[
+        Annotated[str, Field(min_length=1, max_length=MAX_METADATA_KEY), PLAIN],
+        Annotated[str, Field(max_length=MAX_METADATA_VALUE), PLAIN],
+    ],
+    Field(max_length=MAX_METADATA_KEYS),
+    from_json('an object of strings such as {"order": "17"}'),
+]
+
+
+class CreateVideo(BaseModel):
+    """The body of POST /v1/videos. Omitted fields take the defaults that GET /v1/limits reports."""
+
+    model_config = ConfigDict(extra="forbid", allow_inf_nan=False)
+
+    prompt: Annotated[Text, AfterValidator(_not_blank)] = Field(
+        max_length=MAX_PROMPT,
+        description="A description of the video. `{class_word}` is replaced with the model's `class_word`. A tag "
+        "`<lora:NAME:STRENGTH>` is removed from the text and treated as an entry of `lora`.",
+    )
+    model: Name | None = Field(
+        None,
+        description="A model from GET /v1/models: `<base>`, `<base>:<identity>` or "
+        "`<base>:<identity>@<version or alias>`. The default is the base model. Here and in `people` and `lora`, your "
+        "own `id` of an enrolled person works in place of `<identity>`.",
+    )
+    seconds: Annotated[str, Field(max_length=20, coerce_numbers_to_str=True)] | None = Field(
+        None,
+        description="The video's duration in seconds. The nearest supported duration at `fps` is used. Values above "
+        f"{MAX_OVERSHOOT} times the model's longest duration are rejected.",
+    )
+    size: Annotated[str, Field(pattern=r"^[0-9]{1,5}x[0-9]{1,5}$")] | None = Field(
+        None,
+        description="The frame size in pixels, as `WIDTHxHEIGHT`. The nearest supported size is used. Sides above "
+        f"{MAX_OVERSHOOT} times the model's longer side are rejected, except in 1280x720, 720x1280, 1792x1024 and "
+        "1024x1792.",
+    )
+    num_frames: int | None = Field(
+        None, ge=1, le=100_000, description="The number of frames, of the form 4k+1. An alternative to `seconds`."
+    )
+    fps: int | None = Field(None, ge=1, le=60, description="The playback rate in frames per second.")
+    quality: Quality | None = Field(
+        None,
+        description="`fast` samples in a few steps with a distillation LoRA, which can reduce motion. It fixes "
+        "`num_inference_steps` and `guidance_scale`. If omitted, the server's default applies, but a request that sets "
+        "other values for those fields, or a `negative_prompt` that fast mode would ignore, is `standard`.",
+    )
+    num_inference_steps: int | None = Field(None, ge=1, le=100_000, description="The number of denoising steps.")
+    guidance_scale: float | None = Field(
+        None, ge=1, le=30, description="The guidance scale. Higher values follow the prompt more closely."
+    )
+    seed: int | None = Field(None, ge=0, le=MAX_SEED, description="The seed of the initial noise. Random if omitted.")
+    n: int = Field(
+        1, ge=1, le=MAX_TAKES, description="The number of videos to create. Their seeds count up from `seed`."
+    )
+    candidates: int = Field(
+        1,
+        ge=1,
+        le=MAX_CANDIDATES,
+        description="The maximum number of clips to generate for each video. Generation stops at the first clip that "
+        "passes face verification, and the clip with the highest likeness is delivered. Every clip uses GPU time.",
+    )
+    require_verified: bool = Field(
+        False, description="If true, the video fails with `not_verified` unless a clip passes face verification."
+    )
+    steering: float | None = Field(
+        None,
+        ge=0,
+        le=1,
+        description="How strongly the clip is moved toward the person's face during denoising. 0 disables steering.",
+    )
+    negative_prompt: Annotated[Text, Field(max_length=MAX_PROMPT)] | None = Field(
+        None, description="Content to avoid. Accepted only if the video model uses classifier-free guidance."
+    )
+    lora: Loras | None = Field(
+        None,
+        description="One adapter or a list of adapters, applied in addition to the one in `model`. A video may use "
+        f"at most {MAX_ADAPTERS}. In a multipart body, send JSON text or the fields `lora[name]` and `lora[scale]`.",
+        json_schema_extra=flatten_any_of,
+    )
+    people: People | None = Field(
+        None,
+        description="The people to show side by side, from left to right, each as `<identity>` or "
+        "`<identity>@<version or alias>`. Use this instead of naming a person in `model`. Styles still go in `lora`.",
+    )
+    webhook_url: Annotated[Text, Field(min_length=1, max_length=2000)] | None = Field(
+        None, description="A URL that receives a signed webhook when the video completes or fails."
+    )
+    user: Annotated[PlainText, Field(min_length=1, max_length=256)] | None = Field(
+        None,
+        description="Your id for the user who asked for the video, by which the operator can trace misuse. It stays in "
+        "the audit log permanently, so send an opaque id and no name or email address.",
+    )
+    metadata: Metadata | None = Field(
+        None,
+        description=f"Your own data about the video: at most {MAX_METADATA_KEYS} keys of up to {MAX_METADATA_KEY} "
+        f"characters, with strings of up to {MAX_METADATA_VALUE} characters as values. The video and its webhook "
+        "return it, and it is deleted with the video.",
+    )
+
+    def sha256(self) -> str:
+        """Return a hash of the fields, which does not depend on the media type in which they were sent."""
+        return sha256_json(self.model_dump(mode="json", exclude_none=True))
+
+    @property
+    def loras(self) -> list[Lora]:
+        """The `lora` field, normalized to a list."""
+        return self.lora if isinstance(self.lora, list) else [self.lora] if self.lora else []
+
+    @model_validator(mode="before")
+    @classmethod
+    def _known_fields(cls, value: Any) -> Any:
+        """Reject unknown fields and misplaced booleans with clearer messages than pydantic's, and drop null fields."""
+        if not isinstance(value, dict):
+            raise ValueError("must be a JSON object")
+        for name, item in value.items():
+            if name not in cls.model_fields:
+                raise ValueError(f"unknown field {str(name)[:60]!r}; valid fields are {', '.join(cls.model_fields)}")
+            if isinstance(item, bool) and name != "require_verified":  # pydantic would read true as 1
+                raise ValueError(f"{name} must not be {str(item).lower()}")
+        # null is the same as omitting the field
+        return {name: item for name, item in value.items() if item is not None}
