@@ -1,0 +1,97 @@
+"""If HPO makes a person's adapter worse, the job publishes the SFT adapter and says so."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from magicid import adapters, storage
+from magicid.cli import app
+from magicid.errors import LeaseError
+from magicid.runs import ledger
+from magicid.runs.directory import Run, training_uri
+from magicid.schema import MetricRow
+from ray_jobs.monitoring.progress import Display
+from ray_jobs.monitoring.summary import write_report
+from serve.catalog import Catalog
+from tests.adapters.test_refusals import ADMIN
+from tests.ray_jobs.instant import manifest, person, settings, start, stop
+from tests.ray_jobs.test_further_versions import by_folder, served
+
+HARMFUL = by_folder(sft=0.6, published=0.6, hpo=0.35, hpo_2=0.35)
+REASON = "HPO made the adapter worse: at step 120, face similarity fell from 0.60 to 0.35"
+
+
+def sft_version(out: Path) -> str:
+    return storage.sha256_bytes((out / training_uri("ada", "sft", adapters.WEIGHTS_NAME)).read_bytes())[:12]
+
+
+def manifests(out: Path) -> list[dict]:
+    return [content for _, content in adapters.list_manifests(str(out), "ada")]
+
+
+def test_the_output_the_status_the_report_and_the_manifest_name_the_fallback(tmp_path: Path, monkeypatch) -> None:
+    said = []
+    monkeypatch.setattr(Display, "say", lambda _, text, *style: said.append(text))
+    out = tmp_path / "run"
+    people = manifest(tmp_path, [person("ada")])
+    outcome = start(people, out, settings(hpo__rounds=3), likeness=HARMFUL, report=write_report)
+
+    assert (outcome.states(), outcome.trained) == ({"ada": ledger.DONE}, ["ada/sft", "ada/hpo"])
+    (published,) = manifests(out)
+    assert (published["version"], published["release"], published["steps"]) == (sft_version(out), "final", 60)
+    assert (published["sft_fallback"], published["metrics"]["face_sim"]) == (REASON, pytest.approx(0.6))
+    assert {row.method for row in Run(str(out)).read_parts("evaluation/ada", MetricRow)} == {"base", "sft"}
+
+    message = f"the SFT adapter was published, because {REASON}"
+    assert any(message in line for line in said)
+    assert message in (out / "report.html").read_text()
+    assert "SFT adapter published" in CliRunner().invoke(app, ["status", str(out)]).output
+    status = json.loads(CliRunner().invoke(app, ["status", str(out), "--json"]).output)
+    assert status["sft_fallbacks"] == [{"identity": "ada", "version": sft_version(out), "reason": REASON}]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("interrupted", ["publish", "evaluation"])
+def test_the_preview_becomes_the_finished_version_also_after_a_restart(tmp_path: Path, interrupted: str) -> None:
+    out = tmp_path / "run"
+    people = manifest(tmp_path, [person("ada")])
+    catalog = Catalog(str(out), "face-world", "base", refresh_s=0)
+    seen = []
+
+    def look(*_) -> None:
+        seen.extend(model.releases for model in catalog.models(ADMIN) if model.identity)
+
+    with pytest.raises(LeaseError):
+        start(people, out, settings(sft__preview=True), at={"hpo": look, interrupted: stop}, likeness=HARMFUL)
+    outcome = start(people, out, settings(sft__preview=True), likeness=HARMFUL)
+    look()
+    assert seen == [{sft_version(out): "preview"}, {sft_version(out): "final"}]
+    assert (outcome.trained, outcome.records["ada"].sft_fallback) == ([], REASON)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("likeness", "is_promoted"), [(0.8, True), (0.35, False)])
+def test_retraining_continues_the_published_sft_adapter(tmp_path: Path, likeness: float, is_promoted: bool) -> None:
+    out = tmp_path / "run"
+    start(manifest(tmp_path, [person("ada")]), out, likeness=HARMFUL)
+    people = manifest(tmp_path, [person("ada", training_revision=2)])
+    outcome = start(people, out, likeness=by_folder(sft=0.6, published=0.6, hpo_2=likeness))
+    assert (outcome.trained, outcome.records["ada"].sft_fallback) == (["ada/hpo-2"], "")
+    assert (manifests(out)[-1]["steps"], manifests(out)[-1]["sft_fallback"]) == (60 + 120, "")
+    assert (served(out) != sft_version(out)) is is_promoted
+
+
+@pytest.mark.slow
+def test_a_fallback_does_not_replace_a_better_served_version(tmp_path: Path) -> None:
+    out = tmp_path / "run"
+    start(manifest(tmp_path, [person("ada")]), out, likeness=by_folder(sft=0.6, hpo=0.8))
+    first = served(out)
+    people = manifest(tmp_path, [person("ada", class_word="woman", training_revision=2)])
+    start(people, out, likeness=by_folder(sft=0.6, published=0.8, hpo=0.35))
+    newest = manifests(out)[-1]
+    assert (newest["version"], newest["release"], newest["sft_fallback"]) == (sft_version(out), "held", REASON)
+    assert served(out) == first
