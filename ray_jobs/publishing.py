@@ -62,7 +62,7 @@ def publish(job: Job, person: WaveMember) -> None:
     was_validated = person.recipe.hpo.steps and person.recipe.hpo.validates
     if person.sft_fallback:
         problem = f"the SFT adapter was published, because {person.sft_fallback}"
-        action = "lower hpo.learning_rate in the person's overrides, and run `magicid retrain`"
+        action = "lower hpo.learning_rate in the person's overrides and run `magicid retrain`, which reuses their SFT"
         job.accounts.reject("adapter", person.id, MagicIDError(problem, action))
     if not revision.promoted:
         problem = f"version {revision.published} is kept but not served, because it validates worse than the served one"

@@ -112,8 +112,9 @@ def retrain(run: str = RUN, identities: list[str] = ENDED) -> None:
     """Train a further version of some identities. Their current version is served until the new one is published.
 
     If a person's photos, captions, class word or overrides have changed in the manifest, training restarts from SFT.
-    Otherwise it continues the served adapter with another HPO round. A new version that validates worse than the served
-    one is kept but not promoted. If no job is running, repeat the run's command afterwards.
+    If only their `hpo` or `selection` overrides have, it reuses the SFT adapter and its clips. Otherwise it continues
+    the served adapter with another HPO round. A new version that validates worse than the served one is kept but not
+    promoted. If no job is running, repeat the run's command afterwards.
     """
     from magicid.runs import commands
     from magicid.runs.directory import Run

@@ -1,9 +1,9 @@
 """Tracks the successive trainings (revisions) of one identity, each of which ends in a published version.
 
 Revision 1 is an identity's first training. A later revision either *restarts* from changed photos or settings, or
-*continues* the served adapter with further HPO rounds. `training/<id>/revision.json` stores what the current revision
-does, so that a resumed job neither repeats that decision nor mistakes an earlier revision's files for its own. An
-identity without the file is in revision 1.
+*continues* the served adapter with further HPO rounds. A restart keeps the SFT adapter if the changes do not affect it.
+`training/<id>/revision.json` stores what the current revision does, so that a resumed job neither repeats that decision
+nor mistakes an earlier revision's files for its own. An identity without the file is in revision 1.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ class Revision:
         restarting: Whether the changed photos must still be checked, and the previous revision's files be removed.
         published: The finished version that it has published; empty until then, and in runs of earlier releases.
         promoted: Whether that version became the served one.
+        keeps_sft: Whether the restart keeps the SFT adapter and its clips, and therefore checks no photos.
     """
 
     number: int = 1
@@ -40,6 +41,12 @@ class Revision:
     restarting: bool = False
     published: str = ""
     promoted: bool = True
+    keeps_sft: bool = False
+
+    @property
+    def has_outdated_sft(self) -> bool:
+        """Whether the stored SFT adapter may belong to other photos or settings than the stored identity."""
+        return self.restarting and not self.keeps_sft
 
     def continued_adapter(self, identity_id: str) -> AdapterFile | None:
         """Return the published adapter that this revision continues, or None if it starts from the SFT adapter."""

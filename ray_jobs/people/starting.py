@@ -5,14 +5,17 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from magicid.errors import MagicIDError
-from magicid.operations import erasure, revisions
+from magicid.operations import erasure, revisions, sft_reuse
 from magicid.operations.revisions import Revision
 from magicid.people import originals
+from magicid.people.lists.zipped_photos import expand_archives
 from magicid.people.manifests import ManifestRow
 from magicid.recipe import Recipe
+from magicid.recipe.needed import rewarded
 from magicid.runs import lifecycle
 from magicid.runs.directory import Run, identity_uri
 from magicid.runs.ledger import Ledger
+from magicid.schema import Identity
 from ray_jobs.people.row_changes import another_row, content_sha256, is_as_begun
 
 
@@ -34,6 +37,8 @@ class Start:
 def before_check(recipe: Recipe, run: Run, ledger: Ledger, row: ManifestRow) -> Start:
     """Store the plan of the revision that the ledger asks for, and find out whether the photos must be checked.
 
+    A restart that keeps the SFT adapter needs no check, and is completed here.
+
     Raises:
         MagicIDError: the row has changed without a new revision, or the revision cannot start.
     """
@@ -46,11 +51,46 @@ def before_check(recipe: Recipe, run: Run, ledger: Ledger, row: ManifestRow) -> 
         revision = plan or Revision(number)
         if revision.continues and revision.first_round != previous.first_round:
             erasure.remove_metrics(run.location, row.id)  # they describe the adapter that is now continued
-        revisions.write(run, row.id, revision)
     elif changed and not revision.restarting:
         raise another_row(row, "its photos were checked")
+    if revision.restarting:  # This is decided at every start, because the row may have changed again.
+        keeps_sft = was_checked and not previous.has_outdated_sft and _may_keep_sft(recipe, run, ledger, row)
+        revision = replace(revision, keeps_sft=keeps_sft)
+    if revision != previous:
+        revisions.write(run, row.id, revision)
     ledger.apply(row.id, lifecycle.Planned(revision.number))
+    if revision.restarting and revision.keeps_sft:
+        revision = _restart_after_sft(recipe, run, ledger, row, revision)
     return Start(revision, previous, originals.stamp(row.photos) if revision.restarting or not was_checked else "")
+
+
+def _may_keep_sft(recipe: Recipe, run: Run, ledger: Ledger, row: ManifestRow) -> bool:
+    """Return whether the row differs from the stored identity only in overrides that do not affect SFT.
+
+    Overrides that need a reward which the run lacks do not qualify, so that the photo check rejects them.
+    """
+    stored = run.identity(row.id).overrides
+    own_recipe = recipe.for_identity(row.overrides)
+    return (
+        sft_reuse.trains_same_sft(recipe.for_identity(stored), own_recipe)
+        and rewarded(own_recipe).keys() <= rewarded(recipe).keys()
+        and is_as_begun(replace(row, overrides=stored), run, ledger)
+    )
+
+
+def _restart_after_sft(recipe: Recipe, run: Run, ledger: Ledger, row: ManifestRow, revision: Revision) -> Revision:
+    """Replace the person's overrides and remove the results of the old ones. Return the plan of the training."""
+    person = replace(
+        run.identity(row.id), overrides=dict(row.overrides), consent=row.consent, priority=row.priority,
+        row_sha256=originals.settings_sha256(expand_archives(row)),
+    )  # fmt: skip
+    sft_reuse.remove_hpo_results(run, row.id)
+    sft_reuse.remove_incomplete_scores(run, recipe.for_identity(row.overrides), row.id)
+    run.write(identity_uri(row.id), [person], Identity)
+    ledger.apply(row.id, lifecycle.PhotosChecked(content_sha256(row), originals.stamp(row.photos)))
+    revision = replace(revision, restarting=False)
+    revisions.write(run, row.id, revision)
+    return revision
 
 
 def after_check(run: Run, ledger: Ledger, row: ManifestRow, start: Start, problem: MagicIDError | None) -> Revision:

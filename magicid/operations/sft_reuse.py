@@ -1,0 +1,62 @@
+"""Lets a further version keep a person's SFT adapter and clips, if only the settings of later stages have changed.
+
+A clip's id contains its adapter's hash, so no stored clip can be mistaken for another adapter's. Pairs, checkpoints and
+validation choices are stored under fixed names instead, and have to be removed.
+"""
+
+from __future__ import annotations
+
+from magicid import storage
+from magicid.operations import erasure
+from magicid.operations.erasure_paths import own_entries
+from magicid.operations.erasure_traces import files_named_by, traces_of
+from magicid.recipe import Recipe
+from magicid.recipe.needed import needs_still, rates_stills
+from magicid.runs import layout
+from magicid.runs.directory import Run, hpo_folder
+from magicid.schema import Clip, MetricRow, ScoredClip
+
+_WITHOUT_EFFECT = {"preview", "min_likeness"}  # They only decide what happens to the finished SFT adapter.
+
+
+def trains_same_sft(before: Recipe, after: Recipe) -> bool:
+    """Return whether two recipes of one person, in one run, train the same SFT adapter from the same photos."""
+    return before.sft.model_dump(exclude=_WITHOUT_EFFECT) == after.sft.model_dump(exclude=_WITHOUT_EFFECT)
+
+
+def remove_hpo_results(run: Run, identity_id: str) -> None:
+    """Remove a person's pairs, HPO rounds and HPO metrics. Published versions stay, with their summarised metrics.
+
+    Raises:
+        StorageError: A file could not be read or removed. Calling again continues.
+    """
+    tables = [f"{folder}/{identity_id}" for folder in layout.EVALUATION_FOLDERS]
+    kept_metrics = {
+        table: [row for row in run.read_parts(table, MetricRow) if not row.method.startswith("hpo")] for table in tables
+    }
+    kept_clips = {row.clip_id for rows in kept_metrics.values() for row in rows}
+    kept_clips |= {row.clip_id for row in run.read_parts(f"scored/{identity_id}", Clip)}
+    # Earlier versions stored clips under their ids alone. Without the checkpoints, a deletion could not find them.
+    names = files_named_by(run, traces_of(run, identity_id) - kept_clips)
+    names += own_entries(run, identity_id, layout.TABLE_FOLDERS)
+    names += [f"training/{identity_id}/{hpo_folder(number)}" for number in run.hpo_rounds(identity_id)]
+    for name in names:
+        storage.remove(run.path(name))
+    erasure.remove_metrics(run.location, identity_id)
+    for table, rows in kept_metrics.items():
+        run.append(table, rows, MetricRow)
+
+
+def remove_incomplete_scores(run: Run, recipe: Recipe, identity_id: str) -> None:
+    """Remove the scores that lack a still copy's prompt reward, if the person's recipe needs that reward.
+
+    The job then scores the stored clips again. It notices a missing still copy by itself. Raises StorageError.
+    """
+    if not (needs_still(recipe.selection) and rates_stills(recipe.selection)):
+        return
+    table = f"scored/{identity_id}"
+    rows = run.read_parts(table, ScoredClip)
+    complete = [row for row in rows if not row.still_uri or row.semantics_reward is None or row.still_semantics]
+    if len(complete) < len(rows):
+        storage.remove(run.path(table))
+        run.append(table, complete, ScoredClip)
