@@ -99,7 +99,7 @@ def test_hpo_learns_to_prefer_winners_and_logs_all_metrics() -> None:
     settings = hpo_settings(steps=40, beta=200.0, noise_draws=1, learning_rate=3e-3)
     reference = reference_of(engine)
     train_hpo(engine, backbone, MemoryPairs(), reference, settings, trainer, 6.0, on_log=rows.append)
-    assert set(LOGGED) | {"step", "gradient_norm", "pair_gradient_norm", "saturated", "steps_per_second"} == set(rows[0])
+    assert set(rows[0]) == {*LOGGED, "step", "gradient_norm", "pair_gradient_norm", "saturated", "steps_per_second"}
     assert rows[0]["loss"] == pytest.approx(torch.tensor(2.0).log().item(), abs=1e-7)
     assert rows[0]["gradient_factor"] == 0.5
     late = rows[-10:]
