@@ -48,7 +48,7 @@ LOGGED = (
 FOLLOWED = ("likeness", "held")
 SATURATED = 1e-3  # A step whose mean gradient factor is lower counts as saturated: its pairs teach almost nothing.
 _UNDERFLOW = 1e-12  # Below this mean gradient factor all pairs are learned, and their gradient may underflow to zero.
-_MEASURED_PAIRS = 16  # The number of pairs on which the reference model's error level is measured.
+_MEASURED_PAIRS = 32  # The number of pairs on which the reference model's error level is measured.
 
 
 class Pairs(Protocol):
