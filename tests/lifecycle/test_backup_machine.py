@@ -59,12 +59,14 @@ class Backups(test_enrolment_machine.Enrolments):
         bench.reconcile()
 
 
-@pytest.mark.soak
 @pytest.mark.process_timing
-def test_the_database_and_the_run_agree_after_any_restore() -> None:
+@pytest.mark.parametrize(
+    "examples", [pytest.param(4, marks=pytest.mark.slow), pytest.param(12, marks=pytest.mark.soak)]
+)
+def test_the_database_and_the_run_agree_after_any_restore(examples: int) -> None:
     options = settings(
         phases=[Phase.generate],
-        max_examples=12,
+        max_examples=examples,
         stateful_step_count=8,
         deadline=None,
         suppress_health_check=list(HealthCheck),

@@ -61,6 +61,7 @@ def test_the_manual_lists_exactly_the_allowed_transitions():
 def test_the_product_changes_records_only_through_events():
     files = [file for package in ("magicid", "ray_jobs", "serve") for file in (ROOT / package).rglob("*.py")]
     assert [file.name for file in files if re.search(r"(ledger|writer)\.update\(", file.read_text())] == []
+    assert [file.name for file in files if re.search(r"\bLedger\(", file.read_text())] == ["customize.py"]
 
 
 @pytest.mark.process_timing

@@ -1,0 +1,23 @@
+"""The storage work of a video request does not grow with the number of people who were ever enrolled."""
+
+from __future__ import annotations
+
+from benchmarks.bench_growth import counting, fill
+from tests.serve.enrolment_bench import Bench, ok
+
+
+def test_a_video_request_reads_nothing_of_other_people(tmp_path):
+    def count_requests(people: int) -> list[dict[str, int]]:
+        (tmp_path / str(people)).mkdir()
+        bench = Bench(tmp_path / str(people))
+        fill(bench, people)
+        results = []
+        for prompt in ("a person nods", "a person smiles"):
+            with counting() as counts:
+                ok(bench.a.post("/v1/videos", json={"model": "face-world:ada", "prompt": prompt}))
+            results.append(dict(counts))
+        return results
+
+    few = count_requests(2)
+    assert few[0]["operations"] > 0
+    assert count_requests(40) == few
