@@ -27,12 +27,14 @@ from magicid.errors import RewardError
 from magicid.models.download import raft_weights
 from magicid.models.inspection.choice import raft_file
 from magicid.rewards import flow_batch
+from magicid.rewards.camera import with_shorter_side
 from magicid.rewards.cuts import find_cuts
 from magicid.rewards.frames import checked_frames
 from magicid.rewards.steady import steady_pair
 
 SHORTEST_SIDE = 128  # In pixels. RAFT's correlation pyramid has four levels, starting at 1/8 resolution.
 GRID = 8
+_STEADY_SIDE = 352  # In pixels. The definition `person` shrinks larger frames, because it aligns them on the CPU.
 
 Definition = Literal["frame", "person"]
 
@@ -141,7 +143,10 @@ class MotionReward:
 
         The flow has a thumbnail's size (F-1, 2, h, w), but its unit is the frames' pixel.
         """
-        batch = _batch_size(*frames.shape[1:3])
+        batch = _batch_size(*frames.shape[1:3])  # That of the full size, so the memory estimate is an upper bound.
+        scale = max(1.0, min(frames.shape[1:3]) / _STEADY_SIDE)
+        if scale > 1:
+            frames = np.stack([with_shorter_side(frame, _STEADY_SIDE) for frame in frames])
         flows = []
         changes = []
         for start in range(0, len(frames) - 1, batch):
@@ -150,7 +155,7 @@ class MotionReward:
             changed = torch.from_numpy(np.stack([pair.changed() for pair in pairs]))
             flows.append(F.interpolate(flow, size=changed.shape[1:], mode="area") * changed[:, None])
             changes += [float(pair.difference.mean()) for pair in pairs]
-        return torch.cat(flows), changes
+        return torch.cat(flows).mul_(scale), changes
 
     @torch.no_grad()
     def _pair_flow(self, first: NDArray[np.uint8], second: NDArray[np.uint8]) -> Tensor:

@@ -68,6 +68,12 @@ def test_the_cameras_motion_is_in_the_pixels_of_large_frames() -> None:
     np.testing.assert_allclose(centre[0, 0], [632, 352], atol=0.3)
 
 
+def test_the_reward_is_in_the_pixels_of_large_frames() -> None:
+    frames = shot("c", nod=1.0)[:2]
+    large = np.stack([cv2.resize(frame, None, fx=4, fy=4) for frame in frames])
+    assert PERSON.score(large) == pytest.approx(4 * PERSON.score(frames), rel=0.2)
+
+
 @pytest.mark.parametrize("level", [0, 128, 255])
 def test_blank_frames_have_no_motion(level) -> None:
     assert PERSON.score(np.full((3, 40, 72, 3), level, np.uint8)) == 0
