@@ -132,7 +132,7 @@ class PublishedAdapters:
         return self._person(identity_id, files, tenant)
 
     def may_exist(self, name: str) -> bool:
-        """Return whether the run had adapters under this name recently. Raises StorageError.
+        """Return whether the run may have adapters under this name. Raises StorageError.
 
         Use this for a name that is not expected to exist. It lists the folders' names much more rarely than `person`.
         """
@@ -146,8 +146,11 @@ class PublishedAdapters:
         return self._clock() - self._listed_at.get(key, float("-inf"))
 
     def _is_stored(self, name: str, max_age_s: float) -> bool:
-        """Return whether a name is an enrolled person's id, or was a folder's name at most `max_age_s` seconds ago."""
-        if ids.is_enrolled(name) and self._is_enrolled(name):
+        """Return whether a name is an enrolled person's id, or is or was the name of a folder.
+
+        A folder that is younger than `max_age_s` seconds may be missed.
+        """
+        if name in self._names or (ids.is_enrolled(name) and self._is_enrolled(name)):
             return True
         with self._refresh_lock(_NAMES):
             now = self._clock()

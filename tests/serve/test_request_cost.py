@@ -2,19 +2,27 @@
 
 from __future__ import annotations
 
+import pytest
+
 from benchmarks.bench_growth import counting, fill
+from tests.serve.endpoint import publish
 from tests.serve.enrolment_bench import Bench, ok
 
 
-def test_a_video_request_reads_nothing_of_other_people(tmp_path):
+@pytest.mark.parametrize("is_enrolled", [True, False])
+def test_a_video_request_reads_nothing_of_other_people(tmp_path, is_enrolled):
     def count_requests(people: int) -> list[dict[str, int]]:
         (tmp_path / str(people)).mkdir()
         bench = Bench(tmp_path / str(people))
         fill(bench, people)
+        name = bench.create(bench.a) if is_enrolled else "cy"
+        publish(bench.run.location, name, "team-a")
+        if not is_enrolled:  # A process lists the folders' names once, for the first such person.
+            ok(bench.a.post("/v1/videos", json={"model": "face-world:ada", "prompt": "a person nods"}))
         results = []
         for prompt in ("a person nods", "a person smiles"):
             with counting() as counts:
-                ok(bench.a.post("/v1/videos", json={"model": "face-world:ada", "prompt": prompt}))
+                ok(bench.a.post("/v1/videos", json={"model": f"face-world:{name}", "prompt": prompt}))
             results.append(dict(counts))
         return results
 
