@@ -8,6 +8,7 @@ changes no weights.
 from __future__ import annotations
 
 import itertools
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 import torch
@@ -31,20 +32,20 @@ def still_prompts(settings: Stills, class_word: str) -> list[str]:
 
 @torch.no_grad()
 def denoise(
-    engine: Engine, backbone: PipelineBackbone, text: TextEmbeddings, seed: int, start: Tensor | None = None
+    engine: Engine, backbone: PipelineBackbone, text: TextEmbeddings, seeds: Sequence[int], start: Tensor | None = None
 ) -> Tensor:
-    """Take a still's denoising steps that belong to the expert in memory, and return its latents (1, C, F, H, W).
+    """Take the denoising steps of B stills that belong to the expert in memory, and return latents (B, C, F, H, W).
 
     The result is clean if that is the model's last or only expert. Under ZeRO-3, all workers must call this together.
 
     Args:
-        text: the prompt's embeddings with batch size 1, including the negative prompt's if the model uses one.
-        start: the previous expert's result. None starts from the seed's noise.
+        text: the embeddings of B prompts, including the negative prompt's if the model uses one.
+        start: the previous expert's result. None starts from the seeds' noise.
     """
     settings = backbone.recipe.stills
     backbone = backbone.with_sampling(frames=settings.frames, steps=settings.steps or backbone.recipe.sampling.steps)
     sampling = backbone.recipe.sampling
-    noise, scheduler = backbone.start_clips([seed])
+    noise, scheduler = backbone.start_clips(seeds)
     scheduler.set_timesteps(sampling.steps)
     latents = noise if start is None else start
     text = to_device(text, engine.device)
@@ -54,10 +55,11 @@ def denoise(
         expert = int(timestep < 1000 * backbone.boundary)
         if expert != backbone.expert:
             continue
+        sigmas = sigma.expand(len(seeds))
         with engine.autocast():
-            velocity = backbone.predict_velocity(latents, sigma[None], text, sampling.guidance_scale)
+            velocity = backbone.predict_velocity(latents, sigmas, text, sampling.guidance_scale)
             if guidance > 1:
-                unguided = backbone.predict_velocity(latents, sigma[None], negative, sampling.guidance_scale)
+                unguided = backbone.predict_velocity(latents, sigmas, negative, sampling.guidance_scale)
                 velocity = unguided + guidance * (velocity - unguided)
         latents = latents + float(next_sigma - sigma) * velocity
     return latents

@@ -16,11 +16,12 @@ from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
 import numpy as np
+import torch
 from PIL import Image
 from torch import Tensor
 
 from magicid import storage
-from magicid.backbones.base import TextEmbeddings
+from magicid.backbones.base import TextEmbeddings, stack_text
 from magicid.clips.wanted import text_settings_sha256
 from magicid.errors import GenerationError, cause
 from magicid.rewards.identity import IdentityReward, identity_reward
@@ -119,11 +120,16 @@ class StillMaker:
         return [(prompt, read_text(self._run.location, uri)) for prompt, uri in zip(prompts, uris)]
 
     def _denoise(self, prompted: Prompted) -> list[Tensor]:
-        """Denoise one still at a time. Each has the same seed at every step, so that only the adapter differs."""
-        return [
-            denoise(self._engine, self._backbone, text, seed, self._starts[seed] if self._starts else None)
-            for seed, (_, text) in enumerate(prompted)
-        ]
+        """Return each still's latents. It has the same seed at every step, so that only the adapter differs."""
+        # As in training, gradient checkpointing means that memory is short, and that a batch holds one sample.
+        batch_size = 1 if self._backbone.recipe.trainer.gradient_checkpointing else len(prompted)
+        latents: list[Tensor] = []
+        for first in range(0, len(prompted), batch_size):
+            seeds = range(first, first + batch_size)
+            text = stack_text([prompted[seed][1] for seed in seeds])
+            start = torch.cat([self._starts[seed] for seed in seeds]) if self._starts else None
+            latents += denoise(self._engine, self._backbone, text, seeds, start).split(1)
+        return latents
 
     def _finish(self, step: int, prompts: list[str], latents: list[Tensor]) -> None:
         """Decode, score and store a step's stills, and send them to the loggers."""

@@ -29,10 +29,11 @@ class Killed(BaseException):
 class Bench:
     """A worker on a tiny model, whose face recogniser sees a stranger and, with a smaller face, the person."""
 
-    def __init__(self, folder, name="hunyuan-480p"):
+    def __init__(self, folder, name="hunyuan-480p", *, batched=False):
         self.recipe = tiny_recipe(
             name, tiny_folder(name, folder / "video"), sft__steps=2, sft__learning_rate=0.05, stills__times=2,
             stills__count=2, stills__steps=4, trainer__checkpoint_every=1, trainer__precision="float32",
+            trainer__gradient_checkpointing=not batched,
             **({"sampling__shift": 5.0} if name == "wan22-480p" else {}),  # so that each expert takes two steps
         )  # fmt: skip
         self.run = Run(str(folder / "run"))
@@ -140,9 +141,11 @@ def test_images_leave_the_run_only_on_request(bench, monkeypatch, keys, environm
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["hunyuan-480p", "wan-480p", "wan22-480p", "wan22-5b"])
-def test_the_last_stills_equal_the_pipelines_samples_of_the_adapter(tmp_path, monkeypatch, name) -> None:
-    bench = Bench(tmp_path, name)
+@pytest.mark.parametrize(
+    ("name", "batched"), [("hunyuan-480p", True), ("wan-480p", False), ("wan22-480p", False), ("wan22-5b", True)]
+)
+def test_the_last_stills_equal_the_pipelines_samples_of_the_adapter(tmp_path, monkeypatch, name, batched) -> None:
+    bench = Bench(tmp_path, name, batched=batched)
     bench.train()
     storage.remove(bench.run.path(bench.task.uri()))  # resume from the last checkpoint of each expert
     decoded = []
