@@ -24,7 +24,8 @@ def example_prompts(recipe: Recipe) -> list[str]:
     """Return a few prompts that the recipe's video model understands. Each contains `{class_word}` once."""
     if _is_face_world(recipe):
         return list(_FACE_WORLD_EXAMPLES)
-    return [prompt.text for prompt in load_prompts(Prompts(training=len(_FACE_WORLD_EXAMPLES), heldout=0))]
+    settings = Prompts(name="portrait-actions", training=len(_FACE_WORLD_EXAMPLES), heldout=0)
+    return [prompt.text for prompt in load_prompts(settings)]
 
 
 def unknown_words(recipe: Recipe, prompt: str) -> list[str]:
