@@ -18,8 +18,9 @@ import pytest
 from magicid import adapters, recipe, storage
 from magicid.clips.mp4 import decode_mp4
 from magicid.models.locations import model_locations
-from magicid.runs.directory import Run, training_uri
-from magicid.schema import TRAINED_CLIP, MetricRow, ScoredClip
+from magicid.runs import stills
+from magicid.runs.directory import Run, candidates_uri, pairs_uri, training_uri
+from magicid.schema import CANDIDATE_CLIP, STILL_CLIP, TRAINED_CLIP, Candidate, MetricRow, Pair, ScoredClip
 from tests.distillation import write_stand_in
 from tests.hub_server import hub_server
 from tests.models.download.layouts import publish
@@ -32,16 +33,15 @@ pytestmark = pytest.mark.soak  # test_recipes_run.py and clips/test_pools.py run
 
 STAND_INS = Path(__file__).with_name("small_gpu")
 FRAMES, HEIGHT, WIDTH = 5, 160, 288  # The autoencoder uses tiles only for frames with a side of more than 256 pixels.
-# These settings make the job short. None of them concerns memory or placement.
+SHIPPED = recipe.load("wan22-5b")
+# These sizes and step counts make the job short. The method, the memory settings and the placement stay as shipped.
 SHORT_JOB = {
     "sampling.frames": FRAMES, "sampling.height": HEIGHT, "sampling.width": WIDTH, "sampling.steps": 2,
-    "identities.min_photos": 2, "rewards.semantics_frames": 2, "repository.trained_clips": 2,
-    "repository.base_clips": 2,
-    "stills.times": 1, "stills.count": 1, "stills.steps": 2, "sft.min_likeness": 0,  # random weights show no face
-    "repository.sampling_steps": 0, "selection.still_pairs": 2, "sft.steps": 2, "hpo.steps": 2, "hpo.validate_every": 0,
-    "trainer.log_every": 1, "evaluation.clips": 1,
+    "identities.min_photos": 2, "rewards.semantics_frames": 2, "repository.base_clips": 2,
+    "repository.trained_clips": SHIPPED.hpo.validation_clips, "repository.sampling_steps": 0, "stills.steps": 2,
+    "stills.count": 1, "sft.steps": 2, "hpo.steps": 2, "trainer.log_every": 1, "evaluation.clips": 1,
 }  # fmt: skip
-FAST_CLIPS = {"repository.quality": "fast", "evaluation.quality": "both"}
+FAST_CLIPS = {"evaluation.quality": "both"}  # This adds evaluation clips, and leaves the training as it is.
 
 
 @pytest.fixture(scope="module")
@@ -56,9 +56,8 @@ def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
     shutil.rmtree(folder / "models" / "auraface")
     shutil.copytree(folder / "models" / "sface", folder / "models" / "auraface")
     # Nor does it have the distillation LoRA.
-    shipped = recipe.load("wan22-5b")
     write_stand_in(
-        shipped.with_overrides({"backbone.path": str(folder / shipped.backbone.path)}), folder / shipped.fast.lora
+        SHIPPED.with_overrides({"backbone.path": str(folder / SHIPPED.backbone.path)}), folder / SHIPPED.fast.lora
     )
     (folder / "events").mkdir()
     return folder
@@ -125,13 +124,37 @@ def test_every_stage_of_the_method_ran(home: Path) -> None:
     first_photo, second_photo = run.identity("alex").references
     assert sum(a * b for a, b in zip(first_photo, second_photo)) > 0.55, "the real recogniser sees one person"
     clips = [clip for clip in run.read_parts("scored", ScoredClip) if clip.kind == TRAINED_CLIP]
-    assert len(clips) == 2
+    assert len(clips) == SHIPPED.hpo.validation_clips
     assert all(None not in (clip.embeddings, clip.motion_reward, clip.semantics_reward) for clip in clips)
     hpo_log = storage.read_table(run.path(training_uri("alex", "hpo", "log.parquet")))
     assert [row["step"] for row in hpo_log if -1 <= row["likeness"] <= 1] == [1, 2], "HPO used the face gradient"
     assert job.adapter_sha256(home / "run", "alex") != job.sft_sha256(run, "alex")
     evaluated = run.read_parts("evaluation/alex", MetricRow)
     assert {row.method for row in evaluated if row.error is None} == {"base", "sft", "sft_fast", "hpo", "hpo_fast"}
+
+
+@pytest.mark.usefixtures("job_output")
+def test_the_job_used_the_shipped_rewards_pairs_and_layers(home: Path) -> None:
+    run = Run(str(home / "run"))
+    assert {clip.definition for clip in run.read_parts("scored", ScoredClip)} == {"person"}
+    assert run.recipe().selection.still_copies == "own"
+    still_pairs = [pair for pair in run.read(pairs_uri("alex"), Pair) if pair.loser_kind == STILL_CLIP]
+    assert still_pairs
+    assert all(pair.loser_id == f"{pair.winner_id}-still" for pair in still_pairs)
+    (published,) = adapters.list_versions(run.location, "alex")
+    layers = storage.read_arrays(published.weights)
+    assert all(any(kind in name for name in layers) for kind in (".attn1.", ".attn2.", ".ffn."))
+
+
+@pytest.mark.usefixtures("job_output")
+def test_the_stills_passed_the_check_and_validation_clips_decided_between_sft_and_hpo(home: Path) -> None:
+    run = Run(str(home / "run"))
+    last = stills.read(run, "alex")[-1]
+    assert last.step == SHORT_JOB["sft.steps"]
+    assert last.likeness > run.recipe().sft.min_likeness > 0
+    assert sum(clip.kind == CANDIDATE_CLIP for clip in run.read_parts("scored", ScoredClip)) >= 4
+    sft, hpo = run.read(candidates_uri("alex"), Candidate)
+    assert (sft.chosen, hpo.chosen, hpo.clips) == (False, True, SHIPPED.hpo.validation_clips)
 
 
 @pytest.mark.usefixtures("job_output")

@@ -39,15 +39,22 @@ def estimate_at_full_size(needs, instance, args, kwargs):
 
 @hook("magicid.backbones.pipeline", "PipelineBackbone.decode")
 def show_a_face(decode, backbone, args, kwargs):
-    """Blend a photograph into every decoded clip. Random weights draw no face, and without one there are no pairs."""
+    """Blend a photograph, whose head sways, into every decoded clip and still.
+
+    Random weights draw no face. Without one, the job stops after SFT, and without motion there are no pairs.
+    """
     import numpy as np
     from PIL import Image, ImageOps
 
     clips = decode(*args, **kwargs)
-    height, width = clips.shape[2:4]
+    frames, height, width = clips.shape[1:4]
     with Image.open(PHOTO) as photo:
         picture = np.asarray(ImageOps.pad(photo.convert("RGB"), (width, height), color="gray"))
-    return (0.9 * picture + 0.1 * clips).astype(np.uint8)
+    pictures = np.repeat(picture[None], frames, axis=0)
+    head = np.s_[: height * 2 // 3, (width - height // 2) // 2 : (width + height // 2) // 2]
+    for number, frame in enumerate(pictures):
+        frame[head] = np.roll(picture, 2 * number, axis=1)[head]
+    return (0.98 * pictures + 0.02 * clips).astype(np.uint8)
 
 
 @hook("serve.replica.deployment", "assigned_device")
