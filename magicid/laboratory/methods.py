@@ -100,7 +100,7 @@ WHOLE_FRAMES: Mapping[str, Any] = {
 }  # fmt: skip
 """Overrides for rewards of whole frames and fixed loss weights.
 
-All plans except `recipe` and `dev-robustness` were measured with them.
+All plans except `recipe`, `dev-pictures` and `dev-robustness` were measured with them.
 """
 
 ONE_ROUND: Mapping[str, Any] = {
@@ -230,6 +230,32 @@ DEV_ROUNDS = Plan(
 # Repeats the first variant of DEV_ROUNDS with 20 base model clips instead of 4.
 DEV_BASE_CLIPS = Plan(variants=(Variant("hpo"),), hpo_steps=(60,), prompts=20, overrides=ONE_ROUND)
 
+# Compares SFT on clips with SFT that spends the same FLOPs on more steps, most of them on single frames.
+DEV_PICTURES = Plan(
+    variants=(
+        Variant("clips"),
+        Variant("pictures", {"sft.steps": 140, "sft.pictures": 0.75, "sft.picture_shift": 1.0}),
+        Variant("pictures", {"sft.steps": 210, "sft.pictures": 0.95, "sft.picture_shift": 1.0}),
+        Variant("pictures", {"sft.steps": 210, "sft.pictures": 0.95}),
+    ),
+    hpo_steps=(),
+    prompts=20,
+)
+
+# Tests whether the HPO settings survive conditions that they were not tuned on. With fixed weights, scaling a model's
+# errors is the same as scaling `hpo.beta` and `hpo.hold`, the two weights that multiply them.
+DEV_ROBUSTNESS = Plan(
+    variants=(
+        Variant("hpo"),
+        Variant("batch_size_1", {"hpo.batch_size": 1}, named=False),
+        Variant("triple_learning_rate", {"hpo.learning_rate": 3e-3}, named=False),
+        Variant("fixed_small_errors", {"hpo.error_level": 0.0, "hpo.beta": 15.0, "hpo.hold": 1.0}, named=False),
+        Variant("fixed_large_errors", {"hpo.error_level": 0.0, "hpo.beta": 1500.0, "hpo.hold": 100.0}, named=False),
+    ),
+    hpo_steps=(120,),
+    prompts=20,
+)
+
 # The main result: the recipe as a run trains it, with checkpoint selection and further rounds.
 RECIPE = Plan(
     variants=(Variant("hpo", validated=True), Variant("one_round", {"hpo.rounds": 1}, named=False, validated=True)),
@@ -336,6 +362,8 @@ PLANS = {
     "dev-likeness": DEV_LIKENESS,
     "dev-rounds": DEV_ROUNDS,
     "dev-base-clips": DEV_BASE_CLIPS,
+    "dev-pictures": DEV_PICTURES,
+    "dev-robustness": DEV_ROBUSTNESS,
     "recipe": RECIPE,
     "cheaper": CHEAPER,
     "likeness": LIKENESS,

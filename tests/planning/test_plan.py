@@ -80,7 +80,7 @@ def test_stages_follow_the_recipe() -> None:
     h100 = cards.CARDS["h100"]
     whole = plan.plan(recipe.load("hunyuan-480p", {"stills.times": 0}), h100)
     assert [stage.amount for stage in whole.stages] == [
-        "700 steps", "4 clips", "36 clips", "100 steps", "4 clips", "24 clips", "12 clips",
+        "2000 steps", "4 clips", "36 clips", "120 steps", "12 clips", "24 clips", "12 clips",
     ]  # fmt: skip
     without = {
         "stills.times": 0,
@@ -102,10 +102,20 @@ def test_stages_follow_the_recipe() -> None:
 
 
 @pytest.mark.parametrize("name", [name for name in recipe.shipped() if name != "face-world"])
-def test_choosing_the_best_adapter_takes_a_twentieth_at_most(name: str) -> None:
+def test_choosing_the_best_adapter_takes_a_sixth_at_most(name: str) -> None:
+    """Twelve validation clips cost this much, and fewer would misjudge whether HPO is worse than SFT."""
     counted = plan.plan(recipe.load(name))
     hours = {stage.name: stage.hours(counted.speed) for stage in counted.stages}
-    assert 0 < hours[plan.VALIDATION] <= 0.05 * counted.hours("person")
+    assert 0 < hours[plan.VALIDATION] <= counted.hours("person") / 6
+
+
+def test_the_first_wan_adapter_takes_three_hours_at_most() -> None:
+    assert plan.plan(recipe.load("wan-480p")).hours_to_first_adapter() <= 3.0
+
+
+def test_sft_on_mostly_pictures_costs_no_more_than_700_steps_with_a_quarter_on_clips() -> None:
+    shipped, fewer = (recipe.load("wan-480p", keys) for keys in ({}, {"sft.steps": 700, "sft.pictures": 0.75}))
+    assert plan.plan(shipped).stages[0].flops <= plan.plan(fewer).stages[0].flops
 
 
 @pytest.mark.parametrize("name", recipe.shipped())
