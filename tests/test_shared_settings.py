@@ -19,8 +19,6 @@ REASONS = {
     "rewards.detection_size": "The face world's frames have 48 pixels.",
     "rewards.semantics_frames": "The face world's vision-language model was trained on all 13 frames of a clip.",
     "selection.motion_tolerance": "It is in pixels per frame, so it grows with the size of a frame.",
-    "lora.rank": "A wider model gets a higher rank; 32 is what public trainers use for these models.",
-    "lora.alpha": "It equals the rank, so that the adapter's scale is 1 in all recipes.",
     "sft.steps": "A model of billions of parameters needs the steps that public trainers take for a person.",
     "sft.learning_rate": "Such a model needs the learning rate that public trainers use for it.",
     "sft.batch_size": "One real clip fills a GPU, and public trainers also use 1.",
