@@ -26,14 +26,14 @@ def stamp(photos: Sequence[str]) -> str:
         return storage.sha256_json(list(pool.map(_version, photos)))[:16]
 
 
-def decisive_overrides(overrides: Mapping[str, str]) -> dict[str, str]:
+def training_overrides(overrides: Mapping[str, str]) -> dict[str, str]:
     """Return a person's overrides without `sft.min_likeness`, which may change so that a stopped person continues."""
     return {key: value for key, value in overrides.items() if key != "sft.min_likeness"}
 
 
 def settings_sha256(row: ManifestRow) -> str:
     """Hash the row's fields that affect the adapter, other than the photos."""
-    return storage.sha256_json([row.owner, row.class_word, decisive_overrides(row.overrides), row.captions])
+    return storage.sha256_json([row.owner, row.class_word, training_overrides(row.overrides), row.captions])
 
 
 @photo_files.reusing_archives()
@@ -55,7 +55,7 @@ def is_same(row: ManifestRow, person: Identity, *, unchanged: bool) -> bool:
     except ManifestError:  # The archive was replaced with an unusable one.
         return False
     if names_archive(row):
-        same_overrides = decisive_overrides(row.overrides) == decisive_overrides(person.overrides)
+        same_overrides = training_overrides(row.overrides) == decisive_overrides(person.overrides)
         return same_overrides and (row.owner, row.class_word) == (person.owner, person.class_word)
     if settings_sha256(row) != person.row_sha256 or len(row.photos) != len(person.originals):
         return False

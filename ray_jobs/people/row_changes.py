@@ -19,7 +19,7 @@ from magicid.schema import Identity
 
 def content_sha256(row: ManifestRow) -> str:
     """Return a hash of the row's fields that affect the trained adapter."""
-    decisive = [row.photos, row.owner, row.class_word, originals.decisive_overrides(row.overrides)]
+    decisive = [row.photos, row.owner, row.class_word, originals.training_overrides(row.overrides)]
     return storage.sha256_json([*decisive, row.captions] if any(row.captions) else decisive)
 
 

@@ -209,7 +209,7 @@ class EnrolmentStore:
         """
         message = "The person was deleted. DELETE /v1/identities/{id} removes the remaining data."
         with self.locked(identity_id) as (connection, enrolment):
-            final_charges.take_over(connection, enrolment)
+            final_charges.record_charged_seconds(connection, enrolment)
             for table in (enrolment_photos, attestations):
                 connection.execute(sa.delete(table).where(table.c.identity_id == identity_id))
             if enrolment.is_open:

@@ -10,7 +10,7 @@ from serve.records import usage
 from serve.records.enrolment_rows import Enrolment
 
 
-def take_over(connection: sa.Connection, enrolment: Enrolment) -> None:
+def record_charged_seconds(connection: sa.Connection, enrolment: Enrolment) -> None:
     """Copy the charged time of an enrolment that the caller has locked, unless an earlier call did."""
     id_hash = blocks.id_hash(enrolment.identity_id)
     if connection.execute(sa.select(final_charges).where(final_charges.c.id_hash == id_hash)).first() is None:
