@@ -148,7 +148,10 @@ ALIASES = {
         "parameters": "magicid.planning.sizes:parameters",
     },
     "magicid.report.reading": {"Person": "IdentityData"},
-    "magicid.rewards.selection": {"USED": "magicid.recipe.needed:USED"},
+    "magicid.rewards.selection": {
+        "LOOKED_AT": "magicid.recipe.training:FACE_LOSS_FRAMES",
+        "USED": "magicid.recipe.needed:USED",
+    },
     "magicid.storage": {"T": "magicid.storage.connection:T", "told": "wrap_storage_errors"},
     "magicid.terminal": {"told_plainly": "exits_on_error"},
     "magicid.training": {"FACE_PIXELS": "magicid.rewards:FACE_PIXELS"},

@@ -33,6 +33,7 @@ REWARD_NAMES = ("identity", "motion", "semantics")  # the order of the columns o
 # The values of `rewards.definition`. Scores of different definitions cannot be compared.
 FRAME_DEFINITION = "frame"  # each frame's largest face and all optical flow, as in the paper and in older runs
 PERSON_DEFINITION = "person"  # the face that matches the person, and the person's own motion
+NO_FACE = "no face was found in any frame"  # Stored rows record this finding only as their `identity_error`.
 
 
 @dataclass(frozen=True)
@@ -137,6 +138,11 @@ class ScoredClip(Clip):
     other_landmarks: list[list[list[float]]] | None = None  # (F, faces, 10)
     presence: float | None = None  # the fraction of the clip in which the person is visible or only briefly absent
     person_landmarks: list[list[float] | None] | None = None  # (F, 10); null where no face is surely the person's
+
+    @property
+    def shows_no_face(self) -> bool:
+        """Whether the clip was searched for faces and has none. Every other `identity_error` is a failure."""
+        return NO_FACE in (self.identity_error or "")
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from magicid.adapters import rounds
+from magicid.adapters import candidates, rounds
 from magicid.clips import wanted
 from magicid.errors import SelectionError
 from magicid.people.manifests import ManifestRow
@@ -106,19 +106,24 @@ def choose_adapter(job: Job, person: WaveMember) -> None:
     """Make the round's best checkpoint the person's adapter, and decide whether the person gets another round.
 
     The choice uses the reward models, not the evaluation metrics, so that the evaluation stays independent. A round
-    that made the adapter worse is discarded. If that is the first round, the person keeps their SFT adapter.
+    that made the adapter worse is discarded. If that is the first round, the person keeps their SFT adapter, unless
+    the recipe has too few validation clips for that decision.
     """
     if not person.in_hpo:
         return
     person.in_hpo = False
     own_clips = [clip.clip_id for clip in person.made["trained clips"] if clip.kind != BASE_CLIP]
     clip_ids = {step: [clip.clip_id for clip in clips] for step, (_, clips) in person.candidates.items()}
-    choice = job.call(short_tasks.choose_adapter, person.id, own_clips, clip_ids, person.hpo_round)
+    follows_sft = person.hpo_round == 1
+    sft_competes = follows_sft and rounds.may_fall_back(person.recipe)
+    choice = job.call(short_tasks.choose_adapter, person.id, own_clips, clip_ids, person.hpo_round, sft_competes)
     continues_served = bool(person.revision.continues)
     if accepted := rounds.accept(choice, person.recipe.hpo, person.rounds_started, continues_served=continues_served):
         checkpoint = person.candidates[accepted.step][0] if choice else person.trained["hpo"]
         person.accept(checkpoint, accepted.step, accepted.scores)
         person.is_worse = accepted.is_held_back
+        if follows_sft and choice and candidates.loses_to_sft(choice.best, choice.candidates[0]):
+            person.loss_to_sft = candidates.describe_loss(choice.best, choice.candidates[0])
         if accepted.needs_another_round:
             person.hpo_round += 1
             person.in_hpo = True

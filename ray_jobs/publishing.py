@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from magicid import adapters
 from magicid.adapters import candidates
+from magicid.adapters.rounds import FALLBACK_CLIPS
 from magicid.adapters.versions import VERSION_LENGTH
 from magicid.clips import wanted
 from magicid.errors import MagicIDError
@@ -63,6 +64,13 @@ def publish(job: Job, person: WaveMember) -> None:
     if person.sft_fallback:
         problem = f"the SFT adapter was published, because {person.sft_fallback}"
         action = "lower hpo.learning_rate in the person's overrides and run `magicid retrain`, which reuses their SFT"
+        job.accounts.reject("adapter", person.id, MagicIDError(problem, action))
+    if person.loss_to_sft:
+        problem = f"published, but HPO's first round validated worse than SFT: {person.loss_to_sft}"
+        action = (
+            f"compare their clips in report.html; with {FALLBACK_CLIPS} or more hpo.validation_clips and "
+            "repository.trained_clips, the job would publish the SFT adapter instead"
+        )
         job.accounts.reject("adapter", person.id, MagicIDError(problem, action))
     if not revision.promoted:
         problem = f"version {revision.published} is kept but not served, because it validates worse than the served one"

@@ -67,7 +67,12 @@ def choose_pairs(run: str, recipe: Recipe, identity_id: str, clip_ids: list[str]
 
 
 def choose_adapter(
-    run: str, identity_id: str, trained: list[str], kept: Mapping[int, list[str]], hpo_round: int = 1
+    run: str,
+    identity_id: str,
+    trained: list[str],
+    kept: Mapping[int, list[str]],
+    hpo_round: int = 1,
+    starts_from_sft: bool = False,
 ) -> Choice | None:
     """Choose a round's best candidate by the rewards of its validation clips, and store the scores of all candidates.
 
@@ -76,6 +81,7 @@ def choose_adapter(
     Args:
         trained: the ids of the clips of the adapter from which the round started, which serve as the baseline.
         kept: the ids of each checkpoint's validation clips, by HPO step. Their scores must already be stored.
+        starts_from_sft: whether the SFT adapter is a candidate too.
 
     Raises:
         StorageError: rows cannot be read or written.
@@ -89,8 +95,8 @@ def choose_adapter(
     judged = stored(hpo_round)
     if kept and not judged:
         scored = _clip_reader(directory, identity_id)
-        judged = candidates.judge(scored(trained), {step: scored(names) for step, names in kept.items()})
-    choice = choose(judged, stored(1), starts_from_sft=hpo_round == 1)
+        judged = candidates.judge_round(scored(trained), {step: scored(names) for step, names in kept.items()})
+    choice = choose(judged, stored(1), starts_from_sft=starts_from_sft)
     if choice and not any(candidate.chosen for candidate in judged):
         directory.write(candidates_uri(identity_id, hpo_round), choice.candidates, Candidate)
     return choice

@@ -28,6 +28,7 @@ class WaveMember:
         reference: the adapter from which the last accepted round started; None before the first.
         scores: the validation scores of `adapter`, if it has any.
         sft_fallback: why `adapter` is still the SFT adapter after HPO; empty if it is not.
+        loss_to_sft: the rewards that the first round lost on too few clips for a fallback; empty if it lost none.
         is_worse: whether continuing made the served adapter worse.
         comparison: the ids of the served version's and of the new version's clips that decide the promotion.
     """
@@ -42,6 +43,7 @@ class WaveMember:
     reference: AdapterFile | None = None
     scores: Candidate | None = None
     sft_fallback: str = ""
+    loss_to_sft: str = ""
     is_worse: bool = False
     comparison: tuple[list[str], list[str]] | None = None
 

@@ -32,7 +32,6 @@ SEMANTICS_KEPT = 0.9  # The fraction of an earlier adapter's prompt reward that 
 # noise therefore depends on the number of clips. This is the standard deviation of that change in the face world.
 SEMANTICS_DEVIATION = 2.0
 _LEAST_MOTION = 1e-9  # With it, two adapters whose shared clips all stand still count as moving alike.
-_NO_FACE = "no face was found"  # In `identity_error`, this is a finding about the clip. Other errors are failures.
 
 
 def judge(trained: Sequence[ScoredClip], kept: Mapping[int, Sequence[ScoredClip]]) -> list[Candidate]:
@@ -88,6 +87,15 @@ def judge(trained: Sequence[ScoredClip], kept: Mapping[int, Sequence[ScoredClip]
             )
         )
     return candidates
+
+
+def judge_round(trained: Sequence[ScoredClip], kept: Mapping[int, Sequence[ScoredClip]]) -> list[Candidate]:
+    """Return the result of `judge`, or only the starting adapter if its clips are fine and all others have failed."""
+    start = _scored_by_seed(trained)
+    validation = [clip for clips in kept.values() for clip in clips]
+    if start and not _scored_by_seed(validation) and not any(clip.shows_no_face for clip in validation):
+        return [Candidate(0, *_mean_rewards(start, start), video_uri=start[min(start)].video_uri)]
+    return judge(trained, kept)
 
 
 def best(sft: Candidate, kept: Sequence[Candidate], current: Candidate | None = None) -> Candidate:
@@ -169,12 +177,12 @@ def not_learnt(chosen: Candidate | None, least: float) -> MagicIDError | None:
     """Return a warning if the published adapter's clips do not measurably resemble the person, and None otherwise.
 
     Args:
-        chosen: The published candidate, or None if its validation clips show no face.
+        chosen: The published candidate, or None if its validation clips failed or show no face.
         least: The lowest face similarity that counts as the same person (`identities.outlier_similarity`).
     """
     if chosen is None:  # With so few clips, the prompts alone can be the cause.
         return MagicIDError(
-            "published, but the likeness could not be measured: its validation clips show no face",
+            "published, but the likeness could not be measured: its validation clips failed or show no face",
             "look at its clips in report.html",
         )
     if chosen.likeness >= least:
@@ -195,7 +203,7 @@ def _comparable_by_seed(clips: Sequence[ScoredClip], start: Mapping[int, ScoredC
     """Return the clips of a checkpoint that count, by seed, with the rewards that `judge` gives lost faces and cuts."""
     scored = _scored_by_seed(clips)
     for clip in clips:
-        if clip.seed in start and clip.identity_reward is None and _NO_FACE in (clip.identity_error or ""):
+        if clip.seed in start and clip.identity_reward is None and clip.shows_no_face:
             scored[clip.seed] = replace(clip, identity_reward=0.0, motion_reward=clip.motion_reward or 0.0)
     shared = scored.keys() & start.keys()
     new_cuts = {seed for seed in shared if scored[seed].has_cut and not start[seed].has_cut}

@@ -16,6 +16,8 @@ from magicid.recipe import Hpo, Recipe
 from magicid.rewards.selection import Selection, select_pairs, with_faces, with_identity_reward, with_stills
 from magicid.schema import Candidate, FaceClip, Identity, ScoredClip
 
+FALLBACK_CLIPS = 4  # The fewest validation clips whose evidence may discard HPO in favour of the SFT adapter.
+
 
 @dataclass(frozen=True)
 class TrainingData:
@@ -37,7 +39,7 @@ class Choice:
     """The result of validating a round's checkpoints.
 
     Attributes:
-        best: The best checkpoint, or the SFT adapter (step 0) if all checkpoints of the first round lose to it.
+        best: The best checkpoint, or the SFT adapter (step 0) if no checkpoint of the first round holds up to it.
         is_worse: Whether it validates worse than the adapter from which the round started.
         candidates: That adapter (step 0) and the checkpoints, with the best one marked as chosen.
     """
@@ -51,6 +53,8 @@ class Choice:
         """The reason why the SFT adapter was chosen, or an empty string if a checkpoint was."""
         if self.best.step:
             return ""
+        if len(self.candidates) == 1:
+            return "all of HPO's validation clips failed, although the SFT adapter's clips did not"
         closest = candidates.best(self.best, self.candidates[1:])
         return f"HPO made the adapter worse: at step {closest.step}, {candidates.describe_loss(closest, self.best)}"
 
@@ -89,19 +93,27 @@ def checkpoint_steps(steps: int, every: int) -> range:
     return range(every, steps, every) if every else range(0)
 
 
-def choose(judged: Sequence[Candidate], first_round: Sequence[Candidate], *, starts_from_sft: bool) -> Choice | None:
-    """Choose a round's best candidate, or return None if `judged` is empty.
+def may_fall_back(recipe: Recipe) -> bool:
+    """Return whether the recipe generates enough validation clips for the SFT adapter to be a candidate."""
+    return min(recipe.hpo.validation_clips, recipe.repository.trained_clips) >= FALLBACK_CLIPS
+
+
+def choose(
+    judged: Sequence[Candidate], first_round: Sequence[Candidate], *, starts_from_sft: bool = False
+) -> Choice | None:
+    """Choose a round's best candidate, or return None if there is none.
 
     Checkpoints that are not worse than the adapter from which the round started come first. A candidate that
     is already marked as chosen stays chosen, because it may have been published.
 
     Args:
-        judged: The round's result of `candidates.judge`.
+        judged: The round's result of `candidates.judge_round`.
         first_round: The candidates of the person's first round, or an empty list during that round. Its step 0 is the
             SFT adapter, against which the limits also hold, so that small losses cannot add up over the rounds.
-        starts_from_sft: Whether this is the first round after SFT, in which the SFT adapter is a candidate too.
+        starts_from_sft: Whether the SFT adapter is a candidate too. It is in the first round after SFT, if
+            `may_fall_back` allows it.
     """
-    if not judged:
+    if not (judged if starts_from_sft else judged[1:]):
         return None
     current = judged[0]
     sft = first_round[0] if first_round else current

@@ -96,7 +96,7 @@ class Plan:
 
 WHOLE_FRAMES: Mapping[str, Any] = {
     "rewards.definition": "frame", "selection.still_copies": "compete", "hpo.error_level": 0.0, "hpo.face_frames": 0,
-    "hpo.pairs_only_rate": 1.0, "repository.sampling_steps": 7,
+    "hpo.pairs_only_rate_factor": 1.0, "repository.sampling_steps": 7,
 }  # fmt: skip
 """Overrides for rewards of whole frames and fixed loss weights.
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 
 from magicid.adapters import candidates
-from magicid.adapters.rounds import accept, checkpoint_steps, choose, training_data
+from magicid.adapters.rounds import accept, checkpoint_steps, choose, may_fall_back, training_data
 from magicid.laboratory.repositories import Repositories
 from magicid.laboratory.training import Trainer
 from magicid.models import locations
@@ -81,7 +81,8 @@ class Rounds:
             if not checkpoints:
                 return adapter if history else None, [*history, Round(number, [], discarded=True)]
             judged = self._judge(adapter, checkpoints) if hpo.validates else []
-            choice = choose(judged, history[0].candidates if history else [], starts_from_sft=not history)
+            starts_from_sft = not history and may_fall_back(self.settings)
+            choice = choose(judged, history[0].candidates if history else [], starts_from_sft=starts_from_sft)
             accepted = accept(choice, hpo, number)
             history.append(Round(number, choice.candidates if choice else [], discarded=accepted is None))
             if accepted:
@@ -100,7 +101,8 @@ class Rounds:
             step: with_likeness(self.repositories.validation_clips(self.settings, self.person, checkpoint))
             for step, checkpoint in checkpoints.items()
         }
-        judged = candidates.judge(with_likeness([clip for clip in clips if clip.kind == TRAINED_CLIP]), validation)
+        trained = with_likeness([clip for clip in clips if clip.kind == TRAINED_CLIP])
+        judged = candidates.judge_round(trained, validation)
         return [replace(candidate, video_uri=None) for candidate in judged]  # A study does not keep its clips.
 
     def _train(self, adapter: LoraState, at: Sequence[int]) -> dict[int, LoraState]:

@@ -46,10 +46,10 @@ from magicid.laboratory.training import Stack, Trainer, stacked
 from magicid.markdown import table
 from magicid.models import locations
 from magicid.recipe import Recipe
+from magicid.recipe.training import FACE_LOSS_FRAMES
 from magicid.rewards.identity import IdentityReward
 from magicid.rewards.likeness import Likeness, person_of
 from magicid.rewards.recogniser import Recogniser
-from magicid.rewards.selection import LOOKED_AT
 from magicid.rewards.several import likenesses
 from magicid.training.likeness import Followed, OwnClip
 from magicid.world import SAME_PERSON
@@ -95,7 +95,7 @@ def adapters(recipe: Recipe, who: Sequence[StudySubject], following: int, file: 
         clips = {}
         latents = sampler.sample(sft, prompts, seeds, steps=recipe.repository.sampling_steps or None)
         for prompt, clip_latents, frames in zip(prompts, latents, sampler.decode(latents)):
-            landmarks = faces.largest(frames[:LOOKED_AT])[1]
+            landmarks = faces.largest(frames[:FACE_LOSS_FRAMES])[1]
             if not np.isnan(landmarks).all():
                 name = f"{person.name}/{prompt}"
                 clips[name] = OwnClip(name, clip_latents, sampler.text(prompt), landmarks)

@@ -25,7 +25,7 @@ from magicid.planning.random_weights import RandomBackbone
 from magicid.planning.rehearsal_rows import Row
 from magicid.planning.sizes import sizes
 from magicid.recipe import Recipe
-from magicid.rewards.selection import LOOKED_AT
+from magicid.recipe.training import FACE_LOSS_FRAMES
 from magicid.training import lora
 from magicid.training.engine import Engine
 from magicid.training.engines import create_engine
@@ -229,7 +229,7 @@ def _face_loss_inputs(costs: Costs, device: torch.device, latents: torch.Size) -
     if not costs.recipe.hpo.likeness:
         return None
     autoencoder = RandomBackbone(costs.recipe, costs.sizes, parts=("vae",), device=device)
-    landmarks = np.full((min(LOOKED_AT, costs.recipe.sampling.frames), 5, 2), np.nan, np.float32)
+    landmarks = np.full((min(FACE_LOSS_FRAMES, costs.recipe.sampling.frames), 5, 2), np.nan, np.float32)
     landmarks[-1] = [[16, 16], [240, 16], [128, 128], [16, 240], [240, 240]]
     clip = OwnClip("clip", torch.randn(latents), _text(costs, torch.device("cpu")), landmarks)
     return Followed(Likeness(autoencoder, _RandomRecogniser()), {"clip": clip}, torch.ones(3 * 16 * 16))

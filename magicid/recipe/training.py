@@ -11,7 +11,7 @@ from magicid.recipe.section import Section
 
 # The number of leading frames that the face-identity loss decodes. Later frames cost more, because decoding a frame
 # requires all earlier ones.
-LOOKED_AT = 9
+FACE_LOSS_FRAMES = 9
 
 
 def _whole_latent_frames(value: int) -> int:
@@ -140,10 +140,12 @@ class Hpo(Section):
     error_level: float = Field(
         0.0,
         ge=0,
-        description="Mean velocity error for which `beta` and `hold` are stated. Training measures the reference "
-        "model's error on the first pairs, and rescales both to it. 0 uses them as they are.",
+        description="Lets `beta` and `hold` carry over to another model. Both multiply the model's denoising loss "
+        "(its mean squared error), whose size differs between models. This key is that loss on the model for which "
+        "they were tuned. HPO measures the loss on its first pairs, and multiplies both by this value divided by the "
+        "measured one. 0 uses them unchanged.",
     )
-    pairs_only_rate: float = Field(
+    pairs_only_rate_factor: float = Field(
         1.0,
         gt=0,
         le=1,
@@ -188,8 +190,8 @@ class Hpo(Section):
     @pydantic.field_validator("face_frames")
     @classmethod
     def _covers_the_decoded_frames(cls, value: int) -> int:
-        if 0 < value < LOOKED_AT:
-            raise ValueError(f"must be 0 or at least {LOOKED_AT}")
+        if 0 < value < FACE_LOSS_FRAMES:
+            raise ValueError(f"must be 0 or at least {FACE_LOSS_FRAMES}")
         return _whole_latent_frames(value)
 
     @property

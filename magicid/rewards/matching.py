@@ -25,7 +25,8 @@ _SAME_TRACK = 0.5  # The cosine with one of a track's faces at which a face cont
 _NEARBY_BONUS = 0.2  # It is added to that cosine if the face is where the track was last seen.
 _RECOGNISED = 0.3  # The cosine with the photos at which a track shows the person, whatever other tracks score.
 _TIE = 0.1  # Tracks whose cosines with the photos differ by less than this match equally well.
-_FLEETING = 0.25  # An unrecognised track with less than this fraction of the longest track's frames is not the person.
+_FLEETING = 0.25  # An unrecognised track with less than this fraction of the longest track's frames is not the person,
+_FEW_FRAMES = 3  # unless it has this many frames and clearly matches better than the long tracks beside it.
 
 Track = dict[int, int]  # Maps the number of a frame to the index of the track's face in that frame.
 
@@ -167,8 +168,7 @@ def _choose(
 ) -> tuple[Track, list[Track], bool]:
     """Return the person's faces, the tracks of everyone else, and whether the choice is certain."""
     scores = [_similarity(frames, track, references) for track in tracks]
-    shortest = _FLEETING * max(map(len, tracks))
-    plausible = [i for i, track in enumerate(tracks) if scores[i] >= _RECOGNISED or len(track) >= shortest]
+    plausible = _plausible(tracks, scores)
     best = max(scores[i] for i in plausible)
     if best >= _RECOGNISED:
         plausible = [i for i in plausible if scores[i] >= _RECOGNISED]
@@ -184,6 +184,20 @@ def _choose(
         else:
             others.append(i)
     return person, [tracks[i] for i in others], best >= _RECOGNISED or set(others).isdisjoint(tied)
+
+
+def _plausible(tracks: Sequence[Track], scores: Sequence[float]) -> list[int]:
+    """Return the indices of the tracks that may be the person, given their cosines with the photos."""
+    shortest = _FLEETING * max(map(len, tracks))
+    long = [i for i, track in enumerate(tracks) if len(track) >= shortest]
+    clearly_better = max(scores[i] for i in long) + _TIE
+
+    def stands_out(i: int) -> bool:
+        # A face that is never seen beside a long track may be that track's own face at a better moment.
+        is_someone_else = any(tracks[i].keys() & tracks[other].keys() for other in long)
+        return is_someone_else and len(tracks[i]) >= _FEW_FRAMES and scores[i] > clearly_better
+
+    return [i for i in range(len(tracks)) if i in long or scores[i] >= _RECOGNISED or stands_out(i)]
 
 
 def _similarity(frames: Sequence[FrameFaces], track: Track, references: NDArray[Any]) -> float:

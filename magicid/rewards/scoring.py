@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from magicid.errors import RewardError
 from magicid.rewards.identity import IdentityReward
 from magicid.rewards.matching import MAX_FACES
-from magicid.schema import FRAME_DEFINITION, STATIC_CLIP, ScoredClip
+from magicid.schema import FRAME_DEFINITION, NO_FACE, STATIC_CLIP, ScoredClip
 
 if TYPE_CHECKING:
     from magicid.rewards.dynamics import MotionReward
@@ -35,7 +35,7 @@ def with_embeddings(
     limit = 1 if clip.definition == FRAME_DEFINITION else MAX_FACES
     found = model.detect_all(frames[:1] if clip.kind == STATIC_CLIP else frames, limit)  # A photo's frames are equal.
     if not any(found):
-        raise RewardError("no face was found in any frame", "nothing to do: the clip is not used")
+        raise RewardError(NO_FACE, "nothing to do: the clip is not used")
     others = [faces[1:] for faces in found]
     has_others = any(others)
     return replace(

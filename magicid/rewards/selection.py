@@ -39,7 +39,6 @@ from numpy.typing import NDArray
 from magicid import recipe
 from magicid.errors import SelectionError
 from magicid.recipe.needed import USED
-from magicid.recipe.training import LOOKED_AT
 from magicid.rewards.fronts import dominance, dominates, lower_front, upper_front
 from magicid.rewards.still_copies import least_motion, with_stills
 from magicid.rewards.stored_faces import with_faces, with_identity_reward
@@ -47,7 +46,7 @@ from magicid.schema import BASE_CLIP, STATIC_CLIP, STILL_CLIP, TRAINED_CLIP, Pai
 from magicid.storage import sha256_json
 
 __all__ = [
-    "DYNAMIC_PAIR", "LOOKED_AT", "STATIC_PAIR", "STILL_PAIR", "Selection", "dominates", "lower_front",
+    "DYNAMIC_PAIR", "STATIC_PAIR", "STILL_PAIR", "Selection", "dominates", "lower_front",
     "select_pairs", "upper_front", "with_faces", "with_identity_reward", "with_stills",
 ]  # fmt: skip
 

@@ -10,10 +10,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from magicid.errors import RewardError
-from magicid.recipe.training import LOOKED_AT
+from magicid.recipe.training import FACE_LOSS_FRAMES
 from magicid.rewards.identity import by_frame, identity_reward
 from magicid.rewards.matching import FrameFaces, landmarks_of, match_person
-from magicid.schema import FRAME_DEFINITION, TRAINED_CLIP, FaceClip, ScoredClip
+from magicid.schema import FRAME_DEFINITION, NO_FACE, TRAINED_CLIP, FaceClip, ScoredClip
 
 
 def with_identity_reward(
@@ -37,7 +37,7 @@ def with_identity_reward(
             except (RewardError, ValueError) as error:
                 reason = str(error)
         else:
-            reason = "no face was found in any frame" if clip.embeddings else "its face embeddings were not computed"
+            reason = NO_FACE if clip.embeddings else "its face embeddings were not computed"
             reason = clip.identity_error or reason
         scored.append(replace(clip, identity_reward=None, identity_error=reason))
     return scored
@@ -50,7 +50,7 @@ def with_faces(clips: Sequence[ScoredClip]) -> list[FaceClip]:
     """
     faces = []
     for clip in sorted(clips, key=lambda clip: clip.clip_id):
-        landmarks = (clip.person_landmarks or clip.landmarks or [])[:LOOKED_AT]
+        landmarks = (clip.person_landmarks or clip.landmarks or [])[:FACE_LOSS_FRAMES]
         if clip.kind == TRAINED_CLIP and clip.latents_uri and clip.text_uri and any(landmarks):
             faces.append(FaceClip(clip.clip_id, clip.latents_uri, clip.text_uri, landmarks))
     return faces

@@ -159,7 +159,7 @@ def train_hpo(
         settings = _rescaled(settings, _error_level(engine, micro_batches, settings.batch_size))
     levels = levels_with_faces(trainer) if followed else None
     followed = progress.together(partial(with_decodable_faces, followed)) if followed and levels else None
-    rate = settings.pairs_only_rate if settings.likeness and not followed else 1.0
+    rate = settings.pairs_only_rate_factor if settings.likeness and not followed else 1.0
     logged = LOGGED + FOLLOWED if followed else LOGGED
     for step in range(start, settings.steps):
         started = time.perf_counter()
@@ -369,7 +369,7 @@ def _settings_sha256(
     settings: recipe.Hpo, trainer: recipe.Trainer, guidance_scale: float, pairs: Pairs, followed: Followed | None
 ) -> str:
     # Omit newer settings that have no effect, so that older checkpoints still resume.
-    newer = ("likeness", "decay", "face_frames", "error_level", "pairs_only_rate")
+    newer = ("likeness", "decay", "face_frames", "error_level", "pairs_only_rate_factor")
     unused = [key for key in newer if getattr(settings, key) == recipe.Hpo.model_fields[key].default]
     unused += [] if settings.likeness else ["hold"]
     decided_by_the_job = ("steps", "validate_every", "validation_clips", "rounds", "target_likeness")

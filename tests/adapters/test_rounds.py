@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from magicid.adapters.candidates import judge
+from magicid.adapters.candidates import judge_round
 from magicid.adapters.rounds import accept, choose
 from magicid.recipe import Hpo
 from magicid.rewards.selection import with_identity_reward
@@ -65,7 +65,7 @@ def test_a_recorded_choice_stands_because_it_may_have_been_published() -> None:
 
 
 def test_a_worse_continuation_of_an_imported_adapter_is_held_back() -> None:
-    choice = choose([SFT, Candidate(50, 0.35, 0.4)], [], starts_from_sft=False)
+    choice = choose([SFT, Candidate(50, 0.35, 0.4)], [])
     accepted = accept(choice, HPO, 1, continues_served=True)
     assert (accepted.step, accepted.is_held_back, choice.sft_fallback) == (50, True, "")
 
@@ -96,7 +96,7 @@ def judged(sft, checkpoint):
         )
         for rows in (sft, checkpoint)
     )
-    return judge(before, {100: after})
+    return judge_round(before, {100: after})
 
 
 @pytest.mark.parametrize(
@@ -106,8 +106,11 @@ def judged(sft, checkpoint):
         pytest.param([GOOD] * 4, [GOOD, *[FACELESS] * 3], True, id="most faces lost"),
         pytest.param([FACELESS, GOOD], [FACELESS, GOOD], False, id="a prompt hides the face"),
         pytest.param([FACELESS] * 4, [FACELESS] * 4, False, id="no adapter shows a face"),
-        pytest.param([GOOD] * 4, [NOT_GENERATED] * 4, False, id="generation failed"),
-        pytest.param([GOOD] * 4, [NOT_SCORED] * 4, False, id="scoring failed"),
+        pytest.param([GOOD] * 4, [NOT_GENERATED] * 4, True, id="generation failed"),
+        pytest.param([GOOD] * 4, [GOOD, *[NOT_GENERATED] * 3], False, id="generation mostly failed"),
+        pytest.param([NOT_GENERATED] * 4, [NOT_GENERATED] * 4, False, id="generation failed for both"),
+        pytest.param([FACELESS, GOOD], [FACELESS], False, id="the only compared prompt hides the face"),
+        pytest.param([GOOD] * 4, [NOT_SCORED] * 4, True, id="scoring failed"),
         pytest.param([GOOD] * 4, [GOOD, CUT, CUT, CUT], True, id="most clips gained a cut"),
         pytest.param([CUT] * 4, [CUT] * 4, False, id="the model always cuts"),
         pytest.param(
@@ -115,7 +118,9 @@ def judged(sft, checkpoint):
         ),
     ],
 )
-def test_broken_clips_count_against_a_checkpoint_but_failures_do_not(sft, checkpoint, falls_back) -> None:
+def test_broken_clips_count_against_a_checkpoint_but_failures_only_if_all_clips_fail(
+    sft, checkpoint, falls_back
+) -> None:
     choice = choose(judged(sft, checkpoint), [], starts_from_sft=True)
     assert (accept(choice, HPO, 1) is None) is falls_back
 
@@ -124,3 +129,11 @@ def test_broken_clips_count_against_a_checkpoint_but_failures_do_not(sft, checkp
 def test_a_single_cut_neither_earns_nor_costs_motion(sft, checkpoint) -> None:
     before, after = judged([sft, GOOD, GOOD], [checkpoint, GOOD, GOOD])
     assert after.motion == pytest.approx(before.motion)
+
+
+def test_failed_validation_clips_are_named_as_the_reason_and_decide_nothing_without_a_fallback() -> None:
+    only_sft = judged([GOOD] * 4, [NOT_GENERATED] * 4)
+    choice = choose(only_sft, [], starts_from_sft=True)
+    assert "validation clips failed" in choice.sft_fallback
+    assert choose(choice.candidates, choice.candidates, starts_from_sft=True) == choice
+    assert choose(only_sft, []) is None

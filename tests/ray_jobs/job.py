@@ -29,7 +29,7 @@ SMALL = {
     **FEW_STILLS,
     "hpo.steps": 6,
     "hpo.rounds": 1,
-    "hpo.learning_rate": 1e-5,  # so low that the one validation clip does not make the job fall back to SFT by chance
+    "hpo.learning_rate": 1e-5,  # so low that the one validation clip does not cause a warning about HPO by chance
     "hpo.validation_clips": 1,
     "hpo.batch_size": 2,
     "hpo.noise_draws": 2,

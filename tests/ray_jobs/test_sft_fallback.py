@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -13,16 +14,26 @@ from magicid.cli import app
 from magicid.errors import LeaseError
 from magicid.runs import ledger
 from magicid.runs.directory import Run, training_uri
-from magicid.schema import MetricRow
+from magicid.schema import CANDIDATE_CLIP, MetricRow
+from ray_jobs.clips import rows
 from ray_jobs.monitoring.progress import Display
 from ray_jobs.monitoring.summary import write_report
 from serve.catalog import Catalog
 from tests.adapters.test_refusals import ADMIN
-from tests.ray_jobs.instant import manifest, person, settings, start, stop
+from tests.ray_jobs import instant
+from tests.ray_jobs.instant import manifest, person, stop
 from tests.ray_jobs.test_further_versions import by_folder, served
 
 HARMFUL = by_folder(sft=0.6, published=0.6, hpo=0.35, hpo_2=0.35)
 REASON = "HPO made the adapter worse: at step 120, face similarity fell from 0.60 to 0.35"
+
+
+def settings(**overrides):
+    return instant.settings(**{"repository__trained_clips": 4} | overrides)
+
+
+def start(people, out, recipe=None, **options):
+    return instant.start(people, out, recipe or settings(), **options)
 
 
 def sft_version(out: Path) -> str:
@@ -52,6 +63,31 @@ def test_the_output_the_status_the_report_and_the_manifest_name_the_fallback(tmp
     assert "SFT adapter published" in CliRunner().invoke(app, ["status", str(out)]).output
     status = json.loads(CliRunner().invoke(app, ["status", str(out), "--json"]).output)
     assert status["sft_fallbacks"] == [{"identity": "ada", "version": sft_version(out), "reason": REASON}]
+
+
+@pytest.mark.parametrize("few", [{"hpo__validation_clips": 3}, {"repository__trained_clips": 3}])
+def test_with_fewer_than_four_clips_hpo_is_published_with_a_warning(tmp_path: Path, few) -> None:
+    out = tmp_path / "run"
+    outcome = start(manifest(tmp_path, [person("ada")]), out, settings(**few), likeness=HARMFUL)
+    (published,) = manifests(out)
+    assert (published["release"], published["steps"], published["sft_fallback"]) == ("final", 60 + 120, "")
+    assert [row.problem for row in outcome.rejected] == [
+        "published, but HPO's first round validated worse than SFT: face similarity fell from 0.60 to 0.35"
+    ]
+
+
+def test_the_sft_adapter_is_published_if_all_validation_clips_fail(tmp_path: Path, monkeypatch) -> None:
+    def keep(run, clips):
+        broken = {"error": "the latents are not finite", "embeddings": None, "motion_reward": None}
+        return rows.keep(run, [replace(clip, **broken) if clip.kind == CANDIDATE_CLIP else clip for clip in clips])
+
+    monkeypatch.setattr(instant, "keep", keep)
+    out = tmp_path / "run"
+    start(manifest(tmp_path, [person("ada")]), out, report=write_report)
+    (published,) = manifests(out)
+    assert published["version"] == sft_version(out)
+    assert "validation clips failed" in published["sft_fallback"]
+    assert "validation clips failed, although" in (out / "report.html").read_text()
 
 
 @pytest.mark.slow

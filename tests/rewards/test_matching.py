@@ -48,6 +48,17 @@ def test_a_weak_likeness_is_told_from_a_stranger_but_an_equally_poor_one_is_not(
     assert not unclear.is_certain
 
 
+def test_a_weak_likeness_in_few_frames_beats_a_bystander_in_all_frames():
+    match = match_person(frames((4, STRANGER, face(0.25)), (17, STRANGER)), REFERENCES, 2.0)
+    assert (match.is_certain, match.faces) == (True, dict.fromkeys(range(4), 1))
+    assert match.presence == pytest.approx(4 / 21)
+
+
+def test_a_few_better_frames_of_the_only_face_do_not_make_its_other_frames_an_absence():
+    match = match_person(frames((4, face(0.25)), (17, face(0.0, who=2))), REFERENCES, 2.0)
+    assert (len(match.faces), match.presence) == (21, 1)
+
+
 def test_a_false_detection_does_not_displace_a_weak_likeness():
     weak = face(0.1)
     match = match_person(frames((8, weak), (1, weak, face(0.25, who=3, x=300))), REFERENCES, 1.0)

@@ -77,8 +77,8 @@ def test_a_training_with_a_measured_error_level_resumes_bit_for_bit(tmp_path):
     ids=["low-noise expert", "high-noise expert", "no clip with a face"],
 )
 def test_the_preference_loss_alone_trains_at_a_tenth_of_the_rate(faces, noise_range, share):
-    rate = recipe.load("wan22-480p").hpo.pairs_only_rate
-    change = hpo_change(faces, noise_range=noise_range, steps=1, learning_rate=0.01, pairs_only_rate=rate)
+    rate = recipe.load("wan22-480p").hpo.pairs_only_rate_factor
+    change = hpo_change(faces, noise_range=noise_range, steps=1, learning_rate=0.01, pairs_only_rate_factor=rate)
     assert float(flat(change).abs().max()) == pytest.approx(0.01 * share, rel=0.01)  # AdamW's first step is its rate.
 
 
