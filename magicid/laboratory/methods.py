@@ -96,7 +96,7 @@ class Plan:
 
 WHOLE_FRAMES: Mapping[str, Any] = {
     "rewards.definition": "frame", "selection.still_copies": "compete", "hpo.error_level": 0.0, "hpo.face_frames": 0,
-    "hpo.pairs_only_rate_factor": 1.0, "repository.sampling_steps": 7,
+    "hpo.likeness": 3.3, "hpo.pairs_only_rate_factor": 1.0, "repository.sampling_steps": 7,
 }  # fmt: skip
 """Overrides for rewards of whole frames and fixed loss weights.
 
@@ -258,7 +258,7 @@ DEV_ROBUSTNESS = Plan(
 
 # The main result: the recipe as a run trains it, with checkpoint selection and further rounds.
 RECIPE = Plan(
-    variants=(Variant("hpo", validated=True), Variant("one_round", {"hpo.rounds": 1}, named=False, validated=True)),
+    variants=(Variant("hpo", validated=True),),
     hpo_steps=(),
     group="test",
     people=8,
