@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from magicid.errors import FaceNotLearned, StorageError
+from magicid.operations import revisions
 from magicid.runs import stills
 from magicid.runs.stills import StillSet
 from ray_jobs.job import Job
@@ -20,13 +21,15 @@ _PHOTOS = "the photos show the face too small, blurred or covered"
 def stop_if_not_learned(job: Job, person: WaveMember) -> None:
     """Log the face similarity of a person's stills, and check that of the last ones.
 
-    A person whose last stills are missing or unreadable continues. So does one who continues a published version, or
-    whose training has already published its version.
+    The check is skipped if the last stills are missing or unreadable. It is also skipped if this training has already
+    published its version, continues a published version, or reuses the SFT adapter of a person who has one.
 
     Raises:
         FaceNotLearned: the last stills show no face, or their face similarity is below `sft.min_likeness`.
     """
     if person.revision.continues or person.revision.published:
+        return
+    if person.revision.keeps_sft and revisions.has_finished_version(job.run, person.id):
         return
     try:
         sets = stills.read(job.run, person.id)

@@ -14,9 +14,9 @@ from functools import partial
 from magicid import adapters, storage
 from magicid.adapters import AdapterManifest, candidates
 from magicid.adapters.rounds import Choice, choose, training_data
-from magicid.adapters.versions import VERSION_LENGTH
+from magicid.adapters.versions import VERSION_LENGTH, folder_of
 from magicid.clips.wanted import AdapterFile
-from magicid.errors import SelectionError
+from magicid.errors import AdapterError, SelectionError
 from magicid.evaluation import table
 from magicid.operations import revisions
 from magicid.operations.revisions import Revision
@@ -142,7 +142,8 @@ def publish(run: str, identity_id: str, adapter: AdapterFile, manifest: AdapterM
     """Publish a finished adapter, and return the identity's revision with the version that it published.
 
     A further version is promoted unless it is marked as held. If the revision has already published this adapter,
-    nothing changes, because an operator may have rolled it back or deleted it since.
+    nothing changes, because an operator may have rolled it back or deleted it since. If an earlier revision has
+    published the same weights, as after a second fallback to one SFT adapter, that version keeps its manifest.
 
     Args:
         rounds: the HPO rounds whose pairs the manifest records.
@@ -156,14 +157,26 @@ def publish(run: str, identity_id: str, adapter: AdapterFile, manifest: AdapterM
     has_alias, served = adapters.DEFAULT_ALIAS in adapters.aliases(run, identity_id), served_adapter(run, identity_id)
     if served and revision.number > 1 and not has_alias:  # gives a rollback its target
         serve(served.sha256[:VERSION_LENGTH])
-    weights = storage.read_bytes(directory.path(adapter.uri))
-    adapters.publish(run, identity_id, weights, replace(manifest, pairs_sha256=storage.sha256_json(pairs)))
-    promoted, alias_names_preview = manifest.release == adapters.FINAL, has_alias and not served
+    if not _is_finished(run, identity_id, version):
+        weights = storage.read_bytes(directory.path(adapter.uri))
+        adapters.publish(run, identity_id, weights, replace(manifest, pairs_sha256=storage.sha256_json(pairs)))
+    promoted = manifest.release == adapters.FINAL
+    alias_names_preview = has_alias and not served
     if promoted and (alias_names_preview or (served and revision.number > 1)):
         serve(version)
     revision = replace(revision, published=version, promoted=promoted)
     revisions.write(directory, identity_id, revision)
     return revision
+
+
+def _is_finished(run: str, identity_id: str, version: str) -> bool:
+    """Return whether this version is published, intact and not a preview."""
+    try:
+        return (
+            adapters.release_of(adapters.verify(storage.join(folder_of(run, identity_id), version))) != adapters.PREVIEW
+        )
+    except AdapterError:
+        return False
 
 
 def add_metrics(run: str, identity_id: str, adapter: AdapterFile, method: str, clip_ids: list[str]) -> None:

@@ -167,6 +167,25 @@ def test_a_run_resumes_with_its_stored_values_after_a_shipped_recipe_changed(tmp
         run.open(run.recipe_for(str(own), {}), "base")
 
 
+@pytest.mark.parametrize("extends", [False, True], ids=["by name", "by a file that extends it"])
+def test_a_run_inherits_nothing_from_a_shipped_recipe_that_changed(tmp_path: Path, extends: bool) -> None:
+    own = tmp_path / "own.toml"
+    own.write_text('extends = "wan-480p"\n[hpo]\nbeta = 3\n')
+    name = str(own) if extends else "wan-480p"
+    shipped_then = {"rewards.definition": "frame", "lora.rank": 32, "sft.min_likeness": 0, "stills": {}}
+    run = Run(str(tmp_path / "run"))
+    begun = recipe.load(name, shipped_then)
+    run.open(begun, "base")
+    assert run.recipe_for(name, {}).model_dump() == begun.model_dump()
+
+    asked = run.recipe_for(name, {"stills.times": 2, "sft.min_likeness": 0.2})
+    assert (asked.stills.times, asked.sft.min_likeness) == (2, 0.2)
+    run.open(asked, "base")
+    own.write_text('extends = "wan-480p"\n[lora]\nrank = 16\n')
+    with pytest.raises(StorageError, match=r"another recipe: lora.rank = 16 \(was 32\)"):
+        run.open(run.recipe_for(str(own), {}), "base")
+
+
 def test_an_unwritable_location_is_an_error(tmp_path: Path) -> None:
     blocker = tmp_path / "file"
     blocker.write_text("not a folder")

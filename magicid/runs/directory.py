@@ -112,7 +112,8 @@ class Run:
         For a new run, this is `recipe.load(name, overrides)`. An existing run uses its stored values, even if the
         built-in recipe has changed since the run started. Only the keys that are set explicitly in `overrides` or in
         the user's recipe file are applied on top, and `open` rejects them if they differ from the stored values.
-        Sections that do not affect results, such as `resources`, always come from the command.
+        Sections that do not affect results, such as `resources`, always come from the command. The exception is
+        `stills`, because the run has encoded only the prompts of its stored ones.
 
         Raises:
             RecipeError: the recipe or an override is invalid.
@@ -124,8 +125,10 @@ class Run:
             return requested
         if stored.name != requested.name:
             return requested
-        explicit = overrides if name in recipes.shipped() else requested.explicit()
-        runtime_sections = {section: getattr(requested, section) for section in NO_CONTENT}
+        own_keys = {".".join(key.split(".")[:2]) for key in recipes.explicit_keys(name, overrides)}
+        own_values = {key: value for key, value in requested.explicit().items() if key in own_keys}
+        explicit = overrides if name in recipes.shipped() else own_values
+        runtime_sections = {section: getattr(requested, section) for section in NO_CONTENT if section != "stills"}
         return stored.model_copy(update=runtime_sections).with_overrides(explicit)
 
     def write(self, name: str, values: Sequence[Any], cls: type) -> None:

@@ -22,6 +22,8 @@ import importlib.util
 import logging
 import math
 import os
+import shutil
+import socket
 import tempfile
 import time
 from collections.abc import Callable, Collection, Sequence
@@ -30,6 +32,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
+import psutil
 from PIL import Image
 
 from magicid import extras, storage
@@ -78,6 +81,20 @@ def check(names: Sequence[str]) -> None:
                 f"training.loggers names {name!r}, and the package {PACKAGES[name]} is not installed",
                 f"{extras.install(name)} on every node, or remove it from training.loggers",
             )
+
+
+def remove_abandoned_folders() -> None:
+    """Remove the local folders, which may hold stills, that killed processes of this machine have left behind."""
+    prefix = _folder_prefix()
+    for folder in Path(tempfile.gettempdir()).glob(f"{prefix}*"):
+        pid = folder.name.removeprefix(prefix).partition("-")[0]
+        if pid.isdecimal() and not psutil.pid_exists(int(pid)):
+            shutil.rmtree(folder, ignore_errors=True)  # Another worker may be removing it too.
+
+
+def _folder_prefix() -> str:
+    """Return the start of a local folder's name. It names the host, because machines may share a temporary folder."""
+    return f"magicid-curves-{socket.gethostname()}@"
 
 
 class Curves:
@@ -133,7 +150,7 @@ class Curves:
     def _open_all(self, step: int) -> None:
         """Open the loggers, unless they are open. `step` is the first step that they will get."""
         if self._folder is None:
-            self._folder = tempfile.TemporaryDirectory(prefix="magicid-curves-")
+            self._folder = tempfile.TemporaryDirectory(prefix=f"{_folder_prefix()}{os.getpid()}-")
             for name in self._names:
                 self._try(name, partial(self._open, name, step))
 

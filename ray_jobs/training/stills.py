@@ -1,7 +1,8 @@
 """Generates, scores and stores the stills of one person's SFT, between the steps of a training worker.
 
 Every worker takes the same forward passes, as ZeRO-3 requires. Rank 0 alone reads, decodes, scores and writes. A
-failure is logged and stored in place of the stills, and the training continues.
+failure is logged and stored in place of the stills, and the training continues. Only a failed forward pass on a
+sharded model ends the worker, because the other workers are waiting for its shards. The training then resumes.
 
 A model with two experts trains them one after the other, and an image needs both. The finished high-noise expert
 therefore denoises each still's first part once, and the low-noise expert completes it at every interval.
@@ -44,6 +45,10 @@ _log = logging.getLogger(__name__)
 Prompted = list[tuple[str, TextEmbeddings]]
 
 
+class WorkersOutOfStepError(RuntimeError):
+    """A worker has left a forward pass that needs all workers. It is no MagicIDError, so the training is retried."""
+
+
 class StillMaker:
     """Makes the stills of one SFT training. All workers must make the same calls.
 
@@ -65,6 +70,8 @@ class StillMaker:
         self._load_models = load_models
         self._due_steps = backbone.recipe.stills.due_steps(steps)
         self._last_expert = len(backbone.model.experts) - 1
+        self._is_sharded = backbone.recipe.trainer.zero_stage == 3 and engine.world_size > 1
+        self._attempts: dict[int, int] = {}  # by step, including the current attempt
         self._starts: list[Tensor] = []  # the high-noise expert's result for each still
 
     def after_step(self, step: int) -> None:
@@ -102,12 +109,16 @@ class StillMaker:
 
     def _begin(self, step: int) -> Prompted:
         """Record an attempt at this step's stills and return their prompts, or [] if they have no attempt left."""
-        unfinished = [stored for stored in stills.read(self._run, self._identity_id) if stored.error == UNFINISHED]
-        attempts = sum(stored.attempts for stored in unfinished if stored.step == step)
+        failed = [stored for stored in stills.read(self._run, self._identity_id) if stored.error]
+        attempts = sum(stored.attempts for stored in failed if stored.step == step)
         if attempts >= MAX_ATTEMPTS:
             return []
-        stills.store(self._run, self._identity_id, StillSet(step, error=UNFINISHED, attempts=attempts + 1))
+        self._attempts[step] = attempts + 1
+        self._store_error(step, UNFINISHED)
         return self._read_prompts()
+
+    def _store_error(self, step: int, error: str) -> None:
+        stills.store(self._run, self._identity_id, StillSet(step, error=error, attempts=self._attempts.get(step, 1)))
 
     def _read_prompts(self) -> Prompted:
         """Return each still's prompt with the embeddings that were stored when the photos were encoded."""
@@ -116,7 +127,7 @@ class StillMaker:
         prompts = still_prompts(recipe.stills, self._run.identity(self._identity_id).class_word)
         uris = [text_uri(prompt, settings_sha256) for prompt in prompts]
         if not all(map(self._run.has, uris)):
-            raise GenerationError("their prompts were not encoded with the photos", "set `stills` at the start")
+            raise GenerationError("their prompts were not encoded with the photos", "only later people get stills")
         return [(prompt, read_text(self._run.location, uri)) for prompt, uri in zip(prompts, uris)]
 
     def _denoise(self, prompted: Prompted) -> list[Tensor]:
@@ -128,7 +139,14 @@ class StillMaker:
             seeds = range(first, first + batch_size)
             text = stack_text([prompted[seed][1] for seed in seeds])
             start = torch.cat([self._starts[seed] for seed in seeds]) if self._starts else None
-            latents += denoise(self._engine, self._backbone, text, seeds, start).split(1)
+            try:
+                latents += denoise(self._engine, self._backbone, text, seeds, start).split(1)
+            except Exception as error:
+                if not self._is_sharded:
+                    raise
+                # The cause is only logged, because a chained lack of memory would count as the person's failure.
+                _log.warning("%s: the stills failed: %s", self._identity_id, storage.public_text(cause(error)))
+                raise WorkersOutOfStepError("the stills failed on one of the workers that share the model") from None
         return latents
 
     def _finish(self, step: int, prompts: list[str], latents: list[Tensor]) -> None:
@@ -153,12 +171,14 @@ class StillMaker:
         """Log any error of the block instead of raising it, and store it as the outcome of `step` unless that is 0."""
         try:
             yield
+        except WorkersOutOfStepError:
+            raise
         except Exception as error:
             problem = storage.public_text(cause(error))
             _log.warning("%s: the stills failed, and the training continues: %s", self._identity_id, problem)
             if step and self._engine.rank == 0:
                 with suppress(Exception):  # the storage itself may be the cause
-                    stills.store(self._run, self._identity_id, StillSet(step, error=problem))
+                    self._store_error(step, problem)
 
 
 def _jpeg(image: Image.Image) -> bytes:

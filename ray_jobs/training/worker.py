@@ -29,7 +29,7 @@ from magicid.training.checkpoint import CheckpointStore
 from magicid.training.engines import create_engine
 from magicid.training.hpo import train_hpo
 from magicid.training.likeness import Followed, OwnClips
-from magicid.training.loggers import Curves, uses_server
+from magicid.training.loggers import Curves, remove_abandoned_folders, uses_server
 from magicid.training.loop import LogRow, TrainingResult
 from magicid.training.lora import LoraState
 from magicid.training.pairs import PairStore
@@ -58,7 +58,9 @@ class TrainingWorker:
         engine: Literal["deepspeed", "torch"] = "deepspeed",
     ) -> None:
         process_limits.limit_threads(recipe.resources.threads)
-        self.recipe, self.run = recipe, run
+        remove_abandoned_folders()
+        self.recipe = recipe
+        self.run = run
         unsharded = recipe.trainer.zero_stage < 3  # with ZeRO-3, the engine moves only this rank's shard to the GPU
         with explained("training", recipe):
             self.backbone = load_backbone(recipe, parts=("transformer",), device=device if unsharded else CPU, expert=0)
@@ -237,7 +239,8 @@ def _name(name: str, expert: int) -> str:
 
 def log_schema(history: list[LogRow]) -> pa.Schema:
     """Return the schema of the training log: a float column for `step` and for each logged quantity."""
-    names = list(history[0]) if history else ["step"]
+    # The rows from a checkpoint of an earlier release lack the newer columns.
+    names = dict.fromkeys(name for row in history for name in row) or ["step"]
     return pa.schema([(name, pa.float64()) for name in names])
 
 

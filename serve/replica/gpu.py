@@ -12,6 +12,7 @@ from magicid.planning.detection import check_generation, local_gpus
 from magicid.planning.memory import Replica
 from magicid.planning.sizes import sizes
 from magicid.recipe import Recipe
+from serve.replica.run_recipe import serving_recipe
 from serve.settings import ServeSettings
 
 _log = logging.getLogger("magicid.serve")
@@ -27,7 +28,7 @@ def fit_to_gpu(settings: ServeSettings) -> tuple[Recipe, int]:
     Raises:
         MagicIDError: The recipe cannot be read, or the GPU is too old or too small for it or for `max_frames`.
     """
-    recipe = recipes.load(settings.recipe)
+    recipe = serving_recipe(settings)
     if recipe.backbone.cache:  # The cache skips blocks for one clip, but the videos of a batch share every block.
         _log.warning(
             "backbone.cache has no effect in the endpoint, which runs every step in full. For cheaper videos, use fast "

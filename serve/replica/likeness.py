@@ -14,8 +14,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 from numpy.typing import NDArray
 
-from magicid import storage
-from magicid.errors import MagicIDError, RecipeError, StorageError
+from magicid.errors import MagicIDError, StorageError
 from magicid.models.locations import resolve
 from magicid.people.photos import read_image
 from magicid.recipe import Recipe
@@ -25,6 +24,7 @@ from magicid.rewards.matching import MAX_FACES, FrameFaces, match_person
 from magicid.rewards.several import likenesses
 from magicid.runs.directory import Run, identity_uri
 from magicid.schema import FRAME_DEFINITION, PERSON_DEFINITION, Identity
+from serve.replica.run_recipe import stored_recipe
 from serve.schema import Job, Likeness, SteeringStatus, Target
 
 if TYPE_CHECKING:
@@ -100,15 +100,9 @@ def steered_toward(run: str, job: Job, recogniser: str) -> SteeringTargets:
 
 def _embeds_with(run: str, recogniser: str) -> bool:
     """Return whether the run's face embeddings were computed by this recogniser. Only the folder names are compared."""
-    try:
-        run_recogniser = Run(run).recipe().rewards.identity
-    except RecipeError:
+    if (stored := stored_recipe(run)) is None:
         return False
-    except StorageError as error:
-        if not storage.is_missing(error):
-            raise
-        return False
-    return run_recogniser.rstrip("/").rpartition("/")[2] == recogniser.rstrip("/").rpartition("/")[2]
+    return stored.rewards.identity.rstrip("/").rpartition("/")[2] == recogniser.rstrip("/").rpartition("/")[2]
 
 
 class Judge:

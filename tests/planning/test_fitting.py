@@ -10,6 +10,7 @@ from magicid.planning import cards, fitting, memory
 from magicid.planning.detection import Gpu, check_generation, local_gpus
 from magicid.planning.memory import Replica
 from magicid.planning.sizes import published_sizes
+from magicid.runs.directory import Run
 from serve.replica.gpu import fit_to_gpu
 from serve.settings import ServeSettings
 from tests.fake_gpus import fake_gpus  # noqa: F401
@@ -174,3 +175,16 @@ def test_a_replica_rejects_a_length_that_does_not_fit_and_names_one_that_does(fa
     assert fit_length(frames) == fit_length(0)
     with pytest.raises(GpuMemoryError, match=r"set backbone\.storage_dtype=float8 in the endpoint's recipe"):
         fit_length(frames + 4)
+
+
+def test_a_replica_keeps_the_definition_and_the_lora_of_an_older_run(tmp_path):
+    def served(name):
+        recipe = fit_to_gpu(ServeSettings(recipe=name, adapters=str(tmp_path / "run")))[0]
+        return recipe.rewards.definition, recipe.lora.rank
+
+    assert served("wan-480p") == ("person", 16), "the run has not started yet"
+    Run(str(tmp_path / "run")).open(recipes.load("wan-480p", {"rewards.definition": "frame", "lora.rank": 32}), "base")
+    assert served("wan-480p") == ("frame", 32)
+    own = tmp_path / "own.toml"
+    own.write_text('extends = "wan-480p"\n[rewards]\ndefinition = "person"\n')
+    assert served(str(own)) == ("person", 32)

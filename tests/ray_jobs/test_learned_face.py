@@ -75,6 +75,17 @@ def test_a_stopped_person_continues_with_their_sft_adapter_once_the_check_is_off
     assert (further.states(), further.trained) == ({"ada": "done"}, ["ada/hpo-2"]), "it does not start from SFT"
 
 
+@pytest.mark.parametrize(("was_published", "state"), [(True, "done"), (False, "failed")])
+def test_a_reused_sft_adapter_is_checked_again_only_if_nothing_was_published(tmp_path, was_published, state) -> None:
+    out = tmp_path / "run"
+    run_with_stills(tmp_path, scored(60, 0.0))
+    if was_published:
+        start(manifest(tmp_path, [person("ada")]), out, settings(**CHECKED | {"sft__min_likeness": 0}))
+    row = person("ada", training_revision=2, overrides={"hpo.beta": 300})
+    outcome = start(manifest(tmp_path, [row]), out, settings(**CHECKED))
+    assert (outcome.states(), outcome.trained) == ({"ada": state}, ["ada/hpo"] if was_published else [])
+
+
 @pytest.mark.parametrize(
     ("course", "cause"),
     [

@@ -131,3 +131,17 @@ def test_a_fallback_does_not_replace_a_better_served_version(tmp_path: Path) -> 
     newest = manifests(out)[-1]
     assert (newest["version"], newest["release"], newest["sft_fallback"]) == (sft_version(out), "held", REASON)
     assert served(out) == first
+
+
+@pytest.mark.slow
+def test_a_second_fallback_to_the_same_sft_adapter_leaves_its_version_unchanged(tmp_path: Path) -> None:
+    out = tmp_path / "run"
+    start(manifest(tmp_path, [person("ada")]), out, likeness=HARMFUL)
+    better = by_folder(sft=0.6, published=0.6, hpo_2=0.8)
+    start(manifest(tmp_path, [person("ada", training_revision=2)]), out, likeness=better)
+    before = manifests(out)
+    people = manifest(tmp_path, [person("ada", training_revision=3, overrides={"hpo.beta": 300})])
+    outcome = start(people, out, likeness=by_folder(sft=0.6, published=0.8, hpo=0.35))
+    assert (outcome.trained, outcome.records["ada"].sft_fallback) == (["ada/hpo"], REASON)
+    assert manifests(out) == before
+    assert served(out) == before[1]["version"] != sft_version(out)

@@ -165,3 +165,22 @@ def test_a_failing_logger_does_not_stop_training(
         "ada/hpo: the logger wandb failed and was disabled: no route to the server"
     ]
     assert len(list((tmp_path / "tensorboard").iterdir())) == 1
+
+
+def test_the_folder_of_a_dead_process_is_removed_and_that_of_a_live_one_is_kept(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(loggers.tempfile, "tempdir", str(tmp_path))
+    ended = subprocess.Popen(["true"])
+    ended.wait()
+    live, killed = (Curves(["tensorboard"], str(tmp_path / "logs"), "ada/sft", "run") for _ in range(2))
+    live.log(ROWS[0])
+    kept = list(tmp_path.glob("magicid-curves-*"))
+    with (
+        mock.patch.object(os, "getpid", return_value=ended.pid),
+        mock.patch.dict(loggers._MAKE, tensorboard=mock.Mock()),
+    ):
+        killed.log(ROWS[0])
+    assert len(list(tmp_path.glob("magicid-curves-*"))) == 2
+    loggers.remove_abandoned_folders()
+    assert list(tmp_path.glob("magicid-curves-*")) == kept
+    live.close()
+    killed.close()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from types import SimpleNamespace
 
 import numpy as np
@@ -10,6 +11,7 @@ import torch
 
 from magicid import adapters, storage
 from magicid.backbones import load_backbone
+from magicid.out_of_memory import explained
 from magicid.recipe import Stills
 from magicid.runs import layout, stills
 from magicid.runs.directory import Run
@@ -121,6 +123,32 @@ def test_stills_that_keep_killing_the_worker_are_given_up(bench, monkeypatch) ->
             bench.train()
     assert bench.train() == bench.without_stills
     assert bench.outcomes() == [(1, "no stills"), (2, "no stills")]
+
+
+def test_a_failed_forward_pass_on_a_sharded_model_ends_the_worker_until_the_stills_are_given_up(bench, monkeypatch):
+    monkeypatch.setattr(still_making, "denoise", raising(torch.OutOfMemoryError("CUDA out of memory")))
+    engine = SimpleNamespace(rank=0, world_size=2, from_first=lambda value: value)
+    backbone = copy.copy(bench.worker.backbone)
+    backbone.recipe = bench.recipe.with_overrides({"trainer.zero_stage": 3})
+
+    def make_last_stills():
+        with explained("training", backbone.recipe):
+            still_making.StillMaker(engine, backbone, bench.run, "ada", 2, None, None).after_expert()
+
+    for _ in range(still_making.MAX_ATTEMPTS):
+        with pytest.raises(still_making.WorkersOutOfStepError):
+            make_last_stills()
+    make_last_stills()
+    assert stills.read(bench.run, "ada") == [stills.StillSet(2, error=still_making.UNFINISHED, attempts=2)]
+
+
+def test_attempts_are_counted_whatever_their_error_was(bench, monkeypatch) -> None:
+    monkeypatch.setattr(still_making, "denoise", raising(MemoryError("too large")))
+    for _ in range(1 + still_making.MAX_ATTEMPTS):
+        still_making.StillMaker(
+            bench.worker.engine, bench.worker.backbone, bench.run, "ada", 2, None, None
+        ).after_expert()
+    assert stills.read(bench.run, "ada") == [stills.StillSet(2, error="MemoryError: too large", attempts=2)]
 
 
 @pytest.mark.parametrize(

@@ -13,6 +13,7 @@ import torch
 
 from magicid import adapters, storage
 from magicid.backbones import load_backbone
+from magicid.report import curves
 from magicid.runs.directory import Run, pairs_uri
 from magicid.schema import Pair
 from magicid.training.checkpoint import CheckpointStore
@@ -20,7 +21,7 @@ from ray_jobs import process_limits
 from ray_jobs.short_tasks import kept_adapters
 from ray_jobs.training import ray_train
 from ray_jobs.training.turns import STOPPED, Training, Turns
-from ray_jobs.training.worker import TrainingWorker
+from ray_jobs.training.worker import TrainingWorker, log_schema
 from tests.ray_jobs.training.test_trainers import LocalActor
 from tests.tiny_models import tiny_hunyuan_folder, tiny_recipe
 
@@ -135,3 +136,12 @@ def test_a_stopped_training_ends_after_its_step_and_resumes_to_the_same_adapter(
     storage.remove(worker.run.path("training", "ada", "hpo"))
     worker.train(HPO, ignore_progress)
     assert storage.read_bytes(worker.run.path(HPO.uri())) == resumed
+
+
+def test_columns_that_a_resumed_older_checkpoint_lacks_are_stored_and_charted(tmp_path: Path) -> None:
+    history = [{"step": 5.0, "loss": 0.7}, {"step": 10.0, "loss": 0.6, "saturated": 0.25, "other": 2.0}]
+    storage.write_table(tmp_path / "log.parquet", history, log_schema(history))
+    charts = curves.charts({"hpo": storage.read_table(tmp_path / "log.parquet")})
+    assert {line.name: line.last for chart in charts for line in chart.lines} == {
+        "loss": "0.6", "saturated": "0.25", "other": "2",
+    }  # fmt: skip
