@@ -113,7 +113,8 @@ def test_an_adapter_of_a_different_rank_replaces_the_loaded_one(folders: dict[st
 def test_double_means_the_dual_stream_blocks(folders: dict[str, Path]) -> None:
     modules = {}
     for blocks in ("all", "double"):
-        published = published_lora(tiny_recipe("hunyuan-480p", folders["hunyuan-480p"], lora__blocks=blocks))
+        settings = tiny_recipe("hunyuan-480p", folders["hunyuan-480p"], lora__blocks=blocks, lora__layers="attention")
+        published = published_lora(settings)
         modules[blocks] = {name.removeprefix("transformer.").rsplit(".lora_", 1)[0] for name in published}
     joint = ["to_q", "to_k", "to_v", "to_out.0", "add_q_proj", "add_k_proj", "add_v_proj", "to_add_out"]
     assert modules["double"] == {f"transformer_blocks.0.attn.{name}" for name in joint}
@@ -139,7 +140,7 @@ def test_all_layers_adds_the_video_feed_forward_layers(folders: dict[str, Path],
 
 
 def test_wan_adapts_both_attentions_of_every_block(folders: dict[str, Path]) -> None:
-    published = published_lora(tiny_recipe("wan-480p", folders["wan-480p"]))
+    published = published_lora(tiny_recipe("wan-480p", folders["wan-480p"], lora__layers="attention"))
     modules = {name.removeprefix("transformer.").rsplit(".lora_", 1)[0] for name in published}
     assert modules == {
         f"blocks.{block}.attn{attention}.{name}"

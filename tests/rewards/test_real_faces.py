@@ -134,8 +134,8 @@ def test_face_metrics_of_a_clip_of_a_real_person(model, embeddings) -> None:
         == pytest.approx(identity_reward(model.embed(clip), same_person))
     )
     assert gone["face_detect_rate"] == pytest.approx(2 / 3)
-    assert gone["face_sim"] == pytest.approx(right["face_sim"], abs=0.1)
-    assert gone["face_sim_missing0"] == pytest.approx(gone["face_sim"] * 2 / 3)
+    assert gone["face_sim"] == pytest.approx(right["face_sim"] * 2 / 3, abs=0.05), "the person has left"
+    assert gone["face_sim_missing0"] == pytest.approx(gone["face_sim"])
 
 
 def test_head_motion_of_a_known_pan(model) -> None:

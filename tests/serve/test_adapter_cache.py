@@ -235,7 +235,7 @@ def test_a_published_adapter_is_loaded_unchanged(published: tuple[Path, str, tor
     lora = load_adapter(str(folder), base, transformer)
     state = adapters.load(str(folder / WEIGHTS_NAME))
     assert lora.scale == 8 / 4
-    assert len(lora.tensors) == 16
+    assert len(lora.tensors) == 20  # two blocks, each with eight attention and two feed-forward layers
     for name, (a, b) in lora.tensors.items():
         assert torch.equal(a, state[f"transformer.{name}.lora_A.weight"])
         assert torch.equal(b, state[f"transformer.{name}.lora_B.weight"])
