@@ -28,6 +28,7 @@ import fsspec
 import sqlalchemy as sa
 
 from magicid import storage
+from magicid.operations.erasure_traces import migrate_tables
 from magicid.runs import layout, ledger
 from magicid.runs.directory import identity_uri, pairs_uri, rewards_uri
 from magicid.runs.tombstones import tombstone
@@ -60,6 +61,7 @@ def fill(bench: Bench, people: int) -> None:
             file.write_bytes(data)
         bench.ledger.update(name, owner="team-b", state=ledger.DONE)
     bench.ledger.close()
+    migrate_tables(bench.run)  # The job that trained these people has done this.
     storage.write_bytes(bench.run.path("evaluation/comparison/clips.jsonl"), b'{"identity": "ada", "file": "a.mp4"}\n')
     rows = [
         Enrolment(name, "team-b", name, "person", "granted", "", 1, status=enrolment_rows.READY, revision=1)

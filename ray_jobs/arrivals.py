@@ -17,6 +17,7 @@ from magicid import adapters, ids, storage
 from magicid.adapters.refusals import errors
 from magicid.errors import MagicIDError, ManifestError, StorageError
 from magicid.operations import erasure
+from magicid.operations.erasure_traces import migrate_tables
 from magicid.people import enrolment_queue, manifests, permission, same_photos
 from magicid.people.manifests import ManifestRow
 from magicid.runs import commands, deletions, ledger, lifecycle
@@ -131,6 +132,9 @@ class Arrivals:
                 current, record = self.rows.get(row.id), self.ledger.records.get(row.id)
                 if current and record and current.training_revision > record.revision:
                     self._register_row(current, self.accounts.clock())
+                if ids.is_enrolled(row.id):
+                    with suppress(StorageError):  # deletions are only slower until a later wave succeeds
+                        migrate_tables(self.run)
             self._attempt_each(self.resume_deletions, raises=False)
 
     def awaits_further_version(self, identity_id: str) -> bool:
@@ -321,6 +325,7 @@ class Arrivals:
         self.rows.pop(name, None)
         self.accounts.forget(name)
         if is_in_flight:
+            self.accounts.store_cost(name)  # this driver may die before the stage ends
             erasure.sweep(self.run.location, name)
             self._swept.add(name)
             return False

@@ -93,18 +93,17 @@ def read_engine_status(status: DeploymentStatusOverview) -> EngineStatus:
 
 
 def open_reconciler(settings: ServeSettings) -> Callable[[], None]:
-    """Return the function that makes one pass of the `Reconciler`. Without enrolment, it only resumes deletions."""
+    """Return the function that makes one pass of the `Reconciler`. Without enrolment, it does nothing."""
     from magicid.runs.directory import Run
     from serve.catalog.models import REFRESH_S
     from serve.enrolment.reconciler import Reconciler
     from serve.enrolment.training_job import RayTrainingJob, lacks_gpus
-    from serve.parts import open_deleter, open_enrolments, open_tenants
+    from serve.parts import open_enrolments
 
+    if not settings.enrolment:
+        return lambda: None
     loaded_recipe = recipe.load(settings.recipe)
     enrolments, photos = open_enrolments(settings, loaded_recipe)
-    deleter = open_deleter(settings, enrolments, open_tenants(settings))
-    if not settings.enrolment:
-        return deleter.resume_all
 
     def serving_leaves_no_gpu() -> bool:
         if settings.ray_jobs_address:  # Training has its own cluster.
@@ -113,10 +112,18 @@ def open_reconciler(settings: ServeSettings) -> Callable[[], None]:
         return lacks_gpus(loaded_recipe.resources, ray.cluster_resources().get("GPU", 0.0), serving)
 
     reconciler = Reconciler(
-        enrolments, photos, Run(settings.adapters), RayTrainingJob(settings), resume_deletions=deleter.resume_all,
+        enrolments, photos, Run(settings.adapters), RayTrainingJob(settings),
         max_attempts=settings.training_attempts, catalog_s=REFRESH_S, lacks_gpus=serving_leaves_no_gpu,
     )  # fmt: skip
     return reconciler.reconcile
+
+
+def open_deletion_resumer(settings: ServeSettings) -> Callable[[], None]:
+    """Return the function that continues the pending deletions."""
+    from serve.parts import open_deleter, open_enrolments, open_tenants
+
+    enrolments, _ = open_enrolments(settings, recipe.load(settings.recipe))
+    return open_deleter(settings, enrolments, open_tenants(settings)).resume_all
 
 
 class DispatcherReplica:
@@ -151,6 +158,7 @@ class DispatcherReplica:
             TenantMetrics().queues,
             is_alive,
             open_reconciler(self.settings),
+            open_deletion_resumer(self.settings),
         )
         self.task = asyncio.get_running_loop().create_task(self.dispatcher.run())
 

@@ -12,9 +12,12 @@ from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import product
 from time import sleep
 from typing import Any, Literal
+
+import sqlalchemy as sa
 
 from magicid import ids, storage
 from magicid.errors import MagicIDError, StorageError
@@ -112,8 +115,7 @@ class Deleter:
         status = self.status_in_run(identity_id)
         if status == "pending" or is_resumed:
             self.enrolments.hashes.add(identity_id, receipts_of(request))
-        self._write_audit_entry(request, status, removed)
-        self.requests.remove(identity_id)
+        self.requests.remove(identity_id, partial(self._write_audit_entry, request, status, removed))
         return status
 
     def sweep(self, identity_id: str, removed: Removed) -> None:
@@ -177,12 +179,14 @@ class Deleter:
                 with suppress(TenantError):  # The tenant was removed in the meantime.
                     self.tenants.revoke(tenant.name, identity_id)
 
-    def _write_audit_entry(self, request: DeletionRequest, status: Status, removed: Removed) -> None:
+    def _write_audit_entry(
+        self, request: DeletionRequest, status: Status, removed: Removed, connection: sa.Connection
+    ) -> None:
         detail: dict[str, Any] = {"owners": request.owners, "adapters": removed.adapters, "status": status}
         detail |= {"files": removed.files, "videos": removed.videos}
         copies = {"photos_kept_with": removed.photos_kept_with, "pushed_to": removed.pushed_to}
         detail |= {name: value for name, value in copies.items() if value}
         self.audit.write(
             "identity.delete", subject=request.identity_id, tenant=request.tenant, request_id=request.request_id,
-            detail=detail,
+            detail=detail, connection=connection,
         )  # fmt: skip

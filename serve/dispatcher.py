@@ -28,6 +28,7 @@ LOW_VERIFIED_RATE, MIN_VIDEOS_FOR_WARNING = 0.2, 10
 _log = logging.getLogger("magicid.serve")
 POLL_S = 0.1
 MAINTENANCE_S = 2.0
+DELETIONS_S = 60.0  # The pause between attempts to complete the pending deletions.
 
 
 def target_concurrency(open_jobs: int, job_s: float, settings: ServeSettings) -> int:
@@ -59,6 +60,7 @@ class Dispatcher:
         is_alive: Returns whether the named worker's process exists. If it is omitted, a dead worker is noticed
             only when its lease expires.
         reconcile_enrolments: Passes queued enrolments to the training job, and reads back its progress.
+        resume_deletions: Continues the pending deletions. It may be slow, so it is a task of its own.
     """
 
     def __init__(
@@ -71,6 +73,7 @@ class Dispatcher:
         record_queues: Callable[[Sequence[TenantQueue]], object] = lambda _: None,
         is_alive: Callable[[str], bool] = lambda _: False,
         reconcile_enrolments: Callable[[], object] = lambda: None,
+        resume_deletions: Callable[[], object] = lambda: None,
     ) -> None:
         self.settings, self.jobs, self.work, self.is_alive = settings, jobs, work, is_alive
         self.seen_alive: set[str] = set()  # Workers that were seen alive while they held a job.
@@ -84,6 +87,7 @@ class Dispatcher:
         )
         periodic_tasks = (*maintenance, deliver, reconcile_enrolments, lambda: record_queues(jobs.waiting_by_tenant()))
         self.periodic_tasks = [functools.partial(asyncio.to_thread, task) for task in periodic_tasks]
+        self.resume_deletions = functools.partial(asyncio.to_thread, resume_deletions)
         self.in_flight: set[asyncio.Future[None]] = set()
         self.job_s = 0.0
         self.readiness_failures, self.is_paused = readiness_failures, False
@@ -94,7 +98,9 @@ class Dispatcher:
         If a task fails, it is retried after a pause. Consecutive failures of one task are logged only once.
         """
         await asyncio.gather(
-            self._repeat(self.dispatch, POLL_S), *(self._repeat(task, MAINTENANCE_S) for task in self.periodic_tasks)
+            self._repeat(self.dispatch, POLL_S),
+            self._repeat(self.resume_deletions, DELETIONS_S),
+            *(self._repeat(task, MAINTENANCE_S) for task in self.periodic_tasks),
         )
 
     async def _repeat(self, task: Callable[[], Awaitable[object]], pause_s: float) -> None:

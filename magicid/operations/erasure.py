@@ -20,7 +20,7 @@ from magicid import adapters, ids, storage
 from magicid.errors import AdapterError, IdentityError, StorageError
 from magicid.operations.erasure_paths import AT_ONCE, own_entries, shared_files
 from magicid.operations.erasure_tables import SharedTable
-from magicid.operations.erasure_traces import files_named_by, remove_unfinished_tables, traces_of
+from magicid.operations.erasure_traces import files_named_by, traces_of, unfinished_tables
 from magicid.people import consent, same_photos
 from magicid.runs import deletions, layout, lease, tombstones
 from magicid.runs.directory import PERSONAL_CLIPS, SENT_LIST, Run, revision_uri
@@ -175,12 +175,10 @@ def erase_person(location: str, identity_id: str) -> list[str]:
     tombstones.remember(location, identity_id, made=hashes, photos=photos, pushed_to=pushed_to(location, identity_id))
 
     entries = own_entries(run, identity_id)
-    earlier_clips = files_named_by(run, hashes)
-    own_files = earlier_clips + [name for name in entries if not name.startswith(f"{_ADAPTERS}/")]
+    earlier_files = files_named_by(run, hashes) + unfinished_tables(run, identity_id)
+    own_files = earlier_files + [name for name in entries if not name.startswith(f"{_ADAPTERS}/")]
     # Summaries go first: once the rest is gone, a further sweep cannot know that they still show the person.
     removed = _remove_summaries(run) if entries or own_files else []
-    if earlier_clips:
-        remove_unfinished_tables(run, identity_id)
     removed += _remove(run, own_files)
     with rewriting(run):  # The search needs the lock too: another process may be about to write back an old copy.
         return removed + _erase_from_shared_files(run, identity_id, hashes)
@@ -244,9 +242,8 @@ def remove_training_data(location: str, identity_id: str) -> None:
         StorageError: A file could not be read or removed. Calling again continues.
     """
     run, folder = Run(location), f"training/{identity_id}"
-    if earlier_clips := files_named_by(run, traces_of(run, identity_id)):
-        remove_unfinished_tables(run, identity_id)
-        _remove(run, earlier_clips)  # They go before the tables that name them.
+    earlier_files = files_named_by(run, traces_of(run, identity_id)) + unfinished_tables(run, identity_id)
+    _remove(run, earlier_files)  # The clips go before the tables that name them.
     entries = own_entries(run, identity_id, _DERIVED_FOLDERS)
     entries += [f"{folder}/{name}" for name in storage.list_names(run.path(folder))]
     photos = {f"identities/{identity_id}/{name}" for name in storage.list_names(run.path("identities", identity_id))}

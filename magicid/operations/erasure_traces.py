@@ -13,11 +13,11 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
 
-from magicid import adapters, storage, storage_errors
+from magicid import adapters, ids, storage, storage_errors
 from magicid.clips import wanted
 from magicid.clips.prompts import for_class
 from magicid.errors import MagicIDError, StorageError
-from magicid.operations.erasure_paths import AT_ONCE, list_folders, listed_entries, own_entries
+from magicid.operations.erasure_paths import AT_ONCE, list_folders, own_entries
 from magicid.recipe import Recipe
 from magicid.runs import layout, tombstones
 from magicid.runs.directory import PERSONAL_CLIPS, Run, caption_uri, clip_uri
@@ -26,15 +26,35 @@ from magicid.schema import Clip, Identity, Prompt
 HEX = re.compile(r"[0-9a-f]{12,}")
 
 
-def remove_unfinished_tables(run: Run, identity_id: str) -> None:
-    """Remove the temporary files that earlier versions left beside a person's tables when they were killed.
+def unfinished_tables(run: Run, identity_id: str | None = None) -> list[str]:
+    """List the temporary files that killed workers of earlier versions left beside enrolled people's tables.
 
-    This lists everyone's tables. Tables are made from clips, so it is needed only if `files_named_by` finds some.
-    Raises StorageError.
+    This lists everyone's tables, unless `migrate_tables` has removed these files. Raises StorageError.
+
+    Args:
+        identity_id: If it is given, only this person's files are returned.
     """
-    for name in listed_entries(run, identity_id, layout.TABLE_FOLDERS):
-        if name.endswith(".partial"):
+    if run.has(layout.TABLES_MIGRATED):
+        return []
+    return [
+        f"{folder}/{name}"
+        for folder, name in list_folders(run, layout.TABLE_FOLDERS)
+        if name.endswith(".partial")
+        and ids.is_enrolled(person := layout.person_of_entry(name))
+        and (identity_id is None or person == ids.key(identity_id))
+    ]
+
+
+def migrate_tables(run: Run) -> None:
+    """Remove all `unfinished_tables`, so that deletions no longer search for them.
+
+    Only the holder of the run's lease may call this, because no job of an earlier version is running then. Raises
+    StorageError.
+    """
+    if not run.has(layout.TABLES_MIGRATED):
+        for name in unfinished_tables(run):
             storage.remove(run.path(name))
+        storage.write_json(run.path(layout.TABLES_MIGRATED), {})
 
 
 def files_named_by(run: Run, hashes: set[str]) -> list[str]:

@@ -28,7 +28,8 @@ from magicid import ids
 
 PEOPLE_SEPARATOR = "+"  # A clip of several people has the id `ada+bruno`.
 ID_PATTERN = "[A-Za-z0-9][A-Za-z0-9_-]*"
-ENROLLED = "_enrolled"  # The subfolder of each evaluation folder for enrolled people. It is no valid id.
+ENROLLED = "_enrolled"  # The subfolder for enrolled people in the evaluation and table folders. It is no valid id.
+TABLES_MIGRATED = f"pairs/{ENROLLED}/migrated.json"  # Marks a run without the unfinished tables of earlier versions.
 
 _PLACEHOLDERS = {
     "{person}": f"(?P<person>{ID_PATTERN})",
@@ -169,6 +170,9 @@ RUN_FILES = (
     StoredFile("pairs/{person}.parquet", Deletion.FILE, hashes=("pair_id",)),
     StoredFile("pairs/{person}.rejected.parquet", Deletion.FILE),
     StoredFile("pairs/{person}.faces.parquet", Deletion.FILE, hashes=("clip_id",)),
+    StoredFile(f"rewards/{ENROLLED}/{{person}}/*", Deletion.FILE),  # Unfinished writes; see `staging_folder`.
+    StoredFile(f"pairs/{ENROLLED}/{{person}}/*", Deletion.FILE),
+    StoredFile(TABLES_MIGRATED, Deletion.KEEP),
     StoredFile("evaluation/{person}/*.parquet", Deletion.FILE, hashes=_CLIP_HASHES),
     StoredFile("curve/{person}/*.parquet", Deletion.FILE, hashes=_CLIP_HASHES),
     StoredFile(f"evaluation/{ENROLLED}/{{person}}/*.parquet", Deletion.FILE, hashes=_CLIP_HASHES),
@@ -286,11 +290,12 @@ def folder_of_table(table: str) -> str:
 def staging_folder(name: str) -> str:
     """Return the folder for the temporary file of a table's write, or "" if that is the table's own folder.
 
-    An unfinished write in `TABLE_FOLDERS` could only be found by listing everyone's tables, so it goes to a folder that
-    is removed with the person.
+    The deletion of an enrolled person does not list `TABLE_FOLDERS`, so their unfinished writes go to a subfolder that
+    is removed with them. It is on the table's own disk, which an atomic rename needs.
     """
     top, _, entry = name.partition("/")
-    return f"scored/{person_of_entry(entry)}" if top in TABLE_FOLDERS else ""
+    person = person_of_entry(entry)
+    return f"{top}/{ENROLLED}/{person}" if top in TABLE_FOLDERS and ids.is_enrolled(person) else ""
 
 
 def undeclared(names: Iterable[str]) -> list[str]:

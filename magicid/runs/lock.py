@@ -23,7 +23,7 @@ WAIT_S = 120.0  # The longest wait for a lock whose holder is alive.
 _POLL_S = 0.05
 
 _threads = threading.RLock()  # The threads of one process take turns without polling the storage.
-_held: set[str] = set()  # The runs whose lock the owner of `_threads` holds.
+_held: dict[str, Lease] = {}  # The locks that the owner of `_threads` holds, by run.
 
 
 @contextmanager
@@ -41,20 +41,21 @@ def rewriting(run: Run) -> Iterator[None]:
             yield
             return
         held = _acquire(run)
-        _held.add(run.location)
+        _held[run.location] = held
         try:
-            with storage.guarding_writes(lambda: _check(held)):
+            with storage.guarding_writes(lambda: check_held(run)):
                 yield
         finally:
-            _held.remove(run.location)
+            del _held[run.location]
             held.release()
 
 
-def _check(held: Lease) -> None:
+def check_held(run: Run) -> None:
+    """Raise StorageError if the lock expired during a stall. Call this only inside `rewriting`."""
     try:
-        held.check()
+        _held[run.location].check()
     except LeaseError as error:
-        raise StorageError(f"the lock {storage.public_name(held.run.path(FOLDER))} has expired", "try again") from error
+        raise StorageError(f"the lock {storage.public_name(run.path(FOLDER))} has expired", "try again") from error
 
 
 def _acquire(run: Run) -> Lease:

@@ -88,14 +88,16 @@ def write_bytes(location: str | Path, data: bytes, *, staging: str = "") -> str:
     """Write a file atomically and return its SHA-256. Raises StorageError, for example on a full disk.
 
     Args:
-        staging: The folder for the temporary file of a local write, which a killed process leaves behind. By default,
-            and if that folder is on another disk, the file's own folder is used.
+        staging: The folder for the temporary file of a local write, which a killed process leaves behind. It must
+            be on the file's disk. By default, the file's own folder is used.
     """
     fs, path = open_fs(location)
 
     def write() -> None:
         if isinstance(fs, LocalFileSystem):
-            _replace_local(path, data, staging and fs._strip_protocol(staging))
+            with _temporary(path, data, staging and fs._strip_protocol(staging)) as temporary:
+                check_write()
+                os.replace(temporary, path)
         else:
             _make_folder(fs, path)
             check_write()
@@ -251,17 +253,6 @@ def _naming_missing_bucket(fs: fsspec.AbstractFileSystem, path: str) -> Iterator
 def _metadata(fs: fsspec.AbstractFileSystem, path: str, keyword: str) -> dict[str, str]:
     """Return the metadata that an object was written with."""
     return dict(fs.metadata(path) if keyword == "Metadata" else fs.info(path).get("metadata") or {})
-
-
-def _replace_local(path: str, data: bytes, staging: str = "") -> None:
-    try:
-        with _temporary(path, data, staging) as temporary:
-            check_write()
-            os.replace(temporary, path)
-    except OSError as error:
-        if not staging or error.errno != errno.EXDEV:
-            raise
-        _replace_local(path, data)
 
 
 @contextmanager

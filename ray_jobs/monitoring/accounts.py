@@ -58,9 +58,8 @@ class Accounts:
         self._rejected_clips: defaultdict[str, set[str]] = defaultdict(set)  # clip ids by identity id
         self._devices = devices(recipe)
         self._running_seconds: dict[str, float] = {}  # the elapsed time of each identity's running training
-        self._deleted_seconds: dict[
-            str, float
-        ] = {}  # the device-seconds of enrolled people who have no record any more
+        # the device-seconds of enrolled people who have no record any more
+        self._deleted_seconds: dict[str, float] = {}
         self._lock = threading.Lock()  # guards `rejected` and `_deleted_seconds`
         self._logged_ledger_error: MagicIDError | None = None  # avoids logging the same error twice
 
@@ -153,10 +152,14 @@ class Accounts:
             else:
                 self.ledger.apply(identity_id, lifecycle.Charged(seconds))
 
-    def store_final_cost(self, identity_id: str) -> None:
-        """Pass a forgotten person's total to the endpoint, once no worker has work for them. Raises StorageError."""
+    def store_cost(self, identity_id: str) -> None:
+        """Pass a forgotten person's total so far to the endpoint. Raises StorageError."""
         if seconds := self._deleted_seconds.get(identity_id):
             charges.put(self.run, identity_id, seconds)
+
+    def store_final_cost(self, identity_id: str) -> None:
+        """Store a forgotten person's total and stop counting, once no worker has work for them. Raises StorageError."""
+        self.store_cost(identity_id)
         self._deleted_seconds.pop(identity_id, None)
 
     # ---- rejections -------------------------------------------------------------------------------------------

@@ -70,12 +70,12 @@ def delete_identity(
         earlier = earlier or repeated_deletions.by_id(call, identity_id)
         if not earlier:
             raise
+        repeated_deletions.remember_key(call, identity_id, idempotency_key, earlier)
     if request is None or (earlier and blocks.id_hash(request.identity_id) not in earlier):
         return _describe(call, identity_id, repeated_deletions.resume(call, earlier, removed), removed)
     deleter = call.context.parts.deleter
     reenrolment.store_hashes(call, request.identity_id, request.name, request.owners)
-    if idempotency_key:
-        repeated_deletions.remember_key(call, identity_id, idempotency_key, request.identity_id)
+    repeated_deletions.remember_key(call, identity_id, idempotency_key, {blocks.id_hash(request.identity_id)})
     request = deleter.requests.add(request)
     return _describe(call, request.name, deleter.carry_out(request, removed), removed)
 

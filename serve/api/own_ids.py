@@ -6,6 +6,7 @@ model name changes its meaning. The enrolled person is then named by the generat
 
 from __future__ import annotations
 
+from magicid import ids
 from magicid.people import enrolment_queue
 from serve.api.call import Call
 from serve.catalog import UnknownModel
@@ -17,9 +18,12 @@ def identity_id(call: Call, name: str) -> str:
     parts = call.context.parts
     published = parts.catalog.published
     enrolment = None if enrolment_queue.is_enrolled(name) else parts.enrolments.find(name, call.tenant.name)
-    if enrolment is None or (published.may_exist(name) and published.person(name, call.tenant).versions):
+    if enrolment is None:
         return name
-    return enrolment.identity_id
+    # Only a spelling from the database may become a path. Any other one is compared with the list of all folders.
+    stored = next((each for each in (enrolment.name, ids.key(enrolment.name)) if each == name), None)
+    may_be_published = stored is None or published.has_folder(stored)
+    return name if may_be_published and published.person(name, call.tenant).versions else enrolment.identity_id
 
 
 def resolve(call: Call, model: str, *, draw: float) -> Target:

@@ -6,6 +6,7 @@ other hashes, which outlive a deletion. The functions return people as their `bl
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Annotated
 
 from fastapi import Header
@@ -24,9 +25,10 @@ IdempotencyKey = Annotated[
 ]
 
 
-def remember_key(call: Call, requested_id: str, key: str, identity_id: str) -> None:
-    """Record the person whom the request with this idempotency key deletes."""
-    call.context.parts.enrolments.hashes.add(identity_id, [receipt(call.tenant.name, requested_id, key)])
+def remember_key(call: Call, requested_id: str, key: str | None, people: set[str]) -> None:
+    """Record the people to whom the request with this idempotency key refers, if it has a key."""
+    if key:
+        call.context.parts.enrolments.hashes.add_to_holders(people, receipt(call.tenant.name, requested_id, key))
 
 
 def by_key(call: Call, requested_id: str, key: str | None) -> set[str]:
@@ -53,12 +55,34 @@ def by_id(call: Call, requested_id: str) -> set[str]:
 
 
 def resume(call: Call, people: set[str], removed: Removed) -> Status:
-    """Continue these people's deletions, add the results to `removed`, and return the status. Raises StorageError."""
+    """Continue these people's deletions, add the results to `removed`, and return the status. Raises StorageError.
+
+    A manifest's id can pass to another tenant's person. Their deletion is left out, although the old receipt matches.
+    """
     deleter = call.context.parts.deleter
+    of_others = set()
     for request in deleter.requests.unfinished():
-        if blocks.id_hash(request.identity_id) in people:
+        person = blocks.id_hash(request.identity_id)
+        if not _may_follow(call, request.tenant, request.owners):
+            of_others.add(person)
+        elif person in people:
             deleter.carry_out(request, removed, is_resumed=True)
-    pending = [name for name in deletions.pending(deleter.run) if blocks.id_hash(name) in people]
+    own = people - of_others
+    pending = [
+        name for name in deletions.pending(deleter.run) if blocks.id_hash(name) in own and _may_follow_last(call, name)
+    ]
     for identity_id in pending:
         deleter.sweep(identity_id, removed)
     return deleter.status_in_run(*pending)
+
+
+def _may_follow(call: Call, sender: str | None, owners: Collection[str]) -> bool:
+    """Return whether the caller may continue a deletion and learn its results."""
+    return call.tenant.admin or call.tenant.name in (sender, *owners)
+
+
+def _may_follow_last(call: Call, identity_id: str) -> bool:
+    """Apply `_may_follow` to the last deletion of this id in the audit log. Return True if there is none."""
+    log = call.context.parts.deleter.audit.read(subject=identity_id)
+    last = next((entry for entry in reversed(log) if entry.action == "identity.delete"), None)
+    return last is None or _may_follow(call, last.tenant, last.detail.get("owners", []))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 import sqlalchemy as sa
@@ -10,6 +10,7 @@ import sqlalchemy as sa
 from serve.database import (
     attestations,
     audit,
+    deletion_requests,
     enrolment_hashes,
     enrolment_photos,
     enrolments,
@@ -41,6 +42,21 @@ def carry_over(replaced: sa.Connection, restored: sa.Connection, now: float) -> 
     up_to_date = removed | _add_tenants(replaced, restored, now)
     _keep_rotations(replaced, restored)
     return [entry for entry in later_log if entry.action in _ACCESS_CHANGES and entry.subject not in up_to_date]
+
+
+def carry_over_deletions(
+    replaced: sa.Connection, restored: sa.Connection, is_outdated: Callable[[str], bool]
+) -> list[str]:
+    """Give the restored rows the unfinished deletion requests, and return the ids of their people.
+
+    Args:
+        is_outdated: Returns whether to drop the backup's own request for an identity id.
+    """
+    identity_ids = sa.select(deletion_requests.c.identity_id)
+    outdated = list(filter(is_outdated, restored.execute(identity_ids).scalars()))
+    restored.execute(sa.delete(deletion_requests).where(deletion_requests.c.identity_id.in_(outdated)))
+    _add_missing(deletion_requests, replaced, restored)
+    return list(restored.execute(identity_ids).scalars())
 
 
 def continues(replaced: sa.Connection, restored: sa.Connection) -> bool:

@@ -19,6 +19,7 @@ from magicid import storage
 from magicid.errors import StorageError
 from magicid.people import permission
 from magicid.people.blocks import id_hash
+from magicid.runs import deletions, tombstones
 from magicid.runs.directory import Run
 from magicid.runs.lease import Lease
 from magicid.storage import join, public_name
@@ -35,7 +36,7 @@ from serve.backup import (
     videos,
 )
 from serve.backup.folders import Backup
-from serve.database import Database, audit, deletion_requests, enrolments
+from serve.database import Database, audit, enrolments
 from serve.enrolment import consent
 from serve.records import enrolment_rows, personal_data
 from serve.records.audit import AuditEntry
@@ -150,8 +151,15 @@ def _carry_over(
     with database_copy.open_file(file) as replaced:
         replaced.migrate()
         with replaced.reading() as source, restored.session() as target:
-            if not (is_readable and later_rows.continues(source, target)):
+            is_history_known = is_readable and later_rows.continues(source, target)
+            if not is_history_known:
                 report(_UNKNOWN_HISTORY)
+            # The operator may have allowed an id again, so the audit log or a tombstone decides wherever one exists.
+            erased = tombstones.erased(backup.run_location)
+            for identity_id in later_rows.carry_over_deletions(
+                source, target, lambda name: is_history_known or id_hash(name) in erased
+            ):
+                deletions.request(run, identity_id)  # The row stays, so that the endpoint writes the audit entry.
             for entry in later_rows.carry_over(source, target, restored.clock()):
                 report(_undone_warning(entry))
             known = [
@@ -174,7 +182,6 @@ def _correct_people(
     connection: sa.Connection, run: Run, outdated: Collection[str], now: float, report: Callable[[str], None]
 ) -> None:
     """Remove the rows of the deleted people, and make the enrolments agree with the run."""
-    connection.execute(sa.delete(deletion_requests))  # The restore repeats the deletions that are still in force.
     for table in personal_data.TABLES.values():
         for column in () if table.retained else table.columns:
             for identity_id in connection.execute(sa.select(column).distinct()).scalars().all():

@@ -5,7 +5,7 @@ cached for `refresh_s` seconds and covers as little as possible. Looking up a kn
 folder. Only `PublishedAdapters.people` lists everything. A file is read only when it is needed and the listing shows
 that it is new or changed.
 
-A name from a request is only compared with the ids that the endpoint has generated and with the names of the folders.
+A name from a request is only compared with the ids that the database stores and with the names of the folders.
 Any other name never becomes part of a path.
 """
 
@@ -27,7 +27,6 @@ from serve.records.tenants import Tenant, may_use
 
 _ALL = "*"  # the cache key of the full listing, which is no valid identity id
 _NAMES = "/"  # the cache key of the folders' names
-_RARE_REFRESHES = 30  # `may_exist` accepts folder names that are this many times as old as other listings
 _MAX_STALE_S = 30  # how stale the full listing may be while another thread refreshes it
 READERS = 16  # concurrent reads of small files, each of which takes tens of milliseconds on an object store
 
@@ -89,6 +88,7 @@ class PublishedAdapters:
         self._is_enrolled = is_enrolled
         self._names: set[str] = set()  # of the folders
         self._names_at = float("-inf")
+        self._looked_up_at: dict[str, float] = {}  # keyed by the ids that `has_folder` did not find
         self._lock = threading.Lock()  # guards the listings, and is never held while reading storage
         self._refresh_locks: dict[str, threading.Lock] = {}  # concurrent lookups of one key share a single refresh
         self._listed: dict[str, dict[str, str]] = {}  # identity -> relative file path -> fingerprint
@@ -117,7 +117,7 @@ class PublishedAdapters:
 
         The result has no versions if the identity does not exist or the tenant may not use it.
         """
-        if identity_id not in self._listed and not self._is_stored(identity_id, self.refresh_s):
+        if identity_id not in self._listed and not self._is_stored(identity_id):
             return PublishedIdentity(identity_id)
         with self._refresh_lock(identity_id):
             if min(self._age(identity_id), self._age(_ALL)) >= self.refresh_s:
@@ -131,12 +131,22 @@ class PublishedAdapters:
             self._read_changed({identity_id: files})
         return self._person(identity_id, files, tenant)
 
-    def may_exist(self, name: str) -> bool:
-        """Return whether the run may have adapters under this name. Raises StorageError.
+    def has_folder(self, stored_id: str) -> bool:
+        """Return whether the run has or had an adapter folder with this name, without a listing. Raises StorageError.
 
-        Use this for a name that is not expected to exist. It lists the folders' names much more rarely than `person`.
+        Args:
+            stored_id: An id from the database. It becomes part of a path, so it must not be a request's string.
         """
-        return name in self._listed or self._is_stored(name, _RARE_REFRESHES * self.refresh_s)
+        if stored_id in self._listed or stored_id in self._names:
+            return True
+        now = self._clock()
+        if now - self._looked_up_at.get(stored_id, float("-inf")) < self.refresh_s:
+            return False
+        if self._is_id(stored_id) and storage.exists(folder_of(self._run, stored_id)):
+            self._names.add(stored_id)
+            return True
+        self._looked_up_at[stored_id] = now
+        return False
 
     def _refresh_lock(self, key: str) -> threading.Lock:
         return self._refresh_locks.setdefault(key, threading.Lock())
@@ -145,16 +155,16 @@ class PublishedAdapters:
         """Return the age in seconds of the cached listing for `key`, or infinity if there is none."""
         return self._clock() - self._listed_at.get(key, float("-inf"))
 
-    def _is_stored(self, name: str, max_age_s: float) -> bool:
+    def _is_stored(self, name: str) -> bool:
         """Return whether a name is an enrolled person's id, or is or was the name of a folder.
 
-        A folder that is younger than `max_age_s` seconds may be missed.
+        A folder that is younger than `refresh_s` seconds may be missed.
         """
         if name in self._names or (ids.is_enrolled(name) and self._is_enrolled(name)):
             return True
         with self._refresh_lock(_NAMES):
             now = self._clock()
-            if now - self._names_at >= max_age_s:
+            if now - self._names_at >= self.refresh_s:
                 self._names = set(filter(self._is_id, adapters.list_folders(self._run)))
                 self._names_at = now
             return name in self._names

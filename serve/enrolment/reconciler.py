@@ -29,7 +29,7 @@ from serve.records.enrolment_photos import Photo, PhotoStore
 from serve.records.enrolment_rows import Enrolment, UnknownIdentity
 from serve.records.enrolments import DELETED, EnrolmentStore
 
-FULL_PASS_S = 60.0  # Seconds between checks of all enrolments for late costs, consent and pending deletions.
+FULL_PASS_S = 60.0  # Seconds between checks of all enrolments for late costs and changed consent.
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 5.0, 600.0  # The pause between submissions of a job that makes no progress.
 _JOB_FAILED = "The training job could not be started, or it kept stopping. Train again later; the photos are kept."
 _log = logging.getLogger("magicid.serve")
@@ -40,7 +40,6 @@ class Reconciler:
 
     Args:
         max_attempts: The number of submissions without progress after which an enrolment fails.
-        resume_deletions: Continues the pending deletions. It is called every `FULL_PASS_S` seconds.
         lacks_gpus: Returns whether training has to wait for a GPU.
         catalog_s: The seconds for which API processes cache their list of adapters. An identity becomes ready this long
             after its adapter was published, so that every process accepts its model name by then.
@@ -48,7 +47,7 @@ class Reconciler:
 
     def __init__(
         self, store: EnrolmentStore, photos: PhotoStore, run: Run, job: TrainingJob, *, max_attempts: int,
-        catalog_s: float, resume_deletions: Callable[[], None], lacks_gpus: Callable[[], bool] = lambda: False,
+        catalog_s: float, lacks_gpus: Callable[[], bool] = lambda: False,
     ) -> None:  # fmt: skip
         self._store = store
         self._photos = photos
@@ -56,7 +55,6 @@ class Reconciler:
         self._job = job
         self._max_attempts = max_attempts
         self._catalog_s = catalog_s
-        self._resume_deletions = resume_deletions
         self._lacks_gpus = lacks_gpus
         self._queue = enrolment_queue.QueueReader(run)
         self._permission = permission.Watch(run.location)
@@ -74,7 +72,9 @@ class Reconciler:
         # The order of these reads matters. Every row in the queue was requested before the database is read, and a
         # withdrawal that made the job fail a person was recorded before the consent log is read.
         queued, _ = self._queue.read()
-        totals = charges.pending(self._run) if is_full_pass else {}  # This pass marks their people as deleted.
+        # A total can be charged only for an enrolment that is marked as deleted. Reading the totals before the
+        # tombstones ensures that this pass marks each of their enrolments.
+        totals = charges.pending(self._run) if is_full_pass else []
         enrolments = self._store.of_all_tenants(only_in_queue=not is_full_pass)
         records = self._read_ledger() if enrolments else {}
         refusals = self._read_permission(enrolments, is_full_pass)
@@ -98,10 +98,9 @@ class Reconciler:
             self._keep_job_running(active, records)
         if is_full_pass:
             self._next_full_pass = now + FULL_PASS_S
-            self._resume_deletions()
-        for id_hash, device_seconds in totals.items():
+        for id_hash, device_seconds in totals:
             self._store.charge_deleted(id_hash, device_seconds)
-            charges.remove(self._run, id_hash)
+            charges.remove(self._run, id_hash, device_seconds)
 
     def _read_ledger(self) -> Mapping[str, Record]:
         """Return the ledger's records. The ledger of a large run is slow to read, so it is read only if it changed."""

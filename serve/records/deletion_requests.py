@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
 
 import sqlalchemy as sa
@@ -53,7 +54,13 @@ class DeletionRequestStore:
         with self._database.reading() as connection:
             return [DeletionRequest(**row) for row in connection.execute(query).mappings()]
 
-    def remove(self, identity_id: str) -> None:
-        """Remove the request for a person whose videos and other rows are gone."""
+    def remove(self, identity_id: str, on_removal: Callable[[sa.Connection], None]) -> None:
+        """Remove the request for a person whose videos and other rows are gone.
+
+        Args:
+            on_removal: Runs inside the transaction, unless another process has removed the request first.
+        """
+        statement = sa.delete(deletion_requests).where(deletion_requests.c.identity_id == identity_id)
         with self._database.session() as connection:
-            connection.execute(sa.delete(deletion_requests).where(deletion_requests.c.identity_id == identity_id))
+            if connection.execute(statement).rowcount:
+                on_removal(connection)

@@ -13,8 +13,12 @@ from serve.database import Database, enrolment_hashes
 
 def add(connection: sa.Connection, identity_id: str, new_hashes: Collection[str]) -> None:
     """Record that an identity has these hashes, in the caller's transaction."""
+    _insert(connection, id_hash(identity_id), new_hashes)
+
+
+def _insert(connection: sa.Connection, holder: str, new_hashes: Collection[str]) -> None:
     insert = postgresql.insert if connection.dialect.name == "postgresql" else sqlite.insert
-    if rows := [{"hash": value, "id_hash": id_hash(identity_id)} for value in sorted(new_hashes)]:
+    if rows := [{"hash": value, "id_hash": holder} for value in sorted(new_hashes)]:
         connection.execute(insert(enrolment_hashes).on_conflict_do_nothing(), rows)
 
 
@@ -28,6 +32,12 @@ class EnrolmentHashStore:
         """Record that an identity has these hashes."""
         with self._database.session() as connection:
             add(connection, identity_id, new_hashes)
+
+    def add_to_holders(self, holders: Collection[str], new_hash: str) -> None:
+        """Record a hash for identities of which only the `id_hash` is known."""
+        with self._database.session() as connection:
+            for holder in sorted(holders):
+                _insert(connection, holder, [new_hash])
 
     def of(self, identity_id: str) -> set[str]:
         """Return all hashes that an identity, deleted or not, has had."""

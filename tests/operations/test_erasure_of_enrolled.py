@@ -1,7 +1,6 @@
 """An enrolled person's files are found without listing the other people of the run."""
 
 import dataclasses
-import errno
 import json
 import os
 
@@ -10,6 +9,7 @@ import pytest
 from magicid import storage
 from magicid.evaluation import results
 from magicid.operations import erasure, erasure_paths
+from magicid.operations.erasure_traces import migrate_tables
 from magicid.runs import layout
 from magicid.runs.directory import Run, identity_uri, pairs_uri, rewards_uri
 from magicid.schema import Identity, MetricRow, Pair
@@ -71,20 +71,27 @@ def test_the_unfinished_tables_of_an_earlier_version_are_removed(run, remove):
     run.write(identity_uri(NAME), [Identity(NAME, "", [])], Identity)
     run.append(f"scored/{NAME}", [dataclasses.replace(row("1"), clip_id=CLIP)], MetricRow)
     other = "pairs/.bruno.parquet.1f3a.partial"
-    for name in (f"clips/11/{CLIP}.mp4", f"pairs/.{NAME}.parquet.1f3a.partial", other):
+    for name in (f"pairs/.{NAME}.parquet.1f3a.partial", f"rewards/.{NAME}.parquet.1f3a.partial", other):
         storage.write_bytes(run.path(name), b"")
     remove(run.location, NAME)
     assert files_of(run, ".partial") == [other]
 
 
-def test_a_table_is_written_if_its_staging_folder_is_on_another_disk(run, monkeypatch):
-    replace = os.replace
+def test_a_migration_removes_the_unfinished_tables_that_deletions_no_longer_search_for(run):
+    other = "pairs/.bruno.parquet.1f3a.partial"  # A worker may be writing it.
+    for name in (f"rewards/.{NAME}.parquet.1f3a.partial", other):
+        storage.write_bytes(run.path(name), b"")
+    migrate_tables(run)
+    assert files_of(run, ".partial") == [other]
 
-    def within_a_folder(source, target):
-        if os.path.dirname(source) != os.path.dirname(target):
-            raise OSError(errno.EXDEV, "Invalid cross-device link")
-        replace(source, target)
 
-    monkeypatch.setattr(os, "replace", within_a_folder)
-    run.write(pairs_uri(NAME), [], Pair)
-    assert files_of(run, NAME) == [pairs_uri(NAME)]
+def test_an_unfinished_table_stays_on_the_disk_of_its_folder_and_is_deleted(run, monkeypatch):
+    migrate_tables(run)
+    temporary_files = []
+    with monkeypatch.context() as killed:
+        killed.setattr(os, "replace", lambda source, _: temporary_files.append(source))
+        run.write(pairs_uri(NAME), [], Pair)
+    assert temporary_files[0].startswith(run.path("pairs") + "/")
+    storage.write_bytes(temporary_files[0], b"half")
+    erasure.delete(run.location, NAME)
+    assert not os.path.exists(os.path.dirname(temporary_files[0]))

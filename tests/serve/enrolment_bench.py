@@ -16,6 +16,7 @@ from magicid.people.photos import THUMBNAIL_PX, Thumbnail
 from magicid.runs.directory import Run
 from magicid.runs.ledger import Ledger
 from serve.database import outbox
+from serve.dispatcher import DELETIONS_S
 from serve.enrolment.fingerprints import Fingerprint
 from serve.enrolment.photo_check import MESSAGES, PhotoCheckUnavailable, Verdict
 from serve.enrolment.reconciler import Reconciler
@@ -80,12 +81,16 @@ class Bench:
         self.reconciler = Reconciler(
             self.endpoint.enrolments, self.endpoint.photos, self.run, self.job,
             max_attempts=self.endpoint.settings.training_attempts, catalog_s=CATALOG_S,
-            lacks_gpus=lambda: self.lacks_gpus, resume_deletions=self.endpoint.deleter.resume_all,
+            lacks_gpus=lambda: self.lacks_gpus,
         )  # fmt: skip
+        self._resume_deletions_at = 0.0
 
     def reconcile(self, after_s: float = 0):
         self.clock.now += after_s
         self.reconciler.reconcile()
+        if self.clock.now >= self._resume_deletions_at:  # This is another task of the dispatcher.
+            self._resume_deletions_at = self.clock.now + DELETIONS_S
+            self.endpoint.deleter.resume_all()
 
     def create(self, client: httpx.Client, name: str = "42", photos: int = 3, **fields) -> str:
         """Create an identity with photos, and return its id in the run."""

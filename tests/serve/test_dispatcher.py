@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -299,3 +300,21 @@ async def _cancelled(task: Awaitable[None]) -> None:
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
+
+
+@pytest.mark.process_timing
+def test_deletions_and_the_reconciler_do_not_wait_for_each_other(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    both_running = threading.Barrier(3, timeout=20)
+    subject = Dispatcher(
+        bench.settings, bench.jobs, bench.call, lambda: None,
+        reconcile_enrolments=both_running.wait, resume_deletions=both_running.wait,
+    )  # fmt: skip
+
+    async def run() -> None:
+        task = asyncio.create_task(subject.run())
+        await asyncio.to_thread(both_running.wait)
+        task.cancel()
+
+    asyncio.run(run())
+    assert not both_running.broken

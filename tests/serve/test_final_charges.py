@@ -10,6 +10,8 @@ import pytest
 from magicid.errors import StorageError
 from magicid.operations import erasure
 from magicid.runs import charges
+from magicid.runs.directory import Run
+from ray_jobs.arrivals import Arrivals
 from serve.enrolment.reconciler import FULL_PASS_S
 from tests.ray_jobs import instant
 from tests.serve.enrolment_bench import Bench, ok
@@ -39,7 +41,7 @@ def test_the_time_until_the_workers_stop_is_charged(tmp_path, is_by_command):
     instant.start("", Path(bench.run.location), at={"hpo": delete_during_hpo})
     bench.reconcile(after_s=FULL_PASS_S)
     assert training_seconds(bench) == 2 + 85 + 2  # The stub of the training reports two further seconds.
-    assert charges.pending(bench.run) == {}
+    assert charges.pending(bench.run) == []
 
 
 def test_a_total_whose_file_stays_is_not_charged_again(tmp_path):
@@ -53,4 +55,40 @@ def test_a_total_whose_file_stays_is_not_charged_again(tmp_path):
         bench.reconcile(after_s=FULL_PASS_S)
     assert training_seconds(bench) == 100
     bench.reconcile(after_s=FULL_PASS_S)
-    assert (training_seconds(bench), charges.pending(bench.run)) == (100, {})
+    assert (training_seconds(bench), charges.pending(bench.run)) == (100, [])
+
+
+def test_the_time_until_the_driver_notices_a_deletion_is_charged_before_the_stage_ends(tmp_path):
+    bench = Bench(tmp_path)
+    identity = bench.enrol(bench.a)
+    charged_during_hpo = []
+
+    def delete_during_hpo(accounts, name):
+        accounts.add_training_time(name, "hpo", 70.0)
+        erasure.delete(bench.run.location, identity)
+        drivers[0].resume_deletions()
+        bench.reconcile(after_s=FULL_PASS_S)
+        charged_during_hpo.append(training_seconds(bench))
+        accounts.add_training(name, "hpo", 1, 85.0)
+
+    drivers = []
+    refresh = Arrivals.refresh
+
+    def note_driver(self, *arguments, **options):
+        drivers.append(self)
+        return refresh(self, *arguments, **options)
+
+    with patch.object(Arrivals, "refresh", note_driver):
+        instant.start("", Path(bench.run.location), at={"hpo": delete_during_hpo})
+    assert charged_during_hpo == [2 + 60]
+    bench.reconcile(after_s=FULL_PASS_S)
+    assert training_seconds(bench) == 2 + 85 + 2
+
+
+def test_removing_a_charged_total_keeps_a_later_one(tmp_path):
+    run = Run(str(tmp_path))
+    charges.put(run, "ada", 60.0)
+    ((id_hash, seconds),) = charges.pending(run)
+    charges.put(run, "ada", 85.0)
+    charges.remove(run, id_hash, seconds)
+    assert charges.pending(run) == [(id_hash, 85.0)]

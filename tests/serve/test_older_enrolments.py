@@ -40,7 +40,7 @@ def test_a_cancellation_that_only_removed_the_row_is_sent_once(tmp_path):
     writer = ledger.Ledger(run, 1, every_s=0)
     writer.update(NAME, owner="a", state=ledger.WAITING)
     writer.close()
-    reconciler = Reconciler(Mock(), Mock(), run, Mock(), max_attempts=1, catalog_s=0, resume_deletions=Mock())
+    reconciler = Reconciler(Mock(), Mock(), run, Mock(), max_attempts=1, catalog_s=0)
     closed = SimpleNamespace(identity_id=NAME, is_open=False, in_queue=False, status="cancelled", revision=1)
     for _ in range(2):
         reconciler._update_queue(closed, writer.records[NAME], None)

@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 
 from magicid import report, storage
 from magicid.cli import app
-from magicid.runs import deletions, lease
+from magicid.runs import deletions, layout, lease
 from magicid.runs.directory import identity_uri, training_uri
 from magicid.runs.lease import Lease
 from magicid.schema import Identity
@@ -125,3 +125,11 @@ def test_the_audit_log_names_the_people_of_any_tenant_who_have_the_same_photos(b
     assert ok(bench.a.delete(PERSON))["photos_elsewhere"] is False
     (line,) = [line for line in bench.endpoint.audit.read(subject=identity) if line.action == "identity.delete"]
     assert line.detail["photos_kept_with"] == {twin: 3, "cy": 3}
+
+
+def test_a_job_removes_the_unfinished_tables_of_an_earlier_version(bench):
+    leftover = f"pairs/.enrolled-{'0' * 16}.parquet.1f3a.partial"
+    storage.write_bytes(bench.run.path(leftover), b"half")
+    bench.enrol(bench.a)
+    instant.start("", Path(bench.run.location))
+    assert (bench.run.has(leftover), bench.run.has(layout.TABLES_MIGRATED)) == (False, True)

@@ -7,7 +7,7 @@ import pytest
 from magicid import storage
 from magicid.errors import StorageError
 from magicid.operations import erasure
-from magicid.runs import deletions
+from magicid.runs import deletions, tombstones
 from magicid.runs.lease import Lease
 from serve import deletion
 from serve.enrolment.reconciler import FULL_PASS_S
@@ -114,3 +114,40 @@ def test_a_request_without_a_key_deletes_the_person_who_has_the_id_now(bench):
         assert ok(bench.a.delete(PERSON))["status"] == "pending"
         assert not bench.run.has(f"uploads/{identity}")
     driver.release()
+
+
+def test_a_key_that_first_meets_a_pending_deletion_never_deletes_the_next_person(bench):
+    bench.create(bench.a)
+    driver = Lease.take(bench.run, 60)
+    assert ok(bench.a.delete(PERSON))["status"] == ok(bench.a.delete(PERSON, headers=KEY))["status"] == "pending"
+    successor = bench.create(bench.a)
+    ok(bench.a.delete(PERSON, headers=KEY))
+    driver.release()
+    assert bench.run.has(f"uploads/{successor}")
+
+
+def test_an_old_receipt_does_not_reach_another_tenants_deletion_of_the_same_id(bench):
+    url = "/v1/identities/ada"
+    first = ok(bench.a.delete(url, headers=KEY))
+    nothing_left = first | {"adapters": [], "files": 0}
+    storage.remove(bench.run.path(tombstones.TOMBSTONES))  # The operator allows the id again.
+    publish(bench.run.location, "ada", "team-b")
+    driver = Lease.take(bench.run, 60)
+    interrupt(bench.b, url, "run")
+    assert ok(bench.a.delete(url, headers=KEY)) == nothing_left
+    assert bench.run.has("adapters/ada")
+    assert ok(bench.b.delete(url))["status"] == "pending"
+    assert ok(bench.a.delete(url, headers=KEY)) == nothing_left
+    driver.release()
+
+
+def test_a_slow_request_that_the_dispatcher_also_carries_out_has_one_audit_entry(bench, monkeypatch):
+    def resume_meanwhile(_):
+        monkeypatch.setattr(deletion, "sleep", lambda _: None)
+        bench.clock.now += deletion.RESUME_AFTER_S
+        bench.endpoint.deleter.resume_all()
+        assert bench.endpoint.deleter.requests.unfinished() == []
+
+    monkeypatch.setattr(deletion, "sleep", resume_meanwhile)
+    assert ok(bench.a.delete("/v1/identities/ada"))["status"] == "complete"
+    assert [entry.action for entry in bench.endpoint.audit.read(subject="ada")] == ["identity.delete"]

@@ -9,8 +9,10 @@ from tests.serve.endpoint import publish
 from tests.serve.enrolment_bench import Bench, ok
 
 
-@pytest.mark.parametrize("is_enrolled", [True, False])
-def test_a_video_request_reads_nothing_of_other_people(tmp_path, is_enrolled):
+@pytest.mark.parametrize("named_by", ["generated id", "own id", "manifest id"])
+def test_a_video_request_reads_nothing_of_other_people(tmp_path, named_by):
+    is_enrolled = named_by != "manifest id"
+
     def count_requests(people: int) -> list[dict[str, int]]:
         (tmp_path / str(people)).mkdir()
         bench = Bench(tmp_path / str(people))
@@ -19,6 +21,8 @@ def test_a_video_request_reads_nothing_of_other_people(tmp_path, is_enrolled):
         publish(bench.run.location, name, "team-a")
         if not is_enrolled:  # A process lists the folders' names once, for the first such person.
             ok(bench.a.post("/v1/videos", json={"model": "face-world:ada", "prompt": "a person nods"}))
+        if named_by == "own id":
+            name = "42"
         results = []
         for prompt in ("a person nods", "a person smiles"):
             with counting() as counts:

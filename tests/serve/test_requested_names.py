@@ -30,11 +30,12 @@ def test_no_requested_name_reaches_the_storage(bench, monkeypatch):
     for name in unknown:
         error_of(request(bench, name), 404)
     ok(request(bench, "own-name"))
-    assert opened
-    assert [url for url in opened if any(name in url for name in ("own-name", *unknown))] == []
+    ok(request(bench, "OWN-name"))
+    assert [url for url in opened if any(name in url for name in ("OWN-name", *unknown))] == []
+    assert [url for url in opened if "own-name" in url] == [bench.run.path("adapters", "own-name")], "it is stored"
 
 
-def test_only_the_names_of_published_people_need_a_listing_which_is_cached(bench, monkeypatch):
+def test_only_unknown_names_need_a_listing_which_is_cached(bench, monkeypatch):
     identity = bench.enrol(bench.a)
     publish(bench.run.location, identity, "team-a")
     published = bench.endpoint.catalog.published
@@ -43,15 +44,16 @@ def test_only_the_names_of_published_people_need_a_listing_which_is_cached(bench
     listings = []
     list_folders = adapters.list_folders
     monkeypatch.setattr(adapters, "list_folders", lambda run: listings.append(run) or list_folders(run))
-    ok(request(bench, identity))
-    assert listings == []
-    for name in ("42", "ada", "42"):
+    for name in (identity, "42"):
         ok(request(bench, name))
+    assert listings == []
+    for name in ("unknown", "also-unknown"):
+        error_of(request(bench, name), 404)
     assert len(listings) == 1
 
     publish(bench.run.location, "42", "team-a")
-    bench.clock.now += 59
+    bench.clock.now += 1
     assert identity in ok(request(bench, "42"))["model"]
     bench.clock.now += 1
     assert ok(request(bench, "42"))["model"].startswith("face-world:42@")
-    assert len(listings) == 2
+    assert len(listings) == 1

@@ -1,15 +1,36 @@
 """Pydantic models of the API's request and response bodies."""
 
-from serve.api.models.errors import ErrorBody, ModerationDetails
+from serve.api.models.errors import ErrorBody, ErrorDetail, ModerationDetails
+from serve.api.models.fields import PromptWarning, UnknownWords
 from serve.api.models.health import Health, Ready
 from serve.api.models.identities import IdentityDeleted, ModelList
 from serve.api.models.limits import Prompt, PromptLength, QualitySettings, VideoDefaults, VideoLimits
 from serve.api.models.usage import UsageList
-from serve.api.models.video_request import MAX_OVERSHOOT, CreateVideo
-from serve.api.models.videos import FAILURE_MESSAGES, CancelVideos, Video, VideoDeleted, VideoList, VideosCancelled
+from serve.api.models.video_request import (
+    MAX_METADATA_KEY,
+    MAX_METADATA_KEYS,
+    MAX_METADATA_VALUE,
+    MAX_OVERSHOOT,
+    MAX_PROMPT,
+    CreateVideo,
+    Metadata,
+    People,
+)
+from serve.api.models.videos import (
+    FAILURE_MESSAGES,
+    CancelVideos,
+    PersonLikeness,
+    Video,
+    VideoDeleted,
+    VideoError,
+    VideoList,
+    VideosCancelled,
+)
 
 __all__ = [
-    "FAILURE_MESSAGES", "MAX_OVERSHOOT", "CancelVideos", "CreateVideo", "ErrorBody", "Health", "IdentityDeleted",
-    "ModelList", "ModerationDetails", "Prompt", "PromptLength", "QualitySettings", "Ready", "UsageList", "Video",
-    "VideoDefaults", "VideoDeleted", "VideoLimits", "VideoList", "VideosCancelled",
+    "FAILURE_MESSAGES", "MAX_METADATA_KEY", "MAX_METADATA_KEYS", "MAX_METADATA_VALUE", "MAX_OVERSHOOT", "MAX_PROMPT",
+    "CancelVideos", "CreateVideo", "ErrorBody", "ErrorDetail", "Health", "IdentityDeleted", "Metadata", "ModelList",
+    "ModerationDetails", "People", "PersonLikeness", "Prompt", "PromptLength", "PromptWarning", "QualitySettings",
+    "Ready", "UnknownWords", "UsageList", "Video", "VideoDefaults", "VideoDeleted", "VideoError", "VideoLimits",
+    "VideoList", "VideosCancelled",
 ]  # fmt: skip

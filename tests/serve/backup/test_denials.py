@@ -8,6 +8,7 @@ from magicid import adapters, storage
 from magicid.operations import erasure
 from magicid.people import blocks, consent, permission
 from magicid.runs import ledger, tombstones
+from serve.records.deletion_requests import DeletionRequest
 from tests.lifecycle.faults import Faults
 from tests.serve.backup.site import Site
 from tests.serve.endpoint import publish, store_identity
@@ -157,3 +158,23 @@ def test_a_consent_record_that_changed_in_a_backup_or_was_added_to_it_is_not_use
     older.write_bytes(newer.read_bytes())
     site.lose("run")
     assert "is damaged and has no other copy" in site.restore(code=2)
+
+
+@pytest.mark.parametrize("stored_in", ["replaced database", "backup"])
+def test_a_deletion_that_has_not_reached_the_run_is_carried_out(site: Site, stored_in) -> None:
+    requests = site.endpoint.deleter.requests
+    request = DeletionRequest("ada", "ada", ["team-a"], "team-a", "request 1", site.clock())
+    if stored_in == "backup":
+        requests.add(request)
+        site.back_up()
+        site.lose("data")
+    else:
+        site.back_up()
+        requests.add(request)
+    site.restore()
+
+    assert permission.is_deleted(site.run.location, "ada")
+    assert site.traces("/ada/") == []
+    site.reconcile(after_s=HOUR_S)
+    assert [entry.action for entry in site.endpoint.audit.read(subject="ada")] == ["identity.delete"]
+    assert requests.unfinished() == []
