@@ -55,7 +55,7 @@ def is_same(row: ManifestRow, person: Identity, *, unchanged: bool) -> bool:
     except ManifestError:  # The archive was replaced with an unusable one.
         return False
     if names_archive(row):
-        same_overrides = training_overrides(row.overrides) == decisive_overrides(person.overrides)
+        same_overrides = training_overrides(row.overrides) == training_overrides(person.overrides)
         return same_overrides and (row.owner, row.class_word) == (person.owner, person.class_word)
     if settings_sha256(row) != person.row_sha256 or len(row.photos) != len(person.originals):
         return False

@@ -143,7 +143,8 @@ def read(run: Run, limit: int) -> Contents:
     no_ids: list[str] = []
     refusals = permission.read(run.location)
     names = [name for name in attempt(run.identity_ids, no_ids) if refusals.denial_reason(name) is None]
-    stopped = attempt(partial(_stopped_after_sft, run), [])
+    no_rows: list[Rejected] = []
+    stopped = attempt(partial(_stopped_after_sft, run), no_rows)
     rejected += [row for row in stopped if row.name in names and row not in rejected]
     people = [data for name in names[:limit] if (data := person(name)) is not None]
     evaluation = [row for data in people for row in data.evaluation]
