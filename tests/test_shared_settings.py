@@ -25,7 +25,7 @@ REASONS = {
     "sft.pictures": "A step on one frame costs a thirtieth of a step on a real clip, but a quarter in the face world.",
     "sft.picture_shift": "Real models learn facial detail at low noise levels, which their video shift rarely reaches.",
     "hpo.learning_rate": "It is a fifth to a third of SFT's rate in all recipes, as the test below checks.",
-    "hpo.batch_size": "A second pair per step would add an hour per person; docs/results/ablations.md measures 1.",
+    "hpo.batch_size": "A second pair per step would add an hour per person to `wan-480p`.",
     "hpo.rounds": "A further round costs hours on a real model, so the user decides whether to pay for it.",
     "hpo.target_likeness": "It decides only about further rounds, and its scale depends on the face recogniser.",
     "trainer.shift": "Each model trains with the shift that its authors sample with.",

@@ -247,6 +247,7 @@ DEV_PICTURES = Plan(
 DEV_ROBUSTNESS = Plan(
     variants=(
         Variant("hpo"),
+        Variant("weaker_face_loss", {"hpo.likeness": 3.3}, named=False),
         Variant("batch_size_1", {"hpo.batch_size": 1}, named=False),
         Variant("triple_learning_rate", {"hpo.learning_rate": 3e-3}, named=False),
         Variant("fixed_small_errors", {"hpo.error_level": 0.0, "hpo.beta": 15.0, "hpo.hold": 1.0}, named=False),
