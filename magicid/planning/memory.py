@@ -83,12 +83,13 @@ def training_memory(recipe: Recipe, size: Sizes) -> MemoryNeed:
         gathered = _ZERO_3_LIVE_PARAMETERS * _BYTES[recipe.backbone.dtype]
         weights = min(weights, weights / recipe.resources.workers_per_slot + gathered)
     unit = _activation_unit(recipe, size)
+    backward = profile.backward + (profile.feed_forward_adapters if recipe.lora.layers == "all" else 0)
     if trainer.gradient_checkpointing:
         saved = 2 * size.blocks * unit  # each block's input, for one clip
     else:
         unit *= 2 * -(-recipe.hpo.batch_size // recipe.resources.workers_per_slot)  # all winners and losers at once
-        saved = profile.backward * size.blocks * unit
-    working = profile.backward * unit
+        saved = backward * size.blocks * unit
+    working = backward * unit
     if recipe.backbone.storage_dtype:  # the backward pass keeps one block's weights in 16 bits
         working += size.parameters.transformer / size.blocks * _BYTES[recipe.backbone.dtype]
     face = _face_bytes(recipe, size) if recipe.hpo.likeness else 0.0

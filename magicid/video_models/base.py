@@ -96,6 +96,7 @@ class MemoryProfile:
         always_tiled: whether the VAE uses tiles regardless of `backbone.tile_vae`.
         first_frame_gradient: peak of decoding only the first frame with a gradient, per pixel.
         frames_gradient: peak of decoding five or more frames with a gradient, per pixel and frame.
+        feed_forward_adapters: what `lora.layers = "all"` adds to `backward`.
     """
 
     forward: float = 37
@@ -105,6 +106,7 @@ class MemoryProfile:
     always_tiled: bool = True
     first_frame_gradient: float = 26_500
     frames_gradient: float = 16_500
+    feed_forward_adapters: float = 24
 
 
 @dataclass(frozen=True)
