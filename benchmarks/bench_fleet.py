@@ -53,7 +53,7 @@ PER_MACHINE = 8
 
 ENROLMENTS = 200
 ARRIVAL_CASES = [  # recipe, GPUs and load
-    ("wan-480p", 64, 0.1), ("wan-480p", 64, 0.5), ("wan-480p", 8, 0.25), ("wan-480p", 8, 0.5), ("wan22-5b", 8, 0.5),
+    ("wan-480p", 64, 0.1), ("wan-480p", 64, 0.55), ("wan-480p", 8, 0.27), ("wan-480p", 8, 0.5), ("wan22-5b", 8, 0.5),
 ]  # fmt: skip
 
 Gpu = tuple[int, int]  # machine and index

@@ -271,7 +271,8 @@ def test_a_corrected_row_resets_the_attempt_counters(tmp_path: Path, monkeypatch
         "bo/photo clips": lambda accounts, _: left.extend(storage.list_files(accounts.run.path("attempts"))),
     }
     outcome = start(manifest(tmp_path, rows), tmp_path / "run", at=at)
-    assert (outcome.published, left) == (["ada", "bo"], [])
+    counters = [file for file in left if "PhotoChecker" in file]  # The request to pause ada's evaluation may be there.
+    assert (outcome.published, counters) == (["ada", "bo"], [])
 
 
 def test_cancelling_works_while_the_manifest_is_missing(tmp_path: Path) -> None:

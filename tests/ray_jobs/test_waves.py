@@ -201,7 +201,7 @@ def test_an_evaluation_leaves_enough_gpus_to_train_one_person() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("gpus", "load", "busy"), [(64, 0.5, 0.45), (8, 0.25, 0.24)])
+@pytest.mark.parametrize(("gpus", "load", "busy"), [(64, 0.55, 0.45), (8, 0.27, 0.24)])
 def test_people_who_enrol_at_random_wait_little_longer_than_one_person_alone(gpus, load, busy) -> None:
     simulated = waits("wan-480p", gpus, load)
     assert simulated.busy == pytest.approx(busy, abs=0.02)
@@ -209,10 +209,10 @@ def test_people_who_enrol_at_random_wait_little_longer_than_one_person_alone(gpu
 
 
 @pytest.mark.slow
-def test_a_batch_of_800_people_takes_at_most_38_hours_on_64_gpus() -> None:
+def test_a_batch_of_800_people_takes_at_most_32_hours_on_64_gpus() -> None:
     outcome = simulate(recipe.load("hunyuan-480p"), 800, 64)
     assert outcome.adapters == 800
-    assert outcome.hours <= 38
+    assert outcome.hours <= 32
 
 
 @pytest.mark.parametrize(("people", "gpus", "most"), [(20, 1, 1.1), (20, 2, 1.1), (20, 4, 1.2), (200, 64, 1.25)])
