@@ -36,6 +36,11 @@ _SKEW_S = 60.0  # Times of different machines are compared with this margin.
 _Copies = dict[str, str | None]  # The copies of one file: each location, with its SHA-256 if that was recorded.
 
 
+def deleted_id_hashes(run_location: str) -> Collection[str]:
+    """Return the id hashes of the people who have a tombstone in a run or its copy. Raises StorageError."""
+    return tombstones.erased(run_location)
+
+
 def _sources(copies: Mapping[str, Hashes], folder: str) -> dict[str, _Copies]:
     """Return the copies of each file in a folder of the run, by the file's path in the run."""
     sources: dict[str, _Copies] = defaultdict(dict)

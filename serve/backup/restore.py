@@ -19,7 +19,7 @@ from magicid import storage
 from magicid.errors import StorageError
 from magicid.people import permission
 from magicid.people.blocks import id_hash
-from magicid.runs import deletions, tombstones
+from magicid.runs import deletions
 from magicid.runs.directory import Run
 from magicid.runs.lease import Lease
 from magicid.storage import join, public_name
@@ -155,9 +155,9 @@ def _carry_over(
             if not is_history_known:
                 report(_UNKNOWN_HISTORY)
             # The operator may have allowed an id again, so the audit log or a tombstone decides wherever one exists.
-            erased = tombstones.erased(backup.run_location)
+            deleted = denials.deleted_id_hashes(backup.run_location)
             for identity_id in later_rows.carry_over_deletions(
-                source, target, lambda name: is_history_known or id_hash(name) in erased
+                source, target, lambda name: is_history_known or id_hash(name) in deleted
             ):
                 deletions.request(run, identity_id)  # The row stays, so that the endpoint writes the audit entry.
             for entry in later_rows.carry_over(source, target, restored.clock()):
