@@ -71,7 +71,7 @@ TARGETS: dict[str, Callable[[Any], None]] = {
     "ray_jobs.clips.stages": lambda m: before(m.ScoreMotion, "score", lambda self, row, *_: (first(row), "reward")),
     "magicid.people.identities": lambda m: before(m, "check_identity", lambda row, *_: (row.id, "photos")),
     "ray_jobs.training.worker": lambda m: before(
-        m.TrainingWorker, "_sft", lambda self, task, *_: (task.identity_id, "training")
+        m.TrainingWorker, "_sft", lambda self, stills, task, *_: (task.identity_id, "training")
     ),
 }
 
