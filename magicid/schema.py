@@ -324,6 +324,7 @@ def to_row(value: Any) -> dict[str, Any]:
 
 def from_row(cls: type[T], row: dict[str, Any]) -> T:
     """Convert a dict to the dataclass. Unknown columns are ignored, and missing ones take their defaults."""
+    # mypy does not treat a generic class as hashable, which the cache requires.
     values = dict(_values_if_missing(cls))  # type: ignore[arg-type]
     for name, is_mapping in _columns(cls).items():  # type: ignore[arg-type]
         if name in row:

@@ -52,6 +52,7 @@ def aligned(first: NDArray[np.uint8], second: NDArray[np.uint8], camera: NDArray
     """Return the second image as the first image's camera would see it. Parts out of view are taken from the first."""
     result = first.copy()
     flags = cv2.INTER_LINEAR | cv2.WARP_INVERSE_MAP
+    # OpenCV's type stubs reject this documented call.
     cv2.warpPerspective(second, camera, first.shape[1::-1], result, flags, cv2.BORDER_TRANSPARENT)  # type: ignore[call-overload]
     return result
 
@@ -105,6 +106,7 @@ def _tracks(before: NDArray[np.uint8], after: NDArray[np.uint8], mask: NDArray[n
     start = cv2.goodFeaturesToTrack(before, _CORNERS, 0.02, min(before.shape) / 32, mask=mask.astype(np.uint8))
     if start is None:
         return np.empty((0, 2, 2), np.float32)
+    # OpenCV accepts None for the new positions, but its type stubs do not.
     end, found, _ = cv2.calcOpticalFlowPyrLK(before, after, start, None, winSize=(13, 13))  # type: ignore[call-overload]
     return np.asarray(np.concatenate([start, end], axis=1)[found[:, 0] == 1], np.float32)
 
