@@ -183,7 +183,7 @@ class Wan21(VideoModel):
             always_tiled=False,
             first_frame_gradient=30_000,
             frames_gradient=21_000,
-            feed_forward_adapters=0,  # The simulated peak stays within `backward`.
+            feed_forward_adapters=feed_forward,
         )
 
     def lora_target_modules(self, lora: AdaptedLayers) -> str:

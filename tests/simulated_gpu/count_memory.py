@@ -213,11 +213,15 @@ def _succeed(samples) -> None:
 
 
 def motion_scorer(recipe: Recipe, folder: Path) -> Peaks:
-    """Count RAFT on one clip."""
+    """Count RAFT on one clip, for the evaluation's flow and for the recipe's motion reward."""
     peaks = Peaks()
-    model = full_size.motion_reward(folder)
+    model = full_size.motion_reward(folder, recipe.rewards.definition)
     with ShapesOnly():
-        peaks.count("scoring", lambda: _ignoring_values(model.flow, _clip(recipe)))
+        peaks.count("flow", lambda: _ignoring_values(model.flow, _clip(recipe)))
+        if recipe.rewards.definition == "person":
+            # Aligned pairs share no frames, but `ShapesOnly` considers all large tensors equal.
+            with mock.patch.object(torch, "equal", return_value=False):
+                peaks.count("reward", lambda: _ignoring_values(model.measure, _clip(recipe)))
     return peaks
 
 

@@ -136,9 +136,9 @@ class FullSizeRecogniser(Recogniser):
         self._network = without_weights(_resnet_100).to(DEVICE)
 
 
-def motion_reward(folder) -> MotionReward:
+def motion_reward(folder, definition) -> MotionReward:
     """Return RAFT (large) with its usual 12 updates. `folder` holds random weights, which have the published size."""
-    return MotionReward(MotionReward.from_pretrained(folder, str(DEVICE)).model)
+    return MotionReward(MotionReward.from_pretrained(folder, str(DEVICE)).model, definition=definition)
 
 
 def semantics_reward(folder, frames: int) -> SemanticsReward:
