@@ -31,6 +31,7 @@ SEMANTICS_KEPT = 0.9  # The fraction of an earlier adapter's prompt reward that 
 # A clip's prompt reward mostly stays the same over a round, but sometimes changes by half of its scale. Its margin for
 # noise therefore depends on the number of clips. This is the standard deviation of that change in the face world.
 SEMANTICS_DEVIATION = 2.0
+FALLBACK_CLIPS = 4  # The fewest validation clips whose evidence may discard HPO in favour of the SFT adapter.
 _LEAST_MOTION = 1e-9  # With it, two adapters whose shared clips all stand still count as moving alike.
 
 
@@ -68,8 +69,9 @@ def judge(trained: Sequence[ScoredClip], kept: Mapping[int, Sequence[ScoredClip]
     likeness, motion = _mean_rewards(start, start)
     candidates = []
     for step, clips in complete.items():
-        # If no seed is common to all adapters, compare each with the starting adapter on the seeds that the two share.
-        seeds = sorted(common or clips.keys() & start.keys())
+        # If too few seeds are common to all adapters, compare each with the starting adapter on those that both have.
+        shared = clips.keys() & start.keys()
+        seeds = sorted(shared if not common or len(common) < FALLBACK_CLIPS <= len(shared) else common)
         means, baseline = (
             (_mean_rewards(clips, seeds), _mean_rewards(start, seeds))
             if seeds
@@ -90,12 +92,15 @@ def judge(trained: Sequence[ScoredClip], kept: Mapping[int, Sequence[ScoredClip]
 
 
 def judge_round(trained: Sequence[ScoredClip], kept: Mapping[int, Sequence[ScoredClip]]) -> list[Candidate]:
-    """Return the result of `judge`, or only the starting adapter if its clips are fine and all others have failed."""
+    """Return the result of `judge` for the checkpoints that have enough clips.
+
+    If no checkpoint has, although the starting adapter's clips are fine, the result holds only the starting adapter.
+    """
     start = _scored_by_seed(trained)
-    validation = [clip for clips in kept.values() for clip in clips]
-    if start and not _scored_by_seed(validation) and not any(clip.shows_no_face for clip in validation):
+    usable = {step: clips for step, clips in kept.items() if _has_enough_clips(clips)}
+    if start and not usable:
         return [Candidate(0, *_mean_rewards(start, start), video_uri=start[min(start)].video_uri)]
-    return judge(trained, kept)
+    return judge(trained, usable)
 
 
 def best(sft: Candidate, kept: Sequence[Candidate], current: Candidate | None = None) -> Candidate:
@@ -192,6 +197,15 @@ def not_learnt(chosen: Candidate | None, least: float) -> MagicIDError | None:
         f"{chosen.likeness:.2f}; two photos of one person score {least:g} or more",
         "look at its clips in report.html; add sharper, more varied, captioned photos, and run `magicid retrain`",
     )
+
+
+def _has_enough_clips(clips: Sequence[ScoredClip]) -> bool:
+    """Return whether at least two thirds of a checkpoint's clips were generated and scored, with or without a face.
+
+    For a recipe with fewer than `FALLBACK_CLIPS` validation clips, one clip is enough.
+    """
+    count = len(_scored_by_seed(clips).keys() | {clip.seed for clip in clips if clip.shows_no_face})
+    return 3 * count >= 2 * len(clips) if len(clips) >= FALLBACK_CLIPS else count > 0
 
 
 def _scored_by_seed(clips: Sequence[ScoredClip]) -> dict[int, ScoredClip]:

@@ -16,8 +16,6 @@ from magicid.recipe import Hpo, Recipe
 from magicid.rewards.selection import Selection, select_pairs, with_faces, with_identity_reward, with_stills
 from magicid.schema import Candidate, FaceClip, Identity, ScoredClip
 
-FALLBACK_CLIPS = 4  # The fewest validation clips whose evidence may discard HPO in favour of the SFT adapter.
-
 
 @dataclass(frozen=True)
 class TrainingData:
@@ -54,7 +52,7 @@ class Choice:
         if self.best.step:
             return ""
         if len(self.candidates) == 1:
-            return "all of HPO's validation clips failed, although the SFT adapter's clips did not"
+            return "too many of HPO's validation clips failed, although the SFT adapter's clips did not"
         closest = candidates.best(self.best, self.candidates[1:])
         return f"HPO made the adapter worse: at step {closest.step}, {candidates.describe_loss(closest, self.best)}"
 
@@ -95,7 +93,7 @@ def checkpoint_steps(steps: int, every: int) -> range:
 
 def may_fall_back(recipe: Recipe) -> bool:
     """Return whether the recipe generates enough validation clips for the SFT adapter to be a candidate."""
-    return min(recipe.hpo.validation_clips, recipe.repository.trained_clips) >= FALLBACK_CLIPS
+    return min(recipe.hpo.validation_clips, recipe.repository.trained_clips) >= candidates.FALLBACK_CLIPS
 
 
 def choose(

@@ -43,6 +43,13 @@ def test_a_seed_that_one_adapter_lacks_is_ignored_for_all() -> None:
     assert last.video_uri == "b1.mp4"
 
 
+def test_failures_of_one_checkpoint_leave_another_at_least_four_clips() -> None:
+    good, better, failed = (0.5, 2.0), (0.9, 2.0), (None, None)
+    kept = {60: clips("a", failed, failed, *[good] * 4), 120: clips("b", better, better, good, good, failed, failed)}
+    judged = judge(clips(TRAINED_CLIP, *[good] * 6), kept)
+    assert [candidate.likeness for candidate in judged] == pytest.approx([0.5, 0.5, 0.7])
+
+
 def test_adapters_without_a_clip_in_common_are_judged_by_those_they_have() -> None:
     no_face, first, second = (None, 2.0), clips("a", (0.3, 2.0), (None, 2.0)), clips("b", (None, 2.0), (0.6, 2.0))
     judged = judge(TRAINED, {25: first, 50: second})

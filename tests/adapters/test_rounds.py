@@ -107,7 +107,10 @@ def judged(sft, checkpoint):
         pytest.param([FACELESS, GOOD], [FACELESS, GOOD], False, id="a prompt hides the face"),
         pytest.param([FACELESS] * 4, [FACELESS] * 4, False, id="no adapter shows a face"),
         pytest.param([GOOD] * 4, [NOT_GENERATED] * 4, True, id="generation failed"),
-        pytest.param([GOOD] * 4, [GOOD, *[NOT_GENERATED] * 3], False, id="generation mostly failed"),
+        pytest.param([GOOD] * 4, [GOOD, *[NOT_GENERATED] * 3], True, id="generation mostly failed"),
+        pytest.param([GOOD] * 6, [GOOD] * 3 + [NOT_GENERATED] * 3, True, id="three of six clips remain"),
+        pytest.param([GOOD] * 6, [GOOD] * 4 + [NOT_GENERATED] * 2, False, id="four of six clips remain"),
+        pytest.param([GOOD] * 2, [GOOD, NOT_GENERATED], False, id="one of two clips remains"),
         pytest.param([NOT_GENERATED] * 4, [NOT_GENERATED] * 4, False, id="generation failed for both"),
         pytest.param([FACELESS, GOOD], [FACELESS], False, id="the only compared prompt hides the face"),
         pytest.param([GOOD] * 4, [NOT_SCORED] * 4, True, id="scoring failed"),
@@ -118,7 +121,7 @@ def judged(sft, checkpoint):
         ),
     ],
 )
-def test_broken_clips_count_against_a_checkpoint_but_failures_only_if_all_clips_fail(
+def test_broken_clips_count_against_a_checkpoint_but_failures_only_if_too_few_clips_remain(
     sft, checkpoint, falls_back
 ) -> None:
     choice = choose(judged(sft, checkpoint), [], starts_from_sft=True)
