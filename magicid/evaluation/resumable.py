@@ -37,9 +37,12 @@ def prepare(
     `clips` is the folder of clips, and `identities` is the location of the identity manifest. If `identities` is empty,
     the second result is None. If a person has not consented or has an invalid manifest row, all of their clips are
     skipped and the reason is printed to stderr.
+
+    Raises:
+        StorageError: The faces in `out` were measured with another `rewards.definition`, so the rows would not combine.
     """
     from magicid import ids, storage
-    from magicid.errors import IdentityError
+    from magicid.errors import IdentityError, StorageError
     from magicid.evaluation import folder, results
     from magicid.people import permission
     from magicid.people.lists.photo_files import read_bytes
@@ -47,10 +50,17 @@ def prepare(
     from magicid.people.photos import decode_photo
 
     all_clips = folder.list_clips(clips, of_people=bool(identities))
-    measured_ids = {row.clip_id for row in results.read([out])} if storage.list_files(out, ".parquet") else set()
+    measured = results.read([out]) if storage.list_files(out, ".parquet") else []
+    measured_ids = {row.clip_id for row in measured}
     pending = [clip for clip in all_clips if clip.clip_id not in measured_ids]
     if not identities:
         return pending, None
+    definitions = {row.definition for row in measured if row.face_sim is not None}
+    if pending and definitions and settings.rewards.definition not in definitions:
+        raise StorageError(
+            f"the faces in {storage.public_name(out)} were measured with another rewards.definition",
+            f"add --rewards.definition={definitions.pop()} to continue there, or give another --out",
+        )
     rows, unusable = read_manifest(identities)
     for rejection in unusable:
         typer.echo(f"skipped identity {rejection.name}: {rejection.problem} — {rejection.action}", err=True)

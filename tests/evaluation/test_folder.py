@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 
 import numpy as np
 import pytest
@@ -59,6 +60,18 @@ def test_a_folder_is_measured_once_and_merged(workspace) -> None:
     assert result.exit_code == 0, result.output
     assert "2 clips of 1 methods" in result.output
     assert "| ID-Animator |" in (workspace / "merged" / "results.md").read_text()
+
+
+def test_a_folder_is_resumed_only_with_its_own_definition(workspace, tmp_path) -> None:
+    shutil.copytree(workspace / "clips" / "ann", tmp_path / "clips" / "ann")
+    options = ["--name", "x", "--out", str(tmp_path / "rows")]
+    old = "--rewards.definition=frame"
+    assert evaluate(workspace, *options, "--clips", str(tmp_path / "clips"), old).exit_code == 0
+    rejected = evaluate(workspace, *options)
+    assert rejected.exit_code != 0
+    assert old in rejected.output
+    assert evaluate(workspace, *options, old).exit_code == 0
+    assert [row.definition for row in results.read([str(tmp_path / "rows")])] == ["frame"] * 2
 
 
 def test_a_clip_of_two_people_gets_the_lower_face_similarity(workspace) -> None:
