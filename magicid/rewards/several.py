@@ -25,16 +25,23 @@ class Likenesses:
         wrong: (K,) the mean cosine between each person's matched face and the other people's photos, or NaN if no face
             was matched to them.
         seen: the fraction of frames that show at least as many faces as there are people.
+        undiscounted: (K,) `right` before a person's absence lowered it, or None if absence does not lower it.
     """
 
     right: NDArray[np.float64]
     wrong: NDArray[np.float64]
     seen: float
+    undiscounted: NDArray[np.float64] | None = None
 
     @property
     def reward(self) -> float:
         """The lowest face similarity (-1..1) among the people, so that a good match cannot hide a poor one."""
         return float(self.right.min())
+
+    @property
+    def over_all_frames(self) -> float:
+        """The lowest face similarity (-1..1) if every frame with too few faces counts as 0."""
+        return float((self.right if self.undiscounted is None else self.undiscounted).min()) * self.seen
 
 
 def likenesses(
@@ -68,13 +75,15 @@ def likenesses(
         faces = np.stack([frames[frame][face].embedding for frame, face in enumerate(track) if face >= 0])
         row[:] = [(faces @ photos.T).mean() for photos in people]
     right = np.zeros(len(people))
+    undiscounted = np.zeros(len(people))
     wrong = np.full(len(people), np.nan)
     for track, person in zip(*linear_sum_assignment(-cosine)):
-        right[person] = cosine[track, person]
+        right[person] = undiscounted[person] = cosine[track, person]
         if definition == PERSON_DEFINITION:
             seen = np.flatnonzero(tracks[track] >= 0).tolist()
             excused = excused_frames(seen, len(frames), duration_s, last_seen=seen[-1])
             right[person] = discounted(right[person], len(seen) / (len(frames) - excused))
         if len(people) > 1:
             wrong[person] = np.delete(cosine[track], person).mean()
-    return Likenesses(right, wrong, float(np.mean([len(boxes) >= len(people) for boxes in detections])))
+    all_seen = float(np.mean([len(boxes) >= len(people) for boxes in detections]))
+    return Likenesses(right, wrong, all_seen, undiscounted)

@@ -28,6 +28,14 @@ def test_each_face_is_matched_to_the_best_fitting_person() -> None:
     assert (result.seen, result.reward) == (1, pytest.approx(0.8))
 
 
+def test_an_absence_counts_once_in_the_mean_over_all_frames() -> None:
+    clip = [[face(0, *ADA), face(40, *BRUNO)]] * 5 + [[face(0, *ADA)]] * 5
+    result = likenesses(clip, PEOPLE[:2], duration_s=5)
+    assert result is not None
+    assert result.reward < 0.8
+    assert result.over_all_frames == pytest.approx(0.4)
+
+
 def test_blended_or_duplicated_faces_score_low() -> None:
     def reward(*faces: Face) -> float:
         result = likenesses([list(faces)] * 4, PEOPLE[:2])

@@ -2,7 +2,7 @@
 
 | Column                 | Module     | Definition                                                                  |
 |------------------------|------------|-----------------------------------------------------------------------------|
-| `face_sim`             | faces.py   | Cosine similarity of the largest face to the photos, in frames with a face  |
+| `face_sim`             | faces.py   | Cosine similarity of the person's face to the photos; an absence lowers it  |
 | `face_sim_missing0`    | faces.py   | As `face_sim`, but a frame without a face counts as 0                       |
 | `face_detect_rate`     | faces.py   | Fraction of the sampled frames in which a face was detected                 |
 | `face_consistency`     | faces.py   | Mean cosine similarity between the faces in two frames of the clip          |

@@ -85,7 +85,7 @@ def people_columns(found: Likenesses | None) -> Columns:
         return {"face_detect_rate": 0.0, "face_sim_missing0": 0.0, "error": "face_sim: no face was found in any frame"}
     return {
         "face_sim": found.reward,
-        "face_sim_missing0": found.reward * found.seen,
+        "face_sim_missing0": found.over_all_frames,
         "face_detect_rate": found.seen,
     }
 
