@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from magicid import adapters
 from magicid.adapters import candidates
-from magicid.adapters.rounds import FALLBACK_CLIPS
+from magicid.adapters.candidates import FALLBACK_CLIPS
 from magicid.adapters.versions import VERSION_LENGTH
 from magicid.clips import wanted
 from magicid.errors import MagicIDError

@@ -82,7 +82,8 @@ def training_data(recipe: Recipe, identity: Identity, clips: Sequence[ScoredClip
         clips: The person's photo clips and the clips of `wanted.round_clips`, with their raw rewards.
     """
     scored = with_identity_reward(with_stills(clips), identity.references)
-    selection = select_pairs(identity.identity_id, scored, recipe.selection)
+    shorter_side = min(recipe.sampling.height, recipe.sampling.width)
+    selection = select_pairs(identity.identity_id, scored, recipe.selection, shorter_side=shorter_side)
     return TrainingData(scored, selection, with_faces(scored) if recipe.hpo.likeness else [])
 
 

@@ -72,7 +72,9 @@ class Selection:
     lower: list[str] = field(default_factory=list)
 
 
-def select_pairs(identity_id: str, scored: Sequence[ScoredClip], settings: recipe.Selection) -> Selection:
+def select_pairs(
+    identity_id: str, scored: Sequence[ScoredClip], settings: recipe.Selection, *, shorter_side: int = 0
+) -> Selection:
     """Select the preference pairs of one identity.
 
     In a static pair, a photo clip wins against a base model clip whose motion reward is at most `motion_tolerance`
@@ -98,6 +100,7 @@ def select_pairs(identity_id: str, scored: Sequence[ScoredClip], settings: recip
         scored: the identity's clips and the base model's clips, after `with_stills` and then `with_identity_reward`.
             Other identities' clips are ignored.
         settings: the recipe's `selection` section.
+        shorter_side: that of the clips' frames, in pixels. In large frames, a clip must move more to beat its copy.
 
     Returns:
         The selection. If no pair can be formed, `pairs` is empty and `dropped` gives the reasons.
@@ -121,7 +124,8 @@ def select_pairs(identity_id: str, scored: Sequence[ScoredClip], settings: recip
     if settings.fronts == "prompt" and settings.still_copies == "compete":
         compared = sampled + complete(names, STILL_CLIP)
     elif settings.fronts == "prompt" and settings.dynamic_pairs and "motion" in names:
-        own_copy_pairs = pairing.own_copy_pairs([clip for clip in clips if clip.kind == TRAINED_CLIP], stills)
+        trained = [clip for clip in clips if clip.kind == TRAINED_CLIP]
+        own_copy_pairs = pairing.own_copy_pairs(trained, stills, shorter_side)
     dynamic, upper, lower = pairing.dynamic_pairs(compared, names, own_copy_pairs)
     pairs += dynamic + pairing.still_pairs([clip for clip in sampled if clip.kind == TRAINED_CLIP], stills)
     return Selection(pairs, pairing.dropped, upper, lower)
@@ -248,9 +252,11 @@ class _Pairing:
         ids = np.array([clip.clip_id for clip in clips])
         return pairs, ids[upper].tolist(), ids[lower].tolist()
 
-    def own_copy_pairs(self, trained: Sequence[ScoredClip], stills: Sequence[ScoredClip]) -> list[Pair]:
+    def own_copy_pairs(
+        self, trained: Sequence[ScoredClip], stills: Sequence[ScoredClip], shorter_side: int
+    ) -> list[Pair]:
         """Pair each of the SFT adapter's clips that shows the person moving with its own still copy, by motion."""
-        least = least_motion(trained)
+        least = least_motion(trained, shorter_side)
         pairs: list[Pair] = []
         for clip, still in _with_own_copies(trained, stills):
             if clip.identity_reward is None or clip.motion_reward is None:

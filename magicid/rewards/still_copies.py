@@ -8,8 +8,9 @@ from statistics import median
 from magicid.schema import STILL_CLIP, ScoredClip
 
 # A clip does not really move if its motion reward is below either limit. Both are estimates.
-MIN_MOTION = 0.02  # In pixels per frame.
-MIN_MOTION_FRACTION = 0.1  # Of the median of the person's clips, because the flow's noise grows with the resolution.
+MIN_MOTION = 0.02  # In pixels per frame, for frames with a shorter side of up to `_SMALL_SIDE` pixels.
+MIN_MOTION_FRACTION = 0.1  # Of the median of the person's clips.
+_SMALL_SIDE = 160  # In larger frames, the flow that remains of a camera's motion grows with the side.
 
 
 def with_stills(clips: Sequence[ScoredClip]) -> list[ScoredClip]:
@@ -42,6 +43,7 @@ def _still(clip: ScoredClip) -> ScoredClip:
     )
 
 
-def least_motion(clips: Sequence[ScoredClip]) -> float:
+def least_motion(clips: Sequence[ScoredClip], shorter_side: int) -> float:
     """Return the motion reward, in pixels per frame, from which one of a person's clips counts as moving."""
-    return max(MIN_MOTION, MIN_MOTION_FRACTION * median([clip.motion_reward or 0.0 for clip in clips] or [0.0]))
+    typical = median([clip.motion_reward or 0.0 for clip in clips] or [0.0])
+    return max(MIN_MOTION * max(1.0, shorter_side / _SMALL_SIDE), MIN_MOTION_FRACTION * typical)

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 
 from magicid import recipe
+from magicid.adapters.rounds import training_data
 from magicid.rewards.camera import camera_motion
 from magicid.rewards.dynamics import MotionReward
 from magicid.rewards.scoring import with_motion
@@ -50,6 +51,18 @@ def test_acting_wins_against_a_frozen_person_in_a_changing_picture(name) -> None
     rewards = {clip.clip_id: clip.motion_reward for clip in acting}
     assert rewards["nod in a pan"] == pytest.approx(rewards["nod"], rel=0.2)
     assert rewards["nod with flicker"] == pytest.approx(rewards["nod"], rel=0.2)
+
+
+def test_a_frozen_person_does_not_beat_their_still_copy_in_large_frames() -> None:
+    settings = recipe.load("wan-480p")
+    model = MotionReward(DisFlow(), window=settings.rewards.motion_window, definition="person")
+    footage = {name: (frozen("c") | acted("c"))[name] for name in ("fast pan", "shake", "smile")}
+    clips = []
+    for name, frames in footage.items():
+        large = np.stack([cv2.resize(frame, (480, 480), interpolation=cv2.INTER_CUBIC) for frame in frames])
+        clips.append(replace(scored(name, large, model), prompt_id=name, still_uri="still", embeddings=[[1.0]]))
+    person = SimpleNamespace(identity_id="ada", references=[[1.0]])
+    assert [pair.winner_id for pair in training_data(settings, person, clips).selection.pairs] == ["smile"]
 
 
 def test_the_papers_definition_counts_a_pan_and_looks_for_no_cut() -> None:
