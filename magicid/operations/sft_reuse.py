@@ -12,16 +12,17 @@ from magicid.operations.erasure_paths import own_entries
 from magicid.operations.erasure_traces import files_named_by, traces_of
 from magicid.recipe import Recipe
 from magicid.recipe.needed import needs_still, rates_stills
+from magicid.recipe.training import SFT_KEYS_WITHOUT_EFFECT
 from magicid.runs import layout
 from magicid.runs.directory import Run, hpo_folder
 from magicid.schema import Clip, MetricRow, ScoredClip
 
-_WITHOUT_EFFECT = {"preview", "min_likeness"}  # They only decide what happens to the finished SFT adapter.
-
 
 def trains_same_sft(before: Recipe, after: Recipe) -> bool:
     """Return whether two recipes of one person, in one run, train the same SFT adapter from the same photos."""
-    return before.sft.model_dump(exclude=_WITHOUT_EFFECT) == after.sft.model_dump(exclude=_WITHOUT_EFFECT)
+    return before.sft.model_dump(exclude=set(SFT_KEYS_WITHOUT_EFFECT)) == after.sft.model_dump(
+        exclude=set(SFT_KEYS_WITHOUT_EFFECT)
+    )
 
 
 def remove_hpo_results(run: Run, identity_id: str) -> None:

@@ -12,6 +12,8 @@ from magicid.recipe.section import Section
 # The number of leading frames that the face-identity loss decodes. Later frames cost more, because decoding a frame
 # requires all earlier ones.
 FACE_LOSS_FRAMES = 9
+# These keys of `sft` only decide what happens to the finished adapter, so hashes and comparisons omit them.
+SFT_KEYS_WITHOUT_EFFECT = ("preview", "min_likeness")
 
 
 def _whole_latent_frames(value: int) -> int:

@@ -22,7 +22,7 @@ from magicid.recipe.memory import Memory
 from magicid.recipe.people import Identities
 from magicid.recipe.section import Section
 from magicid.recipe.stills import Stills
-from magicid.recipe.training import Hpo, Lora, Sft, Trainer, Training
+from magicid.recipe.training import SFT_KEYS_WITHOUT_EFFECT, Hpo, Lora, Sft, Trainer, Training
 from magicid.recipe.video import FACE_WORLD_PERSON, Backbone, Sampling
 from magicid.storage import sha256_json
 
@@ -105,8 +105,8 @@ class Recipe(Section):
         """
         content = self.model_dump(mode="json", exclude=set(NO_CONTENT))
         content["evaluation"].pop("verified")  # only interprets a metric
-        content["sft"].pop("preview")  # only publishes an adapter that is trained anyway
-        content["sft"].pop("min_likeness")  # only stops a person, who may then continue without it
+        for key in SFT_KEYS_WITHOUT_EFFECT:
+            content["sft"].pop(key)
         content["sampling"].pop("steering")  # only the endpoint steers
         for key in {"person_width", *self.backbone.rounding()}:  # a run makes clips of one person
             content["backbone"].pop(key, None)
