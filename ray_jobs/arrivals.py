@@ -325,12 +325,12 @@ class Arrivals:
         self.rows.pop(name, None)
         self.accounts.forget(name)
         if is_in_flight:
-            self.accounts.store_cost(name)  # this driver may die before the stage ends
+            self.accounts.store_charge(name)  # this driver may die before the stage ends
             erasure.sweep(self.run.location, name)
             self._swept.add(name)
             return False
         self._swept.discard(name)
-        self.accounts.store_final_cost(name)
+        self.accounts.store_final_charge(name)
         return erasure.finish_as_driver(self.run.location, name)
 
     def _notice_tombstones(self) -> None:

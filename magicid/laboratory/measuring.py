@@ -47,15 +47,15 @@ class Measuring:
         return list(self._pool.map(_embed_photos, photos))
 
     def rewards(
-        self, clips: Sequence[ScoredClip], videos: Sequence[Video], kinds: Kinds, rates_stills: bool = True
+        self, clips: Sequence[ScoredClip], videos: Sequence[Video], kinds: Kinds, rates_still_copies: bool = True
     ) -> Iterator[ScoredClip]:
         """Submit clips for scoring, and yield them in order with their face embeddings and prompt rewards.
 
-        The caller computes the motion reward, whose network may need the GPU. If `rates_stills` is true, the still
+        The caller computes the motion reward, whose network may need the GPU. If `rates_still_copies` is true, the still
         copies also get a prompt reward.
         """
         futures = [
-            self._pool.submit(_score_rewards, clips[batch], videos[batch], kinds, rates_stills)
+            self._pool.submit(_score_rewards, clips[batch], videos[batch], kinds, rates_still_copies)
             for batch in _batch_slices(len(clips))
         ]
         return (clip for future in futures for clip in future.result())
@@ -111,7 +111,7 @@ def _embed_photos(photos: Frames) -> tuple[NDArray[np.float32], NDArray[np.float
 
 
 def _score_rewards(
-    clips: Sequence[ScoredClip], videos: Sequence[Video], kinds: Kinds, rates_stills: bool
+    clips: Sequence[ScoredClip], videos: Sequence[Video], kinds: Kinds, rates_still_copies: bool
 ) -> list[ScoredClip]:
     assert _identity is not None
     assert _semantics is not None
@@ -119,7 +119,7 @@ def _score_rewards(
     for clip, (frames, fps) in zip(clips, videos):
         rated = clip
         if clip.kind in kinds.get("semantics", ()):
-            rated = with_semantics(clip, frames, fps, _semantics, rates_stills)
+            rated = with_semantics(clip, frames, fps, _semantics, rates_still_copies)
         try:
             scored.append(with_embeddings(rated, frames, _identity, fps))
         except RewardError as error:

@@ -100,7 +100,7 @@ WHOLE_FRAMES: Mapping[str, Any] = {
 }  # fmt: skip
 """Overrides for rewards of whole frames and fixed loss weights.
 
-All plans except `recipe`, `dev-pictures` and `dev-robustness` were measured with them.
+Plans that were measured with these settings keep them, so that their results can be reproduced.
 """
 
 ONE_ROUND: Mapping[str, Any] = {

@@ -24,7 +24,7 @@ from magicid.laboratory.people import CLASS_WORD, StudySubject
 from magicid.laboratory.training import Say
 from magicid.models import locations
 from magicid.recipe import STANDARD, Recipe
-from magicid.recipe.needed import rates_stills, rewarded
+from magicid.recipe.needed import rates_still_copies, rewarded
 from magicid.rewards.dynamics import MotionReward
 from magicid.rewards.scoring import with_motion
 from magicid.runs.directory import Run, photo_uri
@@ -39,7 +39,7 @@ class _Scoring(NamedTuple):
 
     rewards: tuple[str, ...]
     definition: str
-    rates_still: bool
+    rates_still_copies: bool
 
 
 class Repositories:
@@ -119,12 +119,12 @@ class Repositories:
         """Generate and score those of the clips that are new, and return all of them with their raw rewards."""
         kinds = rewarded(settings)
         definition = settings.rewards.definition
-        rates_still = rates_stills(settings.selection)
+        rates_still_copies = rates_still_copies(settings.selection)
         scoring = {
             clip: _Scoring(
                 tuple(name for name in kinds if clip.kind in kinds[name]),
                 definition,
-                rates_still and bool(clip.still_uri),
+                rates_still_copies and bool(clip.still_uri),
             )
             for clip in clips
         }
@@ -132,7 +132,7 @@ class Repositories:
             self._motion.definition = definition  # A variant may override it.
             made = [ScoredClip(**vars(clip), definition=definition) for clip in self._generate(settings, missing)]
             videos = [read_clip(self.run.path(str(clip.video_uri))) for clip in made]
-            scored = self._measuring.rewards(made, videos, kinds, rates_still)
+            scored = self._measuring.rewards(made, videos, kinds, rates_still_copies)
             for request, clip, (frames, _) in zip(missing, scored, videos, strict=True):
                 needs_motion = "motion" in scoring[request].rewards
                 self._scored[request, scoring[request]] = (

@@ -32,14 +32,14 @@ def own_entries(run: Run, identity_id: str, folders: Collection[str] = layout.PE
     spelling, so their paths are looked up instead. Raises StorageError if the run cannot be listed.
     """
     if not ids.is_enrolled(identity_id):
-        return listed_entries(run, identity_id, folders)
+        return _listed_entries(run, identity_id, folders)
     listed = {QUEUE} & {*folders}  # It holds only unfinished trainings, and a listing also finds unfinished writes.
     looked_up = {*folders} - listed
     entries = [entry for entry in layout.entries_of(ids.key(identity_id)) if entry.partition("/")[0] in looked_up]
-    return _existing(run, entries) + listed_entries(run, identity_id, listed)
+    return _existing(run, entries) + _listed_entries(run, identity_id, listed)
 
 
-def listed_entries(run: Run, identity_id: str, folders: Collection[str]) -> list[str]:
+def _listed_entries(run: Run, identity_id: str, folders: Collection[str]) -> list[str]:
     """List the entries of these folders that are named after a person, in any letter case. Raises StorageError."""
     key = ids.key(identity_id)
     listed = list_folders(run, folders)

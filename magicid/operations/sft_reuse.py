@@ -11,7 +11,7 @@ from magicid.operations import erasure
 from magicid.operations.erasure_paths import own_entries
 from magicid.operations.erasure_traces import files_named_by, traces_of
 from magicid.recipe import Recipe
-from magicid.recipe.needed import needs_still, rates_stills
+from magicid.recipe.needed import needs_still, rates_still_copies
 from magicid.recipe.training import SFT_KEYS_WITHOUT_EFFECT
 from magicid.runs import layout
 from magicid.runs.directory import Run, hpo_folder
@@ -53,7 +53,7 @@ def remove_incomplete_scores(run: Run, recipe: Recipe, identity_id: str) -> None
 
     The job then scores the stored clips again. It notices a missing still copy by itself. Raises StorageError.
     """
-    if not (needs_still(recipe.selection) and rates_stills(recipe.selection)):
+    if not (needs_still(recipe.selection) and rates_still_copies(recipe.selection)):
         return
     table = f"scored/{identity_id}"
     rows = run.read_parts(table, ScoredClip)

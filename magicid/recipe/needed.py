@@ -23,7 +23,7 @@ def needs_still(settings: Selection) -> bool:
     return bool(settings.still_pairs or (settings.dynamic_pairs and settings.fronts == "prompt"))
 
 
-def rates_stills(settings: Selection) -> bool:
+def rates_still_copies(settings: Selection) -> bool:
     """Return whether still copies get a prompt reward, which they need only to compete with other clips."""
     return settings.still_copies == "compete"
 

@@ -31,6 +31,7 @@ from magicid.rewards.camera import with_shorter_side
 from magicid.rewards.cuts import find_cuts
 from magicid.rewards.frames import checked_frames
 from magicid.rewards.steady import steady_pair
+from magicid.schema import FRAME_DEFINITION
 
 SHORTEST_SIDE = 128  # In pixels. RAFT's correlation pyramid has four levels, starting at 1/8 resolution.
 GRID = 8
@@ -120,7 +121,7 @@ class MotionReward:
         Raises:
             RewardError: as for `flow`.
         """
-        if self.definition == "frame":
+        if self.definition == FRAME_DEFINITION:
             flow = torch.from_numpy(self.flow(frames))
             has_cut = None
         else:
@@ -135,7 +136,7 @@ class MotionReward:
         return self.measure(frames).reward
 
     def score_many(self, clips_NFHWC: NDArray[np.uint8], batch: int = 32) -> list[float]:
-        """Return the motion reward of each of several equally sized clips. `batch` no longer has an effect."""
+        """Return the motion reward of each of several equally sized clips. `batch` is ignored."""
         return [self.score(frames) for frames in clips_NFHWC]
 
     def _steady_flow(self, frames: NDArray[np.uint8]) -> tuple[Tensor, list[float]]:

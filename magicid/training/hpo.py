@@ -29,7 +29,15 @@ from magicid.storage import sha256_json
 from magicid.training.checkpoint import CheckpointStore, ReferenceErrors
 from magicid.training.engine import Engine
 from magicid.training.likeness import Followed, levels_with_faces, likeness_gradients, with_decodable_faces
-from magicid.training.loop import SPEED, LogRow, Progress, TrainingResult, noise_levels, to_device, velocity_errors
+from magicid.training.loop import (
+    SPEED_COLUMN,
+    LogRow,
+    Progress,
+    TrainingResult,
+    noise_levels,
+    to_device,
+    velocity_errors,
+)
 from magicid.training.lora import POLICY, REFERENCE, LoraState, state_sha256
 from magicid.training.loss import HpoLoss, hpo_loss_from_errors
 from magicid.training.pairs import PairOrder, PairTensors, Visit, draw_number, draws, visits_of_step
@@ -46,7 +54,7 @@ LOGGED = (
 )
 # Also logged with the face-identity loss: the face cosine and the distance to the reference's velocity.
 FOLLOWED = ("likeness", "held")
-SATURATED = 1e-3  # A step whose mean gradient factor is lower counts as saturated: its pairs teach almost nothing.
+_LOGGED_AS_SATURATED = 1e-3  # Below this mean gradient factor, a step's pairs teach almost nothing.
 _UNDERFLOW = 1e-12  # Below this mean gradient factor all pairs are learned, and their gradient may underflow to zero.
 _MEASURED_PAIRS = 32  # The number of pairs on which the reference model's error level is measured.
 
@@ -159,7 +167,7 @@ def train_hpo(
         settings = _rescaled(settings, _error_level(engine, micro_batches, settings.batch_size))
     levels = levels_with_faces(trainer) if followed else None
     followed = progress.together(partial(with_decodable_faces, followed)) if followed and levels else None
-    rate = settings.pairs_only_rate_factor if settings.likeness and not followed else 1.0
+    pairs_only_factor = settings.pairs_only_rate_factor if settings.likeness and not followed else 1.0
     logged = LOGGED + FOLLOWED if followed else LOGGED
     for step in range(start, settings.steps):
         started = time.perf_counter()
@@ -181,9 +189,11 @@ def train_hpo(
             norms["face_gradient_norm"] = float(torch.dist(engine.mean_gradient(), pair_gradient))
         means = progress.agree(sums / settings.batch_size, step)
         row = dict(zip(logged, means.tolist())) | norms
-        row["saturated"] = float(row["gradient_factor"] < SATURATED)
-        norm = engine.step(rate * rate_factor(settings, step), saturated=row["gradient_factor"] < _UNDERFLOW)
-        row |= {"gradient_norm": norm, SPEED: 1 / (time.perf_counter() - started)}
+        row["saturated"] = float(row["gradient_factor"] < _LOGGED_AS_SATURATED)
+        norm = engine.step(
+            pairs_only_factor * rate_factor(settings, step), saturated=row["gradient_factor"] < _UNDERFLOW
+        )
+        row |= {"gradient_norm": norm, SPEED_COLUMN: 1 / (time.perf_counter() - started)}
         # Validate before checkpointing, so that a checkpoint implies a finished validation. Every training draw has its
         # own generator, so random numbers used in validation do not affect the training.
         if settings.validate_every and (step + 1) % settings.validate_every == 0:

@@ -23,7 +23,7 @@ from magicid.training.pairs import Visit, by_shape, rank_slice
 
 LogRow = dict[str, float]
 T = TypeVar("T")
-SPEED = "steps_per_second"
+SPEED_COLUMN = "steps_per_second"
 
 
 @dataclass(frozen=True)
@@ -183,7 +183,7 @@ class Progress:
 def _averaged(rows: Sequence[LogRow]) -> LogRow:
     """Average the rows of several steps. The speed is their number divided by their total time."""
     return {
-        name: (harmonic_mean if name == SPEED else fmean)([row[name] for row in rows if name in row])
+        name: (harmonic_mean if name == SPEED_COLUMN else fmean)([row[name] for row in rows if name in row])
         for name in rows[-1]
     }
 

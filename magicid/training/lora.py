@@ -70,7 +70,8 @@ def activate(transformer: nn.Module, adapter: AdapterName) -> None:
     for module in transformer.modules():
         if isinstance(module, BaseTunerLayer):
             module.set_adapter(adapter)
-            for layers in (getattr(module, name) for name in module.adapter_layer_names):
+            for attribute in module.adapter_layer_names:
+                layers = getattr(module, attribute)
                 for name in {POLICY, REFERENCE} & set(layers):
                     layers[name].requires_grad_(name == POLICY)
 

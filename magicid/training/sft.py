@@ -19,7 +19,15 @@ from magicid.recipe.training import SFT_KEYS_WITHOUT_EFFECT
 from magicid.storage import sha256_bytes, sha256_json
 from magicid.training.checkpoint import CheckpointStore
 from magicid.training.engine import Engine
-from magicid.training.loop import SPEED, LogRow, Progress, TrainingResult, noise_levels, to_device, velocity_errors
+from magicid.training.loop import (
+    SPEED_COLUMN,
+    LogRow,
+    Progress,
+    TrainingResult,
+    noise_levels,
+    to_device,
+    velocity_errors,
+)
 from magicid.training.pairs import Visit, draws, first_frames, read_latents, read_text, visits_of_step
 
 K = TypeVar("K")
@@ -65,7 +73,7 @@ def train_sft(
         started = time.perf_counter()
         batch = batch_of_step(list(clips), settings, step)
         step_latents = shown_in_step(clips, settings, step)
-        shift = (is_picture_step(settings, step) and settings.picture_shift) or trainer.shift
+        shift = (settings.picture_shift or trainer.shift) if is_picture_step(settings, step) else trainer.shift
         sums = torch.zeros(1, dtype=torch.float64)
         for part in progress.shares(batch, lambda visit: clips[visit.pair_id].shape):
             clean = torch.stack([step_latents[visit.pair_id].float() for visit, _ in part]).to(device)
@@ -79,7 +87,7 @@ def train_sft(
             sums[0] += float((loss.detach() * weights).sum())
         (mean,) = progress.agree(sums / settings.batch_size, step).tolist()
         norm = engine.step()
-        row = {"loss": mean, "gradient_norm": norm, SPEED: 1 / (time.perf_counter() - started)}
+        row = {"loss": mean, "gradient_norm": norm, SPEED_COLUMN: 1 / (time.perf_counter() - started)}
         progress.after_step(step + 1, settings.steps, row, on_log)
         on_step(step + 1)
     return progress.result(settings.steps)

@@ -40,7 +40,7 @@ from magicid.errors import GpuMemoryError, MagicIDError, RewardError, StorageErr
 from magicid.models.locations import resolve
 from magicid.people.photos import read_image
 from magicid.recipe import Recipe
-from magicid.recipe.needed import rates_stills, rewarded
+from magicid.recipe.needed import rates_still_copies, rewarded
 from magicid.rewards import scoring
 from magicid.runs.attempts import Attempts
 from magicid.runs.directory import Run, identity_uri
@@ -265,7 +265,7 @@ class ScoreSemantics(Scorer):
         """Return whether the clip's still copy needs a prompt reward, which a person's overrides may change."""
         name = str(clip.identity_id)
         overrides = self.run.identity(name).overrides if self.run.has(identity_uri(name)) else {}
-        return rates_stills(self.recipe.for_identity(overrides).selection)
+        return rates_still_copies(self.recipe.for_identity(overrides).selection)
 
 
 class MeasureClips(Scorer):

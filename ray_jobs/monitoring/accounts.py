@@ -152,14 +152,14 @@ class Accounts:
             else:
                 self.ledger.apply(identity_id, lifecycle.Charged(seconds))
 
-    def store_cost(self, identity_id: str) -> None:
+    def store_charge(self, identity_id: str) -> None:
         """Pass a forgotten person's total so far to the endpoint. Raises StorageError."""
         if seconds := self._deleted_seconds.get(identity_id):
             charges.put(self.run, identity_id, seconds)
 
-    def store_final_cost(self, identity_id: str) -> None:
+    def store_final_charge(self, identity_id: str) -> None:
         """Store a forgotten person's total and stop counting, once no worker has work for them. Raises StorageError."""
-        self.store_cost(identity_id)
+        self.store_charge(identity_id)
         self._deleted_seconds.pop(identity_id, None)
 
     # ---- rejections -------------------------------------------------------------------------------------------

@@ -7,7 +7,6 @@ model name changes its meaning. The enrolled person is then named by the generat
 from __future__ import annotations
 
 from magicid import ids
-from magicid.people import enrolment_queue
 from serve.api.call import Call
 from serve.catalog import UnknownModel
 from serve.schema import Target
@@ -17,7 +16,7 @@ def identity_id(call: Call, name: str) -> str:
     """Return the generated id if `name` is the caller's own id for an enrolled person, and otherwise `name`."""
     parts = call.context.parts
     published = parts.catalog.published
-    enrolment = None if enrolment_queue.is_enrolled(name) else parts.enrolments.find(name, call.tenant.name)
+    enrolment = None if ids.is_enrolled(name) else parts.enrolments.find(name, call.tenant.name)
     if enrolment is None:
         return name
     # Only a spelling from the database may become a path. Any other one is compared with the list of all folders.

@@ -48,8 +48,8 @@ def test_a_person_cannot_override_the_definition():
 def test_a_study_scores_a_clip_again_for_another_definition_or_for_competing_copies(tmp_path, monkeypatch):
     asked = []
 
-    def rewards(clips, videos, kinds, rates_stills):
-        asked.append((clips[0].definition, rates_stills))
+    def rewards(clips, videos, kinds, rates_still_copies):
+        asked.append((clips[0].definition, rates_still_copies))
         return clips
 
     settings = recipe.load("face-world")
