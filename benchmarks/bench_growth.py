@@ -33,10 +33,10 @@ from magicid.runs import layout, ledger
 from magicid.runs.directory import identity_uri, pairs_uri, rewards_uri
 from magicid.runs.tombstones import tombstone
 from magicid.schema import Identity
-from serve.database import enrolments
 from serve.dispatcher import MAINTENANCE_S
 from serve.records import enrolment_rows
 from serve.records.enrolment_rows import Enrolment
+from serve.tables import enrolments
 from tests.ray_jobs import instant
 from tests.serve.endpoint import publish
 from tests.serve.enrolment_bench import Bench, ok

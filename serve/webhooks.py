@@ -29,9 +29,10 @@ from standardwebhooks.webhooks import Webhook
 
 import magicid
 from magicid.errors import MagicIDError, RecipeError, StorageError
-from serve.database import Database, enrolments, jobs, outbox
+from serve.database import Database
 from serve.name_lookup import NameLookup
 from serve.settings import ServeSettings
+from serve.tables import enrolments, jobs, outbox
 
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 AddressPolicy = Callable[[Address], bool]

@@ -16,8 +16,8 @@ from urllib.parse import urlencode
 import sqlalchemy as sa
 
 from serve.database import Database
-from serve.database import secrets as secrets_table
 from serve.records.tenants import Tenant
+from serve.tables import secrets as secrets_table
 
 _SECRET_NAME = "links"
 _STABLE_S = 1800  # a link stays the same for this long, so that a polling page does not reload the video

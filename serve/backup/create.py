@@ -20,10 +20,11 @@ from magicid.storage import join, public_name
 from serve.backup import database_copy, denials, files, folders
 from serve.backup.folders import Backup
 from serve.backup.people import PERSONAL_FOLDERS
-from serve.database import Database, enrolments, jobs
+from serve.database import Database
 from serve.records.enrolment_rows import READY
 from serve.schema import COMPLETED
 from serve.settings import ServeSettings
+from serve.tables import enrolments, jobs
 
 RUN_PARTS = ("run.json", "recipe.toml", "prompts.parquet", *PERSONAL_FOLDERS)
 """The files and folders of a run that a backup has, besides the ledger and `denials.FOLDERS`."""

@@ -14,7 +14,8 @@ from pathlib import Path
 import sqlalchemy as sa
 
 from magicid.errors import StorageError
-from serve.database import Database, create_or_upgrade, metadata, newest_revision, outage_reason
+from serve.database import Database, create_or_upgrade, newest_revision, outage_reason
+from serve.tables import metadata
 
 VERSION = sa.Table("alembic_version", sa.MetaData(), sa.Column("version_num", sa.String, primary_key=True))
 TABLES = {table.name: table for table in (VERSION, *metadata.sorted_tables)}

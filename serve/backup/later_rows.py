@@ -7,7 +7,9 @@ from typing import Any
 
 import sqlalchemy as sa
 
-from serve.database import (
+from serve.records.audit import AuditEntry
+from serve.records.tenants import rename_former_tenant
+from serve.tables import (
     attestations,
     audit,
     deletion_requests,
@@ -20,8 +22,6 @@ from serve.database import (
     retired_keys,
     tenants,
 )
-from serve.records.audit import AuditEntry
-from serve.records.tenants import rename_former_tenant
 
 _ACCESS_CHANGES = ("tenant.grant", "tenant.revoke", "tenant.set")
 _OVERLAP_S = 3600.0  # An entry can be committed after the backup although its time is earlier.

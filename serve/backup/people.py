@@ -16,10 +16,10 @@ from magicid.people.lists.rows import ManifestRow
 from magicid.runs import ledger, lifecycle
 from magicid.runs.directory import Run
 from serve.backup import files
-from serve.database import attestations, enrolment_photos, enrolments
 from serve.enrolment import progress
 from serve.records import enrolment_rows as rows
 from serve.records.enrolment_rows import Enrolment
+from serve.tables import attestations, enrolment_photos, enrolments
 
 PERSONAL_FOLDERS = ("adapters", "identities", UPLOADS)
 """The folders that a backup copies in which each subfolder is named after a person."""

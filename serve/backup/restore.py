@@ -36,12 +36,13 @@ from serve.backup import (
     videos,
 )
 from serve.backup.folders import Backup
-from serve.database import Database, audit, enrolments
+from serve.database import Database
 from serve.enrolment import consent
 from serve.records import enrolment_rows, personal_data
 from serve.records.audit import AuditEntry
 from serve.records.enrolments import EnrolmentLimits, EnrolmentStore
 from serve.settings import ServeSettings
+from serve.tables import audit, enrolments
 
 _LEASE_S = 20.0
 _DENIALS = ("identity.delete", "identity.block", "identity.unblock", "video.delete")

@@ -10,10 +10,10 @@ import sqlalchemy as sa
 from magicid import storage
 from serve.backup import files, folders
 from serve.backup.folders import Backup
-from serve.database import jobs
 from serve.records import personal_data
 from serve.records.audit import AuditEntry
 from serve.schema import COMPLETED
+from serve.tables import jobs
 
 _VIDEO_ID = re.compile(r"video_[0-9a-f]+(?=-\d+\.)")  # `serve.clips.clip_uri` puts it into the name of each file.
 

@@ -7,9 +7,10 @@ from dataclasses import asdict, dataclass, field
 
 import sqlalchemy as sa
 
-from serve.database import Database, attestations, enrolment_photos, tenants
+from serve.database import Database
 from serve.records import enrolment_rows
 from serve.records.enrolment_rows import Enrolment
+from serve.tables import attestations, enrolment_photos, tenants
 
 
 @dataclass(frozen=True)

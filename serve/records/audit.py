@@ -9,7 +9,8 @@ from typing import Any
 
 import sqlalchemy as sa
 
-from serve.database import Database, audit
+from serve.database import Database
+from serve.tables import audit
 
 
 @dataclass(frozen=True)

@@ -16,10 +16,10 @@ from typing import Literal
 import sqlalchemy as sa
 from pydantic import BaseModel, Field, TypeAdapter
 
-from serve.database import enrolments, jobs, tenants, usage
 from serve.records import enrolment_rows
 from serve.records.job_limits import CapacityError, seconds_until_capacity
 from serve.schema import OPEN, VideoRequest
+from serve.tables import enrolments, jobs, tenants, usage
 
 _REQUEST = TypeAdapter(VideoRequest)
 _TRAINING_RETRY_S = 60.0

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
 
 import sqlalchemy as sa
-from sqlalchemy.dialects import postgresql, sqlite
 
-from serve.database import Database, deletion_requests
+from serve.database import Database, dialect_insert
+from serve.tables import deletion_requests
 
 
 @dataclass(frozen=True)
@@ -43,8 +43,7 @@ class DeletionRequestStore:
         request = replace(request, owners=sorted(set(request.owners).union(*earlier)))
         values = asdict(request)
         with self._database.session() as connection:
-            insert = postgresql.insert if connection.dialect.name == "postgresql" else sqlite.insert
-            statement = insert(deletion_requests).values(values)
+            statement = dialect_insert(connection, deletion_requests).values(values)
             connection.execute(statement.on_conflict_do_update(index_elements=["identity_id"], set_=values))
         return request
 

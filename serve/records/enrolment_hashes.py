@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Collection
 
 import sqlalchemy as sa
-from sqlalchemy.dialects import postgresql, sqlite
 
 from magicid.people.blocks import id_hash
-from serve.database import Database, enrolment_hashes
+from serve.database import Database, dialect_insert
+from serve.tables import enrolment_hashes
 
 
 def add(connection: sa.Connection, identity_id: str, new_hashes: Collection[str]) -> None:
@@ -17,9 +17,8 @@ def add(connection: sa.Connection, identity_id: str, new_hashes: Collection[str]
 
 
 def _insert(connection: sa.Connection, holder: str, new_hashes: Collection[str]) -> None:
-    insert = postgresql.insert if connection.dialect.name == "postgresql" else sqlite.insert
     if rows := [{"hash": value, "id_hash": holder} for value in sorted(new_hashes)]:
-        connection.execute(insert(enrolment_hashes).on_conflict_do_nothing(), rows)
+        connection.execute(dialect_insert(connection, enrolment_hashes).on_conflict_do_nothing(), rows)
 
 
 class EnrolmentHashStore:

@@ -10,9 +10,9 @@ import sqlalchemy as sa
 from magicid.people.blocks import photo_hash
 from magicid.storage import sha256_json
 from serve.database import Database
-from serve.database import enrolment_photos as photos
 from serve.records import enrolment_hashes, enrolment_rows
 from serve.records.enrolment_rows import Enrolment, TooManyPhotos, TrainingInProgress, UnknownPhoto
+from serve.tables import enrolment_photos as photos
 
 _OLDEST_FIRST = (photos.c.created_at, photos.c.name)
 

@@ -9,7 +9,7 @@ import sqlalchemy as sa
 
 from magicid.errors import MagicIDError
 from magicid.people.blocks import is_block
-from serve.database import enrolments
+from serve.tables import enrolments
 
 CREATED, QUEUED, TRAINING, READY, FAILED, CANCELLED = "created", "queued", "training", "ready", "failed", "cancelled"
 OPEN = (QUEUED, TRAINING)

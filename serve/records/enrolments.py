@@ -15,7 +15,7 @@ import sqlalchemy as sa
 from magicid import ids
 from magicid.people import blocks
 from magicid.people.lists.consent import GRANTED, WITHDRAWN
-from serve.database import Database, attestations, enrolment_photos, enrolments
+from serve.database import Database
 from serve.records import budget, enrolment_hashes, events, final_charges
 from serve.records import enrolment_rows as rows
 from serve.records.attestations import AttestationStore
@@ -30,6 +30,7 @@ from serve.records.enrolment_rows import (
     UnknownIdentity,
 )
 from serve.records.job_limits import QuotaExceeded
+from serve.tables import attestations, enrolment_photos, enrolments
 
 DELETED = "identity_deleted"  # The error code of an enrolment whose deletion has started.
 _RETRY_S = 60.0

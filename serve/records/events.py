@@ -9,7 +9,7 @@ from typing import Any
 
 import sqlalchemy as sa
 
-from serve.database import outbox
+from serve.tables import outbox
 
 
 def enqueue(connection: sa.Connection, url: str, subject: str, kind: str, data: Mapping[str, Any], at: float) -> None:

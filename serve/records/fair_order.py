@@ -12,10 +12,10 @@ candidate clips.
 from __future__ import annotations
 
 import sqlalchemy as sa
-from sqlalchemy.dialects import postgresql, sqlite
 
-from serve.database import jobs, shares, tenants
+from serve.database import dialect_insert
 from serve.schema import QUEUED
+from serve.tables import jobs, shares, tenants
 
 FAIR_ORDER = (jobs.c.start_tag, jobs.c.created_at, jobs.c.id)
 
@@ -41,13 +41,14 @@ def advance_share(connection: sa.Connection, row: sa.RowMapping) -> None:
     Claiming the same job again changes nothing.
     """
     values = {name: row[name] for name in ("tenant", "start_tag", "finish_tag")}
-    insert = postgresql.insert if connection.dialect.name == "postgresql" else sqlite.insert
     highest_tags = {
         name: sa.case((shares.c[name] < row[name], row[name]), else_=shares.c[name])
         for name in ("start_tag", "finish_tag")
     }
     connection.execute(
-        insert(shares).values(values).on_conflict_do_update(index_elements=["tenant"], set_=highest_tags)
+        dialect_insert(connection, shares)
+        .values(values)
+        .on_conflict_do_update(index_elements=["tenant"], set_=highest_tags)
     )
 
 

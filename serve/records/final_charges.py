@@ -5,9 +5,9 @@ from __future__ import annotations
 import sqlalchemy as sa
 
 from magicid.people import blocks
-from serve.database import final_charges
 from serve.records import usage
 from serve.records.enrolment_rows import Enrolment
+from serve.tables import final_charges
 
 
 def record_charged_seconds(connection: sa.Connection, enrolment: Enrolment) -> None:

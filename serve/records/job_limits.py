@@ -5,8 +5,8 @@ from __future__ import annotations
 import sqlalchemy as sa
 
 from magicid.errors import MagicIDError
-from serve.database import jobs
 from serve.schema import OPEN
+from serve.tables import jobs
 
 _RECENT = 16  # The number of recently finished jobs from which the queue's speed is estimated.
 

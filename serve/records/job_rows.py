@@ -8,10 +8,10 @@ from typing import Any
 import sqlalchemy as sa
 from pydantic import TypeAdapter
 
-from serve.database import jobs
 from serve.records import events
 from serve.records.personal_data import VIDEO_PEOPLE
 from serve.schema import IN_PROGRESS, Job
+from serve.tables import jobs
 
 BY_AGE = (jobs.c.created_at, jobs.c.id)
 _JOB = TypeAdapter(Job)

@@ -21,7 +21,7 @@ from typing import Any
 import sqlalchemy as sa
 
 from magicid.errors import MagicIDError
-from serve.database import Database, jobs
+from serve.database import Database
 from serve.records import personal_data, queue_statistics, usage, verified
 from serve.records.budget import check_budget
 from serve.records.fair_order import (
@@ -65,6 +65,7 @@ from serve.schema import (
     Target,
     VideoRequest,
 )
+from serve.tables import jobs
 
 _TAKES_APART_S = 1e-6  # Offsets the creation times of one request's takes, so that they keep their order.
 # A job that needs a feature has a value in the feature's column. Only versions with the feature copy the fence there.

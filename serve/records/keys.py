@@ -12,7 +12,7 @@ from typing import Any
 
 import sqlalchemy as sa
 
-from serve.database import former_keys, retired_keys, tenants
+from serve.tables import former_keys, retired_keys, tenants
 
 _PREFIX_LENGTH = 12  # characters that are stored in the clear to find a key's row; too few to reveal the key
 

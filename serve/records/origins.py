@@ -6,7 +6,8 @@ from dataclasses import dataclass
 
 import sqlalchemy as sa
 
-from serve.database import Database, audit, jobs
+from serve.database import Database
+from serve.tables import audit, jobs
 
 
 @dataclass(frozen=True)

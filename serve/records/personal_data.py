@@ -11,7 +11,8 @@ from typing import Any
 import sqlalchemy as sa
 
 from magicid import ids
-from serve.database import (
+from serve.schema import MAX_ADAPTERS
+from serve.tables import (
     attestations,
     audit,
     deletion_requests,
@@ -23,7 +24,6 @@ from serve.database import (
     outbox,
     verified,
 )
-from serve.schema import MAX_ADAPTERS
 
 VIDEO_PEOPLE: list[tuple[sa.ColumnElement[Any], sa.ColumnElement[Any]]] = [
     (jobs.c.identity_id, jobs.c.owner),

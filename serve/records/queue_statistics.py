@@ -6,9 +6,9 @@ from dataclasses import dataclass
 
 import sqlalchemy as sa
 
-from serve.database import jobs
 from serve.records.job_rows import COST, IS_FAST
 from serve.schema import COMPLETED, IN_PROGRESS, OPEN, QUEUED
+from serve.tables import jobs
 
 _RECENT = 16  # The number of recently completed jobs from which the duration of a video is estimated.
 

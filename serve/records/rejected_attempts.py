@@ -11,7 +11,8 @@ from dataclasses import asdict, dataclass
 
 import sqlalchemy as sa
 
-from serve.database import Database, rejected_attempts
+from serve.database import Database
+from serve.tables import rejected_attempts
 
 MAX_PER_TENANT = 1000
 KEPT_S = 180.0  # This is longer than the `openai` client waits before a retry.

@@ -15,10 +15,11 @@ import sqlalchemy as sa
 
 from magicid import ids
 from magicid.errors import MagicIDError
-from serve.database import Database, audit, final_charges, former_keys, grants, jobs, shares, tenants, usage, verified
+from serve.database import Database
 from serve.records import budget, keys
 from serve.records.audit import AuditLog
 from serve.records.budget import TenantBudget
+from serve.tables import audit, final_charges, former_keys, grants, jobs, shares, tenants, usage, verified
 
 ALL_TENANTS = "*"  # the owner of adapters that every tenant may use, such as styles
 _MIN_KEY_LENGTH = 32

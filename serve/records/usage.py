@@ -7,9 +7,9 @@ from typing import Literal
 
 import sqlalchemy as sa
 from pydantic import BaseModel, Field
-from sqlalchemy.dialects import postgresql, sqlite
 
-from serve.database import Database, usage
+from serve.database import Database, dialect_insert
+from serve.tables import usage
 
 
 class TenantUsage(BaseModel):
@@ -51,9 +51,8 @@ def add(
     values = {"tenant": tenant, "day": datetime.fromtimestamp(at, UTC).date()}
     added = {"videos": videos, "gpu_seconds": gpu_seconds, "work": work, "training_seconds": training_seconds}
     added["moderation_blocked"] = moderation_blocked
-    insert = postgresql.insert if connection.dialect.name == "postgresql" else sqlite.insert
     sums = {name: usage.c[name] + value for name, value in added.items()}
-    statement = insert(usage).values(values | added)
+    statement = dialect_insert(connection, usage).values(values | added)
     connection.execute(statement.on_conflict_do_update(index_elements=["tenant", "day"], set_=sums))
 
 

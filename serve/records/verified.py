@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 import sqlalchemy as sa
-from sqlalchemy.dialects import postgresql, sqlite
 
-from serve.database import verified
+from serve.database import dialect_insert
 from serve.schema import Job
+from serve.tables import verified
 
 
 @dataclass(frozen=True)
@@ -28,7 +28,6 @@ def add(connection: sa.Connection, job: Job) -> None:
     """
     if job.made is None or (len(list(filter(None, job.made.people))) > 1 and not job.request.people):
         return
-    insert = postgresql.insert if connection.dialect.name == "postgresql" else sqlite.insert
     for adapter, likeness in zip(job.adapters, job.made.people):
         if likeness is None or likeness.verified is None:
             continue
@@ -39,7 +38,7 @@ def add(connection: sa.Connection, job: Job) -> None:
         }
         added = {"videos": 1, "verified": int(likeness.verified)}
         sums = {name: verified.c[name] + value for name, value in added.items()}
-        statement = insert(verified).values(key_columns | added)
+        statement = dialect_insert(connection, verified).values(key_columns | added)
         connection.execute(statement.on_conflict_do_update(index_elements=list(key_columns), set_=sums))
 
 

@@ -15,11 +15,11 @@ from magicid.people.enrolment_queue import QueueReader
 from magicid.people.photos import THUMBNAIL_PX, Thumbnail
 from magicid.runs.directory import Run
 from magicid.runs.ledger import Ledger
-from serve.database import outbox
 from serve.dispatcher import DELETIONS_S
 from serve.enrolment.fingerprints import Fingerprint
 from serve.enrolment.photo_check import MESSAGES, PhotoCheckUnavailable, Verdict
 from serve.enrolment.reconciler import Reconciler
+from serve.tables import outbox
 from tests.serve.endpoint import Endpoint, publish
 from tests.serve.job_records import Clock
 

@@ -11,10 +11,10 @@ from typer.testing import CliRunner
 
 from serve import admin
 from serve.admin import app
-from serve.database import audit
 from serve.parts import open_database, open_jobs, open_tenants
 from serve.records.tenants import Tenant
 from serve.settings import ServeSettings
+from serve.tables import audit
 from tests.serve.job_records import claim, make_job
 
 

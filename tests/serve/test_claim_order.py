@@ -10,10 +10,11 @@ import sqlalchemy as sa
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from serve.database import Database, jobs, shares
+from serve.database import Database
 from serve.records.jobs import JobStore
 from serve.records.tenants import TenantStore
 from serve.schema import Job
+from serve.tables import jobs, shares
 from tests.serve.job_records import ADA, Clock, claim, make_job, migrated_database, open_store
 
 WEIGHTS = {"a": 1.0, "b": 2.0, "c": 0.7}

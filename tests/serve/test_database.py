@@ -25,12 +25,13 @@ from alembic.migration import MigrationContext
 from magicid.errors import StorageError
 from serve import migrations
 from serve.api.links import Links
-from serve.database import Database, jobs, metadata, shares
+from serve.database import Database
 from serve.records import usage
 from serve.records.audit import AuditLog
 from serve.records.jobs import JobStore
 from serve.records.tenants import Tenant, TenantStore
 from serve.schema import VideoRequest
+from serve.tables import jobs, metadata, shares
 from tests.serve.job_records import ADA, REQUEST, claim, make_job, open_store
 from tests.serve.processes import in_processes
 

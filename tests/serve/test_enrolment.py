@@ -14,7 +14,7 @@ from magicid.operations import erasure
 from magicid.people import consent
 from magicid.runs import layout
 from serve import admin
-from serve.database import metadata
+from serve.tables import metadata
 from tests.serve.calls import error_of
 from tests.serve.enrolment_bench import CONSENT, HOOK, Bench, ok
 

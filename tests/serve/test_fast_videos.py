@@ -19,7 +19,6 @@ from magicid.schema import Identity
 from serve.api import create_api
 from serve.api.limits import Limits
 from serve.api.models import CreateVideo
-from serve.database import jobs
 from serve.dispatcher import Dispatcher, target_concurrency
 from serve.parts import open_jobs
 from serve.records.budget import BudgetSpent
@@ -27,6 +26,7 @@ from serve.replica import deployment
 from serve.replica.gpu import fit_to_gpu
 from serve.schema import IN_PROGRESS, Target, VideoRequest
 from serve.settings import ServeSettings
+from serve.tables import jobs
 from tests.distillation import with_fast
 from tests.serve import people
 from tests.serve.calls import as_tenant, error_of, post

@@ -15,8 +15,8 @@ from magicid.recipe import Identities
 from magicid.runs.directory import clip_uri
 from magicid.schema import MetricRow, ScoredClip
 from serve import deletion
-from serve.database import metadata
 from serve.schema import GenerationResult, Likeness
+from serve.tables import metadata
 from tests.report.fake_run import fill
 from tests.serve.calls import as_tenant, error_of, finished_job, post
 from tests.serve.endpoint import BASE, Endpoint, Server, publish

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from serve.database import Database, jobs, outbox
+from serve.database import Database
 from serve.records.job_limits import QueueFull, QuotaExceeded
 from serve.records.jobs import JobStore, NotFound
 from serve.records.queue_statistics import OpenWork
@@ -30,6 +30,7 @@ from serve.schema import (
     ScaledTarget,
     Target,
 )
+from serve.tables import jobs, outbox
 from tests.serve.job_records import ADA, REQUEST, Clock, claim, make_job, open_store
 from tests.serve.processes import in_processes
 

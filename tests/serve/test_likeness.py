@@ -18,7 +18,7 @@ from magicid.backbones.people import PeopleNotFound
 from magicid.laboratory.people import Person, acting, people
 from magicid.operations.erasure import erase_person
 from magicid.runs.directory import Run
-from serve.database import Database, outbox, shares
+from serve.database import Database
 from serve.dispatcher import Dispatcher
 from serve.records.jobs import JobStore
 from serve.replica.likeness import Judge
@@ -36,6 +36,7 @@ from serve.schema import (
     ScaledTarget,
     Target,
 )
+from serve.tables import outbox, shares
 from tests.serve.calls import as_tenant, error_of, post
 from tests.serve.endpoint import BASE, Endpoint, Server, publish, store_identity
 from tests.serve.job_records import ADA, REQUEST, Clock, claim, make_job

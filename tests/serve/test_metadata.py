@@ -6,7 +6,7 @@ import openai
 import pytest
 import sqlalchemy as sa
 
-from serve import database
+from serve.tables import metadata
 from tests.serve.calls import error_of, post
 from tests.serve.enrolment_bench import HOOK, Bench, ok
 
@@ -21,7 +21,7 @@ def bench(tmp_path):
 
 def tables_that_hold(bench, text):
     with bench.endpoint.database.reading() as connection:
-        tables = database.metadata.tables
+        tables = metadata.tables
         return {name for name, table in tables.items() if text in str(connection.execute(sa.select(table)).all())}
 
 

@@ -7,9 +7,9 @@ import sqlalchemy as sa
 from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
 
-from serve.database import jobs, metadata
 from serve.records.enrolment_photos import PhotoStore
 from serve.records.enrolments import EnrolmentLimits, EnrolmentStore
+from serve.tables import jobs, metadata
 from tests.serve.job_records import make_job, open_store
 from tests.serve.safeguards.test_migration import IDENTITY, ROWS
 from tests.serve.test_database import _database_at_revision

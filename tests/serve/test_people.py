@@ -15,9 +15,10 @@ from magicid.errors import BackboneError
 from magicid.models import locations
 from magicid.people.identities import Identity
 from magicid.runs.directory import Run, identity_uri
-from serve.database import Database, jobs
+from serve.database import Database
 from serve.records.jobs import JobStore
 from serve.schema import IN_PROGRESS, PEOPLE_NOT_FOUND, QUEUED
+from serve.tables import jobs
 from tests.serve.calls import as_tenant, error_of, finished_job, post
 from tests.serve.endpoint import BASE, Endpoint, Server, publish
 from tests.serve.job_records import ADA, claim

@@ -6,8 +6,9 @@ from pathlib import Path
 
 import sqlalchemy as sa
 
-from serve.database import Database, metadata
+from serve.database import Database
 from serve.records.personal_data import TABLES
+from serve.tables import metadata
 
 
 def test_every_table_of_a_migrated_database_is_declared(tmp_path: Path) -> None:

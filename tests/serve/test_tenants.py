@@ -13,9 +13,10 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from serve.database import Database, former_keys, tenants
+from serve.database import Database
 from serve.records import usage
 from serve.records.tenants import Tenant, TenantError, TenantStore, may_use
+from serve.tables import former_keys, tenants
 from tests.serve.job_records import Clock, claim, make_job, open_store
 from tests.serve.processes import in_processes
 

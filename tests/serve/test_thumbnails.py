@@ -12,9 +12,9 @@ from PIL import Image
 
 from magicid import recipe
 from magicid.errors import StorageError
-from serve.database import enrolment_photos
 from serve.enrolment.photo_check import InProcessPhotoChecks
 from serve.enrolment.thumbnails import SIDE_PX, encode_thumbnail
+from serve.tables import enrolment_photos
 from tests.people.test_photo_formats import EXAMPLES, encoded
 from tests.serve.endpoint import BASE, store_identity
 from tests.serve.enrolment_bench import Bench, ok

@@ -15,7 +15,7 @@ from sqlalchemy.exc import OperationalError
 from magicid import storage
 from serve.api.models import CreateVideo
 from serve.clips import clip_uri
-from serve.database import jobs
+from serve.tables import jobs
 from tests.serve.calls import as_tenant, error_of, finished_job, post
 from tests.serve.endpoint import BASE, Endpoint, Server, publish
 

@@ -20,9 +20,10 @@ from standardwebhooks.webhooks import Webhook
 
 from magicid.errors import RecipeError
 from serve import webhooks
-from serve.database import Database, outbox
+from serve.database import Database
 from serve.records.jobs import JobStore
 from serve.schema import Target, VideoRequest
+from serve.tables import outbox
 from serve.webhooks import Address, WebhookError, WebhookSender, check_url, is_public
 
 SECRET = "whsec_" + base64.b64encode(bytes(range(32))).decode()

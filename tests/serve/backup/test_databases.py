@@ -13,8 +13,9 @@ from magicid import adapters, storage
 from magicid.operations import erasure
 from magicid.people import consent, permission
 from serve.backup import database_copy
-from serve.database import Database, metadata
+from serve.database import Database
 from serve.records.audit import AuditLog
+from serve.tables import metadata
 from tests.object_store import s3_bucket
 from tests.serve.backup.site import POSTGRES_TOOLS, Site, magicid, shell
 from tests.serve.documented import section_blocks

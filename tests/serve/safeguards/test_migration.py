@@ -10,10 +10,10 @@ from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
 
 from magicid.people import blocks
-from serve.database import jobs, metadata
 from serve.records import usage
 from serve.records.enrolments import EnrolmentLimits, EnrolmentStore
 from serve.records.tenants import TenantStore
+from serve.tables import jobs, metadata
 from tests.serve.job_records import claim, make_job, open_store
 from tests.serve.test_database import _database_at_revision
 

@@ -15,8 +15,8 @@ from magicid import recipe, storage
 from magicid.operations import erasure
 from magicid.runs import layout
 from serve import admin
-from serve.database import attestations
 from serve.enrolment.photo_check import InProcessPhotoChecks
+from serve.tables import attestations
 from tests.serve.calls import error_of
 from tests.serve.enrolment_bench import Bench, ok
 

@@ -1,0 +1,327 @@
+"""The tables of the server's database, as the newest migration leaves them."""
+
+from __future__ import annotations
+
+import sqlalchemy as sa
+
+metadata = sa.MetaData()
+
+jobs = sa.Table(
+    "jobs",
+    metadata,
+    sa.Column("id", sa.String, primary_key=True),
+    sa.Column("tenant", sa.String, nullable=False),
+    sa.Column("request_id", sa.String, nullable=False),
+    sa.Column("dedupe_key", sa.String, nullable=False),
+    sa.Column("target", sa.JSON, nullable=False),
+    sa.Column("request", sa.JSON, nullable=False),
+    # These columns duplicate fields of `target` and `request`, for filtering and sorting.
+    sa.Column("identity_id", sa.String),
+    sa.Column("owner", sa.String),
+    sa.Column("location", sa.String),
+    sa.Column("steps", sa.Integer, nullable=False),
+    # The job's position in the fair order: the tenant's cost divided by its weight, before and after this job.
+    sa.Column("start_tag", sa.Double, nullable=False),
+    sa.Column("finish_tag", sa.Double, nullable=False),
+    sa.Column("status", sa.String, nullable=False),
+    sa.Column("progress", sa.Integer, nullable=False),
+    sa.Column("attempt", sa.Integer, nullable=False),
+    sa.Column("fence", sa.Integer, nullable=False),
+    sa.Column("created_at", sa.Double, nullable=False),
+    sa.Column("started_at", sa.Double),
+    sa.Column("completed_at", sa.Double),
+    sa.Column("expires_at", sa.Double),
+    sa.Column("worker", sa.String),
+    sa.Column("lease_until", sa.Double),
+    sa.Column("cancel_requested", sa.Boolean, nullable=False),
+    sa.Column("error_code", sa.String),
+    sa.Column("error_message", sa.String),
+    sa.Column("video_uri", sa.String),
+    sa.Column("video_sha256", sa.String),
+    sa.Column("webhook_url", sa.String),
+    sa.Column("takes", sa.Integer, nullable=False, server_default="1"),
+    # The additional adapters, and the fence of the last claim by a version of magicid that supports them.
+    sa.Column("further", sa.JSON(none_as_null=True)),
+    sa.Column("further_fence", sa.Integer, nullable=False, server_default="0"),
+    # For videos with several people, the fence of the last claim by a version that supports them; otherwise null.
+    sa.Column("people_fence", sa.Integer),
+    # The same for videos with candidates, require_verified or steering, which were all released together.
+    sa.Column("candidates_fence", sa.Integer),
+    sa.Column("fast_fence", sa.Integer),  # The same for fast videos.
+    sa.Column("safeguards_fence", sa.Integer),  # The same for videos with moderation, a visible label or a `user`.
+    sa.Column("end_user", sa.String),
+    sa.Column("blocked_category", sa.String),
+    sa.Column("client_metadata", sa.JSON(none_as_null=True)),
+    sa.Column("metadata_fence", sa.Integer),  # Like `people_fence`, for videos with `metadata`.
+    # The `GenerationResult`: which candidate was delivered, and its likeness scores.
+    sa.Column("made", sa.JSON(none_as_null=True)),
+    sa.CheckConstraint("status in ('queued', 'in_progress', 'completed', 'failed')", name="status_known"),
+    sa.CheckConstraint("progress between 0 and 100", name="progress_in_per_cent"),
+    sa.CheckConstraint(
+        "further is null or status <> 'in_progress' or further_fence = fence", name="further_adapters_read"
+    ),
+    sa.CheckConstraint("people_fence is null or status <> 'in_progress' or people_fence = fence", name="people_read"),
+    sa.CheckConstraint(
+        "candidates_fence is null or status <> 'in_progress' or candidates_fence = fence", name="candidates_read"
+    ),
+    sa.CheckConstraint("fast_fence is null or status <> 'in_progress' or fast_fence = fence", name="fast_read"),
+    sa.CheckConstraint(
+        "safeguards_fence is null or status <> 'in_progress' or safeguards_fence = fence", name="safeguards_read"
+    ),
+    sa.CheckConstraint(
+        "metadata_fence is null or status <> 'in_progress' or metadata_fence = fence", name="metadata_read"
+    ),
+    sa.Index("jobs_fair_order", "status", "start_tag", "created_at", "id"),
+    sa.Index("jobs_of_tenant", "tenant", "created_at", "id"),
+    sa.Index("jobs_by_age", "created_at", "id"),
+    sa.Index("jobs_open_of_tenant", "tenant", "status", "finish_tag"),
+    sa.Index("jobs_dedupe", "tenant", "dedupe_key", "created_at"),
+    sa.Index("jobs_of_identity", "identity_id", "owner"),
+    sa.Index("jobs_completed_at", "completed_at"),
+    sa.Index("jobs_expires_at", "expires_at"),
+)
+
+# Each tenant's position in the fair order: the highest tags among its claimed jobs.
+shares = sa.Table(
+    "shares",
+    metadata,
+    sa.Column("tenant", sa.String, primary_key=True),
+    sa.Column("start_tag", sa.Double, nullable=False),
+    sa.Column("finish_tag", sa.Double, nullable=False),
+)
+
+tenants = sa.Table(
+    "tenants",
+    metadata,
+    sa.Column("name", sa.String, primary_key=True),
+    sa.Column("key_prefix", sa.String, nullable=False, index=True),
+    sa.Column("key_salt", sa.LargeBinary, nullable=False),
+    sa.Column("key_hash", sa.LargeBinary, nullable=False),
+    sa.Column("admin", sa.Boolean, nullable=False),
+    sa.Column("weight", sa.Double, nullable=False),
+    sa.Column("max_open", sa.Integer, nullable=False),
+    sa.Column("requests_per_minute", sa.Integer, nullable=False),
+    sa.Column("gpu_seconds_per_month", sa.Double),  # Null means no limit.
+    # The rate limiter's token bucket: the number of tokens, and when they were counted.
+    sa.Column("tokens", sa.Double, nullable=False),
+    sa.Column("tokens_at", sa.Double, nullable=False),
+    sa.Column("verifier", sa.Boolean, nullable=False, server_default=sa.false()),
+    sa.Column("requires_verification", sa.Boolean, nullable=False, server_default=sa.false()),
+    sa.CheckConstraint("weight > 0", name="weight_positive"),
+)
+
+# Additional keys of a tenant, such as rotated keys in their grace period. Each is valid until `ends_at`.
+former_keys = sa.Table(
+    "former_keys",
+    metadata,
+    sa.Column("key_hash", sa.LargeBinary, primary_key=True),
+    sa.Column("key_prefix", sa.String, nullable=False, index=True),
+    sa.Column("key_salt", sa.LargeBinary, nullable=False),
+    sa.Column("tenant", sa.String, sa.ForeignKey("tenants.name", ondelete="CASCADE"), nullable=False, index=True),
+    sa.Column("ends_at", sa.Double, nullable=False),
+)
+
+# Keys that were rotated, or whose tenant was removed. The rows are permanent, so that no restart accepts a key again.
+retired_keys = sa.Table(
+    "retired_keys",
+    metadata,
+    sa.Column("key_hash", sa.LargeBinary, primary_key=True),
+    sa.Column("key_prefix", sa.String, nullable=False, index=True),
+    sa.Column("key_salt", sa.LargeBinary, nullable=False),
+)
+
+# Recent attempts of POST /v1/videos that created nothing, so that their retries count as new requests.
+rejected_attempts = sa.Table(
+    "rejected_attempts",
+    metadata,
+    sa.Column("id", sa.Integer, primary_key=True),
+    sa.Column("tenant", sa.String, sa.ForeignKey("tenants.name", ondelete="CASCADE"), nullable=False),
+    sa.Column("body_sha256", sa.String, nullable=False),
+    sa.Column("retry_count", sa.Integer, nullable=False),
+    sa.Column("expires_at", sa.Double, nullable=False),
+    sa.Index("rejected_attempts_of_request", "tenant", "body_sha256"),
+)
+
+grants = sa.Table(
+    "grants",
+    metadata,
+    sa.Column("tenant", sa.String, sa.ForeignKey("tenants.name", ondelete="CASCADE"), primary_key=True),
+    sa.Column("identity_id", sa.String, primary_key=True),
+)
+
+audit = sa.Table(
+    "audit",
+    metadata,
+    sa.Column("id", sa.Integer, primary_key=True),
+    sa.Column("at", sa.Double, nullable=False),
+    sa.Column("action", sa.String, nullable=False),
+    sa.Column("tenant", sa.String),
+    sa.Column("request_id", sa.String),
+    sa.Column("subject", sa.String, nullable=False),
+    sa.Column("detail", sa.JSON, nullable=False),
+    sa.Index("audit_of_subject", "subject", "id"),
+)
+
+# These triggers let a connection add entries to the audit log, but not change or remove them.
+_APPEND_ONLY = {
+    "sqlite": [
+        f"create trigger audit_no_{verb} before {verb} on audit"
+        " begin select raise(abort, 'the audit log is append-only'); end"
+        for verb in ("update", "delete")
+    ],
+    "postgresql": [
+        "create function audit_is_append_only() returns trigger language plpgsql as"
+        " $$ begin raise exception 'the audit log is append-only'; end $$",
+        "create trigger audit_append_only before update or delete or truncate on audit"
+        " for each statement execute function audit_is_append_only()",
+    ],
+}
+for _dialect, _statements in _APPEND_ONLY.items():
+    for _statement in _statements:
+        sa.event.listen(audit, "after_create", sa.DDL(_statement).execute_if(dialect=_dialect))
+
+# Each tenant's completed videos and GPU time, by UTC day.
+usage = sa.Table(
+    "usage",
+    metadata,
+    sa.Column("tenant", sa.String, primary_key=True),
+    sa.Column("day", sa.Date, primary_key=True),
+    sa.Column("videos", sa.Integer, nullable=False),
+    sa.Column("gpu_seconds", sa.Double, nullable=False),
+    # The sum of `VideoRequest.work` over the clips of the completed videos. Earlier versions leave it at 0.
+    sa.Column("work", sa.Double, nullable=False, server_default="0"),
+    # Training time is not part of `gpu_seconds`, from which the cost of a video is estimated.
+    sa.Column("training_seconds", sa.Double, nullable=False, server_default="0"),
+    sa.Column("moderation_blocked", sa.Integer, nullable=False, server_default="0"),
+)
+
+# The people who were enrolled over HTTP. `serve.records.enrolment_rows.Enrolment` describes the columns.
+enrolments = sa.Table(
+    "enrolments",
+    metadata,
+    sa.Column("identity_id", sa.String, primary_key=True),
+    sa.Column("tenant", sa.String, nullable=False),
+    sa.Column("name", sa.String, nullable=False),
+    sa.Column("name_key", sa.String, nullable=False),  # `name` in lower case
+    sa.Column("class_word", sa.String, nullable=False),
+    sa.Column("consent_status", sa.String, nullable=False),
+    sa.Column("consent", sa.String, nullable=False),
+    sa.Column("consent_sequence", sa.Integer, nullable=False),
+    sa.Column("webhook_url", sa.String),
+    sa.Column("status", sa.String, nullable=False),
+    sa.Column("revision", sa.Integer, nullable=False),
+    sa.Column("in_queue", sa.Boolean, nullable=False),
+    sa.Column("stage", sa.String),
+    sa.Column("progress", sa.Integer, nullable=False),
+    sa.Column("waiting_for", sa.String),
+    sa.Column("error_code", sa.String),
+    sa.Column("error_message", sa.String),
+    sa.Column("created_at", sa.Double, nullable=False),
+    sa.Column("started_at", sa.Double),
+    sa.Column("ended_at", sa.Double),
+    sa.Column("charged_seconds", sa.Double, nullable=False),
+    sa.Column("earlier_seconds", sa.Double, nullable=False),
+    sa.Column("attempts", sa.Integer, nullable=False),
+    sa.Column("retry_at", sa.Double, nullable=False),
+    sa.Column("trained_photos", sa.String),
+    sa.Column("block_sequence", sa.Integer, nullable=False, server_default="0"),
+    sa.Column("queued_at", sa.Double),
+    sa.Column("step", sa.Integer, nullable=False, server_default="0"),
+    sa.Column("steps", sa.Integer, nullable=False, server_default="0"),
+    sa.Column("hpo_round", sa.Integer, nullable=False, server_default="1"),
+    sa.Column("expected_finish", sa.Double),
+    sa.Index("enrolments_by_name", "tenant", "name_key", unique=True),
+    sa.Index("enrolments_of_tenant", "tenant", "created_at", "identity_id"),
+    sa.Index("enrolments_in_queue", "in_queue"),
+    sa.Index("enrolments_by_status", "status", "ended_at"),
+)
+
+# The accepted photos of enrolled people. The files are in the run directory, at `uri`.
+enrolment_photos = sa.Table(
+    "enrolment_photos",
+    metadata,
+    sa.Column("identity_id", sa.String, sa.ForeignKey("enrolments.identity_id", ondelete="CASCADE"), primary_key=True),
+    sa.Column("name", sa.String, primary_key=True),
+    sa.Column("uri", sa.String, nullable=False),
+    sa.Column("sha256", sa.String, nullable=False),
+    sa.Column("size", sa.BigInteger, nullable=False),
+    sa.Column("caption", sa.String, nullable=False),
+    sa.Column("fingerprint", sa.String, nullable=False),
+    sa.Column("created_at", sa.Double, nullable=False),
+    sa.Column("thumbnail", sa.LargeBinary),  # A JPEG of the head. Earlier versions leave it null.
+)
+
+# A verifier's attestation that an enrolled person is an adult. The selfie is in the run directory, at `uri`.
+attestations = sa.Table(
+    "attestations",
+    metadata,
+    sa.Column("identity_id", sa.String, sa.ForeignKey("enrolments.identity_id", ondelete="CASCADE"), primary_key=True),
+    sa.Column("verifier", sa.String, nullable=False),
+    sa.Column("reference", sa.String, nullable=False),
+    sa.Column("uri", sa.String, nullable=False),
+    sa.Column("fingerprint", sa.String, nullable=False),
+    sa.Column("min_similarity", sa.Double, nullable=False),
+    sa.Column("created_at", sa.Double, nullable=False),
+)
+
+# Hashes by which a recreated identity is recognised (see `magicid.people.blocks`), and the hash of the identity that
+# each came from. They outlive the identity, so that a deletion does not evade a block.
+enrolment_hashes = sa.Table(
+    "enrolment_hashes",
+    metadata,
+    sa.Column("hash", sa.String, primary_key=True),
+    sa.Column("id_hash", sa.String, primary_key=True),
+)
+
+# The GPU time that was charged for each deleted enrolment. The job reports the final total after that row is gone.
+final_charges = sa.Table(
+    "final_charges",
+    metadata,
+    sa.Column("id_hash", sa.String, primary_key=True),
+    sa.Column("tenant", sa.String, nullable=False),
+    sa.Column("charged_seconds", sa.Double, nullable=False),
+)
+
+# The deletions that were accepted over HTTP and are not yet carried out (see `serve.deletion`).
+deletion_requests = sa.Table(
+    "deletion_requests",
+    metadata,
+    sa.Column("identity_id", sa.String, primary_key=True),
+    sa.Column("name", sa.String, nullable=False),
+    sa.Column("owners", sa.JSON, nullable=False),
+    sa.Column("tenant", sa.String, nullable=False),
+    sa.Column("request_id", sa.String, nullable=False),
+    sa.Column("requested_at", sa.Double, nullable=False),
+)
+
+# Per adapter version and tenant: the videos that were compared with the person's photos, and those that were verified.
+verified = sa.Table(
+    "verified",
+    metadata,
+    sa.Column("identity_id", sa.String, primary_key=True),
+    sa.Column("version", sa.String, primary_key=True),
+    sa.Column("tenant", sa.String, primary_key=True),
+    sa.Column("videos", sa.Integer, nullable=False),
+    sa.Column("verified", sa.Integer, nullable=False),
+)
+
+# Signing secrets that the server's processes share. The first process that needs a secret creates it.
+secrets = sa.Table(
+    "secrets",
+    metadata,
+    sa.Column("name", sa.String, primary_key=True),
+    sa.Column("value", sa.LargeBinary, nullable=False),
+)
+
+# Webhooks that are not yet delivered. Each row is written in the transaction that ends its video or training.
+# For a training, `job_id` holds the identity's id.
+outbox = sa.Table(
+    "outbox",
+    metadata,
+    sa.Column("id", sa.String, primary_key=True),
+    sa.Column("job_id", sa.String, nullable=False, index=True),
+    sa.Column("url", sa.String, nullable=False),
+    sa.Column("body", sa.String, nullable=False),
+    sa.Column("attempts", sa.Integer, nullable=False),
+    sa.Column("due_at", sa.Double, nullable=False, index=True),
+)
