@@ -71,7 +71,8 @@ def judge(trained: Sequence[ScoredClip], kept: Mapping[int, Sequence[ScoredClip]
     for step, clips in complete.items():
         # If too few seeds are common to all adapters, compare each with the starting adapter on those that both have.
         shared = clips.keys() & start.keys()
-        seeds = sorted(shared if not common or len(common) < FALLBACK_CLIPS <= len(shared) else common)
+        too_few = not common or (step > 0 and len(common) < FALLBACK_CLIPS <= len(shared))
+        seeds = sorted(shared if too_few else common)
         means, baseline = (
             (_mean_rewards(clips, seeds), _mean_rewards(start, seeds))
             if seeds

@@ -51,8 +51,8 @@ class Measuring:
     ) -> Iterator[ScoredClip]:
         """Submit clips for scoring, and yield them in order with their face embeddings and prompt rewards.
 
-        The caller computes the motion reward, whose network may need the GPU. If `rates_still_copies` is true, the still
-        copies also get a prompt reward.
+        The caller computes the motion reward, whose network may need the GPU. If `rates_still_copies` is true, the
+        still copies also get a prompt reward.
         """
         futures = [
             self._pool.submit(_score_rewards, clips[batch], videos[batch], kinds, rates_still_copies)

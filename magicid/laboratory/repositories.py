@@ -119,12 +119,11 @@ class Repositories:
         """Generate and score those of the clips that are new, and return all of them with their raw rewards."""
         kinds = rewarded(settings)
         definition = settings.rewards.definition
-        rates_still_copies = rates_still_copies(settings.selection)
         scoring = {
             clip: _Scoring(
                 tuple(name for name in kinds if clip.kind in kinds[name]),
                 definition,
-                rates_still_copies and bool(clip.still_uri),
+                rates_still_copies(settings.selection) and bool(clip.still_uri),
             )
             for clip in clips
         }

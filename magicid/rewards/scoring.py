@@ -57,7 +57,7 @@ def with_motion(clip: ScoredClip, frames: NDArray[np.uint8], model: MotionReward
 def with_semantics(
     clip: ScoredClip, frames: NDArray[np.uint8], fps: int, model: SemanticsReward, rates_still_copies: bool = True
 ) -> ScoredClip:
-    """Return the clip with its prompt reward (1 to 10), and if `rates_still_copies` with that of its still copy, if any."""
+    """Return the clip with its prompt reward (1 to 10), and if `rates_still_copies` with its still copy's."""
     clip = replace(clip, semantics_reward=model.score(frames, clip.prompt, fps))
     if not (clip.still_uri and rates_still_copies):
         return clip

@@ -64,9 +64,10 @@ def test_a_folder_is_measured_once_and_merged(workspace) -> None:
 
 def test_a_folder_is_resumed_only_with_its_own_definition(workspace, tmp_path) -> None:
     shutil.copytree(workspace / "clips" / "ann", tmp_path / "clips" / "ann")
-    options = ["--name", "x", "--out", str(tmp_path / "rows")]
+    options = ["--clips", str(tmp_path / "clips"), "--name", "x", "--out", str(tmp_path / "rows")]
     old = "--rewards.definition=frame"
-    assert evaluate(workspace, *options, "--clips", str(tmp_path / "clips"), old).exit_code == 0
+    assert evaluate(workspace, *options, old).exit_code == 0
+    shutil.copytree(workspace / "clips" / "bob", tmp_path / "clips" / "bob")
     rejected = evaluate(workspace, *options)
     assert rejected.exit_code != 0
     assert old in rejected.output

@@ -6,7 +6,7 @@ import openai
 import pytest
 import sqlalchemy as sa
 
-from serve.tables import metadata
+from serve import tables
 from tests.serve.calls import error_of, post
 from tests.serve.enrolment_bench import HOOK, Bench, ok
 
@@ -21,8 +21,8 @@ def bench(tmp_path):
 
 def tables_that_hold(bench, text):
     with bench.endpoint.database.reading() as connection:
-        tables = metadata.tables
-        return {name for name, table in tables.items() if text in str(connection.execute(sa.select(table)).all())}
+        declared = tables.metadata.tables
+        return {name for name, table in declared.items() if text in str(connection.execute(sa.select(table)).all())}
 
 
 def test_every_take_and_its_webhook_return_the_metadata_and_the_user(bench):
