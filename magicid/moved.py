@@ -245,7 +245,8 @@ class _Moved(MetaPathFinder, InspectLoader):
 def install() -> None:
     """Register the import hook that redirects old module paths and adds old names.
 
-    It goes first in `sys.meta_path`, because Python's own path finder would load a moved package a second time.
+    It goes directly before Python's own path finder, which would load a moved package a second time. Other import
+    hooks, such as a tracing library's, therefore still see every module.
     """
     if not any(isinstance(finder, _Moved) for finder in sys.meta_path):
-        sys.meta_path.insert(0, _Moved())
+        sys.meta_path.insert(sys.meta_path.index(PathFinder), _Moved())

@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import pkgutil
 import runpy
+import subprocess
 import sys
 
 import pytest
@@ -84,3 +85,10 @@ def test_released_constants_are_importable_from_their_released_modules() -> None
 
     assert TOMBSTONES == "erased"
     assert {name: len(rewards) for name, rewards in USED.items()} == {"id": 1, "id+dy": 2, "all": 3}
+
+
+def test_an_earlier_import_hook_still_sees_a_module_with_old_names() -> None:
+    name = "magicid.terminal"
+    assert name in ALIASES
+    program = f"import wrapt; wrapt.register_post_import_hook(lambda module: print('seen'), '{name}'); import {name}"
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "seen\n"
