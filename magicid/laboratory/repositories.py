@@ -119,11 +119,12 @@ class Repositories:
         """Generate and score those of the clips that are new, and return all of them with their raw rewards."""
         kinds = rewarded(settings)
         definition = settings.rewards.definition
+        rates_copies = rates_still_copies(settings.selection)
         scoring = {
             clip: _Scoring(
                 tuple(name for name in kinds if clip.kind in kinds[name]),
                 definition,
-                rates_still_copies(settings.selection) and bool(clip.still_uri),
+                rates_copies and bool(clip.still_uri),
             )
             for clip in clips
         }
@@ -131,7 +132,7 @@ class Repositories:
             self._motion.definition = definition  # A variant may override it.
             made = [ScoredClip(**vars(clip), definition=definition) for clip in self._generate(settings, missing)]
             videos = [read_clip(self.run.path(str(clip.video_uri))) for clip in made]
-            scored = self._measuring.rewards(made, videos, kinds, rates_still_copies)
+            scored = self._measuring.rewards(made, videos, kinds, rates_copies)
             for request, clip, (frames, _) in zip(missing, scored, videos, strict=True):
                 needs_motion = "motion" in scoring[request].rewards
                 self._scored[request, scoring[request]] = (

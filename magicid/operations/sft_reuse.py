@@ -20,9 +20,8 @@ from magicid.schema import Clip, MetricRow, ScoredClip
 
 def trains_same_sft(before: Recipe, after: Recipe) -> bool:
     """Return whether two recipes of one person, in one run, train the same SFT adapter from the same photos."""
-    return before.sft.model_dump(exclude=set(SFT_KEYS_WITHOUT_EFFECT)) == after.sft.model_dump(
-        exclude=set(SFT_KEYS_WITHOUT_EFFECT)
-    )
+    omitted = set(SFT_KEYS_WITHOUT_EFFECT)
+    return before.sft.model_dump(exclude=omitted) == after.sft.model_dump(exclude=omitted)
 
 
 def remove_hpo_results(run: Run, identity_id: str) -> None:
