@@ -29,7 +29,7 @@ SIDES = {  # Maps a clip kind to its colour class in style.css.jinja and its dis
     TRAINED_CLIP: ("sft", "SFT adapter"),
     BASE_CLIP: ("base", "base model"),
     STATIC_CLIP: ("still", "still photo"),
-    STILL_CLIP: ("still", "still frame"),
+    STILL_CLIP: ("still", "still copy"),
 }
 TEMPLATES = jinja2.Environment(
     loader=jinja2.PackageLoader("magicid.report", "."),
