@@ -105,11 +105,12 @@ def choose_adapter(
 def is_worse(run: str, identity_id: str, served: list[str], new: list[str]) -> bool:
     """Return whether a new adapter validates worse than the served one, given the ids of their scored clips.
 
-    Both are compared with the person's current photos. Raises StorageError.
+    Both are compared with the person's current photos. An adapter of which too many clips failed counts as worse.
+    Raises StorageError.
     """
     served_clips, new_clips = map(_clip_reader(Run(run), identity_id), (served, new))
-    if judged := candidates.judge(served_clips, {1: new_clips}):
-        return candidates.is_worse(judged[1], judged[0])
+    if judged := candidates.judge_round(served_clips, {1: new_clips}):
+        return len(judged) == 1 or candidates.is_worse(judged[1], judged[0])
     had_faces, has_faces = (any(c.identity_reward is not None for c in clips) for clips in (served_clips, new_clips))
     return had_faces and not has_faces
 

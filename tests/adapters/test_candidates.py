@@ -8,6 +8,7 @@ import pytest
 
 from magicid.adapters.candidates import best, is_worse, judge, needs_another_round, not_learnt
 from magicid.schema import TRAINED_CLIP, Candidate, ScoredClip, from_row
+from ray_jobs import short_tasks
 
 SFT = Candidate(0, 0.5, 2.0)
 
@@ -48,6 +49,13 @@ def test_failures_of_one_checkpoint_leave_another_at_least_four_clips() -> None:
     kept = {60: clips("a", failed, failed, *[good] * 4), 120: clips("b", better, better, good, good, failed, failed)}
     judged = judge(clips(TRAINED_CLIP, *[good] * 6), kept)
     assert [candidate.likeness for candidate in judged] == pytest.approx([0.5, 0.5, 0.7])
+
+
+@pytest.mark.parametrize(("scored", "is_held_back"), [(4, False), (1, True)])
+def test_a_further_version_is_not_promoted_on_one_clip_of_six(scored, is_held_back, monkeypatch, tmp_path) -> None:
+    rewards = {"served": [(0.5, 2.0)] * 6, "new": [(0.7, 2.0)] * scored + [(None, None)] * (6 - scored)}
+    monkeypatch.setattr(short_tasks, "_clip_reader", lambda *_: lambda ids: clips(ids[0], *rewards[ids[0]]))
+    assert short_tasks.is_worse(str(tmp_path), "ada", ["served"], ["new"]) is is_held_back
 
 
 def test_adapters_without_a_clip_in_common_are_judged_by_those_they_have() -> None:
