@@ -39,7 +39,8 @@ def judge(trained: Sequence[ScoredClip], kept: Mapping[int, Sequence[ScoredClip]
     """Estimate the three rewards of the adapter from which a round started, and of each checkpoint of that round.
 
     The starting adapter's estimates are its mean rewards over all of its clips. A checkpoint has only a few clips, so
-    it is compared with the starting adapter on the seeds that all adapters share:
+    it is compared with the starting adapter on the seeds that all adapters share. If those are fewer than
+    `FALLBACK_CLIPS`, a checkpoint that shares that many with the starting adapter uses these instead:
 
         likeness = mean(start, all seeds) + mean(checkpoint, shared seeds) - mean(start, shared seeds)
         motion   = mean(start, all seeds) * mean(checkpoint, shared seeds) / mean(start, shared seeds)
@@ -95,7 +96,7 @@ def judge(trained: Sequence[ScoredClip], kept: Mapping[int, Sequence[ScoredClip]
 def judge_round(trained: Sequence[ScoredClip], kept: Mapping[int, Sequence[ScoredClip]]) -> list[Candidate]:
     """Return the result of `judge` for the checkpoints that have enough clips.
 
-    If no checkpoint has, although the starting adapter's clips are fine, the result holds only the starting adapter.
+    If none has enough but the starting adapter has scored clips, the result holds only the starting adapter.
     """
     start = _scored_by_seed(trained)
     usable = {step: clips for step, clips in kept.items() if _has_enough_clips(clips)}

@@ -19,7 +19,7 @@ def needs_base(settings: Selection) -> bool:
 
 
 def needs_still(settings: Selection) -> bool:
-    """Return whether the preference pairs can include still clips, made by repeating a clip's first frame."""
+    """Return whether the preference pairs can include still copies, made by repeating a clip's first frame."""
     return bool(settings.still_pairs or (settings.dynamic_pairs and settings.fronts == "prompt"))
 
 

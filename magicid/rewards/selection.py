@@ -100,7 +100,8 @@ def select_pairs(
         scored: the identity's clips and the base model's clips, after `with_stills` and then `with_identity_reward`.
             Other identities' clips are ignored.
         settings: the recipe's `selection` section.
-        shorter_side: that of the clips' frames, in pixels. In large frames, a clip must move more to beat its copy.
+        shorter_side: the shorter side of the clips' frames, in pixels. In large frames, a clip must move more to beat
+            its still copy. With 0, that limit is not scaled.
 
     Returns:
         The selection. If no pair can be formed, `pairs` is empty and `dropped` gives the reasons.

@@ -259,9 +259,11 @@ class ScoreSemantics(Scorer):
         )
 
     def score(self, clip: ScoredClip, frames: np.ndarray, fps: int) -> ScoredClip:
-        return scoring.with_semantics(clip, frames, fps, self.model, bool(clip.still_uri) and self._rates_still(clip))
+        return scoring.with_semantics(
+            clip, frames, fps, self.model, bool(clip.still_uri) and self._rates_still_copy(clip)
+        )
 
-    def _rates_still(self, clip: Clip) -> bool:
+    def _rates_still_copy(self, clip: Clip) -> bool:
         """Return whether the clip's still copy needs a prompt reward, which a person's overrides may change."""
         name = str(clip.identity_id)
         overrides = self.run.identity(name).overrides if self.run.has(identity_uri(name)) else {}

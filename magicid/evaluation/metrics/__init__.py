@@ -2,8 +2,8 @@
 
 | Column                 | Module     | Definition                                                                  |
 |------------------------|------------|-----------------------------------------------------------------------------|
-| `face_sim`             | faces.py   | Cosine similarity of the person's face to the photos; an absence lowers it  |
-| `face_sim_missing0`    | faces.py   | As `face_sim`, but a frame without a face counts as 0                       |
+| `face_sim`             | faces.py   | Cosine similarity of the face to the photos; see `rewards.definition`       |
+| `face_sim_missing0`    | faces.py   | Mean similarity over all frames; a frame without a face counts as 0         |
 | `face_detect_rate`     | faces.py   | Fraction of the sampled frames in which a face was detected                 |
 | `face_consistency`     | faces.py   | Mean cosine similarity between the faces in two frames of the clip          |
 | `dynamic_degree`       | motion.py  | As in VBench: 1 if enough frame pairs have large optical flow, else 0       |
