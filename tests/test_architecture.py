@@ -24,7 +24,7 @@ ORDER = {
         waves wave_member arrivals job learned_face publishing measuring method wave_loop customize evaluate submit
     """,
     "serve": """
-        database schema logs records middleware settings admin catalog enrolment backup moderation clips deletion
+        tables database schema logs records middleware settings admin catalog enrolment backup moderation clips deletion
         page name_lookup webhooks readiness metrics api parts replica dispatcher app local_access local migrations
     """,
 }
