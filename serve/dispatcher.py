@@ -125,7 +125,7 @@ class Dispatcher:
         if [task for task in ended if _replica_was_lost(task)]:
             await asyncio.to_thread(self.reclaim)
         work = await asyncio.to_thread(self.jobs.open_work)
-        target = target_concurrency(work.queued + work.in_progress, self.job_s, self.settings)
+        target = target_concurrency(work.queued + work.in_progress - work.in_moderation, self.job_s, self.settings)
         for _ in range(0 if self.is_paused else min(target - len(self.in_flight), work.queued)):
             self.in_flight.add(asyncio.ensure_future(self.work()))
 

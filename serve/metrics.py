@@ -62,8 +62,8 @@ def queue_metrics(work: OpenWork | None, replicas: int, failures: Collection[str
     registry = CollectorRegistry()
     failing = Gauge(
         "magicid_trouble",
-        "1 while the readiness check named by `reason` (database, clips, machine, model or moderation) fails, "
-        "otherwise 0.",
+        "1 while the readiness check named by `reason` (database, clips, machine, model, moderation or "
+        "moderation_backlog) fails, otherwise 0.",
         ["reason"],
         registry=registry,
     )
@@ -78,6 +78,12 @@ def queue_metrics(work: OpenWork | None, replicas: int, failures: Collection[str
             ("magicid_running_jobs", work.in_progress, "Number of videos that are being generated."),
             ("magicid_queue_steps", work.queued_steps, "Total number of denoising steps of the queued videos."),
             ("magicid_queue_oldest_seconds", work.oldest_s, "Age of the oldest queued video, in seconds."),
+            ("magicid_moderation_clips", work.in_moderation, "Number of finished clips that wait for moderation."),
+            (
+                "magicid_moderation_oldest_seconds",
+                work.moderation_wait_s,
+                "Longest current wait of a finished clip for moderation, in seconds.",
+            ),
         )
     )
     for name, value, description in gauges:

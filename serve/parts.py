@@ -160,8 +160,9 @@ def open_readiness_checks(
 ) -> ReadinessChecks:
     """Return the readiness checks of the database, the clip storage, moderation and the engine replicas."""
     database = open_database(settings.database_url)
+    passed: set[str] = set()
     return ReadinessChecks(
-        database, settings.clips_location, engine, lambda: probe(moderation.checks) if moderation else None
+        database, settings.clips_location, engine, lambda: probe(moderation.checks, passed) if moderation else None
     )
 
 

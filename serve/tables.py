@@ -51,6 +51,8 @@ jobs = sa.Table(
     sa.Column("safeguards_fence", sa.Integer),  # The same for videos with moderation, a visible label or a `user`.
     sa.Column("end_user", sa.String),
     sa.Column("blocked_category", sa.String),
+    # When the finished clip was passed to moderation. A time before `started_at` belongs to an earlier attempt.
+    sa.Column("moderation_since", sa.Double),
     sa.Column("client_metadata", sa.JSON(none_as_null=True)),
     sa.Column("metadata_fence", sa.Integer),  # Like `people_fence`, for videos with `metadata`.
     # The `GenerationResult`: which candidate was delivered, and its likeness scores.

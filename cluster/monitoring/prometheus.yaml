@@ -83,6 +83,12 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: The oldest queued video has waited for over 30 minutes. Either no replica is working or there are too few.
+        - alert: MagicidClipsWait
+          expr: max(magicid_trouble{reason="moderation_backlog"}) > 0
+          for: 5m  # longer than a clip waits during an upgrade
+          labels: {severity: warning}
+          annotations:
+            summary: Finished clips are waiting for moderation. Check the service's rate limit and the replicas' log.
         - alert: MagicidVideosFail
           expr: >-
             sum(increase(ray_magicid_videos_total{outcome!~"completed|cancelled|lost"}[30m]))

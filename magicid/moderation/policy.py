@@ -27,6 +27,8 @@ class Rule(_Table):
         category: The name under which a rejection is reported.
         labels: Labels of the classifier. Their probabilities are added, except that a multi-label classifier's highest
             one counts.
+        hypotheses: Statements about a text, for a zero-shot (natural language inference) classifier. The text is paired
+            with each one, and the highest score counts. `labels` is then the model's label for entailment.
     """
 
     model: str = Field(min_length=1)
@@ -34,6 +36,7 @@ class Rule(_Table):
     category: Category
     labels: list[str] = Field(min_length=1)
     threshold: Threshold = 0.5
+    hypotheses: list[Annotated[str, Field(min_length=1, max_length=200)]] = []
 
 
 class Service(_Table):
@@ -44,7 +47,8 @@ class Service(_Table):
         model: The model to request. If empty, the service chooses.
         text, images: Whether the service checks this kind of content.
         thresholds: The score at which each category blocks. If empty, the service's own `flagged` decides.
-        timeout_s: The seconds to wait for one response.
+        timeout_s: The seconds to wait for one response, and before that for the service's rate limit.
+        max_parallel: The most requests that one process sends at a time.
     """
 
     url: str = Field(pattern=r"^https?://\S+$")
@@ -53,6 +57,7 @@ class Service(_Table):
     images: bool = True
     thresholds: dict[Category, Threshold] = {}
     timeout_s: float = Field(10, gt=0, le=40)
+    max_parallel: int = Field(4, ge=1)
 
 
 class Policy(_Table):
@@ -72,6 +77,8 @@ class Policy(_Table):
     def _checks_something(self) -> Policy:
         if len(self.unchecked) == 2:
             raise ValueError("it checks neither text nor images")
+        if any(rule.hypotheses for rule in self.image):
+            raise ValueError("only [[text]] rules can have hypotheses")
         return self
 
 

@@ -89,6 +89,8 @@ def _ready(request: Request) -> Ready:
         raise errors.ApiError(503, failure, message, retry_after_s=_REPLICA_START_S)
     work = context.parts.jobs.open_work()
     open_videos = work.queued + work.in_progress
+    if replicas and work.in_moderation:
+        return Ready(replicas=replicas, detail=f"finished clips that wait for moderation: {work.in_moderation}")
     if replicas:
         return Ready(replicas=replicas)
     if context.settings.min_replicas or open_videos:

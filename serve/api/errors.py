@@ -48,7 +48,7 @@ ERROR_CODES: dict[str, tuple[int, str]] = {
     "not_the_owner": (403, "Only the identity's owner or an admin may delete it or see its avatar."),
     "identity_not_found": (404, "The identity does not exist, or this API key may not use it."),
     "model_not_found": (404, "The model or adapter version does not exist, or this API key may not use it."),
-    "photo_not_found": (404, "The identity has no photo with this name, or no thumbnail or avatar."),
+    "photo_not_found": (404, "The identity has no photo with this name, or no such thumbnail, avatar or still."),
     "video_not_found": (404, "The video does not exist, was deleted, has expired or belongs to another tenant."),
     "not_found": (404, "No route exists at this path."),
     "not_offered": (404, "This endpoint does not implement the edit, extend, remix and character routes."),
@@ -83,6 +83,7 @@ ERROR_CODES: dict[str, tuple[int, str]] = {
     "machine": (503, "From `/readyz` only: no node has the resources that a replica needs."),
     "model": (503, "From `/readyz` only: replicas cannot load the video model."),
     "moderation": (503, "From `/readyz` only: the moderation policy cannot be applied."),
+    "moderation_backlog": (503, "From `/readyz` only: a finished clip has waited more than a minute for moderation."),
     "no_replica": (503, "From `/readyz` only: a replica is needed, but none is running yet."),
 }
 """The HTTP status and the meaning of each error code. `serve.schema.VIDEO_ERRORS` has the codes of failed videos."""

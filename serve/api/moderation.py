@@ -36,7 +36,7 @@ async def check_field(
     `subject` and `user` go into the audit log if the text is rejected.
     """
     moderation = call.context.parts.moderation
-    if moderation and (category := await _run(moderation.checks.check_text, text)):
+    if moderation and (category := await _run(call, moderation.checks.check_text, text)):
         await _record(call, moderation, field, category, subject, user)
         message = f"the {field} was rejected by this endpoint's moderation policy, as {category}: change the {field}"
         details = {"stage": field, "category": category}
@@ -53,9 +53,9 @@ async def moderate_upload(call: Call, identity_id: str, data: bytes, caption: st
     if moderation is None:
         return None
     stage: Stage = "caption"
-    category = await _run(moderation.checks.check_text, caption) if caption else None
+    category = await _run(call, moderation.checks.check_text, caption) if caption else None
     if not category:
-        finding = await _run(moderation.checks.check_photo, data)
+        finding = await _run(call, moderation.checks.check_photo, data)
         if finding.decoding_error:
             return Verdict(False, finding.decoding_error, MESSAGES[finding.decoding_error])
         stage = "photo"
@@ -67,12 +67,13 @@ async def moderate_upload(call: Call, identity_id: str, data: bytes, caption: st
     return Verdict(False, MODERATION_BLOCKED, message, stage=stage, category=category)
 
 
-async def _run(check: Callable[[Content], Result], content: Content) -> Result:
+async def _run(call: Call, check: Callable[[Content], Result], content: Content) -> Result:
     try:
         async with asyncio.timeout(TIMEOUT_S):
             return await asyncio.get_running_loop().run_in_executor(_THREADS, check, content)
     except (ModerationUnavailable, TimeoutError) as error:
         _log.warning("moderation is unavailable: %s", str(error) or f"no result within {TIMEOUT_S:g} s")
+        call.context.parts.readiness.suspect_moderation()
         raise ApiError(503, "unavailable", "moderation is unavailable: retry later", retry_after_s=_RETRY_S) from None
 
 

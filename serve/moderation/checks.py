@@ -116,10 +116,19 @@ class PolicyChecks:
             raise ModerationUnavailable(problem, "check that transformers can load and run its folder") from error
 
 
-def probe(checks: ContentChecks) -> None:
-    """Check a harmless text and image, and ignore the results. Raises ModerationUnavailable if that is impossible."""
-    checks.check_text("a person waves")
+def probe(checks: ContentChecks, passed: set[str] | None = None) -> None:
+    """Check a harmless text and image, and ignore the results. Raises ModerationUnavailable if that is impossible.
+
+    Args:
+        passed: A set in which a failed probe keeps its progress for the next one. Without it, the text could use up a
+            tight rate limit every time.
+    """
+    passed = set() if passed is None else passed
+    if "text" not in passed:
+        checks.check_text("a person waves")
+        passed.add("text")
     checks.check_frames(np.full((1, 64, 64, 3), 128, np.uint8))
+    passed.clear()
 
 
 def startup_warning(settings: ServeSettings, recipe: Recipe) -> str | None:
@@ -143,7 +152,7 @@ def _load_moderators(location: str) -> list[Moderator]:
     if loaded.service:
         from magicid.moderation.service import ServiceModerator
 
-        moderators.append(ServiceModerator(loaded.service))
+        moderators.append(ServiceModerator(loaded.service, has_image_rules=bool(loaded.image)))
     for kind in loaded.unchecked:
         _log.warning("the moderation policy does not check %s", kind)
     return moderators

@@ -315,6 +315,12 @@ class JobStore:
                     stop.add(job_id)
         return stop
 
+    def record_moderation_wait(self, job_id: str, fence: int, waited_s: float) -> None:
+        """Record that the finished clip of the caller's claim has waited `waited_s` seconds for moderation."""
+        with self._database.session() as connection:
+            if row := lock_claimed(connection, job_id, fence):
+                update(connection, row, moderation_since=max(row["started_at"], self._clock() - waited_s))
+
     def record_gpu_time(self, seconds: Mapping[tuple[str, str], float]) -> None:
         """Add GPU time to the tenants' usage, even if the jobs that used it have failed or were deleted.
 

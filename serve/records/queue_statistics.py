@@ -21,12 +21,16 @@ class OpenWork:
         queued, in_progress: The number of jobs with each status.
         queued_steps: The denoising steps of all queued jobs.
         oldest_s: The age of the oldest queued job, in seconds.
+        in_moderation: The number of jobs in progress whose finished clip waits for moderation.
+        moderation_wait_s: The longest of these waits so far, in seconds.
     """
 
     queued: int
     in_progress: int
     queued_steps: int
     oldest_s: float
+    in_moderation: int = 0
+    moderation_wait_s: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -41,14 +45,18 @@ class TenantQueue:
 def open_work(connection: sa.Connection, now: float) -> OpenWork:
     """Return the totals of the queued and running jobs at the Unix time `now`."""
     waiting = jobs.c.status == QUEUED
+    unchecked = sa.and_(jobs.c.status == IN_PROGRESS, jobs.c.moderation_since >= jobs.c.started_at)
     query = sa.select(
         sa.func.count().filter(waiting),
         sa.func.count().filter(jobs.c.status == IN_PROGRESS),
         sa.func.coalesce(sa.func.sum(jobs.c.steps).filter(waiting), 0),
         sa.func.min(jobs.c.created_at).filter(waiting),
+        sa.func.count().filter(unchecked),
+        sa.func.min(jobs.c.moderation_since).filter(unchecked),
     ).where(jobs.c.status.in_(OPEN))
-    queued, in_progress, steps, oldest = connection.execute(query).one()
-    return OpenWork(queued, in_progress, int(steps), 0.0 if oldest is None else max(0.0, now - oldest))
+    queued, in_progress, steps, oldest, in_moderation, since = connection.execute(query).one()
+    oldest_s, wait_s = (0.0 if start is None else max(0.0, now - start) for start in (oldest, since))
+    return OpenWork(queued, in_progress, int(steps), oldest_s, in_moderation, wait_s)
 
 
 def waiting_by_tenant(connection: sa.Connection, now: float) -> list[TenantQueue]:

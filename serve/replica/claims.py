@@ -162,6 +162,13 @@ class Claims:
         if loras:
             self._adapters.release(claim.job)
 
+    def release_adapters(self, claim: Claim) -> None:
+        """Let the cache evict the claim's adapters. Further calls do nothing."""
+        with self._lock:
+            loras, claim.loras = claim.loras, []
+        if loras:
+            self._adapters.release(claim.job)
+
     def renew_leases(self) -> None:
         """Report progress and renew the leases. End the claims of jobs that were cancelled, deleted or reassigned."""
         with self._renewing:
@@ -243,8 +250,7 @@ class Claims:
                 return
             del self._held[claim.job.id]
             self._sampler.drop(claim.job.id)
-        if claim.loras:
-            self._adapters.release(claim.job)
+        self.release_adapters(claim)
         waited = max(0.0, (claim.job.started_at or claim.job.created_at) - claim.job.created_at)
         self._metrics.ended(outcome, waited, time.monotonic() - claim.started)
         claim.free_slot()

@@ -19,12 +19,14 @@ class ClipModeration:
         retry_s: The seconds between two attempts to check a clip during an outage.
         max_wait_s: The seconds after which a waiting clip is dropped and its video is generated again. A clip that can
             never be checked would otherwise occupy its replica forever.
+        max_waiting: The replica starts no video while more clips than this wait, because they are kept in its memory.
     """
 
     moderation: Moderation
     frame_count: int
     retry_s: float = 5.0
     max_wait_s: float = 3600.0
+    max_waiting: int = 3
 
     def check(self, job: Job, frames: np.ndarray) -> str | None:
         """Return the category for which a uint8 clip (frames, height, width, 3) is blocked, or None if it is allowed.

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("magicid.serve")
 _NAMESPACE = "serve"  # The Ray namespace of Serve's replica actors.
+_POLL_S = 0.25
 
 
 def assigned_device() -> str:
@@ -173,11 +174,14 @@ class EngineReplica:
         """Generate one queued video, if there is one.
 
         The call returns as soon as another video can take its place in the batch, which may be before the file is
-        stored.
+        stored. While the replica has nothing to do but wait for moderation, the call stays open, so that Ray Serve does
+        not stop the replica as idle.
         """
         ending = await asyncio.to_thread(self.worker.take)
         if ending is not None:
             await asyncio.wrap_future(ending.slot_freed)
+        while await asyncio.to_thread(self.worker.is_only_waiting):
+            await asyncio.sleep(_POLL_S)
 
     def check_health(self) -> None:
         """Raise the error that stopped the denoising loop, if any, so that Ray Serve replaces this replica."""
@@ -187,4 +191,5 @@ class EngineReplica:
     def __del__(self) -> None:
         worker = getattr(self, "worker", None)
         if worker is not None and worker.failure is None:
+            worker.wait_for_moderation()  # Ray Serve ends the process after `shutdown_s`.
             worker.stop()

@@ -25,7 +25,7 @@ from magicid.backbones.people import PeopleNotFound
 from magicid.errors import GpuMemoryError, MagicIDError, RewardError, StorageError
 from magicid.moderation.interface import ModerationUnavailable
 from serve.records.jobs import JobStore
-from serve.replica.claims import LOST, Claim, Claims
+from serve.replica.claims import LOST, OUTAGE, Claim, Claims
 from serve.replica.gpu_time import GpuTime
 from serve.replica.job_adapters import JobAdapters
 from serve.replica.optional_model import OptionalModel
@@ -58,8 +58,8 @@ class Finisher:
 
     Args:
         generate_next: Asks the denoising loop to generate another candidate clip for a job.
-        moderation: Checks each clip before it is stored. A video then keeps its place in the batch until its clip is
-            checked, so that clips cannot pile up during an outage and Ray Serve does not stop the replica as idle.
+        moderation: Checks each clip before it is stored. That happens in a second thread, so that a slow service does
+            not delay the decoding of other videos.
 
     Attributes:
         gpu_turn: A lock that the denoising loop holds while it computes. The finisher acquires it when decoding needs
@@ -85,6 +85,7 @@ class Finisher:
         self._generate_next = generate_next
         self._moderation = moderation
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="finish")
+        self._moderation_thread = ThreadPoolExecutor(1, thread_name_prefix="moderate")
         self.gpu_turn = threading.Lock()
 
     def submit(self, denoised: Sequence[Denoised]) -> None:
@@ -102,12 +103,13 @@ class Finisher:
             self._thread.submit(self._continue, claim, may_generate=isinstance(error, PeopleNotFound))
 
     def wait_until_idle(self) -> None:
-        """Return when everything that was submitted so far is done."""
+        """Return when everything that was submitted so far is done, or waits for moderation."""
         self._thread.submit(lambda: None).result()
 
     def stop(self) -> None:
-        """Finish everything that was submitted, and end the thread."""
+        """Finish everything that was submitted, and end the threads. Clips that wait for a retry are left as they are."""
         self._thread.shutdown()
+        self._moderation_thread.shutdown()
 
     def _survives(self, claim: Claim, error: Exception) -> bool:
         """Return whether a job can continue after one of its candidate clips failed. If it cannot, end the attempt.
@@ -221,53 +223,62 @@ class Finisher:
         assert claim.best is not None, "a claim without a usable candidate has ended in `_survives`"
         frames, made = claim.best
         made = replace(made, candidates=claim.candidates)
-        if made.verified is not None and claim.waiting_since is None:
+        if made.verified is not None:
             self._metrics.verified(made.verified)
         if claim.job.request.require_verified and not made.verified:
             code = LIKENESS_UNKNOWN if made.verified is None else NOT_VERIFIED
             error = RewardError(f"the best likeness is {made.likeness}", "request more candidates")
             self._claims.fail(claim, code, error, made)
-        elif self._passes_moderation(claim, frames, made):
-            claim.free_slot()
-            self._claims.close(claim, COMPLETED if self._store(claim, frames, made) else LOST)
+        elif self._moderation:
+            claim.waiting_since, claim.steering = time.monotonic(), None
+            self._claims.release_adapters(claim)
+            self._record_wait(claim)
+            claim.free_slot()  # Only now does the worker count the clip as waiting, which limits what it takes next.
+            self._moderation_thread.submit(self._moderate, claim, frames, made)
+        else:
+            self._store(claim, frames, made)
 
-    def _passes_moderation(self, claim: Claim, frames: np.ndarray, made: GenerationResult) -> bool:
-        """Return whether the clip may be stored now. If not, the job has failed, or its clip waits for a retry."""
-        if self._moderation is None:
-            return True
-        try:
-            category = self._moderation.check(claim.job, frames)
-        except ModerationUnavailable as error:
-            self._wait_for_moderation(claim, self._moderation, error)
-            return False
-        if category:
-            rejection = MagicIDError(f"moderation blocked the clip as {category}", "see the audit log")
-            unscored = GenerationResult(made.seed, made.candidates, ())
-            self._claims.fail(claim, MODERATION_BLOCKED, rejection, unscored, blocked_category=category)
-        return not category
-
-    def _wait_for_moderation(self, claim: Claim, moderation: ClipModeration, error: Exception) -> None:
-        """Keep the clip and its lease, and deliver it again after a pause. Other videos are finished meanwhile."""
-        if claim.waiting_since is None:
-            claim.waiting_since = time.monotonic()
-            _log.warning("the clip of job %s waits for moderation", claim.job.id, extra=claim.log_context(error))
-        if time.monotonic() - claim.waiting_since >= moderation.max_wait_s:
-            self._claims.requeue(claim, broken=True)
+    def _moderate(self, claim: Claim, frames: np.ndarray, made: GenerationResult, is_retry: bool = False) -> None:
+        """Check a clip, and then store it, fail its job or schedule another check."""
+        if not self._moderation or not self._claims.is_held(claim):
             return
+        try:
+            self._adapters.check_permission(claim.job)
+            if category := self._moderation.check(claim.job, frames):
+                rejection = MagicIDError(f"moderation blocked the clip as {category}", "see the audit log")
+                unscored = GenerationResult(made.seed, made.candidates, ())
+                self._claims.fail(claim, MODERATION_BLOCKED, rejection, unscored, blocked_category=category)
+            else:
+                self._adapters.check_permission(claim.job)  # A throttled check can take minutes.
+                self._store(claim, frames, made)
+        except ModerationUnavailable as error:
+            if not is_retry:
+                _log.warning("the clip of job %s waits for moderation", claim.job.id, extra=claim.log_context(error))
+            if self._record_wait(claim) >= self._moderation.max_wait_s:
+                self._claims.requeue(claim, broken=True)
+            else:
+                timer = threading.Timer(self._moderation.retry_s, self._moderate_again, (claim, frames, made))
+                timer.daemon = True
+                timer.start()
+        except Exception as error:
+            self._claims.end_after_error(claim, error, default_code=_GENERATION_FAILED)
 
-        def retry() -> None:
-            with suppress(RuntimeError):  # The finisher has stopped, and the worker returns the job to the queue.
-                if self._claims.is_held(claim):
-                    self._thread.submit(self._continue, claim, may_generate=False)
+    def _moderate_again(self, claim: Claim, frames: np.ndarray, made: GenerationResult) -> None:
+        with suppress(RuntimeError):  # The finisher has stopped, and the worker returns the job to the queue.
+            self._moderation_thread.submit(self._moderate, claim, frames, made, is_retry=True)
 
-        timer = threading.Timer(moderation.retry_s, retry)
-        timer.daemon = True
-        timer.start()
+    def _record_wait(self, claim: Claim) -> float:
+        """Store the seconds that a clip has waited for moderation, for /readyz and the metrics, and return them."""
+        assert claim.waiting_since is not None
+        waited_s = time.monotonic() - claim.waiting_since
+        with suppress(*OUTAGE):  # The next failed check stores it again.
+            self._jobs.record_moderation_wait(claim.job.id, claim.job.fence, waited_s)
+        return waited_s
 
-    def _store(self, claim: Claim, frames: np.ndarray, made: GenerationResult) -> bool:
-        """Write the video file and then mark the job as completed.
+    def _store(self, claim: Claim, frames: np.ndarray, made: GenerationResult) -> None:
+        """Write the video file, mark the job as completed and close the claim.
 
-        If the job was deleted, cancelled or reassigned in the meantime, remove the file and return False.
+        If the job was deleted, cancelled or reassigned in the meantime, remove the file.
         """
         job = claim.job
         uri, digest = self._clips.write(job, frames)
@@ -276,4 +287,4 @@ class Finisher:
         is_wanted = self._jobs.complete(job.id, job.fence, video_uri=uri, video_sha256=digest, made=made)
         if not is_wanted:
             self._clips.remove(uri)
-        return is_wanted
+        self._claims.close(claim, COMPLETED if is_wanted else LOST)

@@ -10,12 +10,13 @@ from __future__ import annotations
 import logging
 import queue
 import threading
+from concurrent.futures import wait
 from typing import TYPE_CHECKING
 
 from magicid.errors import MagicIDError, RewardError
 from serve.records.jobs import JobStore
 from serve.replica.adapter_cache import AdapterCache, CacheFull
-from serve.replica.claims import Claim, ClaimOutcome, Claims
+from serve.replica.claims import OUTAGE, Claim, ClaimOutcome, Claims
 from serve.replica.denoising_loop import DenoisingLoop
 from serve.replica.finisher import OUT_OF_MEMORY, Finisher
 from serve.replica.gpu_time import GpuTime
@@ -71,6 +72,7 @@ class Worker:
         self.name, self.sampler, self.cache = name, sampler, cache
         self.failure: Exception | None = None
         self._jobs, self._run, self._lease_s = jobs, run, lease_s
+        self._max_waiting = moderation.max_waiting if moderation else 0
         self._judge: OptionalModel[Judge] = OptionalModel.wrap(judge)
         self._steerer: OptionalModel[Steerer] = OptionalModel.wrap(steerer)
         self._gpu_time = GpuTime(jobs, gpus)
@@ -119,15 +121,31 @@ class Worker:
         self._claims.requeue_all()
         self._gpu_time.save()
 
+    def wait_for_moderation(self) -> None:
+        """Block until each clip that waits for moderation is delivered, blocked or given up."""
+        wait(self._waiting_clips())
+
+    def is_only_waiting(self) -> bool:
+        """Return whether clips wait for moderation, and there is no other video that this worker could start."""
+        waiting = len(self._waiting_clips())
+        try:
+            return waiting > self._max_waiting or (waiting > 0 and not self._jobs.open_work().queued)
+        except OUTAGE:
+            return True
+
+    def _waiting_clips(self) -> list[ClaimOutcome]:
+        return [claim.ending for claim in self._claims.held().values() if claim.waiting_since is not None]
+
     def take(self) -> ClaimOutcome | None:
         """Claim the next job, load its adapters and queue it for the batch. Blocks until the adapters have loaded.
 
         Returns:
-            A future for the outcome of the attempt. None if the batch is full, or if this replica cannot run any of the
-            queued jobs now.
+            A future for the outcome of the attempt. None if the batch is full, if too many clips wait for moderation,
+            or if this replica cannot run any of the queued jobs now.
         """
         slots_in_use = sum(not claim.ending.slot_freed.done() for claim in self._claims.held().values())
-        if slots_in_use >= self.sampler.max_batch or self._stopping.is_set():
+        is_full = slots_in_use >= self.sampler.max_batch or len(self._waiting_clips()) > self._max_waiting
+        if is_full or self._stopping.is_set():
             return None
         can_rate, can_steer = not self._judge.is_retrying, not self._steerer.is_retrying
         job = self._jobs.claim(self.name, resident=self.cache.resident(), can_rate=can_rate, can_steer=can_steer)

@@ -8,8 +8,10 @@ import io
 import json
 import logging
 import time
+from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -31,6 +33,7 @@ from serve.records.rejections import RejectionLog
 from serve.replica.adapter_cache import AdapterCache
 from serve.replica.clip_moderation import ClipModeration
 from serve.replica.clip_writer import ClipWriter
+from serve.replica.deployment import EngineReplica
 from serve.replica.sampler import BatchSampler
 from serve.replica.worker import Worker
 from serve.schema import Likeness
@@ -302,7 +305,7 @@ def test_a_checker_that_hangs_times_out(moderated, service, monkeypatch):
 @pytest.mark.process_timing
 def test_the_readiness_checks_do_not_wait_for_a_checker_that_hangs(moderated, service, monkeypatch):
     monkeypatch.setattr(readiness, "_BACKGROUND_WAIT_S", 0.05)
-    monkeypatch.setattr(readiness, "_MODERATION_S", 0)
+    monkeypatch.setattr(readiness, "_LOCAL_S", 0)
     checks = open_readiness_checks(moderated.endpoint.settings, lambda: moderated.endpoint.engine, moderated.moderation)
     service.gate.clear()
     service.failure = Response(status_code=500)
@@ -336,7 +339,7 @@ def test_a_finished_clip_waits_for_the_end_of_an_outage(moderated, service, capl
     ending = moderated.generate(["cat" in event.split()])
     wait_until_the_clip_waits(caplog)
     assert (moderated.video(video)["status"], moderated.clips()) == ("in_progress", [])
-    assert not ending.slot_freed.done()
+    assert ending.slot_freed.done()
     if event == "cancellation":
         ok(moderated.a.post(f"/v1/videos/{video['id']}/cancel"))
     elif event == "shutdown":
@@ -354,6 +357,63 @@ def test_a_clip_that_cannot_be_checked_frees_its_replica_in_the_end(moderated, s
     service.failure = Response(status_code=400)
     assert moderated.generate([False], max_wait_s=0.05).result(60) == "lost"
     assert (moderated.video(video)["status"], moderated.clips()) == ("queued", [])
+
+
+@only_service
+def test_waiting_clips_leave_the_gpu_to_other_videos_and_are_reported(moderated, service, monkeypatch):
+    for seed in range(3):
+        ok(moderated.post(model=f"{BASE}:ada", num_inference_steps=1, seed=seed))
+    monkeypatch.setattr(readiness, "_LOCAL_S", 0)
+    checks = open_readiness_checks(moderated.endpoint.settings, lambda: moderated.endpoint.engine)
+    context = moderated.endpoint.app.state.context
+    context.parts = replace(context.parts, readiness=checks)
+    service.gate.clear()
+    first = moderated.generate([False] * 3, max_waiting=1)
+    first.slot_freed.result(60)
+    assert not moderated.worker.is_only_waiting()
+    second = moderated.worker.take()
+    second.slot_freed.result(60)
+    assert moderated.worker.take() is None, "the clips in memory are limited"
+    assert moderated.worker.is_only_waiting()
+    assert ok(moderated.a.get("/readyz"))["detail"].endswith("wait for moderation: 2")
+
+    monkeypatch.setattr(readiness, "_BACKLOG_S", 0)
+    assert error_of(moderated.a.get("/readyz"), 503)["code"] == "moderation_backlog"
+    expected = {"magicid_moderation_clips 2.0", 'magicid_trouble{reason="moderation_backlog"} 1.0'}
+    assert expected <= set(moderated.a.get("/metrics").text.splitlines())
+    service.gate.set()
+    assert [first.result(60), second.result(60), moderated.worker.take().result(60)] == ["completed"] * 3
+    ok(moderated.a.get("/readyz"))
+
+
+@only_service
+def test_a_replica_with_a_waiting_clip_is_not_idle_and_delivers_it_before_it_stops(moderated, service):
+    ok(moderated.post(num_inference_steps=1))
+    service.failure = Response(status_code=500)
+    ending = moderated.generate([False])
+    ending.slot_freed.result(60)
+    replica = SimpleNamespace(worker=moderated.worker)
+    with ThreadPoolExecutor() as pool:
+        calls = [pool.submit(asyncio.run, EngineReplica.work(replica)), pool.submit(EngineReplica.__del__, replica)]
+        returned = wait(calls, 0.2).done
+        service.failure = None
+    assert (returned, ending.result(60)) == (set(), "completed")
+
+
+@only_service
+def test_probes_are_rare_until_a_request_fails(moderated, service, monkeypatch):
+    now = 0
+    monkeypatch.setattr(readiness, "time", SimpleNamespace(monotonic=lambda: now, time=time.time))
+    while now <= 3600:
+        assert not moderated.readiness.failures()
+        now += 60
+    assert len(service.texts) == len(service.images) == 13
+    service.failure = Response(status_code=500)
+    assert moderated.post().status_code == 503
+    assert "moderation" in moderated.readiness.failures()
+    service.failure = None
+    now += 30
+    assert not moderated.readiness.failures()
 
 
 def test_disguised_spellings_are_checked_as_the_video_model_reads_them(checks):

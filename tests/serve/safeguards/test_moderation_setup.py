@@ -63,7 +63,7 @@ def test_thresholds_replace_the_services_own_decision(service):
 def test_only_a_well_formed_result_allows_content(service):
     client = moderator(service)
     bodies = ("<html>", "{}", '{"results": []}', '{"results": [{}]}', '{"results": [{"flagged": 0}]}')
-    for service.failure in (*map(Response, bodies), *(Response(GLOOMY, status) for status in (302, 401, 429))):
+    for service.failure in (*map(Response, bodies), *(Response(GLOOMY, status) for status in (302, 401, 500))):
         with pytest.raises(ModerationUnavailable) as caught:
             client.check_text(GLOOMY)
         assert GLOOMY not in str(caught.value)
@@ -100,6 +100,7 @@ def test_a_failing_deployment_is_an_outage(failure):
         ("[[text]", "is not TOML"),
         (RULE.format("m", "tabby") + "threshold = 50", "image.0.threshold"),
         (RULE.format("m", "tabby").replace("image", "images"), "images: Extra inputs"),
+        (RULE.format("m", "tabby") + 'hypotheses = ["It is a cat."]', "rules can have hypotheses"),
     ],
 )
 def test_an_invalid_policy_is_rejected_with_its_cause(tmp_path, text, problem):
