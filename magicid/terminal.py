@@ -7,7 +7,7 @@ import re
 import sys
 import unicodedata
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import typer
@@ -56,8 +56,11 @@ def exits_on_error(command: F) -> F:
     return wrapped  # type: ignore[return-value]
 
 
-def show(heads: list[str], rows: list[list[str]], styles: dict[str, str] | None = None) -> None:
-    """Print a table. `styles` maps a cell's text, such as "error", to the colour of any row that contains that cell."""
+def show(heads: list[str], rows: Iterable[Sequence[str | list[str]]], styles: dict[str, str] | None = None) -> None:
+    """Print a table. A cell is a text or a list of lines.
+
+    `styles` maps a cell's text, such as "error", to the colour of any row that contains that cell.
+    """
     from rich.console import Console
     from rich.table import Table
     from rich.text import Text
@@ -67,7 +70,8 @@ def show(heads: list[str], rows: list[list[str]], styles: dict[str, str] | None 
         table.add_column(head, overflow="fold")
     for row in rows:
         style = next((colour for key, colour in (styles or {}).items() if key in row), None)
-        table.add_row(*(Text(escape_controls(cell)) for cell in row), style=style)
+        cells = ([cell] if isinstance(cell, str) else cell for cell in row)
+        table.add_row(*(Text("\n".join(map(escape_controls, lines))) for lines in cells), style=style)
     Console(highlight=False).print(table)
 
 

@@ -77,9 +77,9 @@ def check(
     typer.echo(f"recipe {settings.name} is ready to run")
 
 
-def _format_finding(finding: Finding) -> str:
+def _format_finding(finding: Finding) -> list[str]:
     """Format a finding as one table cell, because separate columns would break paths apart in a narrow terminal."""
-    return f"{finding.subject}: {finding.problem}" + (f"\n-> {finding.action}" if finding.action else "")
+    return [f"{finding.subject}: {finding.problem}", *([f"-> {finding.action}"] if finding.action else [])]
 
 
 def keys(section: Section, before: str = "") -> Iterator[list[str]]:

@@ -278,3 +278,9 @@ def test_overrides_are_parsed_as_toml() -> None:
 def test_a_malformed_override_is_rejected(argument: str) -> None:
     with pytest.raises(RecipeError, match="cannot read the argument"):
         recipe.parse_overrides([argument])
+
+
+def test_check_prints_its_advice_on_a_separate_line(tmp_path: Path) -> None:
+    output = CliRunner().invoke(app, ["check", f"--backbone.path={tmp_path}/missing"]).output
+    assert any(line.lstrip().startswith("-> ") for line in output.splitlines())
+    assert "\\n" not in output
