@@ -220,8 +220,15 @@ def _gpu_memory(recipe: Recipe, size: Sizes, gpu_gib: float, explicit: Collectio
     gpu_gib = gpu_gib or min((gpu.gib for gpu in gpus), default=0.0)
     if not gpu_gib:
         minimum_gib = fitting.fit(recipe, size, 0.0, explicit=explicit).peak_gib
-        problem = f"this machine has no GPU to compare with; the job needs one with at least {minimum_gib:.1f} GiB"
-        yield Finding("ok", "memory of the job", problem, "give the cluster's GPU size with --gpu-gib")
+        needed = f"the job needs one with at least {minimum_gib:.1f} GiB"
+        if unknown := next((gpu for gpu in gpus if not gpu.gib), None):
+            problem = f"nvidia-smi does not report the memory of the GPU {unknown.name}; {needed}"
+            yield Finding(
+                "warning", "memory of the job", problem, "give its size with --memory.gpu_gib, also for the run"
+            )
+        else:
+            problem = f"this machine has no GPU to compare with; {needed}"
+            yield Finding("ok", "memory of the job", problem, "give the cluster's GPU size with --gpu-gib")
         return
     job, endpoint = fitting.fit_job_and_endpoint(recipe, size, gpu_gib, explicit)
     for subject, fit in (("memory of the job", job), ("memory of the endpoint", endpoint)):
@@ -253,8 +260,8 @@ def machine_gib() -> float:
 
 
 def smallest_gpu_gib() -> float | None:
-    """Return the usable memory of this machine's smallest NVIDIA GPU, or None if it has none."""
-    return min((gpu.gib for gpu in local_gpus()), default=None)
+    """Return the usable memory of this machine's smallest NVIDIA GPU, or None if that is unknown."""
+    return min((gpu.gib for gpu in local_gpus()), default=0.0) or None
 
 
 def _cpus(recipe: Recipe, cpus: float | None) -> Iterator[Finding]:

@@ -20,7 +20,8 @@ class Gpu:
     """One physical GPU.
 
     Attributes:
-        gib: memory that processes can use, in GiB.
+        gib: memory that processes can use, in GiB. It is 0 if nvidia-smi cannot report it, as for a MIG slice in a
+            container or for the GB10.
         capability: CUDA compute capability, such as 8.9.
     """
 
@@ -40,7 +41,7 @@ def local_gpus() -> list[Gpu]:
     try:
         output = subprocess.run(command, capture_output=True, text=True, timeout=20, check=True).stdout
         return [
-            Gpu(name, round(float(mib) / 1024 - _DRIVER_GIB, 1), float(capability))
+            Gpu(name, round(float(mib) / 1024 - _DRIVER_GIB, 1) if mib[:1].isdigit() else 0.0, float(capability))
             for name, mib, capability in csv.reader(output.splitlines(), skipinitialspace=True)
         ]
     except (OSError, ValueError, subprocess.SubprocessError):

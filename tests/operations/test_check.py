@@ -172,6 +172,15 @@ def test_check_uses_the_gpus_of_this_machine(fake_gpus) -> None:  # noqa: F811
     assert "with 14.5 GiB" in only(findings, "memory of the job").problem
 
 
+@pytest.mark.parametrize("memory", ["[Insufficient Permissions]", "[N/A]"])
+def test_a_gpu_without_a_memory_figure_is_named(fake_gpus, memory: str) -> None:  # noqa: F811
+    fake_gpus(f"NVIDIA H100, {memory}, 9.0")
+    finding = only(check(recipe.load("wan22-5b")), "memory of the job")
+    assert "does not report the memory of the GPU NVIDIA H100" in finding.problem
+    assert "--memory.gpu_gib" in finding.action
+    assert only(check(recipe.load("wan22-5b", {"memory.gpu_gib": 79})), finding.subject).level == "ok"
+
+
 def test_without_a_gpu_check_names_the_size_that_is_needed(fake_gpus) -> None:  # noqa: F811
     fake_gpus()
     finding = only(check(recipe.load("wan-480p")), "memory of the job")
