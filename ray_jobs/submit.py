@@ -22,7 +22,7 @@ import sys
 import urllib.request
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from typing import Any, Literal, cast
 from urllib.parse import urlsplit
 
@@ -48,6 +48,8 @@ _ADDRESS_VARIABLE = "RAY_API_SERVER_ADDRESS"
 REQUEST_TIMEOUT_S = 30.0  # the head itself waits up to 10 s for its agent before it responds
 _UPLOAD_TIMEOUT_S = 600.0  # for the archive of --working-dir, which is sent in one request
 _AGENT_TIMEOUT_S = 300  # a starting head node accepts no job until its agent is up
+_FIRST_PAUSE_S = 0.5  # before the log's connection is opened again; it doubles each time
+_MAX_PAUSE_S = 10.0
 _SUBMIT_ATTEMPTS = 5  # how often to retry when another client takes the same submission id
 _LISTED_ROWS, _LISTED_IDS = 20, 5  # the most rejected rows and ids that are printed for an upload
 _LOOPBACK = "localhost,127.0.0.1,::1"
@@ -155,31 +157,44 @@ async def follow(client: JobSubmissionClient, name: str, write: Callable[[str], 
     """Write the job's log until the job ends, and return its final details.
 
     A job may log nothing for hours, so the log has no timeout. Regular requests for the job's status reveal a lost
-    cluster instead.
+    cluster instead. If the head or a load balancer ends the log's connection while the job runs, it is opened again.
 
     Raises:
         MagicIDError, RuntimeError, OSError, aiohttp.ClientError: the cluster no longer responds or rejects the token.
     """
+    written = 0  # characters
 
     async def copy_log() -> None:
-        async for lines in client.tail_job_logs(name):
-            write(lines)
+        nonlocal written
+        received = 0  # Every connection sends the log from its start.
+        with suppress(RuntimeError, TimeoutError, aiohttp.ClientError):
+            async for lines in client.tail_job_logs(name):
+                received += len(lines)
+                if received > written:
+                    write(lines[written - received :])
+                    written = received
 
     copying = asyncio.create_task(copy_log())
-    has_ended = False
+    pause_s = _FIRST_PAUSE_S
     try:
         while True:
             await asyncio.wait([copying], timeout=REQUEST_TIMEOUT_S)
             if copying.done():
                 copying.result()
+            if (info := client.get_job_info(name)).status.is_terminal():
                 break
-            if has_ended:  # A proxy has dropped the log's connection without closing it.
-                break
-            has_ended = client.get_job_info(name).status.is_terminal()
+            if copying.done():
+                await asyncio.sleep(pause_s)
+                pause_s = min(2 * pause_s, _MAX_PAUSE_S)
+                copying = asyncio.create_task(copy_log())
     finally:
         copying.cancel()
-    while not (info := client.get_job_info(name)).status.is_terminal():  # the log closes a moment earlier
-        await asyncio.sleep(0.5)
+    try:  # A connection that ended early looks like one that delivered everything.
+        rest = client.get_job_logs(name)[written:]
+    except (RuntimeError, OSError) as error:  # The job's node may be gone, but its result is known.
+        rest = f"the end of the log may be missing ({cause(error)})\n"
+    if rest:
+        write(rest)
     return info
 
 

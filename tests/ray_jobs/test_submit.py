@@ -189,6 +189,9 @@ class Cluster:
     def get_job_info(self, name: str) -> JobDetails:
         return self.jobs[name]
 
+    def get_job_logs(self, name: str) -> str:
+        return self.logs[name]
+
     async def tail_job_logs(self, name: str) -> AsyncIterator[str]:
         for begin in range(0, len(self.logs[name]), 7):
             yield self.logs[name][begin : begin + 7]
@@ -241,16 +244,32 @@ def test_a_killed_driver_is_reported_with_the_next_action(cluster: Cluster) -> N
 
 
 def test_a_lost_connection_is_not_reported_as_a_failed_job(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def disconnects(name: str) -> AsyncIterator[str]:
-        yield "a line\n"
-        raise RuntimeError("Server disconnected")
-
-    monkeypatch.setattr(cluster, "tail_job_logs", disconnects)
+    monkeypatch.setattr(cluster, "get_job_info", mock.Mock(side_effect=RuntimeError("Server disconnected")))
     arguments = ["--identities", "s3://b/people.jsonl", "--out", "s3://b/run", "--address", "http://head:8265"]
     result = CliRunner().invoke(app, arguments)
     assert result.exit_code == submit.DETACHED
     assert "the connection is lost (RuntimeError: Server disconnected): run-" in result.output
     assert "`RAY_API_SERVER_ADDRESS=http://head:8265 ray job stop run-" in result.output
+
+
+@pytest.mark.parametrize("is_cut", [False, True], ids=["closed by the head", "cut by a load balancer"])
+def test_a_log_whose_connections_end_early_is_printed_once_and_whole(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, is_cut: bool
+) -> None:
+    cluster.log = "first\nsecond\nlast\n"
+    connections = [(JobStatus.RUNNING, ["first\n"]), (JobStatus.SUCCEEDED, ["fir", "st\nsecond\n"])]
+
+    async def ends_early(name: str) -> AsyncIterator[str]:
+        cluster.jobs[name].status, parts = connections.pop(0)
+        for part in parts:
+            yield part
+        if is_cut:
+            raise RuntimeError("WebSocket connection closed unexpectedly")
+
+    monkeypatch.setattr(submit, "_FIRST_PAUSE_S", 0)
+    monkeypatch.setattr(cluster, "tail_job_logs", ends_early)
+    result = CliRunner().invoke(app, ["--identities", "s3://b/people.jsonl", "--out", "s3://b/run"])
+    assert (result.exit_code, result.output.splitlines()[1:-1]) == (0, ["first", "second", "last"])
 
 
 def test_a_quiet_job_is_followed_to_its_end_even_if_its_log_never_closes(
