@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import typer
 
 from magicid.cli.options import RECIPE, load_recipe
-from magicid.terminal import OVERRIDES, by_reason, exits_on_error, show, show_rejected
+from magicid.terminal import OVERRIDES, by_reason, escape_controls, exits_on_error, show, show_rejected
 
 if TYPE_CHECKING:
     from magicid.people.manifests import ManifestRow
@@ -102,6 +102,7 @@ def check(
     from rich.progress import track
 
     from magicid.people import contact_sheet
+    from magicid.people.photo_choice import is_about_collection
     from magicid.schema import Rejected
     from magicid.storage import write_bytes
 
@@ -114,6 +115,9 @@ def check(
     rejected += [Rejected("identity", person.id, person.problem, person.action) for person in people if person.problem]
     _show_rejections(rejected, slice(_ROWS))
     _warn_of_shared_photos({person.id: person.originals for person in people})
+    for person in people:
+        for warning in filter(is_about_collection, person.warnings):
+            typer.echo(escape_controls(f"warning {person.id}: {warning}"))
     usable = sum(not person.problem for person in people)
     typer.echo(f"{usable} of {usable + len(rejected)} identities can be trained; see their photos in {out}")
     if rejected:
@@ -142,7 +146,7 @@ def _read_and_validate(location: str, settings: Recipe) -> tuple[list[ManifestRo
     """Return a manifest's usable rows and its rejected rows, without opening any photo."""
     from magicid.errors import MagicIDError
     from magicid.people.identities import check_consent, read_manifest
-    from magicid.people.photo_formats import PHOTO_ENDINGS, has_ending
+    from magicid.people.photo_formats import PHOTO_ENDINGS, VIDEO, VIDEO_ENDINGS, has_ending
     from magicid.schema import Rejected
 
     @functools.cache
@@ -163,7 +167,9 @@ def _read_and_validate(location: str, settings: Recipe) -> tuple[list[ManifestRo
             )
             action = "add photos, or lower identities.min_photos"
             folder = row.photos[0]
-            if not ("://" in folder or has_ending(folder, PHOTO_ENDINGS) or os.path.exists(folder)):
+            if any(has_ending(photo, VIDEO_ENDINGS) for photo in row.photos):
+                action = VIDEO.action
+            elif not ("://" in folder or has_ending(folder, PHOTO_ENDINGS) or os.path.exists(folder)):
                 problem, action = f"there is no folder {folder}", "check the spelling and case of its name"
             rejected.append(Rejected("identity", row.id, problem, action))
             continue

@@ -69,6 +69,18 @@ def for_class(prompt_text: str, class_word: str) -> str:
     return prompt_text.replace(TOKEN, class_word)
 
 
+def lacks_class_word(caption: str, class_word: str) -> bool:
+    """Return whether a caption is given but has neither the noun for the person, such as "woman", nor its placeholder.
+
+    Training on such a caption would associate the person with words that prompts do not use.
+    """
+    return (
+        bool(caption)
+        and not re.search(rf"(?<!\w){re.escape(class_word)}(?!\w)", caption, re.I)
+        and TOKEN not in caption
+    )
+
+
 def for_people(prompt_text: str, class_words: Sequence[str], *, together: bool = True) -> str:
     """Replace a prompt's `{class_word}` placeholders, in order, with nouns for several people, such as "woman".
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from itertools import chain, product
 from typing import Protocol
 
 import numpy as np
@@ -19,6 +20,8 @@ _ROTATE_ACTION = "rotate the photo and save it again"
 _ROTATION_NAMES = {1: "a quarter turn to the left", 2: "half a turn", 3: "a quarter turn to the right"}
 _MAX_TILT_DEGREES = 60  # People tilt their heads by up to 45 degrees.
 _BACKGROUND_FRACTION = 0.5  # A face below this fraction of the main face's size is in the background.
+_SECOND_PERSON_FRACTION = 0.2  # of the most frequent person's photos
+_MIN_TURNED_GAIN = 1.02  # YuNet scored six upright faces 1.03 to 1.09 times as high as their best rotation.
 _MAX_TURNED_SIDE = 2048  # Rotations are tried on a copy of at most this many pixels a side, because copying is slow.
 
 
@@ -80,6 +83,25 @@ def one_face(pixels_HWC: NDArray[np.uint8], name: str, limits: recipe.Identities
     return large[0]
 
 
+def group_by_person(embeddings: NDArray[np.float32], threshold: float) -> list[list[int]]:
+    """Cluster face embeddings (N, D), and return each person's indices. The largest and then earliest group is first.
+
+    Args:
+        threshold: The mean cosine similarity at which two clusters are merged.
+    """
+    from scipy.cluster.hierarchy import fcluster, linkage
+
+    if len(embeddings) < 2:
+        return [[0]] if len(embeddings) else []
+    labels = fcluster(linkage(embeddings.astype(np.float64), "average", metric="cosine"), 1 - threshold, "distance")
+    return sorted((np.flatnonzero(labels == label).tolist() for label in dict.fromkeys(labels)), key=len, reverse=True)
+
+
+def has_second_person(groups: Sequence[Sequence[int]]) -> bool:
+    """Return whether the second of the groups of `group_by_person` is large enough to be the intended person."""
+    return len(groups) > 1 and len(groups[1]) >= max(2, _SECOND_PERSON_FRACTION * len(groups[0]))
+
+
 def unlike(embeddings: NDArray[np.float32], threshold: float) -> dict[int, float]:
     """Find the outliers among N face embeddings of shape (N, D), meaning the faces that belong to other people.
 
@@ -91,14 +113,11 @@ def unlike(embeddings: NDArray[np.float32], threshold: float) -> dict[int, float
     Returns:
         A mapping from each outlier's index to its mean cosine similarity with the person's embeddings.
     """
-    from scipy.cluster.hierarchy import fcluster, linkage
-
     if len(embeddings) < 2:
         return {}
     faces = embeddings.astype(np.float64)
-    groups = fcluster(linkage(faces, "average", metric="cosine"), 1 - threshold, "distance").tolist()
-    person = np.array(groups) == max(groups, key=groups.count)
-    return {int(index): float((faces[person] @ faces[index]).mean()) for index in np.flatnonzero(~person)}
+    person, *others = group_by_person(embeddings, threshold)
+    return {index: float((faces[person] @ faces[index]).mean()) for index in sorted(chain.from_iterable(others))}
 
 
 def turned(
@@ -124,6 +143,18 @@ def turned(
                 best_turns = quarter_turns
                 best_score = face.score
     return _rotation_problem(best_turns) if best_turns else ""
+
+
+def upright_turns(images: Sequence[NDArray[np.uint8]], faces: FaceReader) -> int:
+    """Return the counterclockwise quarter turns that make the faces upright in RGB images (H, W, 3) from one camera.
+
+    A detector can find an upside-down face and give it upright landmarks, but its score is then lower.
+    """
+    scores = np.zeros(4)
+    for image, turns in product(images, range(4)):
+        detected = faces.detect(np.ascontiguousarray(np.rot90(image, turns)))
+        scores[turns] += max((face.score for face in detected if not _quarter_turns_from_landmarks(face)), default=0)
+    return int(scores.argmax()) if scores.max() > _MIN_TURNED_GAIN * scores[0] else 0
 
 
 def shorter_side(face: Face) -> float:

@@ -17,6 +17,7 @@ RAW_ENDINGS = (
     *(".dng", ".cr2", ".cr3", ".crw", ".nef", ".nrw", ".arw", ".sr2", ".srf", ".raf", ".orf", ".rw2", ".pef", ".srw"),
     *(".3fr", ".fff", ".iiq", ".x3f", ".rwl", ".dcr", ".kdc", ".erf", ".mef", ".mos", ".mrw", ".gpr", ".raw"),
 )
+VIDEO_ENDINGS = (".mp4", ".mov", ".m4v", ".3gp", ".mkv", ".webm", ".avi")
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +36,7 @@ class Format:
 
 
 RAW = Format(is_a="a camera's RAW file", action="export the photo as JPEG, TIFF or PNG")
-_VIDEO = Format(is_a="a video", action="give still photos")
+VIDEO = Format(is_a="a video", action="extract photos with `magicid identities frames VIDEO --out FOLDER`")
 _JXL = Format(is_a="JPEG XL, which is not supported")
 _JPEG_2000 = Format(is_a="JPEG 2000, which is not supported")
 _SIGNATURES = (
@@ -62,7 +63,7 @@ _SIGNATURES = (
     (b"%PDF", Format(is_a="not an image but a PDF")),
     (b"\x76\x2f\x31\x01", Format(is_a="OpenEXR, which is not supported")),
     (b"PK\x03\x04", Format(is_a="a zip archive", action="unpack it and give the photos in it")),
-    (b"\x1a\x45\xdf\xa3", _VIDEO),
+    (b"\x1a\x45\xdf\xa3", VIDEO),
     (b"version https://git-lfs", Format(is_a="a git-lfs pointer, not the photo", action="run `git lfs pull`")),
 )
 
@@ -70,7 +71,7 @@ _SIGNATURES = (
 def format_of(data: bytes) -> Format | None:
     """Return the format whose signature the data starts with, or None if the signature is unknown."""
     if data[:4] == b"RIFF":
-        return Format("WEBP") if data[8:12] == b"WEBP" else _VIDEO
+        return Format("WEBP") if data[8:12] == b"WEBP" else VIDEO
     if data[4:8] == b"ftyp":
         return _format_from_brands(data)
     if data[:4] in (b"II*\0", b"MM\0*") and data[8:10] == b"CR":  # Canon
@@ -93,4 +94,4 @@ def _format_from_brands(data: bytes) -> Format:
         return Format("AVIF")
     if brands & {b"heic", b"heix", b"heim", b"heis", b"hevc", b"hevx", b"mif1", b"msf1"}:
         return Format("HEIF")
-    return _VIDEO
+    return VIDEO

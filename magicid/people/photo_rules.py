@@ -34,7 +34,7 @@ def check_photo(data: bytes, name: str, recipe: Recipe, faces: FaceReader, copie
     Args:
         data: The file's bytes, which need not be trusted.
         name: The photo's name in error messages.
-        copies: The person's earlier photos. This photo is added to them.
+        copies: The person's earlier photos. This photo is added to them if it is usable.
 
     Raises:
         PhotoError: The photo breaks a rule. The error's `code` says which.
@@ -43,8 +43,6 @@ def check_photo(data: bytes, name: str, recipe: Recipe, faces: FaceReader, copie
     pixels = decode_photo(data, name, limits, MAX_CHECKED_PIXELS)
     if max(pixels.shape[:2]) > _MAX_ASPECT * min(pixels.shape[:2]):
         raise PhotoError(f"{name} is a narrow strip that shows no face", "give a portrait photo", "no_face")
-    if duplicate := copies.earlier(pixels, name):
-        raise PhotoError(f"{name} is the same picture as {duplicate}", "give different photos", "duplicate_photo")
     face = one_face(pixels, name, limits, faces)
     step = video_models.get(recipe.backbone.kind).pixel_step
     framed = frame(pixels, face.box, recipe.sampling.height, recipe.sampling.width, step)
@@ -55,4 +53,6 @@ def check_photo(data: bytes, name: str, recipe: Recipe, faces: FaceReader, copie
             "crop it around the head",
             "face_too_small",
         )
+    if duplicate := copies.earlier(pixels, name, face.box):
+        raise PhotoError(f"{name} is the same picture as {duplicate}", "give different photos", "duplicate_photo")
     return UsablePhoto(pixels, face, framed)

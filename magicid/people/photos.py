@@ -15,7 +15,7 @@ from PIL import Image, ImageCms, ImageOps, UnidentifiedImageError
 from magicid import recipe
 from magicid.errors import PhotoError
 from magicid.people import hdr
-from magicid.people.photo_formats import RAW, RAW_ENDINGS, READABLE, format_of, has_ending
+from magicid.people.photo_formats import RAW, RAW_ENDINGS, READABLE, VIDEO, VIDEO_ENDINGS, format_of, has_ending
 from magicid.storage import read_bytes
 
 _UNSUPPORTED = "unsupported_format"
@@ -26,6 +26,10 @@ THUMBNAIL_PX = 16  # Duplicates are found by comparing thumbnails of this size.
 # The mean difference between two thumbnails, as a fraction of their contrast. Copies of one photo differ by less, and
 # different shots from one burst differ by more.
 _DUPLICATE_THRESHOLD = 0.04
+# The largest difference between two thumbnails of a face, as a fraction of their contrast. JPEG copies of 12 photos, at
+# half the size or at quality 60, differed by up to 0.29. A slight simulated smile gave 0.48 or more.
+_SAME_FACE_THRESHOLD = 0.4
+_CENTRE = (0.25, 0.25, 0.75, 0.75)
 # TIFF tags, and the tag values that mark files which Pillow would misread.
 _SUBFILE, _BITS, _PHOTOMETRIC, _PLANES, _DNG = 254, 258, 262, 284, 50706
 _PREVIEW, _MASK, _SEPARATE, _SENSOR, _WHITE_IS_ZERO = 1, 4, 2, (32803, 34892), 0
@@ -75,9 +79,31 @@ def check_size(size: int, name: str, limits: recipe.Identities) -> None:
     if size > limits.max_megabytes * 1e6:
         raise PhotoError(
             f"{name} has {size / 1e6:.1f} MB, more than {limits.max_megabytes:g}",
-            "give a smaller file, or raise identities.max_megabytes",
+            VIDEO.action
+            if has_ending(name, VIDEO_ENDINGS)
+            else "give a smaller file, or raise identities.max_megabytes",
             "file_too_large",
         )
+
+
+@dataclass(frozen=True)
+class FaceThumbnail:
+    """A face's box (x1, y1, x2, y2), in fractions of the photo's sides, and a tiny grey copy (16, 16) of that box."""
+
+    box: tuple[float, ...]
+    pixels: NDArray[np.uint8]
+
+    @classmethod
+    def from_image(cls, image: Image.Image, box: tuple[float, ...]) -> FaceThumbnail:
+        """Make the thumbnail of a box in a photo."""
+        x1, y1, x2, y2 = np.clip(box, 0, 1) * np.tile(image.size, 2)
+        small = image.resize((THUMBNAIL_PX, THUMBNAIL_PX), Image.Resampling.BICUBIC, (x1, y1, x2, y2))
+        return cls(box, np.asarray(small.convert("L")))
+
+    def appears_in(self, image: Image.Image) -> bool:
+        """Return whether another photo is the same within this box. Detected boxes differ even between copies."""
+        difference = np.abs(self.from_image(image, self.box).pixels.astype(np.float32) - self.pixels).max()
+        return float(difference) < _SAME_FACE_THRESHOLD * max(float(self.pixels.std()), 1.0)
 
 
 @dataclass(frozen=True)
@@ -86,16 +112,17 @@ class Thumbnail:
 
     aspect: float
     pixels: NDArray[np.uint8]
+    face: FaceThumbnail | None = None  # Earlier versions stored uploads without it.
 
     def matches(self, other: Thumbnail) -> bool:
-        """Return whether both thumbnails show the same picture."""
+        """Return whether both thumbnails show the same picture as a whole, in which an expression hardly counts."""
         contrast = max(float(self.pixels.std()), 1.0)
         difference = float(np.abs(other.pixels.astype(np.float32) - self.pixels).mean())
         return abs(self.aspect / other.aspect - 1) < 0.02 and difference < _DUPLICATE_THRESHOLD * contrast
 
 
 class Copies:
-    """Detects duplicate photos, even if they differ in format, size or quality.
+    """Detects duplicate photos, even if they differ in format, size or quality. A new expression makes a new photo.
 
     Attributes:
         seen: The name and thumbnail of each distinct photo so far, oldest first.
@@ -104,17 +131,19 @@ class Copies:
     def __init__(self, seen: Iterable[tuple[str, Thumbnail]] = ()) -> None:
         self.seen = list(seen)
 
-    def earlier(self, pixels: NDArray[np.uint8], name: str) -> str | None:
+    def earlier(self, pixels: NDArray[np.uint8], name: str, face_box: NDArray[np.float32] | None = None) -> str | None:
         """Return the name of an earlier photo that shows the same picture. If there is none, remember this photo.
 
         Args:
             pixels: An RGB image (H, W, 3).
+            face_box: The face's x1, y1, x2, y2 in pixels. By default, the face is assumed to be in the centre.
         """
-        height, width = pixels.shape[:2]
-        small = Image.fromarray(pixels).resize((THUMBNAIL_PX, THUMBNAIL_PX), Image.Resampling.BICUBIC)
-        thumbnail = Thumbnail(width / height, np.asarray(small))
-        for earlier_name, earlier_thumbnail in self.seen:
-            if earlier_thumbnail.matches(thumbnail):
+        image = Image.fromarray(pixels)
+        small = image.resize((THUMBNAIL_PX, THUMBNAIL_PX), Image.Resampling.BICUBIC)
+        box = _CENTRE if face_box is None else tuple((face_box / np.tile(image.size, 2)).tolist())
+        thumbnail = Thumbnail(image.width / image.height, np.asarray(small), FaceThumbnail.from_image(image, box))
+        for earlier_name, earlier in self.seen:
+            if earlier.matches(thumbnail) and (earlier.face is None or earlier.face.appears_in(image)):
                 return earlier_name
         self.seen.append((name, thumbnail))
         return None

@@ -11,6 +11,7 @@ from typing import Any
 from magicid import ids
 from magicid.errors import MagicIDError
 from magicid.people.manifests import ManifestRow
+from magicid.people.photo_choice import is_about_collection
 from magicid.recipe import Recipe
 from magicid.runs import charges, layout, ledger, lifecycle
 from magicid.runs.directory import Run
@@ -174,6 +175,8 @@ class Accounts:
     def photos(self, row: ManifestRow, person: Identity) -> None:
         """Report which of a person's photos failed the checks, and log any warnings about the accepted photos."""
         left_out = max(0, len(row.photos) - len(person.photos))  # each has a warning, and those come first
+        # Photos outside a large collection's sample have no warning.
+        left_out = next((index for index, text in enumerate(person.warnings) if is_about_collection(text)), left_out)
         for warning in person.warnings[:left_out]:
             self.reject("photo", row.id, MagicIDError(warning, "replace the photo, or leave it out"))
         for remark in person.warnings[left_out:]:

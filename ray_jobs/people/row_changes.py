@@ -10,6 +10,7 @@ from magicid.people import originals
 from magicid.people.lists import photo_files
 from magicid.people.lists.zipped_photos import expand_archives
 from magicid.people.manifests import ManifestRow
+from magicid.people.photo_choice import SAMPLE_PHOTOS
 from magicid.people.photos import check_size
 from magicid.runs import lifecycle
 from magicid.runs.directory import Run
@@ -61,9 +62,10 @@ def is_as_begun(row: ManifestRow, run: Run, ledger: Ledger) -> bool:
 def _has_replaced_photo(row: ManifestRow, person: Identity, run: Run) -> bool:
     """Return whether a photo can be read now that was missing or too large when the person's photos were checked.
 
-    Such a photo has no stored hash. Neither has a photo that was skipped because enough others were usable.
+    Such a photo has no stored hash. Neither has a photo outside a large collection's sample, or one that an earlier
+    version skipped because enough others were usable.
     """
-    if all(person.originals):
+    if all(person.originals) or len(person.originals) > SAMPLE_PHOTOS:
         return False
     photos = expand_archives(row).photos  # an archive may have been unavailable when the manifest was read
     if len(photos) != len(person.originals):  # an archive is gone, so the hashes cannot be matched with the photos

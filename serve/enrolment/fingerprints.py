@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from magicid.people.photos import THUMBNAIL_PX, Thumbnail
+from magicid.people.photos import THUMBNAIL_PX, FaceThumbnail, Thumbnail
 
 _FLOAT32 = "<f4"  # The byte order is fixed, because the text is stored in the database.
 
@@ -24,11 +24,13 @@ class Fingerprint:
 
     def encode(self) -> str:
         """Return the fingerprint as ASCII text, which takes about 4 kB if D is 512."""
+        face = self.thumbnail.face
         return json.dumps(
             {
                 "recogniser": self.recogniser,
                 "aspect": self.thumbnail.aspect,
                 "thumbnail": base64.b64encode(self.thumbnail.pixels.tobytes()).decode(),
+                "face": face and {"box": face.box, "pixels": base64.b64encode(face.pixels.tobytes()).decode()},
                 "embedding": base64.b64encode(self.embedding.astype(_FLOAT32).tobytes()).decode(),
             }
         )
@@ -39,4 +41,8 @@ class Fingerprint:
         fields = json.loads(text)
         pixels = np.frombuffer(base64.b64decode(fields["thumbnail"]), np.uint8).reshape(THUMBNAIL_PX, THUMBNAIL_PX, 3)
         embedding = np.frombuffer(base64.b64decode(fields["embedding"]), _FLOAT32)
-        return cls(fields["recogniser"], Thumbnail(fields["aspect"], pixels), embedding)
+        face = None
+        if stored := fields.get("face"):
+            grey = np.frombuffer(base64.b64decode(stored["pixels"]), np.uint8).reshape(THUMBNAIL_PX, THUMBNAIL_PX)
+            face = FaceThumbnail(tuple(stored["box"]), grey)
+        return cls(fields["recogniser"], Thumbnail(fields["aspect"], pixels, face), embedding)

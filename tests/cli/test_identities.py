@@ -66,11 +66,14 @@ def test_photos_are_checked_before_a_run(tmp_path: Path) -> None:
     shutil.copytree(EXAMPLES / "bruno", people / "bruno")
     for photo in sorted((people / "bruno").glob("*.png"))[1:]:
         photo.write_bytes(b"<html>403 Forbidden</html>")
+    for name in ("01.png", "02.png"):
+        shutil.copy(EXAMPLES / "bruno" / name, people / "ada" / f"0{name}")
     (people / "ada" / "01.txt").write_text("a {class_word} in a garden")
     out = tmp_path / "people.html"
     result = cli.invoke(app, ["identities", "check", str(people), "--out", str(out), "--workers", "1"], env=WIDE)
     assert result.exit_code == 1, result.output
     assert f"1 of 2 identities can be trained; see their photos in {out}" in result.output
+    assert "warning ada: two people appear often: the person in ada/01.png (5 photos) is chosen" in result.output
     assert "bruno has 1 usable photos" in result.output
     page = out.read_text()
     assert "<b>bruno</b>" in page

@@ -14,7 +14,7 @@ from PIL import Image
 from magicid import recipe as recipes
 from magicid.errors import IdentityError, StorageError
 from magicid.models.locations import resolve
-from magicid.people import identities
+from magicid.people import photo_choice
 from magicid.people.identities import ManifestRow, check_identity, read_manifest
 from magicid.people.photos import decode_photo
 from magicid.storage import file_size
@@ -204,7 +204,7 @@ def test_a_storage_outage_raises_instead_of_skipping_the_photo(tmp_path: Path, m
 
     photos = [photo((angle, 25), seed=angle) for angle in (0, 10, 20)]
     monkeypatch.setattr(
-        identities, "file_size", lambda name: (unavailable if name.endswith("3.png") else file_size)(name)
+        photo_choice, "file_size", lambda name: (unavailable if name.endswith("3.png") else file_size)(name)
     )
     with pytest.raises(StorageError):
         check(tmp_path, [*photos, photo((30, 25), seed=30)])
@@ -239,7 +239,7 @@ def test_a_huge_file_is_refused_before_it_is_read(tmp_path: Path, monkeypatch: p
     def read(_: str) -> bytes:
         raise AssertionError("the file was read")
 
-    monkeypatch.setattr("magicid.people.identities.read_bytes", read)
+    monkeypatch.setattr("magicid.people.photo_choice.read_bytes", read)
     path = tmp_path / "huge.png"
     with path.open("wb") as file:
         file.truncate(300_000_000)  # a sparse file

@@ -151,7 +151,7 @@ def test_oversized_cells_are_rejected(tmp_path: Path, monkeypatch: pytest.Monkey
     long = {
         "owner": "x" * 1001, "consent": "x" * 1001, "photos": ["x" * 20_000], "overrides": {"sft.prompt": "x" * 10_001}
     }  # fmt: skip
-    for column, value in {**long, "photos ": ["1.png"] * 1001}.items():
+    for column, value in {**long, "photos ": ["1.png"] * 10_001}.items():
         (tmp_path / "people.jsonl").write_text(json.dumps({**good, column.strip(): value}))
         _, (rejected,) = read_manifest(str(tmp_path / "people.jsonl"))
         assert "more than" in rejected.problem

@@ -202,7 +202,11 @@ def test_previews_may_follow_a_tiffs_first_page(kind: int, message: str) -> None
         (b"\0\0\0\x18ftypcrx \0\0\0\x01crx isom" + bytes(50), "a.jpg", "a camera's RAW file"),
         (b"FUJIFILMCCD-RAW 0201" + bytes(50), "a.raf", "a camera's RAW file"),
         (b"\xff\x0a" + bytes(50), "a.jxl", "JPEG XL, which is not supported — save it as JPEG"),
-        (b"\0\0\0\x14ftypqt  \0\0\0\0qt  " + bytes(50), "a.mov", "a video — give still photos"),
+        (
+            b"\0\0\0\x14ftypqt  \0\0\0\0qt  " + bytes(50),
+            "a.mov",
+            "a video — extract photos with `magicid identities frames",
+        ),
         (b"8BPS\0\x01" + bytes(50), "a.psd", "a Photoshop document"),
         (b"version https://git-lfs.github.com/spec/v1\noid", "a.png", "a git-lfs pointer.*git lfs pull"),
         (encoded(Image.fromarray(SCENE[..., 0].astype(np.float32)), "TIFF"), "a.tif", "a TIFF of floating-point"),

@@ -131,7 +131,6 @@ REJECTED = {
     "archives in an archive": (zipped({"inner.zip": ONE}), "unpack the zip archives that it holds"),
     "too large": (with_field(ONE, UNPACKED_SIZE, "<I", 3 * 10**9), "unpacks to 3.0 GB, but the limit is 2 GB"),
     "too many entries": (zipped({f"{n}/": "" for n in range(5001)}, zipfile.ZIP_STORED), "more than 5,000 entries"),
-    "too many photos": (zipped({f"{n}.png": "" for n in range(1001)}, zipfile.ZIP_STORED), "1001 photos, more than"),
     "a compressed table": (
         zipped({"1.jpg": "", "metadata.csv": bz2.compress(b"file_name,text\n")}),
         "metadata.csv is not a plain text table",
@@ -269,3 +268,19 @@ def test_only_the_photos_are_sent_and_a_deletion_removes_them(tmp_path):
     erasure.delete(run, "ada")
     assert storage.list_files(f"{run}/sent") == []
     assert (tmp_path / "ada.zip").exists()
+
+
+@pytest.mark.filterwarnings("ignore:Duplicate name")
+def test_photos_that_share_a_name_are_all_read_with_their_captions(tmp_path):
+    data = io.BytesIO()
+    with zipfile.ZipFile(data, "a") as archive:
+        for stem, content in [("image", "a"), ("image", "b"), ("image (1)", "c"), ("image", "d")]:
+            for name in (f"{stem}.jpg", f"{stem}.jpg.txt", f"._{stem}.jpg"):
+                archive.writestr(name, content)
+    ada = read_ada(tmp_path, data.getvalue())
+    assert [photo_files.read_bytes(photo).decode() for photo in ada.photos] == ada.captions == list("cabd")
+
+
+@pytest.mark.parametrize("table", ["video,prompt\n1.jpg", "image,prompt\n1.jpg", "image,file_name,text\n7,1.jpg"])
+def test_a_caption_table_may_name_its_files_as_diffsynth_does(tmp_path, table):
+    assert read_ada(tmp_path, zipped({"1.jpg": "x", "metadata.csv": f"{table},a person"})).captions == ["a person"]

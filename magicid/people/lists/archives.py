@@ -11,6 +11,7 @@ import stat
 import struct
 import zipfile
 import zlib
+from collections import Counter
 from contextlib import suppress
 from typing import IO, cast
 
@@ -57,7 +58,7 @@ class Archive:
         if len(entries) > MAX_ARCHIVE_ENTRIES:
             raise self._too_many_entries()
         self._check_size(sum(entry.file_size for entry in entries), "unpacks to")
-        self._entries = {path: entry for entry in entries if (path := _path_of(entry))}
+        self._entries = _by_unique_path(entries)
         self.sizes = {path: entry.file_size for path, entry in self._entries.items()}
 
     def check_readable(self, path: str) -> None:
@@ -96,6 +97,24 @@ class Archive:
     def _too_many_entries(self) -> ManifestError:
         problem = f"the archive {self.display_name} has more than {MAX_ARCHIVE_ENTRIES:,} entries"
         return ManifestError(problem, _SMALLER_ACTION)
+
+
+def _by_unique_path(entries: list[zipfile.ZipInfo]) -> dict[str, zipfile.ZipInfo]:
+    """Map a path to each file. If a path repeats, the last file keeps it, and the others become `image (1).jpg` etc.
+
+    Phones name every picked photo `image.jpg`. Repeated caption files get the same numbers as their photos.
+    """
+    files = [(path, entry) for entry in entries if (path := _path_of(entry))]
+    by_path = dict(files)
+    numbers: Counter[str] = Counter()
+    for path, entry in files:
+        unique = path
+        while by_path.setdefault(unique, entry) is not entry:
+            numbers[path] += 1
+            folder, slash, name = path.rpartition("/")
+            stem, dot, endings = name[1:].partition(".")  # A hidden file keeps its leading dot.
+            unique = f"{folder}{slash}{name[0]}{stem} ({numbers[path]}){dot}{endings}"
+    return by_path
 
 
 def _path_of(entry: zipfile.ZipInfo) -> str:

@@ -15,12 +15,11 @@ from fsspec.implementations.local import LocalFileSystem
 from magicid import storage
 from magicid.errors import ManifestError
 from magicid.people.lists.sidecars import captions, is_metadata, metadata
-from magicid.people.photo_formats import PHOTO_ENDINGS, RAW, RAW_ENDINGS, has_ending
+from magicid.people.photo_formats import PHOTO_ENDINGS, RAW, RAW_ENDINGS, VIDEO, VIDEO_ENDINGS, has_ending
 from magicid.schema import Rejected
 
 _SYSTEM_NAMES = ("@eaDir", "__MACOSX", "$RECYCLE.BIN", "System Volume Information", "Thumbs.db", "desktop.ini")
 _ICLOUD_SUFFIX, _DOWNLOAD_ACTION = ".icloud", "download them by right-clicking the folder in Finder"
-_VIDEO_ENDINGS = (".mp4", ".mov", ".m4v", ".mkv", ".webm", ".avi")
 _MAX_NAMES_SHOWN = 3  # videos in a warning
 _log = logging.getLogger(__name__)
 
@@ -77,6 +76,8 @@ def people(location: str, files: list[str]) -> Iterator[dict[str, Any] | Rejecte
     photos = {folder: select_photos(paths) for folder, paths in folders.items()}
     if not any(photos.values()) and not any(map(_describe_placeholders, folders.values())):
         action = "pass its parent folder" if loose_photos else "check the location"
+        if not loose_photos and any(has_ending(file, VIDEO_ENDINGS) for file in [location, *files]):
+            action = VIDEO.action
         raise ManifestError(
             f"{display_name} is neither a manifest nor a folder with a folder of photos per person", action
         )
@@ -140,11 +141,11 @@ def warn_of_unused_files(folder: str, files: list[str]) -> None:
     """Warn that the videos and iCloud placeholders in a person's folder are not used for training."""
     if placeholders := _describe_placeholders(files):
         _log.warning("%s: %s and are not used; %s", folder, placeholders, _DOWNLOAD_ACTION)
-    if videos := [posixpath.basename(file) for file in files if has_ending(file, _VIDEO_ENDINGS)]:
+    if videos := [posixpath.basename(file) for file in files if has_ending(file, VIDEO_ENDINGS)]:
         names = ", ".join(videos[:_MAX_NAMES_SHOWN]) + (
             f" and {len(videos) - _MAX_NAMES_SHOWN} more" if len(videos) > _MAX_NAMES_SHOWN else ""
         )
-        _log.warning("%s: videos are not used for training (%s); export frames as photos to use them", folder, names)
+        _log.warning("%s: videos are not used for training (%s); %s", folder, names, VIDEO.action)
 
 
 def _describe_placeholders(files: Iterable[str]) -> str:
@@ -165,6 +166,8 @@ def explain_no_photo(name: str, files: list[str]) -> tuple[str, str]:
     )
     raw = any(extension in RAW_ENDINGS for extension in extensions)
     action = RAW.action if raw else f"give the photos as {', '.join(PHOTO_ENDINGS[:4])} or another common format"
+    if not raw and any(extension in VIDEO_ENDINGS for extension in extensions):
+        action = VIDEO.action
     if ".zip" in extensions:
         action = "unpack the zip archives that it holds, or name them in a manifest's column photos"
     return f"{name} has no photo in a supported format; it holds {contents}", action

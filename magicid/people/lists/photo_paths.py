@@ -16,7 +16,7 @@ from magicid.errors import ManifestError
 from magicid.people.photo_formats import PHOTO_ENDINGS, has_ending
 from magicid.storage import join
 
-MOST_PHOTOS = 1000  # per person
+MOST_PHOTOS = 10_000  # per person; photo_choice.py opens only a sample of them
 LONGEST_PATH = 16_000  # characters; signed URLs have up to four thousand
 _FILE_ENDINGS = (*PHOTO_ENDINGS, ".zip")
 

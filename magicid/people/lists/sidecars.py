@@ -1,7 +1,7 @@
 """Read photo captions from sidecar files, in the layouts that other training tools use.
 
 The caption of `1.png` is in `1.txt`, `1.caption`, `1.json` or `1.png.txt`, or in a table named `metadata` that has a
-`file_name` column. File names are compared without regard to case or Unicode form.
+`file_name`, `image` or `video` column. File names are compared without regard to case or Unicode form.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from magicid.people.photo_formats import has_ending
 Read = Callable[[str], bytes]
 
 _ENDINGS = (".txt", ".caption", ".json")  # in order of precedence
+_FILE_KEYS = ("file_name", "image", "video")  # DiffSynth-Studio uses the last two, also for photos.
 _KEYS = ("caption", "text", "prompt")
 _GOOGLE_PHOTOS_KEY = '"photoTakenTime"'  # Google Photos exports a JSON file without a caption beside every photo.
 _MAX_ALBUM_BYTES = 10**6
@@ -38,7 +39,14 @@ class _MetadataColumns(Columns):
 
     def known(self, given: str) -> str | None:
         name = plain_name(given).replace("captions", "caption")
-        return name if name in ("file_name", *_KEYS) else None
+        return name if name in (*_FILE_KEYS, *_KEYS) else None
+
+    def is_header(self, cells: Iterable[Any]) -> bool:
+        return any(self.known(cell) in _FILE_KEYS for cell in cells if isinstance(cell, str))
+
+    def check(self) -> None:
+        if not self.is_header(self._header_names):
+            super().check()
 
 
 def is_metadata(file: str) -> bool:
@@ -105,8 +113,9 @@ def metadata(files: Iterable[str], photos: Iterable[str], read: Read | None = No
                 continue
             rows = parse_table(read(file), _MetadataColumns(file)) if read else read_table(file, _MetadataColumns)
             for _, row in rows:
-                if row.get("file_name") and UNSEEN not in row:
-                    photo = alike(storage.join(posixpath.dirname(file), str(row["file_name"])))
+                name = next((row[key] for key in _FILE_KEYS if row.get(key)), None)
+                if isinstance(name, str | int) and UNSEEN not in row:  # A column `image` may hold the image itself.
+                    photo = alike(storage.join(posixpath.dirname(file), str(name)))
                     by_photo[photo] = str(next((row[key] for key in _KEYS if row.get(key)), ""))
         except MissingColumn as error:  # The table is not about captions.
             _log.warning("%s; no caption is taken from it", error)

@@ -76,7 +76,6 @@ def _photos_in(archive: Archive) -> list[tuple[str, str]]:
         if not files:
             raise ManifestError(f"{name} is empty", "put the person's photos into it")
         raise ManifestError(*folders.explain_no_photo(name, files))
-    check_photo_count(len(photos))
     for photo in photos:
         archive.check_readable(paths[photo])
     caption_bytes = sum(archive.sizes[paths[file]] for file in files if sidecars.may_hold_captions(file))

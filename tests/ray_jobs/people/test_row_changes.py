@@ -14,7 +14,7 @@ from magicid.runs import lifecycle
 from magicid.runs.directory import Run, identity_uri
 from magicid.runs.ledger import Ledger
 from magicid.schema import Identity
-from ray_jobs.people.row_changes import content_sha256, is_as_begun
+from ray_jobs.people.row_changes import _has_replaced_photo, content_sha256, is_as_begun
 
 
 @pytest.mark.parametrize("is_expanded", [True, False])
@@ -44,3 +44,11 @@ def test_a_photo_that_replaces_an_empty_one_in_an_archive_is_a_change(tmp_path, 
     else:
         pack(second_photo, b"packed again")
     assert is_as_begun(row if is_expanded else listed, run, ledger) == is_same
+
+
+def test_a_photo_outside_the_checked_sample_is_no_change(tmp_path):
+    (tmp_path / "1.png").write_text("a photo")
+    row = ManifestRow("ada", [str(tmp_path / "1.png")] * 400)
+    run = Run(str(tmp_path / "run"))
+    run.open(recipe.load("face-world"), "base")
+    assert not _has_replaced_photo(row, Identity("ada", "a", [], originals=["", "a hash"] * 200), run)

@@ -1,0 +1,191 @@
+"""Choose a person's training photos among all that their manifest row names.
+
+The most frequent person is chosen, and `identities.max_photos` applies only after that choice. A large
+collection is checked in random samples, which bounds the time. Few decoded photos are held, which bounds the memory.
+"""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+
+import numpy as np
+from numpy.typing import NDArray
+
+from magicid import recipe as recipes
+from magicid import storage_errors
+from magicid.errors import IdentityError, MagicIDError, PhotoError, StorageError, described
+from magicid.people.faces import FaceReader, group_by_person, has_second_person, turned
+from magicid.people.lists.photo_files import file_size, read_bytes, reusing_archives
+from magicid.people.lists.photo_paths import as_on_disk
+from magicid.people.lists.rows import ManifestRow
+from magicid.people.photo_formats import VIDEO
+from magicid.people.photo_rules import UsablePhoto, check_photo
+from magicid.people.photos import Copies, check_size
+from magicid.recipe import Recipe
+from magicid.storage import public_name, public_text, sha256_bytes
+
+SAMPLE_PHOTOS = 200
+_MAX_CHECKED_PHOTOS = 1000
+_ENOUGH_PHOTOS = 40  # Samples with this many photos of one person are unlikely to hide a much more frequent person.
+_SAMPLED = "only a random sample was checked"
+_TWO_PEOPLE = "two people appear often"
+
+
+@dataclass(frozen=True)
+class ChosenPhoto(UsablePhoto):
+    """A photo to train on, with its name in messages and its caption."""
+
+    name: str
+    caption: str
+
+
+@dataclass(frozen=True)
+class Choice:
+    """The result of `choose_photos`.
+
+    Attributes:
+        photos: At most `identities.max_photos` photos of one person, in the row's order.
+        skipped: The locations of the other photos that were checked.
+        warnings: One reason per skipped photo, followed by the remarks that `is_about_collection` recognises.
+        originals: The SHA-256 of each file of the row, or "" if it was not read.
+    """
+
+    photos: list[ChosenPhoto]
+    skipped: list[str]
+    warnings: list[str]
+    originals: list[str]
+
+
+def is_about_collection(warning: str) -> bool:
+    """Return whether one of `Identity.warnings` concerns all of the person's photos instead of a single one."""
+    return warning.startswith((_SAMPLED, _TWO_PEOPLE))
+
+
+@reusing_archives()
+def choose_photos(row: ManifestRow, recipe: Recipe, faces: FaceReader) -> Choice:
+    """Check the photos of a row whose archives are expanded, and choose those of the person who appears most often.
+
+    Raises:
+        StorageError: A photo's storage is unavailable.
+        IdentityError: A photo changed during the check.
+    """
+    limit = recipe.identities.max_photos
+    collection = _Collection(row, recipe, faces)
+    groups: list[list[int]] = []
+    # Regular steps could miss a person in alternating files. RandomState gives the same order in every NumPy version.
+    order = np.random.RandomState(0).permutation(len(row.photos))[:_MAX_CHECKED_PHOTOS].tolist()
+    for start in range(0, len(order), SAMPLE_PHOTOS):
+        for index in sorted(order[start : start + SAMPLE_PHOTOS]):
+            collection.check(index)
+        groups = collection.groups()
+        if groups and len(groups[0]) >= max(limit, _ENOUGH_PHOTOS):
+            break
+
+    names = collection.names
+    person = groups[0] if groups else []
+    reasons = collection.problems | collection.describe_outliers(person)
+    reasons |= {index: f"{names[index]} is skipped: identities.max_photos is {limit}" for index in person[limit:]}
+    warnings = list(reasons.values())
+    if (checked := len(collection.problems) + len(collection.embeddings)) < len(row.photos):
+        warnings.append(f"{_SAMPLED}: {checked} of {len(row.photos)} photos")
+    if has_second_person(groups):
+        warnings.append(
+            f"{_TWO_PEOPLE}: the person in {names[person[0]]} ({len(person)} photos) is chosen, and the person in "
+            f"{names[groups[1][0]]} ({len(groups[1])} photos) is not; keep only the photos of the person who consented"
+        )
+    skipped = [row.photos[index] for index in sorted(reasons)]
+    return Choice(collection.load(person[:limit]), skipped, warnings, collection.originals)
+
+
+class _Collection:
+    """The results of checking a row's photos so far, by each photo's index in the row."""
+
+    def __init__(self, row: ManifestRow, recipe: Recipe, faces: FaceReader) -> None:
+        self.names = ["/".join(public_name(location).rsplit("/", 2)[-2:]) for location in row.photos]
+        self.originals = [""] * len(row.photos)
+        self.problems: dict[int, str] = {}
+        self.embeddings: dict[int, NDArray[np.float32]] = {}
+        self._row = row
+        self._recipe = recipe
+        self._limits = recipe.identities
+        self._faces = faces
+        self._copies = Copies()
+        self._decoded: dict[int, UsablePhoto] = {}  # at most `max_photos`, because each takes up to 80 MB
+
+    def check(self, index: int) -> None:
+        """Record a photo's face embedding, or the reason why it is unusable."""
+        name = self.names[index]
+        try:
+            data = _read_photo_file(self._row.photos[index], name, self._limits)
+            self.originals[index] = sha256_bytes(data)
+            photo = check_photo(data, name, self._recipe, self._faces, self._copies)
+        except MagicIDError as error:
+            # An outage is not the photo's fault, and a skipped photo would stay skipped.
+            if storage_errors.transient(error):
+                raise
+            self.problems[index] = str(error) if error.action == VIDEO.action else error.problem
+        except Exception as error:  # If the recogniser fails on one photo, continue with the other photos.
+            self.problems[index] = f"{name} cannot be checked: {public_text(described(error))}"
+        else:
+            self.embeddings[index] = photo.face.embedding
+            if len(self._decoded) < self._limits.max_photos:
+                self._decoded[index] = photo
+
+    def groups(self) -> list[list[int]]:
+        """Return each person's usable photos, with the most frequent person first."""
+        usable = sorted(self.embeddings)
+        groups = group_by_person(self._embeddings_of(usable), self._limits.outlier_similarity)
+        return [[usable[position] for position in group] for group in groups]
+
+    def describe_outliers(self, person: list[int]) -> dict[int, str]:
+        """Return a warning for each usable photo that is not among the person's photos."""
+        references = self._embeddings_of(person)
+        warnings = {}
+        for index in sorted(self.embeddings.keys() - set(person)):
+            similarity = (references @ self.embeddings[index]).mean()
+            reason = f"does not look like the same person as the others (similarity {similarity:.2f})"
+            if photo := self._decoded.get(index):
+                reason = turned(photo.pixels, self._limits, self._faces, references) or reason
+            warnings[index] = f"{self.names[index]} {reason}"
+        return warnings
+
+    def load(self, indices: list[int]) -> list[ChosenPhoto]:
+        """Return these usable photos, and release the pixels of the others."""
+        self._decoded = {index: photo for index, photo in self._decoded.items() if index in indices}
+        captions = {index: " ".join(caption.split()) for index, caption in enumerate(self._row.captions)}
+        chosen = []
+        for index in indices:
+            photo = self._decoded.get(index) or self._decode_again(index)
+            chosen.append(
+                ChosenPhoto(photo.pixels, photo.face, photo.framed, self.names[index], captions.get(index, ""))
+            )
+        return chosen
+
+    def _decode_again(self, index: int) -> UsablePhoto:
+        name = self.names[index]
+        data = _read_photo_file(self._row.photos[index], name, self._limits)
+        if sha256_bytes(data) != self.originals[index]:  # It could now show another person.
+            raise IdentityError(
+                f"{self._row.id}: {name} changed while the photos were checked", "run the command again"
+            )
+        return check_photo(data, name, self._recipe, self._faces, Copies())
+
+    def _embeddings_of(self, indices: list[int]) -> NDArray[np.float32]:
+        return np.array([self.embeddings[index] for index in indices])
+
+
+def _read_photo_file(location: str, name: str, limits: recipes.Identities) -> bytes:
+    """Read a photo file after checking its size."""
+    try:
+        size = file_size(location)
+    except StorageError as error:
+        folder, _, file = location.rpartition("/")
+        if os.path.exists(f"{folder}/.{file}.icloud"):
+            raise PhotoError(f"{name} is only an iCloud placeholder", "download it") from error
+        if "://" not in location and (on_disk := as_on_disk(location)) != location:
+            problem = f"{name} does not exist, but {os.path.relpath(on_disk, folder)} does"
+            raise PhotoError(problem, "spell the name as it is on disk") from error
+        raise
+    check_size(size, name, limits)
+    return read_bytes(location)
