@@ -9,6 +9,7 @@ from urllib.parse import quote
 
 from fastapi import Path
 
+from magicid.clips.prompts import lacks_class_word
 from magicid.people import permission
 from magicid.people.lists.consent import GRANTED
 from serve.api.call import Call
@@ -108,11 +109,14 @@ def avatar_photo(photos: Sequence[IdentityPhoto]) -> IdentityPhoto | None:
 def _describe_photos(call: Call, enrolment: Enrolment, photos: Sequence[CheckedPhoto]) -> list[IdentityPhoto]:
     fingerprints = [Fingerprint.decode(photo.fingerprint) for photo in photos]
     codes = warning_codes(fingerprints, call.context.parts.recipe.identities.outlier_similarity)
+    for index, photo in enumerate(photos):
+        if not codes[index] and lacks_class_word(photo.caption, enrolment.class_word):
+            codes[index] = "caption_lacks_class_word"
     return [
         IdentityPhoto(
             name=photo.name,
             code=code or None,
-            message=MESSAGES[code].format(name=photo.name) if code else None,
+            message=MESSAGES[code].format(name=photo.name, class_word=enrolment.class_word) if code else None,
             caption=photo.caption or None,
             bytes=photo.size,
             thumbnail_url=_thumbnail_url(enrolment, photo),

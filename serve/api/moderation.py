@@ -13,7 +13,7 @@ from fastapi.concurrency import run_in_threadpool
 from magicid.moderation.interface import ModerationUnavailable
 from serve.api.call import Call
 from serve.api.errors import ApiError
-from serve.enrolment.photo_check import MESSAGES, Verdict
+from serve.enrolment.photo_check import Verdict, rejection
 from serve.moderation.checks import Moderation
 from serve.records.rejections import Stage
 from serve.schema import MODERATION_BLOCKED
@@ -57,7 +57,7 @@ async def moderate_upload(call: Call, identity_id: str, data: bytes, caption: st
     if not category:
         finding = await _run(call, moderation.checks.check_photo, data)
         if finding.decoding_error:
-            return Verdict(False, finding.decoding_error, MESSAGES[finding.decoding_error])
+            return rejection(finding.decoding_error, data)
         stage = "photo"
         category = finding.category
     if not category:

@@ -35,7 +35,8 @@ async def read_photo(request: Request, text_fields: Mapping[str, str]) -> tuple[
     is_form = request.headers.get("content-type", "").strip().lower().startswith(_FORM)
     if not is_form or format_of(body):  # Some clients declare a form and send the bare file.
         return body, {}
-    async with request.form(max_files=_MAX_PARTS, max_fields=_MAX_PARTS) as form:
+    # A photo without a filename is parsed as text, which the parser would limit to 1 MB.
+    async with request.form(max_files=_MAX_PARTS, max_fields=_MAX_PARTS, max_part_size=len(body)) as form:
         files = [value for _, value in form.multi_items() if isinstance(value, UploadFile)]
         if len(files) != 1:
             raise ApiError(400, "invalid_value", f"the form has {len(files)} files: {_FORM_ACTION}", param="file")

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from magicid.errors import MagicIDError, PhotoError
-from magicid.people.photo_formats import READABLE
+from magicid.people.photo_formats import READABLE, format_of
 from magicid.recipe import Recipe
 from serve.records.rejections import Stage
 
@@ -32,8 +32,10 @@ MESSAGES = {
     "different_person": "This photo seems to show a different person than the other photos. Use photos of one person.",
     "mixed_people": "This photo and another one seem to show different people. Keep only one person's photos.",
     "odd_photo": "The photo {name} seems to show a different person than most of the others. Delete or replace it.",
+    "caption_lacks_class_word": 'The caption does not contain "{class_word}", the word that prompts use for this '
+    "person. Upload the photo again with that word in its caption, or without a caption.",
 }
-"""The sentence that an app can show for each code. The last two are warnings, and the others reject the photo."""
+"""The sentence that an app can show for each code. The last three are warnings, and the others reject the photo."""
 
 
 @dataclass(frozen=True)
@@ -120,7 +122,7 @@ class PhotoChecker:
         try:
             photo = check_photo(data, "the photo", self._recipe, self._faces, copies)
         except PhotoError as error:
-            return _rejected(error.code)
+            return rejection(error.code, data)
         new = Fingerprint(self._recipe.rewards.identity, copies.seen[-1][1], photo.face.embedding)
         # Embeddings from different recognisers cannot be compared, and an operator may have changed the recipe.
         embeddings = np.stack([each.embedding for each in (*earlier, new) if each.recogniser == new.recogniser])
@@ -128,9 +130,9 @@ class PhotoChecker:
         person = np.delete(embeddings, list(outliers), axis=0)
         new_index = len(embeddings) - 1
         if new_index in outliers and turned(photo.pixels, limits, self._faces, person):
-            return _rejected("rotated")
+            return rejection("rotated", data)
         if new_index in outliers and len(person) > 1:
-            return _rejected("different_person")
+            return rejection("different_person", data)
         warning = warning_codes([*earlier, new], limits.outlier_similarity)[-1]
         thumbnail = encode_thumbnail(photo.pixels, photo.face.box)
         return Verdict(True, warning, MESSAGES.get(warning, ""), new.encode(), thumbnail=thumbnail)
@@ -155,5 +157,8 @@ class InProcessPhotoChecks:
             return self._checker().check(data, others)
 
 
-def _rejected(code: str) -> Verdict:
+def rejection(code: str, data: bytes) -> Verdict:
+    """Return the verdict that rejects a file. A known format, such as a zip archive or a video, gets its own advice."""
+    if code == "unsupported_format" and (known := format_of(data)) and not known.decoder:
+        return Verdict(False, code, f"This file is {known.is_a}. {known.action[0].upper()}{known.action[1:]}.")
     return Verdict(False, code, MESSAGES[code])

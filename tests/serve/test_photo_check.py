@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import asyncio
 import dataclasses
+import json
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -52,7 +53,7 @@ def upload(checker: PhotoChecker, photos: list[bytes]) -> list[tuple[bool, str]]
 
 BAD_PHOTOS = {
     "empty_file": b"",
-    "unsupported_format": b"\0\0\0\x18ftypqt  " + bytes(100),  # the video half of a live photo
+    "unsupported_format": b"<html>",
     "corrupt_file": ADA[0][:-2000],
     "too_many_pixels": png_header(60_000, 60_000),
     "animated": encoded(PORTRAIT, "GIF", save_all=True, append_images=[PORTRAIT.rotate(10)]),
@@ -79,6 +80,23 @@ def test_the_job_uses_exactly_the_photos_that_the_upload_check_accepts(checker: 
     faces = face_reader(RECIPE, RECIPE.rewards.identity, RECIPE.rewards.detection_size)
     used_by_job = check_identity(row, RECIPE, faces, None, str(tmp_path / "run")).captions
     assert [number for number, (accepted, _) in zip(numbers, upload(checker, photos)) if accepted] == used_by_job
+
+
+@pytest.mark.parametrize(
+    ("start", "advice"), [(b"PK\x03\x04", "Unpack it"), (b"\0\0\0\x18ftypqt  ", "magicid identities frames")]
+)
+def test_an_archive_or_a_video_is_rejected_with_its_own_advice(
+    checker: PhotoChecker, start: bytes, advice: str
+) -> None:
+    verdict = checker.check(start + bytes(100), [])
+    assert verdict.code == "unsupported_format"
+    assert advice in verdict.message
+
+
+def test_a_fingerprint_without_a_face_thumbnail_still_finds_duplicates(checker: PhotoChecker) -> None:
+    stored = json.loads(checker.check(ADA[0], []).fingerprint)
+    del stored["face"]
+    assert checker.check(ADA[0], [json.dumps(stored)]).code == "duplicate_photo"
 
 
 def test_phone_formats_are_accepted(checker: PhotoChecker) -> None:

@@ -36,6 +36,16 @@ def test_a_bare_photo_that_is_declared_as_a_form_is_accepted(bench):
     assert stored(bench) == (b"GIF89a", "a person")
 
 
+def test_a_caption_without_the_class_word_has_a_warning_until_it_is_corrected(bench):
+    word = bench.get()["class_word"]
+    uploaded = ok(bench.a.put(URL, content=b"a photo", params={"caption": "[trigger] smiles"}))
+    for photo in (uploaded, *bench.get()["photos"]):
+        assert (photo["accepted"], photo["code"]) == (True, "caption_lacks_class_word")
+        assert f'"{word}"' in photo["message"]
+    for caption in (f"{word.title()} at home", "a {class_word} smiles", ""):
+        assert ok(bench.a.put(URL, content=b"a photo", params={"caption": caption}))["code"] is None
+
+
 def test_a_form_has_the_size_limit_of_a_photo(bench):
     assert ok(bench.a.put(URL, files={"file": bytes(2_000_000)}))["bytes"] == 2_000_000
     assert bench.a.put(URL, files={"file": bytes(1 << 21)}).json()["error"]["code"] == "body_too_large"
@@ -45,6 +55,7 @@ def test_a_form_has_the_size_limit_of_a_photo(bench):
     ("request_options", "reason"),
     [
         ({"files": {"file": (None, b"a photo")}}, "the form has 0 files: send one file part that has a filename"),
+        ({"files": {"file": (None, b"\xff" * 1_500_000)}}, "send one file part that has a filename"),
         ({"files": {"a": FILE, "b": FILE}}, "the form has 2 files"),
         ({"files": [("file", FILE)] * 50}, "Too many files"),
         ({"files": {"file": FILE}, "data": {"title": "me"}}, "title: the form has no such field"),
