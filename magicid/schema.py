@@ -33,7 +33,13 @@ REWARD_NAMES = ("identity", "motion", "semantics")  # the order of the columns o
 # The values of `rewards.definition`. Scores of different definitions cannot be compared.
 FRAME_DEFINITION = "frame"  # each frame's largest face and all optical flow, as in the paper and in older runs
 PERSON_DEFINITION = "person"  # the face that matches the person, and the person's own motion
+ACTING_DEFINITION = "acting"  # the same face, and only the person's continuous motion
 NO_FACE = "no face was found in any frame"  # Stored rows record this finding only as their `identity_error`.
+
+
+def face_definition(definition: str) -> str:
+    """Return the definition by which faces are measured, which is the same for `person` and `acting`."""
+    return PERSON_DEFINITION if definition == ACTING_DEFINITION else definition
 
 
 @dataclass(frozen=True)

@@ -16,6 +16,8 @@ NOT_LEARNING = {
 REASONS = {
     "prompts.name": "The face world's model knows only its own actions and places.",
     "repository.sampling_steps": "It is about the same fraction of each model's own number of steps.",
+    "rewards.definition": "The face world keeps the definition with which its ablations were measured.",
+    "selection.min_motion_factor": "A real smile moves a far smaller part of the frame than a cartoon's action does.",
     "rewards.detection_size": "The face world's frames have 48 pixels.",
     "rewards.semantics_frames": "The face world's vision-language model was trained on all 13 frames of a clip.",
     "selection.motion_tolerance": "It is in pixels per frame, so it grows with the size of a frame.",

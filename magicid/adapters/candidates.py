@@ -20,7 +20,7 @@ from dataclasses import replace
 import numpy as np
 
 from magicid.errors import MagicIDError
-from magicid.schema import Candidate, ScoredClip
+from magicid.schema import ACTING_DEFINITION, Candidate, ScoredClip
 
 # Between consecutive checkpoints in the face world, a clip's identity reward varies by 0.03 and its motion
 # reward by 12% (standard deviations). Differences within the margins below are treated as noise.
@@ -33,9 +33,13 @@ SEMANTICS_KEPT = 0.9  # The fraction of an earlier adapter's prompt reward that 
 SEMANTICS_DEVIATION = 2.0
 FALLBACK_CLIPS = 4  # The fewest validation clips whose evidence may discard HPO in favour of the SFT adapter.
 _LEAST_MOTION = 1e-9  # With it, two adapters whose shared clips all stand still count as moving alike.
+_MOST_GAIN = 1.25  # A clip counts with at most this multiple of its earlier motion, so it cannot offset a frozen one.
+_STILL_FRACTION = 0.02  # Motion below this fraction of the median clip's is noise, and its changes do not count.
 
 
-def judge(trained: Sequence[ScoredClip], kept: Mapping[int, Sequence[ScoredClip]]) -> list[Candidate]:
+def judge(
+    trained: Sequence[ScoredClip], kept: Mapping[int, Sequence[ScoredClip]], *, clip_by_clip: bool = True
+) -> list[Candidate]:
     """Estimate the three rewards of the adapter from which a round started, and of each checkpoint of that round.
 
     The starting adapter's estimates are its mean rewards over all of its clips. A checkpoint has only a few clips, so
@@ -43,11 +47,14 @@ def judge(trained: Sequence[ScoredClip], kept: Mapping[int, Sequence[ScoredClip]
     `FALLBACK_CLIPS`, a checkpoint that shares that many with the starting adapter uses these instead:
 
         likeness = mean(start, all seeds) + mean(checkpoint, shared seeds) - mean(start, shared seeds)
-        motion   = mean(start, all seeds) * mean(checkpoint, shared seeds) / mean(start, shared seeds)
+        motion   = mean(start, all seeds) * mean(checkpoint / start, shared seeds)
 
     The first line averages the identity reward, and the second averages the motion reward. The prompt reward
     (`Candidate.semantics`) is estimated like the likeness and limited to its scale of 1 to 10. It is None if no shared
     clip has one.
+
+    The motion of real clips differs a hundredfold, so each clip is compared with its own earlier motion. Its ratio
+    counts as at most 1.25, or as the lowest ratio if that is higher, so that lively clips hide no frozen ones.
 
     A checkpoint's clip that has lost the face of the starting adapter's clip counts with an identity reward of 0. A
     clip that could not be generated or scored is left out. A clip with a cut says nothing about motion, so it counts as
@@ -56,6 +63,7 @@ def judge(trained: Sequence[ScoredClip], kept: Mapping[int, Sequence[ScoredClip]
     Args:
         trained: The starting adapter's scored clips of the person. In the first round, this is the SFT adapter.
         kept: The scored clips of each checkpoint, by HPO step.
+        clip_by_clip: If false, the motion uses the ratio of the two means, which the liveliest clip dominates.
 
     Returns:
         The candidates in order of step, with the starting adapter at step 0. A checkpoint without a clip that counts
@@ -79,12 +87,15 @@ def judge(trained: Sequence[ScoredClip], kept: Mapping[int, Sequence[ScoredClip]
             if seeds
             else (_mean_rewards(clips, clips), (likeness, motion))
         )
+        kept_motion = (means[1] + _LEAST_MOTION) / (baseline[1] + _LEAST_MOTION)
+        if clip_by_clip and seeds:
+            kept_motion = _kept_motion(start, clips, seeds)
         semantics, compared = _estimate_semantics(start, clips, seeds)
         candidates.append(
             Candidate(
                 step=step,
                 likeness=likeness + means[0] - baseline[0],
-                motion=motion * (means[1] + _LEAST_MOTION) / (baseline[1] + _LEAST_MOTION),
+                motion=motion * kept_motion,
                 video_uri=clips[min(seeds or clips)].video_uri,
                 semantics=semantics,
                 clips=compared,
@@ -96,13 +107,14 @@ def judge(trained: Sequence[ScoredClip], kept: Mapping[int, Sequence[ScoredClip]
 def judge_round(trained: Sequence[ScoredClip], kept: Mapping[int, Sequence[ScoredClip]]) -> list[Candidate]:
     """Return the result of `judge` for the checkpoints that have enough clips.
 
-    If none has enough but the starting adapter has scored clips, the result holds only the starting adapter.
+    If none has enough but the starting adapter has scored clips, the result holds only the starting adapter. Motion is
+    compared clip by clip only under the definition "acting", so that a started run keeps its rule.
     """
     start = _scored_by_seed(trained)
     usable = {step: clips for step, clips in kept.items() if _has_enough_clips(clips)}
     if start and not usable:
         return [Candidate(0, *_mean_rewards(start, start), video_uri=start[min(start)].video_uri)]
-    return judge(trained, usable)
+    return judge(trained, usable, clip_by_clip=any(clip.definition == ACTING_DEFINITION for clip in trained))
 
 
 def best(sft: Candidate, kept: Sequence[Candidate], current: Candidate | None = None) -> Candidate:
@@ -235,6 +247,18 @@ def _mean_rewards(clips: Mapping[int, ScoredClip], seeds: Iterable[int]) -> tupl
     """Return the mean identity reward and the mean motion reward of the clips with these seeds."""
     likeness, motion = np.array([(clips[seed].identity_reward, clips[seed].motion_reward) for seed in seeds]).mean(0)
     return float(likeness), float(motion)
+
+
+def _kept_motion(start: Mapping[int, ScoredClip], clips: Mapping[int, ScoredClip], seeds: Iterable[int]) -> float:
+    """Return the mean fraction of its motion reward that a clip keeps. Clips that stay still are left out."""
+    before, after = np.array([(start[seed].motion_reward, clips[seed].motion_reward) for seed in seeds]).T
+    still = _STILL_FRACTION * np.median(before)
+    ratios = np.array(
+        [new / old if old > still else _MOST_GAIN for old, new in zip(before, after) if max(old, new) > still]
+    )
+    if not ratios.size:
+        return 1.0
+    return float(np.minimum(ratios, max(_MOST_GAIN, ratios.min())).mean())
 
 
 def _estimate_semantics(

@@ -28,7 +28,7 @@ from magicid.models.locations import resolve
 from magicid.rewards.likeness import Likeness, person_of
 from magicid.rewards.matching import MAX_FACES, FrameFaces, is_nearby, match_person, without_bystanders
 from magicid.rewards.recogniser import Recogniser
-from magicid.schema import PERSON_DEFINITION
+from magicid.schema import FRAME_DEFINITION, PERSON_DEFINITION
 
 LEVELS = (0.87, 0.75, 0.6, 0.38)
 """The noise levels (0..1) at which a clip is steered, once each. At higher levels, no face is recognisable."""
@@ -103,7 +103,7 @@ class Steering:
         """Return each person's face landmarks (F, 5, 2), with NaN for frames in which they are not visible."""
         frames = self._likeness.autoencoder.decode(clean)[0]
         detections = [self._find(frame) for frame in frames]
-        if self._definition == PERSON_DEFINITION and self._may_show_others(detections):
+        if self._definition != FRAME_DEFINITION and self._may_show_others(detections):
             kept = self._faces_of_people(frames, detections)
             detections = [(boxes[indices], marks[indices]) for (boxes, marks), indices in zip(detections, kept)]
         count = len(self._people)

@@ -22,7 +22,7 @@ from magicid.errors import StorageError
 from magicid.evaluation import names
 from magicid.evaluation.intervals import Interval, Statistic, difference, hierarchical
 from magicid.evaluation.names import order
-from magicid.schema import MetricRow
+from magicid.schema import MetricRow, face_definition
 
 MEASURES = tuple(names.MEASURES)
 """The metrics that can be averaged over clips. The Fréchet distance is excluded, because it compares sets of clips."""
@@ -90,10 +90,10 @@ def read(locations: Iterable[str]) -> list[MetricRow]:
 def _check_definitions(rows: Sequence[MetricRow]) -> None:
     """Reject rows of different definitions that would be averaged, and warn about those that would be compared."""
     measured = [row for row in rows if row.face_sim is not None]
-    if len({row.definition for row in measured}) < 2:
+    if len({face_definition(row.definition) for row in measured}) < 2:
         return
     for (method, *_), members in grouped(measured, BY).items():
-        if len({row.definition for row in members}) > 1:
+        if len({face_definition(row.definition) for row in members}) > 1:
             raise StorageError(
                 f"the results of {method!r} were measured with different values of rewards.definition",
                 "read them separately, or measure all clips with one recipe",

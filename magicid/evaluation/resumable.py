@@ -48,6 +48,7 @@ def prepare(
     from magicid.people.lists.photo_files import read_bytes
     from magicid.people.manifests import read_manifest
     from magicid.people.photos import decode_photo
+    from magicid.schema import face_definition
 
     all_clips = folder.list_clips(clips, of_people=bool(identities))
     measured = results.read([out]) if storage.list_files(out, ".parquet") else []
@@ -55,8 +56,8 @@ def prepare(
     pending = [clip for clip in all_clips if clip.clip_id not in measured_ids]
     if not identities:
         return pending, None
-    definitions = {row.definition for row in measured if row.face_sim is not None}
-    if pending and definitions and settings.rewards.definition not in definitions:
+    definitions = {face_definition(row.definition) for row in measured if row.face_sim is not None}
+    if pending and definitions and face_definition(settings.rewards.definition) not in definitions:
         raise StorageError(
             f"the faces in {storage.public_name(out)} were measured with another rewards.definition",
             f"add --rewards.definition={definitions.pop()} to continue there, or give another --out",

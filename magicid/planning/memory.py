@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from magicid.planning.sizes import Sizes
 from magicid.recipe import Recipe
 from magicid.rewards import FACE_PIXELS, flow_batch
-from magicid.schema import PERSON_DEFINITION
+from magicid.schema import FRAME_DEFINITION
 
 GIB = 2**30
 CUDA_OVERHEAD_GIB = 1.5  # per process: the CUDA context, cuDNN's workspaces and fragmentation
@@ -155,7 +155,7 @@ def motion_memory(recipe: Recipe) -> MemoryNeed:
     batch = max(1, min(flow_batch(cells), recipe.sampling.frames - 1))
     # The peak is either where the correlation pyramid is built, or where the encoders run beside it.
     activations = batch * max(13.4 * correlations + 70 * pixels, 5.4 * correlations + 400 * pixels)
-    if recipe.rewards.definition == PERSON_DEFINITION:
+    if recipe.rewards.definition != FRAME_DEFINITION:
         # Aligned pairs share no frames, so twice as many frames are encoded.
         activations = max(activations, batch * 2 * 430 * pixels)
     return _need(5.3e6 * 4, 0.0, activations, 0.0, on_gpu=True)

@@ -62,11 +62,12 @@ class Rewards(Section):
     semantics: str = Field(
         description="Vision-language model for the prompt reward: a transformers folder, or `world:prompt`."
     )
-    definition: Literal["frame", "person"] = Field(
+    definition: Literal["frame", "person", "acting"] = Field(
         "frame",
         description="What the identity and motion rewards measure. `person` follows the face that matches the person, "
-        "counts the person's absence, and ignores camera motion, flicker and cuts. `frame` takes each frame's largest "
-        "face and all optical flow, as in the paper.",
+        "counts the person's absence, and ignores camera motion, flicker and cuts. `acting` also ignores shuffled "
+        "frames, jitter and jumps, and validation then compares motion clip by clip. `frame` takes each frame's "
+        "largest face and all optical flow, as in the paper.",
     )
     detection_size: int = Field(640, ge=32, description="Side of the face detector's square input, in pixels.")
     semantics_question: Literal["rating", "shows"] = Field(
@@ -140,6 +141,12 @@ class Selection(Section):
         "compete",
         description="How still copies are paired if `fronts` is `prompt`. With `own`, a clip that moves wins against "
         "its own still copy. With `compete`, the copies compete with all clips of their prompt on every reward.",
+    )
+    min_motion_factor: float = Field(
+        1.0,
+        gt=0,
+        description="Multiplier of the motion reward that a clip needs to win against its own still copy. Lower it "
+        "only if `rewards.definition` is `acting`, because the other definitions also reward noise.",
     )
     same_prompt: bool = Field(
         True,

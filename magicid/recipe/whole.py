@@ -36,7 +36,7 @@ NO_CONTENT = ("resources", "memory", "fleet", "training", "stills")  # sections 
 _LATER_KEYS = (
     "repository.quality", "evaluation.quality", "sft.auto_caption", "hpo.rounds", "hpo.target_likeness",
     "rewards.definition", "selection.still_copies", "sft.picture_shift", "hpo.face_frames", "hpo.error_level",
-    "hpo.pairs_only_rate_factor",
+    "hpo.pairs_only_rate_factor", "selection.min_motion_factor",
 )  # fmt: skip
 
 S = TypeVar("S", bound=Section)

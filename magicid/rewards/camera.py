@@ -23,12 +23,19 @@ _INLIER_PX = 0.3
 _MISMATCH = 0.25  # In local standard deviations. Larger errors count the same, so that a person cannot outweigh more.
 _NOISE = 4.0  # In grey levels. Weaker texture is not amplified.
 _IMPROVEMENT = 0.75  # A more complex transform must reduce the error to this share.
+_WORSENING = 1.1  # A transform that multiplies the error on one side of the frame by more is not the camera's.
 
 
-def camera_motion(first: NDArray[np.uint8], second: NDArray[np.uint8]) -> NDArray[np.float64] | None:
+def camera_motion(
+    first: NDArray[np.uint8], second: NDArray[np.uint8], *, both_sides: bool = False
+) -> NDArray[np.float64] | None:
     """Return the homography (3, 3) from the first frame's pixels to the second's, or None if the camera is fixed.
 
     Both frames are uint8 RGB (H, W, 3). The result is also None if no transform aligns them, as at a cut.
+
+    Args:
+        both_sides: reject a transform that misaligns the left or the right margin. It follows a person who stands in
+            the other margin.
     """
     side = int(np.clip(min(first.shape[:2]), *_SIDES))
     before, after = (_texture(with_shorter_side(frame, side)) for frame in (first, second))
@@ -39,8 +46,9 @@ def camera_motion(first: NDArray[np.uint8], second: NDArray[np.uint8]) -> NDArra
     for transforms in _proposals(before, after, margins):
         errors = [_error(before, after, transform, weights) for transform in transforms]
         if errors and min(errors) < _IMPROVEMENT * least_error:
-            least_error = min(errors)
-            best = transforms[errors.index(least_error)]
+            transform = transforms[errors.index(min(errors))]
+            if not (both_sides and _misaligns_a_side(before, after, transform, margins)):
+                best, least_error = transform, min(errors)
     if best is None:
         return None
     y, x = np.divide(before.shape, first.shape[:2])
@@ -111,13 +119,28 @@ def _tracks(before: NDArray[np.uint8], after: NDArray[np.uint8], mask: NDArray[n
     return np.asarray(np.concatenate([start, end], axis=1)[found[:, 0] == 1], np.float32)
 
 
+def _misaligns_a_side(
+    before: NDArray[np.float32], after: NDArray[np.float32], camera: NDArray[np.float64], margins: NDArray[np.bool_]
+) -> bool:
+    """Return whether a transform aligns the left or the right half of the margins worse than a fixed camera does."""
+    added = _mismatch(before, after, camera) ** 2 - _WORSENING * _mismatch(before, after, np.eye(3)) ** 2
+    return any(np.nansum(half) > 0 for half in np.array_split(added * margins, 2, axis=1))
+
+
+def _mismatch(
+    before: NDArray[np.float32], after: NDArray[np.float32], camera: NDArray[np.float64]
+) -> NDArray[np.float32]:
+    """Return each pixel's absolute difference (H, W) after the alignment, or NaN where it leaves the view."""
+    flags = cv2.INTER_LINEAR | cv2.WARP_INVERSE_MAP
+    warped = cv2.warpPerspective(after, camera, before.shape[::-1], flags=flags, borderValue=(np.nan,))
+    return np.asarray(np.minimum(np.abs(warped - before), _MISMATCH), np.float32)
+
+
 def _error(
     before: NDArray[np.float32], after: NDArray[np.float32], camera: NDArray[np.float64], weights: NDArray[np.float32]
 ) -> float:
     """Return the weighted mean mismatch of the pixels that stay in view, or infinity if fewer than half of them do."""
-    flags = cv2.INTER_LINEAR | cv2.WARP_INVERSE_MAP
-    warped = cv2.warpPerspective(after, camera, before.shape[::-1], flags=flags, borderValue=(np.nan,))
-    mismatch = np.minimum(np.abs(warped - before), _MISMATCH)
+    mismatch = _mismatch(before, after, camera)
     in_view = np.isfinite(mismatch)
     if in_view.mean() < 0.5:
         return np.inf

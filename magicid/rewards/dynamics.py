@@ -4,13 +4,15 @@ With `rewards.definition = "person"`, camera motion and flicker are removed from
 (`steady.py`), and cuts earn nothing (`cuts.py`). The reward then measures motion relative to the background.
 
 Jitter also earns this reward. `rewards.motion_window = 3` first averages the flow over three frame pairs, so that
-jitter cancels out (see docs/results.md).
+jitter cancels out (see docs/results.md). The definition "acting" also discounts flow that does not continue from frame
+to frame (`continuity.py`), and counts a jump within one scene as a cut.
 
 Source: MagicID, the dynamics reward; Teed and Deng, RAFT, ECCV 2020, arXiv:2003.12039 (torchvision's implementation).
 """
 
 from __future__ import annotations
 
+import functools
 import itertools
 import json
 from dataclasses import dataclass
@@ -28,16 +30,17 @@ from magicid.models.download import raft_weights
 from magicid.models.inspection.choice import raft_file
 from magicid.rewards import flow_batch
 from magicid.rewards.camera import with_shorter_side
-from magicid.rewards.cuts import find_cuts
+from magicid.rewards.continuity import continuous_flow
+from magicid.rewards.cuts import find_cuts, find_jumps
 from magicid.rewards.frames import checked_frames
 from magicid.rewards.steady import steady_pair
-from magicid.schema import FRAME_DEFINITION
+from magicid.schema import ACTING_DEFINITION, FRAME_DEFINITION
 
 SHORTEST_SIDE = 128  # In pixels. RAFT's correlation pyramid has four levels, starting at 1/8 resolution.
 GRID = 8
-_STEADY_SIDE = 352  # In pixels. The definition `person` shrinks larger frames, because it aligns them on the CPU.
+_STEADY_SIDE = 352  # In pixels. Larger frames are shrunk before they are aligned, which happens on the CPU.
 
-Definition = Literal["frame", "person"]
+Definition = Literal["frame", "person", "acting"]
 
 
 @dataclass(frozen=True)
@@ -56,7 +59,8 @@ class MotionReward:
         updates: the number of RAFT's refinement steps.
         window: the number of frame pairs whose flow is averaged per pixel before taking its magnitude. A window of 1
             gives the paper's motion reward. Larger values cancel back-and-forth jitter.
-        definition: `frame` counts all optical flow. `person` leaves out camera motion, flicker and cuts.
+        definition: `frame` counts all optical flow. `person` leaves out camera motion, flicker and cuts. `acting`
+            also leaves out glitches and jumps.
     """
 
     def __init__(self, model: nn.Module, updates: int = 12, window: int = 1, definition: Definition = "frame") -> None:
@@ -125,9 +129,14 @@ class MotionReward:
             flow = torch.from_numpy(self.flow(frames))
             has_cut = None
         else:
-            flow, changes = self._steady_flow(checked_frames(frames, least=2))
+            frames = checked_frames(frames, least=2)
+            flow, changes = self._steady_flow(frames)
             cuts = find_cuts(changes)
             flow[torch.from_numpy(cuts)] = 0
+            if self.definition == ACTING_DEFINITION:
+                side = min(frames.shape[1:3])
+                cuts |= find_jumps(flow.numpy(), side)
+                flow = torch.from_numpy(continuous_flow(flow.numpy() * ~cuts[:, None, None, None], side))
             has_cut = bool(cuts.any())
         return Motion(float(mean_length(flow[None], self.window)[0]), has_cut)
 
@@ -148,10 +157,11 @@ class MotionReward:
         scale = max(1.0, min(frames.shape[1:3]) / _STEADY_SIDE)
         if scale > 1:
             frames = np.stack([with_shorter_side(frame, _STEADY_SIDE) for frame in frames])
+        steady = functools.partial(steady_pair, both_sides=self.definition == ACTING_DEFINITION)
         flows = []
         changes = []
         for start in range(0, len(frames) - 1, batch):
-            pairs = [steady_pair(*pair) for pair in itertools.pairwise(frames[start : start + batch + 1])]
+            pairs = [steady(*pair) for pair in itertools.pairwise(frames[start : start + batch + 1])]
             flow = self._pair_flow(np.stack([pair.first for pair in pairs]), np.stack([pair.second for pair in pairs]))
             changed = torch.from_numpy(np.stack([pair.changed() for pair in pairs]))
             flows.append(F.interpolate(flow, size=changed.shape[1:], mode="area") * changed[:, None])

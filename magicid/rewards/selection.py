@@ -257,7 +257,7 @@ class _Pairing:
         self, trained: Sequence[ScoredClip], stills: Sequence[ScoredClip], shorter_side: int
     ) -> list[Pair]:
         """Pair each of the SFT adapter's clips that shows the person moving with its own still copy, by motion."""
-        least = least_motion(trained, shorter_side)
+        least = self.settings.min_motion_factor * least_motion(trained, shorter_side)
         pairs: list[Pair] = []
         for clip, still in _with_own_copies(trained, stills):
             if clip.identity_reward is None or clip.motion_reward is None:

@@ -13,7 +13,7 @@ from scipy.optimize import linear_sum_assignment
 from magicid.backbones.regions import follow
 from magicid.rewards.identity import Face
 from magicid.rewards.matching import FrameFaces, discounted, excused_frames, without_bystanders
-from magicid.schema import PERSON_DEFINITION
+from magicid.schema import FRAME_DEFINITION, PERSON_DEFINITION
 
 
 @dataclass(frozen=True)
@@ -62,7 +62,7 @@ def likenesses(
     Returns:
         None if no frame has a face.
     """
-    if definition == PERSON_DEFINITION:
+    if definition != FRAME_DEFINITION:
         kept = without_bystanders([FrameFaces.of(faces) for faces in frames], people)
         frames = [[faces[index] for index in indices] for faces, indices in zip(frames, kept)]
     detections = [np.array([[*face.box, face.score] for face in faces]).reshape(-1, 5) for faces in frames]
@@ -79,7 +79,7 @@ def likenesses(
     wrong = np.full(len(people), np.nan)
     for track, person in zip(*linear_sum_assignment(-cosine)):
         right[person] = undiscounted[person] = cosine[track, person]
-        if definition == PERSON_DEFINITION:
+        if definition != FRAME_DEFINITION:
             seen = np.flatnonzero(tracks[track] >= 0).tolist()
             excused = excused_frames(seen, len(frames), duration_s, last_seen=seen[-1])
             right[person] = discounted(right[person], len(seen) / (len(frames) - excused))

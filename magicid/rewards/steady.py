@@ -36,12 +36,12 @@ class SteadyPair:
         return np.asarray(cv2.dilate(self.difference, np.ones((size, size), np.uint8)) > _NOISE)
 
 
-def steady_pair(first: NDArray[np.uint8], second: NDArray[np.uint8]) -> SteadyPair:
+def steady_pair(first: NDArray[np.uint8], second: NDArray[np.uint8], *, both_sides: bool = False) -> SteadyPair:
     """Match the exposure of two uint8 RGB frames (H, W, 3), and align the second with the first.
 
-    Frames from a fixed camera without flicker stay as they are.
+    Frames from a fixed camera without flicker stay as they are. `camera_motion` explains `both_sides`.
     """
-    camera = camera_motion(first, second)
+    camera = camera_motion(first, second, both_sides=both_sides)
 
     def steadied(before: NDArray[np.uint8], after: NDArray[np.uint8]) -> NDArray[np.uint8]:
         return after if camera is None else aligned(before, after, camera)

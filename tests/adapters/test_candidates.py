@@ -6,7 +6,15 @@ from dataclasses import replace
 
 import pytest
 
-from magicid.adapters.candidates import best, is_worse, judge, needs_another_round, not_learnt
+from magicid.adapters.candidates import (
+    best,
+    is_worse,
+    judge,
+    judge_round,
+    loses_to_sft,
+    needs_another_round,
+    not_learnt,
+)
 from magicid.schema import TRAINED_CLIP, Candidate, ScoredClip, from_row
 from ray_jobs import short_tasks
 
@@ -32,8 +40,28 @@ def test_adapters_are_compared_on_the_same_clips() -> None:
     judged = judge(TRAINED, {50: clips("b", (0.3, 2.0), (0.5, 4.0)), 25: clips("a", (0.2, 1.0), (0.4, 0.5))})
     assert [candidate.step for candidate in judged] == [0, 25, 50]
     assert [candidate.likeness for candidate in judged] == pytest.approx([0.5, 0.5, 0.6])
-    assert [candidate.motion for candidate in judged] == pytest.approx([3.0, 1.5, 6.0])
+    assert [candidate.motion for candidate in judged] == pytest.approx([3.0, 3.0 * (1 + 0.25) / 2, 6.0])
     assert [candidate.video_uri for candidate in judged] == [f"{TRAINED_CLIP}0.mp4", "a0.mp4", "b0.mp4"]
+
+
+@pytest.mark.parametrize(
+    ("definition", "before", "after", "fails"),
+    [
+        ("acting", (0.06, 0.25, 0.53, 0.89, 1.15, 6.13), (0, 0, 0, 0, 1.15, 6.13), True),
+        ("person", (0.06, 0.25, 0.53, 0.89, 1.15, 6.13), (0, 0, 0, 0, 1.15, 6.13), False),
+        ("acting", (0.1, 0.1, 0.1, 0.1), (0, 0, 5, 5), True),
+        ("acting", (0.1, 0.2, 0.5, 6), (0.1, 0.2, 0.5, 3), False),
+        ("acting", (0, 0.001, 1, 1), (0, 0, 1, 1), False),
+        ("acting", (0, 0, 0, 1), (1, 1, 1, 0.5), False),
+        ("acting", (0, 0, 0, 0), (0, 0, 0, 0), False),
+    ],
+)
+def test_motion_is_compared_clip_by_clip_in_new_runs(definition, before, after, fails) -> None:
+    def moving(likeness, motions):
+        return [replace(clip, definition=definition) for clip in clips("a", *((likeness, m) for m in motions))]
+
+    sft, checkpoint = judge_round(moving(0.4, before), {120: moving(0.5, after)})
+    assert (is_worse(checkpoint, sft), loses_to_sft(checkpoint, sft)) == (fails, fails)
 
 
 def test_a_seed_that_one_adapter_lacks_is_ignored_for_all() -> None:

@@ -1,4 +1,4 @@
-"""Scores of the two values of `rewards.definition` are never mixed."""
+"""Scores of different values of `rewards.definition` are never mixed."""
 
 from dataclasses import replace
 from types import SimpleNamespace
@@ -73,3 +73,5 @@ def test_results_of_both_definitions_are_not_averaged_and_are_compared_only_with
         results.read(files)
     assert len(results.read([f"{files[0]}=old", files[1]])) == 2
     assert "comparable only for clips that show one face" in caplog.text
+    results.write(files[0], [replace(old, definition="acting")])
+    assert len(results.read(files)) == 2, "`person` and `acting` measure the same faces"

@@ -55,7 +55,7 @@ def test_acting_wins_against_a_frozen_person_in_a_changing_picture(name) -> None
 
 def test_a_frozen_person_does_not_beat_their_still_copy_in_large_frames() -> None:
     settings = recipe.load("wan-480p")
-    model = MotionReward(DisFlow(), window=settings.rewards.motion_window, definition="person")
+    model = MotionReward(DisFlow(), window=settings.rewards.motion_window, definition=settings.rewards.definition)
     footage = {name: (frozen("c") | acted("c"))[name] for name in ("fast pan", "shake", "smile")}
     clips = []
     for name, frames in footage.items():

@@ -218,7 +218,7 @@ def motion_scorer(recipe: Recipe, folder: Path) -> Peaks:
     model = full_size.motion_reward(folder, recipe.rewards.definition)
     with ShapesOnly():
         peaks.count("flow", lambda: _ignoring_values(model.flow, _clip(recipe)))
-        if recipe.rewards.definition == "person":
+        if recipe.rewards.definition != "frame":
             # Aligned pairs share no frames, but `ShapesOnly` considers all large tensors equal.
             with mock.patch.object(torch, "equal", return_value=False):
                 peaks.count("reward", lambda: _ignoring_values(model.measure, _clip(recipe)))

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from magicid.evaluation.metrics.motion import MOTION_FPS, thinned
 from magicid.evaluation.metrics.sample import Columns, Sample, batched
 from magicid.rewards.matching import MAX_FACES, FrameFaces, match_person
-from magicid.schema import PERSON_DEFINITION
+from magicid.schema import FRAME_DEFINITION, PERSON_DEFINITION
 from magicid.world.head_motion import head_motion
 
 if TYPE_CHECKING:
@@ -92,7 +92,7 @@ class LandmarkPose:
         """Return one clip's poses (F, 6). Without the person's embeddings (photos, D), the largest face is taken."""
         found = [FrameFaces.of(self.faces.detect(frame)[:MAX_FACES]) for frame in frames]
         track = {number: 0 for number, faces in enumerate(found) if len(faces)}
-        if references is not None and self.definition == PERSON_DEFINITION:
+        if references is not None and self.definition != FRAME_DEFINITION:
             match = match_person(found, references, duration_s=None)
             track = match.faces if match else {}
         rows = np.full((len(frames), 6), np.nan, np.float32)
