@@ -66,6 +66,13 @@ def test_the_papers_recipe_keeps_the_papers_definitions():
     assert (paper.hpo.error_level, paper.sft.picture_shift, paper.prompts.name) == (0, 0, "human-actions")
 
 
+def test_the_photo_threshold_follows_the_recogniser_unless_it_is_given_or_stored():
+    assert recipe.load("wan22-5b").identities.outlier_similarity > 0.393  # The 99th percentile of similar strangers.
+    assert recipe.load("wan22-5b", {"rewards.identity": "models/antelopev2"}).identities.outlier_similarity == 0.3
+    stored = recipe.load("wan22-5b", {"identities.outlier_similarity": 0.3}).to_toml()
+    assert recipe.from_toml(stored, "stored").identities.outlier_similarity == 0.3
+
+
 def test_the_shared_settings_are_not_offered_as_a_recipe():
     with pytest.raises(recipe.RecipeError, match="no recipe '_measured'"):
         recipe.load("_measured")

@@ -6,14 +6,10 @@ from typing import Literal
 
 from pydantic import Field
 
+from magicid.recipe import recognisers
 from magicid.recipe.section import Section
 
-SAME_PERSON = 0.545  # threshold of the face world's recogniser: see magicid/world/README.md
-_SAME_PERSON = {
-    "world:identity_metric": SAME_PERSON,
-    "sface": 0.363,  # OpenCV's model zoo, models/face_recognition_sface
-}
-"""The published verification threshold (a cosine similarity) of each recogniser, by its model folder."""
+SAME_PERSON = recognisers.SAME_PERSON
 
 
 class Evaluation(Section):
@@ -80,4 +76,4 @@ class Evaluation(Section):
         It is the setting `verified` if that is given, and otherwise the recogniser's published threshold. It is None if
         neither is known.
         """
-        return self.verified or _SAME_PERSON.get(self.identity.rstrip("/").rpartition("/")[2])
+        return self.verified or recognisers.thresholds(self.identity).verified

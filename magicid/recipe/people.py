@@ -5,6 +5,7 @@ from __future__ import annotations
 import pydantic
 from pydantic import Field
 
+from magicid.recipe.recognisers import Thresholds
 from magicid.recipe.section import Section
 
 
@@ -24,11 +25,12 @@ class Identities(Section):
     min_face_px: int = Field(48, ge=8, description="Minimum length of the shorter side of the face box, in pixels.")
     detection_threshold: float = Field(0.5, gt=0, lt=1, description="Faces with a lower detection score are ignored.")
     outlier_similarity: float = Field(
-        0.3,
+        Thresholds.photo,
         ge=-1,
         le=1,
         description="A photo is skipped if the cosine similarity between its face and the person's other photos is "
-        "below this. The report also warns about an adapter whose clips have a lower face similarity than this.",
+        "below this. The report also warns about an adapter whose clips have a lower face similarity than this. "
+        "If not given, it is the threshold of the recogniser in `rewards.identity`.",
     )
     caption_question: str = Field(
         "Describe this picture in one short sentence.",

@@ -20,6 +20,7 @@ from magicid.recipe.evaluation import Evaluation
 from magicid.recipe.fast import FAST, STANDARD, Fast, Quality
 from magicid.recipe.memory import Memory
 from magicid.recipe.people import Identities
+from magicid.recipe.recognisers import thresholds
 from magicid.recipe.section import Section
 from magicid.recipe.stills import Stills
 from magicid.recipe.training import SFT_KEYS_WITHOUT_EFFECT, Hpo, Lora, Sft, Trainer, Training
@@ -60,9 +61,9 @@ class Recipe(Section):
     sampling: Sampling
     fast: Fast = Field(Fast(), validate_default=True)
     prompts: Prompts = Prompts()
-    identities: Identities = Identities()
     repository: Repository = Repository()
     rewards: Rewards
+    identities: Identities = Field(Identities(), validate_default=True)  # after `rewards`, which decides a default
     selection: Selection
     lora: Lora = Lora()
     sft: Sft = Sft()
@@ -143,6 +144,13 @@ class Recipe(Section):
             "trainer": {"shift": sampling["shift"]},
         }
         return _with_defaults(value, model_defaults[str(info.field_name)])
+
+    @pydantic.field_validator("identities")
+    @classmethod
+    def _fill_recogniser_defaults(cls, value: Identities, info: pydantic.ValidationInfo) -> Identities:
+        if "rewards" not in info.data:  # its own validation has failed
+            return value
+        return _with_defaults(value, {"outlier_similarity": thresholds(info.data["rewards"].identity).photo})
 
     @pydantic.model_validator(mode="after")
     def _check_combinations(self) -> Recipe:

@@ -2,8 +2,8 @@
 
 The faces of consecutive frames are linked into tracks, and the track that best matches the person's photos is the
 person. The decision is made per track and not per frame, so a bystander never takes the person's place while the person
-looks away. The thresholds are estimates from the usual cosines of ArcFace models, which put two people near 0 and two
-photos of one person above 0.3.
+looks away. The thresholds are estimates. They only choose among the faces of one clip and verify no one. Stored scores
+depend on them, so they are the same for all recognisers, unlike those in `magicid.recipe.recognisers`.
 """
 
 from __future__ import annotations
