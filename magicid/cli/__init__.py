@@ -14,6 +14,7 @@ from magicid.cli import (
     captions,
     consent,
     evaluation,
+    frames,
     generate,
     identities,
     models,
@@ -68,6 +69,7 @@ people = typer.Typer(
     cls=ListByDefault, no_args_is_help=True, help="Check manifests, manage consent and delete people from runs."
 )
 identities.register(people)
+frames.register(people)
 captions.register(people)
 consent.register(people)
 app.add_typer(people, name="identities")

@@ -23,7 +23,7 @@ from PIL import Image
 from magicid.clips.prompts import for_class
 from magicid.errors import IdentityError, MagicIDError
 from magicid.models.locations import resolve
-from magicid.people.identities import FaceReader, check_identity
+from magicid.people.identities import check_identity
 from magicid.people.manifests import ManifestRow
 from magicid.people.photos import read_image
 from magicid.recipe import Recipe
@@ -87,9 +87,7 @@ def page(people: Sequence[Looked], rejected: Sequence[Rejected], recipe: str) ->
 
 def _check_row(row: ManifestRow, settings: dict[str, Any]) -> Looked:
     recipe = Recipe.model_validate(settings)
-    faces = _load_face_reader(
-        recipe.rewards.identity, recipe.rewards.detection_size, recipe.identities.detection_threshold
-    )
+    faces = load_face_reader(recipe)
     with tempfile.TemporaryDirectory() as run:
         try:
             person = check_identity(row, recipe, faces, None, run)
@@ -100,9 +98,15 @@ def _check_row(row: ManifestRow, settings: dict[str, Any]) -> Looked:
     return Looked(row.id, row.owner, photos, captions, person.warnings, originals=person.originals)
 
 
+def load_face_reader(recipe: Recipe) -> IdentityReward:
+    """Load the recipe's face models on the CPU, once per process. Raises MagicIDError if they cannot be loaded."""
+    return _load_face_reader(
+        recipe.rewards.identity, recipe.rewards.detection_size, recipe.identities.detection_threshold
+    )
+
+
 @functools.cache
-def _load_face_reader(model: str, size: int, threshold: float) -> FaceReader:
-    """Load the face recogniser, once per process."""
+def _load_face_reader(model: str, size: int, threshold: float) -> IdentityReward:
     return IdentityReward.from_pretrained(resolve(model), detection_size=size, detection_threshold=threshold)
 
 

@@ -57,7 +57,12 @@ def signal(image: Image.Image, data: bytes) -> Signal | None:
         return Signal(transfer, 9) if transfer else None
     if not codes and _is_adobe(image):
         codes = (_ADOBE, _GAMMA)
-    return Signal(codes[1], codes[0]) if is_hdr or (codes and codes[0] in _TO_709) else None
+    return signal_from_codes(*codes) if codes else None
+
+
+def signal_from_codes(primaries: int, transfer: int) -> Signal | None:
+    """Return the colour encoding that two H.273 codes describe, or None if it needs no conversion to sRGB."""
+    return Signal(transfer, primaries) if transfer in (_PQ, _HLG) or primaries in _TO_709 else None
 
 
 def tone_mapped(image: Image.Image, known: Signal) -> Image.Image:

@@ -1,0 +1,139 @@
+"""Choose frames of a video as a person's photos: upright, of one person, sharp and varied."""
+
+from __future__ import annotations
+
+import io
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import cast
+
+import cv2
+import numpy as np
+from numpy.typing import NDArray
+from PIL import Image
+from scipy.cluster.hierarchy import cut_tree, linkage
+from scipy.spatial.distance import pdist
+
+from magicid.errors import IdentityError, PhotoError
+from magicid.people.faces import group_by_person, has_second_person, upright_turns
+from magicid.people.photo_rules import check_photo
+from magicid.people.photos import Copies, decode_photo
+from magicid.recipe import Recipe
+from magicid.rewards.identity import Face, IdentityReward
+
+SAMPLED_FRAMES = 48
+_ORIENTATION_FRAMES = 6
+_FACE_PX = 112  # Sharpness is measured at one size, so that near and distant faces can be compared.
+_MIN_SHARPNESS = 0.75  # as a fraction of the person's median
+_MAX_SCORE_DROP = 0.03  # below the person's median. It must allow turned heads, so some covered faces pass.
+# With SFace, the mean cosine was 0.80 to 0.90 between frames of steady clips, and 0.62 to 0.76 between photos from
+# different days. For other recognisers, this limit is an estimate.
+_ALIKE_SIMILARITY = 0.8
+
+
+@dataclass(frozen=True)
+class VideoPhoto:
+    """A frame that passes the photo rules, as a JPEG without metadata. `seconds` is its time in the video."""
+
+    seconds: float
+    jpeg: bytes
+    face: Face
+    sharpness: float
+
+
+def choose_frames(
+    frames: Mapping[float, NDArray[np.uint8]], count: int, recipe: Recipe, faces: IdentityReward
+) -> tuple[list[VideoPhoto], list[str]]:
+    """Return up to `count` photos of the person who appears most often, in the video's order, and warnings about them.
+
+    Args:
+        frames: At least one RGB frame (H, W, 3), by its time in seconds.
+
+    Raises:
+        IdentityError: No frame is usable.
+        RewardError: A face model failed.
+    """
+    limits = recipe.identities
+    usable = _usable_frames(frames, recipe, faces)
+    groups = group_by_person(np.stack([photo.face.embedding for photo in usable]), limits.outlier_similarity)
+    copies = Copies()
+    distinct = [
+        photo
+        for photo in _clearest([usable[index] for index in groups[0]])
+        if not copies.earlier(decode_photo(photo.jpeg, "a frame", limits), "a frame", photo.face.box)
+    ]
+    chosen = _best_of_each_pose(distinct, count)
+
+    warnings = []
+    if has_second_person(groups):
+        warnings.append(
+            f"two people appear often, in {len(groups[0])} and {len(groups[1])} of {len(frames)} sampled frames: "
+            "check that the photos show the person who consented, or trim the video"
+        )
+    similarities = 1 - pdist([photo.face.embedding for photo in chosen], "cosine")
+    if len(distinct) < limits.min_photos:
+        warnings.append(
+            f"the frames are too alike or unusable: training needs {limits.min_photos} photos, and the video gives "
+            f"{len(distinct)}; add photos, or film the head from several sides"
+        )
+    elif len(similarities) and similarities.mean() >= _ALIKE_SIMILARITY:
+        warnings.append(
+            f"the photos are too alike (mean face similarity {similarities.mean():.2f}), so an adapter may also learn "
+            "their light and background: add photos from other days and places"
+        )
+    return chosen, warnings
+
+
+def _usable_frames(
+    frames: Mapping[float, NDArray[np.uint8]], recipe: Recipe, faces: IdentityReward
+) -> list[VideoPhoto]:
+    # A phone records the wrong rotation if it lies flat when the recording starts.
+    turns = upright_turns(list(frames.values())[:: max(1, len(frames) // _ORIENTATION_FRAMES)], faces)
+    usable = []
+    problems: Counter[str] = Counter()
+    for seconds, pixels in frames.items():
+        file = io.BytesIO()
+        Image.fromarray(np.rot90(pixels, turns)).save(file, "JPEG", quality=95, subsampling=0)
+        try:
+            photo = check_photo(file.getvalue(), "a typical frame", recipe, faces, Copies())
+        except PhotoError as error:
+            problems[error.problem] += 1
+            continue
+        face = cast(Face, photo.face)
+        usable.append(VideoPhoto(seconds, file.getvalue(), face, _sharpness(photo.pixels, face)))
+    if not usable:
+        raise IdentityError(
+            f"none of {len(frames)} frames is usable with the recipe {recipe.name}: {problems.most_common(1)[0][0]}",
+            "film one person from nearby, and name the recipe that you will train with in --recipe",
+        )
+    return usable
+
+
+def _sharpness(pixels_HWC: NDArray[np.uint8], face: Face) -> float:
+    """Return the face's fine detail relative to its contrast, so that a dim frame does not count as blurred."""
+    x1, y1, x2, y2 = face.box.clip(0).astype(int)
+    crop = Image.fromarray(pixels_HWC[y1:y2, x1:x2]).convert("L").resize((_FACE_PX, _FACE_PX))
+    grey = np.asarray(crop, np.float32)
+    return float(cv2.Laplacian(grey, cv2.CV_32F).var()) / max(float(grey.var()), 1.0)
+
+
+def _clearest(photos: list[VideoPhoto]) -> list[VideoPhoto]:
+    """Drop the frames whose face is more blurred or more hidden than usual. At least one frame remains."""
+    min_sharpness = _MIN_SHARPNESS * np.median([photo.sharpness for photo in photos])
+    sharp = [photo for photo in photos if photo.sharpness >= min_sharpness]
+    min_score = np.median([photo.face.score for photo in sharp]) - _MAX_SCORE_DROP
+    return [photo for photo in sharp if photo.face.score >= min_score]
+
+
+def _best_of_each_pose(photos: list[VideoPhoto], count: int) -> list[VideoPhoto]:
+    """Divide the frames into `count` poses by their landmarks, and keep the face with the highest score in each.
+
+    Choosing distant embeddings instead would favour covered faces, because those resemble the person least.
+    """
+    if len(photos) <= count:
+        return photos
+    poses = [(photo.face.landmarks - photo.face.box[:2]).ravel() / photo.face.shorter_side for photo in photos]
+    labels = cut_tree(linkage(poses, "ward"), n_clusters=count).ravel()
+    best = [max(np.flatnonzero(labels == label), key=lambda index: photos[index].face.score) for label in set(labels)]
+    return [photos[index] for index in sorted(best)]

@@ -1,0 +1,101 @@
+"""Tests of `magicid identities frames`, and of the messages that point to it."""
+
+from __future__ import annotations
+
+import av
+import cv2
+import numpy as np
+import pytest
+from PIL import Image
+from typer.testing import CliRunner
+
+from magicid.cli import app
+from magicid.people.video_files import sample_frames
+from magicid.world.renderer import render_photos, sample_people
+from tests.people.test_identities import check
+from tests.people.test_photo_choice import pictures
+
+ADVICE = "magicid identities frames"
+
+
+def run(*arguments):
+    return CliRunner().invoke(app, ["identities", *map(str, arguments)], env={"COLUMNS": "400"})
+
+
+def write_video(path, frames, *, rotation=0, **options):
+    """Write a video with one frame per second."""
+    with av.open(path, "w") as container:
+        stream = container.add_stream("libx264", rate=1, options={"crf": "8", "g": "7", **options})
+        stream.height, stream.width = frames[0].shape[:2]
+        stream.set_display_rotation(rotation)
+        for pixels in frames:
+            container.mux(stream.encode(av.VideoFrame.from_ndarray(np.ascontiguousarray(pixels), format="rgb24")))
+        container.mux(stream.encode())
+    return path
+
+
+@pytest.fixture(scope="module")
+def people():
+    return [list(render_photos(person, 10, seed=1)) for person in sample_people(2, seed=6)]
+
+
+@pytest.mark.parametrize("rotation", [-90, 0], ids=["rotation recorded", "rotation missing"])
+def test_a_sideways_video_gives_sharp_upright_photos_of_one_person(tmp_path, people, rotation):
+    ada, partner = people
+    shots = [*partner[:3], *(cv2.GaussianBlur(shot, (0, 0), 1.2) for shot in ada[:2]), *ada[2:]]
+    video = write_video(tmp_path / "me.mov", [np.rot90(shot) for shot in shots], rotation=rotation)
+    result = run("frames", video, "--out", tmp_path / "ada", "--count", 4)
+    assert "two people appear often" in result.output
+    photos = {int(file.name[3:7]): np.asarray(Image.open(file), float) for file in (tmp_path / "ada").iterdir()}
+    assert len(photos) == 4
+    assert min(photos) >= 5
+    assert all(np.abs(pixels - shots[second]).mean() < 8 for second, pixels in photos.items())
+
+
+@pytest.mark.parametrize(("step_px", "warning"), [(0, "the video gives 1"), (2, "too alike (mean face similarity")])
+def test_a_steady_video_causes_a_warning_and_overwrites_nothing(tmp_path, people, step_px, warning):
+    video = write_video(tmp_path / "me.mp4", [np.roll(people[0][0], step_px * n, axis=1) for n in range(4)])
+    assert warning in run("frames", video, "--out", tmp_path).output
+    assert "already exists" in run("frames", video, "--out", tmp_path).output
+
+
+@pytest.mark.parametrize(("name", "turns"), [("a.mov", -1), ("a.mp4", 1), ("a.mp4", 2), ("a.mkv", 0)])
+def test_samples_span_the_video_and_follow_its_rotation(tmp_path, name, turns):
+    shots = np.zeros((41, 32, 48, 3), np.uint8)
+    shots[:, :16, :16] = 6 * np.arange(41)[:, None, None, None]
+    frames = sample_frames(write_video(tmp_path / name, np.rot90(shots, -turns, (1, 2)), rotation=90 * turns), 9)
+    assert list(frames) == list(range(0, 41, 5))
+    np.testing.assert_allclose(np.stack(list(frames.values())), shots[::5], atol=4)
+
+
+def test_hdr_reference_white_becomes_nearly_white(tmp_path):
+    white = [np.full((32, 32, 3), 191, np.uint8)]
+    video = write_video(tmp_path / "a.mov", white, color_trc="arib-std-b67", color_primaries="bt2020")
+    assert sample_frames(video, 1)[0].min() > 235
+
+
+def test_an_unusable_file_is_explained(tmp_path):
+    wall = write_video(tmp_path / "wall.mp4", [np.zeros((64, 64, 3), np.uint8)])
+    (tmp_path / "cut.mp4").write_bytes(wall.read_bytes()[:200])
+    (tmp_path / "list.mp4").write_text("ffconcat version 1.0\nfile wall.mp4\n")
+    problems = {"wall": "shows no face", "cut": "cannot read", "list": "cannot read", "absent": "No such file"}
+    for name, problem in problems.items():
+        result = run("frames", tmp_path / f"{name}.mp4", "--out", tmp_path / "ada")
+        assert (result.exit_code, problem in result.output) == (2, True), result.output
+    assert not (tmp_path / "ada").exists()
+
+
+def test_every_rejection_of_a_video_names_the_command(tmp_path, caplog):
+    folder = tmp_path / "people"
+    (folder / "ada").mkdir(parents=True)
+    video = write_video(folder / "ada" / "me.mov", [np.zeros((32, 32, 3), np.uint8)])
+    (tmp_path / "people.csv").write_text(f"id,photos\nada,{video}\n")
+    for location in (folder, video, tmp_path / "people.csv"):
+        assert ADVICE in run(location).output
+    (folder / "bo").mkdir()
+    (folder / "bo" / "1.png").touch()
+    assert ADVICE in run(folder).output
+    (folder / "ada" / "1.png").touch()
+    run(folder)
+    assert ADVICE in caplog.text
+    assert ADVICE in check(tmp_path, [*pictures([0] * 3), video.read_bytes()]).warnings[0]
