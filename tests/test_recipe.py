@@ -109,6 +109,7 @@ def test_obsolete_keys_are_reported_in_any_section() -> None:
     assert recipe.load("hunyuan-480p").without_effect() == []
     old = recipe.load("face-world", {"fleet.slot_idle_s": 9, "resources.generator.min_size": 2})
     assert old.without_effect() == ["resources.generator.min_size", "fleet.slot_idle_s"]
+    assert recipe.load("face-world", {"sft.moving": 3}).without_effect() == ["sft.moving"]
 
 
 def test_an_identity_overrides_training_only() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import difflib
 import json
+import re
 import tomllib
 from collections.abc import Iterator, Mapping
 from typing import Any, TypeVar, cast
@@ -39,6 +40,9 @@ _LATER_KEYS = (
     "rewards.definition", "selection.still_copies", "sft.picture_shift", "hpo.face_frames", "hpo.error_level",
     "hpo.pairs_only_rate_factor", "selection.min_motion_factor",
 )  # fmt: skip
+
+# Keys that are still accepted, but change nothing in a run.
+_OBSOLETE_KEY = re.compile(r"sft\.moving|fleet\.slot_idle_s|resources\.\w+\.min_size")
 
 S = TypeVar("S", bound=Section)
 
@@ -216,10 +220,7 @@ class Recipe(Section):
         }
 
     def without_effect(self) -> list[str]:
-        """Return the dotted keys of obsolete settings that have a non-default value, so that the user can be warned.
-
-        A setting counts as obsolete if its description contains the words "without effect".
-        """
+        """Return the dotted keys of obsolete settings that have a non-default value, for a warning."""
         return list(_without_effect(self))
 
     def with_overrides(self, overrides: dict[str, Any]) -> Recipe:
@@ -251,7 +252,7 @@ def _without_effect(section: Section, prefix: str = "") -> Iterator[str]:
         value = getattr(section, name)
         if isinstance(value, Section):
             yield from _without_effect(value, f"{prefix}{name}.")
-        elif "without effect" in (field.description or "") and value != field.default:
+        elif _OBSOLETE_KEY.fullmatch(prefix + name) and value != field.default:
             yield f"{prefix}{name}"
 
 
