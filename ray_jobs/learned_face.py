@@ -9,6 +9,8 @@ from collections.abc import Sequence
 
 from magicid.errors import FaceNotLearned, StorageError
 from magicid.operations import revisions
+from magicid.recipe import Recipe
+from magicid.recipe.recognisers import thresholds
 from magicid.runs import stills
 from magicid.runs.stills import StillSet
 from ray_jobs.job import Job
@@ -22,10 +24,11 @@ def stop_if_not_learned(job: Job, person: WaveMember) -> None:
     """Log the face similarity of a person's stills, and check that of the last ones.
 
     The check is skipped if the last stills are missing or unreadable. It is also skipped if this training has already
-    published its version, continues a published version, or reuses the SFT adapter of a person who has one.
+    published its version, continues a published version, or reuses the SFT adapter of a person who has one. If no
+    still shows a face, not even at step 0, the stills say nothing about the adapter, and the check only warns.
 
     Raises:
-        FaceNotLearned: the last stills show no face, or their face similarity is below `sft.min_likeness`.
+        FaceNotLearned: the last stills show no face, or their face similarity is too low for `sft.min_likeness`.
     """
     if person.revision.continues or person.revision.published:
         return
@@ -42,14 +45,36 @@ def stop_if_not_learned(job: Job, person: WaveMember) -> None:
     # The manifest row may have changed this key since the photo check stored the person's overrides.
     minimum = job.recipe.for_identity(person.row.overrides).sft.min_likeness
     last = sets[-1]
-    is_judged = minimum and job.recipe.stills.times and last.stills and last.step == person.recipe.sft.steps
-    if is_judged and (last.likeness is None or last.likeness < minimum):
+    if not (minimum and job.recipe.stills.times and last.stills and last.step == person.recipe.sft.steps):
+        return
+    if sets[0].step == 0 and sets[0].stills and all(still_set.likeness is None for still_set in sets):
+        job.accounts.display.say(
+            f"the stills of {person.id} are not checked: they showed no face even before SFT; "
+            "raise stills.frames, or use other stills.prompts in a new run",
+            "yellow",
+        )
+        return
+    required = _required_likeness(sets[0], minimum, job.recipe)
+    if last.likeness is None or last.likeness < required:
         outcome = "show no face" if last.likeness is None else f"match the photos by {last.likeness:.2f}"
+        limit = f"sft.min_likeness is {minimum:g}"
+        if required > minimum:
+            limit += f", which as a gain over the untrained model requires {required:.2f}"
         raise FaceNotLearned(
-            f"SFT has not learned the face: its last stills {outcome}, and sft.min_likeness is {minimum:g}",
+            f"SFT has not learned the face: its last stills {outcome}, and {limit}",
             f"look at {stills.folder_uri(person.id)} in the run; likely causes: {likely_causes(sets)}; correct that "
             "and run `magicid retrain`, or run again with --sft.min_likeness=0 to continue with this adapter",
         )
+
+
+def _required_likeness(first: StillSet, minimum: float, recipe: Recipe) -> float:
+    """Return the face similarity that the last stills must reach, given the first stills and `sft.min_likeness`."""
+    if first.step > 0:  # The run makes no stills at step 0.
+        return minimum
+    recogniser = thresholds(recipe.rewards.identity)
+    start = recogniser.stranger if first.likeness is None else first.likeness
+    # A base model that already draws a close likeness leaves little to gain.
+    return max(minimum, min(start + minimum, recogniser.photo))
 
 
 def likely_causes(sets: Sequence[StillSet]) -> str:

@@ -22,11 +22,11 @@ REASONS = {
     "rewards.semantics_frames": "The face world's vision-language model was trained on all 13 frames of a clip.",
     "selection.motion_tolerance": "It is in pixels per frame, so it grows with the size of a frame.",
     "sft.steps": "A model of billions of parameters needs the steps that public trainers take for a person.",
-    "sft.learning_rate": "Such a model needs the learning rate that public trainers use for it.",
+    "sft.learning_rate": "Such a model needs the step size that public trainers use for it.",
     "sft.batch_size": "One real clip fills a GPU, and public trainers also use 1.",
     "sft.pictures": "A step on one frame costs a thirtieth of a step on a real clip, but a quarter in the face world.",
     "sft.picture_shift": "Real models learn facial detail at low noise levels, which their video shift rarely reaches.",
-    "hpo.learning_rate": "It is a fifth to a third of SFT's rate in all recipes, as the test below checks.",
+    "hpo.learning_rate": "It is a tenth to a third of SFT's rate in all recipes, as the test below checks.",
     "hpo.batch_size": "A second pair per step would add an hour per person to `wan-480p`.",
     "hpo.rounds": "A further round costs hours on a real model, so the user decides whether to pay for it.",
     "hpo.target_likeness": "It decides only about further rounds, and its scale depends on the face recogniser.",
@@ -50,7 +50,7 @@ def test_every_difference_from_the_face_world_has_a_reason():
 @pytest.mark.parametrize("name", ["face-world", *GPU_RECIPES])
 def test_hpo_learns_more_slowly_than_sft(name):
     settings = recipe.load(name)
-    assert 0.19 < settings.hpo.learning_rate / settings.sft.learning_rate < 0.34
+    assert 0.09 < settings.hpo.learning_rate / settings.sft.learning_rate < 0.34
 
 
 @pytest.mark.parametrize("name", GPU_RECIPES)
@@ -58,6 +58,12 @@ def test_a_gpu_recipe_decides_on_at_least_four_clips(name):
     hpo = recipe.load(name).hpo
     assert hpo.validates
     assert hpo.validation_clips >= 4
+
+
+@pytest.mark.parametrize("name", GPU_RECIPES)
+def test_sft_takes_the_step_size_of_the_example_that_it_cites(name):
+    settings = recipe.load(name)
+    assert settings.sft.learning_rate * settings.lora.alpha == pytest.approx(1e-4 * 32)
 
 
 def test_the_papers_recipe_keeps_the_papers_definitions():

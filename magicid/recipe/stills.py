@@ -26,6 +26,11 @@ class Stills(Section):
         description="How often stills are generated, at even intervals that end with SFT's last step. 0 generates "
         "none, which also turns `sft.min_likeness` off.",
     )
+    baseline: bool = Field(
+        False,
+        description="Also generate stills at step 0, before any training. `sft.min_likeness` then applies to the gain "
+        "over them.",
+    )
     count: int = Field(2, ge=1, description="Number of stills at each interval.")
     steps: int = Field(0, ge=0, description="Denoising steps of a still. 0 uses `sampling.steps`.")
     frames: int = Field(
@@ -55,4 +60,5 @@ class Stills(Section):
 
     def due_steps(self, sft_steps: int) -> list[int]:
         """Return the ascending steps after which an SFT of `sft_steps` steps generates stills."""
-        return sorted({-(-sft_steps * number // self.times) for number in range(1, self.times + 1)})
+        first = 0 if self.baseline and self.times else 1
+        return sorted({-(-sft_steps * number // self.times) for number in range(first, self.times + 1)})

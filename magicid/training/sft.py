@@ -44,6 +44,7 @@ def train_sft(
     *,
     on_log: Callable[[LogRow], None] = lambda row: None,
     on_step: Callable[[int], None] = lambda step: None,
+    on_start: Callable[[], None] = lambda: None,
 ) -> TrainingResult:
     """Train a new LoRA to generate each photo's static clip from its caption, with the flow-matching loss.
 
@@ -55,6 +56,7 @@ def train_sft(
         texts: the caption embeddings, keyed by clip id, with batch dimension 1.
         on_log: called on rank 0 with a log row every `trainer.log_every` steps.
         on_step: called on every worker after each step, with the number of steps done.
+        on_start: called on every worker while the LoRA is untrained, and therefore not if the training resumes.
 
     Raises:
         NonFiniteLossError: a loss or gradient is not finite. All workers raise it, and the last checkpoint is kept.
@@ -68,6 +70,8 @@ def train_sft(
     start = progress.begin(
         None, learning_rate=settings.learning_rate, weight_decay=settings.weight_decay, max_grad_norm=1.0
     )
+    if start == 0:
+        on_start()
     device = engine.device
     for step in range(start, settings.steps):
         started = time.perf_counter()

@@ -5,7 +5,8 @@ failure is logged and stored in place of the stills, and the training continues.
 sharded model ends the worker, because the other workers are waiting for its shards. The training then resumes.
 
 A model with two experts trains them one after the other, and an image needs both. The finished high-noise expert
-therefore denoises each still's first part once, and the low-noise expert completes it at every interval.
+therefore denoises each still's first part once, and the low-noise expert completes it at every interval. The stills
+at step 0 need both experts untrained, so they are missing if the training resumes in between.
 """
 
 from __future__ import annotations
@@ -72,7 +73,13 @@ class StillMaker:
         self._last_expert = len(backbone.model.experts) - 1
         self._is_sharded = backbone.recipe.trainer.zero_stage == 3 and engine.world_size > 1
         self._attempts: dict[int, int] = {}  # by step, including the current attempt
-        self._starts: list[Tensor] = []  # the high-noise expert's result for each still
+        # The high-noise expert's result for each still, by whether that expert was trained.
+        self._starts: dict[bool, list[Tensor]] = {}
+
+    def before_expert(self) -> None:
+        """Do the work that needs the untrained expert in memory."""
+        if 0 in self._due_steps:
+            self._start_or_make(0)
 
     def after_step(self, step: int) -> None:
         """Make stills if they are due after this step. The last step is left to `after_expert`."""
@@ -81,25 +88,28 @@ class StillMaker:
 
     def after_expert(self) -> None:
         """Do the work that needs the finished LoRA of the expert in memory, also if it came from a checkpoint."""
-        if not self._due_steps:
-            return
+        if self._due_steps:
+            self._start_or_make(self._steps)
+
+    def _start_or_make(self, step: int) -> None:
         if self._backbone.expert == self._last_expert:
-            self._make(self._steps)
+            self._make(step)
         elif prompted := self._on_all_workers(self._read_prompts):
             with self._tolerating_failure():
-                self._starts = self._denoise(prompted)
+                self._starts[step > 0] = self._denoise(prompted)
 
     def _make(self, step: int) -> None:
         if not (prompted := self._on_all_workers(lambda: self._begin(step), step)):
             return
         with self._tolerating_failure(step):
-            if self._last_expert and not self._starts:
+            starts = self._starts.get(step > 0)
+            if self._last_expert and not starts:
                 raise GenerationError("the high-noise expert did not start them", "see the worker's log")
-            latents = self._denoise(prompted)
+            latents = self._denoise(prompted, starts)
             if self._engine.rank == 0:
                 self._finish(step, [prompt for prompt, _ in prompted], latents)
 
-    def _on_all_workers(self, read: Callable[[], Prompted], step: int = 0) -> Prompted:
+    def _on_all_workers(self, read: Callable[[], Prompted], step: int | None = None) -> Prompted:
         """Call `read` on rank 0 and return its result everywhere, so that all workers generate stills or none does."""
         prompted: Prompted = []
         if self._engine.rank == 0:
@@ -108,10 +118,11 @@ class StillMaker:
         return list(self._engine.from_first(prompted))
 
     def _begin(self, step: int) -> Prompted:
-        """Record an attempt at this step's stills and return their prompts, or [] if they have no attempt left."""
-        failed = [stored for stored in stills.read(self._run, self._identity_id) if stored.error]
-        attempts = sum(stored.attempts for stored in failed if stored.step == step)
-        if attempts >= MAX_ATTEMPTS:
+        """Record an attempt at this step's stills and return their prompts, or [] if none is left or needed."""
+        earlier = [stored for stored in stills.read(self._run, self._identity_id) if stored.step == step]
+        attempts = sum(stored.attempts for stored in earlier if stored.error)
+        has_baseline = step == 0 and any(stored.stills for stored in earlier)  # A restart would not change them.
+        if attempts >= MAX_ATTEMPTS or has_baseline:
             return []
         self._attempts[step] = attempts + 1
         self._store_error(step, UNFINISHED)
@@ -130,7 +141,7 @@ class StillMaker:
             raise GenerationError("their prompts were not encoded with the photos", "only later people get stills")
         return [(prompt, read_text(self._run.location, uri)) for prompt, uri in zip(prompts, uris)]
 
-    def _denoise(self, prompted: Prompted) -> list[Tensor]:
+    def _denoise(self, prompted: Prompted, starts: list[Tensor] | None = None) -> list[Tensor]:
         """Return each still's latents. It has the same seed at every step, so that only the adapter differs."""
         # As in training, gradient checkpointing means that memory is short, and that a batch holds one sample.
         batch_size = 1 if self._backbone.recipe.trainer.gradient_checkpointing else len(prompted)
@@ -138,7 +149,7 @@ class StillMaker:
         for first in range(0, len(prompted), batch_size):
             seeds = range(first, first + batch_size)
             text = stack_text([prompted[seed][1] for seed in seeds])
-            start = torch.cat([self._starts[seed] for seed in seeds]) if self._starts else None
+            start = torch.cat([starts[seed] for seed in seeds]) if starts else None
             try:
                 latents += denoise(self._engine, self._backbone, text, seeds, start).split(1)
             except Exception as error:
@@ -167,8 +178,8 @@ class StillMaker:
         self._curves.log_stills(self._last_expert * self._steps + step, still_set.likeness, images)
 
     @contextmanager
-    def _tolerating_failure(self, step: int = 0) -> Iterator[None]:
-        """Log any error of the block instead of raising it, and store it as the outcome of `step` unless that is 0."""
+    def _tolerating_failure(self, step: int | None = None) -> Iterator[None]:
+        """Log any error of the block instead of raising it, and store it as the outcome of `step` if there is one."""
         try:
             yield
         except WorkersOutOfStepError:
@@ -176,7 +187,7 @@ class StillMaker:
         except Exception as error:
             problem = storage.public_text(cause(error))
             _log.warning("%s: the stills failed, and the training continues: %s", self._identity_id, problem)
-            if step and self._engine.rank == 0:
+            if step is not None and self._engine.rank == 0:
                 with suppress(Exception):  # the storage itself may be the cause
                     self._store_error(step, problem)
 

@@ -157,10 +157,14 @@ class TrainingWorker:
             stills.after_step(step)  # first, while the time limit for work between steps applies
             monitor.step(step)
 
+        def on_start() -> None:
+            stills.before_expert()
+            monitor.first_step()  # so that the stills do not use up its time limit
+
         clips, texts = read_examples(self.run.location, task.examples, recipe.sft)
         result = train_sft(
             self.engine, self.backbone, clips, texts, recipe.sft, recipe.trainer, checkpoints,
-            on_log=monitor.log, on_step=on_step,
+            on_log=monitor.log, on_step=on_step, on_start=on_start,
         )  # fmt: skip
         monitor.between_steps()
         stills.after_expert()

@@ -132,7 +132,7 @@ def test_stills_are_counted_as_sft_on_every_worker() -> None:
 
     settings = recipe.load("wan-480p")
     picture = costs.Costs(settings, costs.sizes(settings)).forward(1).total
-    assert added_flops() == pytest.approx(4 * 3 * 10 * 2 * picture)  # guidance takes two passes per step
+    assert added_flops() == pytest.approx((1 + 4) * 3 * 10 * 2 * picture)  # guidance takes two passes per step
     assert added_flops(workers=2) == pytest.approx(2 * added_flops())
 
 

@@ -8,6 +8,7 @@ import pytest
 
 from magicid import storage
 from magicid.operations import erasure, status
+from magicid.recipe import recognisers
 from magicid.runs import stills
 from magicid.runs.directory import Run
 from magicid.runs.stills import Still, StillSet
@@ -52,6 +53,23 @@ def test_only_that_person_stops_and_gets_no_clips_or_preview(tmp_path, scores, w
 )
 def test_a_person_continues_unless_the_last_stills_speak_against_it(tmp_path, last) -> None:
     assert run_with_stills(tmp_path, last).states() == {"ada": "done"}
+
+
+def test_sft_is_judged_by_its_gain_over_the_stills_at_step_0(tmp_path, monkeypatch) -> None:
+    checked = settings(**CHECKED | {"sft__min_likeness": 0.1})
+    monkeypatch.setitem(recognisers.BY_FOLDER, checked.rewards.identity, recognisers.BY_FOLDER["auraface"])
+    stopped = {"stranger": (0.15, 0.16, 0.17), "broke-up": (None, 0.2, None), "no-baseline": (None, 0.15, 0.15)}
+    passed = {"rising": (0.13, 0.2, 0.25), "lookalike": (0.38, 0.4, 0.42), "no-single-frames": (None, None, None)}
+    courses = stopped | passed
+
+    def store(accounts, name):
+        for step, score in zip((0, 30, 60), courses[name]):
+            stills.store(accounts.run, name, scored(step, score))
+
+    people = manifest(tmp_path, [person(name) for name in courses])
+    outcome = start(people, tmp_path / "run", checked, {f"{name}/sft": store for name in courses})
+    assert outcome.states() == dict.fromkeys(stopped, "failed") | dict.fromkeys(passed, "done")
+    assert "requires 0.25" in outcome.records["stranger"].problem
 
 
 def test_unreadable_scores_stop_no_one(tmp_path) -> None:

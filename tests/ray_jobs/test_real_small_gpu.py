@@ -40,6 +40,7 @@ SHORT_JOB = {
     "identities.min_photos": 2, "rewards.semantics_frames": 2, "repository.base_clips": 2,
     "repository.trained_clips": SHIPPED.hpo.validation_clips, "repository.sampling_steps": 0, "stills.steps": 2,
     "stills.count": 1, "sft.steps": 2, "hpo.steps": 2, "trainer.log_every": 1, "evaluation.clips": 1,
+    "stills.baseline": False, "identities.outlier_similarity": 0.3,  # Two steps gain nothing, and SFace stands in.
 }  # fmt: skip
 FAST_CLIPS = {"evaluation.quality": "both"}  # This adds evaluation clips, and leaves the training as it is.
 

@@ -31,11 +31,11 @@ class Killed(BaseException):
 class Bench:
     """A worker on a tiny model, whose face recogniser sees a stranger and, with a smaller face, the person."""
 
-    def __init__(self, folder, name="hunyuan-480p", *, batched=False):
+    def __init__(self, folder, name="hunyuan-480p", *, batched=False, baseline=False):
         self.recipe = tiny_recipe(
             name, tiny_folder(name, folder / "video"), sft__steps=2, sft__learning_rate=0.05, stills__times=2,
             stills__count=2, stills__steps=4, trainer__checkpoint_every=1, trainer__precision="float32",
-            trainer__gradient_checkpointing=not batched,
+            trainer__gradient_checkpointing=not batched, stills__baseline=baseline,
             **({"sampling__shift": 5.0} if name == "wan22-480p" else {}),  # so that each expert takes two steps
         )  # fmt: skip
         self.run = Run(str(folder / "run"))
@@ -81,6 +81,27 @@ def test_the_last_step_is_always_due() -> None:
     assert Stills(times=3).due_steps(100) == [34, 67, 100]
     assert Stills(times=5).due_steps(2) == [1, 2]
     assert Stills(times=0).due_steps(100) == []
+    assert Stills(times=2, baseline=True).due_steps(100) == [0, 50, 100]
+    assert Stills(times=0, baseline=True).due_steps(100) == []
+
+
+@pytest.mark.parametrize("name", ["hunyuan-480p", "wan22-480p"])
+def test_the_stills_at_step_0_show_the_base_model_and_survive_a_restart(tmp_path, monkeypatch, name) -> None:
+    bench = Bench(tmp_path, name, baseline=True)
+    decoded = []
+    decode = bench.worker._decoder.decode
+    monkeypatch.setattr(bench.worker._decoder, "decode", lambda latents: decoded.append(latents) or decode(latents))
+    with monkeypatch.context() as patch:
+        patch.setattr(Stills, "due_steps", lambda *_: [])
+        without_stills = bench.train()  # The worker now holds a trained LoRA, as it does after another person.
+    bench.forget()
+    assert bench.train() == without_stills
+    prompts = [still.prompt for still in stills.read(bench.run, "ada")[0].stills]
+    untrained = load_backbone(bench.recipe).with_sampling(frames=1, steps=4).sample(prompts, [0, 1])
+    torch.testing.assert_close(torch.cat(decoded[:2]), untrained, atol=1e-3, rtol=0)
+
+    still_making.StillMaker(bench.worker.engine, bench.worker.backbone, bench.run, "ada", 2, None, None).before_expert()
+    assert bench.outcomes() == [(0, "0.60"), (1, "0.60"), (2, "0.60")]
 
 
 def test_stills_score_the_matching_face_and_leave_the_adapter_unchanged(bench) -> None:

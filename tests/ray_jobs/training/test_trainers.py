@@ -268,4 +268,4 @@ def test_two_workers_share_a_model_and_one_loses_the_storage(tmp_path: Path, mon
         "training-alone": (False, 2), "none": (True, 1), "bo": (False, 1),
     }  # fmt: skip
     assert all(run.has(training_uri(name, "sft", WEIGHTS_FILE)) for name in ("training-alone", "bo"))
-    assert [(made.step, made.error) for made in stills.read(run, "bo")] == [(2, ""), (4, "")]
+    assert [(made.step, made.error) for made in stills.read(run, "bo")] == [(0, ""), (2, ""), (4, "")]
