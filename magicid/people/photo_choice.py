@@ -90,9 +90,10 @@ def choose_photos(row: ManifestRow, recipe: Recipe, faces: FaceReader) -> Choice
     if (checked := len(collection.problems) + len(collection.embeddings)) < len(row.photos):
         warnings.append(f"{_SAMPLED}: {checked} of {len(row.photos)} photos")
     if has_second_person(groups):
+        first, second = map(collection.most_typical_name, groups[:2])
         warnings.append(
-            f"{_TWO_PEOPLE}: the person in {names[person[0]]} ({len(person)} photos) is chosen, and the person in "
-            f"{names[groups[1][0]]} ({len(groups[1])} photos) is not; keep only the photos of the person who consented"
+            f"{_TWO_PEOPLE}: the person in {first} ({len(person)} photos) is chosen, and the person in "
+            f"{second} ({len(groups[1])} photos) is not; keep only the photos of the person who consented"
         )
     skipped = [row.photos[index] for index in sorted(reasons)]
     return Choice(collection.load(person[:limit]), skipped, warnings, collection.originals)
@@ -137,6 +138,11 @@ class _Collection:
         usable = sorted(self.embeddings)
         groups = group_by_person(self._embeddings_of(usable), self._limits.outlier_similarity)
         return [[usable[position] for position in group] for group in groups]
+
+    def most_typical_name(self, group: list[int]) -> str:
+        """Return the name of the photo that best represents a group, whose first photo may show a lookalike."""
+        embeddings = self._embeddings_of(group)
+        return self.names[group[int((embeddings * embeddings.mean(axis=0)).sum(axis=1).argmax())]]
 
     def describe_outliers(self, person: list[int]) -> dict[int, str]:
         """Return a warning for each usable photo that is not among the person's photos."""

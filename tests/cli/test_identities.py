@@ -73,7 +73,7 @@ def test_photos_are_checked_before_a_run(tmp_path: Path) -> None:
     result = cli.invoke(app, ["identities", "check", str(people), "--out", str(out), "--workers", "1"], env=WIDE)
     assert result.exit_code == 1, result.output
     assert f"1 of 2 identities can be trained; see their photos in {out}" in result.output
-    assert "warning ada: two people appear often: the person in ada/01.png (5 photos) is chosen" in result.output
+    assert re.search(r"warning ada: two people appear often: .* ada/0\d.png \(5 photos\) is chosen", result.output)
     assert "bruno has 1 usable photos" in result.output
     page = out.read_text()
     assert "<b>bruno</b>" in page
