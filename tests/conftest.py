@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+from collections import Counter
 
 import pytest
 from hypothesis import settings
@@ -55,3 +56,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.xdist_group(item.nodeid.split("::")[0]))
     positions = {"ray": -1, "ray-2": 1}
     items.sort(key=lambda item: positions.get(item.get_closest_marker("xdist_group").args[0], 0))
+
+
+def pytest_terminal_summary(terminalreporter) -> None:
+    """Print one line for each reason for skipping tests. pytest's own `-rs` would print one for each test."""
+    reasons = Counter(report.longrepr[2] for report in terminalreporter.stats.get("skipped", []))
+    for reason, count in reasons.most_common():
+        terminalreporter.write_line(f"{count} skipped: {reason.removeprefix('Skipped: ')}", yellow=True)

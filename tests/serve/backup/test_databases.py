@@ -16,8 +16,9 @@ from serve.backup import database_copy
 from serve.database import Database
 from serve.records.audit import AuditLog
 from serve.tables import metadata
+from tests import postgres_programs
 from tests.object_store import s3_bucket
-from tests.serve.backup.site import POSTGRES_TOOLS, Site, magicid, shell
+from tests.serve.backup.site import Site, magicid, shell
 from tests.serve.documented import section_blocks
 from tests.serve.enrolment_bench import ok
 from tests.serve.test_database import _TENANT, _check_tenant, _database_at_revision, _insert_tenant
@@ -43,8 +44,8 @@ def busy_site(folder: Path, url: str) -> Site:
 
 
 @pytest.fixture
-def _postgres_tools(monkeypatch) -> None:
-    monkeypatch.setenv("PATH", f"{POSTGRES_TOOLS}{os.pathsep}{os.environ['PATH']}")
+def _postgres_tools(postgres_server, monkeypatch) -> None:
+    monkeypatch.setenv("PATH", f"{postgres_programs.find()}{os.pathsep}{os.environ['PATH']}")
 
 
 @pytest.mark.process_timing
@@ -142,6 +143,7 @@ def test_a_dump_and_bucket_copies_of_earlier_versions_restore(tmp_path: Path, ma
     assert permission.read(site.run.location).denial_reason("bruno")
 
 
+@pytest.mark.usefixtures("_postgres_tools")
 def test_tenants_can_be_copied_to_a_new_endpoint(tmp_path: Path, make_postgres) -> None:
     old = make_postgres()
     new = make_postgres()
