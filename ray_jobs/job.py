@@ -90,7 +90,7 @@ class Job:
             return WaveMember(row, identity, recipe, revision)
 
         people = self._map_isolating_failures(rows, to_member)
-        self.trainers.prepare(sum(not self.run.has(training_uri(person.id, "sft", WEIGHTS_NAME)) for person in people))
+        self.trainers.prepare(sum(not (person.revision.continues or self._has_sft(person)) for person in people))
         return people
 
     def make(
@@ -144,14 +144,14 @@ class Job:
     ) -> list[WaveMember]:
         """Run the training stage "sft" or "hpo" for these people, and return those who continue to the next stage.
 
-        Training is skipped for a person whose adapter for this stage already exists, or who needs no HPO round.
+        Training is skipped for a person whose adapter for this stage already exists, or who does not need it.
         It stops after the current step if the person is cancelled or deleted, and the time until then is charged.
 
         Args:
             examples: returns a person's SFT examples. HPO reads its pairs from the run directory instead.
         """
         people = self._still_active(people)
-        tasks = {person.id: _training(person, stage, examples) for person in people if stage == "sft" or person.in_hpo}
+        tasks = {person.id: _training(person, stage, examples) for person in people if self._takes_part(person, stage)}
         trainings = [task for task in tasks.values() if not self.run.has(task.uri())]
         reported_steps: dict[str, int] = {}
 
@@ -188,6 +188,15 @@ class Job:
             return person
 
         return self._map_isolating_failures(people, attach_adapter)
+
+    def _takes_part(self, person: WaveMember, stage: str) -> bool:
+        if stage != "sft":
+            return person.in_hpo
+        # A restored run has no SFT adapters, and a training that continues a published version does not need one.
+        return not person.revision.continues or self._has_sft(person)
+
+    def _has_sft(self, person: WaveMember) -> bool:
+        return self.run.has(training_uri(person.id, "sft", WEIGHTS_NAME))
 
     def each(self, stage: str, people: list[WaveMember], work: Callable[[Job, WaveMember], None]) -> list[WaveMember]:
         """Run `work` for all people concurrently, and return those for whom it succeeded."""

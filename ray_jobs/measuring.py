@@ -41,7 +41,8 @@ def measured_clips(job: Job, person: WaveMember) -> list[Clip]:
     """
     identity, sft_steps = person.identity, person.recipe.sft.steps
     clips = _heldout_clips(job, person, "base", identity)
-    clips += _heldout_clips(job, person, "sft", identity, person.trained["sft"], sft_steps)
+    if sft := person.trained.get("sft"):  # a restored run has only the published adapters
+        clips += _heldout_clips(job, person, "sft", identity, sft, sft_steps)
     if person.reference:
         clips += _heldout_clips(job, person, "hpo", identity, person.adapter, person.steps)
     for stage, steps_before in (("sft", 0), ("hpo", sft_steps)) if job.recipe.evaluation.every else ():
