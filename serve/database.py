@@ -5,6 +5,7 @@ All state that must outlive a process is stored here, because a replica, the API
 
 from __future__ import annotations
 
+import logging
 import math
 import sqlite3
 import threading
@@ -23,11 +24,16 @@ from alembic.util import CommandError
 from sqlalchemy.dialects import postgresql, sqlite
 
 from magicid.errors import StorageError
+from serve import foreign_tables
 from serve.tables import metadata
 
 _MIGRATIONS = Path(__file__).parent / "migrations"
 _CLOCK_S = 10  # Seconds for which a process extrapolates the database's clock before reading it again.
 _BUSY_S = 30  # Seconds that a SQLite writer waits for another writer. Transactions take milliseconds.
+_CHECKPOINT_S = 0.1  # Seconds that a checkpoint waits for SQLite's readers. Writers wait for it meanwhile.
+_CHECKPOINT_ATTEMPTS = 10
+_LAST_WITHOUT_SECURE_DELETE = "0015"  # Versions up to this revision left deleted rows in SQLite's free pages.
+_log = logging.getLogger("magicid.serve")
 _alembic_lock = threading.Lock()  # Alembic keeps its context in module globals.
 
 # Errors of a temporary outage: the database is unreachable, full or a standby, or it has no free connection.
@@ -65,7 +71,9 @@ class Database:
             parsed = sa.make_url(url)
             self.is_sqlite = parsed.get_backend_name() == "sqlite"
             defaults = {"timeout": _BUSY_S} if self.is_sqlite else _POSTGRES
-            connect = {name: value for name, value in defaults.items() if name not in parsed.query}
+            connect: dict[str, Any] = {name: value for name, value in defaults.items() if name not in parsed.query}
+            if parsed.get_driver_name() == "psycopg":
+                connect["prepare_threshold"] = None  # A pooler may give each transaction another server connection.
             options: dict[str, Any] = {"connect_args": connect}
             # Without hide_parameters an error's text would quote prompts.
             self.engine = sa.create_engine(parsed, hide_parameters=True, pool_pre_ping=not self.is_sqlite, **options)
@@ -133,6 +141,19 @@ class Database:
         with self.session() as connection:
             connection.exec_driver_sql("update alembic_version set version_num = version_num")
 
+    def check_own_tables(self) -> None:
+        """Raise StorageError if another program has a table under one of magicid's names. Change nothing."""
+        # The pool's connections would switch another program's SQLite file to WAL mode.
+        with self._connect(self._plain_sqlite(_BUSY_S) if self.file else None) as connection:
+            if self.file:
+                connection.exec_driver_sql("begin")
+            self.exclusively(connection, "migrate")
+            if names := foreign_tables.find(connection):
+                raise StorageError(
+                    f"the database {self.name} has tables of another program: {', '.join(names)}",
+                    "create an empty database for magicid, and name it in database=URL",
+                )
+
     def migrate(self) -> None:
         """Create the tables or upgrade them from an earlier version. Several processes may call this at once.
 
@@ -140,9 +161,14 @@ class Database:
         use them, because migrations only add to the schema.
 
         Raises:
-            StorageError: The database is unavailable, or the tables cannot be created.
+            StorageError: The database is unavailable or belongs to another program, or the tables cannot be created.
         """
         try:
+            self.check_own_tables()
+            with self.reading() as connection:
+                revision = MigrationContext.configure(connection).get_current_revision()
+            if revision and revision <= _LAST_WITHOUT_SECURE_DELETE:
+                self.vacuum()
             with self.session() as connection:
                 self.exclusively(connection, "migrate")
                 create_or_upgrade(connection)
@@ -152,18 +178,52 @@ class Database:
                 "check that its user may create tables",
             ) from error
 
+    def erase_deleted_rows(self) -> bool:
+        """Empty SQLite's write-ahead log, which keeps copies of deleted rows. For PostgreSQL, do nothing.
+
+        Returns:
+            False if copies remain, because a long transaction, such as a backup, still reads them.
+        """
+        if not self.file:
+            return True
+        with self._connect(self._plain_sqlite(_CHECKPOINT_S)) as connection:
+            for _ in range(_CHECKPOINT_ATTEMPTS):
+                if not connection.exec_driver_sql("pragma wal_checkpoint(truncate)").one().busy:
+                    return True
+                time.sleep(_CHECKPOINT_S)
+        return False
+
+    def vacuum(self) -> None:
+        """Rewrite a SQLite file without the rows that earlier versions deleted. A failure is only logged."""
+        if not self.file:
+            return
+        try:
+            with self._plain_sqlite(_BUSY_S).connect() as connection:
+                connection.exec_driver_sql("vacuum")
+            self.erase_deleted_rows()
+        except sa.exc.OperationalError as error:  # It needs free disk space, without which the endpoint still works.
+            _log.warning("%s may still hold deleted rows: %s; run VACUUM on it", self.file, outage_reason(error))
+
     def close(self) -> None:
         """Close the pooled connections."""
         self.engine.dispose()
 
-    def _connect(self) -> sa.Connection:
+    def _plain_sqlite(self, busy_s: float) -> sa.Engine:
+        """Return an engine for the SQLite file that has no pool, changes no setting and begins no transaction."""
+        return sa.create_engine(self.engine.url, poolclass=sa.NullPool, connect_args={"timeout": busy_s})
+
+    def _connect(self, engine: sa.Engine | None = None) -> sa.Connection:
         try:
-            return self.engine.connect()
+            return (engine or self.engine).connect()
         except sa.exc.OperationalError as error:
-            raise StorageError(
-                f"no connection to the database {self.name}: {outage_reason(error)}",
-                "check that it runs and that its folder is writable",
-            ) from error
+            reason = outage_reason(error)
+            if self.is_sqlite:
+                action = "check that its folder is writable"
+            elif "password" in reason or "authentication" in reason:  # A failed connection has no SQLSTATE.
+                action = "correct the user in database=URL, or the password there, in PGPASSWORD or in ~/.pgpass"
+            else:
+                action = "check that the server runs, and the host, port, user, password and name in database=URL"
+            raise StorageError(f"no connection to the database {self.name}: {reason}", action) from error
 
 
 def newest_revision() -> str:
@@ -191,6 +251,7 @@ def _set_up_sqlite(connection: sqlite3.Connection, _record: object) -> None:
         connection.execute("pragma journal_mode = wal")
     connection.execute("pragma synchronous = full")  # An acknowledged write survives a power cut.
     connection.execute("pragma foreign_keys = on")
+    connection.execute("pragma secure_delete = on")  # Deleted rows, which may hold a face, are overwritten.
 
 
 def _begin_sqlite(connection: sa.Connection) -> None:

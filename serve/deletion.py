@@ -112,18 +112,22 @@ class Deleter:
             removed.photos_kept_with |= comparison.result()
         removed.pushed_to += erasure.pushed_to(self.run.location, identity_id)
         removed.videos += self._purge(request)
-        status = self.status_in_run(identity_id)
+        is_erased = self.requests.erase_deleted_rows()
+        status: Status = self.status_in_run(identity_id) if is_erased else "pending"
         if status == "pending" or is_resumed:
             self.enrolments.hashes.add(identity_id, receipts_of(request))
-        self.requests.remove(identity_id, partial(self._write_audit_entry, request, status, removed))
+        if is_erased:
+            self.requests.remove(identity_id, partial(self._write_audit_entry, request, status, removed))
         return status
 
     def sweep(self, identity_id: str, removed: Removed) -> None:
         """Delete the person from the run, and add the results to `removed`."""
         paths = erasure.delete(self.run.location, identity_id)
         versions = [path.rpartition("/")[2] for path in paths if path.startswith("adapters/")]
+        files = len(paths) - len(versions)
         removed.adapters += versions
-        removed.files += len(paths) - len(versions)
+        removed.files += files
+        self.requests.add_removed(identity_id, adapters=versions, files=files)
 
     def status_in_run(self, *identity_ids: str) -> Status:
         """Return whether the run's deletion of any of these people is still pending."""
@@ -142,6 +146,7 @@ class Deleter:
             erasure.resume_all(self.run.location)
         except StorageError as error:
             _log.error("a deletion stays pending: %s", error)
+        self.requests.erase_deleted_rows()  # This covers deletions by command, and those of single photos.
 
     def _with_same_photos(self, identity_id: str, records: Mapping[str, Record]) -> dict[str, int]:
         """Return `same_photos.kept_with`, without reading the records of enrolled people who never had these photos."""
@@ -165,6 +170,7 @@ class Deleter:
         for spelling, owner in product(self.jobs.stored_ids(request.identity_id), request.owners or [""]):
             remove_all(self.clips_location, *self.jobs.of_identity(spelling, owner))  # The rows name the files.
             purged = self.jobs.purge_identity(spelling, owner)
+            self.requests.add_removed(request.identity_id, videos=len(purged))
             remove_all(self.clips_location, *purged)  # Videos may have finished in between.
             videos += len(purged)
         return videos
@@ -180,10 +186,10 @@ class Deleter:
                     self.tenants.revoke(tenant.name, identity_id)
 
     def _write_audit_entry(
-        self, request: DeletionRequest, status: Status, removed: Removed, connection: sa.Connection
-    ) -> None:
-        detail: dict[str, Any] = {"owners": request.owners, "adapters": removed.adapters, "status": status}
-        detail |= {"files": removed.files, "videos": removed.videos}
+        self, request: DeletionRequest, status: Status, removed: Removed, connection: sa.Connection,
+        totals: Mapping[str, Any],
+    ) -> None:  # fmt: skip
+        detail: dict[str, Any] = {"owners": request.owners, "status": status, **totals}
         copies = {"photos_kept_with": removed.photos_kept_with, "pushed_to": removed.pushed_to}
         detail |= {name: value for name, value in copies.items() if value}
         self.audit.write(

@@ -72,7 +72,7 @@ def wait_for_database(settings: ServeSettings) -> None:
             open_database(settings.database_url)
         except StorageError as error:
             if not has_logged:
-                _log.error("this process is waiting for the database: %s", error.problem)
+                _log.error("this process is waiting for the database: %s", error)
             has_logged = True
             time.sleep(_RETRY_S)
         else:

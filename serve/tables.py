@@ -294,6 +294,7 @@ deletion_requests = sa.Table(
     sa.Column("tenant", sa.String, nullable=False),
     sa.Column("request_id", sa.String, nullable=False),
     sa.Column("requested_at", sa.Double, nullable=False),
+    sa.Column("removed", sa.JSON(none_as_null=True)),  # What the attempts have removed so far, for the audit entry.
 )
 
 # Per adapter version and tenant: the videos that were compared with the person's photos, and those that were verified.

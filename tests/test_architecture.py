@@ -24,8 +24,9 @@ ORDER = {
         waves wave_member arrivals job learned_face publishing measuring method wave_loop customize evaluate submit
     """,
     "serve": """
-        tables database schema logs records middleware settings admin catalog enrolment backup moderation clips deletion
-        page name_lookup webhooks readiness metrics api parts replica dispatcher app local_access local migrations
+        tables foreign_tables database schema logs records middleware settings admin catalog enrolment backup
+        moderation clips deletion label page name_lookup webhooks readiness metrics api parts replica dispatcher app
+        local_access local migrations
     """,
 }
 """Each package's components, lowest layer first. `serve` may import `ray_jobs`, and both import `magicid`."""

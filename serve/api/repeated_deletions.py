@@ -60,20 +60,20 @@ def resume(call: Call, people: set[str], removed: Removed) -> Status:
     A manifest's id can pass to another tenant's person. Their deletion is left out, although the old receipt matches.
     """
     deleter = call.context.parts.deleter
-    of_others = set()
+    of_others, statuses = set(), set()
     for request in deleter.requests.unfinished():
         person = blocks.id_hash(request.identity_id)
         if not _may_follow(call, request.tenant, request.owners):
             of_others.add(person)
         elif person in people:
-            deleter.carry_out(request, removed, is_resumed=True)
+            statuses.add(deleter.carry_out(request, removed, is_resumed=True))
     own = people - of_others
     pending = [
         name for name in deletions.pending(deleter.run) if blocks.id_hash(name) in own and _may_follow_last(call, name)
     ]
     for identity_id in pending:
         deleter.sweep(identity_id, removed)
-    return deleter.status_in_run(*pending)
+    return "pending" if "pending" in statuses else deleter.status_in_run(*pending)
 
 
 def _may_follow(call: Call, sender: str | None, owners: Collection[str]) -> bool:

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import asdict, dataclass, replace
+from collections.abc import Callable, Sequence
+from dataclasses import asdict, dataclass, fields, replace
+from typing import Any
 
 import sqlalchemy as sa
 
 from serve.database import Database, dialect_insert
 from serve.tables import deletion_requests
+
+_NOTHING_REMOVED: dict[str, Any] = {"adapters": [], "files": 0, "videos": 0}
 
 
 @dataclass(frozen=True)
@@ -49,17 +52,37 @@ class DeletionRequestStore:
 
     def unfinished(self) -> list[DeletionRequest]:
         """Return the stored requests, oldest first."""
-        query = sa.select(deletion_requests).order_by(deletion_requests.c.requested_at)
+        columns = [deletion_requests.c[field.name] for field in fields(DeletionRequest)]
+        query = sa.select(*columns).order_by(deletion_requests.c.requested_at)
         with self._database.reading() as connection:
             return [DeletionRequest(**row) for row in connection.execute(query).mappings()]
 
-    def remove(self, identity_id: str, on_removal: Callable[[sa.Connection], None]) -> None:
+    def add_removed(self, identity_id: str, *, adapters: Sequence[str] = (), files: int = 0, videos: int = 0) -> None:
+        """Add adapter versions and numbers of files and videos to the totals of a person's request, if there is one."""
+        added = {"adapters": list(adapters), "files": files, "videos": videos}
+        update = sa.update(deletion_requests).where(deletion_requests.c.identity_id == identity_id)
+        with self._database.session() as connection:
+            totals = _locked_totals(connection, identity_id)
+            connection.execute(update.values(removed={name: totals[name] + value for name, value in added.items()}))
+
+    def erase_deleted_rows(self) -> bool:
+        """Call `Database.erase_deleted_rows`. A request must stay stored until this has returned True."""
+        return self._database.erase_deleted_rows()
+
+    def remove(self, identity_id: str, on_removal: Callable[[sa.Connection, dict[str, Any]], None]) -> None:
         """Remove the request for a person whose videos and other rows are gone.
 
         Args:
-            on_removal: Runs inside the transaction, unless another process has removed the request first.
+            on_removal: Runs inside the transaction, unless another process has removed the request first. It
+                receives the totals of `add_removed`.
         """
         statement = sa.delete(deletion_requests).where(deletion_requests.c.identity_id == identity_id)
         with self._database.session() as connection:
+            totals = _locked_totals(connection, identity_id)
             if connection.execute(statement).rowcount:
-                on_removal(connection)
+                on_removal(connection, totals)
+
+
+def _locked_totals(connection: sa.Connection, identity_id: str) -> dict[str, Any]:
+    query = sa.select(deletion_requests.c.removed).where(deletion_requests.c.identity_id == identity_id)
+    return connection.scalar(query.with_for_update()) or _NOTHING_REMOVED

@@ -9,6 +9,7 @@ import re
 import threading
 import time
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import asdict, replace
 from datetime import date
 from pathlib import Path
@@ -33,6 +34,7 @@ from serve.records.tenants import Tenant, TenantStore
 from serve.schema import VideoRequest
 from serve.tables import jobs, metadata, shares
 from tests.serve.job_records import ADA, REQUEST, claim, make_job, open_store
+from tests.serve.postgres import NEEDS_PASSWORD
 from tests.serve.processes import in_processes
 
 _KEY = "a key from before that is long enough"
@@ -173,10 +175,11 @@ def test_an_old_replica_cannot_claim_a_video_with_a_field_that_it_would_ignore(d
 def test_the_upgrade_keeps_steered_videos_that_are_already_open_from_old_replicas(database_url: str) -> None:
     opened = _database_at_revision(database_url, "0008")
     later_columns = ["fast_fence", "safeguards_fence", "end_user", "blocked_category"]
-    later_columns += ["client_metadata", "metadata_fence"]
+    later_columns += ["client_metadata", "metadata_fence", "moderation_since"]
     with opened.session() as connection:  # Today's code needs these columns to create the rows.
         for column in later_columns:
-            connection.execute(sa.text(f"alter table jobs add column {column} {jobs.c[column].type}"))
+            kind = jobs.c[column].type.compile(connection.dialect)
+            connection.execute(sa.text(f"alter table jobs add column {column} {kind}"))
     store = open_store(opened)
     running, steered, plain = (make_job(store) for _ in range(3))
     assert claim(store).id == running.id
@@ -252,6 +255,19 @@ def test_errors_name_the_database_and_no_secret(tmp_path: Path) -> None:
     taken.write_bytes(b"not a database" * 100)
     with pytest.raises(StorageError, match=r"other\.sqlite"):
         Database(f"sqlite:///{taken}").migrate()
+
+
+def test_a_wrong_password_gets_advice_about_the_password(make_postgres: Callable[[], str]) -> None:
+    with pytest.raises(StorageError, match=r"(?s)password authentication failed.*PGPASSWORD") as caught:
+        Database(make_postgres().replace("postgres@", f"{NEEDS_PASSWORD}:hunter2@")).migrate()
+    assert "hunter2" not in str(caught.value)
+
+
+@pytest.mark.parametrize("query", ["", "&prepare_threshold=None"])
+def test_no_statement_is_prepared_because_a_pooler_would_lose_it(make_postgres: Callable[[], str], query: str) -> None:
+    count = sa.text("select count(*) from pg_prepared_statements")
+    with closing(Database(make_postgres() + query)) as database, database.session() as connection:
+        assert {connection.scalar(count) for _ in range(10)} == {0}
 
 
 def test_the_tables_of_a_newer_version_are_used_unchanged(database: Database) -> None:

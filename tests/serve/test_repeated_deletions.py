@@ -59,6 +59,7 @@ def test_an_interrupted_deletion_removes_the_videos_and_rows_too(bench, name, st
     assert (endpoint.jobs.stored_ids(identity), endpoint.deleter.requests.unfinished()) == (set(), [])
     (entry,) = [entry for entry in endpoint.audit.read(subject=identity) if entry.action == "identity.delete"]
     assert (entry.tenant, entry.detail["status"]) == ("team-a", "complete")
+    assert (len(entry.detail["adapters"]), entry.detail["videos"]) == (1, 1), "both attempts count"
     if resumed_by == "endpoint":
         assert ok(bench.a.delete(url))["status"] == "complete"
     error_of(bench.b.delete(url), 404)
