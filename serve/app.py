@@ -126,6 +126,14 @@ def open_deletion_resumer(settings: ServeSettings) -> Callable[[], None]:
     return open_deleter(settings, enrolments, open_tenants(settings)).resume_all
 
 
+def open_block_audit(settings: ServeSettings) -> Callable[[], None]:
+    """Return the function that copies the blocks of commands to the audit log."""
+    from serve.parts import open_database
+    from serve.records.block_audit import BlockAudit
+
+    return BlockAudit(open_database(settings.database_url), settings.adapters).copy_new_events
+
+
 class DispatcherReplica:
     """The Ray Serve deployment that runs the server's only `Dispatcher`.
 
@@ -159,6 +167,7 @@ class DispatcherReplica:
             is_alive,
             open_reconciler(self.settings),
             open_deletion_resumer(self.settings),
+            open_block_audit(self.settings),
         )
         self.task = asyncio.get_running_loop().create_task(self.dispatcher.run())
 

@@ -29,6 +29,7 @@ _log = logging.getLogger("magicid.serve")
 POLL_S = 0.1
 MAINTENANCE_S = 2.0
 DELETIONS_S = 60.0  # The pause between attempts to complete the pending deletions.
+BLOCKS_S = 10.0  # The pause between searches for new blocks in the run.
 
 
 def target_concurrency(open_jobs: int, job_s: float, settings: ServeSettings) -> int:
@@ -61,6 +62,7 @@ class Dispatcher:
             only when its lease expires.
         reconcile_enrolments: Passes queued enrolments to the training job, and reads back its progress.
         resume_deletions: Continues the pending deletions. It may be slow, so it is a task of its own.
+        audit_blocks: Copies the blocks that commands have recorded in the run to the audit log.
     """
 
     def __init__(
@@ -74,6 +76,7 @@ class Dispatcher:
         is_alive: Callable[[str], bool] = lambda _: False,
         reconcile_enrolments: Callable[[], object] = lambda: None,
         resume_deletions: Callable[[], object] = lambda: None,
+        audit_blocks: Callable[[], object] = lambda: None,
     ) -> None:
         self.settings, self.jobs, self.work, self.is_alive = settings, jobs, work, is_alive
         self.seen_alive: set[str] = set()  # Workers that were seen alive while they held a job.
@@ -88,6 +91,7 @@ class Dispatcher:
         periodic_tasks = (*maintenance, deliver, reconcile_enrolments, lambda: record_queues(jobs.waiting_by_tenant()))
         self.periodic_tasks = [functools.partial(asyncio.to_thread, task) for task in periodic_tasks]
         self.resume_deletions = functools.partial(asyncio.to_thread, resume_deletions)
+        self.audit_blocks = functools.partial(asyncio.to_thread, audit_blocks)
         self.in_flight: set[asyncio.Future[None]] = set()
         self.job_s = 0.0
         self.readiness_failures, self.is_paused = readiness_failures, False
@@ -100,6 +104,7 @@ class Dispatcher:
         await asyncio.gather(
             self._repeat(self.dispatch, POLL_S),
             self._repeat(self.resume_deletions, DELETIONS_S),
+            self._repeat(self.audit_blocks, BLOCKS_S),
             *(self._repeat(task, MAINTENANCE_S) for task in self.periodic_tasks),
         )
 

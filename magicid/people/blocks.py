@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import functools
 import logging
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from datetime import UTC, datetime
 
 from magicid import ids, storage, storage_errors
@@ -24,6 +24,7 @@ from magicid.runs.tombstones import tombstone as id_hash
 
 __all__ = [
     "block",
+    "events_after",
     "history",
     "id_hash",
     "is_block",
@@ -78,6 +79,17 @@ def history(run: str, identity_id: str | None = None) -> list[ConsentEvent]:
 
     They are numbered separately from a person's consent events. Raises StorageError.
     """
+    return list(events_after(run, {}, identity_id).values())
+
+
+def events_after(
+    run: str, seen: Mapping[str, int], identity_id: str | None = None
+) -> dict[tuple[str, int], ConsentEvent]:
+    """Return the new events of `history` by id hash and sequence number. Raises StorageError.
+
+    Args:
+        seen: The last sequence number to leave out, by id hash.
+    """
 
     def read(key: tuple[str, int]) -> ConsentEvent:
         fields = consent_log.read_block_event(run, *key)
@@ -87,8 +99,12 @@ def history(run: str, identity_id: str | None = None) -> list[ConsentEvent]:
         )
 
     latest = consent_log.latest_sequences(run, None if identity_id is None else {id_hash(identity_id)}, BLOCKS)
-    keys = [(person, sequence) for person in sorted(latest) for sequence in range(1, latest[person] + 1)]
-    return consent_log.in_parallel(read, keys)
+    keys = [
+        (person, sequence)
+        for person in sorted(latest)
+        for sequence in range(seen.get(person, 0) + 1, latest[person] + 1)
+    ]
+    return dict(zip(keys, consent_log.in_parallel(read, keys)))
 
 
 def matches_block(run: str, hashes: Collection[str], id_hashes: Collection[str]) -> bool:
