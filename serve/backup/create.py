@@ -85,7 +85,7 @@ def _check_folder(settings: ServeSettings, folder: str) -> Run:
         if f"{folders.absolute(folder)}/".startswith(f"{source}/"):
             raise StorageError(f"{public_name(folder)} is inside {public_name(source)}", "choose a separate folder")
     # A restore applies the deletions in all backups of a folder, and two runs can use one id for different people.
-    owner = next((backup.index["run"] for backup in folders.list_backups(folder) if "files" in backup.index), None)
+    owner = folders.backed_up_run(folder)
     if owner not in (None, public_name(run.location)):
         raise StorageError(f"{public_name(folder)} has the backups of {owner}", "give each run its own folder")
     return run

@@ -47,9 +47,14 @@ def open_file(file: Path) -> closing[Database]:
 
 
 def is_readable(database: Database) -> bool:
-    """Return whether the database has an endpoint's tables and, for SQLite, whether its file is intact."""
+    """Return whether the database has an endpoint's tables and, for SQLite, whether its file is intact.
+
+    Raises:
+        StorageError: The tables belong to another program.
+    """
     if database.file and not _is_intact(database.file):
         return False
+    database.check_own_tables()
     with database.reading() as connection:
         return sa.inspect(connection).has_table(VERSION.name)
 
@@ -115,13 +120,22 @@ def check_unused(database: Database) -> None:
         raise StorageError("another process is using the database", action)
 
 
-def check_owner(database: Database) -> None:
-    """Raise StorageError if the tables belong to another PostgreSQL role, which could not use the restored ones."""
+def check_replaceable(database: Database) -> None:
+    """Raise StorageError if `replace` would fail, or would harm another program, process or role. Change nothing."""
+    if not database.file or _is_intact(database.file):
+        database.check_own_tables()
+    check_unused(database)
     if database.is_sqlite:
         return
-    with database.reading() as connection:
-        if owner := connection.scalar(_OTHER_OWNER, {"table": VERSION.name}):
+    with database.engine.connect() as connection:  # This transaction is never committed.
+        if owner := connection.scalar(_OTHER_OWNER, {"table": VERSION.name}):  # It could not use the restored tables.
             raise StorageError(f"the tables belong to the role {owner}", "connect as that role in database=URL")
+        try:
+            _recreate_tables(database, connection)
+        except sa.exc.DBAPIError as error:
+            reason = str(error.orig).partition("\n")[0]
+            action = "grant its role CREATE on the schema, and drop your own views and foreign keys on magicid's tables"
+            raise StorageError(f"the tables of {database.name} cannot be replaced: {reason}", action) from error
 
 
 def _is_open_elsewhere(file: Path) -> bool:
@@ -160,17 +174,21 @@ def replace(database: Database, copy: Database, report: Callable[[str], None]) -
             if (file := Path(f"{database.file}{suffix}")).exists():
                 file.rename(kept + suffix)
     with copy.reading() as source, database.session() as target:
-        database.exclusively(target, "migrate")
-        metadata.drop_all(target)
-        VERSION.drop(target, checkfirst=True)
-        if not database.is_sqlite:
-            target.exec_driver_sql("drop function if exists audit_is_append_only")
-        create_or_upgrade(target)
+        _recreate_tables(database, target)
         for table in metadata.sorted_tables:
             _copy_rows(table, source, target)
             if not database.is_sqlite and (counter := table.autoincrement_column) is not None:
                 sequence = sa.func.pg_get_serial_sequence(table.name, counter.name)
                 target.execute(sa.select(sa.func.setval(sequence, sa.func.max(counter))))
+
+
+def _recreate_tables(database: Database, connection: sa.Connection) -> None:
+    database.exclusively(connection, "migrate")
+    metadata.drop_all(connection)
+    VERSION.drop(connection, checkfirst=True)
+    if not database.is_sqlite:
+        connection.exec_driver_sql("drop function if exists audit_is_append_only")
+    create_or_upgrade(connection)
 
 
 def _copy_rows(table: sa.Table, source: sa.Connection, target: sa.Connection) -> None:

@@ -10,11 +10,11 @@ import json
 import math
 import posixpath
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime
 
-from magicid import adapters, storage
+from magicid import adapters, storage, storage_errors
 from magicid.errors import StorageError
 from magicid.people import blocks, consent, permission
 from magicid.people.lists.consent import GRANTED, WITHDRAWN
@@ -22,8 +22,8 @@ from magicid.runs import deletions, tombstones
 from magicid.runs.directory import Run
 from magicid.runs.tombstones import TOMBSTONES, tombstone
 from magicid.storage import join, public_name
-from serve.backup import files
-from serve.backup.folders import Hashes
+from serve.backup import files, folders
+from serve.backup.folders import Backup, Hashes
 from serve.records.audit import AuditEntry
 from serve.records.enrolment_rows import Enrolment
 from serve.records.enrolments import DELETED
@@ -39,6 +39,44 @@ _Copies = dict[str, str | None]  # The copies of one file: each location, with i
 def deleted_id_hashes(run_location: str) -> Collection[str]:
     """Return the id hashes of the people who have a tombstone in a run or its copy. Raises StorageError."""
     return tombstones.erased(run_location)
+
+
+def run_copies(backup: Backup, report: Callable[[str], None]) -> dict[str, Hashes]:
+    """Return the copies of the run in and beside a backup by location, newest first.
+
+    Args:
+        report: Receives a warning for each older backup that is skipped because it is unreadable, as in an archive.
+
+    Raises:
+        StorageError: The storage is unavailable, or a later backup, which may record later denials, is unreadable.
+    """
+    folder = posixpath.dirname(backup.location)
+    copies = Backup(join(folder, folders.SHARED)).copies_of_run(backup)
+    own = backup.copies_of_run(backup)
+    known = _sources(own, permission.FOLDER).keys()
+    is_older = False
+    for other in folders.subfolders(folder):
+        try:
+            found = other.copies_of_run(backup) if other.is_backup else {}
+            if is_older:
+                _check_readable(found, known)
+            copies |= found
+        except StorageError as error:
+            if storage_errors.transient(error):
+                raise
+            if not is_older:
+                action = "make it readable, or move it out of the folder and repeat its withdrawals and deletions"
+                raise StorageError(f"the later backup {other.name} is unreadable: {error.problem}", action) from error
+            report(f"warning the older backup {other.name} is skipped: {error.problem}")
+        is_older |= other.name == backup.name
+    return copies | own
+
+
+def _check_readable(copies: Mapping[str, Hashes], known: Collection[str]) -> None:
+    """Raise StorageError unless the denials of these copies can be read. The `known` files are not needed from them."""
+    for folder in FOLDERS:
+        needed = [file for name, found in _sources(copies, folder).items() if name not in known for file in found]
+        files.for_each(storage.read_bytes, needed)
 
 
 def _sources(copies: Mapping[str, Hashes], folder: str) -> dict[str, _Copies]:
@@ -125,11 +163,19 @@ def repeat_lost_denials(run: str, enrolments: Iterable[Enrolment], log: Iterable
             consent.grant(run, identity_id, enrolment.consent, actor=actor)
         if enrolment.is_blocked and enrolment.block_sequence > refusals.block_sequence(identity_id):
             blocks.block(run, identity_id, _REFERENCE)
-    latest = {entry.subject: entry for entry in log if entry.action in ("identity.block", "identity.unblock")}
+    changes = [entry for entry in log if entry.action in ("identity.block", "identity.unblock")]
+    latest = {entry.subject: entry for entry in sorted(changes, key=_changed_at)}
     for identity_id, entry in latest.items():
-        events = blocks.history(run, identity_id) if entry.action == "identity.block" else None
-        if events is not None and not any(_seconds(event.recorded_at) > entry.at - _SKEW_S for event in events):
+        if entry.action != "identity.block" or identity_id == entry.detail.get("id_hash"):  # A block needs the id.
+            continue
+        since = _changed_at(entry) - _SKEW_S
+        if not any(_seconds(event.recorded_at) > since for event in blocks.history(run, identity_id)):
             blocks.block(run, identity_id, _REFERENCE)
+
+
+def _changed_at(entry: AuditEntry) -> float:
+    """Return when a block was set or lifted, in Unix seconds. The audit entry of a command is written later."""
+    return _seconds(entry.detail.get("recorded_at")) or entry.at
 
 
 class Deletions:

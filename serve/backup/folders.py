@@ -20,7 +20,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from magicid import storage
+from magicid import storage, storage_errors
 from magicid.errors import StorageError
 from magicid.storage import join, public_name
 
@@ -118,6 +118,11 @@ class Backup:
         entries = self.index["files"].items()
         return {name.removeprefix(prefix): entry["sha256"] for name, entry in entries if name.startswith(prefix)}
 
+    def copies_of_run(self, restored: Backup) -> dict[str, Hashes]:
+        """Return this folder's copies of the run that `restored` has, by location."""
+        names = {RUN, restored.run, posixpath.basename(restored.index.get("run", RUN))}
+        return {join(self.location, name): self.hashes_in(name) for name in self.run_folders if name in names}
+
     def check_files(self) -> None:
         """Raise StorageError if a file of `backup.json` is missing or has another size."""
         for name, stored in self.index.get("files", {}).items():
@@ -148,32 +153,31 @@ def make_private(location: str) -> None:
             Path(location).mkdir(mode=0o700, parents=True, exist_ok=True)
 
 
-def list_backups(folder: str) -> list[Backup]:
-    """Return the backups in a folder, complete or not, newest first. Raises StorageError."""
+def subfolders(folder: str) -> list[Backup]:
+    """Return the subfolders that may be backups, newest first, without opening them. Raises StorageError."""
     backups = [Backup(join(folder, name)) for name in reversed(storage.list_folder(folder)[1]) if name != SHARED]
     backups.sort(key=lambda backup: not _DATED.fullmatch(backup.name))  # A renamed backup counts as the oldest.
-    return [backup for backup in backups if backup.is_backup]
+    return backups
+
+
+def backed_up_run(folder: str) -> str | None:
+    """Return the run of the folder's newest backup that is complete and readable, if any. Raises StorageError."""
+    for backup in subfolders(folder):
+        try:
+            if "files" in backup.index:
+                return str(backup.index["run"])
+        except StorageError as error:
+            if storage_errors.transient(error):
+                raise
+    return None
 
 
 def choose(location: str) -> Backup:
     """Return the backup at `location`, or the newest complete backup in that folder. Raises StorageError."""
     named = Backup(absolute(location))
-    for backup in [named] if named.is_backup else list_backups(named.location):
+    for backup in [named] if named.is_backup else subfolders(named.location):
         if backup.is_complete:
             return backup
     if named.is_backup:
         raise StorageError(f"the backup {public_name(location)} is incomplete", "restore another backup")
     raise StorageError(f"{public_name(location)} has no complete backup", "give the folder that `magicid backup` wrote")
-
-
-def run_copies(backup: Backup) -> dict[str, Hashes]:
-    """Return all copies of the run in and beside a backup by location, newest first. Raises StorageError."""
-    folder = posixpath.dirname(backup.location)
-    names = {RUN, backup.run, posixpath.basename(backup.index.get("run", RUN))}
-    others = [Backup(join(folder, SHARED)), *list_backups(folder), backup]
-    return {
-        join(other.location, name): other.hashes_in(name)
-        for other in others
-        for name in other.run_folders
-        if name in names
-    }

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import tempfile
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from contextlib import ExitStack, closing
 from pathlib import Path
 
@@ -35,7 +35,7 @@ from serve.backup import (
     same_run,
     videos,
 )
-from serve.backup.folders import Backup
+from serve.backup.folders import Backup, Hashes
 from serve.database import Database
 from serve.enrolment import consent
 from serve.records import enrolment_rows, personal_data
@@ -69,7 +69,8 @@ def restore(
 
     Raises:
         LeaseError: A job is running.
-        StorageError: The endpoint is running, the backup is damaged or belongs to another run, or a copy failed.
+        StorageError: The endpoint is running, the database cannot be replaced, the backup is damaged or belongs to
+            another run, or a copy failed.
     """
     run = Run(folders.absolute(settings.adapters))
     backup.check_files()
@@ -80,16 +81,16 @@ def restore(
         restored = stack.enter_context(database_copy.open_file(_fetch_database(backup, dump, temporary)))
         _migrate_backup(restored, backup)
         database = stack.enter_context(closing(Database(settings.database_url)))
-        database_copy.check_unused(database)
-        database_copy.check_owner(database)
+        database_copy.check_replaceable(database)
+        copies = denials.run_copies(backup, report)
         lease = Lease.take(run, _LEASE_S, report)
         stack.callback(lease.release)
 
         backed_up = _enrolled_ids(restored)
-        uploads = _carry_over(database, restored, temporary / "replaced.sqlite", run, backup, report)
+        uploads = _carry_over(database, restored, temporary / "replaced.sqlite", run, backup, copies, report)
         with restored.session() as connection:
             log = _denial_log(connection)
-            deleted = run_files.restore(backup, run, log, report)
+            deleted = run_files.restore(backup, run, copies, log, report)
             clips = settings.clips_location
             unused = videos.restore(connection, backup, clips, log, lambda name: id_hash(name) in deleted, report)
             _correct_people(connection, run, deleted, restored.clock(), report)
@@ -104,6 +105,7 @@ def restore(
         database_copy.check_unused(database)
         database_copy.replace(database, restored, report)
         files.for_each(storage.remove, unused)
+        database.vacuum()
 
 
 def _fetch_database(backup: Backup, dump: str | None, temporary: Path) -> Path:
@@ -142,15 +144,16 @@ def _denial_log(connection: sa.Connection) -> list[AuditEntry]:
 
 
 def _carry_over(
-    database: Database, restored: Database, file: Path, run: Run, backup: Backup, report: Callable[[str], None]
-) -> set[str]:
+    database: Database, restored: Database, file: Path, run: Run, backup: Backup, copies: Mapping[str, Hashes],
+    report: Callable[[str], None],
+) -> set[str]:  # fmt: skip
     """Restore the run's consent files, and save what only the replaced database knows. Return its uploads' paths."""
     is_readable = database_copy.is_readable(database)
     if is_readable:
         database_copy.snapshot(database, file)
-    denials.restore_consent(run.location, folders.run_copies(backup))
     with database_copy.open_file(file) as replaced:
         replaced.migrate()
+        denials.restore_consent(run.location, copies)
         with replaced.reading() as source, restored.session() as target:
             is_history_known = is_readable and later_rows.continues(source, target)
             if not is_history_known:

@@ -2,32 +2,37 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 
-from magicid import storage
+from magicid import adapters, storage
 from magicid.operations import erasure
 from magicid.people.blocks import id_hash
 from magicid.runs import deletions, layout
 from magicid.runs.directory import Run, identity_uri
 from magicid.storage import join
-from serve.backup import denials, files, folders, people
+from serve.backup import denials, files, people
 from serve.backup.create import LEDGER, RUN_PARTS
-from serve.backup.folders import Backup
+from serve.backup.folders import Backup, Hashes
 from serve.records.audit import AuditEntry
 
+_MAX_NAMED = 10  # Naming every adapter of a large lost run would hide the other warnings.
 
-def restore(backup: Backup, run: Run, log: Iterable[AuditEntry], report: Callable[[str], None]) -> set[str]:
+
+def restore(
+    backup: Backup, run: Run, copies: Mapping[str, Hashes], log: Iterable[AuditEntry], report: Callable[[str], None]
+) -> set[str]:
     """Restore the run, and complete its deletions. Return the id hashes of the backup's people who were deleted.
 
     Args:
-        report: Receives a warning for each person whose files are erased from the run.
+        copies: The result of `denials.run_copies`.
+        report: Receives warnings about the people who are erased from the run, and the adapters that return to it.
 
     Raises:
         StorageError: A file cannot be read, written or removed, or its backup is damaged.
     """
     for identity_id in deletions.pending(run):  # A request is stored before its tombstone.
         deletions.request(run, identity_id)
-    recorded = denials.Deletions(run.location, folders.run_copies(backup), log)
+    recorded = denials.Deletions(run.location, copies, log)
     present = people.with_files(run.location)
     everyone = present | people.with_files(backup.run_location)
     recorded.forget_lifted(backup.run_location, backup.index.get("started", ""), everyone)
@@ -38,6 +43,7 @@ def restore(backup: Backup, run: Run, log: Iterable[AuditEntry], report: Callabl
             report(f"warning {identity_id} is erased from the run, because that id was deleted")
     recorded.write_tombstones(deleted)
 
+    _report_returning_adapters(backup, run, outdated, report)
     _restore_files(backup, run, outdated)
     _restore_ledger(backup, run)
 
@@ -47,6 +53,24 @@ def restore(backup: Backup, run: Run, log: Iterable[AuditEntry], report: Callabl
     for identity_id in deletions.pending(run):
         erasure.finish_as_driver(run.location, identity_id)
     return outdated
+
+
+def _report_returning_adapters(
+    backup: Backup, run: Run, outdated: Collection[str], report: Callable[[str], None]
+) -> None:
+    """Warn about the versions that the run lacks, because a deleted version looks the same as a lost one."""
+    stored = adapters.listing(run.location)
+    returning = [
+        f"{name}@{version}"
+        for name, backed_up in sorted(adapters.listing(backup.run_location).items())
+        for version in adapters.whole_versions(backed_up)
+        if id_hash(name) not in outdated and f"{version}/manifest.json" not in stored.get(name, {})
+    ]
+    if not stored and len(returning) > _MAX_NAMED:
+        report(f"warning all {len(returning)} adapters return: repeat every `magicid adapters delete` since the backup")
+        return
+    for adapter in returning:
+        report(f"warning {adapter} returns and may be served: if you had deleted it, repeat `magicid adapters delete`")
 
 
 def _restore_files(backup: Backup, run: Run, outdated: Collection[str]) -> None:
