@@ -124,7 +124,7 @@ class Reconciler:
         return enrolment
 
     def _copy_record(self, enrolment: Enrolment, record: Record | None) -> Enrolment:
-        if record is None or not progress.would_change(enrolment, record):
+        if record is None or not progress.would_change(enrolment, record, self._store.clock()):
             return enrolment
         key, now = (record.identity_id, record.revision), self._store.clock()
         if enrolment.is_open and record.revision == enrolment.revision and progress.is_published(record):
@@ -137,6 +137,9 @@ class Reconciler:
     def _update_queue(self, enrolment: Enrolment, record: Record | None, queued_revision: int | None) -> bool:
         """Write or remove the person's row in the enrolment queue, and return whether the job has work for them."""
         identity_id = enrolment.identity_id
+        if enrolment.is_open and record and (record.revision, record.state) == (enrolment.revision, ledger.DONE):
+            self._change(enrolment, waiting_for=None)  # It becomes ready after `catalog_s`.
+            return False
         if enrolment.is_open:
             return queued_revision == enrolment.revision or self._pass_to_job(enrolment, queued_revision)
         is_unfinished = record is not None and record.state in lifecycle.UNFINISHED
@@ -185,6 +188,8 @@ class Reconciler:
         # An operator's job trains the enrolment queue too.
         has_driver = lease.alive(lease.newest(self._run)) or handover.is_requested(self._run)
         if not has_driver:
+            if self._read_ledger() != records:  # The job has ended during this pass, perhaps with all its work done.
+                return
             active = self._submit_if_due(active)
         lacks_gpus = self._lacks_gpus()
         is_anyone_running = any(each.state == ledger.RUNNING for each in records.values())

@@ -254,3 +254,25 @@ def test_the_job_joins_the_endpoints_own_ray_instance_unless_another_cluster_tra
     )
     assert own == ["env", "RAY_ADDRESS=127.0.0.1:42881", sys.executable, *job]
     assert other == ["python", *job]
+
+
+@pytest.mark.parametrize("ends_during_a_pass", [False, True])
+def test_a_job_that_has_published_and_ended_is_not_reported_as_stopped(bench, monkeypatch, ends_during_a_pass):
+    identity = bench.enrol(bench.a)
+    with driver(bench):
+        bench.record(identity, state="running", revision=1, stage="hpo")
+
+    def end_job(*_):
+        bench.ledger.update(identity, state="done", published_revision=1)
+        bench.ledger.flush()
+        bench.job.running = False
+
+    if ends_during_a_pass:
+        monkeypatch.setattr("magicid.runs.lease.newest", end_job)
+    else:
+        end_job()
+    for after_s in (LONGEST_PAUSE_S, 0):
+        bench.reconcile(after_s)
+        assert (bench.get()["status"], waiting_for(bench), bench.job.submissions) == ("training", None, 1)
+    bench.reconcile(after_s=CATALOG_S)
+    assert (bench.get()["status"], bench.queue()) == ("ready", {})
