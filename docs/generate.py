@@ -21,11 +21,12 @@ from magicid import recipe as recipes
 from magicid.planning import fitting, plan
 from magicid.planning.memory import Replica
 from magicid.planning.sizes import published_sizes
+from magicid.recipe import recognisers
 
 ROOT = Path(__file__).parent.parent
 NOTICE = "<!-- Generated from the code by `make docs`. Do not edit. -->"
 GPU_SIZES = {22: "24 GB", 44: "48 GB", 79: "80 GB"}  # usable GiB -> the size that GPUs are sold as
-PAGES_WITH_TABLES = ("README.md", "docs/gpus.md", "docs/benchmarks.md")
+PAGES_WITH_TABLES = ("README.md", "docs/gpus.md", "docs/benchmarks.md", "docs/method.md")
 _GENERATED_TABLE = re.compile(r"(<!-- generated: ([\w-]+) -->\n).*?(<!-- end -->)", re.S)
 
 
@@ -401,10 +402,16 @@ def waiting_times() -> str:
     return table(["Recipe", "Preview", "Final adapter", "Standard video", "Fast video"], rows, left=1)
 
 
+def thresholds() -> str:
+    known = {f"`{name}`": row for name, row in recognisers.BY_FOLDER.items()} | {"Others": recognisers.Thresholds()}
+    rows = [[name, row.verified or "–", row.photo, row.stranger, row.source] for name, row in known.items()]
+    return table(["Recogniser", "Verified clip", "Odd photo and selfie", "Stranger", "Source"], rows)
+
+
 def generated_files() -> dict[str, str]:
     """Return the up-to-date text of every file that is wholly or partly generated, by its path."""
     tables = {"gpu-summary": gpu_summary(), "gpu-details": gpu_details(), "hours": hours()}
-    tables |= {"waiting-times": waiting_times(), "full-length": full_length()}
+    tables |= {"waiting-times": waiting_times(), "full-length": full_length(), "thresholds": thresholds()}
     files = {
         name: _GENERATED_TABLE.sub(lambda match: f"{match[1]}{tables[match[2]]}\n{match[3]}", (ROOT / name).read_text())
         for name in PAGES_WITH_TABLES

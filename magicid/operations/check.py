@@ -92,6 +92,8 @@ def licences(recipe: Recipe) -> Iterator[Finding]:
             problem, action = "terms to accept", "read them, or use a Wan recipe, such as wan-480p"
         elif key == "fast.lora":
             problem, action = "terms to check", "read them before you use fast mode; standard videos do not need it"
+        elif source and source.key == "rewards.motion":
+            problem, action = "terms to check", "check whether they apply to your use, or supply other RAFT weights"
         else:
             problem = "not for commercial use"
             action = (

@@ -19,6 +19,7 @@ from tests.rewards.folders import identity_folder, motion_folder, semantics_fold
 from tests.tiny_models import tiny_hunyuan_folder, tiny_recipe, tiny_wan_folder
 
 RESEARCH = "insightface: non-commercial research only"
+FREE_FLOW = {"rewards.motion": "world:motion"}
 
 
 def findings_for(findings: list[Finding], subject: str) -> list[Finding]:
@@ -66,21 +67,27 @@ def test_each_missing_model_is_reported(name: str, tmp_path: Path, monkeypatch: 
     assert all(finding.action for finding in findings if finding.level != "ok")
 
 
+def test_rafts_weights_are_not_reported_as_free() -> None:
+    (warning,) = licences(recipe.load("wan-480p"))
+    assert warning.problem.startswith("terms to check: rewards.motion")
+    assert "non-commercial" in warning.problem
+
+
 @pytest.mark.parametrize("name", ["face-world", "wan-480p", "wan22-480p"])
 def test_recipes_with_free_models_get_one_ok_licence_finding_first(name: str) -> None:
-    first, *others = check(recipe.load(name))
+    first, *others = check(recipe.load(name, FREE_FLOW))
     assert first == Finding("ok", "licences", "every model may be used commercially", "")
     assert findings_for(others, "licences") == []
 
 
-def test_the_only_licence_warning_of_wan22_5b_is_for_its_distillation_lora() -> None:
-    (warning,) = licences(recipe.load("wan22-5b"))
+def test_wan22_5b_gets_a_licence_warning_for_its_distillation_lora() -> None:
+    (warning,) = licences(recipe.load("wan22-5b", FREE_FLOW))
     assert (warning.level, warning.problem.split(" (")[0]) == ("warning", "terms to check: fast.lora")
-    assert [finding.level for finding in licences(recipe.load("wan22-5b", {"fast.lora": ""}))] == ["ok"]
+    assert [finding.level for finding in licences(recipe.load("wan22-5b", FREE_FLOW | {"fast.lora": ""}))] == ["ok"]
 
 
 def test_each_restricted_model_gets_a_licence_warning() -> None:
-    (hunyuan,) = findings_for(check(recipe.load("hunyuan-480p")), "licences")
+    (hunyuan,) = findings_for(check(recipe.load("hunyuan-480p", FREE_FLOW)), "licences")
     assert hunyuan.problem.startswith("terms to accept: backbone.path (models/HunyuanVideo: Tencent")
     assert "South Korea" in hunyuan.problem
     assert "wan-480p" in hunyuan.action
@@ -89,7 +96,7 @@ def test_each_restricted_model_gets_a_licence_warning() -> None:
         "rewards.semantics": "hf://somebody/Qwen2.5-VL-7B-Instruct",
         "evaluation.identity": "s3://key:secret@models/buffalo_s",
     }
-    assert [(finding.level, finding.problem) for finding in licences(recipe.load("wan-480p", changes))] == [
+    assert [(finding.level, finding.problem) for finding in licences(recipe.load("wan-480p", FREE_FLOW | changes))] == [
         ("warning", f"not for commercial use: rewards.identity (/data/antelopev2: {RESEARCH})"),
         ("warning", "unknown licence: rewards.semantics (hf://somebody/Qwen2.5-VL-7B-Instruct)"),
         ("warning", f"not for commercial use: evaluation.identity (s3://models/buffalo_s: {RESEARCH})"),

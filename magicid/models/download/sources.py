@@ -81,7 +81,7 @@ OTHERS = (
     Source(
         "raft",
         "rewards.motion",
-        "BSD-3-Clause",
+        "BSD-3-Clause code; weights trained on data with non-commercial terms",
         address="https://download.pytorch.org/models",
         file="raft_large_C_T_SKHT_V2-ff5fadd5.pth",
     ),
