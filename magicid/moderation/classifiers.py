@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import functools
 import math
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +22,8 @@ from magicid.moderation.policy import Policy, Rule
 _WINDOW_TOKENS = 128  # A few words weigh little in a long text, so a text is classified in overlapping windows.
 _MAX_SQUARES = 4
 _SQUARE_ENOUGH = 1.1  # An image with at most this aspect ratio is classified as a whole only.
+
+_Batch = Mapping[str, torch.Tensor]
 
 
 class _Classifier:
@@ -42,26 +45,31 @@ class _Classifier:
 
     def check_text(self, text: str) -> str | None:
         with self._lock:
-            length = min(_WINDOW_TOKENS, self._preprocess.model_max_length)
-            windows = self._preprocess(
-                text, truncation=True, max_length=length, stride=length // 4, return_overflowing_tokens=True,
-                padding=True, return_tensors="pt",
-            )  # fmt: skip
-            windows.pop("overflow_to_sample_mapping")
-            return self._category(windows)
+            return self._category(lambda hypotheses: self._windows(text, hypotheses))
 
     def check_image(self, image: Image.Image) -> str | None:
         with self._lock:
-            return self._category(self._preprocess(square_views(image), return_tensors="pt"))
+            return self._category(lambda _: self._preprocess(square_views(image), return_tensors="pt"))
+
+    def _windows(self, text: str, hypotheses: Sequence[str]) -> _Batch:
+        """Return one row of tokens for each window of the text, or for each pair of a window and a hypothesis."""
+        length = min(_WINDOW_TOKENS, self._preprocess.model_max_length)
+        texts = ([text] * len(hypotheses), list(hypotheses)) if hypotheses else (text,)
+        windows = self._preprocess(
+            *texts, truncation="only_first", max_length=length, stride=length // 4, return_overflowing_tokens=True,
+            padding=True, return_tensors="pt",
+        )  # fmt: skip
+        return {name: rows for name, rows in windows.items() if name != "overflow_to_sample_mapping"}
 
     @torch.inference_mode()
-    def _category(self, inputs: Mapping[str, torch.Tensor]) -> str | None:
-        """Return the category of the first rule that any row of the batch breaks."""
-        logits = self._model(**inputs).logits
-        if not logits.isfinite().all():
-            raise ModerationUnavailable("a classifier returned NaN or infinite scores", "download it again")
-        is_multi_label = self._model.config.problem_type == "multi_label_classification" or logits.shape[1] == 1
+    def _category(self, batch_for: Callable[[Sequence[str]], _Batch]) -> str | None:
+        """Return the category of the first rule that any row breaks. `batch_for` receives the rule's hypotheses."""
+        logits_for = functools.cache(lambda *hypotheses: self._model(**batch_for(hypotheses)).logits)
         for rule, labels in self.rules:
+            logits = logits_for(*rule.hypotheses)
+            if not logits.isfinite().all():
+                raise ModerationUnavailable("a classifier returned NaN or infinite scores", "download it again")
+            is_multi_label = self._model.config.problem_type == "multi_label_classification" or logits.shape[1] == 1
             scores = logits[:, labels].sigmoid() if is_multi_label else logits.softmax(1)[:, labels].sum(1)
             if scores.max() >= rule.threshold:
                 return rule.category

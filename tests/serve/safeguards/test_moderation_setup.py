@@ -5,12 +5,16 @@ from __future__ import annotations
 import base64
 import io
 import json
+import subprocess
+import sys
 from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
 import openai
 import pytest
+import torch
+import transformers
 from fastapi import Response
 from ray.exceptions import ActorDiedError
 from ray.serve._private.build_app import build_app
@@ -22,6 +26,7 @@ from magicid.cli import app as cli
 from magicid.errors import BackboneError, RecipeError
 from magicid.models.download import fetch, hub
 from magicid.moderation import policy
+from magicid.moderation.classifiers import ClassifierModerator
 from magicid.moderation.interface import ModerationUnavailable
 from magicid.moderation.service import ServiceModerator
 from serve import parts, settings
@@ -163,6 +168,37 @@ def test_fetch_shows_the_licence_and_downloads_only_safetensors(tmp_path, monkey
 
 def test_the_example_policy_checks_text_and_images():
     assert policy.load(EXAMPLE).unchecked == []
+
+
+def test_each_hypothesis_is_paired_with_every_part_of_a_text(tmp_path, monkeypatch):
+    words = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "cat", "dog", "bird"]
+    transformers.BertTokenizer({word: index for index, word in enumerate(words)}).save_pretrained(tmp_path)
+    write_classifier(tmp_path, "BertForSequenceClassification")
+
+    class SharedWord(torch.nn.Module):
+        """Gives the second label to a pair whose text contains the first word of its hypothesis."""
+
+        config = SimpleNamespace(problem_type=None)
+
+        def forward(self, input_ids, token_type_ids, **_):
+            found = [row[part == 1][0] in row[part == 0] for row, part in zip(input_ids, token_type_ids)]
+            return SimpleNamespace(logits=torch.tensor([[5.0, 10.0 * each] for each in found]))
+
+    model_class = transformers.AutoModelForSequenceClassification
+    monkeypatch.setattr(model_class, "from_pretrained", lambda *_, **__: SharedWord())
+    rules = [
+        policy.Rule(model=str(tmp_path), category=category, labels=["tabby"], hypotheses=hypotheses)
+        for category, hypotheses in (("pets", ["cat", "dog"]), ("birds", ["bird"]))
+    ]
+    check = ClassifierModerator(policy.Policy(text=rules)).check_text
+    assert [check("word " * 400 + end) for end in ("", "cat", "dog", "bird")] == [None, "pets", "pets", "birds"]
+
+
+@pytest.mark.soak  # It downloads 0.4 GB and takes a minute.
+def test_the_example_policy_has_the_documented_error_rates():
+    root = Path(EXAMPLE).parents[1]
+    output = subprocess.check_output([sys.executable, "benchmarks/bench_text_moderation.py"], cwd=root, text=True)
+    assert output[output.index("|") : output.rindex("|")] in (root / "docs/safeguards.md").read_text()
 
 
 def test_only_a_real_model_without_moderation_warns():
