@@ -12,6 +12,7 @@ import uuid
 from pathlib import Path
 from typing import TypeVar
 
+import httpx
 from magicid_client import AuthenticatedClient
 from magicid_client.api.identities import create_identity, retrieve_identity, train_identity, upload_photo
 from magicid_client.api.videos import create_video, download_content, retrieve_video
@@ -19,6 +20,21 @@ from magicid_client.models import CreateIdentity, CreateVideo, ErrorBody, Identi
 from magicid_client.types import File
 
 Result = TypeVar("Result")
+
+
+class RetryingTransport(httpx.HTTPTransport):
+    """Repeats a request while the endpoint is starting or unavailable."""
+
+    def handle_request(self, request: httpx.Request) -> httpx.Response:
+        """Send a request up to ten times, and pause for `Retry-After` seconds after each 503."""
+        request.read()  # A file can be streamed only once.
+        for _ in range(9):
+            response = super().handle_request(request)
+            if response.status_code != 503:
+                return response
+            response.close()
+            time.sleep(float(response.headers.get("Retry-After", 5)))
+        return super().handle_request(request)
 
 
 def checked(result: Result | ErrorBody | None) -> Result:
@@ -29,7 +45,8 @@ def checked(result: Result | ErrorBody | None) -> Result:
 
 
 person, consent, *photos = sys.argv[1:]
-client = AuthenticatedClient(os.environ.get("MAGICID_URL", "http://127.0.0.1:8000"), os.environ["MAGICID_API_KEY"])
+address = os.environ.get("MAGICID_URL", "http://127.0.0.1:8000")
+client = AuthenticatedClient(address, os.environ["MAGICID_API_KEY"], httpx_args={"transport": RetryingTransport()})
 
 enrolment = CreateIdentity(id=person, consent_status="granted", consent=consent)
 checked(create_identity.sync(client=client, body=enrolment))

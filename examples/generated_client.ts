@@ -16,10 +16,21 @@ function checked<Result>({ data, error }: { data?: Result; error?: components["s
   return data
 }
 
+/** Send a request up to ten times, and pause for `Retry-After` seconds after each 503. */
+async function fetchWithRetries(request: Request): Promise<Response> {
+  for (let attempt = 1; ; attempt++) {
+    const response = await fetch(request.clone())
+    if (response.status !== 503 || attempt === 10) return response
+    await response.body?.cancel()
+    await setTimeout(1000 * Number(response.headers.get("Retry-After") ?? 5))
+  }
+}
+
 const [person, consent, ...photos] = process.argv.slice(2)
 const api = createClient<paths>({
   baseUrl: process.env.MAGICID_URL ?? "http://127.0.0.1:8000",
   headers: { Authorization: `Bearer ${process.env.MAGICID_API_KEY}` },
+  fetch: fetchWithRetries,
 })
 const path = { identity_id: person }
 

@@ -16,7 +16,10 @@ import socket
 import sys
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
+
+import httpx
 
 from magicid import adapters, storage
 from magicid.errors import MagicIDError, StorageError
@@ -203,11 +206,23 @@ def serve_until_interrupted(values: dict[str, str], port: int, ready: Callable[[
             raise MagicIDError(
                 f"the endpoint did not start: {cause}", "see the logs in the folder named above"
             ) from error
+        wait_until_open(port)
         ready()
         while True:
             time.sleep(3600)
     except KeyboardInterrupt:
         serve.shutdown()
+
+
+def wait_until_open(port: int, timeout_s: float = 60) -> None:
+    """Wait until the proxy forwards requests to the API, which can be seconds after Ray Serve reports it as running.
+
+    If the port cannot be reached, return at once, because the proxy of a cluster may be on another machine.
+    """
+    deadline = time.monotonic() + timeout_s
+    with suppress(httpx.TransportError), httpx.Client(trust_env=False, timeout=timeout_s) as client:
+        while client.get(f"http://{HOST}:{port}/healthz").status_code == 503 and time.monotonic() < deadline:
+            time.sleep(0.1)
 
 
 def startup_error(messages: Sequence[str]) -> str:

@@ -1,4 +1,4 @@
-"""The route that reports tenants' usage as JSON or CSV."""
+"""The routes that report tenants' usage as JSON or CSV."""
 
 from __future__ import annotations
 
@@ -17,22 +17,23 @@ from serve.records.usage import TenantUsage
 _DEFAULT_DAYS = 30
 _FORMULA_PREFIXES = ("=", "+", "-", "@", "\t", "\r")  # spreadsheets evaluate cells that start with these
 
+StartDate = Annotated[
+    date | None, Query(description="The first day in UTC, inclusive. By default, the range covers 30 days.")
+]
+EndDate = Annotated[date | None, Query(description="The last day in UTC, inclusive. The default is today.")]
+_CSV_RESPONSE = {"content": {"text/csv": {"schema": {"type": "string"}}}, "description": "The usage totals."}
+
 router = APIRouter(tags=["usage"])
 
 
-@router.get(
-    "/v1/usage",
-    response_model=UsageList,
-    responses={200: {"content": {"text/csv": {"schema": {"type": "string"}}}, "description": "The usage totals."}},
-)
+@router.get("/v1/usage", response_model=UsageList, responses={200: _CSV_RESPONSE})
 def read_usage(
     call: Authorized,
-    start_date: Annotated[
-        date | None, Query(description="The first day in UTC, inclusive. By default, the range covers 30 days.")
-    ] = None,
-    end_date: Annotated[date | None, Query(description="The last day in UTC, inclusive. The default is today.")] = None,
+    start_date: StartDate = None,
+    end_date: EndDate = None,
     format_: Annotated[
-        Literal["json", "csv"], Query(alias="format", description="The response format. CSV omits the budgets.")
+        Literal["json", "csv"],
+        Query(alias="format", description="The response format. For CSV, generated clients need GET /v1/usage.csv."),
     ] = "json",
 ) -> Response:
     """Return your tenant's number of completed videos, GPU-seconds used and remaining budget.
@@ -51,6 +52,13 @@ def read_usage(
     budgets = list(call.context.parts.tenants.budgets(call.scope))
     usage = UsageList(start_date=first, end_date=last, data=totals, budgets=budgets)
     return Response(usage.model_dump_json(), media_type="application/json")
+
+
+# A generated client parses all of an operation's responses as one media type, so CSV needs its own operation.
+@router.get("/v1/usage.csv", response_class=Response, responses={200: _CSV_RESPONSE})
+def download_usage(call: Authorized, start_date: StartDate = None, end_date: EndDate = None) -> Response:
+    """Return the videos and GPU-seconds of GET /v1/usage as CSV, without the budgets."""
+    return read_usage(call, start_date, end_date, "csv")
 
 
 def _to_csv(totals: list[TenantUsage]) -> str:

@@ -11,6 +11,7 @@ import time
 from pathlib import Path
 
 import pytest
+from fastapi import Request, Response
 
 from magicid import storage
 from tests.serve.endpoint import Server
@@ -21,6 +22,7 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 OTHER_PYTHON_CALLS = """
 import importlib, os, pkgutil
 import magicid_client
+from magicid_client.api.usage import download_usage
 from magicid_client.api.videos import create_video
 from magicid_client.models import CreateVideo, CreateVideoForm, CreateVideoMetadata, CreateVideoQuality, Lora
 
@@ -35,6 +37,7 @@ for body in (
     video = create_video.sync(client=client, body=body)
     assert (video.lora_scale, video.metadata["order"]) == (0.5, "17"), video
 assert create_video.sync(client=client, body=CreateVideo("a", model="face-world:zoe")).error.code == "model_not_found"
+assert download_usage.sync(client=client).startswith("tenant,videos,gpu_seconds")
 """
 TYPE_ERRORS = """
 import type { components } from "./magicid.js"
@@ -67,7 +70,18 @@ def app_folder(bench, tmp_path):
 
 @pytest.fixture
 def environment(bench):
-    with Server(bench.endpoint.app) as server:
+    """The variables for an endpoint that answers the first request of each method with 503."""
+    methods = {"GET", "POST", "PUT"}
+
+    async def app(scope, receive, send):
+        if scope.get("method") in methods:
+            methods.remove(scope["method"])
+            await Request(scope, receive).body()
+            await Response(status_code=503, headers={"Retry-After": "0"})(scope, receive, send)
+        else:
+            await bench.endpoint.app(scope, receive, send)
+
+    with Server(app) as server:
         yield {**os.environ, "MAGICID_URL": server.address, "MAGICID_API_KEY": bench.endpoint.keys["team-a"]}
 
 

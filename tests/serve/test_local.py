@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 import ray
+from fastapi import FastAPI, Response
 
 from magicid import adapters, recipe
 from magicid.errors import MagicIDError
@@ -18,7 +19,7 @@ from serve.local_access import set_up_access
 from serve.parts import open_database, open_tenants
 from serve.records.audit import AuditLog
 from serve.settings import ServeSettings, load
-from tests.serve.endpoint import publish
+from tests.serve.endpoint import Server, publish
 
 
 def test_a_restart_replaces_no_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -176,3 +177,12 @@ magicid.errors.MagicIDError: torch cannot use CUDA — see whether `nvidia-smi` 
 """
     assert local.startup_error(["it failed", output, ""]) == "torch cannot use CUDA — see whether `nvidia-smi` works"
     assert local.startup_error(["it failed", ""]) == "it failed"
+
+
+@pytest.mark.process_timing
+def test_the_banner_waits_until_requests_reach_the_api() -> None:
+    app, statuses = FastAPI(), [503, 503, 200]
+    app.get("/healthz")(lambda: Response(status_code=statuses.pop(0)))
+    with Server(app) as server:
+        local.wait_until_open(int(server.address.rpartition(":")[2]))
+    assert statuses == []
