@@ -30,9 +30,9 @@ from starlette.testclient import TestClient
 from magicid import markdown
 from magicid.rewards.frames import evenly_spaced
 from serve.api import create_api
+from serve.label import with_label
 from serve.moderation.checks import probe
 from serve.parts import open_parts
-from serve.replica.label import with_label
 from serve.settings import load
 
 CLIP_FRAMES, CLIP_SIZE = 81, (832, 480)  # A video of the recipe wan-480p.

@@ -11,7 +11,19 @@ from starlette.responses import Response
 
 from magicid import __version__
 from serve import page
-from serve.api import blocks, content, enrolment, errors, identities, openapi, photos, usage, verification, videos
+from serve.api import (
+    blocks,
+    content,
+    enrolment,
+    errors,
+    identities,
+    openapi,
+    photos,
+    stills,
+    usage,
+    verification,
+    videos,
+)
 from serve.api.call import Context, Parts
 from serve.api.guard import Guard
 from serve.api.models import ErrorBody, Health, Ready
@@ -52,6 +64,7 @@ def create_api(settings: ServeSettings, parts: Parts) -> FastAPI:
     app.include_router(identities.router)
     app.include_router(enrolment.router)
     app.include_router(photos.router)
+    app.include_router(stills.router)
     app.include_router(blocks.router)
     app.include_router(verification.router)
     app.include_router(usage.router)

@@ -194,4 +194,4 @@ def _elapsed_seconds(enrolment: Enrolment, now: float) -> int | None:
 def _estimated_finish(enrolment: Enrolment, now: float) -> float | None:
     finish = enrolment.expected_finish
     is_advancing = enrolment.status == TRAINING and not enrolment.waiting_for
-    return finish if is_advancing and finish and finish > now else None
+    return max(finish, now + 1) if is_advancing and finish else None  # The reconciler renews an overdue estimate.

@@ -38,6 +38,7 @@ def retrieve_enrolment_settings(call: Authorized) -> EnrolmentSettings:
         max_photo_bytes=settings.max_photo_bytes,
         max_identities=settings.max_identities,
         max_trainings=settings.max_trainings,
+        admin=call.tenant.admin,
     )
 
 

@@ -152,7 +152,7 @@ class Identity(BaseModel):
     created_at: int = Field(description="When the identity was created, in Unix seconds.")
     estimated_finish: int | None = Field(
         description="When a running training is expected to be ready, in Unix seconds, unless it needs a further HPO "
-        "round. It is null in other states, while `waiting_for` is set, and if it has passed without a further step."
+        "round. It is null in other states and while `waiting_for` is set. It is postponed if a stage overruns."
     )
     error: Explanation | None = Field(description="Why the latest training ended, unless it is ready or you cancelled.")
     revision: int = Field(description="The number of trainings that were requested.")
@@ -189,3 +189,4 @@ class EnrolmentSettings(BaseModel):
     max_photo_bytes: int = Field(description="The maximum size of one photo.")
     max_identities: int = Field(description="The maximum number of identities per tenant.")
     max_trainings: int = Field(description="The maximum number of queued and running trainings per tenant.")
+    admin: bool = Field(False, description="Whether this key is an admin's, which sees and may block all identities.")

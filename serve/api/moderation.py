@@ -1,8 +1,9 @@
-"""Applies the moderation policy to the prompts, captions and photos of requests. Without a policy, all are allowed."""
+"""Applies the moderation policy to prompts, captions, photos and stills. Without a policy, all are allowed."""
 
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import logging
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -14,12 +15,13 @@ from magicid.moderation.interface import ModerationUnavailable
 from serve.api.call import Call
 from serve.api.errors import ApiError
 from serve.enrolment.photo_check import Verdict, rejection
-from serve.moderation.checks import Moderation
+from serve.moderation.checks import Moderation, PhotoFinding
 from serve.records.rejections import Stage
 from serve.schema import MODERATION_BLOCKED
 
 TIMEOUT_S = 25.0  # This is shorter than the time that gateways usually allow.
 _RETRY_S = 5.0
+_MAX_STILL_VERDICTS = 10_000
 # Checks have threads of their own, so that a checker that hangs cannot occupy those of the other routes.
 _THREADS = ThreadPoolExecutor(16, thread_name_prefix="moderation")
 _log = logging.getLogger("magicid.serve")
@@ -65,6 +67,22 @@ async def moderate_upload(call: Call, identity_id: str, data: bytes, caption: st
     await _record(call, moderation, stage, category, identity_id)
     message = f"This {stage} is not allowed by the content policy. Use a different {stage}."
     return Verdict(False, MODERATION_BLOCKED, message, stage=stage, category=category)
+
+
+async def allows_still(call: Call, data: bytes) -> bool:
+    """Return whether the policy allows a still's JPEG. Raises ApiError (503) if it cannot be checked.
+
+    The verdict is kept, so that reloading a page does not use up a service's quota.
+    """
+    moderation = call.context.parts.moderation
+    if moderation is None:
+        return True
+    verdicts, key = moderation.allowed_stills, hashlib.sha256(data).digest()
+    if key not in verdicts:
+        verdicts[key] = await _run(call, moderation.checks.check_photo, data) == PhotoFinding()
+        if len(verdicts) > _MAX_STILL_VERDICTS:
+            del verdicts[next(iter(verdicts))]
+    return verdicts[key]
 
 
 async def _run(call: Call, check: Callable[[Content], Result], content: Content) -> Result:

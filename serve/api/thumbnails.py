@@ -18,7 +18,7 @@ from serve.records.enrolment_photos import digest
 from serve.records.enrolment_rows import Enrolment, UnknownPhoto
 from serve.records.enrolments import check_consent
 
-_JPEG_RESPONSE: dict[str, Any] = {
+JPEG_RESPONSE: dict[str, Any] = {
     "response_class": Response,
     "responses": {200: {"description": "A JPEG.", "content": file_content(MEDIA_TYPE)}},
 }
@@ -26,7 +26,7 @@ _JPEG_RESPONSE: dict[str, Any] = {
 router = APIRouter()
 
 
-@router.get("/v1/identities/{identity_id}/photos/{name}/thumbnail", **_JPEG_RESPONSE)
+@router.get("/v1/identities/{identity_id}/photos/{name}/thumbnail", **JPEG_RESPONSE)
 def retrieve_thumbnail(call: Authorized, identity_id: IdentityId, name: StoredName) -> Response:
     """Return a small square JPEG of the head in an uploaded photo, without any of the photo's metadata."""
     enrolment = enrolled.with_current_consent(call, enrolled.find(call, identity_id))
@@ -37,7 +37,7 @@ def retrieve_thumbnail(call: Authorized, identity_id: IdentityId, name: StoredNa
     return Response(thumbnail, media_type=MEDIA_TYPE)
 
 
-@router.get("/v1/models/{model}/avatar", **_JPEG_RESPONSE)
+@router.get("/v1/models/{model}/avatar", **JPEG_RESPONSE)
 def retrieve_avatar(
     call: Authorized, model: Annotated[str, Path(description="The `id` of a person's model in GET /v1/models.")]
 ) -> Response:

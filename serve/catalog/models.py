@@ -108,6 +108,7 @@ class Catalog:
     ) -> None:
         run = absolute(run)
         self._base = base
+        self.base_sha256 = base_sha256
         self.published = PublishedAdapters(run, base_sha256, refresh_s=refresh_s, clock=clock, is_enrolled=is_enrolled)
         self.class_words = ClassWords(run)
         self._permission = permission.Watch(run, clock)

@@ -40,7 +40,7 @@ def is_published(record: Record) -> bool:
     return record.state == ledger.DONE or record.has_published
 
 
-def would_change(enrolment: Enrolment, record: Record) -> bool:
+def would_change(enrolment: Enrolment, record: Record, now: float) -> bool:
     """Return whether `apply` would change the enrolment. This avoids a write for every poll of the ledger."""
     if record.device_seconds > enrolment.charged_seconds or record.revision > enrolment.revision:
         return True
@@ -48,7 +48,8 @@ def would_change(enrolment: Enrolment, record: Record) -> bool:
         return False
     is_running = record.state == ledger.RUNNING and not is_published(record)
     position = (record.stage, int(record.done), int(record.total))
-    return not is_running or position != (enrolment.stage, enrolment.step, enrolment.steps)
+    is_overdue = not enrolment.waiting_for and (enrolment.expected_finish or now) < now
+    return not is_running or is_overdue or position != (enrolment.stage, enrolment.step, enrolment.steps)
 
 
 def apply(store: EnrolmentStore, run: Run, record: Record, photos: Sequence[Photo]) -> Enrolment:

@@ -10,7 +10,7 @@ import logging
 import threading
 import unicodedata
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Protocol
 
 import numpy as np
@@ -56,10 +56,15 @@ class ContentChecks(Protocol):
 
 @dataclass(frozen=True)
 class Moderation:
-    """The checks of an endpoint with a moderation policy, and the log of their rejections."""
+    """The checks of an endpoint with a moderation policy, and the log of their rejections.
+
+    Attributes:
+        allowed_stills: Whether each recently downloaded still is allowed, by the SHA-256 of its file.
+    """
 
     checks: ContentChecks
     rejections: RejectionLog
+    allowed_stills: dict[bytes, bool] = field(default_factory=dict)
 
 
 class PolicyChecks:

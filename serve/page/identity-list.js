@@ -89,10 +89,9 @@ function render() {
 }
 
 function enrolledEntries() {
-  const hasSeveralTenants = new Set(state.identities.map(({ tenant }) => tenant)).size > 1;
   return state.identities.map((each) => ({
     id: each.identity,
-    name: hasSeveralTenants ? `${each.id} (${each.tenant})` : each.id,
+    name: state.limits.admin ? `${each.id} (${each.tenant})` : each.id,
     status: displayStatus(each),
     facePath: each.avatar_url,
   }));

@@ -1,6 +1,7 @@
 // The panel of one enrolled identity: its training, its versions, its consent and its deletion.
 
 import { asSentence, callJson, errorMessage, session } from "./api.js";
+import { showBlock } from "./block.js";
 import { isWithdrawn, isWithheld } from "./catalog.js";
 import { $, ago, button, clear, element, replaceIfChanged, show } from "./dom.js";
 import { emit, on } from "./events.js";
@@ -14,6 +15,7 @@ import {
   trainingFigures,
 } from "./identity-text.js";
 import { isUploading, showPhotos } from "./photos.js";
+import { showStills } from "./stills.js";
 
 const RELEASE_NOTES = { preview: "a preview from the first training stage", held: "validated worse" };
 
@@ -27,6 +29,8 @@ export function showIdentity(identity, limits) {
   }
   shown = identity;
   $("identity").hidden = !identity;
+  showStills(identity);
+  showBlock(limits?.admin ? identity : null);
   if (!identity) return;
   $("identity-name").textContent = identity.id;
   showStatus($("identity-state"), displayStatus(identity));

@@ -20,8 +20,8 @@ const LABELS = {
 
 let shown = null; // The identity in the panel.
 let limits = null;
-// The files that were chosen in this tab, as {identity, name, status, message, thumbnail}. An accepted one is "stored"
-// once the identity lists it.
+// The files that were chosen in this tab, as {identity, name, file, status, message, thumbnail}. An accepted one is
+// "stored" once the identity lists it.
 let uploads = [];
 // Photos are sent one at a time, so that each is compared with the photos that were accepted before it.
 let queue = Promise.resolve();
@@ -75,6 +75,8 @@ function photoItem({ name, status, code, message, caption, thumbnail, thumbnailP
   if (status === "accepted" && !isBusy(identity)) {
     item.append(button("Remove", () => remove(identity, name), { className: "quiet", ariaLabel: `Remove ${name}` }));
   } else if (status === "rejected" || status === "failed") {
+    if (status === "failed" && !isLocked(identity))
+      text.append(button("Retry", () => retry(identity, name), { ariaLabel: `Retry ${name}` }));
     item.append(button("Dismiss", () => forget(identity, name), { className: "quiet", ariaLabel: `Dismiss ${name}` }));
   }
   return item;
@@ -82,13 +84,24 @@ function photoItem({ name, status, code, message, caption, thumbnail, thumbnailP
 
 function add(files) {
   const identity = shown;
-  const { number } = session;
   for (const file of files) {
-    const upload = { identity: identity.identity, name: unusedName(identity, file.name), status: "waiting" };
+    const upload = { identity: identity.identity, name: unusedName(identity, file.name), file };
     uploads.push(upload);
-    queue = queue.then(() => number === session.number && send(identity, upload, file));
+    enqueue(identity, upload);
   }
   emit("identity-changed", { id: identity.identity });
+}
+
+function retry(identity, name) {
+  const upload = uploadsOf(identity).find((each) => each.name === name);
+  enqueue(identity, upload);
+  emit("identity-changed", { id: identity.identity });
+}
+
+function enqueue(identity, upload) {
+  const { number } = session;
+  Object.assign(upload, { status: "waiting", message: null });
+  queue = queue.then(() => number === session.number && send(identity, upload));
 }
 
 // Return a valid name that no other photo has. The same name would replace a photo, and phones reuse file names.
@@ -100,7 +113,8 @@ function unusedName(identity, fileName) {
   return name;
 }
 
-async function send(identity, upload, file) {
+async function send(identity, upload) {
+  const { file } = upload;
   const { number } = session;
   const isTooLarge = file.size > limits.max_photo_bytes;
   upload.status = "checking";

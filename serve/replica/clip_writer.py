@@ -14,7 +14,7 @@ from magicid import storage
 from magicid.adapters.provenance import Claim, Signer, sign
 from magicid.clips.mp4 import encode_mp4
 from serve.clips import clip_uri
-from serve.replica.label import with_label
+from serve.label import with_label
 from serve.schema import Job
 
 

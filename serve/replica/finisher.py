@@ -107,7 +107,7 @@ class Finisher:
         self._thread.submit(lambda: None).result()
 
     def stop(self) -> None:
-        """Finish everything that was submitted, and end the threads. Clips that wait for a retry are left as they are."""
+        """Finish everything that was submitted, and end the threads. Clips that wait for a retry stay unchecked."""
         self._thread.shutdown()
         self._moderation_thread.shutdown()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 from pathlib import Path
 
@@ -10,9 +11,11 @@ import numpy as np
 import sqlalchemy as sa
 from starlette.testclient import TestClient
 
+from magicid import storage
 from magicid.errors import MagicIDError
 from magicid.people.enrolment_queue import QueueReader
 from magicid.people.photos import THUMBNAIL_PX, Thumbnail
+from magicid.runs import stills
 from magicid.runs.directory import Run
 from magicid.runs.ledger import Ledger
 from serve.dispatcher import DELETIONS_S
@@ -119,6 +122,13 @@ class Bench:
         self.record(identity, **{"state": "done", "revision": revision, "published_revision": revision, **changes})
         self.reconcile(after_s=CATALOG_S)
         return version
+
+    def store_still(self, identity: str, step: int, image, likeness: float | None):
+        """Store a PIL image as the only still of an SFT step, as the job does."""
+        file, uri = io.BytesIO(), stills.image_uri(identity, step, 1)
+        image.save(file, "JPEG")
+        storage.write_bytes(self.run.path(uri), file.getvalue())
+        stills.store(self.run, identity, stills.StillSet(step, [stills.Still("a person nods", uri, likeness)]))
 
     def get(self, name: str = "42") -> dict:
         return ok(self.a.get(f"/v1/identities/{name}"))

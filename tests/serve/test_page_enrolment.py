@@ -316,3 +316,42 @@ def test_an_admin_tells_apart_two_tenants_people_with_one_id(bench: Bench, page:
     expect(page.locator("#identities .tag")).to_have_text(["Needs training", "Queued", "Ready", "Ready"])
     assert [ok(client.get("/v1/identities/42"))["status"] for client in (bench.a, bench.b)] == ["queued", "created"]
     screenshot(page, "people-admin")
+
+
+def test_an_owner_retries_an_upload_and_sees_stills_until_an_admin_blocks_the_person(bench: Bench, page: Page) -> None:
+    identity = bench.create(bench.a, photos=2)
+    open_people(page, bench.endpoint.keys["team-a"])
+    expect(page.locator("#photos li")).to_have_count(2)
+    page.route("**/photos/new.jpg", lambda route: route.fulfill(status=502), times=1)
+    drop(page, [("new.jpg", "new")])
+    expect(button(page, "Retry new.jpg")).to_be_visible()
+    screenshot(page, "people-retry")
+    button(page, "Retry new.jpg").click()
+    button(page, "Start training").click()
+    expect(page.locator("#identity-state")).to_have_text("Queued")
+    for step, likeness in ((20, None), (40, 0.416)):
+        bench.store_still(identity, step, Image.open(PHOTOS / "ada/01.png"), likeness)
+    bench.record(identity, state="running", stage="sft", done=40, total=60)
+    expect(page.locator("#stills li:has(img)")).to_have_text(["Step 20 · no face", "Step 40 · 0.42"])
+    expect(page.locator("#block")).to_be_hidden()
+    button(page, "Sign out").click()
+    expect(page.locator("#stills li")).to_have_count(0)
+
+    open_people(page, bench.endpoint.keys["root"])
+    expect(page.locator("#block-tenant")).to_have_text("Tenant: team-a")
+    screenshot(page, "people-block")
+    button(page, "Block this person").click()
+    expect(page.locator("#identity-state")).to_have_text("Blocked")
+    expect(page.locator("#stills-section")).to_be_hidden()
+    button(page, "Lift the block").click()
+    expect(page.locator("#identity-state")).to_have_text("Cancelled")
+
+
+def test_the_page_links_to_the_api_and_shows_whole_code_samples(bench: Bench, page: Page) -> None:
+    sign_in(page, bench.endpoint.keys["team-a"])
+    assert "paths" in ok(bench.a.get(page.get_by_role("link", name="API").get_attribute("href")))
+    page.locator("#code summary").click()
+    for sample in (page.locator("#python"), page.locator("#curl")):
+        expect(sample).to_contain_text("MAGICID_API_KEY")
+        assert sample.evaluate("node => node.scrollWidth <= node.clientWidth")
+    screenshot(page, "code")

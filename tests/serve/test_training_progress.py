@@ -62,6 +62,14 @@ def test_the_estimate_adapts_to_the_machine_and_the_progress_follows_the_time(be
         assert each["progress"] / 100 <= (each["elapsed_seconds"] + 1) / duration
 
 
+def test_a_stage_that_overruns_gets_a_new_estimate(bench):
+    *_, last = play(bench, {"check": 1, "sft": 60}, pace=1)
+    bench.clock.now = last["estimated_finish"] + 5
+    assert bench.get()["remaining_seconds"] == 1
+    bench.reconcile()
+    assert bench.get()["remaining_seconds"] > last["remaining_seconds"]
+
+
 def test_the_progress_advances_during_a_further_round(bench):
     first = play(bench, {"check": 1, "photo clips": 4, "sft": 60, **ROUND}, pace=1)
     second = play(bench, ROUND, pace=1)

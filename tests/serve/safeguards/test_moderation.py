@@ -243,6 +243,19 @@ def test_the_service_gets_a_small_photo_without_metadata(moderated, service):
     assert [(image.size, dict(image.getexif())) for image in service.images] == [((1024, 1024), {})]
 
 
+@only_service
+def test_a_still_is_checked_once_before_it_is_shown(moderated, service):
+    identity = moderated.create(moderated.a, photos=0)
+    for step, image in enumerate((CAT, CAT.rotate(90))):
+        moderated.store_still(identity, step, image, None)
+    urls = [still["url"] for still in ok(moderated.a.get("/v1/identities/42/stills"))["data"]]
+    service.failure = Response(status_code=500)
+    assert moderated.a.get(urls[1]).status_code == 503
+    service.failure = None
+    assert [moderated.a.get(url).status_code for url in urls * 2] == [404, 200] * 2
+    assert len(service.images) == 2
+
+
 TWO_PEOPLE = {"people": ["ada", "carla"], "prompt": "a person and a person smile", "seed": 1}
 CANDIDATES = {"model": f"{BASE}:ada", "candidates": 2, "num_inference_steps": 2}
 

@@ -1,0 +1,40 @@
+// The control with which an admin blocks the selected person, or lifts the block.
+
+import { callJson, errorMessage, session } from "./api.js";
+import { displayName } from "./catalog.js";
+import { $, show } from "./dom.js";
+import { emit } from "./events.js";
+import { pathOf } from "./identity-text.js";
+
+let shown = null;
+
+// Show the control for an enrolled identity, or hide it if there is none.
+export function showBlock(identity) {
+  if (identity?.identity !== shown?.identity) {
+    $("block").reset();
+    for (const id of ["block-problem", "block-copies"]) show($(id));
+  }
+  shown = identity;
+  $("block").hidden = !identity;
+  $("block-tenant").textContent = identity ? `Tenant: ${identity.tenant}` : "";
+  $("block-reason").hidden = Boolean(identity?.blocked);
+  $("block-button").textContent = identity?.blocked ? "Lift the block" : "Block this person";
+}
+
+$("block").addEventListener("submit", async (event) => {
+  event.preventDefault();
+  const { number } = session;
+  const { identity: id, id: name, blocked } = shown;
+  if (!confirm(blocked ? `Lift the block of ${name}?` : `Block ${name}? Training, videos and share links stop.`)) return;
+  const options = blocked ? { method: "DELETE" } : { method: "PUT", json: { reference: $("block-reference").value.trim() } };
+  show($("block-problem"));
+  try {
+    const copies = (await callJson(`${pathOf(shown)}/block`, options)).same_photos.map(displayName).join(", ");
+    if (number !== session.number) return;
+    if (shown?.identity === id)
+      show($("block-copies"), copies && `These people have the same photos or id, and need their own block: ${copies}`);
+    emit("identity-changed", { id });
+  } catch (error) {
+    if (shown?.identity === id) show($("block-problem"), errorMessage(error));
+  }
+});
