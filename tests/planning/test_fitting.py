@@ -182,7 +182,7 @@ def test_a_replica_keeps_the_definition_and_the_lora_of_an_older_run(tmp_path):
         recipe = fit_to_gpu(ServeSettings(recipe=name, adapters=str(tmp_path / "run")))[0]
         return recipe.rewards.definition, recipe.lora.rank
 
-    assert served("wan-480p") == ("person", 16), "the run has not started yet"
+    assert served("wan-480p") == ("acting", 16), "the run has not started yet"
     Run(str(tmp_path / "run")).open(recipes.load("wan-480p", {"rewards.definition": "frame", "lora.rank": 32}), "base")
     assert served("wan-480p") == ("frame", 32)
     own = tmp_path / "own.toml"

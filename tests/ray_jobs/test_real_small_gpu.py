@@ -137,7 +137,7 @@ def test_every_stage_of_the_method_ran(home: Path) -> None:
 @pytest.mark.usefixtures("job_output")
 def test_the_job_used_the_shipped_rewards_pairs_and_layers(home: Path) -> None:
     run = Run(str(home / "run"))
-    assert {clip.definition for clip in run.read_parts("scored", ScoredClip)} == {"person"}
+    assert {clip.definition for clip in run.read_parts("scored", ScoredClip)} == {"acting"}
     assert run.recipe().selection.still_copies == "own"
     still_pairs = [pair for pair in run.read(pairs_uri("alex"), Pair) if pair.loser_kind == STILL_CLIP]
     assert still_pairs
