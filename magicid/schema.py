@@ -65,6 +65,8 @@ class Identity:
     captions: list[str] = field(default_factory=list)
     originals: list[str] = field(default_factory=list)
     row_sha256: str = ""  # hash of the manifest row without its photos
+    # Earlier versions overlooked repeated names in a zip archive, and caption tables without the column `file_name`.
+    row_may_be_partial: bool = field(default=False, metadata={"if_missing": True})
 
 
 @dataclass(frozen=True)

@@ -25,7 +25,7 @@ from magicid.schema import Rejected, ScoredClip
 from ray_jobs.clips.rows import failure
 from ray_jobs.monitoring.accounts import Accounts
 from ray_jobs.monitoring.summary import is_published
-from ray_jobs.people.row_changes import another_row, content_sha256, is_as_begun
+from ray_jobs.people.row_changes import another_row, content_sha256, is_as_begun, may_ignore_additions
 from ray_jobs.waves import next_wave
 
 PAUSE_S = 5.0  # seconds between attempts to read from unavailable storage
@@ -279,7 +279,7 @@ class Arrivals:
             self.accounts.reject("identity", row.id, errors(self.run.location, {row.id: reason})[row.id])
         elif not self._has_adapter(record):
             return False
-        elif not is_as_begun(row, self.run, self.ledger):
+        elif not (is_as_begun(row, self.run, self.ledger) or may_ignore_additions(row, self.run, self.ledger)):
             self.accounts.reject("identity", row.id, another_row(row, "its adapter was made"))
         return True
 

@@ -36,6 +36,12 @@ def settings_sha256(row: ManifestRow) -> str:
     return storage.sha256_json([row.owner, row.class_word, training_overrides(row.overrides), row.captions])
 
 
+def has_same_settings(row: ManifestRow, person: Identity) -> bool:
+    """Return whether a row has the person's stored owner, class word and training overrides."""
+    same_overrides = training_overrides(row.overrides) == training_overrides(person.overrides)
+    return same_overrides and (row.owner, row.class_word) == (person.owner, person.class_word)
+
+
 @photo_files.reusing_archives()
 def is_same(row: ManifestRow, person: Identity, *, unchanged: bool) -> bool:
     """Return whether a manifest row has the same settings and photo contents as when `person` was validated.
@@ -55,8 +61,7 @@ def is_same(row: ManifestRow, person: Identity, *, unchanged: bool) -> bool:
     except ManifestError:  # The archive was replaced with an unusable one.
         return False
     if names_archive(row):
-        same_overrides = training_overrides(row.overrides) == training_overrides(person.overrides)
-        return same_overrides and (row.owner, row.class_word) == (person.owner, person.class_word)
+        return has_same_settings(row, person)
     if settings_sha256(row) != person.row_sha256 or len(row.photos) != len(person.originals):
         return False
     return unchanged or all(

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 from contextlib import suppress
+from dataclasses import replace
 
 from magicid import storage
 from magicid.errors import IdentityError, PhotoError, StorageError
@@ -16,6 +18,8 @@ from magicid.runs import lifecycle
 from magicid.runs.directory import Run
 from magicid.runs.ledger import Ledger
 from magicid.schema import Identity
+
+_log = logging.getLogger(__name__)
 
 
 def content_sha256(row: ManifestRow) -> str:
@@ -56,6 +60,51 @@ def is_as_begun(row: ManifestRow, run: Run, ledger: Ledger) -> bool:
         if same:
             ledger.apply(row.id, lifecycle.PhotosChecked(row_sha256, photos))
     return same
+
+
+def may_ignore_additions(row: ManifestRow, run: Run, ledger: Ledger) -> bool:
+    """Return whether a changed row only adds photos or captions that an earlier version may have overlooked.
+
+    The person then continues with their stored photos and captions, and a warning says how to use the additions.
+    """
+    try:
+        person = run.identity(row.id)
+        if not person.row_may_be_partial:
+            return False
+        if person.originals:
+            only_adds = _keeps_settings(row, person) and _keeps_photos(row, person, run)
+        else:  # The first versions stored no photo hashes.
+            only_adds = content_sha256(replace(row, captions=[])) == ledger.records[row.id].row_sha256
+    except StorageError:
+        return False
+    if only_adds:
+        _log.warning(
+            "%s has photos or captions that were not read when their training started; "
+            "to use them, run `magicid retrain RUN %s`", row.id, row.id,
+        )  # fmt: skip
+    return only_adds
+
+
+def _keeps_settings(row: ManifestRow, person: Identity) -> bool:
+    """Return whether a row has the person's stored settings, and all the captions that it gave them."""
+    if originals.settings_sha256(replace(row, captions=[])) == person.row_sha256:  # Stored captions are automatic.
+        return True
+    captions = {"", *(" ".join(caption.split()) for caption in row.captions)}
+    return originals.has_same_settings(row, person) and captions.issuperset(person.captions)
+
+
+@photo_files.reusing_archives()
+def _keeps_photos(row: ManifestRow, person: Identity, run: Run) -> bool:
+    """Return whether a row still has every file that was read for the person, under any name."""
+    missing = set(filter(None, person.originals))
+    limits = run.recipe().identities
+    for photo in row.photos:
+        with suppress(StorageError, PhotoError):
+            check_size(photo_files.file_size(photo), photo, limits)
+            missing.discard(storage.sha256_bytes(photo_files.read_bytes(photo)))
+        if not missing:
+            return True
+    return False
 
 
 @photo_files.reusing_archives()

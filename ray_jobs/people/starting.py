@@ -16,7 +16,7 @@ from magicid.runs import lifecycle
 from magicid.runs.directory import Run, identity_uri
 from magicid.runs.ledger import Ledger
 from magicid.schema import Identity
-from ray_jobs.people.row_changes import another_row, content_sha256, is_as_begun
+from ray_jobs.people.row_changes import another_row, content_sha256, is_as_begun, may_ignore_additions
 
 
 @dataclass(frozen=True)
@@ -51,7 +51,7 @@ def before_check(recipe: Recipe, run: Run, ledger: Ledger, row: ManifestRow) -> 
         revision = plan or Revision(number)
         if revision.continues and revision.first_round != previous.first_round:
             erasure.remove_metrics(run.location, row.id)  # they describe the adapter that is now continued
-    elif changed and not revision.restarting:
+    elif changed and not revision.restarting and not may_ignore_additions(row, run, ledger):
         raise another_row(row, "its photos were checked")
     if revision.restarting:  # This is decided at every start, because the row may have changed again.
         keeps_sft = was_checked and not previous.has_outdated_sft and _may_keep_sft(recipe, run, ledger, row)
