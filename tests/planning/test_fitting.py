@@ -121,7 +121,7 @@ def test_gpus_are_read_from_nvidia_smi(fake_gpus, monkeypatch):  # noqa: F811
     assert local_gpus() == [Gpu("NVIDIA L4", 22.0, 8.9), Gpu("NVIDIA H100 80GB HBM3", 79.1, 9.0)]
     assert "--id=1,3" in arguments.read_text()
     fake_gpus("NVIDIA GB10, [N/A], 12.1")
-    assert local_gpus() == []
+    assert local_gpus() == [Gpu("NVIDIA GB10", 0.0, 12.1)]
 
 
 def test_a_gpu_without_bfloat16_is_rejected():
