@@ -33,7 +33,7 @@ SEMANTICS_KEPT = 0.9  # The fraction of an earlier adapter's prompt reward that 
 SEMANTICS_DEVIATION = 2.0
 FALLBACK_CLIPS = 4  # The fewest validation clips whose evidence may discard HPO in favour of the SFT adapter.
 _LEAST_MOTION = 1e-9  # With it, two adapters whose shared clips all stand still count as moving alike.
-_MOST_GAIN = 1.25  # A clip counts with at most this multiple of its earlier motion, so it cannot offset a frozen one.
+_MAX_MOTION_RATIO = 1.25  # Caps a clip's motion relative to its earlier motion, so it cannot offset a frozen clip.
 _STILL_FRACTION = 0.02  # Motion below this fraction of the median clip's is noise, and its changes do not count.
 
 
@@ -254,11 +254,11 @@ def _kept_motion(start: Mapping[int, ScoredClip], clips: Mapping[int, ScoredClip
     before, after = np.array([(start[seed].motion_reward, clips[seed].motion_reward) for seed in seeds]).T
     still = _STILL_FRACTION * np.median(before)
     ratios = np.array(
-        [new / old if old > still else _MOST_GAIN for old, new in zip(before, after) if max(old, new) > still]
+        [new / old if old > still else _MAX_MOTION_RATIO for old, new in zip(before, after) if max(old, new) > still]
     )
     if not ratios.size:
         return 1.0
-    return float(np.minimum(ratios, max(_MOST_GAIN, ratios.min())).mean())
+    return float(np.minimum(ratios, max(_MAX_MOTION_RATIO, ratios.min())).mean())
 
 
 def _estimate_semantics(

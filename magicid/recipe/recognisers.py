@@ -13,10 +13,11 @@ class Thresholds:
 
     Attributes:
         source: where the values that differ from the defaults come from.
-        verified: a clip shows the person from this value, or None if it is unknown (`evaluation.verified`).
-        photo: a photo must match the person's other photos (`identities.outlier_similarity`) and a verifier's selfie
-            (the server's `selfie_similarity`) by this value.
-        stranger: the mean of two similar-looking strangers. SFT's gain counts from it if the stills at step 0 fail.
+        verified: the minimum at which a clip shows the person, or None if it is unknown (`evaluation.verified`).
+        photo: the minimum between a person's photos (`identities.outlier_similarity`), and between them and a
+            verifier's selfie (the server's `selfie_similarity`).
+        stranger: the mean between strangers of one demographic group. It replaces the similarity of the stills at
+            step 0 if they fail or show no face.
     """
 
     source: str = "Estimates for ArcFace models."

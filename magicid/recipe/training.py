@@ -86,7 +86,7 @@ class Sft(Section):
         ge=0,
         le=1,
         description="A person stops after SFT if the face similarity of their last stills, by the reward's recogniser, "
-        "is below this value. With `stills.baseline`, it must exceed that of the stills at step 0 by this value, "
+        "is below this value. With `stills.baseline`, the similarity must also gain this much over step 0, "
         "unless it reaches the recogniser's threshold for photos. 0 turns the check off.",
     )
     tokens: int = Field(
