@@ -174,7 +174,8 @@ class Accounts:
 
     def photos(self, row: ManifestRow, person: Identity) -> None:
         """Report which of a person's photos failed the checks, and log any warnings about the accepted photos."""
-        left_out = max(0, len(row.photos) - len(person.photos))  # each has a warning, and those come first
+        listed = len(person.originals or row.photos)  # The row may have gained photos since the check.
+        left_out = max(0, listed - len(person.photos))  # each has a warning, and those come first
         # Photos outside a large collection's sample have no warning.
         left_out = next((index for index, text in enumerate(person.warnings) if is_about_collection(text)), left_out)
         for warning in person.warnings[:left_out]:
