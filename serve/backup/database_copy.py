@@ -123,19 +123,29 @@ def check_unused(database: Database) -> None:
 def check_replaceable(database: Database) -> None:
     """Raise StorageError if `replace` would fail, or would harm another program, process or role. Change nothing."""
     if not database.file or _is_intact(database.file):
-        database.check_own_tables()
+        try:
+            database.check_own_tables()
+        except sa.exc.ProgrammingError:  # Another role's tables may be unreadable, which has its own error below.
+            if not _other_owner(database):
+                raise
     check_unused(database)
     if database.is_sqlite:
         return
+    if owner := _other_owner(database):  # That role could not use the restored tables.
+        raise StorageError(f"the tables belong to the role {owner}", "connect as that role in database=URL")
     with database.engine.connect() as connection:  # This transaction is never committed.
-        if owner := connection.scalar(_OTHER_OWNER, {"table": VERSION.name}):  # It could not use the restored tables.
-            raise StorageError(f"the tables belong to the role {owner}", "connect as that role in database=URL")
         try:
             _recreate_tables(database, connection)
         except sa.exc.DBAPIError as error:
             reason = str(error.orig).partition("\n")[0]
             action = "grant its role CREATE on the schema, and drop your own views and foreign keys on magicid's tables"
             raise StorageError(f"the tables of {database.name} cannot be replaced: {reason}", action) from error
+
+
+def _other_owner(database: Database) -> str | None:
+    with database.reading() as connection:
+        owner: str | None = connection.scalar(_OTHER_OWNER, {"table": VERSION.name})
+    return owner
 
 
 def _is_open_elsewhere(file: Path) -> bool:
