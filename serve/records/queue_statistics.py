@@ -10,6 +10,7 @@ from serve.records.job_rows import COST, IS_FAST
 from serve.schema import COMPLETED, IN_PROGRESS, OPEN, QUEUED
 from serve.tables import jobs
 
+_REACHED_MODERATION = jobs.c.moderation_since >= jobs.c.started_at  # An earlier time belongs to an earlier attempt.
 _RECENT = 16  # The number of recently completed jobs from which the duration of a video is estimated.
 
 
@@ -45,7 +46,7 @@ class TenantQueue:
 def open_work(connection: sa.Connection, now: float) -> OpenWork:
     """Return the totals of the queued and running jobs at the Unix time `now`."""
     waiting = jobs.c.status == QUEUED
-    unchecked = sa.and_(jobs.c.status == IN_PROGRESS, jobs.c.moderation_since >= jobs.c.started_at)
+    unchecked = sa.and_(jobs.c.status == IN_PROGRESS, _REACHED_MODERATION)
     query = sa.select(
         sa.func.count().filter(waiting),
         sa.func.count().filter(jobs.c.status == IN_PROGRESS),
@@ -72,13 +73,12 @@ def mean_duration_s(connection: sa.Connection, now: float) -> float:
 
     Each video's cost is multiplied by the seconds per cost of the recently completed videos of its quality, or of any
     quality if there are none. Without open videos, the result is the mean run time of the recently completed ones. If
-    no video has completed, it is how long the oldest running job has run so far, or 0 if no job is running.
+    no video has completed, it is the longest run time of a running job so far, or 0 if no job is running.
     """
     recent = _recent_totals(connection)
     if recent is None:
-        first = connection.execute(sa.select(sa.func.min(jobs.c.started_at)).where(jobs.c.status == IN_PROGRESS))
-        started = first.scalar()
-        return 0.0 if started is None else max(0.0, now - started)
+        longest = connection.scalar(sa.select(sa.func.max(_run_time_s(now))).where(jobs.c.status == IN_PROGRESS))
+        return max(0.0, longest or 0.0)
     videos, seconds = 0, 0.0
     for is_quality in (IS_FAST, ~IS_FAST):
         totals = sa.select(sa.func.count(), sa.func.sum(COST)).where(jobs.c.status.in_(OPEN), is_quality)
@@ -87,6 +87,11 @@ def mean_duration_s(connection: sa.Connection, now: float) -> float:
             measured = _recent_totals(connection, is_quality) or recent
             videos, seconds = videos + count, seconds + cost * measured.seconds / measured.cost
     return seconds / videos if videos else recent.seconds / recent.videos
+
+
+def _run_time_s(end: float | sa.ColumnElement[float]) -> sa.ColumnElement[float]:
+    """Return a job's run time until `end`, without its wait for moderation, which more GPUs would not shorten."""
+    return sa.case((_REACHED_MODERATION, jobs.c.moderation_since), else_=end) - jobs.c.started_at
 
 
 @dataclass(frozen=True)
@@ -98,6 +103,6 @@ class _Totals:
 
 def _recent_totals(connection: sa.Connection, *conditions: sa.ColumnElement[bool]) -> _Totals | None:
     """Return the totals of the most recently completed videos that meet the conditions, or None if there are none."""
-    query = sa.select(jobs.c.completed_at - jobs.c.started_at, COST).where(jobs.c.status == COMPLETED, *conditions)
+    query = sa.select(_run_time_s(jobs.c.completed_at), COST).where(jobs.c.status == COMPLETED, *conditions)
     rows = connection.execute(query.order_by(jobs.c.completed_at.desc()).limit(_RECENT)).all()
     return _Totals(len(rows), sum(row[0] for row in rows), sum(row[1] for row in rows)) if rows else None

@@ -318,3 +318,14 @@ def test_deletions_and_the_reconciler_do_not_wait_for_each_other(tmp_path: Path)
 
     asyncio.run(run())
     assert not both_running.broken
+
+
+def test_a_wait_for_moderation_does_not_count_as_run_time(store: JobStore, clock: Clock) -> None:
+    make_job(store)
+    job = store.claim("w")
+    clock.now += 630
+    assert store.mean_duration_s() == 630
+    store.record_moderation_wait(job.id, job.fence, 600)
+    assert store.mean_duration_s() == 30
+    assert store.complete(job.id, job.fence, video_uri="v", video_sha256="0")
+    assert store.mean_duration_s() == 30
