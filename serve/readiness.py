@@ -128,7 +128,7 @@ class ReadinessChecks:
         if self._results[DATABASE][1]:  # A query would only wait for another timeout.
             return
         with suppress(StorageError, *UNAVAILABLE_ERRORS), database.reading() as connection:
-            work = open_work(connection, time.time())
+            work = open_work(connection, database.clock())
             if work.moderation_wait_s > _BACKLOG_S:
                 problem = f"waiting clips: {work.in_moderation}, the oldest for {work.moderation_wait_s:.0f} s"
                 raise ModerationUnavailable(problem, "look for `waits for moderation` in the replicas' log")
