@@ -36,7 +36,9 @@ class Format:
 
 
 RAW = Format(is_a="a camera's RAW file", action="export the photo as JPEG, TIFF or PNG")
-VIDEO = Format(is_a="a video", action="extract photos with `magicid identities frames VIDEO --out FOLDER`")
+VIDEO = Format(
+    is_a="a video", action="extract photos with `magicid identities frames VIDEO --out FOLDER --recipe RECIPE`"
+)
 _JXL = Format(is_a="JPEG XL, which is not supported")
 _JPEG_2000 = Format(is_a="JPEG 2000, which is not supported")
 _SIGNATURES = (
