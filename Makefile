@@ -41,9 +41,11 @@ $(READY): pyproject.toml $(LOCKS)
 	@rm $(BUSY) && touch $@
 
 demo: $(READY)  ## Train adapters for two example people on the CPU.
+	@test ! -e $(RUN)/recipe.toml || grep -qx 'name = "demo"' $(RUN)/recipe.toml || \
+	  { echo "$(RUN) holds a run of another recipe, which make serve can still serve. To train this demo, run: make demo RUN=$(RUN)-2"; exit 1; }
 	@echo "Training adapters for two example people (several minutes). Ray's messages: $(LOGS)/demo.log"
 	@mkdir -p $(LOGS)
-	@$(BIN)/python -m ray_jobs.customize --recipe face-world --identities examples/demo.jsonl --out $(RUN) \
+	@$(BIN)/python -m ray_jobs.customize --recipe demo --identities examples/demo.jsonl --out $(RUN) \
 	  2>$(LOGS)/demo.log || $(call failed,The demo,demo.log)
 	@echo "Next, open $(RUN)/report.html, and generate videos with: make serve$(if $(filter-out runs/demo,$(RUN)), RUN=$(RUN))"
 

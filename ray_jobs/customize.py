@@ -1,6 +1,6 @@
 """The main job, which trains one video LoRA adapter per person from their photos.
 
-    python -m ray_jobs.customize --recipe face-world --identities examples/identities --out runs/demo
+    python -m ray_jobs.customize --recipe demo --identities examples/identities --out runs/demo
 
 People are processed in groups called waves. `wave_loop.py` starts a wave whenever the cluster has room, and
 `method.py` takes it through all stages. Repeating the command resumes the run.

@@ -5,7 +5,7 @@ import pytest
 from magicid import recipe
 
 LEARNING_SECTIONS = ("prompts", "repository", "rewards", "selection", "lora", "sft", "hpo", "trainer")
-GPU_RECIPES = sorted(set(recipe.shipped()) - {"face-world", "hunyuan-paper"})
+GPU_RECIPES = sorted(set(recipe.shipped()) - {"demo", "face-world", "hunyuan-paper"})
 
 # These keys of those sections name models, or change only memory, rounding, displays and how often files are written.
 NOT_LEARNING = {
@@ -64,6 +64,11 @@ def test_a_gpu_recipe_decides_on_at_least_four_clips(name):
 def test_sft_takes_the_step_size_of_the_example_that_it_cites(name):
     settings = recipe.load(name)
     assert settings.sft.learning_rate * settings.lora.alpha == pytest.approx(1e-4 * 32)
+
+
+def test_the_demo_learns_with_the_face_worlds_settings_and_the_gpu_recipes_rewards():
+    definition = recipe.load("wan-480p").rewards.definition
+    assert learning_settings("demo") == learning_settings("face-world") | {"rewards.definition": definition}
 
 
 def test_the_papers_recipe_keeps_the_papers_definitions():

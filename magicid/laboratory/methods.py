@@ -77,6 +77,7 @@ class Plan:
             named `<method>_steered`.
         lengths: Additional clip lengths to evaluate, in frames. They reproduce figure 2a of the MagicID paper.
         overrides: Recipe overrides, by dotted key, that apply to the whole plan.
+        paper_sft: Whether `sft_steps` also applies to the paper's SFT, in which all photos share one caption.
     """
 
     variants: tuple[Variant, ...]
@@ -92,6 +93,7 @@ class Plan:
     steered: bool = False
     lengths: tuple[int, ...] = ()
     overrides: Mapping[str, Any] = field(default_factory=dict)
+    paper_sft: bool = True
 
 
 WHOLE_FRAMES: Mapping[str, Any] = {
@@ -257,6 +259,19 @@ DEV_ROBUSTNESS = Plan(
     prompts=20,
 )
 
+# Separates what longer SFT, the preference loss and the face-identity loss contribute, at 180 steps each.
+DEV_LOSSES = Plan(
+    variants=(
+        Variant("hpo"),
+        # This rate is the recipe's times `hpo.pairs_only_rate_factor`.
+        Variant("pairs_alone", {"hpo.likeness": 0.0, "hpo.learning_rate": 1e-4}, named=False),
+        Variant("face_alone", {"hpo.beta": 1e-3}, named=False),
+    ),
+    hpo_steps=(120,),
+    sft_steps=(180,),
+    paper_sft=False,
+)
+
 # The main result: the recipe as a run trains it, with checkpoint selection and further rounds.
 RECIPE = Plan(
     variants=(Variant("hpo", validated=True),),
@@ -365,6 +380,7 @@ PLANS = {
     "dev-base-clips": DEV_BASE_CLIPS,
     "dev-pictures": DEV_PICTURES,
     "dev-robustness": DEV_ROBUSTNESS,
+    "dev-losses": DEV_LOSSES,
     "recipe": RECIPE,
     "cheaper": CHEAPER,
     "likeness": LIKENESS,

@@ -182,7 +182,7 @@ class Study:
         adapters: dict[Start, list[LoraState]] = {}
         # Starts with the same training data share one SFT. The paper's is measured even if no variant starts from it.
         by_data: dict[tuple[int, bool, float, float], list[Start]] = {}
-        if self.plan.sft_steps:
+        if self.plan.sft_steps and self.plan.paper_sft:
             by_data[0, False, 0.0, 0.0] = []
         for start in starts:
             by_data.setdefault((start.moving, start.captions, start.pictures, start.picture_shift), []).append(start)

@@ -275,6 +275,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Parse the command line, train the adapters, evaluate the clips and print the table."""
     parser = argparse.ArgumentParser(prog="python -m magicid.laboratory.together", description=__doc__)
     parser.add_argument("out", type=Path, help="output folder for adapters, clips and metrics")
+    parser.add_argument("--recipe", default="face-world", help="face world recipe to evaluate")
     parser.add_argument("--group", choices=("dev", "test"), default="test", help="dev for tuning, test for results")
     parser.add_argument("--people", type=int, default=8, help="number of people")
     parser.add_argument("--clips", type=int, default=3, help="number of clips per pair and sampling mode")
@@ -282,7 +283,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--following", type=int, help="face-identity loss steps after SFT (default: hpo.steps)")
     parser.add_argument("--picture", type=Path, help="write an image of each pair's photos and first clip")
     options = parser.parse_args(arguments)
-    recipe, subjects = recipes.load("face-world"), people(options.group, options.people)
+    recipe, subjects = recipes.load(options.recipe), people(options.group, options.people)
     torch.set_num_threads(1)
     following = recipe.hpo.steps if options.following is None else options.following
     studio = Studio(recipe, subjects, adapters(recipe, subjects, following, options.out / "adapters.safetensors"))

@@ -76,5 +76,5 @@ def check_generation(recipe: Recipe, gpu: Gpu, *, trains: bool = True) -> None:
         raise MagicIDError(
             f"recipe {recipe.name} computes in bfloat16, which the {gpu.name} (compute capability {gpu.capability}) "
             "does not support",
-            "use an Ampere or newer GPU, such as an A10G, L4 or A100; this one runs only the recipe face-world",
+            "use an Ampere or newer GPU, such as an A10G, L4 or A100; this one runs only demo and face-world",
         )

@@ -289,7 +289,9 @@ def _advice(found: Fit, sizes: Sizes) -> str:
     if alternatives:
         options.append(f"use the recipe {' or '.join(alternatives)}")
     else:
-        options.append("lower sampling.frames, height or width; of the other shipped recipes only face-world would fit")
+        options.append(
+            "lower sampling.frames, height or width; of the other shipped recipes only demo and face-world fit"
+        )
     return ", or ".join(options)
 
 

@@ -116,6 +116,7 @@ def render_clips(
     *,
     frames: int = FRAMES,
     size: int = SIZE,
+    poses: Floats | None = None,
 ) -> RenderedClips:
     """Render one clip for each person, with the given action and place.
 
@@ -127,6 +128,7 @@ def render_clips(
             background details and the lighting.
         frames: The number of frames F at 8 fps, normally of the form 4k + 1.
         size: The frame height and width in pixels.
+        poses: Head poses (B, F, K) with the K columns in ``POSE``, which replace the actions' random paths.
 
     Raises:
         ValueError: The arguments differ in length, or a value is out of range.
@@ -149,9 +151,9 @@ def render_clips(
     )
     for start in range(0, batch, _CHUNK):
         chunk = slice(start, start + _CHUNK)
-        poses = clip_poses(action_ids[chunk], clip_seeds[chunk], frames)
+        paths = clip_poses(action_ids[chunk], clip_seeds[chunk], frames) if poses is None else poses[chunk]
         backdrops = draw_backdrops(place_ids[chunk], clip_seeds[chunk], size)
-        pictures, layers, maps, truth = draw(parameters[chunk], poses, backdrops)
+        pictures, layers, maps, truth = draw(parameters[chunk], paths, backdrops)
         light = np.array(
             [np.random.default_rng([int(s), 404]).uniform(0.94, 1.04) for s in clip_seeds[chunk]], np.float32
         )

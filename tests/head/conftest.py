@@ -47,7 +47,7 @@ def home(installed: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return the user's working directory, with model folders in `models/`."""
     folder = tmp_path_factory.mktemp("home")
     (folder / "models").mkdir()
-    for name in ("video", "motion"):
+    for name in ("demo_video", "motion"):
         (folder / "models" / name).symlink_to(installed / "magicid" / "world" / "weights" / name)
     published_world(folder / "models" / "HunyuanVideo")
     return folder
@@ -79,7 +79,7 @@ def finished(head: dict[str, str], home: Path) -> Path:
 
 RUN = {
     **job.SMALL, "hpo.steps": 8, "hpo.validate_every": 8, "trainer.checkpoint_every": 2, "evaluation.every": 4,
-    "backbone.path": "models/video", "rewards.motion": "models/motion",  # relative to where Ray was started
+    "backbone.path": "models/demo_video", "rewards.motion": "models/motion",  # relative to where Ray was started
 }  # fmt: skip
 SMALL = " ".join(f"--{key}={json.dumps(value)}" for key, value in RUN.items())
 

@@ -55,7 +55,7 @@ def test_faults_do_not_change_the_results(faults, names, overrides, finished, ho
     with s3_bucket(tmp_path / "s3.log") as bucket:
         out = f"{bucket}/run"
         settings = RUN | overrides | {key: str(home / str(RUN[key])) for key in FOLDERS}
-        command = [sys.executable, "-m", "ray_jobs.customize", "--recipe", "face-world", "--out", out]
+        command = [sys.executable, "-m", "ray_jobs.customize", "--recipe", "demo", "--out", out]
         command += ["--identities", upload_people(home / "people", f"{bucket}/people", names)]
         command += [f"--{key}={json.dumps(value)}" for key, value in settings.items()]
 

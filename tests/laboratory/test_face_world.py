@@ -45,7 +45,7 @@ def test_a_goal_is_judged_against_the_renderer() -> None:
     people = {source: [np.stack([row, row]) for row in face_vectors] for source in SOURCES}
     similar_faces = [np.stack([row, row]) + 1 for row in face_vectors]
     good = {"generated": rows(1.0, 1.09), "renderer": rows(1.0, 1.0), "autoencoder": rows(1.0, 1.0)}
-    assert [line.reached for line in clip_lines(good, people)] == [True] * 10 + [None, None, True]
+    assert [line.reached for line in clip_lines(good, people)] == [True] * 10 + [None, None, None, True]
     bad = {**good, "generated": rows(0.0, 1.12)}
     verdicts = {line.name: line.reached for line in clip_lines(bad, {**people, "generated": similar_faces})}
     assert verdicts.pop("actions recognised") is False  # Only 7 of 8 actions are recognised.
@@ -54,6 +54,7 @@ def test_a_goal_is_judged_against_the_renderer() -> None:
     assert verdicts.pop("optical flow (dynamic magnitude)") is True
     assert verdicts.pop("frames with a face") is None
     assert verdicts.pop("face similarity between frames of one clip") is None
+    assert verdicts.pop("the same, for the least stable action") is None
     assert not any(verdicts.values())
     lines = list(action_lines(bad))
     assert lines[0].values == ("0.00", "1.00", "1.12 / 1.00", "1.12 / 1.00")

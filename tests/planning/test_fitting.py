@@ -86,7 +86,7 @@ def test_a_gpu_that_is_too_small_is_told_what_would_fit():
         fitted("wan-480p", 22)
     assert caught.value.action.endswith("use the recipe wan22-5b")
     assert fitted("wan-480p", int(caught.value.action.split()[4])).fits
-    with pytest.raises(GpuMemoryError, match="only face-world would fit"):
+    with pytest.raises(GpuMemoryError, match="only demo and face-world fit"):
         fitted("wan22-5b", 12)
 
 

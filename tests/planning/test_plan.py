@@ -101,7 +101,7 @@ def test_stages_follow_the_recipe() -> None:
     )
 
 
-@pytest.mark.parametrize("name", [name for name in recipe.shipped() if name != "face-world"])
+@pytest.mark.parametrize("name", [name for name in recipe.shipped() if name not in ("demo", "face-world")])
 def test_choosing_the_best_adapter_takes_a_sixth_at_most(name: str) -> None:
     """Twelve validation clips cost this much, and fewer would misjudge whether HPO is worse than SFT."""
     counted = plan.plan(recipe.load(name))

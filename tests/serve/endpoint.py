@@ -83,10 +83,10 @@ class Endpoint:
         keys: The API key of each tenant: `team-a` owns ada, `team-b` owns bruno, and `root` is an admin.
     """
 
-    def __init__(self, folder: Path, photo_checks: PhotoChecks | None = None, **values: Any) -> None:
+    def __init__(self, folder: Path, photo_checks: PhotoChecks | None = None, base: str = BASE, **values: Any) -> None:
         self.run = str(folder / "run")
         self.settings = ServeSettings.model_validate(
-            {"recipe": BASE, "adapters": self.run, "data": str(folder / "data"), **values}
+            {"recipe": base, "adapters": self.run, "data": str(folder / "data"), **values}
         )
         self.ada, self.bruno = publish(self.run, "ada", "team-a"), publish(self.run, "bruno", "team-b")
         self.database = migrated_database(self.settings.database_url)
@@ -103,9 +103,9 @@ class Endpoint:
         self.engine = EngineStatus(1)
         self.signer, self.links = open_signer(self.settings), Links(self.database)
         limits = EnrolmentLimits(self.settings.max_identities, self.settings.max_trainings, min_photos=3)
-        self.enrolments, self.photos = EnrolmentStore(self.database, BASE, limits), PhotoStore(self.database, 20)
+        self.enrolments, self.photos = EnrolmentStore(self.database, base, limits), PhotoStore(self.database, 20)
         self.photo_checks = photo_checks or InProcessPhotoChecks(recipe.load(BASE))
-        self.catalog = Catalog(self.run, BASE, BASE_SHA256, refresh_s=0, is_enrolled=self.enrolments.has)
+        self.catalog = Catalog(self.run, base, BASE_SHA256, refresh_s=0, is_enrolled=self.enrolments.has)
         self.deleter = Deleter(
             Run(self.run), self.settings.clips_location, 0, DeletionRequestStore(self.database), self.jobs,
             self.tenants, self.enrolments, self.audit,

@@ -32,6 +32,11 @@ COMMANDS = {
 }
 
 
+@pytest.fixture
+def endpoint(tmp_path: Path) -> Endpoint:
+    return Endpoint(tmp_path, base="demo")
+
+
 @pytest.mark.parametrize("language", COMMANDS)
 def test_documented_client_generates_and_downloads_a_clip(
     endpoint: Endpoint, server: Server, tmp_path: Path, language: str

@@ -85,7 +85,7 @@ def make_transformer() -> HunyuanVideoTransformer3DModel:
     return transformer
 
 
-def _uses_adam(name: str) -> bool:
+def uses_adam(name: str) -> bool:
     """Return whether a parameter is optimized with Adam instead of Muon.
 
     Adam is used for the embedding, modulation and output layers.
@@ -385,7 +385,7 @@ def train(out: Path, work: Path, device: str, steps: int) -> dict[str, Any]:
     train_loop(
         "video",
         transformer,
-        make_muon(transformer, lr=2e-2, adam_lr=1e-3, adam=_uses_adam),
+        make_muon(transformer, lr=2e-2, adam_lr=1e-3, adam=uses_adam),
         lambda _, rng: training.matching_step(transformer, rng),
         steps=steps,
         folder=work / "transformer",
