@@ -21,7 +21,7 @@ from magicid.runs.directory import Run
 
 METHODS = {"base": "Base model", "sft": "After SFT", "hpo": "After HPO"}
 PEOPLE, PROMPTS = 2, 6
-SIDE, GAP, LINE = 144, 8, 28  # pixels
+SIDE, GAP, LINE = 108, 8, 28  # pixels
 
 
 def animate(run: Run, out: Path) -> None:
