@@ -293,5 +293,5 @@ def test_a_consent_reference_passes_and_overrides_cannot_disable_the_requirement
 
 
 @pytest.mark.parametrize("name", recipes.shipped())
-def test_only_the_face_world_recipe_requires_no_consent(name: str) -> None:
-    assert recipes.load(name).identities.require_consent is (name != "face-world")
+def test_only_the_face_worlds_recipes_require_no_consent(name: str) -> None:
+    assert recipes.load(name).identities.require_consent is (name not in ("demo", "face-world"))
