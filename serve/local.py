@@ -87,8 +87,8 @@ def with_run_defaults(values: dict[str, str]) -> dict[str, str]:
 
     Nothing changes if `recipe` is already set or the run has no such file. An explicit `replica_gpus` is preserved.
     """
-    recipe = Path(values.get("adapters", "")) / "recipe.toml"
-    if "adapters" in values and "recipe" not in values and recipe.is_file():
+    recipe = Path(values.get("adapters", ServeSettings.model_fields["adapters"].default)) / "recipe.toml"
+    if "recipe" not in values and recipe.is_file():
         values["recipe"] = str(recipe)
         if gpus := load_recipe(recipe).resources.generator.gpus:
             values.setdefault("replica_gpus", str(math.ceil(gpus)))

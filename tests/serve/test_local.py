@@ -107,6 +107,12 @@ def test_settings_may_come_in_any_order_and_the_secret_is_never_printed(
     assert load({}).webhook_secret == secret
 
 
+def test_the_default_run_is_served_with_its_own_recipe(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Run("runs/demo").open(recipe.load("demo"), "b" * 64)
+    assert recipe.load(load(local.with_run_defaults({})).recipe).name == "demo"
+
+
 def test_a_run_is_served_with_the_recipe_it_was_trained_with(tmp_path: Path) -> None:
     Run(str(tmp_path)).open(recipe.load("wan-480p"), "b" * 64)
     values = local.with_run_defaults({"adapters": str(tmp_path)})
