@@ -151,7 +151,7 @@ def test_a_recipe_inherits_from_the_one_it_extends(tmp_path: Path) -> None:
     )
     assert "extends" not in mine.to_toml()
     file.write_text('name = "mine"\nextends = "mine.toml"\n')
-    with pytest.raises(RecipeError, match=r"extends 'mine.toml' — it can extend one of face-world"):
+    with pytest.raises(RecipeError, match=r"extends 'mine.toml' — it can extend one of demo, face-world"):
         recipe.load(file)
 
 

@@ -83,7 +83,8 @@ class Endpoint:
         keys: The API key of each tenant: `team-a` owns ada, `team-b` owns bruno, and `root` is an admin.
     """
 
-    def __init__(self, folder: Path, photo_checks: PhotoChecks | None = None, base: str = BASE, **values: Any) -> None:
+    def __init__(self, folder: Path, photo_checks: PhotoChecks | None = None, base: str = "", **values: Any) -> None:
+        base = base or BASE  # Some tests replace BASE after the import.
         self.run = str(folder / "run")
         self.settings = ServeSettings.model_validate(
             {"recipe": base, "adapters": self.run, "data": str(folder / "data"), **values}
