@@ -83,11 +83,11 @@ class Endpoint:
         keys: The API key of each tenant: `team-a` owns ada, `team-b` owns bruno, and `root` is an admin.
     """
 
-    def __init__(self, folder: Path, photo_checks: PhotoChecks | None = None, base: str = "", **values: Any) -> None:
-        base = base or BASE  # Some tests replace BASE after the import.
+    def __init__(self, folder: Path, photo_checks: PhotoChecks | None = None, **values: Any) -> None:
+        base = values.get("base", BASE)
         self.run = str(folder / "run")
         self.settings = ServeSettings.model_validate(
-            {"recipe": base, "adapters": self.run, "data": str(folder / "data"), **values}
+            {"recipe": BASE, "adapters": self.run, "data": str(folder / "data"), **values}
         )
         self.ada, self.bruno = publish(self.run, "ada", "team-a"), publish(self.run, "bruno", "team-b")
         self.database = migrated_database(self.settings.database_url)

@@ -34,7 +34,7 @@ COMMANDS = {
 
 @pytest.fixture
 def endpoint(tmp_path: Path) -> Endpoint:
-    return Endpoint(tmp_path, base="demo")
+    return Endpoint(tmp_path, recipe="demo", base="demo")
 
 
 @pytest.mark.parametrize("language", COMMANDS)
