@@ -180,7 +180,7 @@ def test_check_uses_the_gpus_of_this_machine(fake_gpus) -> None:  # noqa: F811
 
 
 @pytest.mark.parametrize("memory", ["[Insufficient Permissions]", "[N/A]"])
-def test_a_gpu_without_a_memory_figure_is_named(fake_gpus, memory: str) -> None:  # noqa: F811
+def test_a_gpu_without_a_memory_figure_is_named(fake_gpus, memory: str) -> None:  # noqa: F811 (an imported fixture)
     fake_gpus(f"NVIDIA H100, {memory}, 9.0")
     finding = only(check(recipe.load("wan22-5b")), "memory of the job")
     assert "does not report the memory of the GPU NVIDIA H100" in finding.problem

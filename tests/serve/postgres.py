@@ -35,6 +35,7 @@ def _as_plain_user(folder: Path) -> dict[str, Any]:
 @pytest.fixture(scope="session")
 def postgres_server() -> Iterator[str]:
     """Start a PostgreSQL server and yield the connection string of its `postgres` database."""
+    # PostgreSQL is optional for developers. `.ci/run` installs it or fails, so CI never skips these tests.
     programs = postgres_programs.find() or pytest.skip(postgres_programs.MISSING)
     folder = Path(tempfile.mkdtemp(prefix="pg"))  # The path is short because socket paths are limited.
     user = _as_plain_user(folder)
