@@ -10,6 +10,7 @@ computed. The optimizer runs only after every worker has confirmed that its loss
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
@@ -107,7 +108,7 @@ class Engine:
 
     def accumulate(self, gradients: Sequence[Tensor], weight: float = 1.0) -> None:
         """Add `weight` * `gradients` to this worker's accumulated gradients, which `step` averages over the workers."""
-        self._has_gradient = self._has_gradient or any(bool(gradient.any()) for gradient in gradients)
+        self._has_gradient = self._has_gradient or _largest(gradients) != 0
         if self._sum is None:
             self._sum = [gradient * weight for gradient in gradients]
         else:
@@ -118,10 +119,13 @@ class Engine:
         """Differentiate a scalar loss, and add `weight` times its gradient to this worker's accumulated gradients."""
         self.accumulate(self.gradients(loss), weight)
 
-    def mean_gradient(self) -> Tensor:
-        """Return the gradient accumulated so far, averaged over the workers, as one float32 vector on the CPU."""
-        flat = torch.cat([total.flatten().cpu() for total in self._sum or [torch.zeros(1)]])
-        return self.sum_over_workers(flat) / self.world_size if self.world_size > 1 else flat
+    def mean_gradient(self, device: torch.device | str = "cpu") -> Tensor:
+        """Return the gradient accumulated so far, averaged over the workers, as one float32 vector on `device`."""
+        flat = torch.cat([total.flatten() for total in self._sum or [torch.zeros(1, device=self.device)]])
+        if self.world_size > 1:
+            dist.all_reduce(flat)
+            flat /= self.world_size
+        return flat.to(device)
 
     def discard(self) -> None:
         """Discard the gradients accumulated in this step."""
@@ -129,7 +133,7 @@ class Engine:
 
     def finite(self) -> bool:
         """Return whether all of this worker's accumulated gradients are finite."""
-        return all(bool(torch.isfinite(total).all()) for total in self._sum or [])
+        return math.isfinite(_largest(self._sum or []))
 
     # --- update ------------------------------------------------------------------------------------------------
 
@@ -278,3 +282,8 @@ class Engine:
         values = [value]
         dist.broadcast_object_list(values, src=0)
         return values[0]
+
+
+def _largest(tensors: Sequence[Tensor]) -> float:
+    """Return the largest magnitude in the tensors, or NaN if they hold one. The host waits for the GPU only once."""
+    return float(torch.nn.utils.get_total_norm(tensors, math.inf))

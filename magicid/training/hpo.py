@@ -179,14 +179,15 @@ def train_hpo(
             sums[: len(LOGGED)] += _weighted_log_sums(loss, batch.weights)
             if not settings.noise_draws:
                 progress.reference_errors.clear()  # Fresh draws are never repeated, so the cache is useless.
-        pair_gradient = engine.mean_gradient()
+        pair_gradient = engine.mean_gradient(engine.device)
         norms = {"pair_gradient_norm": float(pair_gradient.norm())}
         if followed and levels:
             for micro_batch in _face_micro_batches(progress, followed, settings, step):
                 sums[len(LOGGED) :] += likeness_gradients(
                     engine, backbone, followed, micro_batch, settings, levels, trainer.shift, guidance_scale
                 )
-            norms["face_gradient_norm"] = float(torch.dist(engine.mean_gradient(), pair_gradient))
+            norms["face_gradient_norm"] = float(torch.dist(engine.mean_gradient(engine.device), pair_gradient))
+        del pair_gradient  # The memory estimate allows for three gradients, and the next pair needs all of them.
         means = progress.agree(sums / settings.batch_size, step)
         row = dict(zip(logged, means.tolist())) | norms
         row["saturated"] = float(row["gradient_factor"] < _LOGGED_AS_SATURATED)
