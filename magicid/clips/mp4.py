@@ -1,7 +1,7 @@
 """Encodes and decodes clips as H.264 MP4, and turns a photo into a clip.
 
 Frames are uint8 RGB (F, H, W, 3). Rewards are measured on small clips, so the encoding is nearly lossless. At the
-quality setting used (CRF 8), most of the error comes from the chroma subsampling of yuv420p. That pixel format is used
+quality settings used, most of the error comes from the chroma subsampling of yuv420p. That pixel format is used
 because it is the only one that every browser plays.
 """
 
@@ -12,7 +12,7 @@ import io
 import av
 import cv2
 import numpy as np
-from av.video.reformatter import ColorRange, Colorspace, Interpolation
+from av.video.reformatter import ColorRange, Colorspace, Interpolation, VideoReformatter
 from numpy.typing import NDArray
 from PIL import Image
 
@@ -24,6 +24,9 @@ Frames = NDArray[np.uint8]  # (F, H, W, 3) RGB
 # x264's lookahead reads uninitialized memory for small frames, and depends on the thread count. Without it, and with
 # one thread, the same frames give the same bytes in every process and on every machine.
 _X264 = {"crf": "8", "preset": "medium", "x264-params": "mbtree=0:bframes=0:scenecut=0:rc-lookahead=0:weightp=0"}
+# Several times as fast with the same PSNR, for files of almost twice the size (benchmarks/bench_mp4.py).
+_QUICK_X264 = _X264 | {"crf": "6", "preset": "ultrafast"}
+_QUICK_PIXELS = 256 * 256  # Clips with smaller frames take little time with either setting.
 # Without these flags each conversion between RGB and YUV darkens the picture by a level.
 _EXACT = (
     Interpolation.BICUBIC | Interpolation.ACCURATE_RND | Interpolation.FULL_CHR_H_INP | Interpolation.FULL_CHR_H_INT
@@ -47,14 +50,17 @@ def encode_mp4(frames_FHWC: Frames, fps: int) -> bytes:
         raise ValueError(f"height and width must be even and fps at least 1, not {height}x{width} at {fps} fps")
     buffer = io.BytesIO()
     with av.open(buffer, "w", format="mp4") as container:
-        stream = container.add_stream("libx264", rate=fps, options=_X264)
+        options = _QUICK_X264 if height * width >= _QUICK_PIXELS else _X264
+        stream = container.add_stream("libx264", rate=fps, options=options)
         stream.width, stream.height, stream.pix_fmt = width, height, "yuv420p"
         context = stream.codec_context
         context.thread_count = 1
         context.colorspace = context.color_primaries = context.color_trc = _BT709
         context.color_range = ColorRange.MPEG
+        converter = VideoReformatter()  # `VideoFrame.reformat` would set up a new one for every frame.
         for pixels in frames:
-            picture = av.VideoFrame.from_ndarray(np.ascontiguousarray(pixels), format="rgb24").reformat(
+            picture = converter.reformat(
+                av.VideoFrame.from_ndarray(np.ascontiguousarray(pixels), format="rgb24"),
                 format="yuv420p",
                 dst_colorspace=Colorspace.ITU709,
                 dst_color_range=ColorRange.MPEG,
@@ -74,7 +80,11 @@ def decode_mp4(data: bytes) -> tuple[Frames, int]:
     try:
         with av.open(io.BytesIO(data), "r") as container:
             stream = container.streams.video[0]
-            frames = [frame.to_ndarray(format="rgb24", interpolation=_EXACT) for frame in container.decode(stream)]
+            converter = VideoReformatter()
+            frames = [
+                converter.reformat(frame, format="rgb24", interpolation=_EXACT).to_ndarray()
+                for frame in container.decode(stream)
+            ]
             expected, rate = stream.frames, stream.average_rate
     except (av.FFmpegError, IndexError, OSError) as error:
         raise StorageError(f"cannot decode the clip: {error}", "remove the file and run again") from error

@@ -7,12 +7,15 @@ import subprocess
 import sys
 from pathlib import Path
 
+import cv2
 import numpy as np
 import pytest
 
+from magicid.clips import mp4
 from magicid.clips.mp4 import decode_mp4, encode_mp4, inflate_photo, pan_photo, read_clip
 from magicid.errors import StorageError
 from magicid.storage import sha256_bytes, write_bytes
+from tests.real_faces import photo as real_photo
 
 
 def moving_square(frames: int = 13, size: int = 48) -> np.ndarray:
@@ -44,9 +47,19 @@ def test_flat_colours_round_trip_within_three_levels() -> None:
         assert np.abs(decoded.astype(int) - frames).max() <= 3
 
 
+@pytest.mark.parametrize("name", ["a1", "c"])
+def test_the_quick_setting_for_large_frames_loses_less_than_half_a_decibel(monkeypatch, name) -> None:
+    frames = pan_photo(real_photo(name), 33, 256, 320, seed=0)[:9]
+    quick = encode_mp4(frames, 16)
+    monkeypatch.setattr(mp4, "_QUICK_X264", mp4._X264)
+    slow = encode_mp4(frames, 16)
+    assert quick != slow
+    assert cv2.PSNR(frames, decode_mp4(quick)[0]) > cv2.PSNR(frames, decode_mp4(slow)[0]) - 0.5
+
+
 def round_trip_hashes() -> list[str]:
-    """Return the hashes of three encoded clips and of their decoded frames."""
-    encoded = [encode_mp4(moving_square(13, size), 8) for size in (48, 64, 96)]
+    """Return the hashes of four encoded clips and of their decoded frames."""
+    encoded = [encode_mp4(moving_square(13, size), 8) for size in (48, 64, 96, 264)]
     return [sha256_bytes(content) for data in encoded for content in (data, decode_mp4(data)[0].tobytes())]
 
 
