@@ -33,6 +33,7 @@ from serve.moderation.checks import startup_warning
 from serve.moderation.deployment import RemoteChecks
 from serve.readiness import MACHINE, MODEL, EngineStatus
 from serve.replica.deployment import EngineReplica, is_alive
+from serve.replica.ranks.placement import check_split, replica_resources
 from serve.settings import API_CPUS, DISPATCHER_CPUS, ServeSettings, load
 
 NO_PLACE = "to be scheduled"  # Part of Ray Serve's status message when no node has the resources for a replica.
@@ -186,6 +187,7 @@ def app(arguments: dict[str, Any]) -> Application:
         RecipeError: A setting is unknown or invalid.
     """
     settings = load(arguments)
+    check_split(settings)
     os.environ[proxy.VARIABLE] = proxy.CALLBACK
     values = settings.model_dump(mode="json", exclude_unset=True)  # Replicas need to know which settings are explicit.
     replicas = serve.deployment(
@@ -194,7 +196,7 @@ def app(arguments: dict[str, Any]) -> Application:
         graceful_shutdown_timeout_s=settings.shutdown_s,
         health_check_timeout_s=max(30.0, settings.lease_s),
         health_check_period_s=HEALTH_S,
-        ray_actor_options={"num_cpus": settings.replica_cpus, "num_gpus": settings.replica_gpus},
+        **replica_resources(settings),
         autoscaling_config={
             "min_replicas": settings.min_replicas,
             "max_replicas": settings.max_replicas,

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import argparse
 import logging
-import math
 import re
 import signal
 import socket
@@ -32,6 +31,7 @@ from serve.middleware import proxy
 from serve.moderation.checks import startup_warning
 from serve.parts import check
 from serve.replica.gpu import fit_to_gpu
+from serve.replica.ranks.placement import check_split
 from serve.settings import API_CPUS, DISPATCHER_CPUS, MODERATION_CPUS, ServeSettings, load
 
 HOST = "127.0.0.1"
@@ -64,6 +64,7 @@ def main() -> None:
         if settings.adapters in options.settings and not storage.list_folder(settings.adapters)[1]:
             action = f"correct it, or give adapters={settings.adapters} for a run that does not exist yet"
             raise StorageError(f"there is no run {settings.adapters}", action)
+        check_split(settings)
         check(settings)
         if warning := startup_warning(settings, load_recipe(settings.recipe)):
             report_progress(f"warning {warning}")
@@ -90,8 +91,8 @@ def with_run_defaults(values: dict[str, str]) -> dict[str, str]:
     recipe = Path(values.get("adapters", ServeSettings.model_fields["adapters"].default)) / "recipe.toml"
     if "recipe" not in values and recipe.is_file():
         values["recipe"] = str(recipe)
-        if gpus := load_recipe(recipe).resources.generator.gpus:
-            values.setdefault("replica_gpus", str(math.ceil(gpus)))
+        if load_recipe(recipe).resources.generator.gpus:
+            values.setdefault("replica_gpus", "1")
     return values
 
 
@@ -141,6 +142,8 @@ def check_resources(settings: ServeSettings) -> None:
     """Raise MagicIDError if the replicas do not fit on this machine, because Ray Serve would wait forever."""
     import ray
 
+    if settings.ranks > 1 and settings.ranks > (gpus := ray.cluster_resources().get("GPU", 0)):
+        raise MagicIDError(f"replica_gpus={settings.ranks} exceeds this machine's {gpus:g} GPUs", "lower replica_gpus")
     other_cpus = (API_CPUS + (MODERATION_CPUS if settings.moderation else 0)) * settings.api_replicas + DISPATCHER_CPUS
     for name, per_replica, reserved in (("CPU", settings.replica_cpus, other_cpus), ("GPU", settings.replica_gpus, 0)):
         setting, available = f"replica_{name.lower()}s", ray.cluster_resources().get(name, 0) - reserved

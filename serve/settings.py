@@ -77,8 +77,9 @@ class ServeSettings(BaseModel):
     replica_gpus: float = Field(
         0,
         ge=0,
-        description="Number of GPUs that each engine replica reserves in Ray. A fraction shares a GPU between "
-        "replicas; 0 generates on the CPU.",
+        description="Number of GPUs per engine replica. A fraction below 1 shares a GPU between replicas, and 0 "
+        "generates on the CPU. A whole number above 1 splits every video of a Wan model over that many GPUs of one "
+        "node, and must divide the model's attention heads.",
     )
     compiler: str = Field(
         "",
@@ -214,12 +215,24 @@ class ServeSettings(BaseModel):
     def _check_origins(cls, value: str) -> str:
         return ",".join(check_origin(part.strip()) for part in value.split(",") if part.strip())
 
+    @field_validator("replica_gpus")
+    @classmethod
+    def _check_gpus(cls, value: float) -> float:
+        if value > 1 and not value.is_integer():
+            raise ValueError(f"{value:g} is above 1, so it must be a whole number")
+        return value
+
     @field_validator("min_replicas")
     @classmethod
     def _check_replicas(cls, value: int, info: ValidationInfo) -> int:
         if value > info.data.get("max_replicas", value):
             raise ValueError(f"{value} is more than max_replicas={info.data['max_replicas']}: raise that too")
         return value
+
+    @property
+    def ranks(self) -> int:
+        """The number of processes in each engine replica: one per GPU, and at least one."""
+        return max(1, int(self.replica_gpus))
 
     @property
     def database_url(self) -> str:

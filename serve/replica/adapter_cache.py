@@ -147,6 +147,13 @@ class AdapterCache:
                 raise ValueError(f"adapter {location} is not in use")
             entry.users -= 1
 
+    def evict(self, location: str) -> None:
+        """Remove an adapter from the cache, unless it is in use."""
+        with self._lock:
+            if location in self._entries and not self._entries[location].users:
+                del self._entries[location]
+                self._evictions += 1
+
     def resident(self) -> set[str]:
         """Return the locations of the adapters in memory."""
         with self._lock:

@@ -1,0 +1,1 @@
+"""A replica on several GPUs: one process (rank) per GPU, of which rank 0 owns the batch and commands the others."""
