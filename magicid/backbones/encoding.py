@@ -16,6 +16,7 @@ from magicid.backbones.base import TextEmbeddings, stack_text
 from magicid.backbones.loading import LoadedPipeline
 from magicid.backbones.onednn import convolutions_for
 from magicid.backbones.prompt_length import prompt_length
+from magicid.errors import BackboneError
 
 _log = logging.getLogger(__name__)
 NEGATIVE_PREFIX = "negative_"  # Marks the embeddings of the negative prompt.
@@ -71,6 +72,24 @@ class EncodingMixin(LoadedPipeline):
 
         latents = autoencoder.finite_result(self._require("vae"), encode, frames, "encoder")
         return self.model.to_transformer_scale(latents, self._config("vae"))
+
+    def encode_first_frame(self, frame_HWC: np.ndarray) -> Tensor:
+        """Encode the uint8 RGB frame (H, W, 3) with which a clip begins as a float32 latent frame (1, C, 1, H', W').
+
+        This does not check who the frame shows.
+
+        Raises:
+            BackboneError: the model cannot start from a frame, or the frame does not have the size of the clips.
+        """
+        if reason := self.recipe.backbone.why_no_first_frame():
+            raise BackboneError(reason, "generate from text, or use the recipe wan22-5b")
+        shape = (self.recipe.sampling.height, self.recipe.sampling.width, 3)
+        if frame_HWC.shape != shape or frame_HWC.dtype != np.uint8:
+            raise BackboneError(
+                f"the first frame is {frame_HWC.dtype} {frame_HWC.shape}, not uint8 {shape}",
+                "crop and resize it to the size of the clip",
+            )
+        return self.encode_video(np.array(frame_HWC)[None, None])  # torch needs a writable array
 
     @torch.no_grad()
     def decode(self, latents_BCFHW: Tensor) -> np.ndarray:

@@ -8,6 +8,11 @@ import torch
 from torch import Tensor, nn
 
 
+def experts_for(timesteps: Tensor, boundary: float) -> list[int]:
+    """Return the index of the expert for each timestep (0..1000): 0 at and above the noise level `boundary`, else 1."""
+    return (timesteps < 1000 * boundary).flatten().int().tolist()
+
+
 class Experts(nn.Module):
     """Routes each forward pass to one of two transformers of the same architecture, depending on the timestep.
 
@@ -31,8 +36,8 @@ class Experts(nn.Module):
 
     def forward(self, hidden_states: Tensor, timestep: Tensor, **inputs: Any) -> Any:
         """Run the expert that handles this timestep. Raises ValueError if the batch's timesteps need both experts."""
-        high = (timestep >= 1000 * self.boundary).flatten()
-        if high.any() != high.all():
+        experts = set(experts_for(timestep, self.boundary))
+        if len(experts) > 1:
             raise ValueError("these rows need both experts: pass the rows above and below the boundary separately")
-        chosen = getattr(self, self.names[0 if high.all() else 1])
+        chosen = getattr(self, self.names[experts.pop()])
         return chosen(hidden_states=hidden_states, timestep=timestep, **inputs)

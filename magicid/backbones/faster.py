@@ -87,7 +87,7 @@ def begin_clip(transformer: Any, cache: str) -> None:
             block's residual has barely changed, the step skips the other blocks and reuses their cached residual. An
             empty string disables the cache.
     """
-    if transformer.is_cache_enabled != bool(cache):
+    if getattr(transformer, "is_cache_enabled", False) != bool(cache):
         if cache:
             transformer.enable_cache(FirstBlockCacheConfig(threshold=CACHE_THRESHOLD))
         else:

@@ -189,7 +189,7 @@ class LoadedPipeline:
         temporal, spatial = self.compression()
         sampling = self.recipe.sampling
         return (
-            int(self._config("transformer")["in_channels"]),
+            self.model.latent_channels(self._config("transformer")),
             (sampling.frames - 1) // temporal + 1,
             sampling.height // spatial,
             sampling.width // spatial,

@@ -1,9 +1,10 @@
 """Defines `PipelineBackbone`, the common interface to all supported video models.
 
 It samples clips of one or several people. Its other methods come from the modules `loading`, `encoding`, `sampling` and
-`lora_loading`. Model-specific code is in `magicid.video_models`. Prompt encoding, sampling and LoRA loading use the
-diffusers pipeline's own code, so a published adapter has the same effect here as in a plain `pipeline(...)` call. The
-module `scheduler` lists the cases in which sampling deviates from diffusers to match the model authors' code.
+`lora_loading`. Model-specific code is in `magicid.video_models`. Prompt encoding and LoRA loading use the diffusers
+pipeline's own code, and the loop in `denoising` equals the pipeline's, so a published adapter has the same effect here
+as in a plain `pipeline(...)` call. The exceptions follow the model authors' code: guidance and latents stay in float32,
+and the noise levels are those of the module `scheduler`.
 """
 
 from __future__ import annotations
@@ -12,13 +13,14 @@ from collections.abc import Sequence
 from functools import lru_cache
 from pathlib import Path
 
+import numpy as np
 from torch import Tensor
 
-from magicid.backbones.base import Steers, TextEmbeddings
-from magicid.backbones.encoding import EncodingMixin
+from magicid.backbones.base import Steers
+from magicid.backbones.denoising import ClipState
 from magicid.backbones.lora_loading import LoraMixin
 from magicid.backbones.mixed_lora import LoraWeights, MixedLora
-from magicid.backbones.people import Apart, Origins, People, attending
+from magicid.backbones.people import Origins, People
 from magicid.backbones.sampling import SamplingMixin
 from magicid.errors import BackboneError
 from magicid.models.face_detector import FaceDetector
@@ -27,11 +29,10 @@ from magicid.models.locations import resolve
 __all__ = ["PipelineBackbone"]
 
 
-class PipelineBackbone(EncodingMixin, SamplingMixin, LoraMixin):
+class PipelineBackbone(SamplingMixin, LoraMixin):
     """A text-to-video model that wraps a diffusers pipeline. Create it with `magicid.backbones.load_backbone`.
 
-    It is not thread-safe, because each sampling call replaces the pipeline's scheduler. `LoadedPipeline` describes its
-    attributes.
+    It is not thread-safe. `LoadedPipeline` describes its attributes.
     """
 
     def sample(
@@ -40,6 +41,7 @@ class PipelineBackbone(EncodingMixin, SamplingMixin, LoraMixin):
         seeds: Sequence[int],
         people: Sequence[dict[str, Tensor]] = (),
         steering: Sequence[Steers] = (),
+        first_frames: Sequence[np.ndarray | None] = (),
     ) -> Tensor:
         """Sample float32 latents (B, C, F, H, W) with the recipe's sampling settings and the active adapter.
 
@@ -47,46 +49,32 @@ class PipelineBackbone(EncodingMixin, SamplingMixin, LoraMixin):
             people: the published adapters of the people that every clip shows, from left to right. If any are given,
                 they replace the active adapter, and `Recipe.width_for` determines the clips' width.
             steering: one object per clip, such as `magicid.clips.steering.Steering`, or empty for no steering.
+            first_frames: for each clip, the uint8 RGB frame (H, W, 3) with which it begins, or None.
 
         Raises:
-            BackboneError: a prompt is not cached and the text encoders are not loaded.
+            BackboneError: a prompt is not cached and the text encoders are not loaded, or `encode_first_frame` rejects
+                a frame.
             PeopleNotFound: a clip shows fewer people than requested.
             ValueError: the numbers of prompts and seeds differ.
         """
         text = self.encode_prompts(prompts)
         if people:
             backbone = self.with_sampling(width=self.recipe.width_for(len(people)))
-            return backbone._sample_people(text, seeds, people, steering)
-        return self.sample_text(text, seeds, steering=steering)
+            return backbone._sample_people(backbone.start_batch(text, seeds, steering, first_frames), people)
+        return self.sample_text(text, seeds, steering=steering, first_frames=first_frames)
 
-    def _sample_people(
-        self,
-        text: TextEmbeddings,
-        seeds: Sequence[int],
-        people: Sequence[dict[str, Tensor]],
-        steering: Sequence[Steers],
-    ) -> Tensor:
+    def _sample_people(self, clips: Sequence[ClipState], people: Sequence[dict[str, Tensor]]) -> Tensor:
         self.load_adapter(None)
         for transformer in self._transformers(self.pipeline):
             if getattr(transformer, "peft_config", None):
                 transformer.unload_lora()
         alpha, transformer = self.recipe.lora.alpha, self.transformer
         loras = [LoraWeights.from_published(state, alpha, transformer).scaled(1 / len(people)) for state in people]
-        clips = [self.people(len(people)) for _ in seeds]
-        apart: list[Apart | None] = [clip.apart for clip in clips]
+        for clip in clips:
+            clip.loras, clip.people = tuple(loras), self.people(len(people))
         mixed = MixedLora(transformer, ".*", text_layers=self.model.text_layers)
-
-        def on_prediction(sigma: float, clean: Tensor) -> None:
-            for clip, predicted in zip(clips, clean.split(1)):
-                if clip.is_due(sigma):
-                    clip.look(self.decode(predicted)[0], sigma)
-            apart[:] = [clip.apart for clip in clips]
-            mixed.set_rows([loras] * len(clips), [clip.apart.shares for clip in clips])
-
         try:
-            mixed.set_rows([loras] * len(clips))
-            with attending(transformer, apart):
-                return self.sample_text(text, seeds, self._step_callback(on_prediction, steering))
+            return self._denoise(clips, lora=mixed)
         finally:
             mixed.remove()
 

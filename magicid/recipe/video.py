@@ -21,6 +21,7 @@ ATTENTION = (  # the values of diffusers' AttentionBackendName that run on NVIDI
 )  # fmt: skip
 
 FACE_WORLD_PERSON = 48  # px: `person_width` of the shipped model
+_DEMO_MODEL = "world:demo_video"  # unlike other checkpoints of its kind, it was trained with given first frames
 
 OPTIONAL = (*SAVINGS, "tile_vae", "person_width")  # keys of `backbone` that a stored recipe omits unless they are used
 
@@ -120,6 +121,13 @@ class Backbone(Section):
         return {
             key: value for key, value in written(self).items() if value or key not in OPTIONAL or info.exclude_unset
         }
+
+    def why_no_first_frame(self) -> str | None:
+        """Return why this model cannot start a clip from a given frame, or None if it can."""
+        model = video_models.get(self.kind)
+        if model.takes_first_frame or self.path == _DEMO_MODEL:
+            return None
+        return f"this {model.title} model was trained on text alone, so it cannot start from a photo or a video"
 
     def rounding(self) -> set[str]:
         """Return the keys that affect a clip only through floating-point rounding.

@@ -1,7 +1,6 @@
 """Samples stills with the adapter that is being trained, on the transformer that the training worker holds.
 
-A worker has no text encoder and only one expert, so it cannot call the diffusers pipeline. `denoise` follows the same
-schedule and guidance, but only through the noise levels of the expert in memory. It draws no global random numbers and
+A worker holds only one expert, so `denoise` takes only that expert's steps. It draws no global random numbers and
 changes no weights.
 """
 
@@ -14,11 +13,10 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor
 
+from magicid.backbones import denoising
 from magicid.backbones.base import TextEmbeddings
-from magicid.backbones.encoding import NEGATIVE_PREFIX
 from magicid.clips.prompts import for_class
 from magicid.recipe import Stills
-from magicid.training.loop import to_device
 
 if TYPE_CHECKING:
     from magicid.backbones.pipeline import PipelineBackbone
@@ -44,22 +42,12 @@ def denoise(
     """
     settings = backbone.recipe.stills
     backbone = backbone.with_sampling(frames=settings.frames, steps=settings.steps or backbone.recipe.sampling.steps)
-    sampling = backbone.recipe.sampling
-    noise, scheduler = backbone.start_clips(seeds)
-    scheduler.set_timesteps(sampling.steps)
-    latents = noise if start is None else start
-    text = to_device(text, engine.device)
-    negative = {name.removeprefix(NEGATIVE_PREFIX): text[name] for name in text if name.startswith(NEGATIVE_PREFIX)}
-    guidance = backbone.model.true_guidance(sampling, backbone.expert or 0)
-    for timestep, (sigma, next_sigma) in zip(scheduler.timesteps, itertools.pairwise(scheduler.sigmas)):
-        expert = int(timestep < 1000 * backbone.boundary)
-        if expert != backbone.expert:
-            continue
-        sigmas = sigma.expand(len(seeds))
+    clips = backbone.start_batch(text, seeds)
+    for row, clip in enumerate(clips):
+        clip.resume(clip.latents if start is None else start[row : row + 1], backbone.expert or 0)
+
+    def forward(batch: denoising.ForwardPass) -> Tensor:
         with engine.autocast():
-            velocity = backbone.predict_velocity(latents, sigmas, text, sampling.guidance_scale)
-            if guidance > 1:
-                unguided = backbone.predict_velocity(latents, sigmas, negative, sampling.guidance_scale)
-                velocity = unguided + guidance * (velocity - unguided)
-        latents = latents + float(next_sigma - sigma) * velocity
-    return latents
+            return batch.run(backbone)
+
+    return denoising.denoise(clips, backbone, forward)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -167,6 +167,7 @@ class VideoModel(ABC):
         revision: a version number that increases whenever a fix changes this model's clips or text embeddings by more
             than rounding. It is part of their ids, so that cached results of an earlier revision are not reused.
         frame_step, pixel_step: a clip has k * `frame_step` + 1 frames, and its sides are multiples of `pixel_step` px.
+        takes_first_frame: whether the model was trained to continue a clean first latent frame.
         comfyui: maps the name of each list of blocks in diffusers to the block and layer names of the authors' original
             model. ComfyUI uses the original names.
         text_layers: a regular expression that matches part of the name of each text-only transformer layer. In all
@@ -194,6 +195,7 @@ class VideoModel(ABC):
     revision: int = 0
     frame_step: int = 4
     pixel_step: int = 16
+    takes_first_frame: bool = False
     comfyui: Mapping[str, tuple[str, Layers]]
     text_layers: str
 
@@ -232,9 +234,12 @@ class VideoModel(ABC):
     def encode_prompt(self, pipeline: Any, prompt: str, settings: TextSettings, device: torch.device) -> TextEmbeddings:
         """Return one prompt's embeddings, keyed by the transformer's argument names."""
 
-    @abstractmethod
     def call_arguments(self, text: TextEmbeddings, sampling: Guidance) -> dict[str, Any]:
-        """Return the text embeddings and guidance as keyword arguments for calling the pipeline."""
+        """Return the text embeddings and guidance as keyword arguments for calling the diffusers pipeline.
+
+        This method is optional, because magicid never calls the pipeline itself.
+        """
+        raise NotImplementedError(f"{self.title} does not define its pipeline's arguments")
 
     @abstractmethod
     def true_guidance(self, sampling: Guidance, expert: int = 0) -> float:
@@ -267,8 +272,22 @@ class VideoModel(ABC):
         """
         return {}
 
-    def timesteps(self, timesteps: Tensor, latents: Tensor) -> Tensor:
-        """Convert timesteps (B,), with values in 0..1000, to the shape that the transformer expects for `latents`."""
+    # ---- the forward pass ----------------------------------------------------------------------------------------
+
+    def velocity(self, transformer: Any, latents: Tensor, timesteps: Tensor, inputs: Mapping[str, Tensor]) -> Tensor:
+        """Run the transformer on latents (B, C, F, H, W), and return the velocity in the same shape.
+
+        Args:
+            timesteps: the result of `timesteps`, in float32.
+            inputs: the results of `encode_prompt` and `guidance_inputs`, in the latents' dtype.
+        """
+        return transformer(hidden_states=latents, timestep=timesteps, return_dict=False, **inputs)[0]
+
+    def timesteps(self, timesteps: Tensor, latents: Tensor, first_frame_rows: Sequence[int] = ()) -> Tensor:
+        """Convert timesteps (B,), with values in 0..1000, to the shape that the transformer expects for `latents`.
+
+        `first_frame_rows` lists the clips whose first latent frame is given, and therefore has no noise.
+        """
         return timesteps
 
     def set_steps(self, scheduler: Any, steps: int) -> None:
@@ -279,6 +298,10 @@ class VideoModel(ABC):
 
     def prepare(self, pipeline: Any) -> None:  # noqa: B027 -- most models need nothing
         """Apply model-specific settings to a newly loaded pipeline, some of whose parts may be None."""
+
+    def latent_channels(self, transformer: Mapping[str, Any]) -> int:
+        """Return the channels of a clip's latents, which exclude any that `velocity` adds to the transformer input."""
+        return int(transformer["in_channels"])
 
     @abstractmethod
     def compression(self, vae: Any) -> tuple[int, int]:

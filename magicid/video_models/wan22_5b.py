@@ -1,11 +1,11 @@
-"""Wan 2.2 TI2V-5B, used for text-to-video. It has five billion parameters and is meant for 24 GB GPUs.
+"""Wan 2.2 TI2V-5B, which starts from text or a first frame. Its five billion parameters are meant for 24 GB GPUs.
 
-Its VAE compresses 16x16 pixels into one latent pixel, and its transformer takes one timestep per token.
+Its VAE compresses 16x16 pixels into one latent pixel, and its transformer can take one timestep per token.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -56,6 +56,7 @@ class Wan22Small(Wan21):
     full_frames = 121  # frame_num, which is five seconds
     decoding_passes = 5.0
     pixel_step = 32  # 16 pixels per latent pixel, and 2 latent pixels per patch
+    takes_first_frame = True
 
     def holds(self, index: Mapping[str, Any]) -> bool:
         """Return whether `index`, a parsed model_index.json, describes a WanPipeline with one timestep per token."""
@@ -78,10 +79,18 @@ class Wan22Small(Wan21):
             frames_gradient=16_300,
         )
 
-    def timesteps(self, timesteps: Tensor, latents: Tensor) -> Tensor:
-        """Repeat each clip's timestep for all of its tokens, which expands (B,) to (B, tokens)."""
+    def timesteps(self, timesteps: Tensor, latents: Tensor, first_frame_rows: Sequence[int] = ()) -> Tensor:
+        """Return one timestep per token (B, tokens), with 0 in given first frames, or (B,) if no frame is given.
+
+        diffusers always repeats the timestep for each token, which gives the same velocity with more time and memory.
+        """
+        if not first_frame_rows:
+            return timesteps
         frames, height, width = latents.shape[2:]
-        return timesteps[:, None].expand(-1, frames * (height // 2) * (width // 2))
+        per_token = timesteps[:, None, None].repeat(1, frames, (height // 2) * (width // 2))
+        for row in first_frame_rows:
+            per_token[row, 0] = 0
+        return per_token.flatten(1)
 
 
 MODEL = Wan22Small()

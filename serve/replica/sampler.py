@@ -4,9 +4,8 @@ Each video is one row of the batch, with its own prompt, adapters, guidance, see
 the same latent shape share a forward pass of the transformer, even if only some of them are fast. In a model with two
 experts, such as Wan 2.2, they must also need the same expert.
 
-A row's result does not depend on the other rows. It equals the result of `PipelineBackbone.sample` with the same noise,
-scheduler and classifier-free guidance. A video with several people is an ordinary row: the linear layers still process
-the whole batch, and only attention needs extra calls.
+A row's result does not depend on the other rows. It equals the result of `PipelineBackbone.sample`, because both take
+their steps with `magicid.backbones.denoising`. A video with several people or a given first frame is an ordinary row.
 """
 
 from __future__ import annotations
@@ -14,23 +13,19 @@ from __future__ import annotations
 import threading
 from collections import defaultdict
 from collections.abc import Sequence
-from contextlib import nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from magicid.backbones.base import Steers, TextEmbeddings, stack_text
+from magicid.backbones.base import Steers
+from magicid.backbones.denoising import ClipState, ForwardPass, guided_velocity
 from magicid.backbones.mixed_lora import LoraWeights, MixedLora
-from magicid.backbones.people import People, attending
 from magicid.backbones.pipeline import PipelineBackbone
-from magicid.backbones.scheduler import EvenStepsScheduler
 from magicid.errors import GenerationError, GpuMemoryError, MagicIDError
 from magicid.out_of_memory import explained
 from serve.schema import VideoRequest
-
-_NEGATIVE = "negative_"  # `encode_prompts` gives the negative prompt's embeddings this prefix.
 
 
 @dataclass(frozen=True)
@@ -43,25 +38,6 @@ class Sample:
     key: str
     latents: Tensor | None = None
     error: MagicIDError | None = None
-
-
-@dataclass
-class _Row:
-    """The denoising state of one video in the batch."""
-
-    key: str
-    loras: tuple[LoraWeights, ...]  # Their updates to the base model are summed.
-    text: TextEmbeddings
-    negative: TextEmbeddings  # empty without true classifier-free guidance
-    guidance_scale: float
-    true_guidance: list[float]  # The classifier-free guidance scale of each step.
-    is_high_noise: list[bool]  # For each step, whether its noise level is above the boundary between two experts.
-    scheduler: EvenStepsScheduler
-    latents: Tensor  # float32 (1, C, F, H, W)
-    steps: int
-    people: People | None = None  # Set for a video with several people.
-    steering: Steers | None = None
-    done: int = 0
 
 
 class BatchFull(GenerationError):
@@ -97,7 +73,7 @@ class BatchSampler:
         )
         if compiler:
             backbone.transformer.compile(backend=compiler)
-        self._rows: dict[str, _Row] = {}
+        self._rows: dict[str, ClipState] = {}
         self._admitting = threading.Lock()  # Tokenizers are not thread-safe.
         self._decoding = threading.Lock()  # The autoencoder is not thread-safe either.
 
@@ -108,6 +84,7 @@ class BatchSampler:
         lora: LoraWeights | None = None,
         *further: LoraWeights,
         steering: Steers | None = None,
+        first_frame: np.ndarray | None = None,
     ) -> None:
         """Encode the prompt and add a video to the batch. Denoising starts with the next `step`.
 
@@ -119,14 +96,15 @@ class BatchSampler:
             lora: The first adapter, whose scale is multiplied by `request.lora_scale`; None for the base model.
             further: More adapters, each at its own scale. The first `request.people` adapters render one person each.
             steering: Steers the clip toward its people's faces during denoising.
+            first_frame: The uint8 RGB frame (height, width, 3) with which the video begins.
 
         Raises:
             BatchFull: The batch has no free row.
             GenerationError: The key is already in the batch.
             FastUnavailable: The request is for a fast video, but the sampler has no distillation LoRA.
-            BackboneError: The model does not support the frame count, height or width.
+            BackboneError: The model does not support the frame count, height, width or first frame.
             AdapterError: An adapter targets modules that this transformer does not adapt.
-            GpuMemoryError: The prompt could not be encoded. The batch is unchanged.
+            GpuMemoryError: The prompt or the first frame could not be encoded. The batch is unchanged.
         """
         with self._admitting:
             if key in self._rows:
@@ -146,33 +124,21 @@ class BatchSampler:
                 loras = (*loras, self._distillation)
             for adapter in loras:
                 self._lora.check(adapter)
-            with explained("text encoding", self._backbone.recipe):
-                self._rows[key] = replace(self._make_row(key, request, loras), steering=steering)
+            row = self._start(request, first_frame)
+            row.loras, row.steering = loras, steering
+            self._rows[key] = row
 
     @torch.inference_mode()
-    def _make_row(self, key: str, request: VideoRequest, loras: tuple[LoraWeights, ...]) -> _Row:
+    def _start(self, request: VideoRequest, first_frame: np.ndarray | None) -> ClipState:
         # Each row gets a copy of the backbone, so that prompts are not cached without bound.
         backbone = self._backbone.with_quality(request.quality).with_sampling(**_sampling(request))
-        sampling, model = backbone.recipe.sampling, backbone.model
-        text = backbone.encode_prompts([request.prompt])
-        text = {name: tensor.to(backbone.device, backbone.transformer.dtype) for name, tensor in text.items()}
-        noise, scheduler = backbone.start_clips([request.seed])
-        model.set_steps(scheduler, sampling.steps)
-        scheduler.set_begin_index(0)
-        is_high_noise = [float(step) >= 1000 * backbone.boundary for step in scheduler.timesteps]
-        return _Row(
-            key,
-            loras,
-            {name: tensor for name, tensor in text.items() if not name.startswith(_NEGATIVE)},
-            {name.removeprefix(_NEGATIVE): tensor for name, tensor in text.items() if name.startswith(_NEGATIVE)},
-            sampling.guidance_scale,
-            [model.true_guidance(sampling, 0 if is_first_expert else 1) for is_first_expert in is_high_noise],
-            is_high_noise,
-            scheduler,
-            noise,
-            sampling.steps,
-            backbone.people(request.people) if request.people else None,
-        )
+        with explained("text encoding", self._backbone.recipe):
+            row = backbone.start_clip(backbone.encode_prompts([request.prompt]), request.seed)
+            row.people = backbone.people(request.people) if request.people else None
+        if first_frame is not None:
+            with self._decoding, explained("video encoding", self._backbone.recipe):
+                row.first_frame = backbone.encode_first_frame(first_frame)
+        return row
 
     @torch.inference_mode()
     def step(self) -> list[Sample]:
@@ -181,65 +147,44 @@ class BatchSampler:
         Videos with classifier-free guidance need a second forward pass with their negative prompts. If a forward pass
         runs out of memory, its videos are retried one at a time.
         """
-        groups: dict[tuple[int, ...], list[_Row]] = defaultdict(list)
-        for row in list(self._rows.values()):
-            groups[(*row.latents.shape, row.is_high_noise[row.done])].append(row)
+        groups: dict[tuple[torch.Size, int | None], dict[str, ClipState]] = defaultdict(dict)
+        for key, row in self._rows.copy().items():
+            groups[row.latents.shape, row.expert][key] = row
         return [sample for rows in groups.values() for sample in self._step(rows)]
 
-    def _step(self, rows: list[_Row]) -> list[Sample]:
+    def _step(self, rows: dict[str, ClipState]) -> list[Sample]:
         try:
             with explained("generation", self._backbone.recipe):
-                velocity = self._guided_velocity(rows)
+                velocities = guided_velocity(list(rows.values()), self._forward).split(1)
         except GpuMemoryError as error:
             if len(rows) == 1:
-                return self._fail(rows[0], error)
+                [(key, row)] = rows.items()
+                return self._fail(key, row, error)
         else:
             return [
-                sample
-                for row, row_velocity in zip(rows, velocity.split(1))
-                for sample in self._advance(row, row_velocity)
+                sample for key, velocity in zip(rows, velocities) for sample in self._advance(key, rows[key], velocity)
             ]
         # Each row may fit alone. The retry comes after the `except` block, whose exception refers to the failed batch.
-        return [sample for row in rows for sample in self._step([row])]
+        return [sample for key, row in rows.items() for sample in self._step({key: row})]
 
-    def _advance(self, row: _Row, velocity: Tensor) -> list[Sample]:
+    def _forward(self, batch: ForwardPass) -> Tensor:
+        return batch.run(self._backbone, self._lora)
+
+    def _advance(self, key: str, row: ClipState, velocity: Tensor) -> list[Sample]:
         """Apply one step to a video. Return `[sample]` if it finished or failed, and otherwise an empty list."""
         try:
             with explained("generation", self._backbone.recipe):
                 if not velocity.isfinite().all():
                     raise GenerationError(
-                        f"video {row.key} became NaN or infinite at step {row.done + 1} of {row.steps}",
+                        f"video {key} became NaN or infinite at step {row.done + 1} of {row.steps}",
                         "check the adapters, lower their scales, or use another precision",
                     )
-                timestep = row.scheduler.timesteps[row.done]
-                row.latents = row.scheduler.step(velocity, timestep, row.latents, return_dict=False)[0]
-                row.done += 1
-                self._locate_and_steer(row)
+                row.advance(velocity, self._backbone, self._decoding)
         except MagicIDError as error:
-            return self._fail(row, error)
-        return self._remove_row(row, Sample(row.key, row.latents)) if row.done == row.steps else []
+            return self._fail(key, row, error)
+        return self._remove_row(row, Sample(key, row.latents)) if row.done == row.steps else []
 
-    def _locate_and_steer(self, row: _Row) -> None:
-        """Locate the people in a video and steer it toward their faces, if either is scheduled at this noise level.
-
-        Both operations work on the model's current prediction of the clean clip.
-
-        Raises:
-            PeopleNotFound: The clip shows too few people.
-            GenerationError: The predicted clip cannot be decoded.
-            GpuMemoryError: Decoding or steering ran out of memory.
-        """
-        sigma, recipe = float(row.scheduler.sigmas[row.done]), self._backbone.recipe
-        clean = row.scheduler.clean
-        if row.people is not None and row.people.is_due(sigma):
-            with self._decoding, explained("decoding", recipe):
-                frames = self._backbone.decode(clean)[0]
-            row.people.look(frames, sigma)
-        if row.steering is not None and row.steering.is_due(sigma):
-            with self._decoding, explained("steering", recipe):
-                row.latents = row.steering.move(row.latents, clean, sigma)
-
-    def _fail(self, row: _Row, error: MagicIDError) -> list[Sample]:
+    def _fail(self, key: str, row: ClipState, error: MagicIDError) -> list[Sample]:
         """Remove a failed video from the batch and return its error as a `Sample` in a list.
 
         The error's traceback is cleared, because its stack frames would keep tensors in memory.
@@ -247,46 +192,18 @@ class BatchSampler:
         if isinstance(error, GpuMemoryError):
             smaller = "request a smaller video" + (" or steering 0" if row.steering else "")
             error = GpuMemoryError(
-                f"video {row.key} does not fit into memory: {error.problem}",
+                f"video {key} does not fit into memory: {error.problem}",
                 f"{smaller}, or on the server {error.action}",
             )
         error.__traceback__ = error.__context__ = error.__cause__ = None
-        return self._remove_row(row, Sample(row.key, error=error))
+        return self._remove_row(row, Sample(key, error=error))
 
-    def _remove_row(self, row: _Row, sample: Sample) -> list[Sample]:
+    def _remove_row(self, row: ClipState, sample: Sample) -> list[Sample]:
         """Remove a video from the batch and return `[sample]`. Return an empty list if it was already dropped."""
-        if self._rows.get(row.key) is not row:
+        if self._rows.get(sample.key) is not row:
             return []
-        self.drop(row.key)
+        self.drop(sample.key)
         return [sample]
-
-    def _guided_velocity(self, rows: Sequence[_Row]) -> Tensor:
-        """Predict the velocity for videos of the same shape, with classifier-free guidance for those that use it.
-
-        The result is float32 and has the shape (videos, channels, frames, height, width).
-        """
-        velocity = self._velocity(rows, [row.text for row in rows])
-        guided = [number for number, row in enumerate(rows) if row.negative]
-        if guided:
-            chosen = [rows[number] for number in guided]
-            unconditional = self._velocity(chosen, [row.negative for row in chosen])
-            scales = [row.true_guidance[row.done] for row in chosen]
-            scale = torch.tensor(scales, device=velocity.device).view(-1, 1, 1, 1, 1)
-            velocity[guided] = unconditional + scale * (velocity[guided] - unconditional)
-        return velocity
-
-    def _velocity(self, rows: Sequence[_Row], texts: Sequence[TextEmbeddings]) -> Tensor:
-        """Run one forward pass of the transformer, conditioning each row on its entry in `texts`."""
-        apart = [None if row.people is None else row.people.apart for row in rows]
-        shares = [None if layout is None else layout.shares_of(len(row.loras)) for layout, row in zip(apart, rows)]
-        self._lora.set_rows([row.loras for row in rows], shares)
-        with attending(self._backbone.transformer, apart) if any(apart) else nullcontext():
-            return self._backbone.predict_velocity(
-                torch.cat([row.latents for row in rows]),
-                torch.stack([row.scheduler.sigmas[row.done] for row in rows]),
-                stack_text(texts),
-                torch.tensor([row.guidance_scale for row in rows]),
-            )
 
     def drop(self, key: str) -> None:
         """Remove a video from the batch if it is there. A step that is already running still computes it."""
@@ -294,7 +211,7 @@ class BatchSampler:
 
     def progress(self) -> dict[str, int]:
         """Return the percentage of denoising steps done, from 0 to 99, for each video in the batch."""
-        return {row.key: 100 * row.done // row.steps for row in list(self._rows.values())}
+        return {key: 100 * row.done // row.steps for key, row in self._rows.copy().items()}
 
     @property
     def swaps(self) -> int:
