@@ -1,15 +1,18 @@
 """Simulates how long a run takes on a number of GPUs, and how long people who enrol at random times wait.
 
-    python benchmarks/bench_fleet.py [--people 800] [--gpus 64] [--spot 12] [--recipe hunyuan-480p]
-    python benchmarks/bench_fleet.py --arrivals 3
+    python -m benchmarks.bench_fleet [--people 800] [--gpus 64] [--spot 12] [--recipe hunyuan-480p]
+    python -m benchmarks.bench_fleet --arrivals 3
+    python -m benchmarks.bench_fleet --alone --recipe wan-480p
 
-The job's own code starts the waves and evaluations (`ray_jobs/waves.py`), and chooses each pass's phases and pool sizes
-(`ray_jobs/clips/layout.py`). The GPUs are simulated, in machines of eight: a process requests its share of one, loads
-its models, works until its stage has nothing left, and exits. As on Ray, waiting generators and scorers (actors) get a
-free GPU before waiting trainers (placement groups), and as in the job, a pass waits for trainers that asked earlier.
+Add --no-spread to any of them to simulate `fleet.spread = false`.
 
-`magicid plan` estimates the seconds of clips and steps; the other durations are assumed below. CPUs are unlimited,
-processes that share a GPU do not slow each other down, and Ray's own overhead is a constant for each stage.
+The job's own code starts the waves and evaluations (`ray_jobs/waves.py`), lends them idle GPUs (`spreading.py`), and
+chooses each pass's phases and pool sizes (`clips/layout.py`). `simulated_cluster.py` stands in for Ray. As in the job,
+a pass waits for trainers that asked earlier.
+
+`magicid plan` estimates the transformer's seconds for clips and steps, and assumes the efficiency of token groups (90%
+on up to four GPUs, 80% on up to eight). The other durations are assumed below. CPUs are unlimited, a generator does not
+overlap its clips, processes that share a GPU do not slow each other down, and Ray's overhead is constant per stage.
 """
 
 from __future__ import annotations
@@ -18,25 +21,28 @@ import argparse
 import asyncio
 import math
 import random
-import selectors
 import statistics
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import accumulate
 from typing import Any
 
+from benchmarks.simulated_cluster import PER_MACHINE, Clock, Gpus, Pool
 from magicid import recipe
 from magicid.people.manifests import ManifestRow
 from magicid.planning import plan
+from magicid.planning.scaling import group_sizes, speedup
 from magicid.recipe import Recipe
 from magicid.recipe.needed import needs_base
 from magicid.runs import ledger
 from magicid.runs.ledger import Record
 from magicid.schema import BASE_CLIP, CANDIDATE_CLIP, EVALUATION_CLIP, STATIC_CLIP, TRAINED_CLIP, Clip
+from ray_jobs import spreading
 from ray_jobs.clips import layout, stages
-from ray_jobs.clips.passes import CLIPS_PER_BLOCK
+from ray_jobs.idle_gpus import RELEASE_S
+from ray_jobs.training.token_groups import PLACEMENT_S, UNUSED_S
 from ray_jobs.training.turns import slots_with_room
 from ray_jobs.waves import evaluation_limit, next_wave, room, take_turns, wave_size, waves_at_once
 
@@ -47,124 +53,12 @@ SCORED_S = {"ScoreMotion": 4.0, "ScoreSemantics": 4.0, "ScoreIdentity": 12.0, "M
 SCORER_GIB = {"ScoreSemantics": 16.0}  # weights; those of the other scorers are negligible
 PHOTOS = 10  # of each person
 STAGE_S = 40.0  # overhead of a training stage or of a phase of a pass
-REPLACED_S = 3600.0  # until a lost machine is replaced
 SPREAD = 0.1  # each piece of work takes up to this fraction more or less
-PER_MACHINE = 8
 
 ENROLMENTS = 200
 ARRIVAL_CASES = [  # recipe, GPUs and load
     ("wan-480p", 64, 0.1), ("wan-480p", 64, 0.55), ("wan-480p", 8, 0.27), ("wan-480p", 8, 0.5), ("wan22-5b", 8, 0.5),
 ]  # fmt: skip
-
-Gpu = tuple[int, int]  # machine and index
-
-
-class Clock(asyncio.SelectorEventLoop):
-    """An event loop with simulated time, which jumps straight to the next scheduled event."""
-
-    def __init__(self) -> None:
-        self.now = 0.0
-        super().__init__(_Jumps(self))
-        self._clock_resolution = 1e-6  # allows for rounding errors after weeks of simulated time
-
-    def time(self) -> float:
-        """Return the simulated time in seconds."""
-        return self.now
-
-
-class _Jumps(selectors.DefaultSelector):
-    def __init__(self, clock: Clock) -> None:
-        super().__init__()
-        self._clock = clock
-
-    def select(self, timeout: float | None = None) -> list[Any]:
-        if timeout is None:
-            raise RuntimeError("deadlock: every process is waiting")
-        self._clock.now += max(0.0, timeout)
-        return super().select(0)
-
-
-@dataclass(eq=False)
-class Pool:
-    """Processes that do one kind of work until none is left.
-
-    Attributes:
-        share: the fraction of one GPU that each process holds.
-        trains: the processes are trainers. They wait behind all actors, and the work of a lost trainer waits for its
-            replacement, while any actor of a pool repeats that of a lost actor.
-        on_start: called whenever a process receives its GPU.
-    """
-
-    share: float
-    load_s: float
-    size: int
-    todo: deque[Any]
-    work: Callable[[Any], Awaitable[None]]
-    trains: bool = False
-    on_start: Callable[[], None] = lambda: None
-    running: int = 0
-    interrupted: deque[Any] = field(default_factory=deque)
-    finished: asyncio.Event = field(default_factory=asyncio.Event)
-
-
-class Gpus:
-    """GPUs of which processes hold shares, given out in the order that Ray uses."""
-
-    def __init__(self, gpus: int) -> None:
-        self.free: dict[Gpu, float] = {divmod(number, PER_MACHINE): 1.0 for number in range(gpus)}
-        self._pools: list[Pool] = []
-        self._on: dict[asyncio.Task[None], Gpu] = {}
-
-    async def run(self, pool: Pool) -> None:
-        """Return when the pool has done all its work."""
-        self._pools.append(pool)
-        self._schedule()
-        await pool.finished.wait()
-        self._pools.remove(pool)
-
-    def _schedule(self) -> None:
-        for pool in sorted(self._pools, key=lambda pool: pool.trains):
-            while (pool.todo or pool.interrupted) and pool.running < pool.size:
-                fits = [(free, gpu) for gpu, free in self.free.items() if free > pool.share - 1e-6]
-                if not fits:
-                    break
-                gpu = min(fits)[1]
-                self.free[gpu] -= pool.share
-                pool.running += 1
-                pool.on_start()
-                resumed = pool.interrupted.popleft() if pool.interrupted else None
-                self._on[asyncio.create_task(self._process(pool, gpu, resumed))] = gpu
-
-    async def _process(self, pool: Pool, gpu: Gpu, piece: Any) -> None:
-        try:
-            await asyncio.sleep(pool.load_s)
-            while piece is not None or pool.todo:
-                piece = pool.todo.popleft() if piece is None else piece
-                await pool.work(piece)
-                piece = None
-        finally:
-            if piece is not None:
-                (pool.interrupted if pool.trains else pool.todo).appendleft(piece)
-            self._on.pop(asyncio.current_task(), None)  # type: ignore[arg-type]
-            pool.running -= 1
-            if gpu in self.free:
-                self.free[gpu] += pool.share
-            if not (pool.todo or pool.interrupted or pool.running):
-                pool.finished.set()
-            self._schedule()
-
-    async def lose_and_replace(self, machine: int, stays_s: float, chance: random.Random) -> None:
-        """Repeatedly lose a machine without notice, after `stays_s` on average, and get a replacement later."""
-        while True:
-            await asyncio.sleep(chance.expovariate(1 / stays_s))
-            lost = [gpu for gpu in self.free if gpu[0] == machine]
-            for gpu in lost:
-                del self.free[gpu]
-            for task in [task for task, gpu in self._on.items() if gpu in lost]:
-                task.cancel()
-            await asyncio.sleep(chance.expovariate(1 / REPLACED_S))
-            self.free |= dict.fromkeys(lost, 1.0)
-            self._schedule()
 
 
 @dataclass
@@ -187,16 +81,34 @@ class Outcome:
     to_adapter: list[float]
 
 
+@dataclass
+class Groups:
+    """Simulated token groups. `trainings` receives each person's remaining steps, or nothing to release the GPUs."""
+
+    pool: Pool
+    trainings: asyncio.Future[list[list[int]]]
+
+    def send(self, trainings: list[list[int]]) -> None:
+        """Pass on the trainings, unless the groups have been released."""
+        if not self.trainings.done():
+            self.trainings.set_result(trainings)
+
+
 class Simulation:
     """A simulated run on `gpus` GPUs, of people who arrive at the given times (seconds, ascending)."""
 
     def __init__(self, settings: Recipe, arrivals: Sequence[float], gpus: int, seed: int = 0) -> None:
         self.recipe, self.gpus, self.cluster, self.chance = settings, gpus, Gpus(gpus), random.Random(seed)
         self.waiting_trainers: list[asyncio.Event] = []
-        planned = plan.plan(settings)
+        planned = transformer_plan(settings)
         seconds = planned.person_seconds()
         self.clip_s = planned.clip_seconds() + DECODED_S
         self.step_s = {"sft": seconds[plan.SFT] / settings.sft.steps, "hpo": seconds[plan.HPO] / settings.hpo.steps}
+        self.split_share = {
+            stage.busy: stage.split_flops / planned.speed / seconds[stage.busy]
+            for stage in planned.stages
+            if stage.split_flops
+        }
         weights = (planned.memory[name].weights for name in ("a generator of clips", "a training worker"))
         self.load_generator_s, self.load_trainer_s = (START_S + gib / READ_GIB_S for gib in weights)
         self.rows = [ManifestRow(f"p{number}", []) for number in range(len(arrivals))]
@@ -275,12 +187,14 @@ class Simulation:
         people = len(rows)
         settings = self.recipe
         base = settings.repository.base_clips * needs_base(settings.selection) * first  # once for a class word
-        await self._pass(clips(STATIC_CLIP, people * PHOTOS))
-        await self._train("sft", people)
-        await self._pass(clips(TRAINED_CLIP, people * settings.repository.trained_clips) + clips(BASE_CLIP, base))
-        await self._train("hpo", people)
+        trained = clips(TRAINED_CLIP, people * settings.repository.trained_clips) + clips(BASE_CLIP, base)
+        for wanted, stage in ((clips(STATIC_CLIP, people * PHOTOS), "sft"), (trained, "hpo")):
+            prepared = await self._prepare(stage, people, wanted)
+            await self._spread_pass(wanted, people)
+            if unfinished := await self._train_in_groups(stage, people, prepared):
+                await self._train(stage, unfinished)
         candidates = math.ceil(settings.hpo.steps / settings.hpo.validate_every) * settings.hpo.validation_clips
-        await self._pass(clips(CANDIDATE_CLIP, people * candidates))
+        await self._spread_pass(clips(CANDIDATE_CLIP, people * candidates), people)
         for row in rows:
             self.published[row.id] = _now()
             self.unmeasured[row.id] = 2 * settings.evaluation.clips
@@ -299,7 +213,64 @@ class Simulation:
                 return
         self._update(names, state=ledger.DONE, ended=_now())
 
-    async def _pass(self, wanted: list[Clip], limit: int | None = None, pause: asyncio.Event | None = None) -> int:
+    # The next methods simulate `ray_jobs/idle_gpus.py`.
+
+    def _allowance(self, wave: int) -> int:
+        arrived = (record for record in self.records.values() if record.arrived <= _now())
+        return spreading.allowance(self.recipe, len(self.cluster.free), wave, arrived)
+
+    async def _free(self, wanted: int) -> int:
+        if self.cluster.available() < wanted:
+            await asyncio.sleep(RELEASE_S)
+        return min(wanted, self.cluster.available())
+
+    def _group_sizes(self, stage: str, people: int) -> list[int]:
+        return group_sizes(self.recipe, stage, min(PER_MACHINE, self._allowance(people) // people))
+
+    async def _spread_pass(self, wanted: list[Clip], people: int) -> None:
+        useful = spreading.generators(self.recipe, len(wanted))
+        await self._pass(wanted, idle_gpus=await self._free(min(useful, self._allowance(people))))
+
+    async def _prepare(self, stage: str, people: int, wanted: list[Clip]) -> Groups | None:
+        if not (options := self._group_sizes(stage, people)):
+            return None
+        needed = people * options[0] + spreading.kept_for_clips(self.recipe, wanted)
+        has_room = self._allowance(people) >= needed and await self._free(needed) == needed
+        return await self._start_groups(stage, people, options[:1]) if has_room else None
+
+    async def _start_groups(self, stage: str, people: int, options: list[int]) -> Groups | None:
+        async def train(number: int) -> None:
+            if trainings := await asyncio.shield(groups.trainings):
+                await self._steps(stage, trainings[number], groups.pool.gpus)
+
+        free = await self._free(people * max(options, default=0))
+        for gpus in (gpus for gpus in options if people * gpus <= free):
+            if self.cluster.groups_with_room(gpus) >= people:
+                pool = Pool(1.0, self.load_trainer_s, people, deque(range(people)), train, trains=True, gpus=gpus)
+                groups = Groups(pool, asyncio.Future())
+                self.cluster.start(pool)
+                asyncio.get_running_loop().call_later(UNUSED_S, groups.send, list[list[int]]())
+                return groups
+            await asyncio.sleep(PLACEMENT_S)
+        return None
+
+    async def _train_in_groups(self, stage: str, people: int, groups: Groups | None) -> list[list[int]]:
+        """Train on token groups if there is room, and return the remaining steps of each unfinished person."""
+        trainings = [[getattr(self.recipe, stage).steps] for _ in range(people)]
+        options = self._group_sizes(stage, people)
+        if groups and not (groups.pool.gpus in options and groups.pool.running == people):
+            groups.send([])
+            await groups.pool.finished.wait()
+            groups = None
+        if groups := groups or await self._start_groups(stage, people, options):
+            groups.send(trainings)
+            await groups.pool.finished.wait()
+            await asyncio.sleep(STAGE_S)
+        return [steps for steps in trainings if steps[0]]
+
+    async def _pass(
+        self, wanted: list[Clip], limit: int | None = None, pause: asyncio.Event | None = None, idle_gpus: int = 0
+    ) -> int:
         """Generate and score clips, phase after phase, and return their number. A pause stops only the generators."""
         if not wanted or (pause and pause.is_set()):
             return 0
@@ -308,15 +279,16 @@ class Simulation:
             generates = stages.GenerateClips in process.stages
             seconds = {clip: self._seconds(process, clip) for clip in set(wanted)}
             work = [seconds[clip] for clip in wanted if seconds[clip]]
-            blocks = [work[at : at + CLIPS_PER_BLOCK] for at in range(0, len(work), CLIPS_PER_BLOCK)]
+            per_block = spreading.block_size(len(wanted), idle_gpus)
+            blocks = [work[at : at + per_block] for at in range(0, len(work), per_block)]
             load_s = self.load_generator_s if generates else START_S
             load_s += sum(SCORER_GIB.get(stage.name, 0.0) for stage in process.stages) / READ_GIB_S
             for placed in list(self.waiting_trainers):
                 await placed.wait()
-            size = replace(phase, max_processes=limit).pool_size(process, len(blocks))
+            size = replace(phase, max_processes=limit, idle_gpus=idle_gpus).pool_size(process, len(blocks), per_block)
             do_block = partial(self._block, pause=pause if generates else None)
             await self.cluster.run(Pool(process.gpus, load_s, size, deque(blocks), do_block))
-            last_block_s = CLIPS_PER_BLOCK * sum(self._seconds(scorers, wanted[-1]) for scorers in on_cpu)
+            last_block_s = per_block * sum(self._seconds(scorers, wanted[-1]) for scorers in on_cpu)
             await asyncio.sleep(last_block_s + STAGE_S)
             if not (wanted := wanted[sum(map(len, blocks)) :]):  # the blocks still hold the skipped clips
                 break
@@ -333,18 +305,14 @@ class Simulation:
             await self._work(seconds[-1], STORED_S)
             seconds.pop()
 
-    async def _train(self, stage: str, people: int) -> None:
+    async def _train(self, stage: str, trainings: list[list[int]]) -> None:
         """Train each person in a trainer of their own, where there is room. A lost one resumes from its checkpoint."""
-        steps, every = getattr(self.recipe, stage).steps, self.recipe.trainer.checkpoint_every
-        left, placed = deque([steps] for _ in range(people)), asyncio.Event()
+        people, left, placed = len(trainings), deque(trainings), asyncio.Event()
 
         async def train(person: list[int]) -> None:
             if not left:
                 placed.set()
-            while person[0]:
-                part = min(every, person[0])
-                await self._work(part * self.step_s[stage])
-                person[0] -= part
+            await self._steps(stage, person)
 
         def on_start() -> None:
             if pool.running >= slots_with_room(self.recipe.resources, people, len(self.cluster.free)):
@@ -358,10 +326,24 @@ class Simulation:
         await trained
         await asyncio.sleep(STAGE_S)
 
-    async def _work(self, seconds: float, beside: float = 0.0) -> None:
+    async def _steps(self, stage: str, remaining: list[int], gpus: int = 1) -> None:
+        """Count `remaining[0]` down to 0, from checkpoint to checkpoint."""
+        step_s = self.step_s[stage] * (1 - self.split_share.get(stage, 0.0) * (1 - 1 / speedup(gpus)))
+        while remaining[0]:
+            part = min(self.recipe.trainer.checkpoint_every, remaining[0])
+            await self._work(part * step_s, gpus=gpus)
+            remaining[0] -= part
+
+    async def _work(self, seconds: float, beside: float = 0.0, gpus: int = 1) -> None:
         took = seconds * self.chance.uniform(1 - SPREAD, 1 + SPREAD)
         await asyncio.sleep(took + beside)
-        self.worked += took
+        self.worked += gpus * took
+
+
+def transformer_plan(settings: Recipe) -> plan.Plan:
+    """Return the plan without its VAE and MP4 work, for which `DECODED_S`, `PHOTO_CLIP_S` and `STORED_S` stand."""
+    planned = plan.plan(settings)
+    return planned
 
 
 def clips(kind: str, count: int, identity_id: str | None = "person") -> list[Clip]:
@@ -378,10 +360,12 @@ def simulate(settings: Recipe, people: int, gpus: int, spot_s: float = 0.0) -> O
     return simulate_arrivals(settings, [0.0] * people, gpus, spot_s)
 
 
-def simulate_arrivals(settings: Recipe, arrivals: Sequence[float], gpus: int, spot_s: float = 0.0) -> Outcome:
+def simulate_arrivals(
+    settings: Recipe, arrivals: Sequence[float], gpus: int, spot_s: float = 0.0, seed: int = 0
+) -> Outcome:
     """Simulate a run on its own clock. `Simulation` documents the arguments."""
     with asyncio.Runner(loop_factory=Clock) as runner:
-        return runner.run(Simulation(settings, arrivals, gpus).run(spot_s))
+        return runner.run(Simulation(settings, arrivals, gpus, seed).run(spot_s))
 
 
 @dataclass(frozen=True)
@@ -399,11 +383,11 @@ class Waits:
         return self.p95 / self.alone
 
 
-def waits(recipe_name: str, gpus: int, load: float, seed: int = 1) -> Waits:
+def waits(recipe_name: str, gpus: int, load: float, seed: int = 1, *, spread: bool = True) -> Waits:
     """Simulate `ENROLMENTS` enrolments (a Poisson process) that, by `magicid plan`, need `load` of the GPUs' time."""
-    settings = recipe.load(recipe_name)
+    settings = recipe.load(recipe_name, {"fleet.spread": spread})
     chance = random.Random(seed)
-    gap_s = 3600 * plan.plan(settings).hours_on(1, 100) / 100 / gpus / load
+    gap_s = 3600 * transformer_plan(settings).hours_on(1, 100) / 100 / gpus / load
     arrivals = accumulate((chance.expovariate(1 / gap_s) for _ in range(ENROLMENTS - 1)), initial=0.0)
     outcome = simulate_arrivals(settings, list(arrivals), gpus)
     hours = outcome.to_adapter
@@ -411,16 +395,27 @@ def waits(recipe_name: str, gpus: int, load: float, seed: int = 1) -> Waits:
     return Waits(alone, statistics.median(hours), statistics.quantiles(hours, n=20)[-1], outcome.busy)
 
 
-def print_waits(sequences: int) -> None:
+def print_waits(sequences: int, *, spread: bool = True) -> None:
     """Print the waiting times of `ARRIVAL_CASES` for the first sequence of arrivals, and the ratio for all of them."""
     for name, gpus, load in ARRIVAL_CASES:
-        results = [waits(name, gpus, load, seed) for seed in range(1, sequences + 1)]
+        results = [waits(name, gpus, load, seed, spread=spread) for seed in range(1, sequences + 1)]
         first = results[0]
+        slow = ", ".join(f"{result.p95:.2f}" for result in results)
         ratios = ", ".join(f"{result.ratio:.2f}" for result in results)
         print(
             f"{name}, {gpus} GPUs, {first.busy:.0%} busy: alone {first.alone:.2f} h, median {first.median:.2f} h, "
-            f"95th percentile {first.p95:.2f} h; ratio by seed: {ratios}",
+            f"95th percentile by seed: {slow} h; ratio: {ratios}",
             flush=True,
+        )
+
+
+def print_alone(settings: Recipe) -> None:
+    """Print the minutes until one person's adapter is published on an idle cluster."""
+    for gpus in (1, 2, 4, 8, 16, 64):
+        minutes = [60 * simulate_arrivals(settings, [0.0], gpus, seed=seed).first for seed in range(20)]
+        print(
+            f"{gpus:2d} GPUs: {minutes[0]:.1f} min with the default seed; "
+            f"{len(minutes)} seeds: mean {statistics.fmean(minutes):.1f}, {min(minutes):.1f} to {max(minutes):.1f}"
         )
 
 
@@ -431,13 +426,18 @@ def main() -> None:
     parser.add_argument("--spot", type=float, default=0.0, help="hours until a machine is lost, on average")
     parser.add_argument("--recipe", default="hunyuan-480p")
     parser.add_argument("--arrivals", type=int, metavar="N", help="instead, simulate N random sequences of enrolments")
+    parser.add_argument("--alone", action="store_true", help="instead, simulate one person on idle clusters")
+    parser.add_argument("--no-spread", dest="spread", action="store_false", help="lend no idle GPUs")
     options = parser.parse_args()
+    settings = recipe.load(options.recipe, {"fleet.spread": options.spread})
+    if options.alone:
+        print_alone(settings)
+        return
     if options.arrivals:
-        print_waits(options.arrivals)
+        print_waits(options.arrivals, spread=options.spread)
         return
     table = [(800, 64, 0.0), (200, 64, 0.0), (200, 64, 12.0), *((20, gpus, 0.0) for gpus in (1, 2, 3, 4, 8))]
     requested = [(people, gpus, options.spot) for people in options.people or () for gpus in options.gpus]
-    settings = recipe.load(options.recipe)
     for people, gpus, spot in requested or table:
         outcome, lower_bound = simulate(settings, people, gpus, 3600 * spot), plan.plan(settings).hours_on(gpus, people)
         print(

@@ -23,6 +23,7 @@ from magicid.schema import Clip, Made, Prompt
 from ray_jobs import short_tasks
 from ray_jobs.arrivals import Arrivals
 from ray_jobs.clips import passes
+from ray_jobs.idle_gpus import IdleGpus
 from ray_jobs.monitoring.accounts import Accounts
 from ray_jobs.people import checks, starting
 from ray_jobs.ray_data import until_done
@@ -58,6 +59,7 @@ class Job:
         self.heldout = [prompt for prompt in prompts if prompt.split == "heldout"]
         self.lease, self.accounts, self.arrivals = lease, accounts, arrivals
         self.trainers = JobTrainers(recipe, run, arrivals.is_wanted)
+        self.idle_gpus = IdleGpus(recipe, run, accounts, arrivals.is_wanted)
         self.dropped: SimpleQueue[str] = SimpleQueue()
         self._shared_clips_locks = {stage: Lock() for stage in ledger.STAGES}
 
@@ -99,11 +101,16 @@ class Job:
         people: list[WaveMember],
         wanted: Callable[[Job, WaveMember], Sequence[Clip]],
         max_processes: int | None = None,
+        *,
+        before: str = "",
     ) -> list[WaveMember]:
         """Generate and score the clips that `wanted` lists for each person, and store them in `person.made[stage]`.
 
         All people's clips go through one Ray Data pipeline, whose pools `max_processes` limits. Returns the people who
         continue to the next stage. The remaining clips of a person who is cancelled or deleted meanwhile are skipped.
+
+        Args:
+            before: the training stage that follows. If enough GPUs are idle, it loads its model meanwhile.
         """
         needed = dict(
             self._map_isolating_failures(self._still_active(people), lambda person: (person.id, wanted(self, person)))
@@ -126,9 +133,13 @@ class Job:
                     self.accounts.progress(name, stage, done[name], total[name])
 
             missing = [clip for key, clip in all_clips.items() if key not in made]
+            if before:
+                tasks = [_training(person, before) for person in people if self._takes_part(person, before)]
+                self.idle_gpus.prepare(before, sum(not self.run.has(task.uri()) for task in tasks), missing)
+            is_awaited = stage != "evaluation"
             made |= passes.make(
                 self.recipe, self.run, self.name, missing, self.accounts.add_clips, generated, max_processes,
-                self.arrivals.is_wanted,
+                self.arrivals.is_wanted, self.idle_gpus.for_clips(len(people), len(missing)) if is_awaited else 0,
             )  # fmt: skip
         self.accounts.reject_clips(clip for clip in made.values() if clip.again is not None)
         for person in people:
@@ -160,7 +171,7 @@ class Job:
             if reported_steps.get(name) != turn.step:  # this is called every second, and a step may take minutes
                 reported_steps[name] = turn.step
                 self.accounts.progress(name, stage, turn.step, turn.training.steps, turn.metrics)
-            self.accounts.add_training_time(name, stage, PROGRESS_INTERVAL_S)
+            self.accounts.add_training_time(name, stage, turn.slots * PROGRESS_INTERVAL_S)
 
         ended: dict[str, Ended] = {}
 
@@ -172,6 +183,7 @@ class Job:
 
         for training in trainings:
             self.accounts.progress(training.identity_id, stage, 0, training.steps)
+        self.idle_gpus.train(stage, trainings, on_progress, on_end)
         until_done(
             lambda: [training for training in trainings if training.identity_id not in ended],
             lambda missing: self.trainers.train(missing, on_progress, on_end),
@@ -254,7 +266,9 @@ class Job:
             return [result for result in threads.map(attempt, people) if result is not None]
 
 
-def _training(person: WaveMember, stage: str, examples: Callable[[WaveMember], Sequence[dict[str, Any]]]) -> Training:
+def _training(
+    person: WaveMember, stage: str, examples: Callable[[WaveMember], Sequence[dict[str, Any]]] = lambda _: ()
+) -> Training:
     """Return the task that trains a person's SFT adapter or their current HPO round."""
     overrides, hpo = person.identity.overrides, person.recipe.hpo
     if stage == "sft":

@@ -61,6 +61,12 @@ class Costs:
         clip, picture = (training_flops(self.forward(n), checkpointing=checkpointing) for n in (sft.frames, 1))
         return sft.batch_size * ((1 - sft.pictures) * clip + sft.pictures * picture)
 
+    def sft_clip_share(self) -> float:
+        """Return the fraction of SFT's FLOPs that its steps on whole clips take."""
+        sft, checkpointing = self.recipe.sft, self.recipe.trainer.gradient_checkpointing
+        clip = training_flops(self.forward(sft.frames), checkpointing=checkpointing)
+        return sft.batch_size * (1 - sft.pictures) * clip / self.sft_step()
+
     def hpo_step(self) -> float:
         """Return the FLOPs of one HPO step over the whole batch, assuming that the reference model's errors are cached.
 

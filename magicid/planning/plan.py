@@ -17,6 +17,7 @@ from magicid.planning import cards, fitting
 from magicid.planning.cards import Card
 from magicid.planning.costs import Costs, new_draws
 from magicid.planning.memory import MemoryNeed
+from magicid.planning.scaling import group_sizes, speedup
 from magicid.planning.sizes import sizes
 from magicid.recipe import Quality, Recipe
 from magicid.recipe.needed import needs_base
@@ -42,6 +43,8 @@ class Stage:
         per: how often it runs. PERSON is once per person. EVALUATION is also once per person, but optional. CLASS_WORD
             is once for all people whose prompts use the same noun, such as "woman".
         before_publication: whether the adapter's publication waits for it.
+        split_flops: the part of `flops` that a token group divides between its GPUs.
+        group_sizes: the possible numbers of GPUs in such a group.
     """
 
     name: str
@@ -51,10 +54,18 @@ class Stage:
     busy: str
     per: str
     before_publication: bool = True
+    split_flops: float = 0.0
+    group_sizes: tuple[int, ...] = ()
 
     def hours(self, speed: float) -> float:
         """Return the GPU-hours at a speed in FLOPs per second."""
         return self.flops / speed / 3600
+
+    def wall_hours(self, speed: float, gpus: int) -> float:
+        """Return the wall-clock hours on idle GPUs, assuming that a node holds the largest token group."""
+        group = max((size for size in self.group_sizes if size <= gpus), default=1)
+        saved = self.split_flops * (1 - 1 / speedup(group)) / speed / 3600
+        return (self.hours(speed) - saved) / min(gpus, self.gpus)
 
 
 def stages(recipe: Recipe, costs: Costs) -> list[Stage]:
@@ -74,7 +85,11 @@ def stages(recipe: Recipe, costs: Costs) -> list[Stage]:
 
     def training(name: str, amount: str, flops: float, batch_size: int, busy: str) -> Stage:
         workers = recipe.resources.workers_per_slot
-        return Stage(name, amount, flops, batch_size / -(-batch_size // workers), busy, PERSON)
+        return Stage(
+            name, amount, flops, batch_size / -(-batch_size // workers), busy, PERSON,
+            split_flops=flops * (costs.sft_clip_share() if busy == SFT and flops else 1.0),
+            group_sizes=tuple(group_sizes(recipe, busy)),
+        )  # fmt: skip
 
     base = recipe.repository.base_clips if hpo.steps and needs_base(recipe.selection) else 0
     work = [training("SFT", f"{sft.steps} steps", experts * sft.steps * costs.sft_step(), sft.batch_size, SFT)]
@@ -154,7 +169,7 @@ class Plan:
         slots and generators apply.
         """
         bounds = [
-            sum(stage.hours(self.speed) / min(gpus, stage.gpus) for stage in self.stages),
+            sum(stage.wall_hours(self.speed, gpus) for stage in self.stages),
             self.total(people) / gpus,
         ]
         resources, clips = self.recipe.resources, self.person_seconds()[CLIPS] / 3600
@@ -168,7 +183,7 @@ class Plan:
     def hours_to_first_adapter(self, gpus: int = 1, *, preview: bool = False) -> float:
         """Return the wall-clock hours until a run of one person publishes their adapter, or its preview after SFT."""
         awaited = [stage for stage in self.stages if (stage.busy == SFT if preview else stage.before_publication)]
-        return sum(stage.hours(self.speed) / min(gpus, stage.gpus) for stage in awaited)
+        return sum(stage.wall_hours(self.speed, gpus) for stage in awaited)
 
     def video_seconds(self) -> dict[Quality, float]:
         """Return the GPU-seconds of sampling one served video, by quality."""

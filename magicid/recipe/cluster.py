@@ -77,6 +77,18 @@ class Fleet(Section):
         ge=0,
         description="Maximum number of identities in training across all waves. 0 derives it from the number of GPUs.",
     )
+    spread: bool = Field(
+        True,
+        description="Whether a person's clips and training spread over idle GPUs. Adapters arrive sooner, but cost "
+        "more GPU-seconds.",
+    )
+    sft_gpus: int = Field(
+        4,
+        ge=1,
+        description="Maximum number of idle GPUs of one node that share a person's SFT. Only the steps on whole clips "
+        "get faster, but all of these GPUs are charged throughout.",
+    )
+    hpo_gpus: int = Field(8, ge=1, description="Maximum number of idle GPUs of one node that share a person's HPO.")
     manifest_s: float = Field(
         30,
         gt=0,

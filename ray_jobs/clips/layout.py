@@ -17,6 +17,7 @@ from dataclasses import dataclass
 
 from magicid.recipe import Recipe
 from ray_jobs.clips.stages import ClipStage
+from ray_jobs.spreading import CLIPS_PER_BLOCK
 
 BLOCKS_PER_SCORER = 4  # scoring a clip is several times faster than generating it
 
@@ -39,15 +40,19 @@ class Phase:
             CPU scorers, which receives the main pool's output.
         last: whether this is the last phase, which writes the results to storage.
         max_processes: a limit for each pool, in addition to the recipe's.
+        idle_gpus: the number of idle GPUs over which the clips are spread, in smaller blocks; 0 if they are not.
     """
 
     recipe: Recipe
     processes: tuple[Process, ...]
     last: bool
     max_processes: int | None = None
+    idle_gpus: int = 0
 
-    def pool_size(self, process: Process, blocks: int) -> int:
+    def pool_size(self, process: Process, blocks: int, block_size: int = CLIPS_PER_BLOCK) -> int:
         """Return how many processes to request for `blocks` blocks of clips. Ray starts as many as fit."""
+        # Smaller blocks may fill the idle GPUs, but must not ask an autoscaler for more than full blocks would.
+        blocks = min(blocks, max(self.idle_gpus, math.ceil(blocks * block_size / CLIPS_PER_BLOCK)))
         generates = process.stages[0].pool == "generator"
         wanted = blocks if generates else math.ceil(blocks / BLOCKS_PER_SCORER)
         return max(1, min(wanted, self.recipe.resources.generator.max_size or wanted, self.max_processes or wanted))

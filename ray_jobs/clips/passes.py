@@ -26,9 +26,9 @@ from ray_jobs.clips.pause import PausableGroup, Pause, PausedError, StoppableSta
 from ray_jobs.clips.rows import best, failure, is_measured
 from ray_jobs.cluster import WAITING_TRAINERS
 from ray_jobs.ray_data import add_stage, dataset_of, results, until_done
+from ray_jobs.spreading import CLIPS_PER_BLOCK, block_size
 
 Key = tuple[str | None, str]
-CLIPS_PER_BLOCK = 4  # small, so that the pools overlap and a lost node loses little work
 READERS = 16  # threads that read folders of rows
 CLIPS_PER_CPU_PROCESS = 12  # without a GPU, fewer clips do not repay loading the models in another process
 
@@ -42,6 +42,7 @@ def make(
     generated: Callable[[Sequence[Clip | Made]], None] = lambda _: None,
     max_processes: int | None = None,
     is_wanted: Callable[[str], bool] = lambda _: True,
+    idle_gpus: int = 0,
 ) -> dict[Key, Made]:
     """Generate and score the clips in `wanted`, and return a summary of each by (identity id, clip id).
 
@@ -54,6 +55,7 @@ def make(
         max_processes: a limit for the size of each actor pool.
         is_wanted: whether a person's clips are still needed. It must stay False for the `StoppedPeople`, whose skipped
             clips are absent from the result.
+        idle_gpus: the number of idle GPUs over which to spread the clips.
 
     Raises:
         MagicIDError: a phase failed repeatedly without finishing a clip.
@@ -62,7 +64,9 @@ def make(
     if not wanted:
         return {}
     needed = stages.with_work(recipe, wanted)
-    phases = [replace(phase, max_processes=max_processes) for phase in layout.phases(recipe, needed)]
+    phases = [
+        replace(phase, max_processes=max_processes, idle_gpus=idle_gpus) for phase in layout.phases(recipe, needed)
+    ]
 
     def is_needed(clip: Clip) -> bool:
         return clip.identity_id is None or is_wanted(clip.identity_id)
@@ -106,7 +110,8 @@ def _pass(phase: layout.Phase, run: Run, job: str, clips: Sequence[Clip]) -> Ite
 
     The last phase stores the results and yields `Made` summaries. Earlier phases yield `ScoredClip` objects.
     """
-    recipe, parts, main = phase.recipe, blocks(clips), phase.processes[0]
+    size = block_size(len(clips), phase.idle_gpus)
+    recipe, parts, main = phase.recipe, blocks(clips, size), phase.processes[0]
     if main.gpus:
         WAITING_TRAINERS.wait_for_earlier()
     group = PausableGroup if _is_evaluation(clips) else StoppableStageGroup
@@ -115,7 +120,7 @@ def _pass(phase: layout.Phase, run: Run, job: str, clips: Sequence[Clip]) -> Ite
         with_work = [
             part for part in parts if any(stage.concerns(recipe, clip) for stage in process.stages for clip in part)
         ]
-        actors = phase.pool_size(process, len(with_work))
+        actors = phase.pool_size(process, len(with_work), size)
         if process is main and not main.gpus:
             cpus = max(1, int(ray.cluster_resources().get("CPU", 1.0)))
             actors = min(actors, math.ceil(len(clips) / CLIPS_PER_CPU_PROCESS), cpus)
@@ -157,12 +162,12 @@ def made_earlier(run: Run, wanted: Sequence[Clip]) -> dict[Key, Made]:
         }
 
 
-def blocks(clips: Sequence[Clip]) -> list[list[Clip]]:
+def blocks(clips: Sequence[Clip], size: int = CLIPS_PER_BLOCK) -> list[list[Clip]]:
     """Split the clips into small blocks. The results of all clips in a block are stored in the same folder."""
     return [
-        folder_clips[first : first + CLIPS_PER_BLOCK]
+        folder_clips[first : first + size]
         for folder_clips in _by_folder(clips).values()
-        for first in range(0, len(folder_clips), CLIPS_PER_BLOCK)
+        for first in range(0, len(folder_clips), size)
     ]
 
 

@@ -67,7 +67,7 @@ class SingleTrainer:
 
     def __init__(self, recipe: Recipe, run: Run, workers: int) -> None:
         self.workers = workers
-        self._turns = _start_queue(recipe, [], is_open=True)
+        self._turns = start_queue(recipe, [], is_open=True)
         self._fit = ThreadPoolExecutor(1).submit(fit, recipe, run, self._turns, ALL, workers)
 
     def is_usable(self) -> bool:
@@ -81,7 +81,7 @@ class SingleTrainer:
         """Run the trainings as the function `train` does. After an error, the trainer is closed."""
         try:
             ray.get(self._turns.add.remote(trainings))
-            poll = _poller(self._turns, trainings, on_progress, on_end, is_wanted)
+            poll = poller(self._turns, trainings, on_progress, on_end, is_wanted)
             while True:
                 has_exited = bool(futures.wait([self._fit], PROGRESS_INTERVAL_S).done)
                 if (view := poll()).is_finished:
@@ -113,8 +113,8 @@ def _train_in_slots(
     is_wanted: IsWanted,
 ) -> None:
     """Run the trainings on up to `slots` trainers, each of which starts once Ray has room for its workers."""
-    resources, turns = recipe.resources, _start_queue(recipe, trainings, is_open=False)
-    poll = _poller(turns, trainings, on_progress, on_end, is_wanted)
+    resources, turns = recipe.resources, start_queue(recipe, trainings, is_open=False)
+    poll = poller(turns, trainings, on_progress, on_end, is_wanted)
     reservations, trainers, problem = dict[Future[Any], PlacementGroup](), set[Future[Any]](), ""
     with ExitStack() as first_in_line:
         if resources.worker_gpus:
@@ -162,7 +162,7 @@ def _trainer_per_slot(resources: Resources) -> bool:
     return bool(resources.worker_gpus or resources.workers_per_slot > 1)
 
 
-def _start_queue(recipe: Recipe, trainings: Sequence[Training], *, is_open: bool) -> Any:
+def start_queue(recipe: Recipe, trainings: Sequence[Training], *, is_open: bool) -> Any:
     """Start a `Turns` actor on the driver's node, where it survives the loss of any worker node."""
     on_driver_node = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
     queue: Any = ray.remote(Turns)
@@ -171,7 +171,7 @@ def _start_queue(recipe: Recipe, trainings: Sequence[Training], *, is_open: bool
     )
 
 
-def _poller(
+def poller(
     turns: Any, trainings: Sequence[Training], on_progress: OnProgress, on_end: OnEnd, is_wanted: IsWanted
 ) -> Callable[[], View]:
     """Return a function that stops unwanted trainings, reports running and newly ended ones, and returns the state."""

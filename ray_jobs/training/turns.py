@@ -61,6 +61,7 @@ class Turn:
     metrics: Mapping[str, float] = field(default_factory=dict)
     problem: str = "the process died each time"  # the error of the last attempt
     must_stop: bool = False
+    slots: int = 1  # how many slots' resources the training holds; more than one in a token group
 
 
 @dataclass(frozen=True)
@@ -183,6 +184,16 @@ class Turns:
         if (turn := self._held.get(worker)) and turn.training.identity_id == identity_id:
             self._ended[identity_id] = Ended(error, turn.tries, time.time() - turn.since)
             del self._held[worker]
+
+    def abandon(self, worker: str, error: str) -> None:
+        """End the training of a worker that will not return, if it has one."""
+        if turn := self._held.get(worker):
+            self.end(worker, turn.training.identity_id, error)
+
+    def fail_waiting(self, error: str) -> None:
+        """End all trainings that have not started, because no worker is left."""
+        while self._waiting:
+            self._ended[self._waiting.popleft().identity_id] = Ended(error, 0, 0.0)
 
     def report_broken_worker(self, problem: str) -> None:
         """Record why a worker cannot train at all. Only the first such problem is kept.

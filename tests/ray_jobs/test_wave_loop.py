@@ -119,9 +119,9 @@ def test_a_new_person_starts_during_an_evaluation_which_makes_way_and_resumes(ru
 def test_an_evaluation_leaves_a_wave_half_of_the_gpus_that_serve_does_not_hold(run, monkeypatch, serve_gpus, limit):
     make, limits, second_trains = passes.make, [], Event()
 
-    def noting_the_limit(recipe, run, job, wanted, finished, generated, max_processes, is_wanted):
+    def noting_the_limit(recipe, run, job, wanted, finished, generated, max_processes, *rest):
         limits.extend({(clip.identity_id, max_processes) for clip in wanted if clip.kind == "evaluation"})
-        return make(recipe, run, job, wanted, finished, generated, max_processes, is_wanted)
+        return make(recipe, run, job, wanted, finished, generated, max_processes, *rest)
 
     def first(*_):
         enrol(run, SECOND)

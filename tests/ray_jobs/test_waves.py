@@ -9,7 +9,8 @@ from dataclasses import replace
 
 import pytest
 
-from benchmarks.bench_fleet import Clock, Gpus, Pool, simulate, waits
+from benchmarks.bench_fleet import simulate, waits
+from benchmarks.simulated_cluster import Clock, Gpus, Pool
 from magicid import recipe
 from magicid.people.manifests import ManifestRow
 from magicid.planning import plan

@@ -1,0 +1,151 @@
+"""Simulates time and a Ray cluster's GPUs for `bench_fleet.py`.
+
+A process requests its share of a GPU, loads its models, works until its stage has nothing left, and exits. As on Ray,
+waiting generators and scorers (actors) get a free GPU before waiting trainers (placement groups). Each process goes to
+the emptiest machine, which leaves the least room for token groups.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import selectors
+from collections import deque
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from itertools import groupby
+from typing import Any
+
+REPLACED_S = 3600.0  # until a lost machine is replaced
+PER_MACHINE = 8
+
+Gpu = tuple[int, int]  # machine and index
+
+
+class Clock(asyncio.SelectorEventLoop):
+    """An event loop with simulated time, which jumps straight to the next scheduled event."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+        super().__init__(_Jumps(self))
+        self._clock_resolution = 1e-6  # allows for rounding errors after weeks of simulated time
+
+    def time(self) -> float:
+        """Return the simulated time in seconds."""
+        return self.now
+
+
+class _Jumps(selectors.DefaultSelector):
+    def __init__(self, clock: Clock) -> None:
+        super().__init__()
+        self._clock = clock
+
+    def select(self, timeout: float | None = None) -> list[Any]:
+        if timeout is None:
+            raise RuntimeError("deadlock: every process is waiting")
+        self._clock.now += max(0.0, timeout)
+        return super().select(0)
+
+
+@dataclass(eq=False)
+class Pool:
+    """Processes that do one kind of work until none is left.
+
+    Attributes:
+        share: the fraction of one GPU that each process holds.
+        trains: the processes are trainers. They wait behind all actors, and the work of a lost trainer waits for its
+            replacement, while any actor of a pool repeats that of a lost actor.
+        on_start: called whenever a process receives its GPU.
+        gpus: the GPUs of each process, which are on one machine. More than one makes it a token group.
+    """
+
+    share: float
+    load_s: float
+    size: int
+    todo: deque[Any]
+    work: Callable[[Any], Awaitable[None]]
+    trains: bool = False
+    on_start: Callable[[], None] = lambda: None
+    gpus: int = 1
+    running: int = 0
+    interrupted: deque[Any] = field(default_factory=deque)
+    finished: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+class Gpus:
+    """GPUs of which processes hold shares, given out in the order that Ray uses."""
+
+    def __init__(self, gpus: int) -> None:
+        self.free: dict[Gpu, float] = {divmod(number, PER_MACHINE): 1.0 for number in range(gpus)}
+        self._pools: list[Pool] = []
+        self._on: dict[asyncio.Task[None], list[Gpu]] = {}
+
+    async def run(self, pool: Pool) -> None:
+        """Return when the pool has done all its work."""
+        self.start(pool)
+        await pool.finished.wait()
+
+    def start(self, pool: Pool) -> None:
+        """Request the pool's processes. A token group that is lost is not replaced."""
+        self._pools.append(pool)
+        self._schedule()
+
+    def available(self) -> int:
+        """Return the sum of all free shares, rounded down."""
+        return int(sum(self.free.values()) + 1e-6)
+
+    def groups_with_room(self, gpus: int) -> int:
+        """Return how many token groups of this size the free GPUs hold."""
+        return sum(len(free) // gpus for free in self._with_room(1.0))
+
+    def _with_room(self, share: float) -> list[list[Gpu]]:
+        """Return each machine's GPUs of which this share is free."""
+        fits = sorted(gpu for gpu, free in self.free.items() if free > share - 1e-6)
+        return [list(gpus) for _, gpus in groupby(fits, key=lambda gpu: gpu[0])]
+
+    def _schedule(self) -> None:
+        for pool in sorted(self._pools, key=lambda pool: pool.trains):
+            while (pool.todo or pool.interrupted) and pool.running < pool.size:
+                emptiest: list[Gpu] = max(self._with_room(pool.share), key=len, default=[])
+                if len(emptiest) < pool.gpus:
+                    break
+                gpus = sorted(emptiest, key=self.free.__getitem__)[: pool.gpus]
+                for gpu in gpus:
+                    self.free[gpu] -= pool.share
+                pool.running += 1
+                pool.on_start()
+                resumed = pool.interrupted.popleft() if pool.interrupted else None
+                self._on[asyncio.create_task(self._process(pool, gpus, resumed))] = gpus
+
+    async def _process(self, pool: Pool, gpus: list[Gpu], piece: Any) -> None:
+        try:
+            await asyncio.sleep(pool.load_s)
+            while piece is not None or pool.todo:
+                piece = pool.todo.popleft() if piece is None else piece
+                await pool.work(piece)
+                piece = None
+        finally:
+            if piece is not None:
+                (pool.interrupted if pool.trains else pool.todo).appendleft(piece)
+            self._on.pop(asyncio.current_task(), None)  # type: ignore[arg-type]
+            pool.running -= 1
+            pool.size -= pool.gpus > 1
+            for gpu in self.free.keys() & gpus:
+                self.free[gpu] += pool.share
+            if not (pool.running or (pool.size and (pool.todo or pool.interrupted))):
+                self._pools.remove(pool)
+                pool.finished.set()
+            self._schedule()
+
+    async def lose_and_replace(self, machine: int, stays_s: float, chance: random.Random) -> None:
+        """Repeatedly lose a machine without notice, after `stays_s` on average, and get a replacement later."""
+        while True:
+            await asyncio.sleep(chance.expovariate(1 / stays_s))
+            lost = [gpu for gpu in self.free if gpu[0] == machine]
+            for gpu in lost:
+                del self.free[gpu]
+            for task in [task for task, gpus in self._on.items() if gpus[0] in lost]:
+                task.cancel()
+            await asyncio.sleep(chance.expovariate(1 / REPLACED_S))
+            self.free |= dict.fromkeys(lost, 1.0)
+            self._schedule()

@@ -1,0 +1,117 @@
+"""Lends a cluster's idle GPUs to the waves, one stage at a time, within the limits of `spreading.py`.
+
+Only GPUs that exist and are free are lent, so spreading does not make an autoscaler add nodes.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Sequence
+from dataclasses import replace
+
+import ray
+
+from magicid.planning.scaling import group_sizes
+from magicid.recipe import Recipe
+from magicid.runs.directory import Run
+from magicid.schema import Clip
+from ray_jobs import spreading
+from ray_jobs.monitoring.accounts import Accounts
+from ray_jobs.training.token_groups import TokenGroups, have_room, nodes_hold
+from ray_jobs.training.trainers import IsWanted, OnEnd, OnProgress
+from ray_jobs.training.turns import Ended, Training, Turn
+
+RELEASE_S, POLL_S = 5.0, 0.25  # the longest wait for the previous stage's processes to release their GPUs
+
+
+class IdleGpus:
+    """Spreads the clips and trainings of one job. Each wave must call it from its own thread."""
+
+    def __init__(self, recipe: Recipe, run: Run, accounts: Accounts, is_wanted: IsWanted) -> None:
+        self._recipe, self._run, self._accounts, self._is_wanted = recipe, run, accounts, is_wanted
+        self._prepared: dict[int, TokenGroups] = {}  # by the wave's thread
+        self._placing = threading.Lock()  # two waves must not count on the same GPUs
+
+    def for_clips(self, people: int, clips: int) -> int:
+        """Return over how many idle GPUs a wave of `people` should spread its clips; 0 if it should not spread them."""
+        if (useful := spreading.generators(self._recipe, clips)) < 2:
+            return 0
+        return _free(min(useful, self._allowance(people)))
+
+    def prepare(self, stage: str, people: int, clips: Sequence[Clip]) -> None:
+        """Let the next stage's token groups load their model during these clips, if idle GPUs suffice for both."""
+        if not (clips and (options := self._group_sizes(stage, people))):
+            return
+        needed = people * options[0] + spreading.kept_for_clips(self._recipe, clips)
+        if (
+            self._allowance(people) >= needed
+            and _free(needed) == needed
+            and (groups := self._start(people, options[:1]))
+        ):
+            self._prepared[threading.get_ident()] = groups
+
+    def train(self, stage: str, trainings: Sequence[Training], on_progress: OnProgress, on_end: OnEnd) -> None:
+        """Run each training on a token group, or none of them if there is no room: a wave waits for its slowest member.
+
+        The callbacks are those of `trainers.train`, with times multiplied by the group's size. A training that fails is
+        only charged and logged, so that the caller resumes it on one GPU.
+        """
+        if not (groups := self._groups(stage, len(trainings))):
+            return
+        gpus, say = groups.gpus, self._accounts.display.say
+
+        def progressed(turn: Turn) -> None:
+            on_progress(replace(turn, slots=gpus))
+
+        def ended(name: str, outcome: Ended) -> None:
+            outcome = replace(outcome, seconds=gpus * outcome.seconds)
+            if outcome.error and self._is_wanted(name):
+                self._accounts.add_training(name, stage, outcome.tries, outcome.seconds)
+                say(f"{stage} of {name} continues on one GPU: {outcome.error}", "yellow")
+            else:
+                on_end(name, outcome)
+
+        for training in trainings:
+            say(f"{stage} of {training.identity_id} runs on {gpus} GPUs")
+        try:
+            groups.train(trainings, progressed, ended, self._is_wanted)
+        except ray.exceptions.RayActorError:
+            say(f"{stage} continues on one GPU for each person: the process of its queue died", "yellow")
+        groups.join()
+
+    def _groups(self, stage: str, people: int) -> TokenGroups | None:
+        """Return the prepared groups, or new ones if those have ended or now exceed the share of the wave."""
+        options = self._group_sizes(stage, people)
+        if prepared := self._prepared.pop(threading.get_ident(), None):
+            if prepared.gpus in options and prepared.are_usable():
+                return prepared
+            prepared.join()
+        return self._start(people, options) if options else None
+
+    def _group_sizes(self, stage: str, people: int) -> list[int]:
+        recipe, resources = self._recipe, self._recipe.resources
+        if not (resources.worker_gpus and 0 < people <= (resources.slots or people)):
+            return []
+        options = group_sizes(recipe, stage, self._allowance(people) // people)
+        return [gpus for gpus in options if nodes_hold(recipe, people, gpus)]
+
+    def _start(self, people: int, options: Sequence[int]) -> TokenGroups | None:
+        with self._placing:
+            free = _free(people * options[0])
+            for gpus in options:
+                if people * gpus <= free and have_room(self._recipe, people, gpus):
+                    return TokenGroups(self._recipe, self._run, people, gpus)
+        return None
+
+    def _allowance(self, wave: int) -> int:
+        records = list(self._accounts.ledger.records.values())
+        return spreading.allowance(self._recipe, ray.cluster_resources().get("GPU", 0.0), wave, records)
+
+
+def _free(wanted: int) -> int:
+    """Return how many of `wanted` GPUs are free."""
+    deadline = time.monotonic() + RELEASE_S
+    while (free := int(ray.available_resources().get("GPU", 0.0))) < wanted and time.monotonic() < deadline:
+        time.sleep(POLL_S)
+    return min(free, wanted)

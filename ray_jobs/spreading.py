@@ -1,0 +1,51 @@
+"""Decides how many idle GPUs a wave may borrow for one stage, and how its clips are divided between them.
+
+All functions are pure, so the job (`idle_gpus.py`) and its simulation (`benchmarks/bench_fleet.py`) share them.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+
+from magicid.recipe import Recipe
+from magicid.runs import ledger
+from magicid.schema import STATIC_CLIP, Clip
+from ray_jobs.waves import is_training
+
+CLIPS_PER_BLOCK = 4  # small, so that the pools overlap and a lost node loses little work
+
+
+def allowance(recipe: Recipe, gpus: float, wave: int, records: Iterable[ledger.Record]) -> int:
+    """Return the most GPUs over which a wave may spread: its people's equal share, or 0 if that is under two each.
+
+    Args:
+        gpus: the GPUs that the cluster has now, busy or not.
+        wave: the number of the wave's people who take part in the stage.
+        records: all ledger records. Every person who is waiting or in training has a share.
+    """
+    people = sum(record.state == ledger.WAITING or is_training(record) for record in records)
+    each = int(gpus / max(1, wave, people))
+    return each * wave if recipe.fleet.spread and each > 1 else 0
+
+
+def generators(recipe: Recipe, clips: int) -> int:
+    """Return the most GPUs that can generate this many clips at once."""
+    pool = recipe.resources.generator
+    return min(clips, pool.max_size or clips) if pool.gpus else 0
+
+
+def kept_for_clips(recipe: Recipe, clips: Sequence[Clip]) -> int:
+    """Return how many GPUs must remain for a pass if the next stage's trainers load their model meanwhile.
+
+    Encoding a photo is much quicker than loading a model, so photos need no GPU each.
+    """
+    photos = sum(clip.kind == STATIC_CLIP for clip in clips)
+    return generators(recipe, len(clips) - photos + math.ceil(photos / CLIPS_PER_BLOCK))
+
+
+def block_size(clips: int, idle_gpus: int) -> int:
+    """Return the clips per block with which idle GPUs finish soonest. Ties go to the fewest model loads."""
+    if not idle_gpus:
+        return CLIPS_PER_BLOCK
+    return min(range(CLIPS_PER_BLOCK, 0, -1), key=lambda size: size * math.ceil(clips / size / idle_gpus))
