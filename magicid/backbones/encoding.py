@@ -102,7 +102,7 @@ class EncodingMixin(LoadedPipeline):
         latents = latents_BCFHW.to(self.device)
         video = autoencoder.finite_result(self._require("vae"), partial(self._decode_with, latents), latents, "decoder")
         pixels = video.div_(2).add_(0.5).clamp_(0, 1).mul_(255).round_().to(torch.uint8)  # Like `pixels`, but in place.
-        return pixels.permute(0, 2, 3, 4, 1).cpu().numpy()
+        return pixels.permute(0, 2, 3, 4, 1).contiguous().cpu().numpy()  # The CPU would interleave colours slowly.
 
     def pixels(self, latents_BCFHW: Tensor) -> Tensor:
         """Decode latents differentiably into float32 RGB clips (B, 3, F, H, W) with values in 0..255.

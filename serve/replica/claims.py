@@ -64,6 +64,7 @@ class Claim:
         best: The frames and scores of the candidate with the highest face similarity so far. The frames have the shape
             (frames, height, width, 3).
         waiting_since: The monotonic time at which the finished clip started to wait for moderation, if it has.
+        needs_slot: Whether a candidate clip is waiting for the GPU, or is being denoised or decoded.
         is_ending: Whether a thread is writing the job's final state to the database, and will then close the claim.
     """
 
@@ -77,6 +78,7 @@ class Claim:
     candidates: int = 0
     best: tuple[np.ndarray, GenerationResult] | None = None
     is_ending: bool = False
+    needs_slot: bool = True
     waiting_since: float | None = None
 
     @property
@@ -100,7 +102,8 @@ class Claim:
         self.percent = max(self.percent, min(_LAST_PERCENT, overall))
 
     def free_slot(self) -> None:
-        """Let another video take this video's place in the batch. Further calls do nothing."""
+        """Let another video take this video's place in the batch. A further candidate must wait for a free place."""
+        self.needs_slot = False
         with suppress(InvalidStateError):
             self.ending.slot_freed.set_result(None)
 

@@ -13,7 +13,7 @@ from serve.replica.finisher import OUT_OF_MEMORY, Denoised, Finisher
 from serve.replica.gpu_time import GpuTime
 from serve.replica.job_adapters import JobAdapters
 from serve.replica.optional_model import OptionalModel
-from serve.replica.sampler import BatchFull, BatchSampler, FastUnavailable
+from serve.replica.sampler import BatchSampler, FastUnavailable
 from serve.schema import FAST_UNAVAILABLE
 
 if TYPE_CHECKING:
@@ -62,7 +62,7 @@ class DenoisingLoop:
 
     def _admit_arrivals(self) -> None:
         block = not self._sampler.progress()
-        while self._waiting_for_memory is None:
+        while self._waiting_for_memory is None and len(self._sampler.progress()) < self._sampler.max_batch:
             try:
                 claim = self._arrivals.get(block=block)
             except queue.Empty:
@@ -80,8 +80,6 @@ class DenoisingLoop:
         try:
             with self._finisher.gpu_turn, self._gpu_time.shared_by([claim.job]):
                 self._add_to_batch(claim)
-        except BatchFull:
-            self._claims.requeue(claim)
         except FastUnavailable as error:
             self._claims.fail(claim, FAST_UNAVAILABLE, error)
         except (MagicIDError, *OUT_OF_MEMORY) as error:

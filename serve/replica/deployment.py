@@ -174,8 +174,8 @@ class EngineReplica:
         """Generate one queued video, if there is one.
 
         The call returns as soon as another video can take its place in the batch, which may be before the file is
-        stored. While the replica has nothing to do but wait for moderation, the call stays open, so that Ray Serve does
-        not stop the replica as idle.
+        stored. While only further candidates or moderation remain, the call stays open, so that Ray Serve does not stop
+        the replica as idle.
         """
         ending = await asyncio.to_thread(self.worker.take)
         if ending is not None:
@@ -191,5 +191,5 @@ class EngineReplica:
     def __del__(self) -> None:
         worker = getattr(self, "worker", None)
         if worker is not None and worker.failure is None:
-            worker.wait_for_moderation()  # Ray Serve ends the process after `shutdown_s`.
+            worker.wait_for_open_videos()  # Ray Serve ends the process after `shutdown_s`.
             worker.stop()

@@ -54,11 +54,13 @@ Denoised = tuple[Claim, Tensor]  # a claim and the latents (1, C, F, H, W) of it
 
 
 class Finisher:
-    """Decodes, scores and stores clips in its own thread, so that the denoising loop does not wait for these steps.
+    """Decodes, scores and stores clips in its own threads, so that the denoising loop does not wait for these steps.
+
+    One thread decodes on the GPU, and another rates and stores on the CPU. Each holds the frames of at most one batch.
 
     Args:
         generate_next: Asks the denoising loop to generate another candidate clip for a job.
-        moderation: Checks each clip before it is stored. That happens in a second thread, so that a slow service does
+        moderation: Checks each clip before it is stored. That happens in a third thread, so that a slow service does
             not delay the decoding of other videos.
 
     Attributes:
@@ -84,7 +86,8 @@ class Finisher:
         self._judge, self._clips, self._gpu_time, self._metrics = judge, clips, gpu_time, metrics
         self._generate_next = generate_next
         self._moderation = moderation
-        self._thread = ThreadPoolExecutor(1, thread_name_prefix="finish")
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix="decode")
+        self._cpu_thread = ThreadPoolExecutor(1, thread_name_prefix="finish")
         self._moderation_thread = ThreadPoolExecutor(1, thread_name_prefix="moderate")
         self.gpu_turn = threading.Lock()
 
@@ -103,12 +106,13 @@ class Finisher:
             self._thread.submit(self._continue, claim, may_generate=isinstance(error, PeopleNotFound))
 
     def wait_until_idle(self) -> None:
-        """Return when everything that was submitted so far is done, or waits for moderation."""
+        """Return when everything that was submitted so far has left the GPU."""
         self._thread.submit(lambda: None).result()
 
     def stop(self) -> None:
         """Finish everything that was submitted, and end the threads. Clips that wait for a retry stay unchecked."""
         self._thread.shutdown()
+        self._cpu_thread.shutdown()
         self._moderation_thread.shutdown()
 
     def _survives(self, claim: Claim, error: Exception) -> bool:
@@ -129,9 +133,12 @@ class Finisher:
 
     def _finish(self, denoised: Sequence[Denoised]) -> None:
         decoded = self._decode_all(denoised)
+        self._cpu_thread.submit(lambda: None).result()  # frames must not pile up if the CPU is slower than the GPU
         for claim, _ in decoded:  # the batch need not wait until the clip is rated and stored
-            if claim.has_enough_candidates and not self._moderation:
-                claim.free_slot()
+            claim.free_slot()
+        self._cpu_thread.submit(self._rate_and_continue, decoded)
+
+    def _rate_and_continue(self, decoded: Sequence[tuple[Claim, np.ndarray]]) -> None:
         for claim, frames in decoded:
             try:
                 self._keep_if_best(claim, frames)
@@ -208,13 +215,14 @@ class Finisher:
         The job fails instead if one of its people has withdrawn consent or was deleted.
         """
         is_last = claim.has_enough_candidates or not may_generate
-        if is_last and not self._moderation:
+        if is_last:
             claim.free_slot()
         try:
             self._adapters.check_permission(claim.job)
             if is_last:
                 self._deliver(claim)
             else:
+                claim.needs_slot = True
                 self._generate_next(claim)
         except Exception as error:
             self._claims.end_after_error(claim, error, default_code=_GENERATION_FAILED)
@@ -233,7 +241,6 @@ class Finisher:
             claim.waiting_since, claim.steering = time.monotonic(), None
             self._claims.release_adapters(claim)
             self._record_wait(claim)
-            claim.free_slot()  # Only now does the worker count the clip as waiting, which limits what it takes next.
             self._moderation_thread.submit(self._moderate, claim, frames, made)
         else:
             self._store(claim, frames, made)

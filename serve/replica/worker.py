@@ -1,7 +1,7 @@
 """One replica's worker: claims jobs from the database and runs the threads that turn them into videos.
 
-The work is split across three threads, so that they do not wait for each other. `DenoisingLoop` runs the denoising
-steps, `Finisher` decodes and stores the clips, and a third thread renews the leases. They share the jobs' state through
+The work is split across threads, so that they do not wait for each other. `DenoisingLoop` runs the denoising
+steps, `Finisher` decodes and stores the clips, and another thread renews the leases. They share the jobs' state through
 `Claims`.
 """
 
@@ -72,7 +72,7 @@ class Worker:
         self.name, self.sampler, self.cache = name, sampler, cache
         self.failure: Exception | None = None
         self._jobs, self._run, self._lease_s = jobs, run, lease_s
-        self._max_waiting = moderation.max_waiting if moderation else 0
+        self._max_waiting = moderation.max_waiting if moderation else None
         self._judge: OptionalModel[Judge] = OptionalModel.wrap(judge)
         self._steerer: OptionalModel[Steerer] = OptionalModel.wrap(steerer)
         self._gpu_time = GpuTime(jobs, gpus)
@@ -121,20 +121,29 @@ class Worker:
         self._claims.requeue_all()
         self._gpu_time.save()
 
-    def wait_for_moderation(self) -> None:
-        """Block until each clip that waits for moderation is delivered, blocked or given up."""
-        wait(self._waiting_clips())
+    def wait_for_open_videos(self) -> None:
+        """Block until each video that may need another candidate or moderation is delivered, blocked or given up."""
+        wait(self._open_videos())
 
     def is_only_waiting(self) -> bool:
-        """Return whether clips wait for moderation, and there is no other video that this worker could start."""
-        waiting = len(self._waiting_clips())
+        """Return whether videos may need another candidate or moderation, and this worker can start no other video."""
         try:
-            return waiting > self._max_waiting or (waiting > 0 and not self._jobs.open_work().queued)
+            return bool(self._open_videos()) and (self._is_full() or not self._jobs.open_work().queued)
         except OUTAGE:
             return True
 
-    def _waiting_clips(self) -> list[ClaimOutcome]:
-        return [claim.ending for claim in self._claims.held().values() if claim.waiting_since is not None]
+    def _open_videos(self) -> list[ClaimOutcome]:
+        """Return the outcomes of the videos that have given up their place in the batch, but may still take long."""
+        return [
+            claim.ending
+            for claim in self._claims.held().values()
+            if claim.ending.slot_freed.done() and (self._max_waiting is not None or claim.job.request.candidates > 1)
+        ]
+
+    def _is_full(self) -> bool:
+        needs_slot = [claim.needs_slot for claim in self._claims.held().values()]
+        too_many_wait = self._max_waiting is not None and needs_slot.count(False) > self._max_waiting
+        return too_many_wait or sum(needs_slot) >= self.sampler.max_batch
 
     def take(self) -> ClaimOutcome | None:
         """Claim the next job, load its adapters and queue it for the batch. Blocks until the adapters have loaded.
@@ -143,9 +152,7 @@ class Worker:
             A future for the outcome of the attempt. None if the batch is full, if too many clips wait for moderation,
             or if this replica cannot run any of the queued jobs now.
         """
-        slots_in_use = sum(not claim.ending.slot_freed.done() for claim in self._claims.held().values())
-        is_full = slots_in_use >= self.sampler.max_batch or len(self._waiting_clips()) > self._max_waiting
-        if is_full or self._stopping.is_set():
+        if self._is_full() or self._stopping.is_set():
             return None
         can_rate, can_steer = not self._judge.is_retrying, not self._steerer.is_retrying
         job = self._jobs.claim(self.name, resident=self.cache.resident(), can_rate=can_rate, can_steer=can_steer)

@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from datetime import date
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -38,6 +39,7 @@ from serve.schema import (
     IN_PROGRESS,
     QUEUED,
     Job,
+    Likeness,
     ScaledTarget,
     Target,
     VideoRequest,
@@ -336,11 +338,34 @@ def test_the_next_video_begins_while_a_clip_is_written(bench: Bench) -> None:
     assert not written.done()
     waits = bench.take()
     until(lambda: bench.job_row(second).progress == 99)
-    assert not waits.slot_freed.done(), "it is decoded only after the first clip is stored"
+    assert not waits.slot_freed.done(), "no third video starts until the first clip is stored"
     assert bench.worker.take() is None
     bench.clips.gate.set()
     assert [written.result(30), waits.result(30)] == ["completed"] * 2
     assert bench.job_row(first).status == COMPLETED
+
+
+def test_the_next_video_is_denoised_and_decoded_while_a_candidate_is_rated(bench: Bench, monkeypatch) -> None:
+    may_rate, decoded, decode_all = threading.Event(), [], bench.sampler.decode_all
+    monkeypatch.setattr(bench.sampler, "decode_all", lambda clips: decoded.extend(clips) or decode_all(clips))
+    bench.restart(judge=SimpleNamespace(rate=lambda *_: may_rate.wait(60) and (Likeness(0.1, False),)))
+    bench.sampler.max_batch = 1
+    jobs = [bench.create_job(1, seed=1, candidates=2)]
+    first = bench.take()
+    first.slot_freed.result(30)
+    assert bench.worker.is_only_waiting(), "Ray Serve must not stop the replica as idle"
+    jobs += [bench.create_job(1, seed=seed, candidates=2) for seed in (20, 30)]
+    assert not bench.worker.is_only_waiting()
+    second = bench.take()
+    until(lambda: len(decoded) == 2)
+    assert bench.worker.take() is None, "the clips in memory are limited"
+    bench.sampler.unpaused.clear()
+    may_rate.set()
+    until(lambda: bench.worker._arrivals.qsize() == 1 and bench.sampler.progress())
+    assert bench.worker.take() is None, "further candidates come before new videos"
+    bench.sampler.unpaused.set()
+    assert [first.result(30), second.result(30)] == ["completed"] * 2
+    assert (len(decoded), [bench.job_row(job).attempt for job in jobs]) == (4, [1, 1, 1])
 
 
 def test_a_video_finds_its_adapter_after_the_run_has_moved(bench: Bench, tmp_path: Path) -> None:
@@ -351,17 +376,6 @@ def test_a_video_finds_its_adapter_after_the_run_has_moved(bench: Bench, tmp_pat
     bench.worker.start()
     assert bench.take().result(30) == "completed"
     assert bench.job_row(job).status == COMPLETED
-
-
-def test_a_video_that_finds_the_batch_full_goes_back_to_the_queue(bench: Bench) -> None:
-    bench.sampler.unpaused.clear()
-    for number in range(4):
-        bench.sampler.admit(f"other {number}", REQUEST, None)
-    job = bench.create_job(1)
-    assert bench.take().result(30) == "lost"
-    assert (bench.job_row(job).status, bench.job_row(job).attempt) == (QUEUED, 2)
-    with pytest.raises(ValueError, match="not in use"):
-        bench.worker.cache.release(str(job.target.location))
 
 
 # ---- fences --------------------------------------------------------------------------------------------------------

@@ -43,6 +43,7 @@ from tests.serve.endpoint import BASE, BASE_SHA256, publish
 from tests.serve.enrolment_bench import FINGERPRINT, HOOK, Bench, ok
 from tests.serve.safeguards.moderation_server import CAT, CHEERFUL, GLOOMY
 from tests.serve.safeguards.policies import classifier_policy, service_policy
+from tests.serve.test_worker import until
 
 pytestmark = pytest.mark.process_timing
 PORTRAIT = (Path(__file__).parents[3] / "examples/identities/ada/01.png").read_bytes()
@@ -388,7 +389,7 @@ def test_waiting_clips_leave_the_gpu_to_other_videos_and_are_reported(moderated,
     second.slot_freed.result(60)
     assert moderated.worker.take() is None, "the clips in memory are limited"
     assert moderated.worker.is_only_waiting()
-    assert ok(moderated.a.get("/readyz"))["detail"].endswith("wait for moderation: 2")
+    until(lambda: ok(moderated.a.get("/readyz"))["detail"].endswith("wait for moderation: 2"))
 
     monkeypatch.setattr(readiness, "_BACKLOG_S", 0)
     assert error_of(moderated.a.get("/readyz"), 503)["code"] == "moderation_backlog"
