@@ -11,20 +11,36 @@ import faulthandler
 import os
 import resource
 import sys
+import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 GIB = 2**30
+_deadlines: list[float] = []  # of all open `time_limit` blocks, which share the process's only watchdog
+_deadlines_lock = threading.Lock()
 
 
 @contextmanager
 def time_limit(seconds: float) -> Iterator[None]:
-    """Exit this process if the block takes longer than `seconds`; 0 means no limit. Blocks cannot be nested."""
-    start_time_limit(seconds)
+    """Exit this process if the block takes longer than `seconds`; 0 means no limit. Each thread may have its own."""
+    if not seconds:
+        yield
+        return
+    with _deadlines_lock:
+        now = time.monotonic()
+        _deadlines.append(now + seconds)
+        _watch_first_deadline(now)
     try:
         yield
     finally:
-        faulthandler.cancel_dump_traceback_later()
+        with _deadlines_lock:
+            _deadlines.remove(now + seconds)
+            _watch_first_deadline(time.monotonic())
+
+
+def _watch_first_deadline(now: float) -> None:
+    start_time_limit(max(round(min(_deadlines) - now, 3), 0.001) if _deadlines else 0)
 
 
 def start_time_limit(seconds: float) -> None:

@@ -71,7 +71,7 @@ def configure() -> None:
     context.execution_no_progress_timeout_s = 10 * 365 * 86400
     context.max_errored_blocks = 0  # stages turn failures into rows; anything else is a defect and must be seen
     context.raise_original_map_exception = True  # otherwise the driver cannot read a worker's error
-    # An actor has at most one task in flight, so the default threshold, which is above 1, would never be reached.
+    # No task is queued at an actor, so the default threshold, which is above 1, would never be reached.
     context.autoscaling_config.actor_pool_util_upscaling_threshold = 1.0
     # Ray Data charges generators that still wait for a GPU to the pass's CPU budget, so scorers could not grow.
     context.op_resource_reservation_enabled = False
@@ -86,19 +86,27 @@ def add_stage(
     cpus: float = 0.0,
     gpus: float = 0.0,
     on_demand: bool = False,
+    calls: int = 1,
 ) -> Dataset:
     """Add a `map_batches` step to the dataset, in which a pool of `stage` actors processes one row per call.
 
-    Each actor has only one task in flight. With a deeper queue, one actor could be idle while another has two rows, and
-    losing that actor's node would lose both rows.
+    No row is queued at an actor. With a queue, one actor could be idle while another has a row waiting, and losing that
+    actor's node would lose more rows.
 
     Args:
         arguments: keyword arguments of the stage's constructor.
         actors: size of the pool. All actors are requested at once, so that an autoscaler sees the whole demand.
         cpus, gpus: resources of each actor.
         on_demand: start with one actor instead, and let Ray Data grow the pool up to `actors` while rows are waiting.
+        calls: the number of rows that an actor processes at once, each in its own thread.
     """
-    pool = ActorPoolStrategy(min_size=1 if on_demand else actors, max_size=actors, max_tasks_in_flight_per_actor=1)
+    pool = ActorPoolStrategy(
+        min_size=1 if on_demand else actors,
+        max_size=actors,
+        max_tasks_in_flight_per_actor=calls,
+        max_concurrent_calls_per_actor=calls,
+        enable_true_multi_threading=calls > 1,
+    )
     return dataset.map_batches(
         stage,
         fn_constructor_kwargs=arguments,

@@ -10,7 +10,7 @@ from __future__ import annotations
 import dataclasses
 import io
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 import numpy as np
 import torch
@@ -22,8 +22,9 @@ from magicid.backbones import PARTS, load_backbone
 from magicid.backbones.base import TextEmbeddings
 from magicid.clips import distillation
 from magicid.clips.framing import clip_size
-from magicid.clips.mp4 import decode_mp4, encode_mp4, inflate_photo
+from magicid.clips.mp4 import Frames, decode_mp4, encode_mp4, inflate_photo
 from magicid.clips.shared_clips import SharedClips
+from magicid.clips.turn import Turn
 from magicid.clips.wanted import quality_of, sampling_steps, text_settings_sha256
 from magicid.errors import GenerationError, GpuMemoryError, MagicIDError, StorageError
 from magicid.out_of_memory import explained
@@ -42,12 +43,24 @@ class Generator:
         job: the name of this job launch. Attempts are counted per job, so a resumed run starts with fresh attempts.
         device: the torch device.
         parts: the parts of the video model to load. Encoding photos needs only "vae" and "text".
+        decode: replaces `decode_mp4` in the check of a stored clip, so that the caller can reuse the frames.
+
+    Attributes:
+        turn: held while a thread uses the model. If two threads call `make`, one denoises while the other stores.
     """
 
     def __init__(
-        self, recipe: Recipe, run: Run, *, job: str, device: str = "cpu", parts: tuple[str, ...] = PARTS
+        self,
+        recipe: Recipe,
+        run: Run,
+        *,
+        job: str,
+        device: str = "cpu",
+        parts: tuple[str, ...] = PARTS,
+        decode: Callable[[bytes], tuple[Frames, int]] = decode_mp4,
     ) -> None:
         self.recipe, self.run = recipe, run
+        self.turn, self._decode = Turn(), decode
         self.attempts = Attempts(run, job, recipe.repository.attempts)
         self.shared = SharedClips(recipe.fleet.shared_clips, run)
         self.backbone = load_backbone(recipe, parts=parts, device=device, only_clips=True)
@@ -67,12 +80,14 @@ class Generator:
             GpuMemoryError: the GPU ran out of memory, which does not use up the clip's attempts.
         """
         for clip in wanted:
-            row = self._finished(clip)
-            if row is None and self.shared.take(clip):
+            with self.turn:
                 row = self._finished(clip)
-            if row is None:
-                row = self._try(clip)
-                self.shared.keep(row)
+                if row is None and self.shared.take(clip):
+                    self.turn.take()
+                    row = self._finished(clip)
+                if row is None:
+                    row = self._try(clip)
+                    self.shared.keep(row)
             yield row
 
     def _finished(self, clip: Clip) -> Clip | None:
@@ -87,18 +102,20 @@ class Generator:
             if video_uri is None:
                 return None
             latents_uri = places[video_uri]
+            text = self._stored_text_uri(clip)
+            self.turn.pass_on()
             video = storage.read_bytes(self.run.path(video_uri))
-            frames, _ = decode_mp4(video)
+            frames, _ = self._decode(video)
             storage.read_arrays(self.run.path(latents_uri))
             if clip.still_uri and not storage.exists(self.run.path(clip.still_uri)):  # An earlier version made it.
-                self._hold_still(frames, clip.still_uri)
+                self._write_latents(clip.still_uri, self._still_latents(frames))
             return dataclasses.replace(
                 clip,
                 video_uri=video_uri,
                 video_sha256=storage.sha256_bytes(video),
                 latents_uri=latents_uri,
                 latents_sha256=storage.sha256_bytes(storage.read_bytes(self.run.path(latents_uri))),
-                text_uri=self._stored_text_uri(clip),
+                text_uri=text,
             )
         except Exception as error:
             if isinstance(error, GpuMemoryError) or (isinstance(error, StorageError) and storage_errors.outage(error)):
@@ -128,18 +145,20 @@ class Generator:
         return dataclasses.replace(clip, attempts=limit, error=problem)
 
     def _make(self, clip: Clip) -> Clip:
+        self.turn.take()  # An earlier attempt may have passed it on.
         latents = self._latents(clip)
         if not torch.isfinite(latents).all():
             raise GenerationError(f"clip {clip.clip_id} has non-finite latents", "check the adapter and the precision")
         with explained("decoding", self.recipe):
             frames = self.backbone.decode(latents)[0]
-        if clip.still_uri:
-            self._hold_still(frames, clip.still_uri)
+        latents = latents.cpu()
+        still = self._still_latents(frames) if clip.still_uri else None
         text = self._stored_text_uri(clip)
+        self.turn.pass_on()
+        if still is not None:
+            self._write_latents(str(clip.still_uri), still)
         video_uri, latents_uri = files(clip)
-        latents_sha256 = storage.write_arrays(
-            self.run.path(latents_uri), {"latents": latents[0].to(torch.float32).cpu().numpy()}
-        )
+        latents_sha256 = self._write_latents(latents_uri, latents)
         video_sha256 = storage.write_bytes(self.run.path(video_uri), encode_mp4(frames, self.recipe.sampling.fps))
         return dataclasses.replace(
             clip,
@@ -150,10 +169,12 @@ class Generator:
             text_uri=text,
         )
 
-    def _hold_still(self, frames: NDArray[np.uint8], uri: str) -> None:
-        """Write the latents of a static clip that repeats the first of these frames."""
-        latents = self._encode_video(np.repeat(frames[:1], len(frames), axis=0))
-        storage.write_arrays(self.run.path(uri), {"latents": latents[0].to(torch.float32).cpu().numpy()})
+    def _still_latents(self, frames: NDArray[np.uint8]) -> torch.Tensor:
+        """Return, on the CPU, the latents of a static clip that repeats the first of these frames."""
+        return self._encode_video(np.repeat(frames[:1], len(frames), axis=0)).cpu()
+
+    def _write_latents(self, uri: str, latents: torch.Tensor) -> str:
+        return storage.write_arrays(self.run.path(uri), {"latents": latents[0].to(torch.float32).numpy()})
 
     def _latents(self, clip: Clip) -> torch.Tensor:
         """Return a clip's latents (1, C, F, H, W), either sampled or encoded from a photo."""
@@ -172,6 +193,7 @@ class Generator:
             return self.backbone.encode_prompts([prompt])
 
     def _encode_video(self, frames: NDArray[np.uint8]) -> torch.Tensor:
+        self.turn.take()
         with explained("video encoding", self.recipe):
             return self.backbone.encode_video(frames[None])
 

@@ -49,7 +49,13 @@ def with_embeddings(
 
 
 def with_motion(clip: ScoredClip, frames: NDArray[np.uint8], model: MotionReward) -> ScoredClip:
-    """Return the clip with its motion reward, in pixels per frame, and with the result of the search for cuts."""
+    """Return the clip with its motion reward, in pixels per frame, and with the result of the search for cuts.
+
+    A repeated photo does not move. Only the paper's definition measures it, because that definition counts the VAE's
+    flicker, and static pairs compare this reward with that of generated clips.
+    """
+    if clip.kind == STATIC_CLIP and model.definition != FRAME_DEFINITION:
+        return replace(clip, motion_reward=0.0, has_cut=False)
     motion = model.measure(frames)
     return replace(clip, motion_reward=motion.reward, has_cut=motion.has_cut)
 

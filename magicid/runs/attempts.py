@@ -12,6 +12,12 @@ from contextlib import contextmanager
 from magicid import storage
 from magicid.errors import GenerationError
 from magicid.runs.directory import Run
+from magicid.schema import Clip
+
+
+def clip_key(stage: str, clip: Clip) -> str:
+    """Return the key of a stage's attempts at a clip. It names the person, so that a deletion finds the counter."""
+    return f"{stage}-{clip.identity_id or '_shared'}-{clip.clip_id}"
 
 
 class Attempts:
@@ -23,24 +29,30 @@ class Attempts:
     def __init__(self, run: Run, job: str, limit: int) -> None:
         self.run, self.job, self.limit = run, job, limit
 
+    def _file(self, key: str) -> str:
+        return self.run.path("attempts", self.job, f"{key}.json")
+
+    def count(self, key: str) -> int:
+        """Return the number of attempts that were recorded since the key's counter was last reset."""
+        return int(storage.read_json(self._file(key))["attempts"]) if storage.exists(self._file(key)) else 0
+
     def begin(self, key: str) -> int:
         """Record a new attempt and return its number, starting at 1.
 
         Raises:
             GenerationError: the limit is reached, because the process died in every earlier attempt.
         """
-        location = self.run.path("attempts", self.job, f"{key}.json")
-        attempts = storage.read_json(location)["attempts"] if storage.exists(location) else 0
+        attempts = self.count(key)
         if attempts >= self.limit:
             raise GenerationError(
                 f"given up after {attempts} tries: the process died each time", "see its worker's log"
             )
-        storage.write_json(location, {"attempts": attempts + 1})
-        return int(attempts) + 1
+        storage.write_json(self._file(key), {"attempts": attempts + 1})
+        return attempts + 1
 
     def came_back(self, key: str) -> None:
         """Reset a key's counter, because the process survived its last attempt."""
-        storage.remove(self.run.path("attempts", self.job, f"{key}.json"))
+        storage.remove(self._file(key))
 
     @contextmanager
     def trying(self, key: str) -> Iterator[None]:

@@ -9,14 +9,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from contextlib import suppress
 
-import pyarrow as pa
-
 from magicid import storage
 from magicid.errors import StorageError
 from magicid.runs.directory import Run
 from magicid.schema import Clip
 from ray_jobs.clips.stages import StageGroup
-from ray_jobs.ray_data import packed, unpacked
 
 
 class PausedError(Exception):
@@ -72,26 +69,14 @@ class StoppedPeople:
 
 
 class StoppableStageGroup(StageGroup):
-    """A `StageGroup` that looks for `StoppedPeople` before it generates a block, and leaves their clips out."""
+    """A `StageGroup` that leaves out the clips of `StoppedPeople`."""
 
-    def __call__(self, batch: pa.Table) -> pa.Table:
-        clips = unpacked(batch)
-        if self._of[0].pool == "generator":  # a clip that has been generated is always scored
-            clips = StoppedPeople(self.run, self.job).without_theirs(clips)
-        return super().__call__(packed(clips)) if clips else packed([])
+    def skips(self, clip: Clip) -> bool:
+        return not StoppedPeople(self.run, self.job).without_theirs([clip])
 
 
 class PausableGroup(StageGroup):
     """A `StageGroup` for evaluation clips. During a pause, it returns a block without the clips that it skipped."""
 
-    def __call__(self, batch: pa.Table) -> pa.Table:
-        clips = unpacked(batch)
-        if self._of[0].pool != "generator":  # a clip that has been generated is always scored
-            return super().__call__(batch) if clips else batch
-        pause = Pause(self.run, self.job)
-        results = []
-        for clip in clips:
-            if pause.is_requested():
-                break
-            results += unpacked(super().__call__(packed([clip])))
-        return packed(results)
+    def skips(self, clip: Clip) -> bool:
+        return Pause(self.run, self.job).is_requested()

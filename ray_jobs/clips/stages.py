@@ -24,8 +24,9 @@ from __future__ import annotations
 import dataclasses
 import functools
 import logging
+import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
@@ -34,7 +35,8 @@ import pyarrow as pa
 
 from magicid import out_of_memory, storage, storage_errors, video_models
 from magicid.backbones import PARTS
-from magicid.clips.mp4 import decode_mp4
+from magicid.clips.mp4 import Frames, decode_mp4
+from magicid.clips.turn import Turn
 from magicid.clips.wanted import FAST_SUFFIX
 from magicid.errors import GpuMemoryError, MagicIDError, RewardError, StorageError, described
 from magicid.models.locations import resolve
@@ -42,16 +44,28 @@ from magicid.people.photos import read_image
 from magicid.recipe import Recipe
 from magicid.recipe.needed import rates_still_copies, rewarded
 from magicid.rewards import scoring
-from magicid.runs.attempts import Attempts
+from magicid.runs.attempts import Attempts, clip_key
 from magicid.runs.directory import Run, identity_uri
 from magicid.schema import STATIC_CLIP, Clip, ScoredClip
 from ray_jobs import process_limits
+from ray_jobs.clips.overlap import Overlap, overlaps, own_stream
 from ray_jobs.clips.rows import MeasuredClip, is_measured, keep, metric_row
 from ray_jobs.cluster import own_device
 from ray_jobs.imports import preload
 from ray_jobs.ray_data import packed, unpacked
 
 _log = logging.getLogger(__name__)
+_last_decoded = threading.local()
+
+
+def _decode_once(video: bytes) -> tuple[Frames, int]:
+    """Decode an MP4, unless this thread has just done so for an earlier stage. The frames must not be changed."""
+    kept, key = vars(_last_decoded), storage.sha256_bytes(video)
+    if key not in kept:
+        kept.clear()
+        kept[key] = decode_mp4(video)
+    frames, fps = kept[key]
+    return frames, fps
 
 
 class ClipStage:
@@ -70,6 +84,7 @@ class ClipStage:
     def __init__(self, recipe: Recipe, run: Run, job: str, last: bool = False) -> None:
         self.recipe, self.run, self.job, self.last = recipe, run, job, last
         self.device = own_device()
+        self.turn = Turn()  # a `StageGroup` takes it for each clip
         if self.torch_modules:
             preload(*self.torch_modules)
             process_limits.limit_threads(recipe.resources.threads)
@@ -107,11 +122,8 @@ class ClipStage:
         raise NotImplementedError(f"{self.name} must map its clips")
 
     def __call__(self, batch: pa.Table) -> pa.Table:
-        clips = unpacked(batch)
-        results = list(self.process(clips))
-        if [clip.clip_id for clip in results] != [clip.clip_id for clip in clips]:
-            raise MagicIDError(f"{self.name} lost or reordered rows", "report this as a defect")
-        return packed(keep(self.run, results) if self.last else results)
+        results = list(self.process(unpacked(batch)))
+        return packed(keep(self.run, results) if self.last and results else results)
 
 
 class Scorer(ClipStage):
@@ -123,15 +135,19 @@ class Scorer(ClipStage):
 
     failure = ""  # the column that receives this stage's error message
 
+    @functools.cached_property
+    def _stream(self) -> Callable[[], AbstractContextManager[object]]:
+        return own_stream(self.device)
+
     def process(self, clips: list[ScoredClip]) -> Iterator[ScoredClip]:
         attempts = Attempts(self.run, self.job, self.recipe.repository.attempts)
         for clip in clips:
             if not self.concerns(self.recipe, clip):
                 yield clip
                 continue
-            seconds, key = dict(clip.seconds), f"{self.name}-{clip.identity_id or '_shared'}-{clip.clip_id}"
+            seconds, key = dict(clip.seconds), clip_key(self.name, clip)
             try:
-                with attempts.trying(key), self.timed(seconds), self.on_gpu():
+                with attempts.trying(key), self.timed(seconds), self.on_gpu(), self._stream():
                     scored = self.score(clip, *self._frames(clip))
             except Exception as error:
                 outage = isinstance(error, StorageError) and storage_errors.outage(error)
@@ -163,7 +179,7 @@ class Scorer(ClipStage):
         data = storage.read_bytes(self.run.path(clip.video_uri))
         if storage.sha256_bytes(data) != clip.video_sha256:
             raise RewardError(f"{clip.video_uri} differs from its hash", "remove the file and run again")
-        return decode_mp4(data)
+        return _decode_once(data)
 
 
 class GenerateClips(ClipStage):
@@ -176,7 +192,10 @@ class GenerateClips(ClipStage):
     def setup(self) -> None:
         from magicid.clips.generation import Generator
 
-        self.generator = Generator(self.recipe, self.run, job=self.job, device=self.device, parts=self.parts)
+        self.generator = Generator(
+            self.recipe, self.run, job=self.job, device=self.device, parts=self.parts, decode=_decode_once
+        )
+        self.turn = self.generator.turn
 
     def process(self, clips: list[Clip]) -> Iterator[ScoredClip]:
         for clip in clips:
@@ -325,7 +344,7 @@ class MeasureClips(Scorer):
 class StageGroup(ClipStage):
     """A Ray Data actor that runs several stages in one process.
 
-    It applies the stages in `of` to each block in order.
+    It applies the stages in `of` to each clip in order. With a GPU, it works on two clips at once (overlap.py).
     """
 
     name = "StageGroup"
@@ -341,13 +360,34 @@ class StageGroup(ClipStage):
     def setup(self) -> None:
         unlimited = self.recipe.with_overrides({"fleet.memory_limit_gib": 0})  # until all models are loaded
         self._stages = [stage(unlimited, self.run, self.job) for stage in self._of]
+        gpus = sum(stage.gpu_share(self.recipe) for stage in self._of)
+        self._overlap = Overlap(self._carry, self.run, self.job) if overlaps(self.recipe, gpus) else None
+
+    def skips(self, clip: Clip) -> bool:
+        """Return whether to leave out a clip that is about to be generated. A generated clip is always scored."""
+        return False
 
     def process(self, clips: list[Any]) -> Iterator[ScoredClip]:
         if self._setup_error:
             raise self._setup_error
+        if self._overlap:
+            yield from self._overlap.map(clips)
+        else:
+            for clip in clips:
+                yield from self._carry(clip)
+
+    def _carry(self, clip: Any, on_turn: Callable[[], None] = lambda: None) -> list[ScoredClip]:
+        """Take a clip through all stages, and return its row, or no row if the clip is skipped."""
+        rows = [clip]
         for stage in self._stages:
-            clips = list(stage.process(clips))
-        yield from clips
+            with stage.turn:
+                on_turn()
+                if stage.pool == "generator" and self.skips(clip):
+                    return []
+                rows = list(stage.process(rows))
+            if [row.clip_id for row in rows] != [clip.clip_id]:
+                raise MagicIDError(f"{stage.name} lost or reordered rows", "report this as a defect")
+        return rows
 
 
 STAGES: tuple[type[ClipStage], ...] = (GenerateClips, ScoreMotion, ScoreSemantics, MeasureClips, ScoreIdentity)

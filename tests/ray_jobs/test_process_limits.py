@@ -41,6 +41,18 @@ def test_work_that_finishes_in_time_is_not_killed() -> None:
     assert (done.returncode, done.stdout) == (0, "came back\n")
 
 
+def test_the_end_of_one_time_limit_leaves_another_in_force() -> None:
+    done = run(
+        "import time\n"
+        "from ray_jobs.process_limits import time_limit\n"
+        "with time_limit(0.3):\n"
+        "    with time_limit(100):\n"
+        "        pass\n"
+        "    time.sleep(60)\n"
+    )
+    assert (done.returncode, done.stderr[:7]) == (1, "Timeout")
+
+
 def test_exceeding_the_memory_limit_raises_and_the_process_survives() -> None:
     done = run(
         "import numpy as np\n"

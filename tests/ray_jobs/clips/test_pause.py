@@ -58,7 +58,7 @@ def test_a_pause_ends_the_pass_after_the_current_clip(pools, tmp_path, monkeypat
 
 
 @pytest.mark.parametrize("recipe_name", ["wan-480p", "wan22-480p"], ids=["one phase", "two phases"])
-def test_a_stopped_person_gets_no_clip_after_the_current_block(pools, tmp_path, monkeypatch, recipe_name):
+def test_a_stopped_person_gets_no_clip_after_the_current_one(pools, tmp_path, monkeypatch, recipe_name):
     settings = recipe.load(recipe_name)
     run = Run(str(tmp_path))
     stopped = StoppedPeople(run, "job")
@@ -76,7 +76,7 @@ def test_a_stopped_person_gets_no_clip_after_the_current_block(pools, tmp_path, 
     made = passes.make(
         settings, run, "job", ada + bo, finished.extend, is_wanted=lambda name: name != "ada" or not generated
     )
-    assert generated == ada[: passes.CLIPS_PER_BLOCK] + bo
+    assert generated == ada[:1] + bo
     assert list(made) == list(map(passes.key, finished)) == list(map(passes.key, generated)), "all are charged"
 
     stopped.replace([])
