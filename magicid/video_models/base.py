@@ -164,6 +164,7 @@ class VideoModel(ABC):
         full_frames: the length of the authors' own videos, if an endpoint may serve more frames than the shipped recipe
             trains on; otherwise 0.
         decoding_passes: the FLOPs of decoding one clip of the shipped recipe's size, in transformer passes.
+        vae_flops: the FLOPs of encoding and of decoding, per pixel of a frame, with the published VAE.
         revision: a version number that increases whenever a fix changes this model's clips or text embeddings by more
             than rounding. It is part of their ids, so that cached results of an earlier revision are not reused.
         frame_step, pixel_step: a clip has k * `frame_step` + 1 frames, and its sides are multiples of `pixel_step` px.
@@ -192,6 +193,7 @@ class VideoModel(ABC):
     sampling: Mapping[str, Any]
     full_frames: int = 0
     decoding_passes: float = 0.0
+    vae_flops: tuple[float, float] = (0.0, 0.0)
     revision: int = 0
     frame_step: int = 4
     pixel_step: int = 16

@@ -88,6 +88,7 @@ class HunyuanVideo(VideoModel):
         "shift": 7.0,  # flow-shift. For training, musubi-tuner suggests 3 if facial details are not learned.
     }
     decoding_passes = 0.7
+    vae_flops = (12e6, 23e6)  # with the overlap of its tiles
     comfyui: Mapping[str, tuple[str, Layers]] = {
         "transformer_blocks": ("double_blocks", _DOUBLE),
         "single_transformer_blocks": ("single_blocks", _SINGLE),

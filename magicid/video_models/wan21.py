@@ -100,6 +100,7 @@ class Wan21(VideoModel):
     }
     full_frames = 81  # frame_num, which is five seconds
     decoding_passes = 0.2
+    vae_flops = (5.2e6, 8.7e6)
     revision = 1  # Revision 0 sampled at other timesteps than the authors, and did not clean prompts with ftfy.
     comfyui: Mapping[str, tuple[str, Layers]] = {"blocks": ("blocks", _LAYERS)}
     text_layers = r"condition_embedder|attn2\.to_[kv]"

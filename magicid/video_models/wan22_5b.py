@@ -55,6 +55,7 @@ class Wan22Small(Wan21):
     }
     full_frames = 121  # frame_num, which is five seconds
     decoding_passes = 5.0
+    vae_flops = (3.6e6, 18.7e6)
     pixel_step = 32  # 16 pixels per latent pixel, and 2 latent pixels per patch
     takes_first_frame = True
 
