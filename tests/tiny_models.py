@@ -87,7 +87,7 @@ def tiny_hunyuan_folder(path: Path, seed: int = 0) -> Path:
     return path
 
 
-def _wan_transformer() -> WanTransformer3DModel:
+def wan_transformer() -> WanTransformer3DModel:
     return WanTransformer3DModel(
         patch_size=(1, 2, 2), num_attention_heads=2, attention_head_dim=12, in_channels=4, out_channels=4, text_dim=16,
         freq_dim=32, ffn_dim=32, num_layers=2, rope_max_seq_len=32,
@@ -100,9 +100,9 @@ def tiny_wan_folder(path: Path, seed: int = 0, *, vae: dict[str, Any] | None = N
     `settings` are passed to the pipeline. With a `boundary_ratio`, it has two experts.
     """
     torch.manual_seed(seed)
-    transformer = _wan_transformer()
+    transformer = wan_transformer()
     if "boundary_ratio" in settings:
-        settings["transformer_2"] = _wan_transformer()
+        settings["transformer_2"] = wan_transformer()
     autoencoder = AutoencoderKLWan(
         base_dim=4, z_dim=4, dim_mult=[1, 1, 1, 1], num_res_blocks=1, temperal_downsample=[False, True, True],
         latents_mean=[0.1, -0.2, 0.3, 0.0], latents_std=[1.5, 0.5, 2.0, 1.0], **(vae or {}),

@@ -126,7 +126,7 @@ def _bias_effect(module: nn.Module, x: Tensor, rows: Tensor) -> Tensor:
 def _weight_effect(module: Any, x: Tensor, rows: Tensor) -> Tensor:
     """Return the output that each row's input would give if the row's difference were the layer's only parameter."""
     if isinstance(module, nn.Linear):
-        return (x.reshape(len(rows), -1, x.shape[-1]) @ rows.to(x.dtype).mT).view(*x.shape[:-1], -1)
+        return (x.reshape(len(rows), -1, x.shape[-1]) @ rows.to(x.dtype).mT).view(*x.shape[:-1], rows.shape[1])
     if isinstance(module, nn.Conv3d):
         convolve = partial(nn.functional.conv3d, stride=module.stride, padding=module.padding)
         return torch.cat([convolve(x[row : row + 1], weight) for row, weight in enumerate(rows.to(x.dtype))])

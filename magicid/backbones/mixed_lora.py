@@ -21,7 +21,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
-from magicid.backbones import adapter_slot, differences
+from magicid.backbones import adapter_slot, differences, token_parallel
 from magicid.errors import AdapterError
 
 _BIAS = ".lora_B.bias"
@@ -133,6 +133,7 @@ class MixedLora:
     def __init__(
         self, transformer: nn.Module, target_modules: str, *, keep_ranks: bool = False, text_layers: str = "$^"
     ) -> None:
+        self._transformer = transformer
         self._sites: dict[str, _Site] = {}
         self._rows = 0  # The batch size of the next forward pass.
         self._shared = False
@@ -178,8 +179,9 @@ class MixedLora:
         """
         for lora in (lora for loras in rows for lora in loras):
             self.check(lora)
+        group = token_parallel.group_of(self._transformer)  # The layers see only this rank's tokens.
+        row_shares = {row: group.part(share, 0) for row, share in enumerate(shares) if share is not None}
         # If all rows use the same LoRAs, one copy and a plain matrix product are enough.
-        row_shares = {row: share for row, share in enumerate(shares) if share is not None}
         self._shared = len({_key(loras) for loras in rows}) == 1 and not row_shares
         self._rows = len(rows)
         needed = rows[:1] if self._shared else rows

@@ -208,7 +208,8 @@ def _attend(
     attention.
     """
     count = next((len(row.shares) for row in rows if row is not None), 0)
-    if not count or key.shape[1] != query.shape[1]:  # Different lengths mean cross-attention to the text.
+    # In cross-attention to the text, the lengths differ or the queries are only one rank's part of the video.
+    if not count or key.shape[1] != query.shape[1] or query.shape[1] < count:
         return plain(query, key, value, attn_mask=attn_mask, **kwargs)
     output = torch.empty_like(query)
     plain_rows = [number for number, row in enumerate(rows) if row is None]

@@ -1,0 +1,33 @@
+"""Runs a function on the ranks of a process group: over NCCL if each can have a GPU, and otherwise over gloo."""
+
+from __future__ import annotations
+
+import os
+from datetime import timedelta
+
+import torch
+import torch.distributed as dist
+
+
+def on_ranks(function, folder, *arguments, ranks=2):
+    """Return the results of `function(device, *arguments)` in rank order. `folder` receives temporary files."""
+    # The ranks are forked from one fresh process, which imports the libraries once and has started no thread.
+    torch.multiprocessing.spawn(_fork, (ranks, folder, function, arguments))
+    return [torch.load(folder / f"rank-{rank}.pt", "cpu", weights_only=False) for rank in range(ranks)]
+
+
+def _fork(_, ranks, *rest):
+    method = "spawn" if torch.cuda.device_count() else "fork"  # CUDA does not survive a fork.
+    torch.multiprocessing.start_processes(_run, (ranks, *rest), ranks, start_method=method)
+
+
+def _run(rank, ranks, folder, function, arguments):
+    os.environ["GLOO_SOCKET_IFNAME"] = os.environ["NCCL_SOCKET_IFNAME"] = "lo"
+    torch.set_num_threads(1)
+    device, backend = torch.device("cpu"), "gloo"
+    if torch.cuda.device_count() >= ranks:
+        device, backend = torch.device("cuda", rank), "nccl"
+        torch.cuda.set_device(device)
+    dist.init_process_group(backend, f"file://{folder}/store", timedelta(minutes=3), ranks, rank)
+    torch.save(function(device, *arguments), folder / f"rank-{rank}.pt")
+    dist.destroy_process_group()
