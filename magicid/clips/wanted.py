@@ -15,6 +15,7 @@ from dataclasses import dataclass, replace
 from magicid import schema, video_models
 from magicid.clips.prompts import for_class
 from magicid.recipe import FAST, STANDARD, Quality, Recipe
+from magicid.recipe.hashing import Hash
 from magicid.recipe.needed import needs_base, needs_still
 from magicid.runs.directory import STILL_SUFFIX, clip_file
 from magicid.schema import Clip, Identity, Prompt
@@ -203,7 +204,7 @@ def _settings(recipe: Recipe, kind: str, method: str, revision: int) -> dict[str
     The model's `revision` is omitted if it is 0, so that ids from before revisions existed stay the same.
     """
     quality = quality_of(recipe, kind, method)
-    sampling = recipe.sampling_for(quality).model_dump(mode="json") | {"steps": sampling_steps(recipe, kind, quality)}
+    sampling = recipe.sampling_for(quality).hashed(Hash.CLIP) | {"steps": sampling_steps(recipe, kind, quality)}
     if quality == FAST:
         sampling["fast"] = recipe.fast.of_clips()
     return {**sampling, **recipe.backbone.of_clips(), **({"revision": revision} if revision else {})}

@@ -34,6 +34,7 @@ from magicid.laboratory.rows import Asked, Rows
 from magicid.laboratory.tokens import LearningTokens, first_tokens
 from magicid.laboratory.training import Examples, Say, Start, Trainer, stacked
 from magicid.recipe import Recipe, Sft
+from magicid.recipe.hashing import Hash
 from magicid.runs.directory import Run
 from magicid.schema import Identity, MetricRow
 from magicid.training.engine import Engine
@@ -42,11 +43,6 @@ from magicid.training.sft import read_examples
 
 STEERED = "_steered"  # The method name suffix for clips generated with steering.
 SEEDED = ("repository", "sft", "hpo")  # The recipe sections whose seed changes with the training seed.
-# A study shows one person per clip, samples only in standard mode, knows the captions and publishes nothing.
-UNUSED_KEYS = (
-    "backbone.person_width", "evaluation.verified", "evaluation.quality", "repository.quality", "sft.auto_caption",
-    "sft.preview", "sft.min_likeness",
-)  # fmt: skip
 TRUE_SEED = 700_000  # The seed offset of rendered training clips, far from the seeds of held-out clips.
 
 
@@ -419,13 +415,9 @@ def settings_sha256(recipe: Recipe, base_sha256: str, *, steered: bool) -> str:
 
     Omitting unused keys also lets a study continue in a folder from a release that did not have them.
     """
-    unused = [*UNUSED_KEYS, *(f"{name}.seed" for name in SEEDED)]
-    unused += [] if steered else ["sampling.steering"]
-    unused += [] if recipe.hpo.rounds > 1 else ["hpo.rounds", "hpo.target_likeness"]
-    unused += [key for key in recipe.unused_later_keys() if key not in ("hpo.rounds", "hpo.target_likeness")]
-    sections = recipe.model_dump(mode="json", exclude={"fast", "memory", "stills"})
-    for section, key in (name.split(".") for name in unused):
-        sections[section].pop(key, None)
+    sections = recipe.hashed(Hash.STUDY)
+    if not steered:
+        del sections["sampling"]["steering"]
     return storage.sha256_json({**sections, "base_sha256": base_sha256})
 
 

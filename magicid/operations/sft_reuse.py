@@ -11,8 +11,8 @@ from magicid.operations import erasure
 from magicid.operations.erasure_paths import own_entries
 from magicid.operations.erasure_traces import files_named_by, traces_of
 from magicid.recipe import Recipe
+from magicid.recipe.hashing import Hash
 from magicid.recipe.needed import needs_still, rates_still_copies
-from magicid.recipe.training import SFT_KEYS_WITHOUT_EFFECT
 from magicid.runs import layout
 from magicid.runs.directory import Run, hpo_folder
 from magicid.schema import Clip, MetricRow, ScoredClip
@@ -20,8 +20,7 @@ from magicid.schema import Clip, MetricRow, ScoredClip
 
 def trains_same_sft(before: Recipe, after: Recipe) -> bool:
     """Return whether two recipes of one person, in one run, train the same SFT adapter from the same photos."""
-    omitted = set(SFT_KEYS_WITHOUT_EFFECT)
-    return before.sft.model_dump(exclude=omitted) == after.sft.model_dump(exclude=omitted)
+    return before.sft.hashed(Hash.RUN) == after.sft.hashed(Hash.RUN)
 
 
 def remove_hpo_results(run: Run, identity_id: str) -> None:

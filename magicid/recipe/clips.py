@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Annotated, Literal
 
 import pydantic
 from pydantic import Field
 
 from magicid.recipe.fast import Quality
+from magicid.recipe.hashing import AddedLater, Hash, NotHashed
 from magicid.recipe.section import Section
 
 
@@ -42,12 +43,14 @@ class Repository(Section):
     sampling_steps: int = Field(
         0, ge=0, description="Denoising steps for those two kinds of clips. 0 uses `sampling.steps`."
     )
-    quality: Quality = Field(
+    quality: Annotated[Quality, AddedLater(), NotHashed(Hash.STUDY)] = Field(
         "standard",
         description="`fast` generates those clips and HPO's validation clips in fast mode, and ignores "
         "`sampling_steps`. HPO then learns from clips of the distilled model.",
     )
-    seed: int = Field(0, description="Seed of the first clip. Each further clip uses the next seed.")
+    seed: Annotated[int, NotHashed(Hash.STUDY)] = Field(
+        0, description="Seed of the first clip. Each further clip uses the next seed."
+    )
     attempts: int = Field(3, ge=1, description="Attempts per clip before it is recorded as failed.")
 
 
@@ -62,7 +65,7 @@ class Rewards(Section):
     semantics: str = Field(
         description="Vision-language model for the prompt reward: a transformers folder, or `world:prompt`."
     )
-    definition: Literal["frame", "person", "acting"] = Field(
+    definition: Annotated[Literal["frame", "person", "acting"], AddedLater()] = Field(
         "frame",
         description="What the identity and motion rewards measure. `person` follows the face that matches the person, "
         "counts the person's absence, and ignores camera motion, flicker and cuts. `acting` also ignores shuffled "
@@ -137,12 +140,12 @@ class Selection(Section):
         description="`all` compares all clips, as in the paper. `prompt` compares only clips of the same prompt, "
         "and also their first frames as still clips.",
     )
-    still_copies: Literal["compete", "own"] = Field(
+    still_copies: Annotated[Literal["compete", "own"], AddedLater()] = Field(
         "compete",
         description="How still copies are paired if `fronts` is `prompt`. With `own`, a clip that moves wins against "
         "its own still copy. With `compete`, the copies compete with all clips of their prompt on every reward.",
     )
-    min_motion_factor: float = Field(
+    min_motion_factor: Annotated[float, AddedLater()] = Field(
         1.0,
         gt=0,
         description="Multiplier of the motion reward that a clip needs to win against its own still copy. Lower it "

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Annotated
 
 import pydantic
 from pydantic import Field
 
+from magicid.recipe.hashing import NoEffect, NotHashed
 from magicid.recipe.section import Section
 
 
 class Pool(Section):
     """One Ray Data actor pool."""
 
-    min_size: int = Field(
+    min_size: Annotated[int, NoEffect()] = Field(
         1, ge=1, description="Accepted for older recipes, but without effect: pools scale with their work."
     )
     max_size: int = Field(
@@ -77,18 +79,20 @@ class Fleet(Section):
         ge=0,
         description="Maximum number of identities in training across all waves. 0 derives it from the number of GPUs.",
     )
-    spread: bool = Field(
+    spread: Annotated[bool, NotHashed()] = Field(
         True,
         description="Whether a person's clips and training spread over idle GPUs. Adapters arrive sooner, but cost "
         "more GPU-seconds.",
     )
-    sft_gpus: int = Field(
+    sft_gpus: Annotated[int, NotHashed()] = Field(
         4,
         ge=1,
         description="Maximum number of idle GPUs of one node that share a person's SFT. Only the steps on whole clips "
         "get faster, but all of these GPUs are charged throughout.",
     )
-    hpo_gpus: int = Field(8, ge=1, description="Maximum number of idle GPUs of one node that share a person's HPO.")
+    hpo_gpus: Annotated[int, NotHashed()] = Field(
+        8, ge=1, description="Maximum number of idle GPUs of one node that share a person's HPO."
+    )
     manifest_s: float = Field(
         30,
         gt=0,
@@ -96,7 +100,7 @@ class Fleet(Section):
         "each stage.",
     )
     lease_s: float = Field(60, gt=0, description="Seconds without a heartbeat after which a driver loses its run.")
-    slot_idle_s: float = Field(
+    slot_idle_s: Annotated[float, NoEffect()] = Field(
         120, ge=0, description="Accepted for older recipes, but without effect: training workers never wait for work."
     )
     clip_limit_s: float = Field(

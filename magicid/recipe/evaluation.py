@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Annotated, Literal
 
 from pydantic import Field
 
 from magicid.recipe import recognisers
+from magicid.recipe.hashing import AddedLater, Hash, NotHashed
 from magicid.recipe.section import Section
 
 SAME_PERSON = recognisers.SAME_PERSON
@@ -16,7 +17,7 @@ class Evaluation(Section):
     """Evaluation on held-out prompts, with networks that no reward uses. An empty folder leaves its metrics null."""
 
     clips: int = Field(40, ge=0, description="Held-out clips per identity and training stage. 0 skips the evaluation.")
-    quality: Literal["standard", "fast", "both"] = Field(
+    quality: Annotated[Literal["standard", "fast", "both"], AddedLater(), NotHashed(Hash.STUDY)] = Field(
         "standard",
         description="The mode in which held-out clips are generated. `both` also evaluates each adapter in fast mode, "
         "and the report compares the two modes.",
@@ -26,7 +27,7 @@ class Evaluation(Section):
         description="Face models for the metrics: a folder with a detector and a recogniser in ONNX format, such as "
         "`models/sface`. The recogniser must differ from that of `rewards.identity`.",
     )
-    verified: float | None = Field(
+    verified: Annotated[float | None, NotHashed()] = Field(
         None,
         gt=0,
         lt=1,

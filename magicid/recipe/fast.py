@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import itertools
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 import pydantic
 from pydantic import Field
 
+from magicid.recipe.hashing import AddedLater, Hash, NotHashed
 from magicid.recipe.section import Section
 
 Quality = Literal["standard", "fast"]
@@ -18,7 +19,7 @@ FAST: Quality = "fast"
 class Fast(Section):
     """Fast mode: a distillation LoRA and its schedule. Omitted keys take the values of the model's published LoRA."""
 
-    lora: str = Field(
+    lora: Annotated[str, NotHashed(Hash.CLIP, when=lambda fast: fast.sha256)] = Field(
         "",
         description="A local or object-store folder with the LoRA's safetensors file. A model with two experts needs "
         "two files, with `high` and `low` in their names. Empty disables fast mode.",
@@ -38,7 +39,7 @@ class Fast(Section):
         "doubles the transformer passes.",
     )
     strength: float = Field(1.0, gt=0, le=4, description="Multiplier of the LoRA's scale.")
-    sha256: str = Field(
+    sha256: Annotated[str, AddedLater(Hash.CLIP)] = Field(
         "",
         pattern="^([0-9a-f]{64})?$",
         description="Hash that the LoRA's files must have. A run that generates fast clips records it when it starts.",
@@ -60,4 +61,4 @@ class Fast(Section):
 
     def of_clips(self) -> dict[str, Any]:
         """Return the settings that are hashed into a fast clip's id. The LoRA's hash, if known, replaces its folder."""
-        return self.model_dump(mode="json", exclude={"lora" if self.sha256 else "sha256"})
+        return self.hashed(Hash.CLIP)

@@ -2,10 +2,71 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from typing import Any, TypeVar
+
+import pydantic
 from pydantic import BaseModel, ConfigDict
+
+from magicid.recipe.hashing import AddedLater, Hash, NoEffect, NotHashed, StoredIfUsed
+
+_Mark = TypeVar("_Mark")
 
 
 class Section(BaseModel):
     """An immutable recipe section, which rejects unknown keys, infinities and NaN."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, allow_inf_nan=False)
+
+    @classmethod
+    def marks(cls, kind: type[_Mark]) -> list[tuple[str, _Mark]]:
+        """Return (key, mark) for each mark of one kind on this section's own fields."""
+        fields = cls.model_fields.items()
+        return [(key, mark) for key, field in fields for mark in field.metadata if isinstance(mark, kind)]
+
+    def hashed(self, target: Hash) -> dict[str, Any]:
+        """Return the settings that count in a hash, as a nested dict of JSON values."""
+        return self._dump_without([*self._not_hashed(target), *self._unused_later(target)])
+
+    def without_effect(self) -> list[str]:
+        """Return the dotted keys of obsolete settings that have a non-default value, for a warning."""
+        return [dotted for dotted, section, key, _ in self._marked(NoEffect) if not section._has_default(key)]
+
+    def _not_hashed(self, target: Hash) -> list[str]:
+        return [
+            dotted
+            for dotted, section, _, mark in self._marked(NotHashed)
+            if target in mark.hashes and (mark.when is None or mark.when(section))
+        ]
+
+    def _unused_later(self, target: Hash) -> list[str]:
+        return [
+            dotted
+            for dotted, section, key, mark in self._marked(AddedLater)
+            if target in mark.hashes and section._has_default(key)
+        ]
+
+    def _marked(self, kind: type[_Mark], prefix: str = "") -> Iterator[tuple[str, Section, str, _Mark]]:
+        """Yield (dotted key, section, key, mark) for each mark of one kind in this section and its subsections."""
+        for name, value in self:
+            if isinstance(value, Section):
+                yield from value._marked(kind, f"{prefix}{name}.")
+        for key, mark in self.marks(kind):
+            yield prefix + key, self, key, mark
+
+    def _has_default(self, key: str) -> bool:
+        return getattr(self, key) == type(self).model_fields[key].default
+
+    def _dump_without(self, dotted_keys: list[str]) -> dict[str, Any]:
+        values = self.model_dump(mode="json")
+        for *parents, key in (dotted.split(".") for dotted in dotted_keys):
+            section = values
+            for parent in parents:
+                section = section.get(parent, {})
+            section.pop(key, None)
+        return values
+
+    @pydantic.model_serializer(mode="wrap")
+    def _without_unused(self, write: pydantic.SerializerFunctionWrapHandler, info: pydantic.SerializationInfo) -> Any:
+        unused = [] if info.exclude_unset else [key for key, _ in self.marks(StoredIfUsed) if self._has_default(key)]
+        return {key: value for key, value in write(self).items() if key not in unused}

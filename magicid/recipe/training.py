@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Annotated, Literal
 
 import pydantic
 from pydantic import Field
 
+from magicid.recipe.hashing import AddedLater, Hash, NoEffect, NotHashed
 from magicid.recipe.section import Section
 
 # The number of leading frames that the face-identity loss decodes. Later frames cost more, because decoding a frame
 # requires all earlier ones.
 FACE_LOSS_FRAMES = 9
-# These keys of `sft` only decide what happens to the finished adapter, so hashes and comparisons omit them.
-SFT_KEYS_WITHOUT_EFFECT = ("preview", "min_likeness")
 
 
 def _whole_latent_frames(value: int) -> int:
@@ -41,7 +40,7 @@ class Lora(Section):
 class Sft(Section):
     """Stage 1, supervised fine-tuning (SFT) on the photos, each repeated to a still clip."""
 
-    steps: int = Field(1000, ge=1, description="Number of optimizer steps.")
+    steps: Annotated[int, NotHashed(Hash.CHECKPOINT)] = Field(1000, ge=1, description="Number of optimizer steps.")
     learning_rate: float = Field(1e-4, gt=0, description="AdamW's learning rate.")
     weight_decay: float = Field(1e-4, ge=0, description="AdamW's weight decay.")
     batch_size: int = Field(1, ge=1, description="Clips per step, across all workers.")
@@ -52,12 +51,12 @@ class Sft(Section):
     captions: bool = Field(
         True, description="Train each photo with its caption from the manifest. If false, all photos use `prompt`."
     )
-    auto_caption: bool = Field(
+    auto_caption: Annotated[bool, AddedLater(), NotHashed(Hash.CHECKPOINT | Hash.STUDY)] = Field(
         False,
         description="Caption the photos that have no caption, with the model of `rewards.semantics`. The endpoint sets "
         "this for the identities that it enrols.",
     )
-    moving: int = Field(
+    moving: Annotated[int, NoEffect()] = Field(
         0,
         ge=0,
         description="Number of panned copies of each photo. It has no effect in a run; only the experiments in "
@@ -69,19 +68,19 @@ class Sft(Section):
         description="Number of frames to which each photo is repeated. 1 trains on single frames, as DreamBooth "
         "does; 0 uses `sampling.frames`.",
     )
-    pictures: float = Field(
+    pictures: Annotated[float, AddedLater(Hash.CHECKPOINT)] = Field(
         0.0,
         ge=0,
         lt=1,
         description="Fraction of the steps that train on single frames, which are much cheaper. The paper uses 0.",
     )
-    picture_shift: float = Field(
+    picture_shift: Annotated[float, AddedLater()] = Field(
         0.0,
         ge=0,
         description="Shift of the training timesteps in the steps on single frames. With 1, half of those steps are "
         "below noise level 0.5, where facial detail is learned. 0 uses `trainer.shift`.",
     )
-    min_likeness: float = Field(
+    min_likeness: Annotated[float, NotHashed()] = Field(
         0.0,
         ge=0,
         le=1,
@@ -95,8 +94,8 @@ class Sft(Section):
         description="Must be 0 in a run. The experiments in `magicid.laboratory` use it for the number of learned "
         "identity tokens, as in the MagicMe method.",
     )
-    seed: int = Field(0, description="Seed of the noise and of the data order.")
-    preview: bool = Field(
+    seed: Annotated[int, NotHashed(Hash.STUDY)] = Field(0, description="Seed of the noise and of the data order.")
+    preview: Annotated[bool, NotHashed()] = Field(
         False,
         description="Publish the SFT adapter as a marked preview while HPO is still to come. An identity that already "
         "has a finished version gets no preview.",
@@ -105,12 +104,17 @@ class Sft(Section):
     _check_frames = pydantic.field_validator("frames")(_whole_latent_frames)
 
 
+SFT_KEYS_WITHOUT_EFFECT = tuple(key for key, mark in Sft.marks(NotHashed) if mark == NotHashed())  # a released name
+
+
 class Hpo(Section):
     """Stage 2, Hybrid Preference Optimization (HPO), a variant of Diffusion-DPO."""
 
-    steps: int = Field(5000, ge=0, description="Number of optimizer steps. With 0, the SFT adapter is published.")
+    steps: Annotated[int, NotHashed(Hash.CHECKPOINT)] = Field(
+        5000, ge=0, description="Number of optimizer steps. With 0, the SFT adapter is published."
+    )
     learning_rate: float = Field(2e-5, gt=0, description="AdamW's learning rate.")
-    decay: float = Field(
+    decay: Annotated[float, AddedLater(Hash.CHECKPOINT)] = Field(
         0.0, ge=0, le=1, description="Final fraction of the steps, over which the learning rate falls linearly to 0."
     )
     weight_decay: float = Field(1e-4, ge=0, description="AdamW's weight decay.")
@@ -123,24 +127,24 @@ class Hpo(Section):
     anchor: float = Field(
         0.0, ge=0, description="Weight of an additional reconstruction loss on the winner. The paper uses 0."
     )
-    likeness: float = Field(
+    likeness: Annotated[float, AddedLater(Hash.CHECKPOINT)] = Field(
         0.0,
         ge=0,
         description="Weight of the face-identity loss, which backpropagates the face recogniser's similarity on the"
         " adapter's own clips. The paper uses 0.",
     )
-    hold: float = Field(
+    hold: Annotated[float, NotHashed(Hash.CHECKPOINT, when=lambda hpo: not hpo.likeness)] = Field(
         1.0,
         ge=0,
         description="Weight of the loss that keeps the prediction for those clips close to the reference adapter's.",
     )
-    face_frames: int = Field(
+    face_frames: Annotated[int, AddedLater()] = Field(
         0,
         ge=0,
         description="Number of leading frames of a clip that the transformer processes for the face-identity loss, "
         "which decodes only the first nine. 0 uses the whole clip.",
     )
-    error_level: float = Field(
+    error_level: Annotated[float, AddedLater()] = Field(
         0.0,
         ge=0,
         description="Lets `beta` and `hold` carry over to another model. Both multiply the model's denoising loss "
@@ -148,7 +152,7 @@ class Hpo(Section):
         "they were tuned. HPO measures the loss on its first pairs, and multiplies both by this value divided by the "
         "measured one. 0 uses them unchanged.",
     )
-    pairs_only_rate_factor: float = Field(
+    pairs_only_rate_factor: Annotated[float, AddedLater()] = Field(
         1.0,
         gt=0,
         le=1,
@@ -165,16 +169,16 @@ class Hpo(Section):
         description="Number of fixed (timestep, noise) draws per pair, whose reference errors are cached. 0 draws "
         "anew at every step.",
     )
-    seed: int = Field(0, description="Seed of the noise and of the data order.")
-    validate_every: int = Field(
+    seed: Annotated[int, NotHashed(Hash.STUDY)] = Field(0, description="Seed of the noise and of the data order.")
+    validate_every: Annotated[int, NotHashed(Hash.CHECKPOINT)] = Field(
         500,
         ge=0,
         description="Keep a checkpoint at this interval of steps, and publish the best one. 0 publishes the last.",
     )
-    validation_clips: int = Field(
+    validation_clips: Annotated[int, NotHashed(Hash.CHECKPOINT)] = Field(
         2, ge=0, description="Number of clips on which each such checkpoint is scored. 0 publishes the last."
     )
-    rounds: int = Field(
+    rounds: Annotated[int, AddedLater(), NotHashed(Hash.CHECKPOINT)] = Field(
         1,
         ge=1,
         le=10,
@@ -182,7 +186,9 @@ class Hpo(Section):
         "from the current adapter, and is given only to people below `target_likeness`. Without validation clips, "
         "there is one round.",
     )
-    target_likeness: float = Field(
+    target_likeness: Annotated[
+        float, AddedLater(Hash.RUN), NotHashed(Hash.CHECKPOINT), NotHashed(Hash.STUDY, when=lambda hpo: hpo.rounds == 1)
+    ] = Field(
         1.0,
         ge=0,
         le=1,
@@ -206,27 +212,29 @@ class Hpo(Section):
 class Trainer(Section):
     """Settings that SFT and HPO share."""
 
-    zero_stage: Literal[0, 1, 2, 3] = Field(
+    zero_stage: Annotated[Literal[0, 1, 2, 3], NotHashed(Hash.CHECKPOINT)] = Field(
         2,
         description="DeepSpeed ZeRO stage. 1 shards the optimizer state across a slot's workers, 2 also the "
         "gradients and 3 also the base model.",
     )
-    precision: Literal["float32", "bfloat16"] = Field(
+    precision: Annotated[Literal["float32", "bfloat16"], NotHashed(Hash.CHECKPOINT)] = Field(
         "bfloat16", description="Precision of the training's arithmetic. The LoRA weights are always float32."
     )
-    gradient_checkpointing: bool = Field(
+    gradient_checkpointing: Annotated[bool, NotHashed(Hash.CHECKPOINT)] = Field(
         True,
         description="Recompute activations in the backward pass. This saves memory and takes about a third more "
         "computation.",
     )
-    checkpoint_every: int = Field(100, ge=1, description="Steps between the checkpoints from which a training resumes.")
-    log_every: int = Field(10, ge=1, description="Steps between log rows.")
+    checkpoint_every: Annotated[int, NotHashed(Hash.CHECKPOINT)] = Field(
+        100, ge=1, description="Steps between the checkpoints from which a training resumes."
+    )
+    log_every: Annotated[int, NotHashed(Hash.CHECKPOINT)] = Field(10, ge=1, description="Steps between log rows.")
     shift: float = Field(
         7.0,
         gt=0,
         description="Shift of the training timesteps. If not given, it is the model's default sampling shift.",
     )
-    noise_range: tuple[float, float] = Field(
+    noise_range: Annotated[tuple[float, float], AddedLater(Hash.CHECKPOINT)] = Field(
         (0.0, 1.0), description="Range of the noise levels to train on, from 0 (clean) to 1 (pure noise)."
     )
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 import pydantic
 from pydantic import Field
 
 from magicid import video_models
+from magicid.recipe.hashing import Hash, NotHashed, StoredIfUsed
 from magicid.recipe.section import Section
 
 SAVINGS = ("storage_dtype", "attention", "compile", "cache")  # keys of `backbone` that make a forward cheaper
@@ -23,7 +24,9 @@ ATTENTION = (  # the values of diffusers' AttentionBackendName that run on NVIDI
 FACE_WORLD_PERSON = 48  # px: `person_width` of the shipped model
 _DEMO_MODEL = "world:demo_video"  # unlike other checkpoints of its kind, it was trained with given first frames
 
-OPTIONAL = (*SAVINGS, "tile_vae", "person_width")  # keys of `backbone` that a stored recipe omits unless they are used
+
+def _attention_is_exact(backbone: Backbone) -> bool:
+    return "sage" not in backbone.attention  # sage quantises to 8 bits
 
 
 class Backbone(Section):
@@ -33,7 +36,7 @@ class Backbone(Section):
         description="The family of the video model.",
         json_schema_extra={"enum": list(video_models.known())},
     )
-    path: str = Field(
+    path: Annotated[str, NotHashed(Hash.CLIP)] = Field(
         description="A diffusers pipeline folder, a Hugging Face repository or an object-store URL; `world:video` "
         "is the face world's model."
     )
@@ -48,34 +51,34 @@ class Backbone(Section):
     licence: str = Field(
         "", description="Licence terms that `magicid check` shows. If not given, they are the model's."
     )
-    storage_dtype: Literal["", "float8"] = Field(
+    storage_dtype: Annotated[Literal["", "float8"], StoredIfUsed()] = Field(
         "",
         description="float8 stores the frozen transformer in half the memory and changes results. Empty uses `dtype`. "
         "If not given, float8 is the last resort for a small GPU.",
     )
-    tile_vae: bool = Field(
+    tile_vae: Annotated[bool, StoredIfUsed()] = Field(
         False,
         description="Encode and decode Wan clips in overlapping tiles, which changes pixels slightly. HunyuanVideo "
         "always uses tiles. If not given, it is enabled when the GPU requires it.",
     )
-    attention: str = Field(
+    attention: Annotated[str, StoredIfUsed(), NotHashed(Hash.RUN | Hash.CLIP, when=_attention_is_exact)] = Field(
         "",
         description="A diffusers attention backend, such as `_native_cudnn`; empty lets diffusers choose. The "
         "`sage` and `_flash` backends are used only for generation. The `_hub` backends are downloaded "
         "and need HF_HUB_OFFLINE=0.",
         json_schema_extra={"enum": ["", *ATTENTION]},
     )
-    compile: bool = Field(
+    compile: Annotated[bool, StoredIfUsed(), NotHashed(Hash.RUN | Hash.CLIP)] = Field(
         False,
         description="Compile the transformer's blocks with torch.compile for generation, never for training. It "
         "needs a C compiler, and the first clip takes minutes.",
     )
-    cache: Literal["", "first-block"] = Field(
+    cache: Annotated[Literal["", "first-block"], StoredIfUsed()] = Field(
         "",
         description="`first-block` reuses the previous step's block outputs when a step changes little. It applies "
         "to the standard clips of a run and of `magicid generate`, not to fast mode or the endpoint.",
     )
-    person_width: int = Field(
+    person_width: Annotated[int, StoredIfUsed(), NotHashed()] = Field(
         0,
         ge=0,
         multiple_of=16,
@@ -109,36 +112,16 @@ class Backbone(Section):
             raise ValueError(f"must be empty or one of {', '.join(ATTENTION)}")
         return value
 
-    @pydantic.model_serializer(mode="wrap")
-    def _without_unused(
-        self, written: pydantic.SerializerFunctionWrapHandler, info: pydantic.SerializationInfo
-    ) -> dict[str, Any]:
-        """Omit optional keys, such as `compile` and `tile_vae`, from the serialised section when they are off.
-
-        Older recipes do not have these keys. Omitting them leaves the hashes and stored copies of those recipes
-        unchanged.
-        """
-        return {
-            key: value for key, value in written(self).items() if value or key not in OPTIONAL or info.exclude_unset
-        }
-
-    def why_no_first_frame(self) -> str | None:
-        """Return why this model cannot start a clip from a given frame, or None if it can."""
-        model = video_models.get(self.kind)
-        if model.takes_first_frame or self.path == _DEMO_MODEL:
-            return None
-        return f"this {model.title} model was trained on text alone, so it cannot start from a photo or a video"
-
     def rounding(self) -> set[str]:
         """Return the keys that affect a clip only through floating-point rounding.
 
         They may change when a run resumes.
         """
-        return {"compile"} if "sage" in self.attention else {"compile", "attention"}  # sage quantises to 8 bits
+        return set(self._not_hashed(Hash.RUN)) - set(self._not_hashed(Hash.ALL))
 
     def of_clips(self) -> dict[str, Any]:
         """Return the settings of this section that are hashed into a clip's id, because they affect its content."""
-        return self.model_dump(mode="json", exclude={"path", "person_width", *self.rounding()})
+        return self.hashed(Hash.CLIP)
 
 
 class Sampling(Section):
@@ -159,7 +142,7 @@ class Sampling(Section):
         "the forward passes.",
     )
     shift: float = Field(7.0, gt=0, description="Timestep shift of the flow-matching schedule.")
-    steering: float = Field(
+    steering: Annotated[float, NotHashed(Hash.RUN)] = Field(
         0.0,
         ge=0,
         le=1,

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import difflib
 import json
-import re
 import tomllib
-from collections.abc import Iterator, Mapping
-from typing import Any, TypeVar, cast
+from collections.abc import Mapping
+from typing import Annotated, Any, TypeVar, cast
 
 import pydantic
 import tomli_w
@@ -19,30 +18,18 @@ from magicid.recipe.clips import Prompts, Repository, Rewards, Selection
 from magicid.recipe.cluster import Fleet, Resources
 from magicid.recipe.evaluation import Evaluation
 from magicid.recipe.fast import FAST, STANDARD, Fast, Quality
+from magicid.recipe.hashing import Hash, NotHashed
 from magicid.recipe.memory import Memory
 from magicid.recipe.people import Identities
 from magicid.recipe.recognisers import thresholds
 from magicid.recipe.section import Section
 from magicid.recipe.stills import Stills
-from magicid.recipe.training import SFT_KEYS_WITHOUT_EFFECT, Hpo, Lora, Sft, Trainer, Training
+from magicid.recipe.training import Hpo, Lora, Sft, Trainer, Training
 from magicid.recipe.video import FACE_WORLD_PERSON, Backbone, Sampling
 from magicid.storage import sha256_json
 
 # The sections that a manifest row may override. They need no other model, pool or trainer.
 IDENTITY_SECTIONS = ("sft", "hpo", "selection")
-
-
-NO_CONTENT = ("resources", "memory", "fleet", "training", "stills")  # sections that change no result
-
-# Keys that the first runs did not have. They are hashed only if they differ from their defaults.
-_LATER_KEYS = (
-    "repository.quality", "evaluation.quality", "sft.auto_caption", "hpo.rounds", "hpo.target_likeness",
-    "rewards.definition", "selection.still_copies", "sft.picture_shift", "hpo.face_frames", "hpo.error_level",
-    "hpo.pairs_only_rate_factor", "selection.min_motion_factor",
-)  # fmt: skip
-
-# Keys that are still accepted, but change nothing in a run.
-_OBSOLETE_KEY = re.compile(r"sft\.moving|fleet\.slot_idle_s|resources\.\w+\.min_size")
 
 S = TypeVar("S", bound=Section)
 
@@ -63,7 +50,9 @@ class Recipe(Section):
     name: str = Field(description="Name of the recipe in messages and results.")
     backbone: Backbone
     sampling: Sampling
-    fast: Fast = Field(Fast(), validate_default=True)
+    fast: Annotated[
+        Fast, NotHashed(Hash.RUN, when=lambda recipe: not recipe.makes_fast_clips), NotHashed(Hash.STUDY)
+    ] = Field(Fast(), validate_default=True)
     prompts: Prompts = Prompts()
     repository: Repository = Repository()
     rewards: Rewards
@@ -71,13 +60,13 @@ class Recipe(Section):
     selection: Selection
     lora: Lora = Lora()
     sft: Sft = Sft()
-    stills: Stills = Stills()
+    stills: Annotated[Stills, NotHashed()] = Stills()
     hpo: Hpo = Hpo()
     trainer: Trainer = Field(Trainer(), validate_default=True)
-    training: Training = Training()
-    resources: Resources = Resources()
-    memory: Memory = Memory()
-    fleet: Fleet = Fleet()
+    training: Annotated[Training, NotHashed(Hash.RUN)] = Training()
+    resources: Annotated[Resources, NotHashed(Hash.RUN)] = Resources()
+    memory: Annotated[Memory, NotHashed()] = Memory()
+    fleet: Annotated[Fleet, NotHashed(Hash.RUN)] = Fleet()
     evaluation: Evaluation = Evaluation()
 
     @property
@@ -88,40 +77,15 @@ class Recipe(Section):
     @property
     def content_sha256(self) -> str:
         """Hash of the settings that affect a run's results. Cluster resources and scheduling are not included."""
-        content = self._content()
-        for name, key in (dotted.split(".") for dotted in self.unused_later_keys()):
-            content[name].pop(key)
-        return sha256_json(content)
+        return sha256_json(self.hashed(Hash.RUN))
 
     def unused_later_keys(self) -> list[str]:
         """Return the dotted keys that the first runs did not have and that are at their default. Hashes omit them."""
-        unused = []
-        for dotted in _LATER_KEYS:
-            name, key = dotted.split(".")
-            section = getattr(self, name)
-            if getattr(section, key) == type(section).model_fields[key].default:
-                unused.append(dotted)
-        return unused
-
-    def _content(self) -> dict[str, Any]:
-        """Return the settings that affect a run's results, as a nested dict.
-
-        This excludes resources, memory, scheduling and logging, and keys that affect only floating-point rounding.
-        """
-        content = self.model_dump(mode="json", exclude=set(NO_CONTENT))
-        content["evaluation"].pop("verified")  # only interprets a metric
-        for key in SFT_KEYS_WITHOUT_EFFECT:
-            content["sft"].pop(key)
-        content["sampling"].pop("steering")  # only the endpoint steers
-        for key in {"person_width", *self.backbone.rounding()}:  # a run makes clips of one person
-            content["backbone"].pop(key, None)
-        if not self.makes_fast_clips:  # it then affects only the videos that users request
-            content.pop("fast")
-        return content
+        return self._unused_later(Hash.RUN)
 
     def changes(self, before: Recipe) -> list[str]:
         """List the settings that differ from `before` and affect results, as lines like `hpo.beta = 3 (was 100)`."""
-        current, previous = _dotted(self._content()), _dotted(before._content())
+        current, previous = (_dotted(recipe._dump_without(recipe._not_hashed(Hash.RUN))) for recipe in (self, before))
         return [
             f"{key} = {json.dumps(current.get(key))} (was {json.dumps(previous.get(key))})"
             for key in sorted({*current, *previous})
@@ -219,10 +183,6 @@ class Recipe(Section):
             for key, value in section.items()
         }
 
-    def without_effect(self) -> list[str]:
-        """Return the dotted keys of obsolete settings that have a non-default value, for a warning."""
-        return list(_without_effect(self))
-
     def with_overrides(self, overrides: dict[str, Any]) -> Recipe:
         """Return a copy with the given dotted keys replaced. Raises RecipeError as `load` does."""
         values = self.model_dump(mode="json")
@@ -247,13 +207,8 @@ class Recipe(Section):
         return self.with_overrides(parsed)
 
 
-def _without_effect(section: Section, prefix: str = "") -> Iterator[str]:
-    for name, field in type(section).model_fields.items():
-        value = getattr(section, name)
-        if isinstance(value, Section):
-            yield from _without_effect(value, f"{prefix}{name}.")
-        elif _OBSOLETE_KEY.fullmatch(prefix + name) and value != field.default:
-            yield f"{prefix}{name}"
+# The sections that change no result.
+NO_CONTENT = tuple(name for name, mark in Recipe.marks(NotHashed) if Hash.RUN in mark.hashes and not mark.when)
 
 
 def _dotted(sections: Mapping[str, Any]) -> dict[str, Any]:

@@ -25,6 +25,7 @@ from torch import Tensor
 
 from magicid import recipe
 from magicid.backbones.base import TextEmbeddings, VideoBackbone, stack_text
+from magicid.recipe.hashing import Hash
 from magicid.storage import sha256_json
 from magicid.training.checkpoint import CheckpointStore, ReferenceErrors
 from magicid.training.engine import Engine
@@ -379,14 +380,9 @@ def _weighted_log_sums(loss: HpoLoss, weights: Tensor) -> Tensor:
 def _settings_sha256(
     settings: recipe.Hpo, trainer: recipe.Trainer, guidance_scale: float, pairs: Pairs, followed: Followed | None
 ) -> str:
-    # Omit newer settings that have no effect, so that older checkpoints still resume.
-    newer = ("likeness", "decay", "face_frames", "error_level", "pairs_only_rate_factor")
-    unused = [key for key in newer if getattr(settings, key) == recipe.Hpo.model_fields[key].default]
-    unused += [] if settings.likeness else ["hold"]
-    decided_by_the_job = ("steps", "validate_every", "validation_clips", "rounds", "target_likeness")
     return sha256_json(
         {
-            "hpo": settings.model_dump(mode="json", exclude={*decided_by_the_job, *unused}),
+            "hpo": settings.hashed(Hash.CHECKPOINT),
             **noise_levels(trainer),
             "guidance_scale": guidance_scale,
             "pairs": pairs.sha256,

@@ -15,6 +15,7 @@ from torch import Tensor
 from magicid import recipe
 from magicid.backbones.base import TextEmbeddings, VideoBackbone, add_noise, velocity_target
 from magicid.errors import NonFiniteLossError, TrainingError, described
+from magicid.recipe.hashing import Hash
 from magicid.training.checkpoint import Checkpoint, CheckpointStore, ReferenceErrors
 from magicid.training.engine import Engine
 from magicid.training.lora import LoraState
@@ -36,12 +37,8 @@ class TrainingResult:
 
 
 def noise_levels(trainer: recipe.Trainer) -> dict[str, object]:
-    """Return the noise settings that go into a checkpoint's settings hash.
-
-    These are `shift` and, unless it has its default value, `noise_range`.
-    """
-    is_default = trainer.noise_range == (0.0, 1.0)
-    return {"shift": trainer.shift} | ({} if is_default else {"noise_range": trainer.noise_range})
+    """Return the noise settings that go into a checkpoint's settings hash."""
+    return trainer.hashed(Hash.CHECKPOINT)
 
 
 @dataclass

@@ -15,7 +15,7 @@ from torch import Tensor
 from magicid import recipe
 from magicid.backbones.base import TextEmbeddings, VideoBackbone, stack_text
 from magicid.errors import TrainingError
-from magicid.recipe.training import SFT_KEYS_WITHOUT_EFFECT
+from magicid.recipe.hashing import Hash
 from magicid.storage import sha256_bytes, sha256_json
 from magicid.training.checkpoint import CheckpointStore
 from magicid.training.engine import Engine
@@ -148,12 +148,9 @@ def _settings_sha256(
     content = dict(clips)
     for clip_id in clips:
         content |= {f"{clip_id}/{name}": tensor for name, tensor in texts[clip_id].items()}
-    # Older checkpoints lack these two keys.
-    unused = [key for key in ("pictures", "picture_shift") if not getattr(settings, key)]
-    omitted = {"steps", "auto_caption", *SFT_KEYS_WITHOUT_EFFECT, *unused}
     return sha256_json(
         {
-            "sft": settings.model_dump(mode="json", exclude=omitted),
+            "sft": settings.hashed(Hash.CHECKPOINT),
             **noise_levels(trainer),
             "data": {name: sha256_bytes(t.float().cpu().contiguous().numpy().tobytes()) for name, t in content.items()},
         }

@@ -1,0 +1,49 @@
+"""The marks with which a recipe's field declares how it counts in hashes, or that it has no effect.
+
+An unmarked key counts in every hash of its section. A new key therefore needs `NotHashed()` if it changes no result,
+and otherwise `AddedLater()`, so that stored hashes stay valid:
+
+    warmup: Annotated[int, AddedLater()] = Field(0, description="...")
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from enum import Flag, auto
+from typing import Any
+
+
+class Hash(Flag):
+    """The stored hashes that contain recipe keys."""
+
+    RUN = auto()  # decides whether a run resumes, and is recorded in its adapters
+    CLIP = auto()  # a clip's id, from `backbone`, `sampling` and `fast`
+    CHECKPOINT = auto()  # decides whether a training resumes, from `trainer` and either `sft` or `hpo`
+    STUDY = auto()  # marks a folder of `magicid.laboratory`
+    ALL = RUN | CLIP | CHECKPOINT | STUDY
+
+
+@dataclass(frozen=True)
+class NotHashed:
+    """The key does not count in `hashes`. With `when`, that holds only for sections for which it returns true."""
+
+    hashes: Hash = Hash.ALL
+    when: Callable[[Any], object] | None = None
+
+
+@dataclass(frozen=True)
+class AddedLater:
+    """The key is newer than `hashes`, so it counts only if it differs from its default, the earlier behaviour."""
+
+    hashes: Hash = Hash.ALL
+
+
+@dataclass(frozen=True)
+class StoredIfUsed:
+    """While the key has its default, the stored recipe and all hashes omit it, so earlier versions can read the run."""
+
+
+@dataclass(frozen=True)
+class NoEffect:
+    """The key is still accepted, but a run ignores it and warns if it differs from its default."""

@@ -1,0 +1,60 @@
+"""The hashes that released versions stored stay valid, and each mark of `magicid.recipe.hashing` does what it says."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from magicid.clips import wanted
+from magicid.laboratory import study
+from magicid.recipe import Recipe
+from magicid.schema import TRAINED_CLIP
+from magicid.storage import sha256_json
+from magicid.training import hpo, sft
+
+# Not a shipped recipe, because their values may change.
+DEFAULTS = Recipe(
+    name="defaults",
+    backbone={"kind": "wan", "path": "model"},
+    sampling={"frames": 9, "height": 16, "width": 16},
+    rewards={"identity": "faces", "motion": "flow", "semantics": "judge"},
+    selection={"motion_tolerance": 1},
+)
+
+
+def hashes(recipe):
+    return {
+        "run": recipe.content_sha256,
+        "clip": sha256_json(wanted._settings(recipe, TRAINED_CLIP, "sft", 0)),
+        "sft": sft._settings_sha256(recipe.sft, recipe.trainer, {}, {}),
+        "hpo": hpo._settings_sha256(recipe.hpo, recipe.trainer, 1.0, SimpleNamespace(sha256="pairs"), None),
+        "study": study.settings_sha256(recipe, "base", steered=False),
+    }
+
+
+def test_the_hashes_are_those_of_version_0_1_0():
+    released = {"run": "cdce8ebc", "clip": "4bc410ab", "sft": "8ff3abb6", "hpo": "581c304a", "study": "eab9ec2e"}
+    current = {name: digest[:8] for name, digest in hashes(DEFAULTS).items()}
+    assert current == released, "a new key needs a mark from magicid/recipe/hashing.py, and defaults must not change"
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "changed"),
+    [
+        ("sft.preview", True, ""),
+        ("sft.steps", 7, "run study"),
+        ("sft.seed", 7, "run sft"),
+        ("sft.picture_shift", 1, "run sft study"),
+        ("hpo.hold", 2, "run study"),
+        ("hpo.likeness", 2, "run hpo study"),
+        ("hpo.target_likeness", 0.5, "run"),
+        ("trainer.noise_range", (0.1, 0.9), "run sft hpo study"),
+        ("backbone.path", "elsewhere", "run study"),
+        ("backbone.attention", "flash", "study"),
+        ("backbone.attention", "sage", "run clip study"),
+        ("fast.strength", 2, ""),
+        ("resources.slots", 9, "study"),
+    ],
+)
+def test_a_key_changes_only_its_own_hashes(key, value, changed):
+    before, after = hashes(DEFAULTS), hashes(DEFAULTS.with_overrides({key: value}))
+    assert [name for name in before if before[name] != after[name]] == changed.split()
