@@ -93,7 +93,7 @@ def train_identity(call: Authorized, identity_id: IdentityId) -> Identity:
 
 @router.post("/v1/identities/{identity_id}/cancel")
 def cancel_training(call: Authorized, identity_id: IdentityId) -> Identity:
-    """Cancel the identity's unfinished training, if it has one. The job finishes and charges the running stage."""
+    """Cancel the identity's unfinished training, if it has one. The job stops after its current step or clips."""
 
     def audit(connection: sa.Connection, cancelled: Enrolment) -> None:
         call.audit_log("identity.cancel", cancelled.identity_id, connection, revision=cancelled.revision)
