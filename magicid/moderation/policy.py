@@ -1,4 +1,4 @@
-"""The operator's moderation policy, a TOML file. docs/safeguards.md describes its keys."""
+"""The operator's moderation policy, a TOML file. docs/reference/moderation.md describes its keys."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def load(location: str) -> Policy:
         StorageError: The file cannot be read.
     """
     name = f"the moderation policy {storage.public_name(location)}"
-    action = "docs/safeguards.md describes the format, and cluster/moderation.toml is an example"
+    action = "docs/reference/moderation.md describes the format, and cluster/moderation.toml is an example"
     try:
         return Policy.model_validate(tomllib.loads(storage.read_bytes(location).decode("utf-8-sig")))
     except ValidationError as error:

@@ -54,7 +54,7 @@ def read_manifest(location: str) -> tuple[list[ManifestRow], list[Rejected]]:
     are merged into one person. If any of a person's rows denies consent, the person has no consent.
 
     If `location` is a folder, the manifest inside it is read. If the folder has no manifest, each subfolder is a person
-    whose id is the folder's name. docs/people.md describes all accepted formats.
+    whose id is the folder's name. docs/reference/manifest.md describes all accepted formats.
 
     Raises:
         ManifestError: The manifest is missing, truncated, unreadable, too large or in an unsupported format, or a

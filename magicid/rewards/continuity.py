@@ -6,7 +6,7 @@ rate can also give a negative value, but unlike a glitch, it reliably swings bac
 
     continuity = correlation(next pair) + 1.3 * min(correlation(pair after next), 0) ** 2
 
-The constants are estimates. docs/method.md describes the clips on which they were chosen.
+The constants are estimates. docs/reference/scoring.md describes the clips on which they were chosen.
 """
 
 from __future__ import annotations

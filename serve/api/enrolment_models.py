@@ -56,7 +56,7 @@ class Rollback(BaseModel):
 class Explanation(BaseModel):
     """A reason in two forms, for programs and for people."""
 
-    code: str = Field(description="A stable code. docs/enrolment.md lists the codes.")
+    code: str = Field(description="A stable code. docs/reference/enrolment.md lists the codes.")
     message: str = Field(description="A sentence that an app can show.")
 
 
