@@ -12,6 +12,7 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -77,12 +78,17 @@ class ClipState:
         self.scheduler.set_begin_index(self.done)
 
     def advance(
-        self, velocity: Tensor, backbone: SamplingMixin, vae_lock: AbstractContextManager[object] = _NO_LOCK
+        self,
+        velocity: Tensor,
+        backbone: SamplingMixin,
+        vae_lock: AbstractContextManager[object] = _NO_LOCK,
+        decode: Callable[[Tensor], np.ndarray] | None = None,
     ) -> None:
         """Take one step along `velocity` (1, C, F, H, W). Then locate the people and steer, if either is due.
 
         Args:
             vae_lock: held while the backbone's VAE decodes the predicted clip.
+            decode: replaces `backbone.decode`, for example to use several GPUs.
 
         Raises:
             PeopleNotFound: the clip shows too few people.
@@ -95,7 +101,7 @@ class ClipState:
         sigma, clean = self.sigma, self.scheduler.clean
         if self.people is not None and self.people.is_due(sigma):
             with vae_lock, explained("decoding", backbone.recipe):
-                frames = backbone.decode(clean)[0]
+                frames = (decode or backbone.decode)(clean)[0]
             self.people.look(frames, sigma)
         if self.steering is not None and self.steering.is_due(sigma):
             with vae_lock, explained("steering", backbone.recipe):

@@ -22,6 +22,12 @@ _log = logging.getLogger(__name__)
 NEGATIVE_PREFIX = "negative_"  # Marks the embeddings of the negative prompt.
 
 
+def to_frames(pixels_BCFHW: Tensor) -> np.ndarray:
+    """Round RGB clips (B, 3, F, H, W) with values in 0..255 in place, and return them as uint8 (B, F, H, W, 3)."""
+    pixels = pixels_BCFHW.round_().to(torch.uint8)
+    return pixels.permute(0, 2, 3, 4, 1).contiguous().cpu().numpy()  # The CPU would interleave colours slowly.
+
+
 class EncodingMixin(LoadedPipeline):
     """The methods of `PipelineBackbone` that run the text encoders and the VAE."""
 
@@ -101,8 +107,7 @@ class EncodingMixin(LoadedPipeline):
         """
         latents = latents_BCFHW.to(self.device)
         video = autoencoder.finite_result(self._require("vae"), partial(self._decode_with, latents), latents, "decoder")
-        pixels = video.div_(2).add_(0.5).clamp_(0, 1).mul_(255).round_().to(torch.uint8)  # Like `pixels`, but in place.
-        return pixels.permute(0, 2, 3, 4, 1).contiguous().cpu().numpy()  # The CPU would interleave colours slowly.
+        return to_frames(video.div_(2).add_(0.5).clamp_(0, 1).mul_(255))  # Like `pixels`, but in place.
 
     def pixels(self, latents_BCFHW: Tensor) -> Tensor:
         """Decode latents differentiably into float32 RGB clips (B, 3, F, H, W) with values in 0..255.

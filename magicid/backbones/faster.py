@@ -64,7 +64,7 @@ def _cast_to_input_dtype(module: nn.Module, inputs: tuple[Tensor, ...], output: 
     return output.to(inputs[0].dtype)
 
 
-def compile_blocks(transformer: Any) -> None:
+def compile_blocks(transformer: Any, backend: str = "") -> None:
     """Compile the transformer's repeated blocks lazily, on their first forward pass.
 
     Blocks of the same kind share the compiled code. Loading the first adapter, or one with different modules or rank,
@@ -76,7 +76,7 @@ def compile_blocks(transformer: Any) -> None:
     """
     for block in transformer.modules():
         if type(block).__name__ in transformer._repeated_blocks:
-            block.forward = torch.compile(block.forward, backend=COMPILER)
+            block.forward = torch.compile(block.forward, backend=backend or COMPILER)
 
 
 def begin_clip(transformer: Any, cache: str) -> None:

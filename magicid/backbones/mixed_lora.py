@@ -16,6 +16,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
+from uuid import uuid4
 
 import torch
 from torch import Tensor, nn
@@ -38,12 +39,12 @@ class LoraWeights:
         biases: module name -> bias (out,). Few LoRAs have biases, such as those extracted from full fine-tunes.
         differences: parameter name -> a float32 tensor that is added to that parameter, such as a norm's weight.
         source: a unique object that stands for these tensors. `MixedLora` uses it to remember which LoRA a buffer
-            holds, without keeping the tensors in memory.
+            holds, without keeping the tensors in memory. It stays equal when it is sent to another process.
     """
 
     tensors: Mapping[str, tuple[Tensor, Tensor]]
     scale: float
-    source: object = field(default_factory=object, repr=False)
+    source: object = field(default_factory=uuid4, repr=False)
     biases: Mapping[str, Tensor] = field(default_factory=dict)
     differences: Mapping[str, Tensor] = field(default_factory=dict)
 
@@ -156,6 +157,14 @@ class MixedLora:
         foreign = sorted(lora.tensors.keys() - self._sites.keys())
         if foreign:
             raise AdapterError(f"{foreign[0]} is not an adaptable layer", "use a LoRA that adapts only linear layers")
+
+    def clear(self) -> None:
+        """Overwrite the copies of all LoRAs with zeros. Call `set_rows` before the next forward pass."""
+        for site in self._sites.values():
+            for buffer in (site.a, site.b, site.bias):
+                buffer.zero_()
+            site.held = [()] * len(site.held)
+        self._differences.set_rows([])
 
     def remove(self) -> None:
         """Remove the hooks, which restores the base model's behaviour."""

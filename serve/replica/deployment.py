@@ -17,6 +17,7 @@ from magicid.errors import AdapterError, BackboneError, GpuMemoryError, MagicIDE
 from magicid.out_of_memory import explained
 from serve import logs
 from serve.replica.optional_model import OptionalModel
+from serve.replica.ranks.actors import RankActors
 from serve.settings import ServeSettings
 
 if TYPE_CHECKING:
@@ -104,6 +105,8 @@ def _load_distillation(backbone: PipelineBackbone) -> LoraWeights | None:
 class EngineReplica:
     """The Ray Serve actor that loads the video model and runs a `Worker`, which generates the videos.
 
+    With several GPUs, it is rank 0 and starts one more actor for each other GPU.
+
     Args:
         settings: `ServeSettings` as plain values.
         moderation: The Moderation deployment, if the endpoint has a policy.
@@ -111,6 +114,8 @@ class EngineReplica:
 
     def __init__(self, settings: dict[str, Any], moderation: DeploymentHandle | None = None) -> None:
         started = time.monotonic()
+        self.settings = ServeSettings.model_validate(settings)
+        self._ranks = RankActors(self.settings) if self.settings.ranks > 1 else None  # Before any import can use CUDA.
         import torch
 
         from magicid.backbones import load_backbone
@@ -126,19 +131,25 @@ class EngineReplica:
         from serve.replica.sampler import BatchSampler
         from serve.replica.worker import Worker
 
-        self.settings = ServeSettings.model_validate(settings)
         logs.set_up(self.settings.log_level)
         if self.settings.threads:
             torch.set_num_threads(self.settings.threads)
         wait_for_database(self.settings)
         device = assigned_device()
         recipe, cache_bytes = fit_to_gpu(self.settings)
+        if self._ranks:
+            self._ranks.load(recipe, device)
         metrics = EngineMetrics()
         with explained("generation", recipe):
             backbone = load_backbone(recipe, device=device, only_clips=True)
             distillation = _load_distillation(backbone)
+        channel = self._ranks.connect(device) if self._ranks else None
         sampler = BatchSampler(
-            backbone, max_batch=self.settings.max_batch, compiler=self.settings.compiler, distillation=distillation
+            backbone,
+            max_batch=self.settings.max_batch,
+            compiler=self.settings.compiler,
+            distillation=distillation,
+            channel=channel,
         )
         load = functools.partial(load_adapter, base_sha256=backbone.base_sha256, transformer=backbone.transformer)
         run = absolute(self.settings.adapters)
@@ -167,6 +178,9 @@ class EngineReplica:
             steerer=steerer,
             moderation=ClipModeration(moderated, self.settings.moderation_frames) if moderated else None,
         )
+        if self._ranks and channel:
+            channel.on_failure = self.worker.fail
+            self._ranks.watch(self.worker.fail)
         self.worker.start()
         _log.info("the model was loaded in %.1f s", time.monotonic() - started)
 
@@ -184,7 +198,7 @@ class EngineReplica:
             await asyncio.sleep(_POLL_S)
 
     def check_health(self) -> None:
-        """Raise the error that stopped the denoising loop, if any, so that Ray Serve replaces this replica."""
+        """Raise the error that stopped the worker or a rank, if any, so that Ray Serve replaces this replica."""
         if self.worker.failure is not None:
             raise self.worker.failure
 

@@ -121,6 +121,8 @@ class Finisher:
         It can continue if an earlier candidate is usable, or if this one showed too few people and the request allows
         another. A storage error always ends the attempt, and the job is retried later.
         """
+        if not self._claims.is_held(claim):  # For example, a failed rank has already returned the job to the queue.
+            return False
         lacks_people = isinstance(error, PeopleNotFound)
         if isinstance(error, StorageError):
             self._claims.retry_after_lease(claim, error)

@@ -20,11 +20,14 @@ import torch
 from torch import Tensor
 
 from magicid.backbones.base import Steers
-from magicid.backbones.denoising import ClipState, ForwardPass, guided_velocity
-from magicid.backbones.mixed_lora import LoraWeights, MixedLora
+from magicid.backbones.denoising import ClipState, guided_velocity
+from magicid.backbones.mixed_lora import LoraWeights
 from magicid.backbones.pipeline import PipelineBackbone
 from magicid.errors import GenerationError, GpuMemoryError, MagicIDError
 from magicid.out_of_memory import explained
+from serve.replica.model import LocalModel
+from serve.replica.ranks.channel import Channel
+from serve.replica.ranks.split_model import Leader
 from serve.schema import VideoRequest
 
 
@@ -58,21 +61,22 @@ class BatchSampler:
         compiler: The `torch.compile` backend for the transformer; empty disables compilation. Switching adapters
             does not trigger recompilation. Each new batch size, new shape or new highest LoRA rank triggers it once.
         distillation: The recipe's distillation LoRA, which is added to fast videos. None disables fast mode.
+        channel: The connection to the replica's other ranks, if it has several GPUs. `step` and `decode_all` then raise
+            `RankFailure` if a rank fails or runs out of memory.
     """
 
     def __init__(
-        self, backbone: PipelineBackbone, *, max_batch: int, compiler: str = "", distillation: LoraWeights | None = None
+        self,
+        backbone: PipelineBackbone,
+        *,
+        max_batch: int,
+        compiler: str = "",
+        distillation: LoraWeights | None = None,
+        channel: Channel | None = None,
     ) -> None:
         self._backbone, self.max_batch, self._distillation = backbone, max_batch, distillation
-        # Wrap every linear layer, because imported adapters target more layers than the recipe does.
-        self._lora = MixedLora(
-            backbone.transformer,
-            ".*",
-            keep_ranks=bool(compiler) or backbone.recipe.backbone.compile,
-            text_layers=backbone.model.text_layers,
-        )
-        if compiler:
-            backbone.transformer.compile(backend=compiler)
+        self._model = Leader(backbone, channel, compiler) if channel else LocalModel(backbone, compiler)
+        self._lora = self._model.lora
         self._rows: dict[str, ClipState] = {}
         self._admitting = threading.Lock()  # Tokenizers are not thread-safe.
         self._decoding = threading.Lock()  # The autoencoder is not thread-safe either.
@@ -155,7 +159,7 @@ class BatchSampler:
     def _step(self, rows: dict[str, ClipState]) -> list[Sample]:
         try:
             with explained("generation", self._backbone.recipe):
-                velocities = guided_velocity(list(rows.values()), self._forward).split(1)
+                velocities = guided_velocity(list(rows.values()), self._model.forward).split(1)
         except GpuMemoryError as error:
             if len(rows) == 1:
                 [(key, row)] = rows.items()
@@ -167,9 +171,6 @@ class BatchSampler:
         # Each row may fit alone. The retry comes after the `except` block, whose exception refers to the failed batch.
         return [sample for key, row in rows.items() for sample in self._step({key: row})]
 
-    def _forward(self, batch: ForwardPass) -> Tensor:
-        return batch.run(self._backbone, self._lora)
-
     def _advance(self, key: str, row: ClipState, velocity: Tensor) -> list[Sample]:
         """Apply one step to a video. Return `[sample]` if it finished or failed, and otherwise an empty list."""
         try:
@@ -179,7 +180,7 @@ class BatchSampler:
                         f"video {key} became NaN or infinite at step {row.done + 1} of {row.steps}",
                         "check the adapters, lower their scales, or use another precision",
                     )
-                row.advance(velocity, self._backbone, self._decoding)
+                row.advance(velocity, self._backbone, self._decoding, self._model.decode)
         except MagicIDError as error:
             return self._fail(key, row, error)
         return self._remove_row(row, Sample(key, row.latents)) if row.done == row.steps else []
@@ -209,6 +210,10 @@ class BatchSampler:
         """Remove a video from the batch if it is there. A step that is already running still computes it."""
         self._rows.pop(key, None)
 
+    def clear_adapters(self) -> None:
+        """Remove the sampler's copies of adapters from all GPUs. Call this between steps; the batch is not affected."""
+        self._model.clear_adapters()
+
     def progress(self) -> dict[str, int]:
         """Return the percentage of denoising steps done, from 0 to 99, for each video in the batch."""
         return {key: 100 * row.done // row.steps for key, row in self._rows.copy().items()}
@@ -234,7 +239,7 @@ class BatchSampler:
         videos: dict[int, np.ndarray] = {}
         for numbers in groups.values():
             with self._decoding, explained("decoding", self._backbone.recipe):
-                clips = self._backbone.decode(torch.cat([finished[number][0] for number in numbers]))
+                clips = self._model.decode(torch.cat([finished[number][0] for number in numbers]))
             videos |= dict(zip(numbers, clips))
         for number, (_, request) in enumerate(finished):
             shape, expected = videos[number].shape, (request.frames, request.height, request.width, 3)

@@ -18,6 +18,7 @@ from serve.records.jobs import JobStore
 from serve.replica.adapter_cache import AdapterCache, CacheFull
 from serve.replica.claims import OUTAGE, Claim, ClaimOutcome, Claims
 from serve.replica.denoising_loop import DenoisingLoop
+from serve.replica.eviction import keep_evicting
 from serve.replica.finisher import OUT_OF_MEMORY, Finisher
 from serve.replica.gpu_time import GpuTime
 from serve.replica.job_adapters import JobAdapters
@@ -106,9 +107,11 @@ class Worker:
         self._lease_thread = threading.Thread(target=self._keep_leases, daemon=True)
 
     def start(self) -> None:
-        """Start the denoising thread and the thread that renews leases."""
+        """Start the threads that denoise, renew leases and evict the adapters of deleted people."""
         self._loop_thread.start()
         self._lease_thread.start()
+        evicting = (self.cache, self.sampler, self._finisher.gpu_turn, self._stopping)
+        threading.Thread(target=keep_evicting, args=evicting, daemon=True).start()
 
     def stop(self) -> None:
         """Stop after the current step. Denoised clips are still stored, and unfinished jobs return to the queue."""
@@ -120,6 +123,17 @@ class Worker:
         self._lease_thread.join()
         self._claims.requeue_all()
         self._gpu_time.save()
+
+    def fail(self, error: Exception) -> None:
+        """Set `failure`, stop claiming jobs, and return all held jobs to the queue.
+
+        Any thread may call this. It does not wait for a running step, which may be stuck on a dead rank.
+        """
+        if self.failure is None:
+            self.failure = error
+            _log.error("the sampler failed; its jobs return to the queue", exc_info=error)
+        self._stopping.set()
+        self._claims.requeue_all(broken=True)
 
     def wait_for_open_videos(self) -> None:
         """Block until each video that may need another candidate or moderation is delivered, blocked or given up."""
@@ -199,10 +213,7 @@ class Worker:
             while not self._stopping.is_set():
                 self._loop.run_once()
         except Exception as error:  # for example a broken device
-            _log.exception("the sampler failed; its jobs return to the queue")
-            self.failure = error
-            self._stopping.set()
-            self._claims.requeue_all(broken=True)
+            self.fail(error)
 
     def _keep_leases(self) -> None:
         """Renew the leases and save the GPU time four times per lease period, until the worker stops.
