@@ -158,6 +158,7 @@ ALIASES = {
     "magicid.training.likeness": {
         name: f"magicid.rewards.likeness:{name}" for name in ("FaceNetwork", "Look", "look", "person_of")
     },
+    "magicid.training.pairs": {"FRAMES_PER_LATENT": "VideoModel.frame_step"},
     "magicid.training.sft": {"FRAMES_PER_LATENT": "magicid.training.pairs:FRAMES_PER_LATENT"},
 }
 """For each module: its old names, each with the current name in that module, or with `module:name` in another one."""

@@ -27,7 +27,7 @@ import typer
 from rich.console import Console
 from rich.text import Text
 
-from magicid import adapters, recipe, storage
+from magicid import adapters, recipe, storage, video_models
 from magicid.backbones import base_sha256
 from magicid.backbones.prompt_length import prompt_length
 from magicid.clips import distillation, prompts
@@ -75,6 +75,8 @@ def train(identities: str | None, out: str, recipe_name: str, overrides: dict[st
         settings, explicit = run.recipe_for(recipe_name, overrides), recipe.explicit_keys(recipe_name, overrides)
     else:
         settings, explicit = run.recipe().with_overrides(overrides), set(overrides)
+        if not video_models.is_available(settings.backbone.kind):
+            recipe.load(recipe_name)  # only the operator's recipe can allow the model's import
     connect(settings)
     try:
         return customize(settings, people, out, explicit=explicit)

@@ -92,7 +92,7 @@ class LoadedPipeline:
         diffusers.utils.logging.disable_progress_bar()
         transformers.utils.logging.disable_progress_bar()
         try:
-            pipeline = getattr(diffusers, self.model.pipeline).from_pretrained(
+            pipeline = self.model.load_pipeline(
                 self.folder,
                 dtype=part_dtypes(self.model, self.dtype),
                 use_safetensors=True,

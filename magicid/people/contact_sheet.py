@@ -15,7 +15,6 @@ from concurrent.futures import ProcessPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 
 import jinja2
 from PIL import Image
@@ -56,11 +55,10 @@ def look(rows: Sequence[ManifestRow], recipe: Recipe, workers: int) -> Iterator[
         RewardError: The recipe's face recogniser cannot be loaded.
         IdentityError: A worker process died, because of a photo or because memory ran out.
     """
-    settings = recipe.model_dump(mode="json")
     context = multiprocessing.get_context("spawn")  # a fork would inherit the threads of the libraries
     with ProcessPoolExecutor(workers, context) as pool:
         try:
-            yield from pool.map(_check_row, rows, [settings] * len(rows))
+            yield from pool.map(_check_row, rows, [recipe] * len(rows))
         except BrokenProcessPool as error:
             raise IdentityError(
                 "a worker process died while checking photos", "try fewer --workers: each photo needs up to a gigabyte"
@@ -85,8 +83,7 @@ def page(people: Sequence[Looked], rejected: Sequence[Rejected], recipe: str) ->
     )  # fmt: skip
 
 
-def _check_row(row: ManifestRow, settings: dict[str, Any]) -> Looked:
-    recipe = Recipe.model_validate(settings)
+def _check_row(row: ManifestRow, recipe: Recipe) -> Looked:
     faces = load_face_reader(recipe)
     with tempfile.TemporaryDirectory() as run:
         try:

@@ -127,7 +127,8 @@ def replica_memory(recipe: Recipe, size: Sizes, replica: Replica) -> MemoryNeed:
     A replica decodes one video while it denoises the next batch, so the activations of these two phases add up. Any
     request may also ask for face steering. Steering pauses both phases, so its activations are not added to theirs.
     If the recipe has a distillation LoRA, every video of the batch is assumed to be fast. Every video is assumed to
-    have the maximum length.
+    have the maximum length, and a given first frame if the model takes one. The VAE's weights include its encoder,
+    which takes turns with the decoder, and the decoder needs at least as much memory.
     """
     recipe = replica.with_longest_video(recipe)
     weights, text_encoding, host = _pipeline_bytes(recipe, size)
@@ -139,7 +140,9 @@ def replica_memory(recipe: Recipe, size: Sizes, replica: Replica) -> MemoryNeed:
     if recipe.memory.offload_activations:
         offloaded_text = text_encoding / _LARGEST_TEXT_LAYER
         host, face = max(host, offloaded_text + face), _OFFLOADED_FACE * face
-    generating = max(text_encoding, replica.max_batch * _forward_bytes(recipe, size)) + _decoding_bytes(recipe, size)
+    given_frame = size.model.memory_profile(size.transformer).given_frame * _activation_unit(recipe, size)
+    denoising = replica.max_batch * (_forward_bytes(recipe, size) + given_frame)
+    generating = max(text_encoding, denoising) + _decoding_bytes(recipe, size)
     return _need(weights + _RECOGNISER_BYTES, adapters, max(generating, face), host, on_gpu=True)
 
 

@@ -12,7 +12,9 @@ from typing import Any
 
 from magicid.errors import RecipeError
 from magicid.recipe.whole import Recipe, parse_value, set_dotted, validate
+from magicid.video_models import external
 
+_STORED_NAME = "recipe.toml"  # The recipe in a run directory.
 _SHARED_SETTINGS = "_measured"  # A shipped file that recipes extend, but that is not a complete recipe.
 
 
@@ -53,12 +55,23 @@ def _toml(value: Any) -> str:
 
 
 def load(name_or_path: str | Path, overrides: dict[str, Any] | None = None) -> Recipe:
-    """Read a shipped recipe by name, or a TOML file.
+    """Read the operator's recipe: a shipped recipe by name, or a TOML file.
+
+    If `backbone.kind` is an import path, the model is imported. A file named `recipe.toml` counts as a run's stored
+    recipe, which can only name a model that is allowed already (see `magicid.video_models.external`).
 
     Raises:
         RecipeError: the recipe does not exist, is not TOML, or has an unknown key or an invalid value.
+        BackboneError: the model that it names cannot or may not be imported.
     """
-    return from_toml(_read(str(name_or_path)), str(name_or_path), overrides)
+    name = str(name_or_path)
+    values = _overridden(_values(_read(name), name), overrides)
+    match values:
+        case {"backbone": {"kind": str(kind)}} if external.is_import_path(kind):
+            if Path(name).name != _STORED_NAME:
+                external.allow(kind)
+            external.load(kind)
+    return validate(values, name)
 
 
 def explicit_keys(name_or_path: str | Path, overrides: dict[str, Any] | None = None) -> set[str]:
@@ -78,11 +91,17 @@ def _dotted_keys(values: dict[str, Any], prefix: str = "") -> Iterator[str]:
 
 
 def from_toml(text: str, name: str, overrides: dict[str, Any] | None = None) -> Recipe:
-    """Parse a recipe from TOML text. `name` identifies it in errors. Raises RecipeError as `load` does."""
-    values = _values(text, name)
+    """Parse a recipe from TOML text. `name` identifies it in errors. Raises RecipeError as `load` does.
+
+    Unlike `load`, this function allows no import, so the text may come from a run directory.
+    """
+    return validate(_overridden(_values(text, name), overrides), name)
+
+
+def _overridden(values: dict[str, Any], overrides: dict[str, Any] | None) -> dict[str, Any]:
     for key, value in (overrides or {}).items():
         set_dotted(values, key, value)
-    return validate(values, name)
+    return values
 
 
 def _values(text: str, name: str) -> dict[str, Any]:

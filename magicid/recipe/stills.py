@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pydantic
 from pydantic import Field
 
 from magicid.recipe.section import Section
@@ -50,15 +49,3 @@ class Stills(Section):
         description="Also send the images to loggers that write outside the run directory, where deleting a person "
         "does not remove them. If false, such loggers get only the scores.",
     )
-
-    @pydantic.field_validator("frames")
-    @classmethod
-    def _whole_latent_frames(cls, value: int) -> int:
-        if value % 4 != 1:
-            raise ValueError("must be 4k+1 (1, 5, 9, ...)")
-        return value
-
-    def due_steps(self, sft_steps: int) -> list[int]:
-        """Return the ascending steps after which an SFT of `sft_steps` steps generates stills."""
-        first = 0 if self.baseline and self.times else 1
-        return sorted({-(-sft_steps * number // self.times) for number in range(first, self.times + 1)})

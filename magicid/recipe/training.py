@@ -15,12 +15,6 @@ from magicid.recipe.section import Section
 FACE_LOSS_FRAMES = 9
 
 
-def _whole_latent_frames(value: int) -> int:
-    if value and value % 4 != 1:
-        raise ValueError("must be 0 or 4k+1 (1, 5, 9, ...)")
-    return value
-
-
 class Lora(Section):
     """The adapter's architecture."""
 
@@ -100,8 +94,6 @@ class Sft(Section):
         description="Publish the SFT adapter as a marked preview while HPO is still to come. An identity that already "
         "has a finished version gets no preview.",
     )
-
-    _check_frames = pydantic.field_validator("frames")(_whole_latent_frames)
 
 
 SFT_KEYS_WITHOUT_EFFECT = tuple(key for key, mark in Sft.marks(NotHashed) if mark == NotHashed())  # a released name
@@ -201,7 +193,7 @@ class Hpo(Section):
     def _covers_the_decoded_frames(cls, value: int) -> int:
         if 0 < value < FACE_LOSS_FRAMES:
             raise ValueError(f"must be 0 or at least {FACE_LOSS_FRAMES}")
-        return _whole_latent_frames(value)
+        return value
 
     @property
     def validates(self) -> bool:

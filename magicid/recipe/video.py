@@ -10,6 +10,7 @@ from pydantic import Field
 from magicid import video_models
 from magicid.recipe.hashing import Hash, NotHashed, StoredIfUsed
 from magicid.recipe.section import Section
+from magicid.video_models import external
 
 SAVINGS = ("storage_dtype", "attention", "compile", "cache")  # keys of `backbone` that make a forward cheaper
 
@@ -33,8 +34,8 @@ class Backbone(Section):
     """The text-to-video model."""
 
     kind: str = Field(
-        description="The family of the video model.",
-        json_schema_extra={"enum": list(video_models.known())},
+        description=f"The family of the video model: one of {', '.join(video_models.known())}, or the import path of a "
+        "model in another package, as `package.module:MODEL`."
     )
     path: Annotated[str, NotHashed(Hash.CLIP)] = Field(
         description="A diffusers pipeline folder, a Hugging Face repository or an object-store URL; `world:video` "
@@ -90,8 +91,8 @@ class Backbone(Section):
     @pydantic.field_validator("kind")
     @classmethod
     def _is_known(cls, value: str) -> str:
-        if value not in video_models.known():
-            raise ValueError(f"must be one of {', '.join(video_models.known())}")
+        if value not in video_models.known() and not external.is_import_path(value):
+            raise ValueError(f"must be one of {', '.join(video_models.known())}, or package.module:MODEL")
         return value
 
     @pydantic.field_validator("prompt_template")
@@ -112,6 +113,22 @@ class Backbone(Section):
             raise ValueError(f"must be empty or one of {', '.join(ATTENTION)}")
         return value
 
+    def __getstate__(self) -> dict[Any, Any]:
+        """Pass the operator's permission to import the model on to the workers that receive this recipe."""
+        return {**super().__getstate__(), "may_import": external.is_allowed(self.kind)}
+
+    def __setstate__(self, state: dict[Any, Any]) -> None:
+        super().__setstate__(state)
+        if state.get("may_import"):
+            external.allow(self.kind)
+
+    def why_no_first_frame(self) -> str | None:
+        """Return why this model cannot start a clip from a given frame, or None if it can."""
+        model = video_models.get(self.kind)
+        if model.takes_first_frame or self.path == _DEMO_MODEL:
+            return None
+        return f"this {model.title} checkpoint generates from text only, so it cannot start from a photo or a video"
+
     def rounding(self) -> set[str]:
         """Return the keys that affect a clip only through floating-point rounding.
 
@@ -127,7 +144,7 @@ class Backbone(Section):
 class Sampling(Section):
     """How clips are sampled. A key that is not given has the value that the video model's authors use."""
 
-    frames: int = Field(ge=5, description="Frames per clip, of the form 4k+1.")
+    frames: int = Field(ge=5, description="Frames per clip, of the form 4k+1 for the built-in models.")
     height: int = Field(ge=16, description="Height in pixels, a multiple of 16 (32 for Wan 2.2 5B).")
     width: int = Field(ge=16, description="Width in pixels, a multiple of 16 (32 for Wan 2.2 5B).")
     fps: int = Field(24, ge=1, le=60, description="Frames per second.")
@@ -150,13 +167,6 @@ class Sampling(Section):
         "gradient of `rewards.identity`. 0 disables it.",
     )
     negative_prompt: str = Field("", description="Negative prompt for classifier-free guidance.")
-
-    @pydantic.field_validator("frames")
-    @classmethod
-    def _whole_latent_frames(cls, value: int) -> int:
-        if value % 4 != 1:
-            raise ValueError(f"must be 4k+1 (5, 9, 13, ...); the nearest is {4 * max(1, round((value - 1) / 4)) + 1}")
-        return value
 
     @pydantic.field_validator("height", "width")
     @classmethod

@@ -27,6 +27,7 @@ from magicid.recipe.stills import Stills
 from magicid.recipe.training import Hpo, Lora, Sft, Trainer, Training
 from magicid.recipe.video import FACE_WORLD_PERSON, Backbone, Sampling
 from magicid.storage import sha256_json
+from magicid.video_models.base import VideoModel
 
 # The sections that a manifest row may override. They need no other model, pool or trainer.
 IDENTITY_SECTIONS = ("sft", "hpo", "selection")
@@ -42,6 +43,14 @@ def _with_defaults(section: S, values: Mapping[str, Any]) -> S:
     given = section.model_fields_set
     values = {**dict(section), **{key: value for key, value in values.items() if key not in given}}
     return cast(S, type(section).model_construct(_fields_set=set(given), **values))
+
+
+def _model_of(backbone: Backbone | None) -> VideoModel | None:
+    """Return the model for validation, or None if the section is invalid or the model may not be imported.
+
+    A stored recipe is complete, so it opens without its model, for example to show a status or to delete a person.
+    """
+    return video_models.get(backbone.kind) if backbone and video_models.is_available(backbone.kind) else None
 
 
 class Recipe(Section):
@@ -96,9 +105,8 @@ class Recipe(Section):
     @classmethod
     def _fill_model_defaults(cls, value: Section, info: pydantic.ValidationInfo) -> Section:
         backbone = value if isinstance(value, Backbone) else info.data.get("backbone")
-        if backbone is None:  # its own validation has failed
+        if backbone is None or (model := _model_of(backbone)) is None:
             return value
-        model = video_models.get(backbone.kind)
         published = model.published_as(backbone.path)
         sampling, lora = {**model.sampling, **published.sampling}, published.distillation
         model_defaults: dict[str, Mapping[str, Any]] = {
@@ -112,6 +120,18 @@ class Recipe(Section):
             "trainer": {"shift": sampling["shift"]},
         }
         return _with_defaults(value, model_defaults[str(info.field_name)])
+
+    @pydantic.field_validator("sampling", "sft", "stills", "hpo")
+    @classmethod
+    def _whole_latent_frames(cls, value: Section, info: pydantic.ValidationInfo) -> Section:
+        key = "face_frames" if isinstance(value, Hpo) else "frames"
+        frames, model = getattr(value, key), _model_of(info.data.get("backbone"))
+        if model and frames and (frames - 1) % (step := model.frame_step):
+            error = ValueError(f"must be {step}k+1; the nearest is {step * round((frames - 1) / step) + 1}")
+            raise pydantic.ValidationError.from_exception_data(  # A ValueError would name only the section.
+                cls.__name__, [{"type": "value_error", "loc": (key,), "input": frames, "ctx": {"error": error}}]
+            )
+        return value
 
     @pydantic.field_validator("identities")
     @classmethod
@@ -129,7 +149,7 @@ class Recipe(Section):
             raise ValueError(f"sft.frames = {self.sft.frames} is more than sampling.frames = {frames}")
         if self.backbone.storage_dtype and self.trainer.zero_stage == 3:
             raise ValueError("trainer.zero_stage = 3 cannot share weights of backbone.storage_dtype = 'float8'; use 2")
-        if self.trainer.zero_stage == 3 and len(video_models.get(self.backbone.kind).experts) > 1:
+        if self.trainer.zero_stage == 3 and (model := _model_of(self.backbone)) and len(model.experts) > 1:
             raise ValueError(f"trainer.zero_stage = 3 cannot change experts, which {self.backbone.kind} needs; use 2")
         if self.makes_fast_clips and not self.fast.lora:
             key = "repository" if self.repository.quality == FAST else "evaluation"

@@ -164,7 +164,8 @@ def likeness_gradients(
                 "select the clips with `with_decodable_faces` first",
             )
         looks.append(faces)
-    clean = torch.stack([first_frames(clip.latents, settings.face_frames) for clip in clips]).to(device)
+    frame_step = followed.likeness.temporal
+    clean = torch.stack([first_frames(clip.latents, settings.face_frames, frame_step) for clip in clips]).to(device)
     keys = [(visit.pair_id, visit.number) for visit, _ in part]
     drawn = draws(settings.seed, keys, clean.shape[1:], shift, levels)
     noise, sigma = drawn.noise.to(device), drawn.sigma.to(device)

@@ -20,8 +20,7 @@ from magicid.errors import TrainingError
 from magicid.rewards.selection import STATIC_PAIR
 from magicid.schema import Pair
 from magicid.storage import join, read_arrays, sha256_json
-
-FRAMES_PER_LATENT = 4  # True for every supported model. `Sampling` accepts only clip lengths that match it.
+from magicid.video_models.base import VideoModel
 
 
 @dataclass(frozen=True)
@@ -62,12 +61,12 @@ def read_latents(run: str, uri: str) -> Tensor:
     return torch.from_numpy(read_arrays(join(run, uri))["latents"]).float()
 
 
-def first_frames(latents: Tensor, frames: int) -> Tensor:
+def first_frames(latents: Tensor, frames: int, frame_step: int = VideoModel.frame_step) -> Tensor:
     """Shorten a clip's latents (C, F, H, W) to those of its first `frames` video frames. 0 keeps all frames.
 
-    The VAEs are causal, so the result equals the latents of the shorter clip.
+    The VAEs are causal, so the result equals the latents of the shorter clip. `frame_step` is the video model's.
     """
-    return latents[:, : (frames - 1) // FRAMES_PER_LATENT + 1] if frames else latents
+    return latents[:, : (frames - 1) // frame_step + 1] if frames else latents
 
 
 def read_text(run: str, uri: str) -> TextEmbeddings:

@@ -29,6 +29,7 @@ from magicid.training.loop import (
     velocity_errors,
 )
 from magicid.training.pairs import Visit, draws, first_frames, read_latents, read_text, visits_of_step
+from magicid.video_models.base import VideoModel
 
 K = TypeVar("K")
 
@@ -98,7 +99,7 @@ def train_sft(
 
 
 def read_examples(
-    run: str, examples: Iterable[Mapping[str, Any]], settings: recipe.Sft
+    run: str, examples: Iterable[Mapping[str, Any]], settings: recipe.Sft, frame_step: int = VideoModel.frame_step
 ) -> tuple[dict[str, Tensor], dict[str, TextEmbeddings]]:
     """Read a person's photo clips from a run directory, and return the `clips` and `texts` for `train_sft`.
 
@@ -106,6 +107,7 @@ def read_examples(
 
     Args:
         examples: the `clip_id`, `latents_uri` and `text_uri` of each photo clip.
+        frame_step: the video model's frames per latent frame.
 
     Raises:
         StorageError: a file cannot be read.
@@ -113,7 +115,7 @@ def read_examples(
     clips = {}
     texts = {}
     for example in sorted(examples, key=lambda example: example["clip_id"]):
-        clips[example["clip_id"]] = first_frames(read_latents(run, example["latents_uri"]), settings.frames)
+        clips[example["clip_id"]] = first_frames(read_latents(run, example["latents_uri"]), settings.frames, frame_step)
         texts[example["clip_id"]] = read_text(run, example["text_uri"])
     return clips, texts
 

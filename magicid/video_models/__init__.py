@@ -1,7 +1,7 @@
 """The supported text-to-video models. Each has one module with all of its model-specific code and numbers.
 
 Recipes, checks, planning, training, serving and export all read these definitions. Importing them loads neither torch
-nor diffusers.
+nor diffusers. The module `external` adds models from other packages.
 """
 
 from __future__ import annotations
@@ -15,22 +15,30 @@ from pathlib import Path
 from typing import Any
 
 from magicid.errors import BackboneError
+from magicid.video_models import external
 from magicid.video_models.base import VideoModel
 
 
 @lru_cache(maxsize=1)
 def known() -> dict[str, VideoModel]:
-    """Return all supported video models, keyed by the name that recipes use in `backbone.kind`."""
-    names = sorted({module.name for module in pkgutil.iter_modules(__path__)} - {"base", "whole_text"})
+    """Return the built-in video models, keyed by the name that recipes use in `backbone.kind`."""
+    names = sorted({module.name for module in pkgutil.iter_modules(__path__)} - {"base", "external", "whole_text"})
     models = [importlib.import_module(f"{__name__}.{name}").MODEL for name in names]
     return {model.kind: model for model in models}
 
 
 def get(kind: str) -> VideoModel:
-    """Return the model with this `backbone.kind`. Raises BackboneError if there is none."""
+    """Return the model with this `backbone.kind`. Raises BackboneError if there is none or it is not allowed."""
+    if external.is_import_path(kind):
+        return external.load(kind)
     if kind not in known():
         raise BackboneError(f"no video model {kind!r}", f"set backbone.kind to one of {', '.join(known())}")
     return known()[kind]
+
+
+def is_available(kind: str) -> bool:
+    """Return whether `kind` names a built-in model, or an external model that this process may import."""
+    return kind in known() or external.is_allowed(kind)
 
 
 def check_folder(folder: Path, kind: str) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
@@ -97,6 +98,7 @@ class MemoryProfile:
         first_frame_gradient: peak of decoding only the first frame with a gradient, per pixel.
         frames_gradient: peak of decoding five or more frames with a gradient, per pixel and frame.
         feed_forward_adapters: what `lora.layers = "all"` adds to `backward`.
+        given_frame: what a given first frame adds to `forward`.
     """
 
     forward: float = 37
@@ -107,6 +109,7 @@ class MemoryProfile:
     first_frame_gradient: float = 26_500
     frames_gradient: float = 16_500
     feed_forward_adapters: float = 24
+    given_frame: float = 0
 
 
 @dataclass(frozen=True)
@@ -149,7 +152,7 @@ class VideoModel(ABC):
     """Describes one text-to-video model: its classes, sizes and defaults, and its pipeline-specific behaviour.
 
     Attributes:
-        kind: the model's `backbone.kind` in recipes.
+        kind: the model's `backbone.kind` in recipes. A model in another package gets its import path.
         pipeline, transformer, vae: the names of its diffusers classes.
         experts: the pipeline's transformer folders, with the high-noise expert first.
         text_parts: the pipeline's text encoder and tokenizer folders. The first is an encoder.
@@ -198,7 +201,7 @@ class VideoModel(ABC):
     frame_step: int = 4
     pixel_step: int = 16
     takes_first_frame: bool = False
-    comfyui: Mapping[str, tuple[str, Layers]]
+    comfyui: Mapping[str, tuple[str, Layers]] = {}
     text_layers: str
 
     def width(self, transformer: Mapping[str, Any]) -> int:
@@ -296,7 +299,13 @@ class VideoModel(ABC):
         """Set a flow-match scheduler to the noise levels that the model's authors use for this number of steps."""
         scheduler.set_timesteps(sigmas=unshifted_sigmas(steps))
 
-    # ---- latents -------------------------------------------------------------------------------------------------
+    # ---- loading and latents -------------------------------------------------------------------------------------
+
+    def load_pipeline(self, folder: Path, **options: Any) -> Any:
+        """Load the diffusers pipeline. `options` are those of `from_pretrained`, with None for each unwanted part."""
+        import diffusers
+
+        return getattr(diffusers, self.pipeline).from_pretrained(folder, **options)
 
     def prepare(self, pipeline: Any) -> None:  # noqa: B027 -- most models need nothing
         """Apply model-specific settings to a newly loaded pipeline, some of whose parts may be None."""

@@ -64,16 +64,10 @@ class Wan22Small(Wan21):
         return index.get("_class_name") == self.pipeline and bool(index.get("expand_timesteps"))
 
     def memory_profile(self, transformer: Mapping[str, Any]) -> MemoryProfile:
-        """Return the model's activation memory.
-
-        The blocks need more memory than Wan 2.1's, because the timestep modulation is computed per token instead of per
-        clip.
-        """
-        blocks = super().memory_profile(transformer)
+        """Return the activation memory. With a given first frame, the timestep modulation is computed per token."""
         return replace(
-            blocks,
-            forward=blocks.forward + 38,
-            backward=blocks.backward + 44,
+            super().memory_profile(transformer),
+            given_frame=38,
             decoding=21_400,
             tile_pixels=92_000,  # Encoding a 512x512 tile needs as much memory as decoding this many pixels.
             first_frame_gradient=23_300,

@@ -161,7 +161,7 @@ class TrainingWorker:
             stills.before_expert()
             monitor.first_step()  # so that the stills do not use up its time limit
 
-        clips, texts = read_examples(self.run.location, task.examples, recipe.sft)
+        clips, texts = read_examples(self.run.location, task.examples, recipe.sft, self.backbone.model.frame_step)
         result = train_sft(
             self.engine, self.backbone, clips, texts, recipe.sft, recipe.trainer, checkpoints,
             on_log=monitor.log, on_step=on_step, on_start=on_start,

@@ -177,9 +177,12 @@ def replica(recipe: Recipe, settings: Replica) -> Peaks:
             cache.append(LoraWeights.from_published(state, recipe.lora.alpha, backbone.transformer))
         likeness, clip = Likeness(backbone, full_size.FullSizeRecogniser()), recipe.sampling
         request = VideoRequest("a man", clip.frames, clip.height, clip.width, clip.fps, 9, clip.guidance_scale, 0)
+        frame = None if recipe.backbone.why_no_first_frame() else _clip(recipe)[0]
         for row in range(settings.max_batch):
             adapters = cache[2 * row : 2 * row + 2]
             peaks.count("text encoding", partial(sampler.admit, str(row), replace(request, people=2), *adapters))
+            if frame is not None:
+                sampler._rows[str(row)].first_frame = backbone.encode_first_frame(frame)
             people = sampler._rows[str(row)].people
             # A quarter of the tokens belongs to each person, as if both had been found already.
             owners = np.arange(len(backbone.token_grid())) % 4 % 3
@@ -193,6 +196,9 @@ def replica(recipe: Recipe, settings: Replica) -> Peaks:
         peaks.count("idle", lambda: None)
         latents = torch.empty(1, *backbone.latent_shape(), device=DEVICE)
         peaks.count("decoding", lambda: sampler.decode_all([(latents, request)]))
+        if frame is not None:
+            peaks.count("encoding a first frame", lambda: backbone.encode_first_frame(frame))
+            peaks["denoising and encoding"] = peaks["denoising"] + peaks["encoding a first frame"] - peaks["idle"]
         busiest = max(peaks["denoising"], peaks["text encoding"])
         peaks["denoising and decoding"] = busiest + peaks["decoding"] - peaks["idle"]
         for frames in sorted({1, 5, clip.frames}):

@@ -104,6 +104,8 @@ class MemoryPairs:
 class Bright:
     """Stands for a recogniser: how much a clip resembles a fixed one. It has no autoencoder."""
 
+    temporal = 4
+
     def look(self, clip_id: str, landmarks_F52: np.ndarray, seed: int, number: int) -> int:
         return number
 

@@ -189,6 +189,9 @@ def _check_pipeline(files: Files, kind: str) -> None:
 def _check_tokenizer(files: Files) -> None:
     tokenizer_files = next((names for names in _TOKENIZERS if all(name in files.sizes for name in names)), None)
     if tokenizer_files is None:
+        config = files.json("tokenizer_config.json") if "tokenizer_config.json" in files.sizes else {}
+        if config.get("tokenizer_class") == "ByT5Tokenizer":  # It reads bytes, so it has no vocabulary.
+            return
         raise broken(f"{files.display_name()} holds no tokenizer")
     for name in tokenizer_files:
         with files.open(name) as stream:

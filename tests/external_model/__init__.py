@@ -1,0 +1,1 @@
+"""A video model that is defined outside `magicid`, and its tests."""
