@@ -1,6 +1,7 @@
 # The image for every Ray node: head, workers, job submitter and endpoint.
 #
-#   docker build -f cluster/Dockerfile -t registry.example.com/magicid:0.1.0 .
+#   docker build -f cluster/Dockerfile -t registry.example.com/magicid:0.2.0 . \
+#     --build-arg MAGICID_COMMIT="$(git rev-parse --short=12 HEAD)"
 #
 # The three stages install the locked packages (slow, but rebuilt only when the lock file changes), install magicid, and
 # assemble the final image. The image contains no weights and no secrets: models are mounted at /opt/magicid/models, and
@@ -21,16 +22,20 @@ RUN DS_BUILD_OPS=0 uv pip install --python /opt/venv/bin/python --no-deps --requ
 
 FROM packages AS code
 WORKDIR /src
-COPY pyproject.toml README.md LICENSE ./
+COPY pyproject.toml setup.py README.md LICENSE ./
 COPY magicid magicid
 COPY ray_jobs ray_jobs
 COPY serve serve
+# The build context has no repository, so the commit is an argument.
+ARG MAGICID_COMMIT
 # Install magicid into its own folder, so that a code change produces a layer of megabytes instead of gigabytes.
 RUN uv pip install --python /opt/venv/bin/python --no-deps --no-build-isolation --target /opt/magicid/code .
 
 FROM ${CUDA}
+ARG MAGICID_COMMIT
 LABEL org.opencontainers.image.title="magicid" \
-      org.opencontainers.image.version="0.1.0" \
+      org.opencontainers.image.version="0.2.0" \
+      org.opencontainers.image.revision="${MAGICID_COMMIT}" \
       org.opencontainers.image.licenses="Apache-2.0"
 # KubeRay's probes and the health check below need wget. With `ray up`, the head sets up its workers with rsync and
 # openssh-client. onnxruntime and scipy need libgomp1 (OpenMP). Triton and Inductor need g++ if compilation is enabled.

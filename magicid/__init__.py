@@ -6,7 +6,8 @@ Identity + Prompt -> Clip -> Rewards -> Pair -> Adapter -> Video.
 """
 
 from magicid import moved
+from magicid.version import VERSION
 
-__version__ = "0.1.0"
+__version__ = VERSION
 
 moved.install()

@@ -23,6 +23,7 @@ import urllib.request
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
+from pathlib import Path
 from typing import Any, Literal, cast
 from urllib.parse import urlsplit
 
@@ -42,6 +43,7 @@ from magicid.outcomes import Submission
 from magicid.people import sending
 from magicid.recipe import Identities, Recipe
 from magicid.runs.directory import Run
+from magicid.version import COMMIT_VARIABLE, checkout_commit
 
 JOB_FAILED, ERROR, DETACHED = 1, 2, 3  # exit codes: the job failed; it could not be submitted; it continues unwatched
 _ADDRESS_VARIABLE = "RAY_API_SERVER_ADDRESS"
@@ -140,6 +142,8 @@ def submit(client: JobSubmissionClient, first_id: str, command: str, working_dir
 )
 def _submit(client: JobSubmissionClient, name: str, command: str, working_dir: str | None) -> None:
     environment: dict[str, Any] = {"working_dir": working_dir} if working_dir else {}
+    if working_dir and (commit := checkout_commit(Path(working_dir))):  # The upload leaves out `.git`.
+        environment["env_vars"] = {COMMIT_VARIABLE: commit}
     client.submit_job(entrypoint=command, submission_id=name, runtime_env=environment)
 
 

@@ -22,6 +22,7 @@ TWO_WORKERS = ("-n", "2", "--dist", "loadgroup")
 INFRASTRUCTURE = (
     "magicid/errors.py", "magicid/extras.py", "magicid/markdown.py", "magicid/moved.py", "magicid/storage",
     "magicid/runs/", "magicid/models/download/", "magicid/models/inspection/", "magicid/recipe/cluster.py",
+    "magicid/version.py",
 )  # fmt: skip
 """Path prefixes of modules that the long tests import but that compute none of their numbers."""
 

@@ -14,10 +14,10 @@ from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
-import magicid
-from magicid import ids, storage
+from magicid import __version__, ids, storage
 from magicid.errors import AdapterError, StorageError
 from magicid.storage import join, public_name, read_bytes, sha256_bytes, write_bytes, write_json
+from magicid.version import commit
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -112,7 +112,7 @@ def publish(
         write_bytes(ref.weights, weights)
     sequence = 1 + max((version_order(other, "")[0] for _, other in _manifests(run, identity_id)), default=0)
     created = datetime.now(UTC).isoformat(timespec="milliseconds")
-    stamp = {"sequence": sequence, "created": created, "magicid_version": magicid.__version__}
+    stamp = {"sequence": sequence, "created": created, "magicid_version": __version__, "magicid_commit": commit()}
     write_json(join(ref.location, MANIFEST_NAME), content | stamp)
     return ref
 

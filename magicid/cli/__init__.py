@@ -7,7 +7,6 @@ import sys
 
 import typer
 
-import magicid
 from magicid.cli import (
     adapters,
     backup,
@@ -26,6 +25,7 @@ from magicid.cli import (
     study,
 )
 from magicid.cli.groups import CommandsInPanels, ListByDefault
+from magicid.version import VERSION, commit, describe
 
 app = typer.Typer(
     cls=CommandsInPanels,
@@ -39,7 +39,7 @@ app = typer.Typer(
 def print_version(wanted: bool) -> None:
     """Print the version and exit if `--version` was given."""
     if wanted:
-        typer.echo(f"magicid {magicid.__version__}")
+        typer.echo(f"magicid {describe(VERSION, commit())}")
         raise typer.Exit
 
 

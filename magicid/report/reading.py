@@ -17,6 +17,7 @@ from magicid.runs import ledger, stills
 from magicid.runs.directory import Run, candidates_uri, training_uri
 from magicid.runs.stills import StillSet
 from magicid.schema import STILL_CLIP, Candidate, Identity, MetricRow, Pair, Rejected, RewardRow
+from magicid.version import describe
 
 STAGES = ("sft", "hpo")
 LogRows = list[dict[str, float]]
@@ -153,7 +154,7 @@ def read(run: Run, limit: int) -> Contents:
         recipe_name=str(marker.get("recipe", "unknown recipe")),
         recipe_toml=toml,
         by_prompt=settings is not None and settings.selection.fronts == "prompt",
-        version=str(marker.get("magicid", "unknown")),
+        version=describe(str(marker.get("magicid", "unknown")), marker.get("magicid_commit", "")),
         begun=_modified(run, "run.json"),
         ended=_modified(run, "rejected.parquet"),
         people=people,

@@ -21,6 +21,7 @@ from magicid.models.tokenizers import class_reads_otherwise
 from magicid.recipe import NO_CONTENT, Recipe
 from magicid.runs import layout
 from magicid.schema import Clip, Identity
+from magicid.version import commit
 
 SENT_LIST, SENT_PHOTOS = "sent.jsonl", "sent"
 PERSONAL_CLIPS = "personal"
@@ -58,7 +59,7 @@ class Run:
             storage.create_bytes(self.path("recipe.toml"), recipe.to_toml().encode())
             self.check_recipe(recipe)
             content = {"recipe_sha256": recipe.content_sha256, "recipe": recipe.name, "base_sha256": base_sha256}
-            content |= {"text": "tokenizer.json", "magicid": __version__}
+            content |= {"text": "tokenizer.json", "magicid": __version__, "magicid_commit": commit()}
             storage.create_bytes(marker, (json.dumps(content, indent=2, sort_keys=True) + "\n").encode())
         self.check_recipe(recipe)
         stored = storage.read_json(marker)

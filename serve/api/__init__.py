@@ -10,6 +10,7 @@ from fastapi import FastAPI, Request
 from starlette.responses import Response
 
 from magicid import __version__
+from magicid.version import commit, describe
 from serve import page
 from serve.api import (
     blocks,
@@ -58,6 +59,7 @@ def create_api(settings: ServeSettings, parts: Parts) -> FastAPI:
         generate_unique_id_function=openapi.operation_id,
         responses=_ERROR_RESPONSES,  # type: ignore[arg-type]
     )
+    app.state.version = describe(__version__, commit())
     app.state.context = Context(settings, parts)
     app.include_router(videos.router)
     app.include_router(content.router)
@@ -82,8 +84,12 @@ def create_api(settings: ServeSettings, parts: Parts) -> FastAPI:
     return app
 
 
-def _health(request: Request) -> Health:
-    """Check that the API is running and can reach its database. Needs no API key."""
+def _health(request: Request, response: Response) -> Health:
+    """Check that the API is running and can reach its database. Needs no API key.
+
+    The header `x-magicid-version` gives the endpoint's version and commit.
+    """
+    response.headers["x-magicid-version"] = request.app.state.version
     request.app.state.context.parts.jobs.open_work()
     return Health()
 

@@ -17,6 +17,7 @@ from magicid.errors import StorageError
 from magicid.runs import ledger
 from magicid.runs.directory import Run
 from magicid.storage import join, public_name
+from magicid.version import commit
 from serve.backup import database_copy, denials, files, folders
 from serve.backup.folders import Backup
 from serve.backup.people import PERSONAL_FOLDERS
@@ -49,7 +50,8 @@ def back_up(settings: ServeSettings, folder: str, report: Callable[[str], None] 
         file = Path(temporary, folders.DATABASE)
         _snapshot(settings, file)
         videos, ready = _expected(file)
-        header = {"run": public_name(run.location), "started": datetime.now(UTC).isoformat(), "magicid": __version__}
+        header = {"run": public_name(run.location), "started": datetime.now(UTC).isoformat()}
+        header |= {"magicid": __version__, "magicid_commit": commit()}
         location = _start(folder, header)
         storage.upload(file, join(location, folders.DATABASE))
         index = {folders.DATABASE: {"size": file.stat().st_size, "sha256": storage.sha256_file(file)}}

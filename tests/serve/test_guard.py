@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import httpx
 
+from magicid import version
 from serve.readiness import EngineStatus
 from tests.serve.calls import error_of, post
 from tests.serve.endpoint import Endpoint, Server
@@ -66,3 +67,8 @@ def test_every_route_parameter_and_field_has_an_openapi_description(endpoint: En
         described |= {f"{name}.{field}": entry for field, entry in schema["properties"].items()}
     assert {"post /v1/videos", "get /v1/videos limit", "Video.status"} <= set(described)
     assert [name for name, entry in described.items() if not entry.get("description")] == []
+
+
+def test_the_endpoint_reports_its_version_and_commit(client: httpx.Client) -> None:
+    assert client.get("/healthz").headers["x-magicid-version"] == version.describe(version.VERSION, version.commit())
+    assert client.get("/openapi.json").json()["info"]["version"] == version.VERSION

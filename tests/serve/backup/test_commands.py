@@ -14,6 +14,7 @@ import pytest
 from magicid import adapters, storage
 from magicid.people import consent, permission
 from magicid.runs.lease import Lease
+from magicid.version import VERSION, commit
 from serve.backup import database_copy, restore
 from tests.lifecycle.faults import Faults, Killed
 from tests.serve.backup.site import Site, magicid
@@ -38,6 +39,8 @@ def test_the_documented_commands_restore_a_lost_machine(tmp_path: Path, monkeypa
         for block in section_blocks("backup.md", "Back up and restore")[:2]
     )
     made = Path(magicid(*back_up).split()[-1])
+    index = storage.read_json(made / "backup.json")
+    assert (index["magicid"], index["magicid_commit"]) == (VERSION, commit())
     site.lose("run", "data")
     assert "repeat every `magicid admin rotate`" in magicid(*put_back)
     assert contents(tmp_path).items() >= before.items()
