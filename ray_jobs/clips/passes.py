@@ -22,6 +22,7 @@ from magicid.recipe import Recipe
 from magicid.runs.directory import Run, rows_folder
 from magicid.schema import CURVE_CLIP, EVALUATION_CLIP, Clip, Made, MetricRow, ScoredClip, from_row, to_row
 from ray_jobs.clips import layout, stages
+from ray_jobs.clips.overlap import CLIPS_AT_ONCE, overlaps
 from ray_jobs.clips.pause import PausableGroup, Pause, PausedError, StoppableStageGroup
 from ray_jobs.clips.rows import best, failure, is_measured
 from ray_jobs.cluster import WAITING_TRAINERS
@@ -115,7 +116,10 @@ def _pass(phase: layout.Phase, run: Run, job: str, clips: Sequence[Clip]) -> Ite
     if main.gpus:
         WAITING_TRAINERS.wait_for_earlier()
     group = PausableGroup if _is_evaluation(clips) else StoppableStageGroup
-    dataset = dataset_of(parts)
+    # A GPU process takes two half blocks at once, so that it starts the next while it finishes the first. If there is a
+    # GPU for every clip, the first process to load its model must not take a second clip.
+    calls = CLIPS_AT_ONCE if overlaps(recipe, main.gpus) and len(clips) > phase.idle_gpus else 1
+    dataset = dataset_of(blocks(clips, max(1, size // calls)))
     for process in phase.processes:
         with_work = [
             part for part in parts if any(stage.concerns(recipe, clip) for stage in process.stages for clip in part)
@@ -127,7 +131,7 @@ def _pass(phase: layout.Phase, run: Run, job: str, clips: Sequence[Clip]) -> Ite
         last = phase.last and process is phase.processes[-1]
         dataset = add_stage(
             dataset, group, {"recipe": recipe, "run": run, "job": job, "of": process.stages, "last": last},
-            actors=actors, cpus=process.cpus, gpus=process.gpus,
+            actors=actors, cpus=process.cpus, gpus=process.gpus, calls=calls if process is main else 1,
             on_demand=process is not main,  # idle scorers must not take the CPUs that the main pool waits for
         )  # fmt: skip
     yield from results(dataset)

@@ -6,6 +6,7 @@ import logging
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import ray
@@ -16,9 +17,9 @@ from magicid import recipe
 from magicid.errors import MagicIDError
 from magicid.runs.directory import Run
 from magicid.schema import Clip
-from ray_jobs import customize, ray_data
+from ray_jobs import customize, idle_gpus, ray_data
 from ray_jobs.clips import passes, stages
-from ray_jobs.training import trainers
+from ray_jobs.training import token_groups, trainers
 from ray_jobs.training.turns import Training
 from tests.ray_jobs.clips import probes
 from tests.ray_jobs.job import NOT_AHEAD, ROOT
@@ -120,6 +121,21 @@ def test_a_trainer_that_asked_first_gets_a_free_gpu_before_generators(grow_to, t
     assert [load["stage"] for load in probes.loads(run)] == ["trainer", "Generate"]
 
 
+def test_a_generator_starts_the_next_block_while_it_scores_the_first(grow_to, tmp_path, monkeypatch):
+    grow_to(1)
+    monkeypatch.setattr(stages, "STAGES", (probes.Generate, probes.Motion))
+    monkeypatch.setattr(passes, "block_size", lambda *_: 1)
+    run, hold = Run(str(tmp_path)), tmp_path / "Motion-waits"
+    hold.touch()
+    with ThreadPoolExecutor() as threads:
+        running = threads.submit(make, recipe.load("hunyuan-480p", {"resources.generator.max_size": 1}), run, clips=3)
+        try:
+            wait_until(lambda: len(list(tmp_path.glob("attempts/job/Overlap-*.json"))) == 2)
+        finally:
+            hold.unlink()
+        assert [set(clip.seconds) for clip in running.result()] == [{"Generate", "Motion"}] * 3
+
+
 def test_the_cpu_pool_grows_while_clips_wait_for_it(grow_to, tmp_path):
     grow_to(1)
     run, hold = Run(str(tmp_path)), tmp_path / "Identity-waits"
@@ -181,3 +197,25 @@ def test_a_pass_on_two_gpus_finishes_on_one_when_the_other_is_lost(cluster, grow
             hold.unlink()
         assert [set(clip.seconds) for clip in running.result()] == [{"Generate"}] * 8
     assert ray.cluster_resources()["GPU"] == 1
+
+
+def test_a_token_group_takes_only_one_nodes_free_gpus_and_hands_back_a_failure(cluster, grow_to, tmp_path, monkeypatch):
+    grow_to(1)
+    node = cluster.add_node(num_cpus=4, num_gpus=4)
+    monkeypatch.setattr(token_groups, "remote_fit", probes.trainer)
+    monkeypatch.setattr(idle_gpus, "RELEASE_S", 1.0)
+    accounts, ended = mock.MagicMock(), {}
+    lender = idle_gpus.IdleGpus(recipe.load("wan-480p"), Run(str(tmp_path)), accounts, lambda _: True)
+    busy = placement_group([{"GPU": 1}], bundle_label_selector=[{"ray.io/node-id": node.node_id}])
+    try:
+        ray.get(busy.ready())  # four GPUs remain free, but only three on one node
+        for name in ("ada", "crash"):
+            lender.train("hpo", [Training(name, "hpo", 1)], print, ended.__setitem__)
+    finally:
+        remove_placement_group(busy)
+        cluster.remove_node(node)
+    lines = [call.args[0] for call in accounts.display.say.call_args_list]
+    assert lines[0] == "hpo of ada runs on 2 GPUs"
+    assert lines[-1].startswith("hpo of crash continues on one GPU")
+    assert {name: outcome.error for name, outcome in ended.items()} == {"ada": ""}
+    assert all(group["state"] != "PENDING" for group in placement_group_table().values())
