@@ -49,3 +49,8 @@ class Stills(Section):
         description="Also send the images to loggers that write outside the run directory, where deleting a person "
         "does not remove them. If false, such loggers get only the scores.",
     )
+
+    def due_steps(self, sft_steps: int) -> list[int]:
+        """Return the ascending steps after which an SFT of `sft_steps` steps generates stills."""
+        first = 0 if self.baseline and self.times else 1
+        return sorted({-(-sft_steps * number // self.times) for number in range(first, self.times + 1)})
