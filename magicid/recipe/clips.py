@@ -51,7 +51,12 @@ class Repository(Section):
     seed: Annotated[int, NotHashed(Hash.STUDY)] = Field(
         0, description="Seed of the first clip. Each further clip uses the next seed."
     )
-    attempts: int = Field(3, ge=1, description="Attempts per clip before it is recorded as failed.")
+    attempts: int = Field(
+        3,
+        ge=1,
+        description="Attempts per clip before it is recorded as failed. With 1, a GPU waits while each clip is "
+        "encoded and scored.",
+    )
 
 
 class Rewards(Section):

@@ -114,7 +114,8 @@ class Fleet(Section):
     memory_limit_gib: float = Field(
         0,
         ge=0,
-        description="Host memory in GiB that a worker may allocate after it has loaded its models. 0 means no limit.",
+        description="Host memory in GiB that a worker may allocate after it has loaded its models. 0 means no limit. "
+        "With a limit, a GPU waits while each clip is encoded and scored.",
     )
     shared_clips: str = Field(
         "", description="Folder or fsspec URL in which runs share the base model's clips. Empty disables sharing."
