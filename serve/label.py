@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import cv2
 import numpy as np
 from numpy.typing import NDArray
 
@@ -29,3 +30,9 @@ def with_label(frames_FHWC: NDArray[np.uint8]) -> NDArray[np.uint8]:
     corner = labelled[:, -margin - label.shape[0] : -margin, -margin - label.shape[1] : -margin]
     corner[:] = label[: corner.shape[1], : corner.shape[2], None]
     return labelled
+
+
+def without_label(frame_HWC: NDArray[np.uint8]) -> NDArray[np.uint8]:
+    """Fill the label's area of an RGB frame from its surroundings, so that a video model does not animate the label."""
+    covered = with_label(np.ones_like(frame_HWC)[None])[0, ..., 0] != 1
+    return np.asarray(cv2.inpaint(frame_HWC, covered.astype(np.uint8), 3, cv2.INPAINT_TELEA), np.uint8)

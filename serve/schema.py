@@ -18,6 +18,8 @@ LIKENESS_UNKNOWN = "likeness_unknown"
 FAST_UNAVAILABLE = "fast_unavailable"
 ATTEMPTS_EXHAUSTED = "attempts_exhausted"
 MODERATION_BLOCKED = "moderation_blocked"
+PHOTO_REJECTED = "photo_rejected"
+SOURCE_UNAVAILABLE = "source_unavailable"
 VIDEO_ERRORS: dict[str, str] = {
     CANCELLED: "A client or an operator cancelled the video before it was finished.",
     ATTEMPTS_EXHAUSTED: "The video was interrupted `max_attempts` times by a lost replica or a storage outage.",
@@ -27,8 +29,10 @@ VIDEO_ERRORS: dict[str, str] = {
     "generation_failed": "Denoising or decoding failed, for example because the GPU ran out of memory.",
     PEOPLE_NOT_FOUND: "The generated clip shows fewer people than the request's `people` lists.",
     NOT_VERIFIED: "The request set `require_verified`, and no candidate passed face verification.",
-    LIKENESS_UNKNOWN: "The request set `require_verified`, but the server cannot verify faces for this video: it "
-    "lacks the recogniser, its threshold or the person's photos.",
+    LIKENESS_UNKNOWN: "The request set `require_verified` or `input_reference`, but the server cannot verify faces for "
+    "this video: it lacks the recogniser, its threshold or the person's photos.",
+    PHOTO_REJECTED: "After cropping, the photo in `input_reference` shows another face, or not the person's face.",
+    SOURCE_UNAVAILABLE: "The photo to animate or the video to continue was deleted, was replaced or has expired.",
     FAST_UNAVAILABLE: "The video's `quality` is `fast`, but the replica could not load the distillation LoRA.",
     "storage_failed": "The finished video could not be stored. Only videos from earlier versions have this code; "
     "such a video is now retried.",
@@ -46,11 +50,29 @@ SteeringStatus = Literal["applied", "not_requested", "no_face", "no_photos", "bl
 
 
 @dataclass(frozen=True)
+class Source:
+    """The photo that a video animates, or the video that it continues.
+
+    Attributes:
+        id: The photo's `file_id` or the video's id.
+        uri: The file's path, relative to the run for a photo, and to the video storage for a video.
+        sha256: The file's hash when the request was accepted.
+        frames: The source's number of frames. The last one is the first frame of the generated clip.
+    """
+
+    kind: Literal["photo", "video"]
+    id: str
+    uri: str
+    sha256: str
+    frames: int = 1
+
+
+@dataclass(frozen=True)
 class VideoRequest:
     """The parameters of one video apart from the base model and adapters, validated and with defaults filled in.
 
     Attributes:
-        frames: The number of frames.
+        frames: The number of frames of the generated clip, including a given first frame.
         height, width: The frame size in pixels.
         steps: The number of denoising steps.
         guidance_scale: The guidance scale: embedded guidance for HunyuanVideo, classifier-free guidance for Wan.
@@ -64,6 +86,7 @@ class VideoRequest:
         steering: How strongly the clip is steered toward its people's faces during denoising, from 0 to 1.
         quality: `fast` samples with the recipe's distillation LoRA and its schedule.
         cost: The cost of one clip, in steps of a standard video with the recipe's guidance. None means `steps`.
+        source: Where the clip's first frame comes from. None for a video from text alone.
     """
 
     prompt: str
@@ -82,6 +105,7 @@ class VideoRequest:
     steering: float = 0.0
     quality: Literal["standard", "fast"] = "standard"
     cost: float | None = field(default=None, compare=False)  # It is derived, and earlier versions did not store it.
+    source: Source | None = None
 
     def candidate(self, number: int) -> VideoRequest:
         """Return a copy of this request with the seed for candidate clip `number`. Candidate 0 uses the original seed.
@@ -108,12 +132,17 @@ class VideoRequest:
     @property
     def needs_rating(self) -> bool:
         """Whether the request needs a face similarity score, to rank candidate clips or to verify the person."""
-        return self.candidates > 1 or self.require_verified
+        return self.candidates > 1 or self.require_verified or self.source is not None
+
+    @property
+    def total_frames(self) -> int:
+        """The number of frames of the delivered video, including those of the video that it continues."""
+        return self.frames + (self.source.frames - 1 if self.source else 0)
 
     @property
     def seconds(self) -> str:
-        """The clip's duration in seconds, as the string that the OpenAI videos API uses."""
-        return f"{self.frames / self.fps:g}"
+        """The delivered video's duration in seconds, as the string that the OpenAI videos API uses."""
+        return f"{self.total_frames / self.fps:g}"
 
     @property
     def size(self) -> str:

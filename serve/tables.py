@@ -6,6 +6,9 @@ import sqlalchemy as sa
 
 metadata = sa.MetaData()
 
+# The guard columns that replica versions 1 to 6 introduced. The last one also serves all later versions.
+GUARDS = ("people_fence", "candidates_fence", "fast_fence", "safeguards_fence", "metadata_fence", "version_fence")
+
 jobs = sa.Table(
     "jobs",
     metadata,
@@ -40,21 +43,16 @@ jobs = sa.Table(
     sa.Column("video_sha256", sa.String),
     sa.Column("webhook_url", sa.String),
     sa.Column("takes", sa.Integer, nullable=False, server_default="1"),
-    # The additional adapters, and the fence of the last claim by a version of magicid that supports them.
-    sa.Column("further", sa.JSON(none_as_null=True)),
+    sa.Column("further", sa.JSON(none_as_null=True)),  # The additional adapters.
+    # The replica version that the job needs, and its guard columns. See `serve.records.replica_versions`.
+    sa.Column("replica_version", sa.Integer, nullable=False, server_default="0"),
     sa.Column("further_fence", sa.Integer, nullable=False, server_default="0"),
-    # For videos with several people, the fence of the last claim by a version that supports them; otherwise null.
-    sa.Column("people_fence", sa.Integer),
-    # The same for videos with candidates, require_verified or steering, which were all released together.
-    sa.Column("candidates_fence", sa.Integer),
-    sa.Column("fast_fence", sa.Integer),  # The same for fast videos.
-    sa.Column("safeguards_fence", sa.Integer),  # The same for videos with moderation, a visible label or a `user`.
+    *(sa.Column(name, sa.Integer) for name in GUARDS),
     sa.Column("end_user", sa.String),
     sa.Column("blocked_category", sa.String),
     # When the finished clip was passed to moderation. A time before `started_at` belongs to an earlier attempt.
     sa.Column("moderation_since", sa.Double),
     sa.Column("client_metadata", sa.JSON(none_as_null=True)),
-    sa.Column("metadata_fence", sa.Integer),  # Like `people_fence`, for videos with `metadata`.
     # The `GenerationResult`: which candidate was delivered, and its likeness scores.
     sa.Column("made", sa.JSON(none_as_null=True)),
     sa.CheckConstraint("status in ('queued', 'in_progress', 'completed', 'failed')", name="status_known"),
@@ -62,16 +60,11 @@ jobs = sa.Table(
     sa.CheckConstraint(
         "further is null or status <> 'in_progress' or further_fence = fence", name="further_adapters_read"
     ),
-    sa.CheckConstraint("people_fence is null or status <> 'in_progress' or people_fence = fence", name="people_read"),
-    sa.CheckConstraint(
-        "candidates_fence is null or status <> 'in_progress' or candidates_fence = fence", name="candidates_read"
-    ),
-    sa.CheckConstraint("fast_fence is null or status <> 'in_progress' or fast_fence = fence", name="fast_read"),
-    sa.CheckConstraint(
-        "safeguards_fence is null or status <> 'in_progress' or safeguards_fence = fence", name="safeguards_read"
-    ),
-    sa.CheckConstraint(
-        "metadata_fence is null or status <> 'in_progress' or metadata_fence = fence", name="metadata_read"
+    *(
+        sa.CheckConstraint(
+            f"{name} is null or status <> 'in_progress' or {name} = fence", name=name.replace("_fence", "_read")
+        )
+        for name in GUARDS
     ),
     sa.Index("jobs_fair_order", "status", "start_tag", "created_at", "id"),
     sa.Index("jobs_of_tenant", "tenant", "created_at", "id"),

@@ -84,18 +84,26 @@ def frame(
     """
     photo_height, photo_width = pixels_HWC.shape[:2]
     clip_height, clip_width = clip_size(photo_height, photo_width, height, width, step)
+    kept, head_is_whole = crop_around_head(pixels_HWC, face_box, clip_height, clip_width)
+    left_out = 1 - kept.shape[0] * kept.shape[1] / (photo_height * photo_width)
+    scale = clip_height / kept.shape[0]
+    return Framed(_downscaled(kept, clip_height, clip_width), left_out, head_is_whole, scale)
+
+
+def crop_around_head(
+    pixels_HWC: NDArray[np.uint8], face_box: NDArray[np.float32], height: int, width: int
+) -> tuple[NDArray[np.uint8], bool]:
+    """Return the largest crop with the aspect ratio of `height` and `width`, and whether it has the whole head."""
+    photo_height, photo_width = pixels_HWC.shape[:2]
     x1, y1, x2, y2 = (float(side) for side in face_box)
     face_height, face_width = y2 - y1, x2 - x1
     rows, fits_rows = _crop_axis(
-        photo_height, photo_width * clip_height / clip_width, y1 - _ABOVE * face_height, y2 + _BELOW * face_height
+        photo_height, photo_width * height / width, y1 - _ABOVE * face_height, y2 + _BELOW * face_height
     )
     columns, fits_columns = _crop_axis(
-        photo_width, photo_height * clip_width / clip_height, x1 - _BESIDE * face_width, x2 + _BESIDE * face_width
+        photo_width, photo_height * width / height, x1 - _BESIDE * face_width, x2 + _BESIDE * face_width
     )
-    kept = pixels_HWC[rows, columns]
-    left_out = 1 - kept.shape[0] * kept.shape[1] / (photo_height * photo_width)
-    scale = clip_height / kept.shape[0]
-    return Framed(_downscaled(kept, clip_height, clip_width), left_out, fits_rows and fits_columns, scale)
+    return pixels_HWC[rows, columns], fits_rows and fits_columns
 
 
 def _crop_axis(length: int, wanted: float, head_from: float, head_to: float) -> tuple[slice, bool]:

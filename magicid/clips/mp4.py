@@ -8,10 +8,14 @@ because it is the only one that every browser plays.
 from __future__ import annotations
 
 import io
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import cast
 
 import av
 import cv2
 import numpy as np
+from av.container import InputContainer
 from av.video.reformatter import ColorRange, Colorspace, Interpolation, VideoReformatter
 from numpy.typing import NDArray
 from PIL import Image
@@ -71,23 +75,32 @@ def encode_mp4(frames_FHWC: Frames, fps: int) -> bytes:
     return buffer.getvalue()
 
 
+@contextmanager
+def open_mp4(data: bytes) -> Iterator[InputContainer]:
+    """Open a video for reading. Raises StorageError if it cannot be opened, or cannot be decoded within the block."""
+    try:
+        with av.open(io.BytesIO(data), "r") as container:
+            yield container
+    except (av.FFmpegError, IndexError, OSError) as error:
+        raise StorageError(f"cannot decode the clip: {error}", "remove the file and run again") from error
+
+
+def rgb_frames(container: InputContainer) -> Iterator[NDArray[np.uint8]]:
+    """Decode the rest of the first video stream, one uint8 RGB frame (H, W, 3) at a time."""
+    converter = VideoReformatter()
+    for frame in container.decode(video=0):
+        yield cast(NDArray[np.uint8], converter.reformat(frame, format="rgb24", interpolation=_EXACT).to_ndarray())
+
+
 def decode_mp4(data: bytes) -> tuple[Frames, int]:
     """Decode a file's first video stream, and return its uint8 RGB frames (F, H, W, 3) and its rounded frame rate.
 
     Raises:
         StorageError: the data is not a video, or has fewer frames than its index lists.
     """
-    try:
-        with av.open(io.BytesIO(data), "r") as container:
-            stream = container.streams.video[0]
-            converter = VideoReformatter()
-            frames = [
-                converter.reformat(frame, format="rgb24", interpolation=_EXACT).to_ndarray()
-                for frame in container.decode(stream)
-            ]
-            expected, rate = stream.frames, stream.average_rate
-    except (av.FFmpegError, IndexError, OSError) as error:
-        raise StorageError(f"cannot decode the clip: {error}", "remove the file and run again") from error
+    with open_mp4(data) as container:
+        stream = container.streams.video[0]
+        frames, expected, rate = list(rgb_frames(container)), stream.frames, stream.average_rate
     if not frames or len(frames) < expected:
         raise StorageError(
             f"the clip is truncated: {len(frames)} of {expected} frames can be decoded", "remove the file and run again"

@@ -1,4 +1,4 @@
-"""Parse the multipart or JSON body of POST /v1/videos into a `CreateVideo`. No part of the body is stored here."""
+"""Parse the multipart or JSON body of a video request into a `CreateVideo`. No part of the body is stored here."""
 
 from __future__ import annotations
 
@@ -11,8 +11,9 @@ from pydantic import ValidationError
 from starlette.datastructures import UploadFile
 
 from serve.api.errors import ApiError, field_error
-from serve.api.models import CreateVideo
+from serve.api.models import CreateVideo, ExtendVideo
 
+EXTENSIONS = "/v1/videos/extensions"
 MAX_FIELDS = 64
 MULTIPART, JSON = "multipart/form-data", "application/json"
 _OBJECT_FIELD = re.compile(r"([a-z_]+)\[([^\[\]]+)\]")
@@ -33,8 +34,9 @@ async def read_body(request: Request) -> CreateVideo:
         fields = _parse_json(await request.body())
     else:
         raise ApiError(415, "unsupported_media_type", f"send {MULTIPART} or {JSON}, not {media_type[:60] or 'nothing'}")
+    model = ExtendVideo if request.url.path.endswith(EXTENSIONS) else CreateVideo
     try:
-        return CreateVideo.model_validate(fields)
+        return model.model_validate(fields)
     except ValidationError as error:
         # Report only the first error, and not with pydantic's full text, which quotes the input.
         raise field_error(error.errors(include_url=False, include_input=False)[0]) from None
@@ -59,7 +61,7 @@ async def _parse_multipart(request: Request) -> dict[str, Any]:
     try:
         for name, value in form.multi_items():
             if isinstance(value, UploadFile):
-                raise _invalid_field(name, "file uploads are not supported; send text")
+                raise _invalid_field(name, "file uploads are not supported; send text, or a stored file's id")
             if object_list_field := _OBJECT_LIST_FIELD.fullmatch(name):
                 lists.setdefault(object_list_field[1], {}).setdefault(object_list_field[2], []).append(value)
                 continue

@@ -9,9 +9,10 @@ from fastapi import APIRouter, Path
 from magicid import adapters, ids
 from magicid.people import blocks, permission
 from magicid.runs.directory import Run, identity_uri
-from serve.api import enrolled, own_ids, reenrolment, repeated_deletions
+from serve.api import enrolled, own_ids, reenrolment, repeated_deletions, sources
 from serve.api.call import Authorized, Call
 from serve.api.errors import ApiError
+from serve.api.model_photos import may_see_photos
 from serve.api.models import IdentityDeleted, ModelList
 from serve.api.repeated_deletions import IdempotencyKey
 from serve.catalog import Model
@@ -112,8 +113,11 @@ def _models(call: Call) -> list[Model]:
     Each model includes how many of its videos underwent face verification, and how many of those passed.
     """
     counts = {(row.identity_id, row.version): row for row in call.jobs.verified(call.scope)}
-    models = call.context.parts.catalog.models(call.tenant)
+    catalog = call.context.parts.catalog
+    models, takes_sources = catalog.models(call.tenant), not sources.why_not_offered(call.context.parts.recipe)
     for model in models:
+        if takes_sources and model.identity and not catalog.class_words.is_imported(model.identity, model.versions[-1]):
+            model.can_extend, model.can_animate = True, may_see_photos(call, model.owned_by)
         if count := counts.get((model.identity or "", model.default_version or "")):
             model.videos, model.verified = count.videos, count.verified
     return models

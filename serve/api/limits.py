@@ -9,13 +9,14 @@ from typing import NoReturn
 
 from magicid import video_models
 from magicid.backbones.prompt_length import prompt_length
-from magicid.errors import RecipeError
+from magicid.clips.joining import MAX_JOINED_FRAMES, check_length
+from magicid.errors import MagicIDError, RecipeError
 from magicid.operations.prompt_hints import example_prompts, unknown_words, vocabulary_warning
 from magicid.recipe import Recipe
 from serve.api.errors import ApiError
 from serve.api.models import MAX_OVERSHOOT, CreateVideo, PromptLength, VideoDefaults, VideoLimits
 from serve.api.quality import Qualities
-from serve.schema import MAX_ADAPTERS, MAX_CANDIDATES, MAX_PEOPLE, MAX_SEED, MAX_TAKES, VideoRequest
+from serve.schema import MAX_ADAPTERS, MAX_CANDIDATES, MAX_PEOPLE, MAX_SEED, MAX_TAKES, Source, VideoRequest
 from serve.settings import ServeSettings
 
 # the sizes in the `openai` client's type definitions
@@ -43,7 +44,7 @@ class Limits:
         if not self._frames:
             raise RecipeError(f"endpoint setting max_frames: {settings.max_frames}", f"use {1 + step} or more")
 
-    def requests(self, body: CreateVideo, lora_scale: float = 1.0) -> list[VideoRequest]:
+    def requests(self, body: CreateVideo, lora_scale: float = 1.0, source: Source | None = None) -> list[VideoRequest]:
         """Convert a request body to `body.n` complete video requests that differ only in their seed.
 
         Raises:
@@ -55,6 +56,13 @@ class Limits:
         frames = self._resolve_frames(body, fps)
         people = len(body.people or ())
         height, width = self._resolve_size(body.size, people)
+        if source and source.kind == "video":
+            if body.size != f"{width}x{height}":
+                _reject("video", "has a size that this server no longer offers: start a new video")
+            try:
+                check_length(source.frames, frames)
+            except MagicIDError as error:
+                _reject("video", f"is too long: {error}")
         steps = body.num_inference_steps or sampling.steps
         if steps > self._max_steps:
             _reject("num_inference_steps", f"must be at most {self._max_steps}")
@@ -85,6 +93,7 @@ class Limits:
             steering=sampling.steering if body.steering is None else body.steering,
             quality=quality,
             cost=self._qualities.cost(quality, guided),
+            source=source,
         )
         return [replace(first, seed=seed) for seed in seeds]
 
@@ -103,6 +112,7 @@ class Limits:
         )
         return VideoLimits(
             num_frames=list(self._frames),
+            max_total_frames=MAX_JOINED_FRAMES,
             max_inference_steps=self._max_steps,
             max_takes=MAX_TAKES,
             max_candidates=MAX_CANDIDATES,

@@ -6,14 +6,12 @@ from typing import Any
 
 from fastapi.routing import APIRoute
 
-from serve.api.body import JSON, MULTIPART
-from serve.api.models import CreateVideo
+from serve.api.body import EXTENSIONS, JSON, MULTIPART
+from serve.api.models import CreateVideo, ExtendVideo
 
 Schema = dict[str, Any]
 
 _REF_TEMPLATE = "#/components/schemas/{model}"
-# The Python generator tells the media types of a body apart by their schemas, so each needs its own.
-_VIDEO_BODIES = {JSON: "CreateVideo", MULTIPART: "CreateVideoForm"}
 
 
 def operation_id(route: APIRoute) -> str:
@@ -24,7 +22,8 @@ def operation_id(route: APIRoute) -> str:
 def complete(document: Schema) -> Schema:
     """Complete an OpenAPI document in place, and return it."""
     schemas = document["components"]["schemas"]
-    _add_video_bodies(document["paths"]["/v1/videos"]["post"], schemas)
+    for route, model in (("/v1/videos", CreateVideo), (EXTENSIONS, ExtendVideo)):
+        _add_video_bodies(document["paths"][route]["post"], model, schemas)
     for name in ("HTTPValidationError", "ValidationError"):
         schemas.pop(name, None)
     for schema in schemas.values():
@@ -37,17 +36,19 @@ def complete(document: Schema) -> Schema:
     return document
 
 
-def _add_video_bodies(operation: Schema, schemas: Schema) -> None:
-    """Describe the body of POST /v1/videos. FastAPI omits it, because the route parses its body itself."""
-    body = CreateVideo.model_json_schema(ref_template=_REF_TEMPLATE)
+def _add_video_bodies(operation: Schema, model: type[CreateVideo], schemas: Schema) -> None:
+    """Describe the body of a video request. FastAPI omits it, because the route parses its body itself."""
+    # The Python generator tells the media types of a body apart by their schemas, so each needs its own.
+    names = {JSON: model.__name__, MULTIPART: f"{model.__name__}Form"}
+    body = model.model_json_schema(ref_template=_REF_TEMPLATE)
     schemas |= body.pop("$defs")
-    schemas[_VIDEO_BODIES[JSON]] = body
-    schemas[_VIDEO_BODIES[MULTIPART]] = body | {
-        "title": _VIDEO_BODIES[MULTIPART],
-        "description": "The fields of `CreateVideo` as a multipart form, in which lists and objects are JSON text.",
+    schemas[names[JSON]] = body
+    schemas[names[MULTIPART]] = body | {
+        "title": names[MULTIPART],
+        "description": f"The fields of `{names[JSON]}` as a multipart form, in which lists and objects are JSON text.",
         "properties": {name: _form_field(field) for name, field in body["properties"].items()},
     }
-    content = {media: {"schema": {"$ref": _REF_TEMPLATE.format(model=name)}} for media, name in _VIDEO_BODIES.items()}
+    content = {media: {"schema": {"$ref": _REF_TEMPLATE.format(model=name)}} for media, name in names.items()}
     operation["requestBody"] = {"required": True, "content": content}
 
 

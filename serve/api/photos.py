@@ -15,7 +15,7 @@ from magicid.clips.prompts import for_class
 from magicid.people import enrolment_queue, permission
 from magicid.people.lists.rows import LONGEST_TEXT
 from magicid.runs.directory import Run
-from serve.api import enrolled, moderation, photo_body, reenrolment, thumbnails
+from serve.api import enrolled, model_photos, moderation, photo_body, reenrolment, thumbnails
 from serve.api.call import Authorized, Call
 from serve.api.enrolled import IdentityId, StoredName
 from serve.api.enrolment_models import PhotoDeleted, UploadedPhoto
@@ -91,6 +91,7 @@ def delete_photo(call: Authorized, identity_id: IdentityId, name: StoredName) ->
 
 
 router.include_router(thumbnails.router)  # The OpenAPI document lists the routes in this order.
+router.include_router(model_photos.router)
 
 
 def prepare_upload(call: Call, requested_id: str, name: str) -> tuple[Enrolment, list[str]]:

@@ -1,4 +1,4 @@
-"""Routes that create, list, retrieve, cancel and delete videos.
+"""Routes that create, continue, list, retrieve, cancel and delete videos.
 
 Database and storage calls run in threads, so they never block the event loop.
 """
@@ -20,9 +20,9 @@ from magicid.clips.prompts import TOKEN, for_people
 from magicid.errors import BackboneError
 from magicid.models import locations
 from magicid.runs.directory import Run, identity_uri
-from serve.api import own_ids
-from serve.api.adapters import class_word, class_words_of_people, resolve_adapters
-from serve.api.body import read_body
+from serve.api import own_ids, sources
+from serve.api.adapters import class_word, class_words_of_people
+from serve.api.body import EXTENSIONS, read_body
 from serve.api.call import Authorized, Call, VideoId
 from serve.api.errors import ApiError
 from serve.api.models import (
@@ -37,7 +37,7 @@ from serve.api.models import (
     VideosCancelled,
 )
 from serve.api.moderation import check_field
-from serve.api.prompt_tags import read_tags, without_tags
+from serve.api.prompt_tags import without_tags
 from serve.api.retries import AuthorizedAttempt, IdempotencyKey, RetryCount, track_attempt
 from serve.api.texts import Name
 from serve.clips import remove_all
@@ -82,11 +82,21 @@ async def create_video(
     return _video_response(await run_in_threadpool(call.video, job))
 
 
+@router.post(EXTENSIONS, response_model=Video)
+async def extend_video(
+    call: AuthorizedAttempt, body: Body, idempotency_key: IdempotencyKey = None, retry_count: RetryCount = None
+) -> Response:
+    """Queue a new video that consists of a verified video and a clip that starts from its last frame.
+
+    The model must have `can_extend`. Only the new clip is rated and charged. Poll the result like any other video.
+    """
+    return await create_video(call, body, idempotency_key, retry_count)
+
+
 def _validate(call: Call, body: CreateVideo) -> tuple[CreateVideo, list[ScaledTarget], list[VideoRequest]]:
     """Check a request, and return its body without `<lora:...>` tags, its adapters and its `n` complete videos."""
-    body = read_tags(call, body)
-    chosen = resolve_adapters(call, body)
-    takes = call.context.limits.requests(_fill_class_words(call, body, chosen), chosen[0].scale)
+    body, chosen, source = sources.resolve(call, body)
+    takes = call.context.limits.requests(_fill_class_words(call, body, chosen), chosen[0].scale, source)
     _check_takes(call, body.n)
     if body.people:
         _check_detector(call)
@@ -206,14 +216,13 @@ def delete_video(call: Authorized, video_id: VideoId) -> VideoDeleted:
 
 
 @router.post("/v1/videos/edits", include_in_schema=False)
-@router.post("/v1/videos/extensions", include_in_schema=False)
 @router.post("/v1/videos/characters", include_in_schema=False)
 @router.get("/v1/videos/characters/{character_id}", include_in_schema=False)
 @router.post("/v1/videos/{video_id}/remix", include_in_schema=False)
 def reject_unsupported(call: Authorized) -> None:
     """Return a helpful 404 for the `openai` client's video methods that this API does not implement."""
     message = (
-        "edit, extend, remix and characters are not offered: use POST /v1/videos to generate a new video of a person "
+        "edit, remix and characters are not offered: use POST /v1/videos to generate a new video of a person "
         "from GET /v1/models"
     )
     raise ApiError(404, "not_offered", message)
@@ -310,7 +319,9 @@ def _audit_creation(call: Call, connection: sa.Connection, job: Job) -> None:
         {"model": target.model, "owner": target.owner, "consent": target.consent}
         for target in (job.target, *(adapter.target for adapter in job.further))
     ]
-    optional = {name: value for name, value in (("further", further), ("user", job.end_user)) if value}
+    optional: dict[str, object] = {key: value for key, value in (("further", further), ("user", job.end_user)) if value}
+    if source := job.request.source:  # A photo's name may be personal, and the log is permanent.
+        optional |= {"photo_sha256": source.sha256} if source.kind == "photo" else {"extended_from": source.id}
     call.audit_log("video.create", job.id, connection, **first, **optional)
 
 

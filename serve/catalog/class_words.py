@@ -26,6 +26,7 @@ class ClassWords:
     def __init__(self, run: str) -> None:
         self._run = Run(run)
         self._cache: dict[tuple[str, str], str] = {}  # keyed by version too, since re-enrolment may change the word
+        self._imported: set[tuple[str, str]] = set()
 
     def of(self, identity_id: str, version: str) -> str:
         """Return the class word for an adapter version. Raises AdapterError or StorageError."""
@@ -34,10 +35,15 @@ class ClassWords:
             self._cache[key] = self._read(identity_id, version)
         return self._cache[key]
 
+    def is_imported(self, identity_id: str, version: str) -> bool:
+        """Return whether the lookup of this version's class word found no record of a person in the run."""
+        return (identity_id, version) in self._imported
+
     def _read(self, identity_id: str, version: str) -> str:
         """Read the class word from the person's record in the run, or from an imported adapter's manifest."""
         if self._run.has(identity_uri(identity_id)):
             return self._run.identity(identity_id).class_word
+        self._imported.add((identity_id, version))
         manifest = adapters.read_manifest(self._run.path("adapters", identity_id, version))
         return str(manifest.get("class_word") or CLASS_WORD)
 

@@ -77,6 +77,16 @@ class Model(BaseModel):
         description="Whether videos of the default version may be generated. It is false if the person has withdrawn "
         "consent, is blocked or was deleted.",
     )
+    can_animate: bool = Field(
+        False,
+        description="Whether this key may send `input_reference`. That needs `can_extend`, and the owner's key or an "
+        "admin's.",
+    )
+    can_extend: bool = Field(
+        False,
+        description="Whether this model's verified videos can be continued. That needs a person who was trained here, "
+        "and a base model that can start from a frame, as in the recipes `wan22-5b` and `demo`.",
+    )
     warning: str | None = Field(
         None, description="Set if the person has not consented, is blocked or was deleted. It says how to remove them."
     )

@@ -1,11 +1,12 @@
 // The page's entry point: signing in and out, and switching between the two views.
 // The API key is stored in this tab's sessionStorage.
 
-import { selectAdapters } from "./adapter-picker.js";
+import { hasSeveralPeople, selectAdapters, selectedModel } from "./adapter-picker.js";
 import { RETRY_MS, errorMessage, pause, session } from "./api.js";
 import { catalog, loadCatalog } from "./catalog.js";
 import { $, show } from "./dom.js";
 import { emit, on } from "./events.js";
+import { startFromPhoto, startFromText } from "./first-frame.js";
 import { startIdentities } from "./identity-list.js";
 import { showLimits } from "./video-form.js";
 import { refreshVideos } from "./video-list.js";
@@ -99,6 +100,13 @@ on("key-rejected", () => signOut("This API key is not valid."));
 on("generate-with", (model) => {
   goTo("#videos");
   selectAdapters(model);
+  startFromText();
+  $("prompt").focus();
+});
+on("animate", ({ model, name }) => {
+  if ($("studio").hidden) goTo("#videos");
+  if (selectedModel().id !== model || hasSeveralPeople()) selectAdapters(model);
+  startFromPhoto(name);
   $("prompt").focus();
 });
 

@@ -5,6 +5,8 @@
 //   models-changed     The models, or their people's names or faces, have changed.
 //   request-changed    The video form now describes another request.
 //   use-again          The user wants the settings of this video in the form.
+//   continue           The user wants to continue this video.
+//   animate            The user wants a video that starts from a photo: {model: its id, name: the photo's name}.
 //   generate-with      The user wants a video of the model with this name.
 //   identity-changed   A request has changed an identity: {id: its run-wide id, identity: its new state, isDeleted}.
 

@@ -2,9 +2,10 @@
 // The API has the thumbnails of stored photos. The browser draws those of the other files that were chosen in this tab.
 
 import { ApiError, call, callWithRetries, errorMessage, session } from "./api.js";
-import { isWithheld } from "./catalog.js";
+import { isWithheld, modelOf } from "./catalog.js";
 import { $, button, clear, element, replaceIfChanged, show } from "./dom.js";
 import { emit, on } from "./events.js";
+import { animateButton } from "./first-frame.js";
 import { isBusy, pathOf } from "./identity-text.js";
 import { withImage } from "./images.js";
 
@@ -54,6 +55,7 @@ export function showPhotos(identity, enrolmentLimits) {
   const key = [
     identity.identity,
     isLocked(identity),
+    modelOf(identity.identity)?.can_animate,
     photos.map((photo) => ({ ...photo, thumbnail: Boolean(photo.thumbnail) })),
   ];
   replaceIfChanged($("photos"), key, () => photos.map(photoItem));
@@ -72,6 +74,8 @@ function photoItem({ name, status, code, message, caption, thumbnail, thumbnailP
   const picture = withImage(element("span", { className: "picture" }, thumbnail ?? ""), thumbnailPath);
   const item = element("li", {}, picture, text);
   const identity = shown;
+  const model = modelOf(identity.identity);
+  if (status === "accepted" && model?.can_animate) item.append(animateButton(model.id, name));
   if (status === "accepted" && !isBusy(identity)) {
     item.append(button("Remove", () => remove(identity, name), { className: "quiet", ariaLabel: `Remove ${name}` }));
   } else if (status === "rejected" || status === "failed") {

@@ -10,7 +10,7 @@ const shellQuoted = (text) => `'${text.replaceAll("'", "'\\''")}'`;
 // JSON is also valid Python, except for `true`. With indentation, only a value can end a line with it.
 const pythonLiteral = (value) => JSON.stringify(value, null, 4).replace(/: true(,?)$/gm, ": True$1");
 
-export function showSnippets(body) {
+export function showSnippets(path, body) {
   const address = API_URL.href.replace(/\/$/, "");
   $("python").textContent = [
     "import os, time, httpx",
@@ -18,7 +18,7 @@ export function showSnippets(body) {
     `body = ${pythonLiteral(body)}`,
     `headers = {"Authorization": f"Bearer {os.environ['MAGICID_API_KEY']}"}`,
     `with httpx.Client(base_url=${pythonLiteral(address)}, headers=headers) as api:`,
-    '    video = api.post("/videos", json=body).raise_for_status().json()',
+    `    video = api.post("/${path}", json=body).raise_for_status().json()`,
     '    while video["status"] in ("queued", "in_progress"):',
     "        time.sleep(1)",
     `        video = api.get(f"/videos/{video['id']}").raise_for_status().json()`,
@@ -26,7 +26,7 @@ export function showSnippets(body) {
     `        file.write(api.get(f"/videos/{video['id']}/content").raise_for_status().content)`,
   ].join("\n");
   $("curl").textContent = [
-    `curl -s ${shellQuoted(`${address}/videos`)} \\`,
+    `curl -s ${shellQuoted(`${address}/${path}`)} \\`,
     '  -H "Authorization: Bearer $MAGICID_API_KEY" -H "Content-Type: application/json" \\',
     `  -d ${shellQuoted(JSON.stringify(body))}`,
   ].join("\n");

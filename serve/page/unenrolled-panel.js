@@ -3,6 +3,7 @@
 import { avatarPath } from "./catalog.js";
 import { $, clear, replaceIfChanged } from "./dom.js";
 import { emit, on } from "./events.js";
+import { showModelPhotos } from "./first-frame.js";
 import { avatar } from "./images.js";
 
 let shown = null; // The model in the panel.
@@ -11,6 +12,7 @@ let shown = null; // The model in the panel.
 export function showUnenrolled(model) {
   shown = model;
   $("unenrolled").hidden = !model;
+  showModelPhotos($("unenrolled-photos"), model);
   if (!model) return clear($("unenrolled-name"), $("unenrolled-face"));
   $("unenrolled-name").textContent = model.identity;
   replaceIfChanged($("unenrolled-face"), model.id, () => [avatar(model.identity, avatarPath(model))]);

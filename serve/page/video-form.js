@@ -5,6 +5,7 @@ import { ApiError, callWithRetries, errorMessage } from "./api.js";
 import { catalog, loadCatalog } from "./catalog.js";
 import { $, clear, option, scrollToIfStacked, show } from "./dom.js";
 import { emit, on } from "./events.js";
+import { sourceFields, startFromPhoto, startFromText, startFromVideo } from "./first-frame.js";
 import "./prompt-field.js";
 import { showSnippets } from "./snippets.js";
 import { addVideo } from "./video-list.js";
@@ -63,10 +64,11 @@ function showQuality() {
   $("quality-hint").hidden = !isFast;
 }
 
-// Build the body of POST /v1/videos.
+const requestPath = () => (sourceFields().video ? "videos/extensions" : "videos");
+
 function requestBody() {
   const { model, ...adapters } = adapterFields();
-  const body = { model, prompt: $("prompt").value, ...adapters };
+  const body = { model, prompt: $("prompt").value, ...adapters, ...sourceFields() };
   if (!$("quality-row").hidden) body.quality = $("quality").value;
   for (const [field, id] of Object.entries(INPUTS)) {
     const value = $(id).value.trim();
@@ -82,7 +84,7 @@ function createVideo(json) {
     .map((byte) => byte.toString(16).padStart(2, "0"))
     .join("");
   const options = { method: "POST", headers: { "Idempotency-Key": key }, json };
-  return callWithRetries("videos", options, (error) => !(error instanceof ApiError));
+  return callWithRetries(requestPath(), options, (error) => !(error instanceof ApiError));
 }
 
 // Open the collapsed section that contains an invalid field, so that the browser can highlight the field.
@@ -112,9 +114,10 @@ async function submit(event) {
   }
 }
 
-function useAgain(video) {
+function copySettings(video) {
   if (!$("quality-row").hidden) $("quality").value = video.quality;
-  const requested = { ...video, steering: video.steering_requested };
+  const clipFrames = video.num_frames - (video.extended_from?.num_frames ?? 1) + 1;
+  const requested = { ...video, num_frames: clipFrames, steering: video.steering_requested };
   const { defaults } = qualitySettings();
   for (const [field, id] of Object.entries(INPUTS))
     $(id).value = requested[field] === defaults[field] ? "" : (requested[field] ?? "");
@@ -122,6 +125,20 @@ function useAgain(video) {
   $("prompt").value = video.prompt;
   $("strict").checked = video.require_verified;
   selectAdapters(video.model, { people: extraPeople(video), adapters: styles(video), scale: video.lora_scale ?? 1 });
+}
+
+function continueVideo(video) {
+  copySettings({ ...video, seed: null });
+  startFromVideo(video.id, Number(video.seconds));
+  $("prompt").focus();
+}
+
+function useAgain(video) {
+  const { input_reference: photo, extended_from: earlier } = video;
+  copySettings(video);
+  if (photo) startFromPhoto(photo.file_id);
+  else if (earlier) startFromVideo(earlier.id, earlier.num_frames / video.fps);
+  else startFromText();
   $("more").open = true; // Show the restored settings.
   $("prompt").focus();
 }
@@ -134,6 +151,7 @@ $("quality").addEventListener("change", showQuality);
 $("prompt").addEventListener("keydown", (event) => {
   if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) $("form").requestSubmit();
 });
+on("continue", continueVideo);
 on("use-again", useAgain);
 on("signed-out", () => {
   $("form").reset();
@@ -141,5 +159,5 @@ on("signed-out", () => {
   show($("problem"));
 });
 on("request-changed", () => {
-  if ($("code").open && selectedModel()) showSnippets(requestBody());
+  if ($("code").open && selectedModel()) showSnippets(requestPath(), requestBody());
 });

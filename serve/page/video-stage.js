@@ -1,6 +1,7 @@
 // The stage, which plays the selected video and shows its facts and actions.
 
 import { call, errorMessage } from "./api.js";
+import { catalog, identityOf, modelOf } from "./catalog.js";
 import { $, button, clear, element, replaceIfChanged, show } from "./dom.js";
 import { emit, on } from "./events.js";
 import { WITHHELD_NOTE, facts, isOpen, isRefusal, showStatus, showsWithheldPerson, statusNote } from "./video-text.js";
@@ -62,14 +63,24 @@ function showActions(video, refresh) {
   const remove = () => confirm("Delete this video permanently?") && send("DELETE", `videos/${video.id}`);
   const isDownloaded = clip.id === video.id;
   const isWithheld = showsWithheldPerson(video);
-  replaceIfChanged($("acts"), [video.id, video.status, isDownloaded, isWithheld], () =>
+  const canExtend = video.lora.some(({ name }) => modelOf(identityOf(name))?.can_extend);
+  replaceIfChanged($("acts"), [video.id, video.status, isDownloaded, isWithheld, canExtend], () =>
     [
       isDownloaded && button("Download", download),
+      video.status === "completed" && canExtend && !isWithheld && continueButton(video),
       isOpen(video) && button("Cancel", () => send("POST", `videos/${video.id}/cancel`)),
       !isWithheld && button("Use again", () => emit("use-again", video)),
       !isOpen(video) && button("Delete", remove, { className: "danger" }),
     ].filter(Boolean),
   );
+}
+
+function continueButton(video) {
+  const { num_frames: lengths, max_total_frames: maxFrames } = catalog.limits;
+  let title = "";
+  if (!video.verified) title = "Only a video that passed face verification can be continued";
+  else if (video.num_frames + lengths[0] - 1 > maxFrames) title = "This video has reached the maximum length";
+  return button("Continue", () => emit("continue", video), { title, disabled: Boolean(title) });
 }
 
 function releaseClip() {

@@ -67,6 +67,7 @@ export function facts(video) {
     Adapters: styles(video)
       .map(({ name, scale }) => `${displayName(name)} (${scale.toFixed(2)})`)
       .join(", "),
+    "Starts from": video.input_reference?.file_id ?? (video.extended_from && "an earlier video"),
     Likeness: likeness(video),
     Steering: steering(video),
     Candidates: video.candidates > 1 ? video.candidates_made : null,

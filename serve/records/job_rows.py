@@ -20,9 +20,10 @@ _JOB = TypeAdapter(Job)
 NEEDS_RATING = sa.or_(
     sa.func.coalesce(jobs.c.request["candidates"].as_integer(), 1) > 1,
     jobs.c.request["require_verified"].as_boolean().is_(True),
+    jobs.c.request["source", "id"].as_string().is_not(None),
 )
 COST = sa.func.coalesce(jobs.c.request["cost"].as_float(), jobs.c.steps)  # `VideoRequest.charged_steps`
-IS_FAST = jobs.c.fast_fence.is_not(None)
+IS_FAST = sa.func.coalesce(jobs.c.request["quality"].as_string(), "standard") == "fast"
 NEEDS_STEERING = sa.and_(
     sa.func.coalesce(jobs.c.request["steering"].as_float(), 0) > 0, jobs.c.identity_id.is_not(None)
 )

@@ -22,7 +22,7 @@ import sqlalchemy as sa
 
 from magicid.errors import MagicIDError
 from serve.database import Database
-from serve.records import personal_data, queue_statistics, usage, verified
+from serve.records import personal_data, queue_statistics, replica_versions, usage, verified
 from serve.records.budget import check_budget
 from serve.records.fair_order import (
     COUNT_BEFORE,
@@ -68,8 +68,6 @@ from serve.schema import (
 from serve.tables import jobs
 
 _TAKES_APART_S = 1e-6  # Offsets the creation times of one request's takes, so that they keep their order.
-# A job that needs a feature has a value in the feature's column. Only versions with the feature copy the fence there.
-_FEATURE_FENCES = ("people_fence", "candidates_fence", "fast_fence", "safeguards_fence", "metadata_fence")
 _ID = re.compile(r"video_[0-9a-f]{32}")
 
 Jobs = list[Job]  # Inside JobStore, `list` names a method, so annotations use this alias.
@@ -175,6 +173,11 @@ class JobStore:
             created = []
             for number, take in enumerate(takes):
                 finish = start + take.charged_steps / weight
+                version = replica_versions.needed_version(
+                    take,
+                    has_safeguards=bool(needs_safeguards or end_user),
+                    has_webhook_metadata=bool(client_metadata and webhook_url),
+                )
                 values = {
                     "id": f"video_{secrets.token_hex(16)}",
                     "tenant": tenant,
@@ -197,13 +200,9 @@ class JobStore:
                     "webhook_url": webhook_url,
                     "takes": len(takes),
                     "further": [dataclasses.asdict(adapter) for adapter in further] or None,
-                    "people_fence": 0 if take.people else None,
-                    "candidates_fence": 0 if take.needs_rating or take.steering else None,
-                    "fast_fence": 0 if take.is_fast else None,
-                    "safeguards_fence": 0 if needs_safeguards or end_user else None,
                     "end_user": end_user,
-                    "metadata_fence": 0 if client_metadata and webhook_url else None,
                     "client_metadata": client_metadata or None,
+                    **replica_versions.new_job_values(version),
                 }
                 start = finish
                 created.append(to_job(fetch_rows(connection, sa.insert(jobs).values(values).returning(jobs))[0]))
@@ -278,7 +277,7 @@ class JobStore:
         now = self._clock()
         ahead = jobs.c.start_tag - sa.case((jobs.c.location.in_(resident), COST), else_=0)
         order = (ahead, *FAIR_ORDER) if resident else FAIR_ORDER
-        query = sa.select(jobs).where(jobs.c.status == QUEUED).order_by(*order).limit(1)
+        query = sa.select(jobs).where(jobs.c.status == QUEUED, replica_versions.IS_SUPPORTED).order_by(*order).limit(1)
         if not can_rate:
             query = query.where(~NEEDS_RATING)
         if not can_steer:
@@ -288,10 +287,8 @@ class JobStore:
             if not rows:
                 return None
             advance_share(connection, rows[0])
-            fence = rows[0]["fence"] + 1
             values = {"status": IN_PROGRESS, "worker": worker, "started_at": now, "lease_until": now + self._lease_s}
-            values |= {name: fence for name in _FEATURE_FENCES if rows[0][name] is not None}
-            return to_job(update(connection, rows[0], fence=fence, further_fence=fence, **values))
+            return to_job(update(connection, rows[0], **values, **replica_versions.claim_values(rows[0])))
 
     def heartbeat(self, worker: str, progress: dict[str, tuple[int, int]]) -> set[str]:
         """Renew the worker's leases and record its progress.

@@ -18,14 +18,23 @@ import numpy as np
 from sqlalchemy.exc import SQLAlchemyError
 
 from magicid.backbones.mixed_lora import LoraWeights
-from magicid.errors import AdapterError, IdentityError, StorageError
+from magicid.errors import AdapterError, IdentityError, PhotoError, RewardError, StorageError
 from serve.logs import describe
 from serve.records.jobs import JobStore
 from serve.replica.gpu_time import GpuTime
 from serve.replica.job_adapters import JobAdapters
 from serve.replica.likeness import SteeringTargets
 from serve.replica.sampler import BatchSampler
-from serve.schema import CANCELLED, GenerationResult, Job, VideoRequest
+from serve.replica.sources import SourceUnavailable
+from serve.schema import (
+    CANCELLED,
+    LIKENESS_UNKNOWN,
+    PHOTO_REJECTED,
+    SOURCE_UNAVAILABLE,
+    GenerationResult,
+    Job,
+    VideoRequest,
+)
 
 if TYPE_CHECKING:
     from magicid.clips.steering import Steering
@@ -33,6 +42,13 @@ if TYPE_CHECKING:
 
 OUTAGE = (StorageError, SQLAlchemyError)
 LOST = "lost"  # the outcome of a claim whose job was deleted, went back to the queue or belongs to another worker
+_ERROR_CODES = {  # The first matching class decides.
+    PhotoError: PHOTO_REJECTED,
+    SourceUnavailable: SOURCE_UNAVAILABLE,
+    RewardError: LIKENESS_UNKNOWN,
+    IdentityError: "not_consented",
+    AdapterError: "adapter_unusable",
+}
 _LAST_PERCENT = 99  # all steps are done, but the clip is not stored yet
 _log = logging.getLogger("magicid.serve")
 
@@ -59,6 +75,7 @@ class Claim:
 
     Attributes:
         steering: Guides the current candidate toward its people's faces; None if the video is not steered.
+        first_frame: The frame (height, width, 3) with which each candidate begins, if the request has a source.
         percent: The progress that was last reported.
         candidates: The number of candidates whose denoising has finished or failed.
         best: The frames and scores of the candidate with the highest face similarity so far. The frames have the shape
@@ -72,6 +89,7 @@ class Claim:
     loras: list[LoraWeights] = field(default_factory=list)
     steering_targets: SteeringTargets = field(default_factory=SteeringTargets)
     steering: Steering | None = None
+    first_frame: np.ndarray | None = None
     ending: ClaimOutcome = field(default_factory=ClaimOutcome)
     started: float = field(default_factory=time.monotonic)
     percent: int = 0
@@ -209,14 +227,13 @@ class Claims:
     def end_after_error(self, claim: Claim, error: Exception, *, default_code: str) -> None:
         """End an attempt that raised `error`. After a storage or database outage, the job is retried later.
 
-        Any other error fails the job. Consent and adapter errors have their own codes, and the rest use `default_code`.
+        Any other error fails the job, with `default_code` unless its class has a code of its own.
         """
         if isinstance(error, OUTAGE):
             self.retry_after_lease(claim, error)
-        elif isinstance(error, IdentityError):
-            self.fail(claim, "not_consented", error)
         else:
-            self.fail(claim, "adapter_unusable" if isinstance(error, AdapterError) else default_code, error)
+            codes = (code for kind, code in _ERROR_CODES.items() if isinstance(error, kind))
+            self.fail(claim, next(codes, default_code), error)
 
     def retry_after_lease(self, claim: Claim, error: Exception) -> None:
         """Abandon the attempt without updating the database, so that the job is requeued when its lease expires.

@@ -12,10 +12,12 @@ import numpy as np
 
 from magicid import storage
 from magicid.adapters.provenance import Claim, Signer, sign
+from magicid.clips.joining import join, read_ending
 from magicid.clips.mp4 import encode_mp4
 from serve.clips import clip_uri
-from serve.label import with_label
-from serve.schema import Job
+from serve.label import with_label, without_label
+from serve.replica.sources import read_source
+from serve.schema import Job, Source
 
 
 class ClipWriter:
@@ -34,10 +36,11 @@ class ClipWriter:
     def write(self, job: Job, frames: np.ndarray) -> tuple[str, str]:
         """Encode and store a job's video. Return the file's path relative to `location`, and its SHA-256.
 
-        `frames` is a uint8 array of shape (frames, height, width, 3).
+        `frames` is a uint8 array of shape (frames, height, width, 3). They follow the video that the job continues.
 
         Raises:
             StorageError: The file cannot be written.
+            SourceUnavailable: The continued video was deleted.
         """
         claim = Claim(
             base=job.target.model.split(":")[0],
@@ -48,9 +51,20 @@ class ClipWriter:
         )
         if self.visible_label:
             frames = with_label(frames)
-        video = sign(move_index_to_front(encode_mp4(frames, job.request.fps)), claim, self.signer)
+        source, fps = job.request.source, job.request.fps
+        if source and source.kind == "video":
+            video = join(read_source(self.location, source), frames, fps)
+        else:
+            video = encode_mp4(frames, fps)
+        video = move_index_to_front(video)
+        video = sign(video, claim, self.signer)
         uri = clip_uri(job.id, job.fence)
         return uri, storage.write_bytes(storage.join(self.location, uri), video)
+
+    def last_frame(self, video: Source) -> np.ndarray:
+        """Return a stored video's last frame (height, width, 3). Raises SourceUnavailable or StorageError."""
+        frame = read_ending(read_source(self.location, video)).last_frame
+        return without_label(frame) if self.visible_label else frame
 
     def remove(self, uri: str) -> None:
         """Remove a clip that is no longer needed. Raises StorageError."""

@@ -97,7 +97,7 @@ class DenoisingLoop:
         request, people = claim.next_request, list(claim.steering_targets)
         steerer = self._steerer.get() if people else None
         claim.steering = steerer.clip(people, request.steering, request.seed) if steerer else None
-        self._sampler.admit(claim.job.id, request, *claim.loras, steering=claim.steering)
+        self._sampler.admit(claim.job.id, request, *claim.loras, steering=claim.steering, first_frame=claim.first_frame)
 
     def _step(self) -> None:
         held = self._claims.held()

@@ -14,10 +14,11 @@ from typing import TYPE_CHECKING
 import numpy as np
 from numpy.typing import NDArray
 
-from magicid.errors import MagicIDError, StorageError
+from magicid.errors import MagicIDError, RewardError, StorageError
 from magicid.models.locations import resolve
-from magicid.people.photos import read_image
-from magicid.recipe import Recipe
+from magicid.people.first_frames import first_frame
+from magicid.people.photos import MAX_CHECKED_PIXELS, decode_photo, read_image
+from magicid.recipe import Identities, Recipe
 from magicid.rewards.frames import evenly_spaced
 from magicid.rewards.identity import FloatArray, IdentityReward, identity_reward, references_of
 from magicid.rewards.matching import MAX_FACES, FrameFaces, match_person
@@ -114,6 +115,7 @@ class Judge:
         definition: "person" rates the face that matches the person and counts their absence, and "frame" rates each
             frame's largest face.
         fps: The frame rate of the clips, by which a brief absence is measured.
+        photo_limits: The limits on the photos that are animated.
     """
 
     def __init__(
@@ -123,12 +125,14 @@ class Judge:
         run: str,
         definition: str = PERSON_DEFINITION,
         fps: float | None = None,
+        photo_limits: Identities | None = None,
     ) -> None:
         self.faces = faces
         self.same_person = same_person
         self.run = run
         self.definition = definition
         self.fps = fps
+        self.photo_limits = photo_limits or Identities()
 
     @classmethod
     def from_recipe(cls, recipe: Recipe, run: str) -> Judge | None:
@@ -155,18 +159,34 @@ class Judge:
         except MagicIDError as error:
             _log.warning("videos are generated without a likeness rating: %s", error)
             return None
-        return cls(faces, evaluation.same_person, run, recipe.rewards.definition, recipe.sampling.fps)
+        return cls(
+            faces, evaluation.same_person, run, recipe.rewards.definition, recipe.sampling.fps, recipe.identities
+        )
+
+    def first_frame(self, job: Job, photo: bytes) -> NDArray[np.uint8]:
+        """Crop a photo's file to a frame (height, width, 3) of the job's size that shows only the job's person.
+
+        Raises:
+            PhotoError: The frame shows another face, or not the person's.
+            RewardError: The person's face cannot be verified.
+        """
+        references = self._photos(job.target)
+        if references is None or self.same_person is None:
+            raise RewardError("the person's photos or the threshold are missing", "check the run and the recipe")
+        pixels = decode_photo(photo, "the photo", self.photo_limits, MAX_CHECKED_PIXELS)
+        return first_frame(pixels, job.request.height, job.request.width, self.faces, references, self.same_person)
 
     def rate(self, job: Job, frames: NDArray[np.uint8]) -> tuple[Likeness | None, ...]:
         """Return the clip's face similarity to each adapter's person, with None for an adapter that has no photos.
 
         `frames` has the shape (frames, height, width, 3). In a video with several people side by side, the faces are
-        matched one-to-one to the people, using the assignment that scores best.
+        matched one-to-one to the people, using the assignment that scores best. A given first frame does not count.
 
         Raises:
             MagicIDError: A photo cannot be read, or the recogniser fails.
         """
         photos = [self._photos(adapter.target) for adapter in job.adapters]
+        frames = frames[1:] if job.request.source else frames
         sampled = frames[evenly_spaced(len(frames), _FRAMES)]
         people = job.request.people
         duration_s = len(frames) / self.fps if self.fps else None

@@ -13,6 +13,8 @@ import threading
 from concurrent.futures import wait
 from typing import TYPE_CHECKING
 
+import numpy as np
+
 from magicid.errors import MagicIDError, RewardError
 from serve.records.jobs import JobStore
 from serve.replica.adapter_cache import AdapterCache, CacheFull
@@ -25,7 +27,8 @@ from serve.replica.job_adapters import JobAdapters
 from serve.replica.likeness import SteeringTargets, steered_toward
 from serve.replica.optional_model import ModelUnavailable, OptionalModel
 from serve.replica.sampler import BatchSampler
-from serve.schema import LIKENESS_UNKNOWN, Job
+from serve.replica.sources import read_source
+from serve.schema import Job, Source
 
 if TYPE_CHECKING:
     from magicid.clips.steering import Steerer
@@ -72,7 +75,7 @@ class Worker:
     ) -> None:
         self.name, self.sampler, self.cache = name, sampler, cache
         self.failure: Exception | None = None
-        self._jobs, self._run, self._lease_s = jobs, run, lease_s
+        self._jobs, self._run, self._lease_s, self._clips = jobs, run, lease_s, clips
         self._max_waiting = moderation.max_waiting if moderation else None
         self._judge: OptionalModel[Judge] = OptionalModel.wrap(judge)
         self._steerer: OptionalModel[Steerer] = OptionalModel.wrap(steerer)
@@ -187,16 +190,27 @@ class Worker:
 
     def _prepare(self, claim: Claim) -> None:
         job = claim.job
-        if job.request.require_verified and self._judge.get() is None:
-            error = RewardError("this replica has no recogniser", "see the log of its start")
-            self._claims.fail(claim, LIKENESS_UNKNOWN, error)
-            return
+        if job.request.require_verified:
+            self._required_judge()
+        if job.request.source:
+            claim.first_frame = self._first_frame(job, job.request.source)
         claim.steering_targets = self._steering_targets(job)
         loras = self._adapters.acquire(job, should_give_up=lambda: self._stopping.is_set() or claim.ending.done())
         self._claims.attach_adapters(claim, loras)
         self._arrivals.put(claim)
         if self._stopping.is_set():  # the loop will not admit it any more
             self._claims.requeue_all(broken=self.failure is not None)
+
+    def _required_judge(self) -> Judge:
+        if (judge := self._judge.get()) is None:
+            raise RewardError("this replica has no recogniser", "see the log of its start")
+        return judge
+
+    def _first_frame(self, job: Job, source: Source) -> np.ndarray:
+        self._adapters.check_permission(job)  # No picture of a person is read after their withdrawal.
+        if source.kind == "video":
+            return self._clips.last_frame(source)
+        return self._required_judge().first_frame(job, read_source(self._run, source))
 
     def _steering_targets(self, job: Job) -> SteeringTargets:
         if not job.request.steering:

@@ -31,7 +31,7 @@ from serve.records import usage
 from serve.records.audit import AuditLog
 from serve.records.jobs import JobStore
 from serve.records.tenants import Tenant, TenantStore
-from serve.schema import VideoRequest
+from serve.schema import Source, VideoRequest
 from serve.tables import jobs, metadata, shares
 from tests.serve.job_records import ADA, REQUEST, claim, make_job, open_store
 from tests.serve.postgres import NEEDS_PASSWORD
@@ -150,6 +150,7 @@ def _is_claimable_before_0008(database: Database, job_id: str) -> bool:
 
 def test_an_old_replica_cannot_claim_a_video_with_a_field_that_it_would_ignore(database: Database) -> None:
     later_fields = {"people": 2, "candidates": 2, "require_verified": True, "steering": 0.4, "quality": "fast"}
+    later_fields["source"] = Source("photo", "1.jpg", "uploads/ada/1", "0")
     first_fields = [
         "prompt",
         "frames",
@@ -163,7 +164,7 @@ def test_an_old_replica_cannot_claim_a_video_with_a_field_that_it_would_ignore(d
         "lora_scale",
         "cost",  # This field is newer, but it does not affect the video.
     ]
-    assert set(asdict(REQUEST)) == {*first_fields, *later_fields}, "a new field needs a fence against old replicas"
+    assert set(asdict(REQUEST)) == {*first_fields, *later_fields}, "a new field needs a line in needed_version"
     store, call = open_store(database), {"request_id": "r", "dedupe_key": "k", "dedupe_s": 0}
     for name, value in later_fields.items():
         job, _ = store.create("t", ADA, replace(REQUEST, **{name: value}), **call)
@@ -175,11 +176,11 @@ def test_an_old_replica_cannot_claim_a_video_with_a_field_that_it_would_ignore(d
 def test_the_upgrade_keeps_steered_videos_that_are_already_open_from_old_replicas(database_url: str) -> None:
     opened = _database_at_revision(database_url, "0008")
     later_columns = ["fast_fence", "safeguards_fence", "end_user", "blocked_category"]
-    later_columns += ["client_metadata", "metadata_fence", "moderation_since"]
+    later_columns += ["client_metadata", "metadata_fence", "moderation_since", "replica_version", "version_fence"]
     with opened.session() as connection:  # Today's code needs these columns to create the rows.
         for column in later_columns:
-            kind = jobs.c[column].type.compile(connection.dialect)
-            connection.execute(sa.text(f"alter table jobs add column {column} {kind}"))
+            definition = sa.schema.CreateColumn(jobs.c[column]).compile(connection)
+            connection.execute(sa.text(f"alter table jobs add column {definition}"))
     store = open_store(opened)
     running, steered, plain = (make_job(store) for _ in range(3))
     assert claim(store).id == running.id

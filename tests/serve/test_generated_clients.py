@@ -23,7 +23,8 @@ OTHER_PYTHON_CALLS = """
 import importlib, os, pkgutil
 import magicid_client
 from magicid_client.api.usage import download_usage
-from magicid_client.api.videos import create_video
+from magicid_client.api.videos import create_video, extend_video
+from magicid_client.models import ExtendVideo, InputReference, VideoReference
 from magicid_client.models import CreateVideo, CreateVideoForm, CreateVideoMetadata, CreateVideoQuality, Lora
 
 for module in pkgutil.walk_packages(magicid_client.__path__, "magicid_client."):
@@ -37,12 +38,19 @@ for body in (
     video = create_video.sync(client=client, body=body)
     assert (video.lora_scale, video.metadata["order"]) == (0.5, "17"), video
 assert create_video.sync(client=client, body=CreateVideo("a", model="face-world:zoe")).error.code == "model_not_found"
+for route, body in (
+    (create_video, CreateVideo("a", input_reference=InputReference("0.jpg"))),
+    (extend_video, ExtendVideo("a", VideoReference(video.id))),
+):
+    assert "cannot start from a photo" in route.sync(client=client, body=body).error.message
 assert download_usage.sync(client=client).startswith("tenant,videos,gpu_seconds")
 """
 TYPE_ERRORS = """
 import type { components } from "./magicid.js"
 type Schemas = components["schemas"]
 export const shortest: Schemas["CreateVideo"] = { prompt: "a", lora: { name: "ada" }, metadata: { order: "17" } }
+export const animated: Schemas["CreateVideo"] = { prompt: "a", input_reference: { file_id: "0.jpg" } }
+export const continued: Schemas["ExtendVideo"] = { prompt: "a", video: { id: "video_1" } }
 // @ts-expect-error
 export const withoutPrompt: Schemas["CreateVideo"] = {}
 // @ts-expect-error

@@ -73,7 +73,6 @@ def test_unsupported_methods_return_not_offered(endpoint: Endpoint, server: Serv
         for call in (
             lambda: client.videos.remix(video.id, prompt="b"),
             lambda: client.videos.edit(prompt="b", video=b"mp4"),
-            lambda: client.videos.extend(prompt="b", seconds="4", video=b"mp4"),
             lambda: client.videos.create_character(name="b", video=b"mp4"),
             lambda: client.videos.get_character("char_1"),
         ):

@@ -13,6 +13,7 @@ from serve.api.models.video_request import (
     MAX_OVERSHOOT,
     MAX_PROMPT,
     CreateVideo,
+    ExtendVideo,
     Metadata,
     People,
 )
@@ -29,8 +30,8 @@ from serve.api.models.videos import (
 
 __all__ = [
     "FAILURE_MESSAGES", "MAX_METADATA_KEY", "MAX_METADATA_KEYS", "MAX_METADATA_VALUE", "MAX_OVERSHOOT", "MAX_PROMPT",
-    "CancelVideos", "CreateVideo", "ErrorBody", "ErrorDetail", "Health", "IdentityDeleted", "Metadata", "ModelList",
-    "ModerationDetails", "People", "PersonLikeness", "Prompt", "PromptLength", "PromptWarning", "QualitySettings",
-    "Ready", "UnknownWords", "UsageList", "Video", "VideoDefaults", "VideoDeleted", "VideoError", "VideoLimits",
-    "VideoList", "VideosCancelled",
+    "CancelVideos", "CreateVideo", "ErrorBody", "ErrorDetail", "ExtendVideo", "Health", "IdentityDeleted", "Metadata",
+    "ModelList", "ModerationDetails", "People", "PersonLikeness", "Prompt", "PromptLength", "PromptWarning",
+    "QualitySettings", "Ready", "UnknownWords", "UsageList", "Video", "VideoDefaults", "VideoDeleted", "VideoError",
+    "VideoLimits", "VideoList", "VideosCancelled",
 ]  # fmt: skip

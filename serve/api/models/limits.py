@@ -38,6 +38,7 @@ class VideoLimits(BaseModel):
 
     object: Literal["video.limits"] = constant("video.limits")
     num_frames: list[int] = Field(description="All supported values of `num_frames`.")
+    max_total_frames: int = Field(description="The maximum number of frames of a video with its continuations.")
     max_inference_steps: int = Field(description="The maximum of `num_inference_steps`.")
     max_takes: int = Field(description="The maximum of `n`. The tenant's limit on unfinished videos also applies.")
     max_candidates: int = Field(description="The maximum of `candidates`.")

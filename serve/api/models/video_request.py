@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Annotated, Any
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validator
+from pydantic.json_schema import SkipJsonSchema
 
 from magicid.recipe import Quality
 from magicid.storage import sha256_json
@@ -34,6 +35,25 @@ Metadata = Annotated[
     Field(max_length=MAX_METADATA_KEYS),
     from_json('an object of strings such as {"order": "17"}'),
 ]
+
+
+class InputReference(BaseModel):
+    """One of a person's accepted photos."""
+
+    file_id: Name = Field(description="The photo's name, as GET /v1/models/{model}/photos lists it.")
+
+    @model_validator(mode="before")
+    @classmethod
+    def _reject_images(cls, value: Any) -> Any:
+        if isinstance(value, dict) and value.keys() - cls.model_fields.keys():
+            raise ValueError("accepts only `file_id`, the name of one of the person's photos, and no image or URL")
+        return value
+
+
+class VideoReference(BaseModel):
+    """One of your tenant's completed videos."""
+
+    id: Name = Field(description="The video's `id`.")
 
 
 class CreateVideo(BaseModel):
@@ -125,6 +145,11 @@ class CreateVideo(BaseModel):
         f"characters, with strings of up to {MAX_METADATA_VALUE} characters as values. The video and its webhook "
         "return it, and it is deleted with the video.",
     )
+    input_reference: Annotated[InputReference, from_json('an object such as {"file_id": "1.jpg"}')] | None = Field(
+        None,
+        description="A photo of the person in `model`, which becomes the first frame. `size` then defaults to the "
+        "photo's shape. The model must have `can_animate`. Uploads and URLs are not accepted.",
+    )
 
     def sha256(self) -> str:
         """Return a hash of the fields, which does not depend on the media type in which they were sent."""
@@ -148,3 +173,16 @@ class CreateVideo(BaseModel):
                 raise ValueError(f"{name} must not be {str(item).lower()}")
         # null is the same as omitting the field
         return {name: item for name, item in value.items() if item is not None}
+
+
+class ExtendVideo(CreateVideo):
+    """The body of POST /v1/videos/extensions.
+
+    `seconds` and `num_frames` give the length of the new clip, whose first frame is the video's last. The adapters,
+    `size` and `fps` default to the video's. Of these, only the adapters' versions and strengths may differ.
+    """
+
+    video: Annotated[VideoReference, from_json('an object such as {"id": "video_123"}')] = Field(
+        description="The video to continue, which must be `verified`. Uploads are not accepted."
+    )
+    input_reference: SkipJsonSchema[None] = None

@@ -12,6 +12,7 @@ from magicid.recipe import Quality
 from serve.api.lora import UsedLora
 from serve.api.models.errors import ModerationDetails
 from serve.api.models.fields import PromptWarning, UnknownWords, constant
+from serve.api.models.video_request import InputReference
 from serve.api.texts import Name
 from serve.records.rejections import Stage
 from serve.schema import (
@@ -21,6 +22,8 @@ from serve.schema import (
     MODERATION_BLOCKED,
     NOT_VERIFIED,
     PEOPLE_NOT_FOUND,
+    PHOTO_REJECTED,
+    SOURCE_UNAVAILABLE,
     Job,
     SteeringStatus,
 )
@@ -35,7 +38,10 @@ FAILURE_MESSAGES = {
     "in 'a woman and a man', or try another seed",
     NOT_VERIFIED: "no clip passed face verification: request more candidates, change the prompt, or omit "
     "require_verified. Training on more photos helps in the long run",
-    LIKENESS_UNKNOWN: "this server cannot verify faces for this video: omit require_verified",
+    LIKENESS_UNKNOWN: "this server cannot verify faces for this video: omit require_verified and input_reference",
+    PHOTO_REJECTED: "at the video's size, the photo shows another face, or the person's face cannot be verified: "
+    "choose a clear photo of the person alone, or another size",
+    SOURCE_UNAVAILABLE: "the photo or video to start from was deleted, was replaced or has expired: choose another one",
     FAST_UNAVAILABLE: "this server could not load the LoRA for fast videos: request the quality `standard`, and ask "
     "the operator to look at the server's log",
     "storage_failed": "the finished video could not be stored: retry later",
@@ -57,6 +63,13 @@ class PersonLikeness(BaseModel):
     verified: bool | None = Field(description="Whether the person passed face verification, or null if unknown.")
 
 
+class ExtendedVideo(BaseModel):
+    """The video with which a continuation begins. It may have been deleted since."""
+
+    id: str = Field(description="That video's id.")
+    num_frames: int = Field(description="That video's number of frames.")
+
+
 class Video(BaseModel):
     """A requested video, which may be queued, in progress, completed or failed. Times are Unix seconds."""
 
@@ -74,13 +87,13 @@ class Video(BaseModel):
     prompt: str = Field(description="The prompt, with `{class_word}` replaced and `<lora:...>` tags removed.")
     unknown_words: UnknownWords = []
     prompt_warning: PromptWarning = None
-    seconds: str = Field(description="The video's duration in seconds.")
+    seconds: str = Field(description="The video's duration in seconds, including the video that it continues.")
     size: str = Field(description="The frame size in pixels, as `WIDTHxHEIGHT`.")
     likeness: float | None = Field(
         None,
         description="The mean cosine similarity between the finished video's faces and the person's photos, measured "
         "by a face recognition model that was not used in training. For several people, this is the lowest value. "
-        "Null if there are no photos to compare with.",
+        "An animated photo and a continued video's frames do not count. Null if there are no photos to compare with.",
     )
     verified: bool | None = Field(
         None, description="Whether every person in the video passed face verification, or null if unknown."
@@ -105,7 +118,7 @@ class Video(BaseModel):
         "version generated.",
     )
     steered_toward: list[str] = Field([], description="The entries of `lora` toward whose people the clip was moved.")
-    num_frames: int = Field(description="The number of frames.")
+    num_frames: int = Field(description="The number of frames, including those of the video that it continues.")
     fps: int = Field(description="The playback rate in frames per second.")
     quality: Quality = Field("standard", description="The mode in which the video is sampled.")
     num_inference_steps: int = Field(description="The number of denoising steps.")
@@ -131,6 +144,8 @@ class Video(BaseModel):
     tenant: str | None = Field(None, description="The tenant that owns the video. Null except for admin keys.")
     user: str | None = Field(None, description="The request's `user`, if it had one.")
     metadata: dict[str, str] = Field({}, description="The request's `metadata`. Empty if it had none.")
+    input_reference: InputReference | None = Field(None, description="The photo that the request animates, if any.")
+    extended_from: ExtendedVideo | None = Field(None, description="The video that the request continues, if any.")
     remixed_from_video_id: None = Field(None, description="Always null. It exists for the `openai` client.")
 
     @classmethod
@@ -153,6 +168,11 @@ class Video(BaseModel):
             error = VideoError(code=code, message=message, stage=stage, category=job.blocked_category)
         result, names = job.made, [f"{adapter.target.identity_id}@{adapter.target.version}" for adapter in job.adapters]
         steering_status = result.steering if result else None
+        origin: dict[str, BaseModel] = {}
+        if (source := job.request.source) and source.kind == "photo":
+            origin["input_reference"] = InputReference(file_id=source.id)
+        elif source:
+            origin["extended_from"] = ExtendedVideo(id=source.id, num_frames=source.frames)
         return cls.model_validate(
             {
                 "id": job.id,
@@ -182,7 +202,7 @@ class Video(BaseModel):
                 "steering_requested": job.request.steering,
                 "steering_status": steering_status,
                 "steered_toward": [names[position] for position in (result.steered if result else ())],
-                "num_frames": job.request.frames,
+                "num_frames": job.request.total_frames,
                 "fps": job.request.fps,
                 "quality": job.request.quality,
                 "num_inference_steps": job.request.steps,
@@ -199,6 +219,7 @@ class Video(BaseModel):
                 "tenant": tenant,
                 "user": job.end_user,
                 "metadata": job.client_metadata or {},
+                **origin,
             }
         )
 

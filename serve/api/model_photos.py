@@ -1,0 +1,120 @@
+"""Routes that show the photos of a model's person to the owner or an admin.
+
+An enrolled person's photos are their current uploads. Those of a manifest's person are the training job's copies.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+from urllib.parse import quote
+
+from fastapi import APIRouter, Path, Response
+from pydantic import BaseModel, Field
+
+from magicid.people.photos import read_image
+from magicid.runs.directory import Run, identity_uri
+from serve.api import enrolled, own_ids
+from serve.api.call import Authorized, Call
+from serve.api.enrolled import StoredName
+from serve.api.errors import ApiError
+from serve.api.models.fields import constant
+from serve.api.thumbnails import JPEG_RESPONSE, retrieve_thumbnail
+from serve.enrolment.thumbnails import MEDIA_TYPE, encode_thumbnail
+from serve.records.enrolment_photos import digest
+from serve.records.enrolment_rows import Enrolment, UnknownPhoto
+from serve.schema import Target
+
+ModelName = Annotated[str, Path(description="The `id` of a person's model in GET /v1/models.")]
+
+router = APIRouter()
+
+
+class ModelPhoto(BaseModel):
+    """An accepted photo of a model's person."""
+
+    file_id: str = Field(description="The photo's name, which `input_reference` takes.")
+    thumbnail_url: str | None = Field(description="The path of a small JPEG, if there is one. It needs the API key.")
+
+
+class ModelPhotoList(BaseModel):
+    """The accepted photos of a model's person."""
+
+    object: Literal["list"] = constant("list")
+    data: list[ModelPhoto] = Field(description="The photos. An imported adapter has none.")
+
+
+@router.get("/v1/models/{model}/avatar", **JPEG_RESPONSE)
+def retrieve_avatar(call: Authorized, model: ModelName) -> Response:
+    """Return a small square JPEG of a model's person. This requires the owner's key or an admin's.
+
+    It also works for people who were trained from a manifest.
+    """
+    target = own_ids.resolve(call, model, draw=1.0)
+    if enrolment := authorize_photos(call, target):
+        if photo := enrolled.avatar_photo(enrolled.describe_photos(call, enrolment)):
+            return retrieve_thumbnail(call, enrolment.identity_id, photo.name)
+        # Earlier versions stored no thumbnails. The job's copies stand in, unless they may include a deleted photo.
+        if enrolment.trained_photos != digest(call.context.parts.photos.of(enrolment.identity_id)):
+            return _thumbnail_of_copy(call, None)
+    return _thumbnail_of_copy(call, next(iter(trained_copies(call, target).values()), None))
+
+
+@router.get("/v1/models/{model}/photos")
+def list_model_photos(call: Authorized, model: ModelName) -> ModelPhotoList:
+    """List the accepted photos of a model's person. This requires the owner's key or an admin's."""
+    target = own_ids.resolve(call, model, draw=1.0)
+    if enrolment := authorize_photos(call, target):
+        urls = {photo.name: photo.thumbnail_url for photo in enrolled.describe_photos(call, enrolment)}
+    else:
+        folder = f"/v1/models/{quote(target.model, safe='')}/photos"
+        urls = {name: f"{folder}/{name}/thumbnail" for name in trained_copies(call, target)}
+    return ModelPhotoList(data=[ModelPhoto(file_id=name, thumbnail_url=url) for name, url in urls.items()])
+
+
+@router.get("/v1/models/{model}/photos/{name}/thumbnail", **JPEG_RESPONSE)
+def retrieve_model_thumbnail(call: Authorized, model: ModelName, name: StoredName) -> Response:
+    """Return a small square JPEG of a photo of a model's person. This requires the owner's key or an admin's."""
+    target = own_ids.resolve(call, model, draw=1.0)
+    if enrolment := authorize_photos(call, target):
+        return retrieve_thumbnail(call, enrolment.identity_id, name)
+    return _thumbnail_of_copy(call, trained_copies(call, target).get(name))
+
+
+def may_see_photos(call: Call, owner: str | None) -> bool:
+    """Return whether the key may see the photos of this owner's people. A grant does not allow that."""
+    return call.tenant.admin or owner == call.tenant.name
+
+
+def authorize_photos(call: Call, target: Target) -> Enrolment | None:
+    """Check that the key may see the photos of an adapter's person, and return their enrolment if they have one.
+
+    Raises:
+        UnknownPhoto: The target is the base model.
+        ApiError: 403 if the key is neither the owner's nor an admin's.
+        Refused, IdentityBlocked: The person may not be shown.
+    """
+    if target.identity_id is None:
+        raise UnknownPhoto("the base model shows no person", "name a person's model from GET /v1/models")
+    if not may_see_photos(call, target.owner):
+        message = "only the identity's owner or an admin may see or animate its photos"
+        raise ApiError(403, "not_the_owner", message, param="model")
+    call.context.parts.catalog.check_permission([target])
+    enrolment = call.context.parts.enrolments.find(target.identity_id, call.tenant.name, admin=call.tenant.admin)
+    # `find` also matches own ids, and one of them may equal the id of a manifest's person.
+    return enrolment if enrolment and enrolment.identity_id == target.identity_id else None
+
+
+def trained_copies(call: Call, target: Target) -> dict[str, str]:
+    """Return the run-relative paths of the job's copies of a person's photos, by file name. Raises StorageError."""
+    run, identity_id = Run(call.context.settings.adapters), str(target.identity_id)
+    person = run.identity(identity_id) if run.has(identity_uri(identity_id)) else None
+    # An imported adapter may have the id of another tenant's person.
+    return {uri.rpartition("/")[2]: uri for uri in person.photos} if person and person.owner == target.owner else {}
+
+
+def _thumbnail_of_copy(call: Call, uri: str | None) -> Response:
+    """Crop the job's copy of a photo. The job wrote that small PNG, so the API may decode it."""
+    run = Run(call.context.settings.adapters)
+    if uri is None or not run.has(uri):
+        raise UnknownPhoto("this endpoint has no such thumbnail of the person", "show a placeholder instead")
+    return Response(encode_thumbnail(read_image(run.path(uri))), media_type=MEDIA_TYPE)

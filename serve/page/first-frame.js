@@ -1,0 +1,68 @@
+// The photo that the video form animates or the video that it continues, and the lists of photos to choose from.
+
+import { hasSeveralPeople, selectedModel } from "./adapter-picker.js";
+import { callJson } from "./api.js";
+import { $, button, clear, element } from "./dom.js";
+import { emit, on } from "./events.js";
+import { withImage } from "./images.js";
+
+let source = null; // {model: the id of its person's model, fields: its part of the request}
+
+// Return the request's field `input_reference` or `video`, if it has one.
+export const sourceFields = () => source?.fields ?? {};
+
+// Start from a photo of the selected person.
+export function startFromPhoto(name) {
+  const path = `models/${encodeURIComponent(selectedModel().id)}/photos/${encodeURIComponent(name)}/thumbnail`;
+  // A name can be reused for another photo, so an earlier download must not be shown.
+  setSource({ input_reference: { file_id: name } }, `Starts from ${name}`, `${path}?v=${Date.now()}`);
+}
+
+export function startFromVideo(id, seconds) {
+  setSource({ video: { id } }, `Continues after ${seconds.toFixed(1)} s`, `videos/${id}/content?variant=thumbnail`);
+}
+
+export const startFromText = () => setSource(null);
+
+function setSource(fields, text = "", picturePath = null) {
+  source = fields && { model: selectedModel().id, fields };
+  $("source").hidden = !source;
+  $("source-text").textContent = text;
+  $("source-picture").replaceChildren(withImage(element("span"), picturePath));
+  $("make").textContent = fields?.video ? "Continue video" : fields ? "Animate photo" : "Generate video";
+  $("size").disabled = $("fps").disabled = Boolean(fields?.video);
+  emit("request-changed");
+}
+
+export const animateButton = (model, name) =>
+  button("Animate", () => emit("animate", { model, name }), { ariaLabel: `Animate ${name}` });
+
+// Fill a list with the photos of a model's person, or empty it if the key cannot animate them.
+export async function showModelPhotos(list, model) {
+  const key = model?.can_animate ? `${model.id}@${model.default_version}` : "";
+  if (list.dataset.shows === key) return;
+  clear(list);
+  list.dataset.shows = key;
+  const photos = key && (await callJson(`models/${encodeURIComponent(model.id)}/photos`).catch(() => null));
+  if (list.dataset.shows !== key) return;
+  if (!photos) return clear(list); // The next call tries again.
+  const item = ({ file_id: name, thumbnail_url: path }) =>
+    element("li", {}, withImage(element("span", { className: "picture" }), path), animateButton(model.id, name));
+  list.replaceChildren(...photos.data.map(item));
+}
+
+function showChoices() {
+  const model = selectedModel();
+  if (source && (source.model !== model?.id || (source.fields.input_reference && hasSeveralPeople()))) startFromText();
+  $("start-photos").hidden = Boolean(source) || hasSeveralPeople();
+  showModelPhotos($("start-photos"), model);
+}
+
+$("source-remove").addEventListener("click", startFromText);
+on("request-changed", showChoices);
+on("identity-changed", ({ id }) => {
+  if (id !== selectedModel()?.identity) return;
+  clear($("start-photos"));
+  showChoices();
+});
+on("signed-out", startFromText);
