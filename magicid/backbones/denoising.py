@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import Any, Protocol
 
 import numpy as np
 import torch
@@ -21,11 +21,23 @@ from magicid.backbones.mixed_lora import LoraWeights, MixedLora
 from magicid.backbones.people import Apart, People, attending
 from magicid.backbones.scheduler import EvenStepsScheduler
 from magicid.out_of_memory import explained
-
-if TYPE_CHECKING:
-    from magicid.backbones.sampling import SamplingMixin
+from magicid.recipe import Recipe
 
 _NO_LOCK = nullcontext()
+
+
+class Denoiser(Protocol):
+    """The part of `PipelineBackbone` that the loop uses."""
+
+    recipe: Recipe
+    expert: int | None
+
+    @property
+    def transformer(self) -> Any: ...
+    def decode(self, latents: Tensor, /) -> np.ndarray: ...
+    def predict_velocity(
+        self, latents: Tensor, sigma: Tensor, text: TextEmbeddings, scale: Tensor, frames: Sequence[Tensor | None], /
+    ) -> Tensor: ...
 
 
 @dataclass(eq=False)
@@ -80,7 +92,7 @@ class ClipState:
     def advance(
         self,
         velocity: Tensor,
-        backbone: SamplingMixin,
+        backbone: Denoiser,
         vae_lock: AbstractContextManager[object] = _NO_LOCK,
         decode: Callable[[Tensor], np.ndarray] | None = None,
     ) -> None:
@@ -142,7 +154,7 @@ class ForwardPass:
             is_negative,
         )
 
-    def run(self, backbone: SamplingMixin, lora: MixedLora | None = None) -> Tensor:
+    def run(self, backbone: Denoiser, lora: MixedLora | None = None) -> Tensor:
         """Return the float32 velocity (B, C, F, H, W). `lora` applies `loras`, and is needed only if there are any."""
         if lora is not None:
             rows = zip(self.apart, self.loras)
@@ -172,7 +184,7 @@ def guided_velocity(clips: Sequence[ClipState], forward: Forward) -> Tensor:
 
 
 def denoise(
-    clips: Sequence[ClipState], backbone: SamplingMixin, forward: Forward, after_step: Callable[[], None] | None = None
+    clips: Sequence[ClipState], backbone: Denoiser, forward: Forward, after_step: Callable[[], None] | None = None
 ) -> Tensor:
     """Denoise clips that have the same shape and schedule, and return their float32 latents (B, C, F, H, W).
 

@@ -1,4 +1,4 @@
-"""Makes diffusers' pipelines sample at the noise levels and in the precision that the models' authors use."""
+"""The noise levels and the precision with which the models' authors sample."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def float32_velocity(transformers: Iterable[nn.Module]) -> Iterator[None]:
     """Make transformers return float32 during a pipeline's call, so that guidance and latents stay in float32.
 
     diffusers' scheduler rounds the latents to the dtype of the velocity after every step. In bfloat16 that error is a
-    large part of a small step.
+    large part of a small step. This is for direct calls of a pipeline; magicid's own loop always uses float32.
     """
     with ExitStack() as hooks:
         for transformer in transformers:

@@ -14,6 +14,7 @@ import torch
 from diffusers import FlowMatchEulerDiscreteScheduler, HunyuanVideoPipeline, WanPipeline
 
 from magicid.backbones import base_sha256, load_backbone
+from magicid.backbones.scheduler import float32_velocity
 from magicid.errors import BackboneError
 from tests.tiny_models import DEVICE, ROUNDING, tiny_recipe
 
@@ -297,3 +298,24 @@ def test_unusable_model_folders_are_rejected_with_the_cause(folders: dict[str, P
     (later / "model_index.json").write_text(json.dumps({**index, "_class_name": "LTXPipeline"}))
     with pytest.raises(BackboneError, match="LTXPipeline that is not supported"):
         load_backbone(tiny_recipe("wan-480p", later))
+
+
+@pytest.mark.parametrize("name", ["hunyuan-480p", "wan22-480p", "wan22-5b"])
+def test_the_loop_and_its_callback_equal_the_pipelines_in_bfloat16(folders: dict[str, Path], name: str) -> None:
+    backbone = load_backbone(
+        tiny_recipe(name, folders[name], backbone__dtype="bfloat16"), parts=("transformer", "text")
+    )
+    text, sampling, pipeline = backbone.encode_prompts(PROMPTS), backbone.recipe.sampling, backbone.pipeline
+
+    def after_step(pipeline, step, timestep, tensors):
+        return {"latents": tensors["latents"] + step * timestep / 1e4 * pipeline.scheduler.clean}
+
+    latents = backbone.sample_text(text, SEEDS, after_step)
+    noise, pipeline.scheduler = backbone.start_clips(SEEDS)
+    with float32_velocity(getattr(pipeline, expert) for expert in backbone.model.experts):
+        expected = pipeline(
+            height=sampling.height, width=sampling.width, num_frames=sampling.frames, latents=noise,
+            num_inference_steps=sampling.steps, output_type="latent", callback_on_step_end=after_step,
+            **backbone.call_arguments(text),
+        ).frames  # fmt: skip
+    assert (latents - expected).norm() < 0.01 * expected.norm()
