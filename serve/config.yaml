@@ -26,7 +26,7 @@ applications:
       min_replicas: 0  # holds no GPU while the endpoint is idle
       max_replicas: 8
       replica_cpus: 4
-      replica_gpus: 1
+      replica_gpus: 1  # more GPUs of one node speed up each video of a Wan model (docs/serving-operations.md)
       threads: 0
       idle_s: 900  # loading the model takes minutes, so keep a replica through short pauses
       drain_s: 600  # replicas are added until they could empty the queue in this time

@@ -50,7 +50,7 @@ spec:
           min_replicas: 0  # holds no GPU while the endpoint is idle
           max_replicas: 8
           replica_cpus: 4
-          replica_gpus: 1
+          replica_gpus: 1  # more GPUs of one node speed up each video of a Wan model (docs/serving-operations.md)
           threads: 0
           idle_s: 900  # loading the model takes minutes, so keep a replica through short pauses
           drain_s: 600  # replicas are added until they could empty the queue in this time
@@ -202,6 +202,7 @@ spec:
                       # shutdown_s to finish their videos. The node exits once it is idle, which also ends the sleep.
                       command: [bash, -c, "ray drain-node --reason DRAIN_NODE_REASON_PREEMPTION --reason-message 'the pod is being stopped' --deadline-remaining-seconds 3700 && sleep 3700"]
                 resources:
+                  # A replica cannot span pods, and each of its GPUs loads the model: multiply these by replica_gpus.
                   requests: &gpu-size {cpu: "14", memory: 200Gi, ephemeral-storage: 100Gi, nvidia.com/gpu: "1"}
                   limits: *gpu-size
                 volumeMounts: *mounts

@@ -137,6 +137,7 @@ def test_the_endpoint_fits_its_cluster() -> None:
     replicas = {g["groupName"]: g["maxReplicas"] for g in CLUSTERS["serve"]["workerGroupSpecs"]}
     gpus = sum(replicas[name] * amount(size.get("nvidia.com/gpu", 0)) for name, size in sizes.items())
     assert gpus >= loaded.max_replicas * loaded.replica_gpus
+    assert all(amount(s["nvidia.com/gpu"]) >= loaded.replica_gpus for n, s in sizes.items() if n.startswith("gpu-"))
     assert all(amount(s["cpu"]) >= loaded.replica_cpus for n, s in sizes.items() if n.startswith("gpu-"))
     # The API and the dispatcher (serve/app.py) must both fit on the CPU group, so that they keep no GPU node alive.
     deployment_cpus = 0.2 + 0.1
