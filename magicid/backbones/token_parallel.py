@@ -13,7 +13,8 @@ Source: Jacobs et al., DeepSpeed Ulysses, arXiv:2309.14509.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial, wraps
 from typing import Any
@@ -84,15 +85,13 @@ def split_tokens(transformer: Any, process_group: dist.ProcessGroup | None = Non
     group = TokenGroup.of(process_group)
     if group.size == 1:
         return group
-    experts: list[Any] = list(transformer.children()) if isinstance(transformer, Experts) else [transformer]
-    for expert in experts:
+    for expert in _experts(transformer):
         if problem := split_problem(type(expert).__name__, expert.config, group.size):
             raise BackboneError(problem, "use another number of GPUs")
         for block in expert.blocks:
-            block.attn1.set_processor(_SplitAttention(group, block.attn1.processor))
-        expert.forward = _split_forward(expert, group)
-        expert.token_group = group
-    transformer.token_group = group
+            block.attn1.set_processor(_SplitAttention(expert, block.attn1.processor))
+        expert.forward = _split_forward(expert)
+    _set_group(transformer, group)
     return group
 
 
@@ -101,12 +100,35 @@ def group_of(transformer: nn.Module) -> TokenGroup:
     return getattr(transformer, "token_group", TokenGroup())
 
 
-def _split_forward(transformer: Any, group: TokenGroup) -> Callable[..., Any]:
+@contextmanager
+def unsplit(transformer: nn.Module) -> Iterator[None]:
+    """Return a context in which each rank runs whole passes of its own, including their backward passes."""
+    group = group_of(transformer)
+    _set_group(transformer, TokenGroup())
+    try:
+        yield
+    finally:
+        _set_group(transformer, group)
+
+
+def _experts(transformer: Any) -> list[Any]:
+    return list(transformer.children()) if isinstance(transformer, Experts) else [transformer]
+
+
+def _set_group(transformer: Any, group: TokenGroup) -> None:
+    for module in (transformer, *_experts(transformer)):
+        module.token_group = group
+
+
+def _split_forward(transformer: Any) -> Callable[..., Any]:
     """Return a `forward` that keeps only this rank's tokens between the transformer's first and last layer."""
     plain = transformer.forward
 
     @wraps(plain)
     def forward(hidden_states: Tensor, timestep: Tensor, *args: Any, **kwargs: Any) -> Any:
+        group = group_of(transformer)
+        if group.size == 1:
+            return plain(hidden_states, timestep, *args, **kwargs)
         if transformer.is_cache_enabled:
             raise BackboneError(
                 "the step cache cannot be split over GPUs, because each would skip different steps",
@@ -128,11 +150,12 @@ def _split_forward(transformer: Any, group: TokenGroup) -> Callable[..., Any]:
 class _SplitAttention(WanAttnProcessor):
     """Runs diffusers' self-attention on this rank's heads, so attention backends and `people.attending` still apply."""
 
-    def __init__(self, group: TokenGroup, replaced: WanAttnProcessor) -> None:
-        self._group, self._attention_backend = group, replaced._attention_backend
+    def __init__(self, transformer: nn.Module, replaced: WanAttnProcessor) -> None:
+        self._transformer, self._attention_backend = transformer, replaced._attention_backend
 
     def __call__(self, attn: Any, video: Tensor, text: Any = None, mask: Any = None, rotary: Any = None) -> Tensor:
-        heads: Any = _OwnHeads(attn, self._group, tokens=rotary[0].shape[1])
+        group = group_of(self._transformer)
+        heads: Any = attn if group.size == 1 else _OwnHeads(attn, group, tokens=rotary[0].shape[1])
         return super().__call__(heads, video, text, mask, rotary)
 
 

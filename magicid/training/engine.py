@@ -6,6 +6,9 @@ the optimizer state, while the base model stays in memory.
 Each worker accumulates the LoRA's gradients in a float32 buffer of the LoRA's size, and the workers synchronize once
 per step. A step can therefore have any number of backward passes, and each gradient can be weighted after it is
 computed. The optimizer runs only after every worker has confirmed that its losses are finite.
+
+The workers divide either a batch's examples (data parallelism) or each example's tokens (`token_parallel`). In both
+cases the step needs the sum of their gradients. DeepSpeed averages them, so the losses are weighted by `world_size`.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from magicid.backbones.token_parallel import group_of
 from magicid.errors import TrainingError
 from magicid.training import lora
 from magicid.training.lora import POLICY, REFERENCE, LoraState
@@ -47,7 +51,7 @@ class Engine:
     """Trains a LoRA (the "policy") with AdamW in plain PyTorch, averaging gradients over the default process group.
 
     All workers must call the same methods in the same order. `step` communicates between workers. `gradients`,
-    `accumulate` and `backward` do not, apart from the parameter gathering of ZeRO-3.
+    `accumulate` and `backward` do not, apart from the parameter gathering of ZeRO-3 and the exchange of tokens.
 
     Attributes:
         on_update: called on every worker after each optimizer step, for example to stop a per-step timer.
@@ -259,6 +263,15 @@ class Engine:
             )
 
     # --- workers -----------------------------------------------------------------------------------------------
+
+    @property
+    def token_ranks(self) -> int:
+        """The number of workers that share each example: all if the transformer's tokens are split, and otherwise 1."""
+        return group_of(self.transformer).size
+
+    def sum_over_examples(self, values: Tensor) -> Tensor:
+        """Sum the workers' metrics on the CPU, counting an example once even if several workers share it."""
+        return self.sum_over_workers(values) / self.token_ranks
 
     def sum_over_workers(self, values: Tensor) -> Tensor:
         """Return the element-wise sum over all workers, on the CPU."""

@@ -215,7 +215,7 @@ def _error_level(
     for step in range(steps):
         for batch, (winner, _) in micro_batches(step):
             total += float((winner.double() * batch.weights).sum())
-    return float(engine.sum_over_workers(total)) / (steps * batch_size)
+    return float(engine.sum_over_examples(total)) / (steps * batch_size)
 
 
 def _rescaled(settings: recipe.Hpo, error_level: float) -> recipe.Hpo:
@@ -291,6 +291,8 @@ def reference_errors(
     """
     # Errors from one batch layout, such as those in an older checkpoint, are not valid for the other layout.
     keys = [f"{key}/alone" for key in batch.keys] if short_of_memory else batch.keys
+    if engine.token_ranks > 1:  # Each way of splitting the tokens also rounds differently.
+        keys = [f"{key}/{engine.token_ranks} ranks" for key in keys]
     flags = [float(any(key not in kept for key in keys)), float(short_of_memory or batch.apart)]
     missing, apart = (engine.sum_over_workers(torch.tensor(flags)) > 0).tolist()
     if missing:

@@ -117,10 +117,12 @@ class Progress:
 
         Visits are grouped by shape before they are divided, so each micro-batch has a single shape and all workers get
         the same number of micro-batches. With gradient checkpointing, each micro-batch holds one visit, to save memory.
+        Workers that split the tokens all get the whole batch.
         """
+        rank, workers = (0, 1) if self.engine.token_ranks > 1 else (self.engine.rank, self.engine.world_size)
         if self.trainer.gradient_checkpointing:
-            return [[visit] for visit in rank_slice(visits, self.engine.rank, self.engine.world_size)]
-        return [rank_slice(group, self.engine.rank, self.engine.world_size) for group in by_shape(visits, shape)]
+            return [[visit] for visit in rank_slice(visits, rank, workers)]
+        return [rank_slice(group, rank, workers) for group in by_shape(visits, shape)]
 
     def agree(self, means: Tensor, step: int) -> Tensor:
         """Sum a step's metrics over all workers, and check that the metrics and the gradients are finite.
@@ -131,7 +133,7 @@ class Progress:
             NonFiniteLossError: a loss or gradient is NaN or infinite. All workers raise it and discard the step.
         """
         totals = torch.cat([means, torch.tensor([0.0 if self.engine.finite() else math.nan], dtype=means.dtype)])
-        totals = self.engine.sum_over_workers(totals)
+        totals = self.engine.sum_over_examples(totals)
         if not bool(torch.isfinite(totals).all()):
             self.engine.discard()
             raise NonFiniteLossError(

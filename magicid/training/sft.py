@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import nullcontext
 from typing import Any, TypeVar
 
 import torch
@@ -14,6 +15,7 @@ from torch import Tensor
 
 from magicid import recipe
 from magicid.backbones.base import TextEmbeddings, VideoBackbone, stack_text
+from magicid.backbones.token_parallel import unsplit
 from magicid.errors import TrainingError
 from magicid.recipe.hashing import Hash
 from magicid.storage import sha256_bytes, sha256_json
@@ -80,17 +82,19 @@ def train_sft(
         step_latents = shown_in_step(clips, settings, step)
         shift = (settings.picture_shift or trainer.shift) if is_picture_step(settings, step) else trainer.shift
         sums = torch.zeros(1, dtype=torch.float64)
-        for part in progress.shares(batch, lambda visit: clips[visit.pair_id].shape):
-            clean = torch.stack([step_latents[visit.pair_id].float() for visit, _ in part]).to(device)
-            keys = [(visit.pair_id, visit.number) for visit, _ in part]
-            drawn = draws(settings.seed, keys, clean.shape[1:], shift, trainer.noise_range)
-            noise, sigma = drawn.noise.to(device), drawn.sigma.to(device)
-            captions = to_device(stack_text([texts[visit.pair_id] for visit, _ in part]), device)
-            loss = velocity_errors(engine, backbone, clean, noise, sigma, captions, settings.guidance_scale)
-            weights = torch.tensor([weight for _, weight in part], device=device)
-            engine.backward((loss * weights).sum(), engine.world_size / settings.batch_size)
-            sums[0] += float((loss.detach() * weights).sum())
-        (mean,) = progress.agree(sums / settings.batch_size, step).tolist()
+        # A single frame has too few tokens to gain from splitting them, so the workers divide the batch instead.
+        with unsplit(engine.transformer) if is_picture_step(settings, step) else nullcontext():
+            for part in progress.shares(batch, lambda visit: clips[visit.pair_id].shape):
+                clean = torch.stack([step_latents[visit.pair_id].float() for visit, _ in part]).to(device)
+                keys = [(visit.pair_id, visit.number) for visit, _ in part]
+                drawn = draws(settings.seed, keys, clean.shape[1:], shift, trainer.noise_range)
+                noise, sigma = drawn.noise.to(device), drawn.sigma.to(device)
+                captions = to_device(stack_text([texts[visit.pair_id] for visit, _ in part]), device)
+                loss = velocity_errors(engine, backbone, clean, noise, sigma, captions, settings.guidance_scale)
+                weights = torch.tensor([weight for _, weight in part], device=device)
+                engine.backward((loss * weights).sum(), engine.world_size / settings.batch_size)
+                sums[0] += float((loss.detach() * weights).sum())
+            (mean,) = progress.agree(sums / settings.batch_size, step).tolist()
         norm = engine.step()
         row = {"loss": mean, "gradient_norm": norm, SPEED_COLUMN: 1 / (time.perf_counter() - started)}
         progress.after_step(step + 1, settings.steps, row, on_log)

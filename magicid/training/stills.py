@@ -15,6 +15,7 @@ from torch import Tensor
 
 from magicid.backbones import denoising
 from magicid.backbones.base import TextEmbeddings
+from magicid.backbones.token_parallel import unsplit
 from magicid.clips.prompts import for_class
 from magicid.recipe import Stills
 
@@ -47,7 +48,7 @@ def denoise(
         clip.resume(clip.latents if start is None else start[row : row + 1], backbone.expert or 0)
 
     def forward(batch: denoising.ForwardPass) -> Tensor:
-        with engine.autocast():
+        with engine.autocast(), unsplit(engine.transformer):  # A failed still must leave no other worker waiting.
             return batch.run(backbone)
 
     return denoising.denoise(clips, backbone, forward)

@@ -39,26 +39,37 @@ def per_worker(recipe: Recipe) -> dict[str, float]:
 
 
 def fit(recipe: Recipe, run: Run, turns: Any, name: str, workers: int) -> None:
-    """Run one Ray Train trainer until the queue `turns` has no more work for it."""
+    """Run one Ray Train trainer until the queue `turns` has no more work for it.
+
+    A trainer other than `ALL` that has more workers than a slot is a token group. Its workers are on one node, and it
+    raises Ray Train's error instead of waiting if they cannot be placed.
+    """
     from ray.train import FailureConfig, RunConfig, ScalingConfig
     from ray.train.torch import TorchConfig, TorchTrainer
 
     set_environment(recipe)  # Ray Train reads it in this process, which need not be the driver's
     resources = recipe.resources
+    token_group = name != ALL and workers > resources.workers_per_slot
+    distributed = token_group or resources.workers_per_slot > 1
+    placement_retries = PLACEMENT_RETRIES if name == ALL else 0 if token_group else -1
     filesystem, path = storage.open_fs(run.path("ray_train"))  # with the run's own credentials and endpoints
     arrow = None if isinstance(filesystem, LocalFileSystem) else PyFileSystem(FSSpecHandler(filesystem))
     TorchTrainer(
         take_turns,
-        train_loop_config={"recipe": recipe, "run": run, "turns": turns, "name": name},
-        torch_config=TorchConfig(backend=_backend(recipe)),
+        train_loop_config={
+            "recipe": recipe, "run": run, "turns": turns, "name": name, "distributed": distributed,
+            "token_group": token_group,
+        },
+        torch_config=TorchConfig(backend=_backend(recipe) if distributed else "gloo"),
         scaling_config=ScalingConfig(
-            num_workers=workers, use_gpu=resources.worker_gpus > 0, resources_per_worker=per_worker(recipe)
+            num_workers=workers, use_gpu=resources.worker_gpus > 0, resources_per_worker=per_worker(recipe),
+            placement_strategy="STRICT_PACK" if token_group else "PACK",
         ),
         run_config=RunConfig(
             name=f"{name}-{time.time_ns()}", storage_path=path, storage_filesystem=arrow,
             # `Turns` limits the attempts per identity.
             failure_config=FailureConfig(  # type: ignore[call-arg]  # Type checkers see Ray's older class.
-                max_failures=-1, controller_failure_limit=PLACEMENT_RETRIES if name == ALL else -1
+                max_failures=-1, controller_failure_limit=placement_retries
             ),
         ),
     ).fit()  # fmt: skip
@@ -70,13 +81,12 @@ remote_fit = ray.remote(num_cpus=0.1, memory=CONTROLLER_BYTES, max_retries=-1, m
 
 
 def _backend(recipe: Recipe) -> str:
-    """Return the torch.distributed backend: "nccl" for data-parallel training on whole physical GPUs, or else "gloo".
+    """Return the backend for workers that train together: "nccl" on whole physical GPUs, or else "gloo".
 
     Physical GPUs are detected by their accelerator type, which Ray does not report for merely logical GPUs.
     """
     real_gpus = any(name.startswith("accelerator_type:") for name in ray.cluster_resources())
-    distributed = recipe.resources.workers_per_slot > 1
-    return "nccl" if distributed and real_gpus and recipe.resources.worker_gpus >= 1 else "gloo"
+    return "nccl" if real_gpus and recipe.resources.worker_gpus >= 1 else "gloo"
 
 
 def take_turns(config: dict[str, Any]) -> None:
@@ -86,7 +96,7 @@ def take_turns(config: dict[str, Any]) -> None:
     import torch
 
     recipe, turns, context = config["recipe"], config["turns"], ray.train.get_context()
-    rank, distributed = context.get_world_rank(), recipe.resources.workers_per_slot > 1
+    rank, distributed = context.get_world_rank(), config["distributed"]
     is_leader, name = not distributed or rank == 0, config["name"] if distributed else f"{config['name']}-{rank}"
     if not distributed:
         torch.distributed.destroy_process_group()  # each worker trains its own identities
@@ -110,7 +120,7 @@ def take_turns(config: dict[str, Any]) -> None:
 
         # Ray Train alone would hand the node's first GPU to a worker that requested none.
         device = torch.device("cpu") if own_device() == "cpu" else ray.train.torch.get_device()
-        worker = TrainingWorker(recipe, config["run"], device)
+        worker = TrainingWorker(recipe, config["run"], device, token_group=config["token_group"])
     except Exception as error:
         ray.get(turns.report_broken_worker.remote(described(error)))
         if distributed:  # the other ranks may be waiting for this one

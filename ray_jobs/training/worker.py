@@ -17,6 +17,7 @@ from magicid import adapters, storage
 from magicid.adapters.rounds import checkpoint_steps
 from magicid.backbones import load_backbone
 from magicid.backbones.pipeline import PipelineBackbone
+from magicid.backbones.token_parallel import split_tokens
 from magicid.models.locations import resolve
 from magicid.out_of_memory import explained
 from magicid.recipe import Fleet, Recipe
@@ -47,7 +48,10 @@ _TrainStage = Callable[[Training, Recipe, CheckpointStore, "_StepMonitor"], Trai
 
 
 class TrainingWorker:
-    """Keeps the base model and the training engine in memory, and trains one task after the other."""
+    """Keeps the base model and the training engine in memory, and trains one task after the other.
+
+    With `token_group`, the workers of the default process group split each clip's tokens instead of the batch.
+    """
 
     def __init__(
         self,
@@ -56,6 +60,7 @@ class TrainingWorker:
         device: torch.device = CPU,
         *,
         engine: Literal["deepspeed", "torch"] = "deepspeed",
+        token_group: bool = False,
     ) -> None:
         process_limits.limit_threads(recipe.resources.threads)
         remove_abandoned_folders()
@@ -65,6 +70,8 @@ class TrainingWorker:
         with explained("training", recipe):
             self.backbone = load_backbone(recipe, parts=("transformer",), device=device if unsharded else CPU, expert=0)
             self.backbone.device = device
+            if token_group:
+                split_tokens(self.backbone.transformer)
             self.engine = create_engine(
                 self.backbone.transformer, self.backbone.lora_target_modules(), recipe.lora, recipe.trainer,
                 kind=engine, device=device,

@@ -126,8 +126,9 @@ def test_a_stopped_training_ends_after_its_step_and_resumes_to_the_same_adapter(
     monkeypatch.setattr("ray.get", lambda answer: answer)
     monkeypatch.setattr("ray.train.get_context", lambda: SimpleNamespace(get_world_rank=lambda: 0))
     monkeypatch.setattr("torch.distributed.destroy_process_group", lambda: None)
-    monkeypatch.setattr("ray_jobs.training.worker.TrainingWorker", lambda *_: worker)
-    ray_train.take_turns({"recipe": worker.recipe, "run": worker.run, "turns": LocalActor(turns), "name": "1"})
+    monkeypatch.setattr("ray_jobs.training.worker.TrainingWorker", lambda *_, **__: worker)
+    alone = {"name": "1", "distributed": False, "token_group": False}
+    ray_train.take_turns({"recipe": worker.recipe, "run": worker.run, "turns": LocalActor(turns), **alone})
     outcome = turns.view().ended["ada"]
     assert (steps, outcome.error, outcome.seconds > 0, worker.run.has(HPO.uri())) == ([0, 1, 2], STOPPED, True, False)
 

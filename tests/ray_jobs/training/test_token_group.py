@@ -1,0 +1,138 @@
+"""Two DeepSpeed workers that split the tokens train the same adapters as one plain PyTorch worker."""
+
+from __future__ import annotations
+
+import shutil
+from contextlib import suppress
+from dataclasses import replace
+
+import pytest
+import torch
+import torch.distributed as dist
+
+from magicid import adapters, storage
+from magicid.runs import stills
+from magicid.runs.directory import Run, faces_uri, pairs_uri
+from magicid.schema import FaceClip, Pair
+from magicid.training.checkpoint import CheckpointStore
+from magicid.training.loop import SPEED_COLUMN
+from ray_jobs.training.turns import Training
+from ray_jobs.training.worker import TrainingWorker
+from tests.ranks import on_ranks
+from tests.ray_jobs.training.still_inputs import prepare_stills
+from tests.tiny_models import DEVICE, tiny_folder, tiny_recipe
+
+pytestmark = [pytest.mark.slow, pytest.mark.two_gpus]
+
+SFT, HPO = Training("ada", "sft", 2), Training("ada", "hpo", 3)
+# The same training again. Its three steps run on one worker, on two, and on one.
+RESUMED = replace(HPO, hpo_round=2, reference_uri="reference.safetensors")
+SETTINGS = {
+    "sampling.frames": 9, "sampling.height": 48, "sampling.width": 48, "rewards.identity": "world:identity",
+    "sft.steps": SFT.steps, "sft.pictures": 0.5, "sft.learning_rate": 1e-2, "stills.times": 1, "stills.count": 1,
+    "stills.steps": 2, "hpo.steps": HPO.steps, "hpo.learning_rate": 1e-3, "hpo.noise_draws": 1,
+    "hpo.validate_every": 2, "trainer.precision": "float32", "trainer.log_every": 1, "trainer.checkpoint_every": 1,
+}  # fmt: skip
+MODELS = {
+    "wan-480p": {},
+    "wan22-480p": {"trainer.zero_stage": 0, "trainer.gradient_checkpointing": False, "hpo.batch_size": 2},
+    "wan22-5b": {"trainer.zero_stage": 3, "sampling.height": 32, "sampling.width": 96},
+}
+
+
+def write_inputs(recipe, run):
+    """Store a photo, a pair and a clip with a face. Return the SFT training."""
+    (photo,) = prepare_stills(recipe, run, "ada", [[1.0] * 128])
+    for name in ("winner", "loser"):
+        latents = torch.randn(4, 3, 6, 6)  # 27 tokens
+        storage.write_arrays(run.path(name), {"latents": latents.numpy()})
+    winner, loser = ([name, "V_t", name, [0.5, 1.0, 5.0]] for name in ("winner", "loser"))
+    face = [4.0, 4.0, 10.0, 4.0, 7.0, 7.0, 5.0, 10.0, 9.0, 10.0]
+    for number in (1, 2):
+        run.write(
+            pairs_uri("ada", number), [Pair("pair", "ada", "P_dy", 0, "", photo["text_uri"], *winner, *loser)], Pair
+        )
+        run.write(faces_uri("ada", number), [FaceClip("winner", "winner", photo["text_uri"], [face])], FaceClip)
+    return replace(SFT, examples=[photo])
+
+
+def train(worker, training, until=None):
+    def report(step, metrics):
+        if step == until:
+            raise InterruptedError
+
+    with suppress(InterruptedError):
+        worker.train(training, report)
+
+
+def train_together(device, jobs):
+    """Return the numbers of tokens that this rank computed in the last model's passes."""
+    for recipe, run, trainings in jobs:
+        worker, seen = TrainingWorker(recipe, run, device, token_group=True), set()
+        layer = worker.backbone.transformer.blocks[0].ffn
+        layer.register_forward_pre_hook(lambda _, inputs, seen=seen: seen.add(inputs[0].shape[1]))
+        for training in trainings:
+            train(worker, training, 2 if training.hpo_round == 2 else None)
+            dist.barrier()  # The next stage reads the adapter that rank 0 writes.
+    return seen
+
+
+@pytest.fixture(scope="module")
+def trained(tmp_path_factory):
+    """Return each model's run on one worker and on two, and the ranks' token counts."""
+    root, runs, jobs = tmp_path_factory.mktemp("token-group"), {}, []
+    for name, changes in reversed(MODELS.items()):
+        recipe = tiny_recipe(name, tiny_folder(name, root / name), **SETTINGS | changes)
+        alone, split = runs[name] = Run(str(root / f"{name}-alone")), Run(str(root / f"{name}-split"))
+        trainings = [write_inputs(recipe, alone), HPO]
+        shutil.copytree(alone.location, split.location)
+        worker = TrainingWorker(recipe, alone, DEVICE, engine="torch")
+        for training in trainings:
+            train(worker, training)
+        jobs.append((recipe, split, trainings))
+
+    shutil.copy(alone.path(SFT.uri()), split.path(RESUMED.reference_uri))
+    worker.run = split
+    trainings.append(RESUMED)
+    train(worker, RESUMED, until=1)
+    tokens = on_ranks(train_together, root, jobs)
+    train(worker, RESUMED)
+    return runs, tokens
+
+
+def weights(run, uri):
+    return torch.cat([tensor.flatten() for _, tensor in sorted(adapters.load(run.path(uri)).items())])
+
+
+def assert_same_update(alone, split, uri, expected_uri=None):
+    """Compare with the size of HPO's update, because the SFT adapter is close to the expected one too."""
+    expected = weights(alone, expected_uri or uri)
+    assert torch.dist(weights(split, uri), expected) < 0.01 * torch.dist(expected, weights(alone, SFT.uri()))
+
+
+@pytest.mark.parametrize("name", MODELS)
+def test_the_adapters_losses_and_gradient_norms_are_those_of_one_worker(trained, name):
+    alone, split = trained[0][name]
+    assert_same_update(alone, split, HPO.uri())
+    for training in (SFT, HPO):  # AdamW would hide a wrong factor in the gradients, but their logged norms do not.
+        log = training.uri("log-2.parquet" if name == "wan22-480p" else "log.parquet")
+        for actual, expected in zip(*(storage.read_table(run.path(log)) for run in (split, alone)), strict=True):
+            del actual[SPEED_COLUMN], expected[SPEED_COLUMN]
+            assert actual == pytest.approx(expected, rel=0.01, abs=1e-4)
+    assert actual["face_gradient_norm"] > 0
+    assert [(made.step, made.error) for made in stills.read(split, "ada")] == [(0, ""), (2, "")]
+
+
+def test_the_adapter_for_validation_clips_is_that_of_one_worker(trained):
+    assert_same_update(*trained[0]["wan-480p"], HPO.uri("steps/step-000002.safetensors"))
+
+
+def test_clips_are_split_and_single_frames_are_not(trained):
+    assert trained[1] == [{14, 9}, {13, 9}]
+
+
+def test_a_checkpoint_resumes_on_more_and_on_fewer_workers_with_reference_errors_of_their_own(trained):
+    alone, split = trained[0]["wan-480p"]
+    assert_same_update(alone, split, RESUMED.uri(), HPO.uri())
+    checkpoint = CheckpointStore(split.path(RESUMED.uri("checkpoints")), "hpo").load()
+    assert set(checkpoint.reference_errors) == {"pair/0/alone", "pair/0/alone/2 ranks"}
