@@ -97,7 +97,7 @@ site: $(READY)  ## Build the manual as a searchable site in build/site. Any warn
 	@echo "Open build/site/index.html"
 
 bench: $(READY)  ## Run the benchmarks.
-	@for file in benchmarks/bench_*.py; do echo "== $$file"; $(BIN)/python $$file || exit 1; done
+	@for file in benchmarks/bench_*.py; do echo "== $$file"; PYTHONPATH=. $(BIN)/python $$file || exit 1; done
 
 lab: $(READY)  ## Run the small study on two people, and write its tables and figures.
 	@$(BIN)/python -m magicid.laboratory runs/lab --plan small

@@ -13,6 +13,7 @@ a pass waits for trainers that asked earlier.
 `magicid plan` estimates the transformer's seconds for clips and steps, and assumes the efficiency of token groups (90%
 on up to four GPUs, 80% on up to eight). The other durations are assumed below. CPUs are unlimited, a generator does not
 overlap its clips, processes that share a GPU do not slow each other down, and Ray's overhead is constant per stage.
+All sampled clips take as long as those for pairs, although the evaluation's may have more steps.
 """
 
 from __future__ import annotations
@@ -51,7 +52,6 @@ START_S, READ_GIB_S = 30.0, 0.25  # a process starts, and then reads its weights
 DECODED_S, PHOTO_CLIP_S, STORED_S = 10.0, 5.0, 2.0  # to decode a clip, to encode a photo's clip, to store either
 SCORED_S = {"ScoreMotion": 4.0, "ScoreSemantics": 4.0, "ScoreIdentity": 12.0, "MeasureClips": 12.0}  # for one clip
 SCORER_GIB = {"ScoreSemantics": 16.0}  # weights; those of the other scorers are negligible
-PHOTOS = 10  # of each person
 STAGE_S = 40.0  # overhead of a training stage or of a phase of a pass
 SPREAD = 0.1  # each piece of work takes up to this fraction more or less
 
@@ -188,7 +188,7 @@ class Simulation:
         settings = self.recipe
         base = settings.repository.base_clips * needs_base(settings.selection) * first  # once for a class word
         trained = clips(TRAINED_CLIP, people * settings.repository.trained_clips) + clips(BASE_CLIP, base)
-        for wanted, stage in ((clips(STATIC_CLIP, people * PHOTOS), "sft"), (trained, "hpo")):
+        for wanted, stage in ((clips(STATIC_CLIP, people * plan.PHOTOS), "sft"), (trained, "hpo")):
             prepared = await self._prepare(stage, people, wanted)
             await self._spread_pass(wanted, people)
             if unfinished := await self._train_in_groups(stage, people, prepared):
@@ -343,7 +343,7 @@ class Simulation:
 def transformer_plan(settings: Recipe) -> plan.Plan:
     """Return the plan without its VAE and MP4 work, for which `DECODED_S`, `PHOTO_CLIP_S` and `STORED_S` stand."""
     planned = plan.plan(settings)
-    return planned
+    return replace(planned, stages=[replace(stage, vae_flops=0.0, mp4_s=0.0) for stage in planned.stages])
 
 
 def clips(kind: str, count: int, identity_id: str | None = "person") -> list[Clip]:

@@ -396,10 +396,22 @@ def waiting_times() -> str:
         planned = plan.plan(recipe)
         hours = [planned.hours_to_first_adapter(preview=preview) for preview in (True, False)]
         videos = [
-            f"{recipe.passes(quality)} passes, {seconds:.3g} s" for quality, seconds in planned.video_seconds().items()
+            f"{recipe.passes(quality)} passes, {seconds.total:.3g} s"
+            for quality, seconds in planned.served_videos().items()
         ]
         rows.append([f"`{recipe.name}`", *(f"{plan.format_hours(value)} h" for value in hours), *[*videos, "–"][:2]])
     return table(["Recipe", "Preview", "Final adapter", "Standard video", "Fast video"], rows, left=1)
+
+
+def fast_video() -> str:
+    (recipe,) = (recipe for recipe in _gpu_recipes() if recipe.name == "wan-480p")
+    rows = []
+    for gpus, compiled in ((1, False), (4, False), (4, True)):
+        seconds = plan.plan(recipe.with_overrides({"backbone.compile": compiled})).served_videos(gpus)["fast"]
+        parts = (seconds.text, seconds.transformer, seconds.decoding, seconds.mp4, seconds.total)
+        rows.append([gpus, str(compiled).lower(), *(f"{part:.1f}" for part in parts)])
+    heads = ["`replica_gpus`", "`backbone.compile`", "Text", "Transformer", "Decoding", "MP4", "Total"]
+    return table(heads, rows, left=2)
 
 
 def thresholds() -> str:
@@ -410,7 +422,7 @@ def thresholds() -> str:
 
 def generated_files() -> dict[str, str]:
     """Return the up-to-date text of every file that is wholly or partly generated, by its path."""
-    tables = {"gpu-summary": gpu_summary(), "gpu-details": gpu_details(), "hours": hours()}
+    tables = {"gpu-summary": gpu_summary(), "gpu-details": gpu_details(), "hours": hours(), "fast-video": fast_video()}
     tables |= {"waiting-times": waiting_times(), "full-length": full_length(), "thresholds": thresholds()}
     files = {
         name: _GENERATED_TABLE.sub(lambda match: f"{match[1]}{tables[match[2]]}\n{match[3]}", (ROOT / name).read_text())

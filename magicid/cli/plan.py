@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import math
-from dataclasses import replace
+from dataclasses import asdict, replace
 from typing import TYPE_CHECKING
 
 import typer
@@ -17,10 +17,11 @@ if TYPE_CHECKING:
     from magicid.planning.fitting import Fit
     from magicid.planning.plan import Plan
     from magicid.planning.rehearsal import Row
+    from magicid.planning.video_time import VideoTime
 
 _RECIPE = typer.Option("hunyuan-480p", "--recipe", help="The name of a shipped recipe, or a .toml file.")
 _PARTS = typer.Option(
-    [], "--part", help="A part to run: transformer, vae, sft or hpo. May be repeated. The default is all parts."
+    [], "--part", help="A part to run: transformer, vae, sft, hpo or mp4. May be repeated. The default is all parts."
 )
 
 
@@ -51,6 +52,7 @@ def plan(
     """
     from magicid.planning import cards
     from magicid.planning import plan as planning
+    from magicid.planning.scaling import speedup
 
     settings = load_recipe(recipe_name, context)
     card, explicit = cards.get(gpu), explicit_keys(recipe_name, context)
@@ -72,10 +74,15 @@ def plan(
         typer.echo(
             f"Each further HPO round adds {planning.format_hours(planned.round_hours())} GPU-hours for that person."
         )
-    for quality, seconds in planned.video_seconds().items():
-        passes = settings.passes(quality)
-        typer.echo(f"A {quality} video takes {passes} transformer passes and {_format_seconds(seconds)}.")
-    typer.echo("Model loading, the VAE and the reward models are not included.")
+    largest = max(planned.replica_sizes(gpus))
+    for size in sorted({1, largest}):
+        for quality, seconds in planned.served_videos(size).items():
+            passes = settings.passes(quality)
+            where = f"with replica_gpus={size}" if size > 1 else "on one GPU"
+            typer.echo(f"A {quality} video takes {passes} transformer passes and, {where}, {_format_video(seconds)}.")
+    if largest > 1:
+        typer.echo(f"{largest} GPUs of one node are assumed to be {speedup(largest):.1f} times as fast as one.")
+    typer.echo("The times include the VAE and MP4 encoding, but not model loading and the reward models.")
     typer.echo('"with cache" means --backbone.cache=first-block. It assumes that clips are')
     typer.echo(f"generated {planning.CACHE_FACTOR} times as fast, as published for HunyuanVideo.\n")
     _show_memory(planned, explicit)
@@ -129,9 +136,9 @@ def rehearse(
 ) -> None:
     """Measure this machine's speed and memory by running each stage once with random weights.
 
-    The parts are transformer, vae, sft and hpo. Each runs at its real size, takes minutes, and reports which attention
-    kernels it used. The command needs no model files, Ray or network access. It combines all results in the --out file
-    into an estimate of the hours per person.
+    The parts are transformer, vae, sft, hpo and mp4. Each runs at its real size, takes up to minutes, and reports which
+    attention kernels it used. The command needs no model files, Ray or network access. It combines all results in the
+    --out file into estimates of the hours per person and the seconds per served video.
 
     Without a GPU, only one model block of each kind is run, on a short clip, and the full cost is extrapolated.
 
@@ -146,16 +153,21 @@ def rehearse(
     settings, file = load_recipe(recipe_name, context), Path(out)
     if unknown := sorted(set(parts) - set(rehearsal.PARTS)):
         raise MagicIDError(f"there is no part {unknown[0]!r}", f"choose from {', '.join(rehearsal.PARTS)}")
+    if not set(parts) <= set(rehearsal.runnable_parts()):
+        raise MagicIDError("the part 'mp4' needs PyAV and OpenCV", "install them, or leave that part out")
     rehearsal.prepare(file)
     failed = False
-    for part in parts or rehearsal.PARTS:
+    for part in parts or rehearsal.runnable_parts():
         row = rehearsal.rehearse(part, settings)
         rehearsal.keep(row, file)
         typer.echo(_format_result(row))
         failed |= bool(row.problem)
-    if hours := rehearsal.hours_of_a_person(settings, rehearsal.read(file)):
+    rows = rehearsal.read(file)
+    for quality, seconds in rehearsal.served_videos(settings, rows).items():
+        typer.echo(f"a {quality} video takes {_format_video(seconds)}")
+    if hours := rehearsal.hours_of_a_person(settings, rows):
         typer.echo(f"one person takes {planning.format_hours(hours)} hours on this device, including the evaluation")
-        if card := cards.called(row.device):
+        if card := cards.called(next(row.device for row in reversed(rows) if row.tflops)):
             share = planning.plan(settings, card, 1.0).hours(planning.PERSON, planning.EVALUATION) / hours
             typer.echo(f"that is {share:.0%} of its peak speed; use `magicid plan --share {share:.2f}`")
     if failed:
@@ -169,7 +181,8 @@ def _format_result(row: Row) -> str:
     fields = [f"{row.part}: {_format_seconds(row.seconds)}"]
     if row.ran:
         fields[0] += f", extrapolated from {_format_seconds(row.measured_s)} ({row.ran})"
-    fields += [f"{row.tflops:.3g} TFLOP/s", f"{row.peak_gib:.1f} GiB"]
+    if row.tflops:
+        fields += [f"{row.tflops:.3g} TFLOP/s", f"{row.peak_gib:.1f} GiB"]
     if row.attention:
         fields.append(f"attention by {' and '.join(row.attention)}")
     return f"{'; '.join(fields)}; on {row.device}"
@@ -198,5 +211,10 @@ def _stage_rows(planned: Plan, people: int) -> list[list[str]]:
     return [*rows, [""] * 4, *([name, "", *map(planning.format_hours, hours)] for name, hours in totals.items())]
 
 
+def _format_video(seconds: VideoTime) -> str:
+    parts = ", ".join(f"{name} {_format_seconds(value)}" for name, value in asdict(seconds).items())
+    return f"{_format_seconds(seconds.total)} ({parts})"
+
+
 def _format_seconds(seconds: float) -> str:
-    return f"{seconds:,.0f} s" if seconds >= 100 else f"{seconds:.2g} s"
+    return f"{seconds:,.0f} s" if seconds >= 10 else f"{seconds:.2g} s"

@@ -1,6 +1,6 @@
 """Counts the floating-point operations (FLOPs) of sampling clips and of training steps, from the model's sizes.
 
-No model is loaded. The count excludes the VAE, the text encoders and the reward models. It also excludes the LoRA's own
+No model is loaded. The count excludes the text encoders and the reward models. It also excludes the LoRA's own
 matrix products, which are under 1 % of a step.
 """
 
@@ -17,6 +17,10 @@ from magicid.video_models.base import Flops
 # Attention's backward pass takes five matrix products to its forward pass's two, because it recomputes the scores
 # (FlashAttention-2, arXiv 2307.08691, section 4.1).
 ATTENTION_BACKWARD = 2.5
+# The VAE's assumed FLOPs per second, relative to the transformer's. At the default speed, an H100 decodes 61 frames
+# of 480x832 with Wan 2.1 in 2.5 s, or in 1.4 s with 16 bits.
+VAE_SPEED_32_BITS, VAE_SPEED_16_BITS = 0.21, 0.38
+MP4_S_PER_PIXEL = 0.47 / (61 * 480 * 832)  # measured on one 2.6 GHz core by benchmarks/bench_mp4.py
 
 
 def training_flops(forward: Flops, *, checkpointing: bool) -> float:
@@ -49,6 +53,32 @@ class Costs:
     def video(self, quality: Quality) -> float:
         """Return the FLOPs of sampling one video that a user requests with the recipe's defaults."""
         return self.recipe.passes(quality) * self.forward().total
+
+    def pixels(self) -> int:
+        """Return the number of pixels in all frames of one clip."""
+        sampling = self.recipe.sampling
+        return sampling.frames * sampling.height * sampling.width
+
+    def encoding(self) -> float:
+        """Return the FLOPs of encoding one clip with the VAE."""
+        return self._vae(self.sizes.model.vae_flops[0])
+
+    def decoding(self) -> float:
+        """Return the FLOPs of decoding one clip with the VAE."""
+        return self._vae(self.sizes.model.vae_flops[1])
+
+    def _vae(self, per_pixel: float) -> float:
+        """Scale the published VAE's FLOPs per pixel to a clip, and to the number of this VAE's parameters."""
+        published = self.sizes.model.published_as(self.recipe.backbone.path).parameters.vae
+        return per_pixel * self.pixels() * self.sizes.parameters.vae / published if published else 0.0
+
+    def vae_speed(self) -> float:
+        """Return the VAE's assumed FLOPs per second, as a fraction of the transformer's."""
+        return VAE_SPEED_32_BITS if self.sizes.model.vae_dtype == "float32" else VAE_SPEED_16_BITS
+
+    def mp4_seconds(self) -> float:
+        """Return the estimated seconds in which one CPU core encodes a clip as MP4."""
+        return MP4_S_PER_PIXEL * self.pixels()
 
     def still(self) -> float:
         """Return the FLOPs of sampling one of the stills that SFT generates."""

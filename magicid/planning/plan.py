@@ -1,14 +1,15 @@
 """Estimates a run's cost before it starts: GPU-hours for each stage and person, and memory for each process.
 
 time = FLOPs / (utilisation * the GPU's peak speed). costs.py counts the FLOPs. The utilisation is an assumption, and
-`magicid rehearse` can measure the real speed. The times exclude model loading, the VAE and the reward models.
+`magicid rehearse` can measure the real speed. The times include the clips' VAE and MP4 work. They exclude model loading
+and the reward models.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from magicid import schema, video_models
@@ -17,16 +18,19 @@ from magicid.planning import cards, fitting
 from magicid.planning.cards import Card
 from magicid.planning.costs import Costs, new_draws
 from magicid.planning.memory import MemoryNeed
-from magicid.planning.scaling import group_sizes, speedup
+from magicid.planning.scaling import EFFICIENCY, group_sizes, speedup
 from magicid.planning.sizes import sizes
+from magicid.planning.splitting import gpu_counts
+from magicid.planning.video_time import VideoTime, video_time
 from magicid.recipe import Quality, Recipe
-from magicid.recipe.needed import needs_base
+from magicid.recipe.needed import needs_base, needs_still
 
 SHARE = 0.4  # the assumed fraction of the GPU's peak speed, which is typical of large training jobs
 # HunyuanVideo with a first-block cache, by huggingface.co/docs/diffusers/optimization/para_attn: 2271 s instead of 3676
 CACHE_FACTOR = 1.62
 SFT, HPO, CLIPS = "sft", "hpo", "GenerateClips"  # the ledger's categories of device-seconds
 PERSON, EVALUATION, CLASS_WORD = "person", "evaluation", "class word"
+PHOTOS = 10  # assumed for each person; their encoding is counted under SFT
 VALIDATION = "choice of the best adapter"
 STILLS = "stills during SFT"
 
@@ -37,7 +41,7 @@ class Stage:
 
     Attributes:
         amount: its size in words, such as "36 clips".
-        flops: its total FLOPs.
+        flops: the transformer's FLOPs.
         gpus: the maximum number of GPUs that can work on it in parallel.
         busy: the cost category under which a run records its GPU time: SFT, HPO or CLIPS.
         per: how often it runs. PERSON is once per person. EVALUATION is also once per person, but optional. CLASS_WORD
@@ -45,6 +49,8 @@ class Stage:
         before_publication: whether the adapter's publication waits for it.
         split_flops: the part of `flops` that a token group divides between its GPUs.
         group_sizes: the possible numbers of GPUs in such a group.
+        vae_flops, vae_speed: the VAE's FLOPs, and its speed as a fraction of the transformer's.
+        mp4_s: the seconds of encoding one clip as MP4. Only the last clip's count: the others overlap with sampling.
     """
 
     name: str
@@ -56,10 +62,13 @@ class Stage:
     before_publication: bool = True
     split_flops: float = 0.0
     group_sizes: tuple[int, ...] = ()
+    vae_flops: float = 0.0
+    vae_speed: float = 1.0
+    mp4_s: float = 0.0
 
     def hours(self, speed: float) -> float:
-        """Return the GPU-hours at a speed in FLOPs per second."""
-        return self.flops / speed / 3600
+        """Return the GPU-hours if the transformer reaches `speed` FLOPs per second."""
+        return ((self.flops + self.vae_flops / self.vae_speed) / speed + self.mp4_s) / 3600
 
     def wall_hours(self, speed: float, gpus: int) -> float:
         """Return the wall-clock hours on idle GPUs, assuming that a node holds the largest token group."""
@@ -77,11 +86,17 @@ def stages(recipe: Recipe, costs: Costs) -> list[Stage]:
     sft, hpo, evaluation = recipe.sft, recipe.hpo, recipe.evaluation
     experts = len(video_models.get(recipe.backbone.kind).experts)  # each is trained for all steps
 
-    def clips(name: str, count: int, per: str, kind: str = schema.EVALUATION_CLIP) -> list[Stage]:
-        stage = Stage(
-            name, f"{count} clips", count * costs.clip(kind), count, CLIPS, per, kind != schema.EVALUATION_CLIP
-        )
-        return [stage] if count else []
+    def with_vae(stage: Stage, decoded: int, encoded: int) -> Stage:
+        flops = decoded * costs.decoding() + encoded * costs.encoding()
+        return replace(stage, vae_flops=flops, vae_speed=costs.vae_speed(), mp4_s=costs.mp4_seconds())
+
+    def clips(
+        name: str, count: int, per: str, kind: str = schema.EVALUATION_CLIP, quality: Quality | None = None
+    ) -> list[Stage]:
+        flops = count * costs.clip(kind, quality)
+        stage = Stage(name, f"{count} clips", flops, count, CLIPS, per, kind != schema.EVALUATION_CLIP)
+        still_copies = count if kind == schema.TRAINED_CLIP and needs_still(recipe.selection) else 0
+        return [with_vae(stage, count, still_copies)] if count else []
 
     def training(name: str, amount: str, flops: float, batch_size: int, busy: str) -> Stage:
         workers = recipe.resources.workers_per_slot
@@ -92,7 +107,8 @@ def stages(recipe: Recipe, costs: Costs) -> list[Stage]:
         )  # fmt: skip
 
     base = recipe.repository.base_clips if hpo.steps and needs_base(recipe.selection) else 0
-    work = [training("SFT", f"{sft.steps} steps", experts * sft.steps * costs.sft_step(), sft.batch_size, SFT)]
+    sft_stage = training("SFT", f"{sft.steps} steps", experts * sft.steps * costs.sft_step(), sft.batch_size, SFT)
+    work = [with_vae(sft_stage, PHOTOS, PHOTOS)]
     if stills := len(recipe.stills.due_steps(sft.steps)) * recipe.stills.count:
         workers = recipe.resources.workers_per_slot  # each of them takes the same forward passes
         work.append(Stage(STILLS, f"{stills} stills", workers * stills * costs.still(), workers, SFT, PERSON))
@@ -111,8 +127,7 @@ def stages(recipe: Recipe, costs: Costs) -> list[Stage]:
         work += clips("evaluation of the adapters", adapters * evaluation.clips, EVALUATION)
         if evaluation.quality == "both":
             count = (2 if hpo.steps else 1) * evaluation.clips
-            flops = count * costs.clip(schema.EVALUATION_CLIP, "fast")
-            work.append(Stage("evaluation in fast mode", f"{count} clips", flops, count, CLIPS, EVALUATION, False))
+            work += clips("evaluation in fast mode", count, EVALUATION, quality="fast")
         work += clips("evaluation of the base model", evaluation.clips, CLASS_WORD)
     return work
 
@@ -189,6 +204,15 @@ class Plan:
         """Return the GPU-seconds of sampling one served video, by quality."""
         return {quality: flops / self.speed for quality, flops in self.video_flops.items()}
 
+    def replica_sizes(self, gpus: int) -> list[int]:
+        """Return the values of `replica_gpus` up to `gpus` that the model allows and that can be estimated."""
+        return gpu_counts(self.recipe, min(gpus, max(EFFICIENCY)))
+
+    def served_videos(self, gpus: int = 1) -> dict[Quality, VideoTime]:
+        """Return the seconds from a request to its video by quality, for one of the `replica_sizes`."""
+        costs = Costs(self.endpoint.recipe if self.endpoint else self.recipe, sizes(self.recipe))
+        return {quality: video_time(costs, quality, self.speed, gpus) for quality in self.video_flops}
+
     def round_hours(self) -> float:
         """Return the GPU-hours of one further HPO round for one person."""
         return sum(stage.hours(self.speed) for stage in self.stages if stage.per == PERSON and stage.busy != SFT)
@@ -226,9 +250,13 @@ def plan(
     job, endpoint = fitting.fit_job_and_endpoint(recipe, model_sizes, card.gib, explicit)
     needs = {**job.needs, **endpoint.needs}
     costs = Costs(recipe, model_sizes)
-    qualities: list[Quality] = ["standard", "fast"] if recipe.fast.lora else ["standard"]
-    videos = {quality: costs.video(quality) for quality in qualities}
+    videos = {quality: costs.video(quality) for quality in qualities(recipe)}
     return Plan(recipe, model_sizes.source, stages(recipe, costs), card, share, needs, job, endpoint, videos)
+
+
+def qualities(recipe: Recipe) -> list[Quality]:
+    """Return the qualities in which the recipe can serve videos."""
+    return ["standard", "fast"] if recipe.fast.lora else ["standard"]
 
 
 def of_run(recipe: Recipe) -> Plan | None:
@@ -265,7 +293,7 @@ def to_json(planned: Plan, people: int, gpus: int) -> dict[str, Any]:
 
     recipe, sizes     the recipe's name; where the model's sizes were read
     gpu, share        {name, tflops, gib}; the assumed fraction of that peak
-    stages            [{name, amount, per, busy_with, flops, gpu_hours}]; per: person, evaluation, class word
+    stages            [{name, amount, per, busy_with, flops, vae_flops, gpu_hours}]; per: person, evaluation, class word
     gpu_hours         {person, evaluation, class_word, all}; all is for `people` who share a class word
     gpu_hours_cached  the same with `backbone.cache` enabled, assuming its published speed-up
     people, gpus      the arguments of this function
@@ -273,6 +301,7 @@ def to_json(planned: Plan, people: int, gpus: int) -> dict[str, Any]:
     first_adapter_hours  {final, preview}: the time until a run of one person publishes on `gpus` GPUs
     round_gpu_hours   the cost of one further HPO round for one person, which `gpu_hours` does not include
     video_seconds     quality -> the GPU-seconds of sampling one served video
+    served_videos     [{quality, gpus, text, transformer, decoding, mp4, total}]: the seconds from request to file
     memory_gib        process -> estimated GPU memory with the chosen settings
     host_memory_gib   process -> estimated host memory
     fits              process -> whether it fits on the GPU: yes or no
@@ -287,7 +316,7 @@ def to_json(planned: Plan, people: int, gpus: int) -> dict[str, Any]:
         "stages": [
             {
                 "name": stage.name, "amount": stage.amount, "per": stage.per, "busy_with": stage.busy,
-                "flops": stage.flops, "gpu_hours": stage.hours(planned.speed),
+                "flops": stage.flops, "vae_flops": stage.vae_flops, "gpu_hours": stage.hours(planned.speed),
             }
             for stage in planned.stages
         ],
@@ -302,6 +331,11 @@ def to_json(planned: Plan, people: int, gpus: int) -> dict[str, Any]:
         },
         "round_gpu_hours": planned.round_hours(),
         "video_seconds": planned.video_seconds(),
+        "served_videos": [
+            {"quality": quality, "gpus": size, **asdict(seconds), "total": seconds.total}
+            for size in planned.replica_sizes(gpus)
+            for quality, seconds in planned.served_videos(size).items()
+        ],
         "memory_gib": {name: need.total for name, need in planned.memory.items()},
         "host_memory_gib": {name: need.host for name, need in planned.memory.items()},
         "chosen": {name: dict(fit.chosen) for name, fit in fits.items() if fit},

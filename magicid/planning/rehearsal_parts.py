@@ -1,4 +1,4 @@
-"""Runs and times the parts of the `magicid rehearse` benchmark (transformer, VAE, SFT, HPO) in this process.
+"""Runs and times the parts of the `magicid rehearse` benchmark (transformer, VAE, SFT, HPO, MP4) in this process.
 
 On a GPU, the full model runs. On a CPU, one transformer block of each kind runs on a small clip, and the time is
 extrapolated to the full size in proportion to the FLOPs.
@@ -43,10 +43,12 @@ Call = Callable[[int], tuple[float, float]]
 
 
 def measure(part: str, recipe: Recipe) -> Row:
-    """Benchmark one part ("transformer", "vae", "sft" or "hpo") in this process, and return its measurements.
+    """Benchmark one of `rehearsal.PARTS` in this process, and return its measurements.
 
     Running out of memory raises no error; it is reported in the result's `problem` field.
     """
+    if part == "mp4":
+        return _mp4(recipe)
     on_gpu = torch.cuda.is_available()
     device = torch.device("cuda" if on_gpu else "cpu")
     sft = recipe.sft.model_copy(update={"pictures": 0.0})  # the more expensive kind of step is measured
@@ -83,8 +85,7 @@ def _part_flops(part: str, costs: Costs) -> float:
         return costs.sft_step()
     if part == "hpo":
         return costs.hpo_step() + costs.recipe.hpo.batch_size * costs.reference_errors()
-    sampling = costs.recipe.sampling
-    return _VAE_FLOPS * sampling.frames * sampling.height * sampling.width
+    return _VAE_FLOPS * costs.pixels()
 
 
 def _for_cpu(part: str, full_costs: Costs) -> Costs:
@@ -160,6 +161,18 @@ def _vae(costs: Costs, device: torch.device) -> tuple[Call, int]:
         return seconds, float(counter.get_total_flops())
 
     return call, backbone.latent_shape()[1]
+
+
+def _mp4(recipe: Recipe) -> Row:
+    """Time the encoder on a pan over a smooth random picture. Pure noise would take much longer than real frames."""
+    from magicid.clips.mp4 import encode_mp4, pan_photo  # the other parts run without PyAV and OpenCV
+
+    sampling = recipe.sampling
+    picture = np.random.default_rng(0).integers(0, 256, (64, 64, 3), np.uint8)
+    frames = pan_photo(picture, sampling.frames, sampling.height, sampling.width, seed=0)
+    seconds = _seconds(lambda: encode_mp4(frames, sampling.fps), torch.device("cpu"))
+    name = (recipe.name, recipe.content_sha256)
+    return Row("mp4", name, "one CPU core", seconds=seconds, measured_s=seconds, peak_gib=_peak_gib(on_gpu=False))
 
 
 def _sft(costs: Costs, device: torch.device) -> tuple[Call, int]:

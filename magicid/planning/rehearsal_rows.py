@@ -12,7 +12,7 @@ from magicid.errors import StorageError
 
 @dataclass(frozen=True)
 class Row:
-    """The measurements of one part (transformer, VAE, SFT or HPO) of the `magicid rehearse` benchmark.
+    """The measurements of one part (transformer, VAE, SFT, HPO or MP4) of the `magicid rehearse` benchmark.
 
     Attributes:
         recipe: the recipe's name and content hash.

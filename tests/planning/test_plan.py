@@ -109,8 +109,36 @@ def test_choosing_the_best_adapter_takes_a_sixth_at_most(name: str) -> None:
     assert 0 < hours[plan.VALIDATION] <= counted.hours("person") / 6
 
 
-def test_the_first_wan_adapter_takes_three_hours_at_most() -> None:
-    assert plan.plan(recipe.load("wan-480p")).hours_to_first_adapter() <= 3.0
+def test_the_first_wan_adapter_takes_the_transformer_three_hours_at_most() -> None:
+    planned = plan.plan(recipe.load("wan-480p"))
+    transformer_hours = sum(stage.flops for stage in planned.stages if stage.before_publication) / planned.speed / 3600
+    assert transformer_hours <= 3.0
+    assert transformer_hours < planned.hours_to_first_adapter() < 1.05 * transformer_hours
+
+
+@pytest.mark.parametrize("name", ["wan-480p", "wan22-5b", "hunyuan-480p"])
+def test_the_plan_and_the_endpoints_prices_agree_on_decoding(name: str) -> None:
+    counted = costs.Costs(settings := recipe.load(name), costs.sizes(settings))
+    assert counted.decoding() / counted.forward().total == pytest.approx(counted.sizes.model.decoding_passes, rel=0.1)
+
+
+def test_idle_gpus_shorten_the_training_only_if_it_may_be_split() -> None:
+    split, whole = (plan.plan(recipe.load("wan-480p", {"fleet.hpo_gpus": most})) for most in (8, 1))
+    saved_s = 3600 * (whole.hours_to_first_adapter(8) - split.hours_to_first_adapter(8))
+    assert saved_s == pytest.approx(whole.person_seconds()["hpo"] * (1 - 1 / 6.4))
+
+
+def test_a_replicas_gpus_share_only_the_transformer_and_untiled_decoding() -> None:
+    one, four = (plan.plan(recipe.load("wan-480p")).served_videos(gpus)["fast"] for gpus in (1, 4))
+    assert four.total == pytest.approx(one.text + (one.transformer + one.decoding) / 3.6 + one.mp4)
+    tiled = plan.plan(recipe.load("wan-480p", {"backbone.tile_vae": True}))
+    assert tiled.served_videos(4)["fast"].decoding == one.decoding > one.mp4 > 0
+
+
+def test_the_command_estimates_the_largest_replica_that_the_model_allows() -> None:
+    assert "replica_gpus=5" in cli.invoke(app, ["plan", "--recipe", "wan-480p", "--gpus", "7"]).output
+    found = json.loads(cli.invoke(app, ["plan", "--recipe", "hunyuan-480p", "--gpus", "8", "--json"]).output)
+    assert {video["gpus"] for video in found["served_videos"]} == {1}
 
 
 def test_sft_on_mostly_pictures_costs_no_more_than_700_steps_with_a_quarter_on_clips() -> None:
@@ -149,15 +177,16 @@ def test_fast_mode_costs_its_share_of_the_passes() -> None:
     standard, both = (plan.plan(recipe.load("wan-480p", {"evaluation.quality": mode})) for mode in ("standard", "both"))
     seconds = standard.video_seconds()
     assert seconds["fast"] == pytest.approx(seconds["standard"] * 4 / 100)
-    assert both.hours("evaluation") == pytest.approx(standard.hours("evaluation") * 104 / 100)
+    usual, fast = (stage for stage in both.stages if stage.per == "evaluation")
+    assert (fast.flops, fast.vae_flops) == pytest.approx((usual.flops * 4 / 100, usual.vae_flops))
 
 
 def test_a_cache_makes_clips_cheaper_and_no_training() -> None:
     counted = plan.plan(recipe.load("hunyuan-480p"))
-    cached = {stage.name: stage.hours(counted.speed) for stage in counted.with_cache().stages}
+    cached = {stage.name: (stage.flops, stage.vae_flops) for stage in counted.with_cache().stages}
     for stage in counted.stages:
         factor = 1.0 if stage.name in ("SFT", plan.STILLS, "HPO") else plan.CACHE_FACTOR
-        assert cached[stage.name] == pytest.approx(stage.hours(counted.speed) / factor)
+        assert cached[stage.name] == pytest.approx((stage.flops / factor, stage.vae_flops))
     as_json = plan.to_json(counted, people=10, gpus=1)
     assert as_json["gpu_hours_cached"]["all"] < as_json["gpu_hours"]["all"]
 
@@ -168,15 +197,15 @@ def test_a_person_takes_few_hours_of_an_h100(name: str, limit: float) -> None:
 
 
 def test_fewer_sampling_steps_and_single_pictures_cost_less() -> None:
-    def hours(**changes: float) -> dict[str, float]:
+    def flops(**changes: float) -> dict[str, float]:
         keys = {key.replace("__", "."): value for key, value in changes.items()}
         whole = plan.plan(recipe.load("hunyuan-paper", keys))
-        return {stage.name: stage.hours(whole.speed) for stage in whole.stages}
+        return {stage.name: stage.flops for stage in whole.stages}
 
-    usual, steps = hours(), hours(repository__sampling_steps=25)
+    usual, steps = flops(), flops(repository__sampling_steps=25)
     assert steps["clips of the SFT model"] == usual["clips of the SFT model"] / 2
     assert steps["evaluation of the adapters"] == usual["evaluation of the adapters"]
-    assert hours(sft__pictures=0.75)["SFT"] < 0.27 * usual["SFT"]  # a quarter, and what single frames take
+    assert flops(sft__pictures=0.75)["SFT"] < 0.27 * usual["SFT"]  # a quarter, and what single frames take
 
 
 def test_guidance_by_a_second_forward_doubles_a_clip() -> None:

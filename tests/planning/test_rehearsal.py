@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -33,7 +34,7 @@ def assert_measured_at_full_size(row: Row) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("part", [part for part in rehearsal.PARTS if part != "hpo"])  # The command runs HPO below.
+@pytest.mark.parametrize("part", ["transformer", "vae", "sft"])  # The command runs HPO below.
 def test_a_small_model_runs_at_full_size(part: str) -> None:
     assert_measured_at_full_size(measure(part, recipe.load("face-world")))
 
@@ -97,6 +98,19 @@ def test_measured_speeds_add_up_to_a_person() -> None:
     assert whole is not None
     assert slower is not None
     assert whole < slower < 2 * whole
+
+
+def test_the_measured_vae_and_mp4_times_count_for_a_person_and_a_video() -> None:
+    settings = recipe.load("wan-480p")
+    name = (settings.name, settings.content_sha256)
+    rows = [Row(part, name, "a GPU", seconds=2.0, tflops=400.0) for part in ("transformer", "vae", "sft", "hpo")]
+    rows.append(mp4 := replace(measure("mp4", recipe.load("face-world")), recipe=name))
+    video = rehearsal.served_videos(settings, rows)["fast"]
+    assert (video.transformer, video.mp4) == (4 * 2.0, mp4.measured_s)
+    assert 1.0 < video.decoding < 2.0, "the part also encodes"
+    for row in (rows[1], mp4):
+        slower = [*rows, replace(row, seconds=60.0)]
+        assert rehearsal.hours_of_a_person(settings, slower) > rehearsal.hours_of_a_person(settings, rows) + 1 / 60
 
 
 def test_bad_input_is_rejected_at_once(tmp_path: Path) -> None:

@@ -9,11 +9,10 @@ from dataclasses import replace
 
 import pytest
 
-from benchmarks.bench_fleet import simulate, waits
+from benchmarks.bench_fleet import simulate, transformer_plan, waits
 from benchmarks.simulated_cluster import Clock, Gpus, Pool
 from magicid import recipe
 from magicid.people.manifests import ManifestRow
-from magicid.planning import plan
 from magicid.recipe import Fleet
 from magicid.runs import ledger
 from magicid.runs.ledger import Record
@@ -204,9 +203,12 @@ def test_an_evaluation_leaves_enough_gpus_to_train_one_person() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(("gpus", "load", "busy"), [(64, 0.55, 0.45), (8, 0.27, 0.24)])
 def test_people_who_enrol_at_random_wait_little_longer_than_one_person_alone(gpus, load, busy) -> None:
-    simulated = waits("wan-480p", gpus, load)
+    simulated = waits("wan-480p", gpus, load, spread=False)
     assert simulated.busy == pytest.approx(busy, abs=0.02)
     assert simulated.ratio <= 1.3
+    spread = waits("wan-480p", gpus, load)
+    assert spread.median < 0.7 * simulated.median
+    assert spread.p95 <= 1.02 * simulated.p95, "lending GPUs must not delay the unlucky"
 
 
 @pytest.mark.slow
@@ -222,7 +224,7 @@ def test_a_run_takes_little_longer_than_its_gpus_must_work(people: int, gpus: in
     run_recipe = recipe.load("hunyuan-480p")
     outcome = simulate(run_recipe, people, gpus)
     assert outcome.adapters == people
-    assert 1 < outcome.hours / plan.plan(run_recipe).hours_on(gpus, people) < most
+    assert 1 < outcome.hours / transformer_plan(run_recipe).hours_on(gpus, people) < most
 
 
 @pytest.mark.process_timing

@@ -85,9 +85,16 @@ def trainer(recipe, run, turns, name, workers):
     with open(run.path("loads.jsonl"), "a") as file:
         file.write(json.dumps({"stage": "trainer", "gpus": None}) + "\n")
     ray.get(turns.begin.remote(name))
-    while training := ray.get(turns.next.remote(name, again=False)):
-        turns.end.remote(name, training.identity_id)
-    remove_placement_group(group)
+    try:
+        while ray.get(turns.expects_work.remote()):
+            if not (training := ray.get(turns.next.remote(name, again=False))):
+                time.sleep(0.1)
+            elif training.identity_id == "crash":
+                raise RuntimeError("the trainer broke")
+            else:
+                turns.end.remote(name, training.identity_id)
+    finally:
+        remove_placement_group(group)
 
 
 STAGES = (Generate, Motion, Semantics, Identity)
