@@ -107,6 +107,8 @@ def generate(
     overrides: Mapping[str, Any] | None = None,
     device: str = "auto",
     quality: Literal["standard", "fast"] = "standard",
+    photo: str | None = None,
+    continue_video: Location | None = None,
 ) -> str:
     """Generate one video of a person in this process, write it to `out` as MP4, and return that location.
 
@@ -119,13 +121,20 @@ def generate(
             another folder on this machine.
         device: a torch device. `auto` uses a GPU if there is one.
         quality: `fast` samples in a few steps with the distillation LoRA of the recipe's `fast` section.
+        photo: the accepted photo with which the video begins, by its name in the run, such as `photo-1.png`. The video
+            has the photo's aspect ratio, unless `overrides` set a size.
+        continue_video: an MP4 that the person's adapter generated. `out` is that video followed by the new clip.
 
     Raises:
         AdapterError: the adapter does not exist, is damaged, or belongs to another base model.
         IdentityError: the person withdrew consent or was deleted.
         MagicIDError: the model or fast mode's LoRA cannot be loaded, the GPU is too small, or `out` cannot be written.
+            Also raised if the model cannot start from a frame, or the photo or video fails face verification.
     """
     from magicid.operations.video import generate_video
 
-    generate_video(os.fspath(run), identity, prompt, os.fspath(out), seed, dict(overrides or {}), device, quality)
+    source = None if continue_video is None else os.fspath(continue_video)
+    generate_video(
+        os.fspath(run), identity, prompt, os.fspath(out), seed, dict(overrides or {}), device, quality, photo, source
+    )
     return os.fspath(out)

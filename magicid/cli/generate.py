@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Annotated, Literal
 
 import typer
 
@@ -30,6 +30,13 @@ def generate(
     quality: Literal["standard", "fast"] = typer.Option(
         "standard", help="`fast` samples in a few steps with the recipe's distillation LoRA, which can reduce motion."
     ),
+    photo: Annotated[
+        str | None,
+        typer.Option(help="Start from this accepted photo of the person, such as photo-1.png in RUN/identities/ID."),
+    ] = None,
+    continue_video: Annotated[
+        str | None, typer.Option(help="Continue this generated MP4 of the person. The output is the joined video.")
+    ] = None,
 ) -> None:
     """Generate one video of a person on this machine.
 
@@ -38,5 +45,16 @@ def generate(
     from magicid import recipe, storage
 
     overrides = recipe.parse_overrides(context.args)
-    location = api.generate(run, identity, prompt, out, seed=seed, overrides=overrides, device=device, quality=quality)
+    location = api.generate(
+        run,
+        identity,
+        prompt,
+        out,
+        seed=seed,
+        overrides=overrides,
+        device=device,
+        quality=quality,
+        photo=photo,
+        continue_video=continue_video,
+    )
     typer.echo(storage.public_name(location))

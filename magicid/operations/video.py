@@ -11,11 +11,12 @@ from typing import TYPE_CHECKING, Any
 from magicid import adapters, storage
 from magicid.adapters import provenance, refusals
 from magicid.backbones import base_sha256, load_backbone
-from magicid.clips import distillation
+from magicid.clips import distillation, joining
 from magicid.clips.mp4 import encode_mp4
 from magicid.devices import device_name
 from magicid.errors import MagicIDError
 from magicid.operations.prompt_hints import unknown_words, vocabulary_warning
+from magicid.operations.video_start import VideoStart, VideoStarts
 from magicid.out_of_memory import explained
 from magicid.planning import fitting
 from magicid.planning.detection import local_gpus, usable_gib
@@ -40,6 +41,8 @@ def generate_video(
     overrides: dict[str, Any],
     device: str,
     quality: Quality = STANDARD,
+    photo: str | None = None,
+    continue_video: str | None = None,
 ) -> None:
     """Generate a video and write it to `out`. `magicid.api.generate` documents the arguments and errors."""
     if not prompt.strip():
@@ -54,6 +57,9 @@ def generate_video(
     refusals.check(adapter.location)
     storage.check_writable(posixpath.dirname(out) or ".")
     recipe, device = Run(run).recipe().with_overrides(overrides), device_name(device)
+    start = _start(recipe, Run(run), adapter.identity_id, overrides, photo, continue_video)
+    if start:
+        recipe = recipe.with_overrides(start.overrides)
     if warning := vocabulary_warning(unknown_words(recipe, prompt)):
         _log.warning("%s", warning)
     if quality == FAST:
@@ -72,11 +78,32 @@ def generate_video(
             backbone.load_distillation(distillation.load(recipe, backbone.transformer))
         _apply_adapter(backbone, adapter.weights, manifest["alpha"])
         backbone = backbone.with_quality(quality)
-        latents = backbone.sample([prompt], [seed], steering=_steering(backbone, Run(run), adapter.identity_id, seed))
+        steering = _steering(backbone, Run(run), adapter.identity_id, seed)
+        latents = backbone.sample([prompt], [seed], steering=steering, first_frames=[start.frame] if start else [])
     with explained("decoding", recipe):
         frames = backbone.decode(latents)[0]
     refusals.check(adapter.location)  # the person may have withdrawn during the minutes of sampling
-    storage.write_bytes(out, _signed(encode_mp4(frames, recipe.sampling.fps), recipe, adapter.version))
+    fps = recipe.sampling.fps
+    video = joining.join(start.video, frames, fps) if start and start.video else encode_mp4(frames, fps)
+    storage.write_bytes(out, _signed(video, recipe, adapter.version))
+
+
+def _start(
+    recipe: Recipe, run: Run, identity_id: str, overrides: dict[str, Any], photo: str | None, video: str | None
+) -> VideoStart | None:
+    """Return the verified start of the clip, or None for a clip from text alone."""
+    if photo is not None and video is not None:
+        raise MagicIDError("a clip cannot start from both a photo and a video", "give only one of them")
+    if photo is not None:
+        has_size = "sampling.height" in overrides or "sampling.width" in overrides
+        return VideoStarts(recipe, run, identity_id).from_photo(photo, keep_shape=not has_size)
+    if video is None:
+        return None
+    start = VideoStarts(recipe, run, identity_id).from_video(video)
+    for key, value in start.overrides.items():
+        if overrides.get(key, value) != value:
+            raise MagicIDError(f"the video to continue has {key} = {value}, not {overrides[key]}", f"leave out {key}")
+    return start
 
 
 def _apply_adapter(backbone: PipelineBackbone, weights: str, alpha: float) -> None:

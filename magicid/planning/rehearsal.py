@@ -20,7 +20,6 @@ from concurrent.futures import ProcessPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
 from dataclasses import replace
 from importlib.util import find_spec
-from typing import Any
 
 from magicid.planning import plan
 from magicid.planning.costs import Costs
@@ -57,17 +56,17 @@ def rehearse(part: str, recipe: Recipe) -> Row:
     """
     with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("spawn")) as pool:
         try:
-            return pool.submit(_measure, part, recipe.model_dump(mode="json")).result()
+            return pool.submit(_measure, part, recipe).result()
         except BrokenProcessPool:  # Linux kills a process that exhausts the host's memory
             why = "its process was ended from outside, most likely for want of memory"
             return Row(part, (recipe.name, recipe.content_sha256), "", problem=why)
 
 
-def _measure(part: str, recipe: dict[str, Any]) -> Row:
+def _measure(part: str, recipe: Recipe) -> Row:
     os.environ.setdefault("KINETO_LOG_LEVEL", "99")  # silence the profiler's warning that there is no GPU
     from magicid.planning.rehearsal_parts import measure  # imports torch, so only in the new process
 
-    return measure(part, Recipe.model_validate(recipe))
+    return measure(part, recipe)
 
 
 def hours_of_a_person(recipe: Recipe, rows: list[Row]) -> float | None:

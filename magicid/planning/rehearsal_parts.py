@@ -182,7 +182,7 @@ def _sft(costs: Costs, device: torch.device) -> tuple[Call, int]:
     settings = recipe.sft.model_copy(update={"steps": 1})
 
     def call(frames: int) -> tuple[float, float]:
-        clip = first_frames(torch.randn(_shape(backbone, frames)), settings.frames)
+        clip = first_frames(torch.randn(_shape(backbone, frames)), settings.frames, backbone.model.frame_step)
         done = train_sft(engine, backbone, {"photo": clip}, {"photo": text}, settings, recipe.trainer)
         return 1 / done.history[-1]["steps_per_second"], _part_flops("sft", costs)
 

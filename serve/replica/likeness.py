@@ -15,23 +15,21 @@ import numpy as np
 from numpy.typing import NDArray
 
 from magicid.errors import MagicIDError, RewardError, StorageError
-from magicid.models.locations import resolve
 from magicid.people.first_frames import first_frame
 from magicid.people.photos import MAX_CHECKED_PIXELS, decode_photo, read_image
 from magicid.recipe import Identities, Recipe
 from magicid.rewards.frames import evenly_spaced
-from magicid.rewards.identity import FloatArray, IdentityReward, identity_reward, references_of
-from magicid.rewards.matching import MAX_FACES, FrameFaces, match_person
+from magicid.rewards.identity import FloatArray, IdentityReward, references_of
 from magicid.rewards.several import likenesses
+from magicid.rewards.verification import RATED_FRAMES, evaluation_recogniser, rate_each
 from magicid.runs.directory import Run, identity_uri
-from magicid.schema import FRAME_DEFINITION, PERSON_DEFINITION, Identity
+from magicid.schema import PERSON_DEFINITION, Identity
 from serve.replica.run_recipe import stored_recipe
 from serve.schema import Job, Likeness, SteeringStatus, Target
 
 if TYPE_CHECKING:
     from magicid.clips.steering import Steering
 
-_FRAMES = 16  # Frames rated per clip, as for the metric face_sim.
 _log = logging.getLogger("magicid.serve")
 
 Embeddings = list[list[float]]
@@ -143,24 +141,15 @@ class Judge:
         Raises:
             StorageError: The recogniser's storage did not respond. A later call may succeed.
         """
-        evaluation = recipe.evaluation
         try:
-            if evaluation.identity in ("", recipe.rewards.identity):
-                raise MagicIDError(
-                    "evaluation.identity is empty or the training recogniser", "set a separate one in the recipe"
-                )
-            faces = IdentityReward.from_pretrained(
-                resolve(evaluation.identity),
-                detection_size=evaluation.detection_size or recipe.rewards.detection_size,
-                detection_threshold=recipe.identities.detection_threshold,
-            )
+            faces = evaluation_recogniser(recipe)
         except StorageError:
             raise
         except MagicIDError as error:
             _log.warning("videos are generated without a likeness rating: %s", error)
             return None
         return cls(
-            faces, evaluation.same_person, run, recipe.rewards.definition, recipe.sampling.fps, recipe.identities
+            faces, recipe.evaluation.same_person, run, recipe.rewards.definition, recipe.sampling.fps, recipe.identities
         )
 
     def first_frame(self, job: Job, photo: bytes) -> NDArray[np.uint8]:
@@ -187,7 +176,7 @@ class Judge:
         """
         photos = [self._photos(adapter.target) for adapter in job.adapters]
         frames = frames[1:] if job.request.source else frames
-        sampled = frames[evenly_spaced(len(frames), _FRAMES)]
+        sampled = frames[evenly_spaced(len(frames), RATED_FRAMES)]
         people = job.request.people
         duration_s = len(frames) / self.fps if self.fps else None
         cosines: list[float | None] = [None] * len(photos)
@@ -196,7 +185,7 @@ class Judge:
             if len(known) == people:  # Otherwise the faces cannot be assigned to the people.
                 cosines[:people] = self._rate_side_by_side(sampled, known, duration_s)
         elif any(person is not None for person in photos):
-            cosines = self._rate_each(sampled, photos, duration_s)
+            cosines = rate_each(self.faces, sampled, photos, self.definition, duration_s)
         return tuple(None if cosine is None else self._likeness(cosine) for cosine in cosines)
 
     def _photos(self, target: Target) -> FloatArray | None:
@@ -204,21 +193,6 @@ class Judge:
         if person is None:
             return None
         return references_of([read_image(Run(self.run).path(uri)) for uri in person.photos], self.faces)
-
-    def _rate_each(
-        self, frames: NDArray[np.uint8], photos: Sequence[FloatArray | None], duration_s: float | None
-    ) -> list[float | None]:
-        """Rate the clip for each person separately, so the people of a blend may all match the same face."""
-        if self.definition == FRAME_DEFINITION:
-            largest = self.faces.embed(frames)
-            return [None if person is None else identity_reward(largest, person) or 0.0 for person in photos]
-        found = [FrameFaces.of(faces) for faces in self.faces.detect_all(frames, MAX_FACES)]
-
-        def likeness(person: FloatArray) -> float:
-            match = match_person(found, person, duration_s)
-            return match.likeness if match else 0.0
-
-        return [None if person is None else likeness(person) for person in photos]
 
     def _rate_side_by_side(
         self, frames: NDArray[np.uint8], photos: Sequence[FloatArray], duration_s: float | None

@@ -220,7 +220,7 @@ def test_a_replica_leaves_videos_that_need_the_recogniser_to_others_until_it_is_
         if not is_back.is_set():
             raise outage
 
-    monkeypatch.setattr(likeness, "resolve", resolve)
+    monkeypatch.setattr("magicid.rewards.verification.resolve", resolve)
     monkeypatch.setattr(likeness.IdentityReward, "from_pretrained", lambda *_, **__: None)
     monkeypatch.setattr(likeness.Judge, "rate", judge_of().rate)
     judge = OptionalModel("recogniser", lambda: likeness.Judge.from_recipe(RECIPE, replica.run), retry_s=0.01)

@@ -1,0 +1,120 @@
+"""Reads the photo or video from which `magicid generate` starts, and checks that it shows the adapter's person."""
+
+from __future__ import annotations
+
+import posixpath
+from collections import deque
+from dataclasses import dataclass
+from itertools import islice
+
+import numpy as np
+from numpy.typing import NDArray
+
+from magicid import adapters, storage, video_models
+from magicid.adapters import provenance
+from magicid.clips import joining
+from magicid.clips.framing import clip_size
+from magicid.clips.mp4 import Frames, open_mp4, rgb_frames
+from magicid.errors import BackboneError, IdentityError, MagicIDError
+from magicid.people.first_frames import first_frame
+from magicid.people.photos import read_image
+from magicid.recipe import Recipe
+from magicid.rewards.frames import evenly_spaced
+from magicid.rewards.identity import references_of
+from magicid.rewards.verification import RATED_FRAMES, evaluation_recogniser, rate_each
+from magicid.runs.directory import Run, identity_uri
+
+
+@dataclass(frozen=True)
+class VideoStart:
+    """A clip's first frame as uint8 RGB (H, W, 3), its frame rate, and the MP4 that it continues, if any."""
+
+    frame: NDArray[np.uint8]
+    fps: int
+    video: bytes = b""
+
+    @property
+    def overrides(self) -> dict[str, int]:
+        """The recipe values that the clip must have."""
+        return {"sampling.height": self.frame.shape[0], "sampling.width": self.frame.shape[1], "sampling.fps": self.fps}
+
+
+class VideoStarts:
+    """Provides verified first frames for the videos of one person in a run.
+
+    Attributes:
+        photos: the person's accepted photos as uint8 RGB (H, W, 3), by the file names of the run's copies.
+        same_person: the lowest likeness that passes face verification.
+
+    Raises:
+        BackboneError: the recipe's model cannot start from a frame.
+        IdentityError: the run has no photos of the person, as for an imported adapter.
+        MagicIDError: the evaluation's recogniser or its threshold is missing.
+    """
+
+    def __init__(self, recipe: Recipe, run: Run, identity_id: str) -> None:
+        if reason := recipe.backbone.why_no_first_frame():
+            raise BackboneError(reason, "generate from text, or train with the recipe wan22-5b")
+        self._recipe, self._run, self._identity_id = recipe, run, identity_id
+        self._faces = evaluation_recogniser(recipe)
+        if recipe.evaluation.same_person is None:
+            raise MagicIDError("the threshold of evaluation.identity is unknown", "set evaluation.verified")
+        self.same_person = recipe.evaluation.same_person
+        uris = run.identity(identity_id).photos if run.has(identity_uri(identity_id)) else []
+        self.photos = {posixpath.basename(uri): read_image(run.path(uri)) for uri in uris}
+        references = references_of(list(self.photos.values()), self._faces)
+        if references is None:
+            raise IdentityError(f"the run has no photos of {identity_id} to verify a face with", "generate from text")
+        self._references = references
+
+    def from_photo(self, name: str, *, keep_shape: bool = True) -> VideoStart:
+        """Start from an accepted photo, in its own aspect ratio if `keep_shape` is set and otherwise in the recipe's.
+
+        Raises:
+            IdentityError: the person has no photo of this name.
+            PhotoError: the cropped photo does not show this person alone.
+        """
+        if name not in self.photos:
+            raise IdentityError(
+                f"{self._identity_id} has no accepted photo {name!r}", f"give one of {', '.join(self.photos)}"
+            )
+        photo, sampling = self.photos[name], self._recipe.sampling
+        size = sampling.height, sampling.width
+        if keep_shape:
+            step = video_models.get(self._recipe.backbone.kind).pixel_step
+            size = clip_size(photo.shape[0], photo.shape[1], *size, step)
+        return VideoStart(first_frame(photo, *size, self._faces, self._references, self.same_person), sampling.fps)
+
+    def from_video(self, location: str) -> VideoStart:
+        """Start from the last frame of an MP4 that one of the person's adapters generated.
+
+        Raises:
+            StorageError: the file cannot be read.
+            MagicIDError: it has another origin, is too long, or its last clip does not pass face verification.
+        """
+        video, name = storage.read_bytes(location), storage.public_name(location)
+        marked = provenance.read(video)
+        version = marked.claim.adapter_version if marked.claim and marked.state == provenance.VALID else None
+        if version not in {
+            adapter.version for adapter in adapters.list_versions(self._run.location, self._identity_id)
+        }:
+            raise MagicIDError(
+                f"{name} is not an unchanged video that was generated with only {self._identity_id}'s adapter",
+                "give a video of this person from `magicid generate` or the endpoint",
+            )
+        ending, clip_frames = joining.read_ending(video), self._recipe.sampling.frames
+        joining.check_length(ending.frames, clip_frames)
+        with open_mp4(video) as container:  # The video's first frame may be a given photo, which does not count.
+            generated = np.stack(list(deque(islice(rgb_frames(container), 1, None), maxlen=clip_frames - 1)))
+        if (likeness := self.likeness(generated)) < self.same_person:
+            raise MagicIDError(
+                f"the end of {name} does not pass face verification: {likeness:.2f} is below {self.same_person:.2f}",
+                "generate it again with another seed",
+            )
+        return VideoStart(ending.last_frame, ending.fps, video)
+
+    def likeness(self, frames: Frames) -> float:
+        """Return the cosine similarity of RGB frames (F, H, W, 3) to the person's photos, as the endpoint rates it."""
+        sampled, duration_s = frames[evenly_spaced(len(frames), RATED_FRAMES)], len(frames) / self._recipe.sampling.fps
+        (likeness,) = rate_each(self._faces, sampled, [self._references], self._recipe.rewards.definition, duration_s)
+        return likeness or 0.0

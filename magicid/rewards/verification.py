@@ -1,0 +1,62 @@
+"""Rates how closely a finished clip resembles people, using a face recogniser that training did not use."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+from numpy.typing import NDArray
+
+from magicid.errors import MagicIDError
+from magicid.models.locations import resolve
+from magicid.recipe import Recipe
+from magicid.rewards.identity import FloatArray, IdentityReward, identity_reward
+from magicid.rewards.matching import MAX_FACES, FrameFaces, match_person
+from magicid.schema import FRAME_DEFINITION
+
+RATED_FRAMES = 16  # Frames rated per clip, as for the metric face_sim.
+
+
+def evaluation_recogniser(recipe: Recipe) -> IdentityReward:
+    """Load the recipe's `evaluation.identity` on the CPU.
+
+    Raises:
+        MagicIDError: it is not set, is the training recogniser, or cannot be loaded.
+    """
+    evaluation = recipe.evaluation
+    if evaluation.identity in ("", recipe.rewards.identity):
+        raise MagicIDError(
+            "evaluation.identity is empty or the training recogniser", "set a separate one in the recipe"
+        )
+    return IdentityReward.from_pretrained(
+        resolve(evaluation.identity),
+        detection_size=evaluation.detection_size or recipe.rewards.detection_size,
+        detection_threshold=recipe.identities.detection_threshold,
+    )
+
+
+def rate_each(
+    faces: IdentityReward,
+    frames: NDArray[np.uint8],
+    photos: Sequence[FloatArray | None],
+    definition: str,
+    duration_s: float | None,
+) -> list[float | None]:
+    """Return the cosine similarity of RGB frames (F, H, W, 3) to each person, or 0 if they show no face.
+
+    People are rated separately, so the people of a blend may all match the same face.
+
+    Args:
+        photos: each person's photo embeddings (N, D). A person without any gets None.
+        definition: the recipe's `rewards.definition`.
+    """
+    if definition == FRAME_DEFINITION:
+        largest = faces.embed(frames)
+        return [None if person is None else identity_reward(largest, person) or 0.0 for person in photos]
+    found = [FrameFaces.of(detected) for detected in faces.detect_all(frames, MAX_FACES)]
+
+    def likeness(person: FloatArray) -> float:
+        match = match_person(found, person, duration_s)
+        return match.likeness if match else 0.0
+
+    return [None if person is None else likeness(person) for person in photos]

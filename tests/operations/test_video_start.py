@@ -1,0 +1,114 @@
+"""`magicid generate` animates an accepted photo and continues a video, but only of the adapter's person."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from typer.testing import CliRunner
+
+from magicid import adapters, api, recipe
+from magicid.adapters import provenance
+from magicid.backbones import base_sha256
+from magicid.cli import app
+from magicid.clips import joining
+from magicid.clips.mp4 import encode_mp4, inflate_photo, read_clip
+from magicid.errors import MagicIDError
+from magicid.laboratory import chain
+from magicid.operations.video import _signed
+from magicid.operations.video_start import VideoStarts
+from magicid.people.photos import read_image
+from magicid.runs.directory import Run
+from tests.serve.endpoint import store_identity
+
+PROMPT = "a person nods in the kitchen"
+EXAMPLES = Path(__file__).parents[2] / "examples" / "identities"
+ADA, BRUNO = ([read_image(str(EXAMPLES / name / f"0{n}.png")) for n in (1, 2, 3)] for name in ("ada", "bruno"))
+
+
+def still(photo, frames=13):
+    return inflate_photo(photo, frames, 48, 48)
+
+
+def difference(first, second):
+    return np.abs(first.astype(int) - second).mean()
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch):
+    """A `demo` run with two adapters that change nothing. Only ada has photos, and her last one shows bruno."""
+    monkeypatch.chdir(tmp_path)
+    demo, settings = Run("run"), recipe.load("demo", {"sampling.steps": 2, "sampling.steering": 0})
+    demo.open(settings, base_sha256(settings))
+    layer = "transformer.transformer_blocks.0.attn.to_q"
+    for rank, name in enumerate(("ada", "imported"), 1):
+        state = {f"{layer}.lora_A.weight": torch.ones(rank, 192), f"{layer}.lora_B.weight": torch.zeros(192, rank)}
+        manifest = adapters.AdapterManifest(base_sha256(settings), "0" * 64, rank, 1, consent="form")
+        adapters.publish(demo.location, name, adapters.to_bytes(state, rank, 1), manifest)
+    store_identity(demo.location, "ada", [*ADA, *ADA, BRUNO[0]])
+    return demo
+
+
+def write_video(run, name, frames, identity="ada"):
+    Path(name).write_bytes(_signed(encode_mp4(frames, 6), run.recipe(), adapters.find(run.location, identity).version))
+    return name
+
+
+def test_the_command_starts_from_a_photo(run):
+    options = ["--photo", "photo-1.png", "--out", "a.mp4"]
+    assert CliRunner().invoke(app, ["generate", run.location, "ada", PROMPT, *options]).exit_code == 0
+    frames, _ = read_clip("a.mp4")
+    assert len(frames) == 13
+    assert difference(frames[0], still(ADA[1])[0]) < 10 < difference(frames[0], still(ADA[0])[0])
+
+
+def test_a_continuation_is_one_signed_video_without_a_repeated_frame(run):
+    source = write_video(run, "a.mp4", np.concatenate([still(ADA[0], 6), still(ADA[1], 7)]))
+    frames, fps = read_clip(api.generate(run.location, "ada", PROMPT, "b.mp4", continue_video=Path(source)))
+    assert (len(frames), fps) == (25, 6)
+    assert np.array_equal(frames[:13], read_clip(source)[0])
+    assert 2 * difference(frames[13], frames[12]) < difference(frames[13], frames[0])
+    assert provenance.read(Path("b.mp4").read_bytes()).state == "valid"
+
+
+def test_other_people_and_bad_input_are_rejected_before_the_model_loads(run, monkeypatch):
+    monkeypatch.setattr("magicid.operations.video.load_backbone", None)
+    monkeypatch.setattr(joining, "MAX_JOINED_FRAMES", 25)
+    Path("unsigned.mp4").write_bytes(encode_mp4(still(ADA[0]), 8))
+    own = write_video(run, "own.mp4", still(ADA[0]))
+    for problem, options in (
+        ("give one of photo-0.png", {"photo": str(EXAMPLES / "bruno" / "01.png")}),
+        ("does not pass face verification", {"photo": "photo-6.png"}),
+        ("text only", {"photo": "photo-1.png", "overrides": {"backbone.path": "world:video"}}),
+        ("both", {"photo": "photo-1.png", "continue_video": own}),
+        ("not an unchanged video", {"continue_video": "unsigned.mp4"}),
+        ("not an unchanged video", {"continue_video": write_video(run, "other.mp4", still(ADA[0]), "imported")}),
+        ("does not pass face verification", {"continue_video": write_video(run, "bruno.mp4", still(BRUNO[1]))}),
+        ("the limit is 25", {"continue_video": write_video(run, "long.mp4", still(ADA[0], 14))}),
+        ("sampling.width = 48, not 64", {"continue_video": own, "overrides": {"sampling.width": 64}}),
+    ):
+        with pytest.raises(MagicIDError, match=problem):
+            api.generate(run.location, "ada", PROMPT, "a.mp4", **options)
+    with pytest.raises(MagicIDError, match="no photos of imported"):
+        api.generate(run.location, "imported", PROMPT, "a.mp4", continue_video="other.mp4")
+
+
+def test_the_chain_measurement_finds_seams_and_ignores_given_frames(run):
+    frames = np.concatenate([still(ADA[0], 1), still(BRUNO[1], 4), still(ADA[0], 4)])
+    rated = chain.rate_chain(frames, VideoStarts(run.recipe(), run, "ada"), chain.ADAPTER)
+    assert rated.verified == [False, False, True, True]
+    assert rated.likeness[0] == rated.likeness[1]
+    cut = difference(frames[0], frames[1])
+    assert (rated.seam, rated.motion) == ([cut, 0, cut, 0], [0] * 4)
+
+
+@pytest.mark.slow
+def test_the_chain_command_compares_the_same_seeds_with_and_without_the_adapter(run, capsys, monkeypatch):
+    monkeypatch.setattr(chain, "CLIPS", 2)
+    store_identity(run.location, "ada", ADA[:1])
+    chain.main([run.location, "--sheet", "sheet.png", "--device", "cpu"])
+    _, with_adapter, without = np.split(read_image("sheet.png"), 3)
+    assert np.array_equal(with_adapter, without)
+    assert capsys.readouterr().out.count(" of 1 ") == 6
