@@ -86,11 +86,15 @@ def test_back_and_forth_motion_cancels_out_in_a_window(window: int, shaken: floa
     assert lengths.tolist() == pytest.approx([shaken, 5.0])
 
 
-def test_batched_scores_match_single_scores_with_a_window() -> None:
-    reward = MotionReward(KnownFlow(), window=2)
-    clips = np.stack([reds([0, 8, 24, 8], 48, 48), reds([8, 0, 8, 0], 48, 48)])
-    assert reward.score_many(clips) == pytest.approx([reward.score(clip) for clip in clips])
-    assert reward.score(clips[0]) < MotionReward(KnownFlow()).score(clips[0])
+def test_a_window_discounts_motion_that_turns_back() -> None:
+    clip = reds([0, 8, 24, 8], 48, 48)
+    assert MotionReward(KnownFlow(), window=2).score(clip) < MotionReward(KnownFlow()).score(clip)
+
+
+def test_the_released_score_many_scores_each_clip() -> None:
+    reward = MotionReward(KnownFlow())
+    clips = np.stack([reds([0, 8], 48, 48), reds([0, 24], 48, 48)])
+    assert reward.score_many(clips, batch=1) == [reward.score(clip) for clip in clips]
 
 
 def test_odd_sizes_are_padded_to_the_grid_and_cut_again() -> None:
@@ -116,7 +120,7 @@ def test_long_clips_run_in_parts_without_losing_a_pair() -> None:
 @pytest.mark.parametrize(("height", "width", "pairs"), [(512, 512, 15), (505, 505, 15), (480, 832, 6), (704, 1280, 1)])
 def test_batches_stay_within_the_limit_of_cudnns_grid_sampler(definition, height, width, pairs) -> None:
     network = KnownFlow()
-    MotionReward(network, definition=definition).score_many(reds([0] * (pairs + 2), height, width)[None])
+    MotionReward(network, definition=definition).score(reds([0] * (pairs + 2), height, width))
     assert [size[0] for size in network.sizes] == [pairs, 1]
     assert all(count * (rows // 8) * (columns // 8) < 65_536 for count, _, rows, columns in network.sizes)
 

@@ -100,3 +100,10 @@ def test_still_copies_are_rated_only_for_a_person_whose_copies_compete(tmp_path,
 
     scored = Stage().score(trained("a", semantics=None), np.zeros((2, 8, 8, 3), np.uint8), 8)
     assert (scored.semantics_reward, scored.still_semantics) == (5.0, still_rating)
+
+
+def test_a_still_copy_has_the_prompt_of_its_clip_and_the_faces_of_the_first_frame():
+    faces = {"embeddings": [[1.0], [2.0]], "other_embeddings": [[[3.0]], [[4.0]]]}
+    source, copy = with_stills([trained("a", semantics_error="it broke", **faces)])
+    assert (copy.embeddings, copy.other_embeddings) == ([[1.0]], [[[3.0]]])
+    assert (copy.text_uri, copy.semantics_error) == (source.text_uri, "it broke")

@@ -1,16 +1,13 @@
-"""Pair selection, compared with a brute-force implementation of the paper's definitions."""
+"""Worked examples of pair selection. test_selection_rules.py compares it with a brute-force implementation."""
 
 from __future__ import annotations
 
 import dataclasses
 import math
-import random
 from dataclasses import replace
 
 import numpy as np
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
 
 from magicid import recipe
 from magicid.rewards.selection import (
@@ -47,171 +44,18 @@ def names(pairs, kind) -> list[tuple[str, str]]:
 # --- the fronts
 
 
-def better_in_all(a, b) -> bool:
-    if any(math.isnan(x) for x in (*a, *b)):
-        return False
-    return all(x > y for x, y in zip(a, b))
-
-
-def brute_fronts(rows):
-    complete = [not any(math.isnan(x) for x in row) for row in rows]
-    upper = [c and not any(better_in_all(other, row) for other in rows) for c, row in zip(complete, rows)]
-    lower = [c and not any(better_in_all(row, other) for other in rows) for c, row in zip(complete, rows)]
-    return upper, lower
-
-
-tied = st.sampled_from([0.0, 1.0, 2.0, 3.0, NAN])
-continuous = st.one_of(st.floats(-10, 10), st.just(NAN))
-matrices = st.tuples(st.integers(1, 3), st.sampled_from([tied, continuous])).flatmap(
-    lambda form: st.lists(st.lists(form[1], min_size=form[0], max_size=form[0]), max_size=14)
-)
-
-
-@settings(max_examples=300)
-@given(matrices)
-def test_fronts_match_the_papers_definition(rows) -> None:
-    matrix = np.array(rows, dtype=float).reshape(len(rows), -1 if rows else 3)
-    upper, lower = brute_fronts(rows)
-    assert upper_front(matrix).tolist() == upper
-    assert lower_front(matrix).tolist() == lower
-
-
-def test_fronts_of_random_and_tied_matrices_larger_than_one_chunk() -> None:
-    rng = np.random.default_rng(0)
-    for tie in (False, True):
-        matrix = rng.integers(0, 12, (700, 3)).astype(float) if tie else rng.normal(size=(700, 3))
-        matrix[rng.random(matrix.shape) < 0.02] = NAN
-        better = (matrix[:, None] > matrix[None]).all(-1)  # comparisons with NaN are false
-        complete = ~np.isnan(matrix).any(1)
-        better &= complete[:, None] & complete[None]
-        assert (upper_front(matrix) == (complete & ~better.any(0))).all()
-        assert (lower_front(matrix) == (complete & ~better.any(1))).all()
-
-
-def test_fronts_match_a_worked_example() -> None:
+def test_the_released_front_functions_match_a_worked_example() -> None:
+    """Selection does not call them. Its own fronts are checked with its pairs."""
     rewards = np.array([[3, 3, 3], [1, 1, 1], [2, 2, 2], [3, 0, 3], [NAN, 9, 9], [0, 0, 0]], dtype=float)
     # Row 3 is not dominated, because row 0 only ties it in the first reward. The row with a NaN dominates no row.
     assert upper_front(rewards).tolist() == [True, False, False, True, False, False]
     assert lower_front(rewards).tolist() == [False, False, False, True, False, True]
-
-
-def test_all_equal_and_tiny_inputs() -> None:
-    equal = np.ones((4, 3))
-    assert upper_front(equal).all()
-    assert lower_front(equal).all()
-    assert upper_front(np.zeros((0, 3))).shape == (0,)
-    assert lower_front(np.ones((1, 3))).tolist() == [True]
+    assert dominates(rewards[0], rewards).tolist() == [False, True, True, False, False, True]
     with pytest.raises(ValueError, match="shape"):
         upper_front(np.ones(3))
 
 
-def test_dominates_is_strict_on_all_rewards() -> None:
-    assert dominates(np.array([2.0, 2, 2]), np.array([1.0, 1, 1]))
-    assert not dominates(np.array([2.0, 2, 1]), np.array([1.0, 1, 1]))
-    assert not dominates(np.array([2.0, NAN, 2]), np.array([1.0, 1, 1]))
-
-
 # --- the pairs
-
-
-def brute_pairs(clips, rule):
-    """Return the P_id and P_dy pairs as (winner, loser) lists, directly from the method's definitions."""
-
-    def rewards(clip):
-        return (clip.identity_reward, clip.motion_reward, clip.semantics_reward)
-
-    def gap(winner, loser):
-        return winner.identity_reward - loser.identity_reward
-
-    def by_gap(pairs):
-        return sorted(pairs, key=lambda p: (-gap(*p), p[0].clip_id, p[1].clip_id))
-
-    photos = [c for c in clips if c.kind == "V_id" and None not in rewards(c)[:2]]  # Photos need no prompt reward.
-    counted = 3 if rule.dynamic_pairs else 2
-    sampled = [c for c in clips if c.kind in ("V_s", "V_t") and None not in rewards(c)[:counted]]
-    static = []
-    for winner in photos:
-        for loser in (c for c in sampled if c.kind == "V_s"):
-            loss_of_motion = loser.motion_reward - winner.motion_reward
-            if loss_of_motion <= rule.motion_tolerance and gap(winner, loser) > rule.min_identity_gap:
-                static.append((winner, loser))
-    static = by_gap(static)[: rule.static_pairs]
-
-    if not rule.dynamic_pairs:
-        return ids(static), []
-    if rule.fronts == "prompt":
-        sampled += [c for c in clips if c.kind == "V_still" and None not in rewards(c)]
-        groups = [[c for c in sampled if c.prompt == prompt] for prompt in {c.prompt for c in sampled}]
-    else:
-        groups = [sampled]
-    dynamic = []
-    for group in groups:
-        on_upper, on_lower = brute_fronts([rewards(c) for c in group])
-        for winner, up in zip(group, on_upper):
-            for loser, low in zip(group, on_lower):
-                better = better_in_all(rewards(winner), rewards(loser)) or rule.fronts == "all"
-                if up and low and better and winner is not loser and gap(winner, loser) > max(0, rule.min_identity_gap):
-                    dynamic.append((winner, loser))
-    same = by_gap([p for p in dynamic if p[0].prompt == p[1].prompt])
-    if rule.same_prompt and len(same) >= rule.dynamic_pairs:
-        chosen = same[: rule.dynamic_pairs]
-    elif rule.same_prompt:
-        cross = by_gap([p for p in dynamic if p[0].prompt != p[1].prompt])
-        chosen = by_gap(same + cross[: rule.dynamic_pairs - len(same)])
-    else:
-        chosen = by_gap(dynamic)[: rule.dynamic_pairs]
-    return ids(static), ids(chosen)
-
-
-def ids(pairs):
-    return [(winner.clip_id, loser.clip_id) for winner, loser in pairs]
-
-
-def values(low, high):
-    return st.one_of(st.none(), st.integers(low, high).map(float), st.floats(low, high).map(lambda x: round(x, 2)))
-
-
-drawn_clips = st.lists(
-    st.tuples(
-        st.sampled_from(["V_s", "V_t", "V_still", "V_id"]),
-        values(-1, 1),
-        values(0, 4),
-        values(1, 10),
-        st.sampled_from("pq"),
-    ),
-    max_size=14,
-)
-drawn_rules = st.builds(
-    rules,
-    static_pairs=st.integers(0, 6),
-    dynamic_pairs=st.integers(0, 6),
-    motion_tolerance=st.sampled_from([0.0, 0.5, 2.0]),
-    min_identity_gap=st.sampled_from([-0.5, 0.0, 0.2]),
-    same_prompt=st.booleans(),
-    fronts=st.sampled_from(["all", "prompt"]),
-)
-
-
-@settings(max_examples=300)
-@given(drawn_clips, drawn_rules, st.integers(0, 9))
-def test_pairs_match_the_papers_definition(drawn, rule, order: int) -> None:
-    clips = [clip(f"{i:02d}", k, a, b, c, prompt=p) for i, (k, a, b, c, p) in enumerate(drawn)]
-    shuffled = random.Random(order).sample(clips, len(clips))
-    selected = select_pairs("ann", shuffled, rule)
-    static, dynamic = brute_pairs(clips, rule)
-    assert names(selected.pairs, "P_id") == static
-    assert names(selected.pairs, "P_dy") == dynamic
-    by_id = {c.clip_id: c for c in clips}
-    for pair in selected.pairs:
-        winner, loser = by_id[pair.winner_id], by_id[pair.loser_id]
-        assert pair.prompt == (loser if pair.kind == "P_id" else winner).prompt
-        assert pair.text_uri == f"text/{pair.prompt}"
-        assert pair.winner_latents_uri == winner.latents_uri
-        assert pair.loser_rewards == [loser.identity_reward, loser.motion_reward, loser.semantics_reward]
-    assert [p.rank for p in selected.pairs] == [*range(len(static)), *range(len(dynamic))]
-    assert selected == select_pairs("ann", clips, rule)
-    if not selected.pairs and (rule.static_pairs or rule.dynamic_pairs):
-        assert any(r.kind == "pair" for r in selected.dropped)
 
 
 def test_static_pairs_match_a_worked_example() -> None:
@@ -306,13 +150,6 @@ def test_identity_rewards_are_dot_products() -> None:
     assert clips[0].identity_reward is None
 
 
-def test_thousands_of_clips_are_selected_quickly() -> None:
-    rng = np.random.default_rng(1)
-    matrix = rng.normal(size=(4000, 3))
-    assert 0 < upper_front(matrix).sum() < 400
-    assert 0 < lower_front(matrix).sum() < 400
-
-
 # --- fewer rewards: the rows of Table 3
 
 
@@ -385,3 +222,21 @@ def test_older_recipes_pair_the_fastest_clips_with_their_still_frames() -> None:
     assert select_pairs("ann", clips, rules(static_pairs=0, dynamic_pairs=0)).pairs == []
     none = select_pairs("ann", clips[:4], rules(still_pairs=2, static_pairs=0, dynamic_pairs=0))
     assert "no P_still pair: 3 complete V_t and 0 V_still clips" in [r.problem for r in none.dropped]
+
+
+@pytest.mark.parametrize("defect", [{"error": "decoding failed"}, {"latents_uri": None}])
+def test_a_clip_with_an_error_or_without_latents_is_never_trained_on(defect) -> None:
+    assert select_pairs("ann", [clip("a", "V_id", 0.9), clip("s", "V_s", 0.1, **defect)], rules()).pairs == []
+
+
+def test_excluded_candidates_are_counted_by_reason() -> None:
+    clips = [clip("photo", "V_id", 0.5), clip("poor", "V_s", 0.1, 0.5, 1), clip("near", "V_s", 0.45, 0.5, 1)]
+    clips += [clip("lively", "V_s", 0.1, 9.0, prompt="q")]
+    clips += [clip(name, "V_t", 0.5, still_uri="still") for name in "abc"]
+    rule = rules(fronts="prompt", still_copies="own", dynamic_pairs=2, min_identity_gap=0.1)
+    assert [row.problem for row in select_pairs("ann", with_stills(clips), rule).dropped] == [
+        "1 P_id candidates left out: beyond selection.motion_tolerance",
+        "1 P_id candidates left out: the gap in R_id is not above 0.1",
+        "3 P_dy candidates left out: the gap in R_id is not above 0.1",
+        "4 P_dy candidates left out: beyond selection.dynamic_pairs",
+    ]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pickle
 import re
 import time
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -78,3 +79,53 @@ def test_a_publication_does_not_wait_for_the_slow_writes_of_a_large_run(tmp_path
         time.sleep(0.01)
     assert ledger.read(run)["ada"].has_published
     writer.close()
+
+
+# No field has its default, so a test sees both what an event resets and what it keeps.
+USED = Record(
+    "ada", "team-b", stage="sft", done=3, total=9, priority=5, deadline=99, arrived=2, began=3, ended=4,
+    attempts={"sft": 1}, seconds={"sft": 2, "check": 1}, failed_clips=2, problem="old", action="old", adapter="old",
+    row_sha256="old", photos="old", revision=3, published_revision=2, promoted=False, error_code="old",
+    unusable_photos=["old"], sft_fallback="old",
+)  # fmt: skip
+QUEUED = {
+    "state": "waiting", "problem": None, "action": None, "error_code": "", "unusable_photos": [], "ended": None,
+    "failed_clips": 0,
+}  # fmt: skip
+ANY = " ".join(lifecycle.STATES)
+EFFECTS = [
+    (LISTED, ANY, {"owner": "team-a", "priority": 0, "deadline": None}),
+    (lifecycle.Requeued(), "waiting running done failed", QUEUED),
+    (lifecycle.Retried(), "failed cancelled", QUEUED),
+    (lifecycle.Revised(4, 7), ANY, QUEUED | {"revision": 4, "arrived": 7, "began": None, "stage": ""}),
+    (lifecycle.Started(7), "waiting", {"state": "running", "stage": "check"}),
+    (lifecycle.Finished(7), "running", {"state": "done", "stage": "publish", "ended": 7}),
+    (lifecycle.Failed(MagicIDError("p", "a"), 7), "waiting running",
+     {"state": "failed", "problem": "p", "action": "a", "error_code": MagicIDError.code, "ended": 7,
+      "unusable_photos": []}),
+    (lifecycle.Cancelled(7), "waiting running", {"state": "cancelled", "ended": 7}),
+    (lifecycle.Progressed("hpo", 1, 2), "running", {"stage": "hpo", "done": 1, "total": 2}),
+    (lifecycle.ClipFailed("p", "a"), "running", {"problem": "p", "action": "a", "failed_clips": 3}),
+    (lifecycle.Planned(4), ANY, {"revision": 4}),
+    (lifecycle.PhotosChecked("row", "stamps"), ANY, {"row_sha256": "row", "photos": "stamps"}),
+    (lifecycle.Charged({"sft": 3, "hpo": 4}), ANY, {"seconds": {"check": 1, "sft": 5, "hpo": 4}}),
+    (lifecycle.TrainingEnded("hpo", 2), ANY, {"attempts": {"sft": 1, "hpo": 2}}),
+    (lifecycle.Previewed("v"), ANY, {"adapter": "v"}),
+    (lifecycle.Published("v", 3, promoted=True), ANY,
+     {"adapter": "v", "published_revision": 3, "promoted": True, "sft_fallback": "", "stage": "evaluation", "done": 0,
+      "total": 0}),
+]  # fmt: skip
+
+
+@pytest.mark.parametrize(("event", "allowed", "changes"), EFFECTS, ids=[type(row[0]).__name__ for row in EFFECTS])
+def test_an_event_changes_only_its_own_fields_in_the_states_that_allow_it(event, allowed, changes):
+    for state in lifecycle.STATES:
+        before = replace(USED, state=state)
+        assert lifecycle.transition("ada", before, event) == (replace(before, **changes) if state in allowed else None)
+
+
+def test_a_new_record_takes_its_revision_and_times_from_the_first_events():
+    started = (replace(LISTED, revision=3), lifecycle.Started(2.0))
+    assert after(*started) == Record("ada", "team-a", "running", "check", arrived=1.0, began=2.0, revision=3)
+    assert not after(*started, lifecycle.Published("v", 2, True)).has_published
+    assert after(*started, lifecycle.Published("v", 3, True)).has_published

@@ -153,9 +153,7 @@ def test_the_recipes_size_limit_applies() -> None:
 
 
 def test_every_rule_names_a_code_that_has_a_sentence() -> None:
-    for module in ("photos", "faces", "photo_rules"):
-        source = (Path(people.__file__).parent / f"{module}.py").read_text()
-        for node in ast.walk(ast.parse(source)):
-            if isinstance(node, ast.Call) and ast.unparse(node.func) == "PhotoError":
-                assert len(node.args) == 3, ast.unparse(node)
-                assert not isinstance(code := node.args[2], ast.Constant) or code.value in MESSAGES
+    sources = [(Path(people.__file__).parent / f"{name}.py").read_text() for name in ("photos", "faces", "photo_rules")]
+    calls = [node for source in sources for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Call)]
+    codes = [call.args[2] for call in calls if ast.unparse(call.func) == "PhotoError"]
+    assert {"no_face"} < {code.value for code in codes if isinstance(code, ast.Constant)} <= MESSAGES.keys()

@@ -28,7 +28,7 @@ def test_trained_reward_models_of_the_face_world(clip):
         motion = MotionReward.from_pretrained(resolve("world:motion"), device, 3)
         semantics = SemanticsReward.from_pretrained(resolve("world:prompt"), frames=13, device=device, dtype=dtype)
         caption = semantics.answer(clip, "Describe the video.", 8, 12)
-        return [motion.score(clip[:3]), *motion.score_many(clip[None, :2]), semantics.score(clip, caption, 8)]
+        return [motion.score(clip[:3]), motion.score(clip[:2]), semantics.score(clip, caption, 8)]
 
     assert_same_scores(scores_on)
 

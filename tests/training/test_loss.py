@@ -63,7 +63,7 @@ def test_is_exactly_ln_2_where_policy_is_the_reference() -> None:
     pw, pl, _, _, tw, tl = random_velocities(0)
     result = hpo_loss(pw, pl, pw.detach(), pl.detach(), tw, tl, beta=2000.0)
     assert float(result.loss.detach()) == float(torch.tensor(2.0).log())
-    assert result.inside.tolist() == [0.0] * 5
+    assert result.inside.tolist() == result.accuracy.tolist() == [0.0] * 5
     assert result.gradient_factor.tolist() == [0.5] * 5
 
 
@@ -106,8 +106,15 @@ def test_large_margins_neither_overflow_nor_vanish() -> None:
 
 def test_the_reference_gets_no_gradient() -> None:
     tensors = random_velocities(1)
-    tensors[2].requires_grad_(True)
-    assert torch.autograd.grad(hpo_loss(*tensors, beta=5.0).loss, tensors[2], allow_unused=True) == (None,)
+    references = [tensor.requires_grad_(True) for tensor in tensors[2:4]]
+    result = hpo_loss(*tensors, beta=5.0)
+    assert torch.autograd.grad(result.loss, references, allow_unused=True) == (None, None)
+    assert not result.gradient_factor.requires_grad
+
+
+def test_any_positive_margin_counts_as_correct() -> None:
+    zero = torch.zeros(2)
+    assert hpo_loss_from_errors(zero, torch.tensor([1e-3, -1e-3]), zero, zero, beta=1.0).accuracy.mean() == 0.5
 
 
 def test_error_is_the_mean_in_float32() -> None:

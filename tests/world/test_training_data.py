@@ -91,11 +91,13 @@ def test_area_under_curve() -> None:
 
 def test_flow_pairs_are_scaled_with_the_frames() -> None:
     pool = clip_pool(6, 9, with_flow=True)
+    pool.flow[:] = (3.0, -1.5)  # in frames of 48 pixels
     first, second, flow, weight = training_pairs(pool, 4, np.random.default_rng(3))
     assert first.shape == second.shape == (4, 3, 128, 128)
     assert flow.shape == (4, 2, 128, 128)
     assert 0 < float(weight.mean()) <= 1
-    assert abs(float(flow.abs().max()) - np.abs(pool.flow).max() * 128 / 48) < np.abs(pool.flow).max() * 128 / 48
+    vectors = {tuple(vector) for vector in flow.mean(dim=(2, 3)).round(decimals=3).tolist()}
+    assert vectors - {(0, 0)} == {(8, -4)}  # Some pairs repeat a frame, and have no flow.
     assert raft_input(np.zeros((2, 160, 200, 3), np.uint8)).shape == (2, 3, 160, 200)
 
 
