@@ -19,7 +19,7 @@ export TOKENIZERS_PARALLELISM := false
 export RAY_USAGE_STATS_ENABLED := 0
 export HF_HUB_OFFLINE := 1
 
-.PHONY: setup demo serve test test-simulated-gpu test-gpu-memory test-jobs test-slow test-studies test-all test-gpu soak lint lint-style lint-types docs site bench lab lab-full world clean help
+.PHONY: setup demo serve test test-simulated-gpu test-gpu-memory test-jobs test-slow test-studies test-all test-gpu soak lint lint-style lint-types docs interface site bench lab lab-full world clean help
 
 help:  ## List the targets.
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/' | expand -t 20
@@ -91,6 +91,9 @@ lint-types: $(READY)
 
 docs: $(READY)  ## Regenerate docs/reference/ and the GPU tables.
 	@$(BIN)/python -m docs.generate
+
+interface: $(READY)  ## Add new public names to tests/interface/snapshot.txt. Fails if one is gone.
+	@$(BIN)/python -m tests.interface.snapshot
 
 site: $(READY)  ## Build the manual as a searchable site in build/site. Any warning fails the build.
 	@rm -rf build/site && $(BIN)/sphinx-build --quiet --fail-on-warning --fresh-env --conf-dir docs --doctree-dir build/doctrees . build/site

@@ -11,6 +11,15 @@ import sys
 import pytest
 
 from magicid.moved import ALIASES, NAMES, PLACES
+from tests.interface import snapshot
+
+
+def test_every_alias_in_the_snapshot_still_resolves() -> None:
+    """The other tests read the tables of `magicid.moved`, so they cannot notice a deleted entry."""
+    aliases = [line.removeprefix("alias ") for line in snapshot.read() if line.startswith("alias ")]
+    assert "magicid.storage:told" in aliases
+    for alias in aliases:
+        pkgutil.resolve_name(alias)
 
 
 @pytest.mark.parametrize("earlier", PLACES)
