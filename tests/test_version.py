@@ -99,5 +99,7 @@ def test_runs_and_adapters_keep_the_version_that_created_them(tmp_path):
     assert {file: storage.read_json(file) for file in earlier} == earlier
 
 
-def test_the_changelog_has_this_version():
+def test_the_changelog_and_the_manual_name_this_version():
+    manual = "".join(page.read_text() for page in ROOT.glob("docs/*.md"))
+    assert set(re.findall(r"(?:/magicid:|magicid_ray-)([\d.]+)", manual)) == {version.VERSION}
     assert re.search(r"^## (\d\S+)", (ROOT / "CHANGELOG.md").read_text(), re.M)[1] == version.VERSION
