@@ -98,3 +98,20 @@ def test_steering_raises_face_similarity_with_the_trained_face_world_model():
         return np.nanmean(faces.embed(frames) @ photo_embeddings.T)
 
     assert similarity([Steerer(backbone).clip([photo_embeddings], 0.05, 1)]) > similarity([])
+
+
+def test_a_steered_video_of_two_people_starts_from_a_frame(folders, detector):  # noqa: F811
+    detector.faces = FACE_BOXES
+    model = Model(folders, "wan22-5b", "")
+    backbone, clip = model.backbone, model.recipe.sampling
+    frame = np.random.default_rng(0).integers(0, 256, (clip.height, clip.width, 3), dtype=np.uint8)
+    expected = backbone.sample([PROMPT], [SEED], model.adapters, [model.steering(2)], [frame])
+    assert relative_error(expected[:, :, :1], backbone.encode_first_frame(frame)) < 1e-4
+
+    sampler = BatchSampler(backbone, max_batch=1)
+    loras = [
+        LoraWeights.from_published(state, model.recipe.lora.alpha, backbone.transformer) for state in model.adapters
+    ]
+    request = VideoRequest(PROMPT, clip.frames, clip.height, clip.width, 8, clip.steps, clip.guidance_scale, SEED)
+    sampler.admit("both", replace(request, people=2), *loras, steering=model.steering(2), first_frame=frame)
+    assert relative_error(finish(sampler)["both"], expected) < 0.02
