@@ -65,6 +65,8 @@ def test_post_returns_a_stored_queued_video(endpoint: Endpoint, client: httpx.Cl
         "other_takes": [],
         "content_url": None,
         "tenant": None,
+        "input_reference": None,
+        "extended_from": None,
         "remixed_from_video_id": None,
     }
     assert response.headers["openai-poll-after-ms"] == "1000"
