@@ -9,6 +9,7 @@ import os
 import tempfile
 import threading
 from collections.abc import Callable
+from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 import ray
@@ -39,9 +40,13 @@ class EngineRank:
         """Return the id of the GPU that Ray assigned to this rank."""
         return _assigned_gpu()
 
-    def load(self, recipe: Recipe, device: str, visible_gpus: str) -> None:
-        """Load the transformer and the VAE. `device` is `cuda` or `cpu`, and `visible_gpus` is in rank order."""
-        os.environ["CUDA_VISIBLE_DEVICES"] = visible_gpus
+    def prepare(self, gpus: str) -> None:
+        """Make all ranks' GPUs visible in rank order, and import the model libraries while rank 0 does the same."""
+        os.environ["CUDA_VISIBLE_DEVICES"] = gpus
+        import_module("serve.replica.ranks.split_model")
+
+    def load(self, recipe: Recipe, device: str) -> None:
+        """Load the transformer and the VAE. `device` is `cuda` or `cpu`."""
         import torch
 
         from magicid.backbones import load_backbone
@@ -77,13 +82,13 @@ class RankActors:
         ]
         # NCCL copies directly only between GPUs that a process sees. Rank 0's comes first, so that it remains the
         # default device in all of the replica's threads.
-        self._gpus = ",".join([_assigned_gpu(), *ray.get([actor.gpu.remote() for actor in self._actors])])
-        os.environ["CUDA_VISIBLE_DEVICES"] = self._gpus
-        self._calls: list[ray.ObjectRef[None]] = []  # The call that each actor is running.
+        gpus = ",".join([_assigned_gpu(), *ray.get([actor.gpu.remote() for actor in self._actors])])
+        os.environ["CUDA_VISIBLE_DEVICES"] = gpus
+        self._calls = [actor.prepare.remote(gpus) for actor in self._actors]  # The calls that are not awaited yet.
 
     def load(self, recipe: Recipe, device: str) -> None:
         """Start loading the model on the other ranks, and return at once."""
-        self._calls = [actor.load.remote(recipe, device, self._gpus) for actor in self._actors]
+        self._calls += [actor.load.remote(recipe, device) for actor in self._actors]
 
     def connect(self, device: str) -> Channel:
         """Wait until the other ranks have loaded the model, and return the channel to them. Raises their errors."""

@@ -44,7 +44,7 @@ class Channel:
         dist.init_process_group("nccl" if device.type == "cuda" else "gloo", f"file://{store}", TIMEOUT, size, rank)
         dist.all_reduce(torch.zeros(1, device=device))  # NCCL connects lazily, but should fail at start-up.
         # Idle ranks wait on the host. Waiting in NCCL would keep their GPUs busy and run into its timeout.
-        self._hosts = dist.new_group(backend="gloo", timeout=_IDLE_TIMEOUT if rank else TIMEOUT)
+        self._hosts: Any = dist.new_group(backend="gloo", timeout=_IDLE_TIMEOUT if rank else TIMEOUT)
         self._device, self._lock, self._problem = device, threading.Lock(), ""
         self.on_failure: Callable[[RankFailure], None] = lambda failure: None
 
