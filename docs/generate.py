@@ -182,7 +182,7 @@ def _type_name(annotation: Any) -> str:
     origin, arguments = get_origin(annotation), get_args(annotation)
     if origin is Literal:
         return _choices(arguments)
-    if origin is list:
+    if origin is list or ... in arguments:
         return f"list of {_type_name(arguments[0])}"
     if type(None) in arguments:
         return _type_name(arguments[0])

@@ -20,8 +20,9 @@ ORDER = {
         world people adapters evaluation planning operations study report laboratory
     """,
     "ray_jobs": """
-        imports ray_data process_limits ray_start cluster gpus people clips short_tasks monitoring training
-        waves wave_member arrivals job learned_face publishing measuring method wave_loop customize evaluate submit
+        imports ray_data process_limits ray_start cluster gpus people waves spreading clips short_tasks monitoring
+        training idle_gpus wave_member arrivals job learned_face publishing measuring method wave_loop customize
+        evaluate submit
     """,
     "serve": """
         tables foreign_tables database schema logs records middleware settings admin catalog enrolment backup
