@@ -22,7 +22,7 @@ RUN DS_BUILD_OPS=0 uv pip install --python /opt/venv/bin/python --no-deps --requ
 
 FROM packages AS code
 WORKDIR /src
-COPY pyproject.toml setup.py README.md LICENSE ./
+COPY pyproject.toml README.md LICENSE ./
 COPY magicid magicid
 COPY ray_jobs ray_jobs
 COPY serve serve

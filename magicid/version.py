@@ -1,4 +1,4 @@
-"""The version of magicid, and the commit that this copy comes from. `setup.py` runs this file without the package."""
+"""The version of magicid, and the commit that this copy comes from. The build runs this file without the package."""
 
 from __future__ import annotations
 

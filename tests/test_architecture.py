@@ -15,7 +15,7 @@ ROOT = Path(__file__).parent.parent
 
 ORDER = {
     "magicid": """
-        version moved extras ids outcomes storage_errors errors storage schema markdown terminal devices
+        version _build moved extras ids outcomes storage_errors errors storage schema markdown terminal devices
         video_models recipe recipes out_of_memory models moderation runs backbones lora_formats rewards clips training
         world people adapters evaluation planning operations study report laboratory
     """,

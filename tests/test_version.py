@@ -33,7 +33,7 @@ def checkout(tmp_path, monkeypatch):
     folder = tmp_path / "checkout"
     (folder / "magicid").mkdir(parents=True)
     (folder / "magicid/__init__.py").touch()
-    for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE", "magicid/version.py"):
+    for name in ("pyproject.toml", "magicid/_build.py", "README.md", "LICENSE", "magicid/version.py"):
         shutil.copy(ROOT / name, folder / name)
     for arguments in ("init -q", "add .", "-c user.name=test -c user.email=test@example.com commit -m test"):
         output(folder, "git", *arguments.split())

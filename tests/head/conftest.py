@@ -28,7 +28,7 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("wheel")
     source = folder / "source"  # build from a copy, because building leaves files beside the code
     source.mkdir()
-    for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
+    for name in ("pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(job.ROOT / name, source)
     for name in ("magicid", "ray_jobs", "serve"):
         shutil.copytree(job.ROOT / name, source / name, ignore=shutil.ignore_patterns("__pycache__"))

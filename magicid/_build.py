@@ -1,13 +1,13 @@
-"""Records the commit in wheels and source distributions. pyproject.toml has the rest of the build."""
+"""The setuptools commands that record the commit in wheels and source distributions. pyproject.toml names them."""
 
 import runpy
 from pathlib import Path
 
-from setuptools import setup
 from setuptools.command.build_py import build_py
 from setuptools.command.sdist import sdist
 
-version = runpy.run_path("magicid/version.py")
+# The package cannot be imported while it is built.
+version = runpy.run_path(str(Path(__file__).with_name("version.py")))
 
 
 def record_commit(folder: str) -> None:
@@ -25,6 +25,3 @@ class SdistWithCommit(sdist):
     def make_release_tree(self, base_dir: str, files: list[str]) -> None:
         super().make_release_tree(base_dir, files)
         record_commit(base_dir)
-
-
-setup(cmdclass={"build_py": BuildWithCommit, "sdist": SdistWithCommit})
