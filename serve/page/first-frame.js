@@ -24,14 +24,18 @@ export function startFromVideo(id, seconds) {
 
 export const startFromText = () => setSource(null);
 
-function setSource(fields, text = "", picturePath = null) {
+function setSource(fields, text, picturePath) {
+  showSource(fields, text, picturePath);
+  emit("request-changed");
+}
+
+function showSource(fields, text = "", picturePath = null) {
   source = fields && { model: selectedModel().id, fields };
   $("source").hidden = !source;
   $("source-text").textContent = text;
   $("source-picture").replaceChildren(withImage(element("span"), picturePath));
   $("make").textContent = fields?.video ? "Continue video" : fields ? "Animate photo" : "Generate video";
   $("size").disabled = $("fps").disabled = Boolean(fields?.video);
-  emit("request-changed");
 }
 
 export const animateButton = (model, name) =>
@@ -65,4 +69,7 @@ on("identity-changed", ({ id }) => {
   clear($("start-photos"));
   showChoices();
 });
-on("signed-out", startFromText);
+on("signed-out", () => {
+  showSource(null);
+  clear($("start-photos"));
+});

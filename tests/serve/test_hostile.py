@@ -22,6 +22,7 @@ from tests.serve.endpoint import BASE, FPS, FRAMES, SIDE, Endpoint, Server
 
 OPERATIONS = [
     ("POST", "/v1/videos"),
+    ("POST", "/v1/videos/extensions"),
     ("GET", "/v1/videos"),
     ("GET", "/v1/videos/{video_id}"),
     ("GET", "/v1/videos/{video_id}/content"),
@@ -52,6 +53,8 @@ OPERATIONS = [
     ("GET", "/v1/identities/{identity_id}/stills"),
     ("GET", "/v1/identities/{identity_id}/stills/{name}"),
     ("GET", "/v1/models/{model}/avatar"),
+    ("GET", "/v1/models/{model}/photos"),
+    ("GET", "/v1/models/{model}/photos/{name}/thumbnail"),
     ("GET", "/healthz"),
     ("GET", "/readyz"),
     ("GET", "/metrics"),

@@ -38,6 +38,7 @@ def test_photos_are_animated_and_verified_videos_are_continued(bench, browser):
         button("Continue").click()
         assert submit("Continue video", verified=False).request.source.id == first.id
         expect(button("Continue")).to_be_disabled()
+        screenshot(page, "continue")
         button("Use again").click()
         assert submit("Continue video").request.total_frames == 25
         page.get_by_role("radio", name="42").check()
