@@ -242,7 +242,8 @@ def semantics_scorer(recipe: Recipe, folder: Path) -> Peaks:
 def _ignoring_values(score, *arguments) -> None:
     """Run a scorer. Its result is undefined here, so it may reject that, but nothing else may fail."""
     try:
-        score(*arguments)
+        with np.errstate(all="ignore"):
+            score(*arguments)
     except RewardError as error:
         if "non-finite" not in error.problem:
             raise
