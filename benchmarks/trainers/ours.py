@@ -16,7 +16,7 @@ from magicid.training.pairs import generator
 
 
 class Magicid:
-    """Runs magicid's training engine in a single process.
+    """Runs magicid's training engine with plain PyTorch.
 
     Attributes:
         lora: The initial LoRA weights. The B matrices are non-zero so that the policy differs from the base model.
@@ -65,5 +65,6 @@ class Magicid:
             velocity = backbone.predict_velocity(noisy, batch.sigma, batch.text, guidance)
             engine.backward(velocity_error(velocity, velocity_target(batch.winner, batch.noise)).mean())
         else:
-            errors = reference_errors(engine, backbone, batch, guidance, self.reference_cache)
-            pair_gradients(engine, backbone, batch, errors, self.hpo, guidance, short_of_memory=False)
+            apart = backbone.recipe.trainer.gradient_checkpointing
+            errors = reference_errors(engine, backbone, batch, guidance, self.reference_cache, short_of_memory=apart)
+            pair_gradients(engine, backbone, batch, errors, self.hpo, guidance, short_of_memory=apart)
