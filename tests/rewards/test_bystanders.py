@@ -136,7 +136,7 @@ def test_evaluation_and_the_endpoint_verify_the_person_only_if_they_stay(studio)
         (columns,) = FaceMetrics(model, definition=definition).measure([sample])
         judge = Judge(model, 0.363, "", definition, FPS)
         judge._photos = lambda target: studio.references
-        job = SimpleNamespace(adapters=[SimpleNamespace(target=None)], request=SimpleNamespace(people=0))
+        job = SimpleNamespace(adapters=[SimpleNamespace(target=None)], request=SimpleNamespace(people=0, source=None))
         (likeness,) = judge.rate(job, frames)
         assert likeness == judge._likeness(columns["face_sim"])
         return columns["face_sim"] >= 0.363, columns["face_detect_rate"]
