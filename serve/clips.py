@@ -10,6 +10,7 @@ import io
 import math
 import threading
 from collections.abc import Iterator
+from itertools import islice
 
 import av
 import numpy as np
@@ -98,12 +99,16 @@ class Clips:
 
     def thumbnail(self, uri: str) -> bytes:
         """Return the middle frame as a WebP image of at most 640 px on its longer side."""
-        data = read_bytes(join(self._location, uri))
-        return self._sign_image(_encode_image(_sample_frames(uri, data, 1, _THUMBNAIL_PX)[0], "WEBP"), data)
+        with _DECODING:
+            data = read_bytes(join(self._location, uri))
+            return self._sign_image(_encode_image(_sample_frames(uri, data, 1, _THUMBNAIL_PX)[0], "WEBP"), data)
 
     def spritesheet(self, uri: str) -> bytes:
         """Return a JPEG with up to 16 evenly spaced frames of the video, four per row."""
-        data = read_bytes(join(self._location, uri))
+        with _DECODING:
+            return self._spritesheet(uri, read_bytes(join(self._location, uri)))
+
+    def _spritesheet(self, uri: str, data: bytes) -> bytes:
         tiles = _sample_frames(uri, data, _TILES, _TILE_PX)
         width, height = tiles[0].size
         sheet = Image.new("RGB", (width * min(_COLUMNS, len(tiles)), height * math.ceil(len(tiles) / _COLUMNS)))
@@ -120,14 +125,14 @@ class Clips:
 def _sample_frames(uri: str, data: bytes, max_frames: int, longest_px: int) -> list[Image.Image]:
     """Decode up to `max_frames` evenly spaced frames, scaled down to at most `longest_px` on the longer side."""
     try:
-        with _DECODING, av.open(io.BytesIO(data), "r") as container:
+        with av.open(io.BytesIO(data), "r") as container:
             stream = container.streams.video[0]
             count = stream.frames
             max_frames = min(max_frames, count)
             chosen = {int((number + 0.5) * count / max_frames) for number in range(max_frames)}
             return [
                 _downscale(frame, longest_px)
-                for number, frame in enumerate(container.decode(stream))
+                for number, frame in enumerate(islice(container.decode(stream), max(chosen, default=0) + 1))
                 if number in chosen
             ]
     except (av.FFmpegError, IndexError, ZeroDivisionError) as error:

@@ -58,6 +58,7 @@ class Source:
         uri: The file's path, relative to the run for a photo, and to the video storage for a video.
         sha256: The file's hash when the request was accepted.
         frames: The source's number of frames. The last one is the first frame of the generated clip.
+        moderated, labelled: False if frames that are copied from the source lack that safeguard.
     """
 
     kind: Literal["photo", "video"]
@@ -65,6 +66,8 @@ class Source:
     uri: str
     sha256: str
     frames: int = 1
+    moderated: bool = True
+    labelled: bool = True
 
 
 @dataclass(frozen=True)
@@ -202,6 +205,7 @@ class GenerationResult:
         people: The likeness of each adapter's person, in adapter order; None for an adapter without photos.
         steering: Whether that clip was steered. None if there is no clip, or if an older release generated it.
         steered: The indices of the adapters whose people the clip was steered toward.
+        moderated, labelled: Whether every clip of the video is known to have passed moderation, or to show the label.
     """
 
     seed: int
@@ -209,6 +213,8 @@ class GenerationResult:
     people: tuple[Likeness | None, ...]
     steering: SteeringStatus | None = None
     steered: tuple[int, ...] = ()
+    moderated: bool = False
+    labelled: bool = False
 
     @property
     def likeness(self) -> float | None:

@@ -56,7 +56,7 @@ def retrieve_avatar(call: Authorized, model: ModelName) -> Response:
         # Earlier versions stored no thumbnails. The job's copies stand in, unless they may include a deleted photo.
         if enrolment.trained_photos != digest(call.context.parts.photos.of(enrolment.identity_id)):
             return _thumbnail_of_copy(call, None)
-    return _thumbnail_of_copy(call, next(iter(trained_copies(call, target).values()), None))
+    return _thumbnail_of_copy(call, next(iter(training_photo_paths(call, target).values()), None))
 
 
 @router.get("/v1/models/{model}/photos")
@@ -67,7 +67,7 @@ def list_model_photos(call: Authorized, model: ModelName) -> ModelPhotoList:
         urls = {photo.name: photo.thumbnail_url for photo in enrolled.describe_photos(call, enrolment)}
     else:
         folder = f"/v1/models/{quote(target.model, safe='')}/photos"
-        urls = {name: f"{folder}/{name}/thumbnail" for name in trained_copies(call, target)}
+        urls = {name: f"{folder}/{name}/thumbnail" for name in training_photo_paths(call, target)}
     return ModelPhotoList(data=[ModelPhoto(file_id=name, thumbnail_url=url) for name, url in urls.items()])
 
 
@@ -77,7 +77,7 @@ def retrieve_model_thumbnail(call: Authorized, model: ModelName, name: StoredNam
     target = own_ids.resolve(call, model, draw=1.0)
     if enrolment := authorize_photos(call, target):
         return retrieve_thumbnail(call, enrolment.identity_id, name)
-    return _thumbnail_of_copy(call, trained_copies(call, target).get(name))
+    return _thumbnail_of_copy(call, training_photo_paths(call, target).get(name))
 
 
 def may_see_photos(call: Call, owner: str | None) -> bool:
@@ -104,7 +104,7 @@ def authorize_photos(call: Call, target: Target) -> Enrolment | None:
     return enrolment if enrolment and enrolment.identity_id == target.identity_id else None
 
 
-def trained_copies(call: Call, target: Target) -> dict[str, str]:
+def training_photo_paths(call: Call, target: Target) -> dict[str, str]:
     """Return the run-relative paths of the job's copies of a person's photos, by file name. Raises StorageError."""
     run, identity_id = Run(call.context.settings.adapters), str(target.identity_id)
     person = run.identity(identity_id) if run.has(identity_uri(identity_id)) else None

@@ -19,7 +19,7 @@ from serve.api.adapters import resolve_adapters
 from serve.api.call import Call
 from serve.api.errors import ApiError
 from serve.api.lora import Lora
-from serve.api.model_photos import authorize_photos, trained_copies
+from serve.api.model_photos import authorize_photos, training_photo_paths
 from serve.api.models import CreateVideo, ExtendVideo
 from serve.api.prompt_tags import read_tags
 from serve.enrolment import verification
@@ -49,7 +49,7 @@ def resolve(call: Call, body: CreateVideo) -> Resolved:
     if getattr(body, field) and (reason := why_not_offered(call.context.parts.recipe)):
         raise _invalid(field, f"{reason}: request a video from text alone")
     if isinstance(body, ExtendVideo):
-        return _continuation(call, body, call.jobs.get(body.video.id, call.scope))
+        return _continuation(call, body, call.jobs.get(body.video.id, call.tenant.name))
     body = read_tags(call, body)
     chosen = resolve_adapters(call, body)
     if body.input_reference is None:
@@ -69,14 +69,17 @@ def _uploaded_photo(call: Call, enrolment: Enrolment, name: str) -> tuple[Source
     photo = next((photo for photo in photos if photo.name == name), None)
     if photo is None:
         raise _unknown_photo()
-    if verification.read(parts.enrolments, enrolment, [photo]).wait_reason:  # It may be newer than the last training.
+    state = verification.read(parts.enrolments, enrolment, [photo])
+    if state.wait_reason and state.status != "photos_differ":
+        raise _invalid(_PHOTO, "the person has no attested selfie: verify the person first")
+    if state.wait_reason:  # The photo may be newer than the last training.
         raise _invalid(_PHOTO, "the photo does not match an attested selfie: verify the person, or use another photo")
     return Source("photo", name, photo.uri, photo.sha256), Fingerprint.decode(photo.fingerprint).thumbnail.aspect
 
 
 def _trained_photo(call: Call, target: Target, name: str) -> tuple[Source, float]:
     """Return the job's copy of a photo of a manifest's person, and its aspect ratio."""
-    run, uri = Run(call.context.settings.adapters), trained_copies(call, target).get(name)
+    run, uri = Run(call.context.settings.adapters), training_photo_paths(call, target).get(name)
     if uri is None or not run.has(uri):
         raise _unknown_photo()
     data = storage.read_bytes(run.path(uri))
@@ -98,10 +101,15 @@ def _continuation(call: Call, body: CreateVideo, video: Job) -> Resolved:
     call.context.parts.catalog.check_permission(adapter.target for adapter in video.adapters)
     if not (video.made and video.made.verified):
         raise _invalid(_VIDEO, "it did not pass face verification: generate it again with several candidates")
+    settings, made = call.context.settings, video.made  # Copied frames are not moderated or labelled again.
+    if settings.moderation and not made.moderated:
+        raise _invalid(_VIDEO, "it has no record of moderation, which this endpoint requires: generate it again")
+    if settings.visible_label and not made.labelled:
+        raise _invalid(_VIDEO, "it has no record of the visible label, which this endpoint requires: generate it again")
     inherited: dict[str, Any] = {"size": video.request.size, "fps": video.request.fps}
     for field, value in inherited.items():
         if getattr(body, field) not in (None, value):
-            raise _invalid(field, f"the continued video has {value}: omit {field}")
+            raise _invalid(field, f"the source video has {value}: omit {field}")
     body = read_tags(call, body)
     if not (body.model or body.people or body.lora):
         inherited |= _adapter_fields(video)
@@ -110,7 +118,15 @@ def _continuation(call: Call, body: CreateVideo, video: Job) -> Resolved:
     # Consent, blocks and deletion find a video by its adapters, so these must cover the earlier frames too.
     if _identities(chosen) != _identities(video.adapters) or len(body.people or ()) != video.request.people:
         raise _invalid("model", "a continuation needs the same people and styles: omit model, people and lora")
-    source = Source("video", video.id, str(video.video_uri), str(video.video_sha256), video.request.total_frames)
+    source = Source(
+        "video",
+        video.id,
+        str(video.video_uri),
+        str(video.video_sha256),
+        video.request.total_frames,
+        made.moderated,
+        made.labelled,
+    )
     return body, chosen, source
 
 

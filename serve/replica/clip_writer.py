@@ -40,7 +40,7 @@ class ClipWriter:
 
         Raises:
             StorageError: The file cannot be written.
-            SourceUnavailable: The continued video was deleted.
+            SourceUnavailable: The source video was deleted.
         """
         claim = Claim(
             base=job.target.model.split(":")[0],

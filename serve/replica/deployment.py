@@ -205,5 +205,5 @@ class EngineReplica:
     def __del__(self) -> None:
         worker = getattr(self, "worker", None)
         if worker is not None and worker.failure is None:
-            worker.wait_for_open_videos()  # Ray Serve ends the process after `shutdown_s`.
+            worker.wait_for_finishing_videos()  # Ray Serve ends the process after `shutdown_s`.
             worker.stop()

@@ -30,6 +30,7 @@ from serve.replica.gpu_time import GpuTime
 from serve.replica.job_adapters import JobAdapters
 from serve.replica.optional_model import OptionalModel
 from serve.replica.sampler import BatchSampler
+from serve.replica.sources import read_source
 from serve.schema import (
     COMPLETED,
     LIKENESS_UNKNOWN,
@@ -71,6 +72,7 @@ class Finisher:
     def __init__(
         self,
         *,
+        run: str,
         claims: Claims,
         jobs: JobStore,
         sampler: BatchSampler,
@@ -85,7 +87,7 @@ class Finisher:
         self._claims, self._jobs, self._sampler, self._adapters = claims, jobs, sampler, adapters
         self._judge, self._clips, self._gpu_time, self._metrics = judge, clips, gpu_time, metrics
         self._generate_next = generate_next
-        self._moderation = moderation
+        self._run, self._moderation = run, moderation
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="decode")
         self._cpu_thread = ThreadPoolExecutor(1, thread_name_prefix="finish")
         self._moderation_thread = ThreadPoolExecutor(1, thread_name_prefix="moderate")
@@ -289,7 +291,14 @@ class Finisher:
 
         If the job was deleted, cancelled or reassigned in the meantime, remove the file.
         """
-        job = claim.job
+        job, source = claim.job, claim.job.request.source
+        if source and source.kind == "photo":
+            read_source(self._run, source)  # Raises if the photo was deleted during generation.
+        made = replace(
+            made,
+            moderated=self._moderation is not None and (source is None or source.moderated),
+            labelled=self._clips.visible_label and (source is None or source.labelled),
+        )
         uri, digest = self._clips.write(job, frames)
         self._gpu_time.save()  # a client that sees the completed video also sees its usage
         claim.is_ending = True

@@ -84,6 +84,7 @@ class Worker:
         self._claims = Claims(name, jobs, sampler, self._adapters, self._gpu_time, metrics)
         self._arrivals: queue.Queue[Claim | None] = queue.Queue()
         self._finisher = Finisher(
+            run=run,
             claims=self._claims,
             jobs=jobs,
             sampler=sampler,
@@ -138,18 +139,18 @@ class Worker:
         self._stopping.set()
         self._claims.requeue_all(broken=True)
 
-    def wait_for_open_videos(self) -> None:
+    def wait_for_finishing_videos(self) -> None:
         """Block until each video that may need another candidate or moderation is delivered, blocked or given up."""
-        wait(self._open_videos())
+        wait(self._finishing_videos())
 
     def is_only_waiting(self) -> bool:
         """Return whether videos may need another candidate or moderation, and this worker can start no other video."""
         try:
-            return bool(self._open_videos()) and (self._is_full() or not self._jobs.open_work().queued)
+            return bool(self._finishing_videos()) and (self._is_full() or not self._jobs.open_work().queued)
         except OUTAGE:
             return True
 
-    def _open_videos(self) -> list[ClaimOutcome]:
+    def _finishing_videos(self) -> list[ClaimOutcome]:
         """Return the outcomes of the videos that have given up their place in the batch, but may still take long."""
         return [
             claim.ending

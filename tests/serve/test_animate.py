@@ -188,6 +188,25 @@ def test_a_source_that_is_deleted_or_replaced_in_the_meantime_is_not_used(bench,
         assert error_of(animate(bench.a, name, "42"), 404)["code"] == "photo_not_found"
 
 
+@pytest.mark.parametrize(("setting", "flag"), [("moderation", "moderated"), ("visible_label", "labelled")])
+def test_a_source_video_needs_the_enabled_safeguards_and_the_same_tenant(bench, monkeypatch, setting, flag):
+    before, after = finished(bench, bench.a), finished(bench, bench.a, replace(VERIFIED, **{flag: True}))
+    monkeypatch.setitem(vars(bench.endpoint.settings), setting, True)
+    assert "no record of" in error_of(extend(bench.a, before), 400)["message"]
+    ok(extend(bench.a, after))
+    error_of(extend(bench.root, after), 404)
+
+
+def test_delivery_records_the_safeguards_and_checks_the_photo_again(bench, replica):
+    video = ok(animate(bench.a, num_frames=5))
+    assert replica.run_next() == "completed"
+    made = bench.endpoint.jobs.get(video["id"], None).made
+    assert (made.moderated, made.labelled) == (True, False)
+    replica.checks.check_frames = lambda _: storage.remove(bench.run.path("identities/ada/photo-0.png"))
+    ok(animate(bench.a, num_frames=5))
+    assert replica.run_next() == "source_unavailable"
+
+
 def test_a_block_stops_queued_and_new_requests(bench, replica):
     video_id = finished(bench, bench.a)
     for response in (extend(bench.a, video_id), animate(bench.a)):

@@ -88,6 +88,8 @@ class FakeClipWriter:
         self.gate = threading.Event()
         self.gate.set()
 
+    visible_label = False
+
     def write(self, job: Job, frames: np.ndarray) -> tuple[str, str]:
         self.gate.wait(20)
         if self.outage is not None:

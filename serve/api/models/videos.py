@@ -63,7 +63,7 @@ class PersonLikeness(BaseModel):
     verified: bool | None = Field(description="Whether the person passed face verification, or null if unknown.")
 
 
-class ExtendedVideo(BaseModel):
+class SourceVideo(BaseModel):
     """The video with which a continuation begins. It may have been deleted since."""
 
     id: str = Field(description="That video's id.")
@@ -93,7 +93,7 @@ class Video(BaseModel):
         None,
         description="The mean cosine similarity between the finished video's faces and the person's photos, measured "
         "by a face recognition model that was not used in training. For several people, this is the lowest value. "
-        "An animated photo and a continued video's frames do not count. Null if there are no photos to compare with.",
+        "An animated photo and a source video's frames do not count. Null if there are no photos to compare with.",
     )
     verified: bool | None = Field(
         None, description="Whether every person in the video passed face verification, or null if unknown."
@@ -145,7 +145,7 @@ class Video(BaseModel):
     user: str | None = Field(None, description="The request's `user`, if it had one.")
     metadata: dict[str, str] = Field({}, description="The request's `metadata`. Empty if it had none.")
     input_reference: InputReference | None = Field(None, description="The photo that the request animates, if any.")
-    extended_from: ExtendedVideo | None = Field(None, description="The video that the request continues, if any.")
+    extended_from: SourceVideo | None = Field(None, description="The video that the request continues, if any.")
     remixed_from_video_id: None = Field(None, description="Always null. It exists for the `openai` client.")
 
     @classmethod
@@ -172,7 +172,7 @@ class Video(BaseModel):
         if (source := job.request.source) and source.kind == "photo":
             origin["input_reference"] = InputReference(file_id=source.id)
         elif source:
-            origin["extended_from"] = ExtendedVideo(id=source.id, num_frames=source.frames)
+            origin["extended_from"] = SourceVideo(id=source.id, num_frames=source.frames)
         return cls.model_validate(
             {
                 "id": job.id,
