@@ -1,4 +1,4 @@
-"""Takes the README's screenshots from a run's report with a headless browser.
+"""Takes the manual's screenshots from a run's report with a headless browser.
 
 This command reads runs/demo/report.html and writes docs/report.png and docs/pairs.png:
 
