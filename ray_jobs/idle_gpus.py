@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 
 import ray
@@ -18,7 +19,7 @@ from magicid.runs.directory import Run
 from magicid.schema import Clip
 from ray_jobs import spreading
 from ray_jobs.monitoring.accounts import Accounts
-from ray_jobs.training.token_groups import TokenGroups, have_room, nodes_hold
+from ray_jobs.training.token_groups import TokenParallelTrainers, can_place_now, fit_on_nodes
 from ray_jobs.training.trainers import IsWanted, OnEnd, OnProgress
 from ray_jobs.training.turns import Ended, Training, Turn
 
@@ -30,14 +31,14 @@ class IdleGpus:
 
     def __init__(self, recipe: Recipe, run: Run, accounts: Accounts, is_wanted: IsWanted) -> None:
         self._recipe, self._run, self._accounts, self._is_wanted = recipe, run, accounts, is_wanted
-        self._prepared: dict[int, TokenGroups] = {}  # by the wave's thread
+        self._prepared: dict[int, TokenParallelTrainers] = {}  # by the wave's thread
         self._placing = threading.Lock()  # two waves must not count on the same GPUs
 
     def for_clips(self, people: int, clips: int) -> int:
         """Return over how many idle GPUs a wave of `people` should spread its clips; 0 if it should not spread them."""
         if (useful := spreading.generators(self._recipe, clips)) < 2:
             return 0
-        return _free(min(useful, self._allowance(people)))
+        return _wait_for_free_gpus(min(useful, self._allowance(people)))
 
     def prepare(self, stage: str, people: int, clips: Sequence[Clip]) -> None:
         """Let the next stage's token groups load their model during these clips, if idle GPUs suffice for both."""
@@ -46,10 +47,20 @@ class IdleGpus:
         needed = people * options[0] + spreading.kept_for_clips(self._recipe, clips)
         if (
             self._allowance(people) >= needed
-            and _free(needed) == needed
+            and _wait_for_free_gpus(needed) == needed
             and (groups := self._start(people, options[:1]))
         ):
             self._prepared[threading.get_ident()] = groups
+
+    @contextmanager
+    def releasing_on_error(self) -> Iterator[None]:
+        """Return a context that closes this wave's prepared groups on an error, because no training will follow."""
+        try:
+            yield
+        except BaseException:
+            if prepared := self._prepared.pop(threading.get_ident(), None):
+                prepared.close()
+            raise
 
     def train(self, stage: str, trainings: Sequence[Training], on_progress: OnProgress, on_end: OnEnd) -> None:
         """Run each training on a token group, or none of them if there is no room: a wave waits for its slowest member.
@@ -77,10 +88,10 @@ class IdleGpus:
         try:
             groups.train(trainings, progressed, ended, self._is_wanted)
         except ray.exceptions.RayActorError:
-            say(f"{stage} continues on one GPU for each person: the process of its queue died", "yellow")
+            say(f"{stage} continues on one GPU for each person: the training queue actor died", "yellow")
         groups.join()
 
-    def _groups(self, stage: str, people: int) -> TokenGroups | None:
+    def _groups(self, stage: str, people: int) -> TokenParallelTrainers | None:
         """Return the prepared groups, or new ones if those have ended or now exceed the share of the wave."""
         options = self._group_sizes(stage, people)
         if prepared := self._prepared.pop(threading.get_ident(), None):
@@ -94,14 +105,14 @@ class IdleGpus:
         if not (resources.worker_gpus and 0 < people <= (resources.slots or people)):
             return []
         options = group_sizes(recipe, stage, self._allowance(people) // people)
-        return [gpus for gpus in options if nodes_hold(recipe, people, gpus)]
+        return [gpus for gpus in options if fit_on_nodes(recipe, people, gpus)]
 
-    def _start(self, people: int, options: Sequence[int]) -> TokenGroups | None:
+    def _start(self, people: int, options: Sequence[int]) -> TokenParallelTrainers | None:
         with self._placing:
-            free = _free(people * options[0])
+            free = _wait_for_free_gpus(people * options[0])
             for gpus in options:
-                if people * gpus <= free and have_room(self._recipe, people, gpus):
-                    return TokenGroups(self._recipe, self._run, people, gpus)
+                if people * gpus <= free and can_place_now(self._recipe, people, gpus):
+                    return TokenParallelTrainers(self._recipe, self._run, people, gpus)
         return None
 
     def _allowance(self, wave: int) -> int:
@@ -109,7 +120,7 @@ class IdleGpus:
         return spreading.allowance(self._recipe, ray.cluster_resources().get("GPU", 0.0), wave, records)
 
 
-def _free(wanted: int) -> int:
+def _wait_for_free_gpus(wanted: int) -> int:
     """Return how many of `wanted` GPUs are free."""
     deadline = time.monotonic() + RELEASE_S
     while (free := int(ray.available_resources().get("GPU", 0.0))) < wanted and time.monotonic() < deadline:

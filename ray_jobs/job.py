@@ -102,7 +102,7 @@ class Job:
         wanted: Callable[[Job, WaveMember], Sequence[Clip]],
         max_processes: int | None = None,
         *,
-        before: str = "",
+        next_training: str = "",
     ) -> list[WaveMember]:
         """Generate and score the clips that `wanted` lists for each person, and store them in `person.made[stage]`.
 
@@ -110,7 +110,7 @@ class Job:
         continue to the next stage. The remaining clips of a person who is cancelled or deleted meanwhile are skipped.
 
         Args:
-            before: the training stage that follows. If enough GPUs are idle, it loads its model meanwhile.
+            next_training: the training stage that follows. If enough GPUs are idle, it loads its model meanwhile.
         """
         needed = dict(
             self._map_isolating_failures(self._still_active(people), lambda person: (person.id, wanted(self, person)))
@@ -133,14 +133,17 @@ class Job:
                     self.accounts.progress(name, stage, done[name], total[name])
 
             missing = [clip for key, clip in all_clips.items() if key not in made]
-            if before:
-                tasks = [_training(person, before) for person in people if self._takes_part(person, before)]
-                self.idle_gpus.prepare(before, sum(not self.run.has(task.uri()) for task in tasks), missing)
+            if next_training:
+                tasks = [
+                    _training(person, next_training) for person in people if self._takes_part(person, next_training)
+                ]
+                self.idle_gpus.prepare(next_training, sum(not self.run.has(task.uri()) for task in tasks), missing)
             is_awaited = stage != "evaluation"
-            made |= passes.make(
-                self.recipe, self.run, self.name, missing, self.accounts.add_clips, generated, max_processes,
-                self.arrivals.is_wanted, self.idle_gpus.for_clips(len(people), len(missing)) if is_awaited else 0,
-            )  # fmt: skip
+            with self.idle_gpus.releasing_on_error():
+                made |= passes.make(
+                    self.recipe, self.run, self.name, missing, self.accounts.add_clips, generated, max_processes,
+                    self.arrivals.is_wanted, self.idle_gpus.for_clips(len(people), len(missing)) if is_awaited else 0,
+                )  # fmt: skip
         self.accounts.reject_clips(clip for clip in made.values() if clip.again is not None)
         for person in people:
             results = [made[passes.key(clip)] for clip in needed[person.id] if passes.key(clip) in made]

@@ -27,13 +27,13 @@ from ray_jobs.wave_member import WaveMember
 def customize(job: Job, rows: Sequence[ManifestRow], on_published: Callable[[WaveMember], None]) -> None:
     """Run all stages for one group of people, from checking photos to publishing. People who fail drop out."""
     people = job.check(rows)
-    people = job.make("photo clips", people, photo_clips, before="sft")
+    people = job.make("photo clips", people, photo_clips, next_training="sft")
     people = job.train("sft", people, photo_examples)
     people = job.each("sft", people, stop_if_not_learned)
     people = job.each("trained clips", people, publishing.publish_preview)
 
     while people:  # one HPO round
-        people = job.make("trained clips", people, clips_for_pairs, before="hpo")
+        people = job.make("trained clips", people, clips_for_pairs, next_training="hpo")
         people = job.each("pairs", people, choose_pairs)
         people = job.train("hpo", people)
         people = job.make("validation clips", people, candidate_clips)

@@ -24,14 +24,14 @@ from magicid.runs.directory import Run
 from magicid.schema import Clip, ScoredClip
 
 CLIPS_AT_ONCE = 2
-Carry = Callable[[Clip, Callable[[], None]], list[ScoredClip]]
+RunStages = Callable[[Clip, Callable[[], None]], list[ScoredClip]]
 _log = logging.getLogger(__name__)
 
 
 def overlaps(recipe: Recipe, gpus: float) -> bool:
     """Return whether a process with this GPU share runs two clips at once.
 
-    It does not if one clip could make the other fail for good: a crash costs both an attempt, and a limit on host
+    It does not if one clip could make the other fail permanently: a crash costs both an attempt, and a limit on host
     memory stops whichever allocates next.
     """
     return gpus > 0 and recipe.repository.attempts > 1 and not recipe.fleet.memory_limit_gib
@@ -57,12 +57,12 @@ class Overlap:
     If the GPU runs out of memory, that clip and all later ones run alone.
 
     Args:
-        carry: takes a clip through the stages, and returns its row, or no row if the clip is skipped. It calls its
+        run_stages: takes a clip through the stages, and returns its row, or no row if the clip is skipped. It calls its
             second argument once the clip has the first stage's turn.
     """
 
-    def __init__(self, carry: Carry, run: Run, job: str) -> None:
-        self._carry = carry
+    def __init__(self, run_stages: RunStages, run: Run, job: str) -> None:
+        self._run_stages = run_stages
         self._attempts = Attempts(run, job, sys.maxsize)  # The stages enforce the limit.
         self._threads = ThreadPoolExecutor(CLIPS_AT_ONCE, thread_name_prefix="clip")
         self._starting = threading.Lock()  # Blocks do not interleave, because each may need another adapter.
@@ -70,7 +70,7 @@ class Overlap:
         self._is_short_of_memory = False
 
     def map(self, clips: Sequence[Clip]) -> list[ScoredClip]:
-        """Return the clips' rows in order. An error of `carry` is raised after the block's other clips have ended."""
+        """Return the clips' rows in order. An error of `run_stages` is raised after the block's other clips end."""
         with self._starting:
             futures = [self._start(clip) for clip in clips]
         wait(futures)
@@ -84,11 +84,11 @@ class Overlap:
             wait(self._running.values())
         may_start_next = threading.Event()
 
-        def carry() -> list[ScoredClip]:
+        def run_stages() -> list[ScoredClip]:
             with self._attempts.trying(key):
-                return self._carry(clip, (lambda: None) if is_alone else may_start_next.set)
+                return self._run_stages(clip, (lambda: None) if is_alone else may_start_next.set)
 
-        future = self._running[clip.clip_id] = self._threads.submit(carry)
+        future = self._running[clip.clip_id] = self._threads.submit(run_stages)
         future.add_done_callback(lambda _: may_start_next.set())
         may_start_next.wait()
         return future

@@ -26,14 +26,14 @@ START_S = 180.0  # the longest wait for the groups' processes
 UNUSED_S = 600.0  # groups that get no training within this time release their GPUs
 
 
-def nodes_hold(recipe: Recipe, groups: int, gpus: int) -> bool:
+def fit_on_nodes(recipe: Recipe, groups: int, gpus: int) -> bool:
     """Return whether the cluster's nodes, busy or not, are large enough for `groups` groups of `gpus` workers."""
     worker = per_worker(recipe)
     nodes = [node["Resources"] for node in ray.nodes() if node["Alive"]]
     return sum(min(int(node.get(name, 0) / need / gpus) for name, need in worker.items()) for node in nodes) >= groups
 
 
-def have_room(recipe: Recipe, groups: int, gpus: int) -> bool:
+def can_place_now(recipe: Recipe, groups: int, gpus: int) -> bool:
     """Return whether Ray can place the groups now. It has no public way to list the free GPUs of each node."""
     trials = [placement_group([per_worker(recipe)] * gpus, strategy="STRICT_PACK") for _ in range(groups)]
     try:
@@ -43,7 +43,7 @@ def have_room(recipe: Recipe, groups: int, gpus: int) -> bool:
             remove_placement_group(trial)
 
 
-class TokenGroups:
+class TokenParallelTrainers:
     """Starts `count` groups of `gpus` GPUs each, which load the model and then wait for one call of `train`.
 
     The constructor returns when the groups hold their GPUs, or have failed to get them.

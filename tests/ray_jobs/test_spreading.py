@@ -56,10 +56,10 @@ def groups(monkeypatch):
 
     created = mock.Mock(side_effect=create, train=lambda *arguments: trainers.train(*arguments))
     wan = recipe.load("wan-480p")
-    monkeypatch.setattr(idle_gpus, "TokenGroups", created)
+    monkeypatch.setattr(idle_gpus, "TokenParallelTrainers", created)
     monkeypatch.setattr(idle_gpus, "group_sizes", lambda _, stage, most: group_sizes(wan, stage, most))
-    monkeypatch.setattr(idle_gpus, "nodes_hold", lambda _, count, gpus: gpus <= 4)
-    monkeypatch.setattr(idle_gpus, "have_room", lambda *_: True)
+    monkeypatch.setattr(idle_gpus, "fit_on_nodes", lambda _, count, gpus: gpus <= 4)
+    monkeypatch.setattr(idle_gpus, "can_place_now", lambda *_: True)
     monkeypatch.setattr(idle_gpus, "RELEASE_S", 0)
     return created
 

@@ -44,7 +44,7 @@ class Channel:
         dist.init_process_group("nccl" if device.type == "cuda" else "gloo", f"file://{store}", TIMEOUT, size, rank)
         dist.all_reduce(torch.zeros(1, device=device))  # NCCL connects lazily, but should fail at start-up.
         # Idle ranks wait on the host. Waiting in NCCL would keep their GPUs busy and run into its timeout.
-        self._hosts: Any = dist.new_group(backend="gloo", timeout=_IDLE_TIMEOUT if rank else TIMEOUT)
+        self._cpu_group: Any = dist.new_group(backend="gloo", timeout=_IDLE_TIMEOUT if rank else TIMEOUT)
         self._device, self._lock, self._problem = device, threading.Lock(), ""
         self.on_failure: Callable[[RankFailure], None] = lambda failure: None
 
@@ -71,7 +71,7 @@ class Channel:
     def receive(self) -> tuple[str, tuple[Any, ...]]:
         """Wait for rank 0's next command, and return its name and arguments. GPU tensors arrive on this rank's GPU."""
         pickled = [b""]
-        dist.broadcast_object_list(pickled, 0, self._hosts)
+        dist.broadcast_object_list(pickled, 0, self._cpu_group)
         name, arguments = _Unpickler(pickled[0], self._device, self._broadcast).load()
         return name, arguments
 
@@ -79,12 +79,12 @@ class Channel:
         pickled = io.BytesIO()
         pickler = _Pickler(pickled)
         pickler.dump(command)
-        dist.broadcast_object_list([pickled.getvalue()], 0, self._hosts)
+        dist.broadcast_object_list([pickled.getvalue()], 0, self._cpu_group)
         for tensor in pickler.tensors:
             self._broadcast(tensor.contiguous())
 
     def _broadcast(self, tensor: Tensor) -> None:
-        dist.broadcast(tensor, 0, self._hosts if tensor.is_cpu else None)
+        dist.broadcast(tensor, 0, self._cpu_group if tensor.is_cpu else None)
 
 
 class _Pickler(pickle.Pickler):
