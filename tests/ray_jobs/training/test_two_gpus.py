@@ -70,8 +70,8 @@ def test_hpo_takes_both_idle_gpus_survives_a_killed_rank_and_equals_one_process(
 def test_a_whole_job_trains_on_both_gpus_survives_a_killed_rank_and_equals_one_process(killed, tmp_path):
     alone, split, log = Run(str(tmp_path / "alone")), Run(str(tmp_path / "split")), tmp_path / "job.log"
     settings = SETTINGS | {
-        "backbone.max_sequence_length": 16, "repository.base_clips": 1, "repository.trained_clips": 2,
-        "repository.sampling_steps": 0, "selection.min_motion_factor": 1e-6, "hpo.validation_clips": 1,
+        "backbone.max_sequence_length": 32, "repository.base_clips": 1, "repository.trained_clips": 2,
+        "repository.sampling_steps": 0, "selection.min_identity_gap": -2, "hpo.validation_clips": 1,
         "evaluation.clips": 0, "resources.generator.max_size": 1,
     }  # fmt: skip
     people, model = job.write_people(tmp_path, "ada"), tiny_folder("wan-480p", tmp_path / "video")
