@@ -217,7 +217,7 @@ class Simulation:
 
     def _allowance(self, wave: int) -> int:
         arrived = (record for record in self.records.values() if record.arrived <= _now())
-        return spreading.allowance(self.recipe, len(self.cluster.free), wave, arrived)
+        return spreading.max_gpus_for_wave(self.recipe, len(self.cluster.free), wave, arrived)
 
     async def _free(self, wanted: int) -> int:
         if self.cluster.available() < wanted:
@@ -228,7 +228,7 @@ class Simulation:
         return group_sizes(self.recipe, stage, min(PER_MACHINE, self._allowance(people) // people))
 
     async def _spread_pass(self, wanted: list[Clip], people: int) -> None:
-        useful = spreading.generators(self.recipe, len(wanted))
+        useful = spreading.max_generators(self.recipe, len(wanted))
         await self._pass(wanted, idle_gpus=await self._free(min(useful, self._allowance(people))))
 
     async def _prepare(self, stage: str, people: int, wanted: list[Clip]) -> Groups | None:

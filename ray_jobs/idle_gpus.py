@@ -23,6 +23,7 @@ from ray_jobs.training.token_groups import TokenParallelTrainers, can_place_now,
 from ray_jobs.training.trainers import IsWanted, OnEnd, OnProgress
 from ray_jobs.training.turns import Ended, Training, Turn
 
+PAUSE_S = 3600.0  # no token groups are tried for this long after one failed to start
 RELEASE_S, POLL_S = 5.0, 0.25  # the longest wait for the previous stage's processes to release their GPUs
 
 
@@ -32,11 +33,12 @@ class IdleGpus:
     def __init__(self, recipe: Recipe, run: Run, accounts: Accounts, is_wanted: IsWanted) -> None:
         self._recipe, self._run, self._accounts, self._is_wanted = recipe, run, accounts, is_wanted
         self._prepared: dict[int, TokenParallelTrainers] = {}  # by the wave's thread
+        self._paused_until = 0.0
         self._placing = threading.Lock()  # two waves must not count on the same GPUs
 
     def for_clips(self, people: int, clips: int) -> int:
         """Return over how many idle GPUs a wave of `people` should spread its clips; 0 if it should not spread them."""
-        if (useful := spreading.generators(self._recipe, clips)) < 2:
+        if (useful := spreading.max_generators(self._recipe, clips)) < 2:
             return 0
         return _wait_for_free_gpus(min(useful, self._allowance(people)))
 
@@ -78,6 +80,8 @@ class IdleGpus:
         def ended(name: str, outcome: Ended) -> None:
             outcome = replace(outcome, seconds=gpus * outcome.seconds)
             if outcome.error and self._is_wanted(name):
+                if not outcome.tries:
+                    self._paused_until = time.monotonic() + PAUSE_S
                 self._accounts.add_training(name, stage, outcome.tries, outcome.seconds)
                 say(f"{stage} of {name} continues on one GPU: {outcome.error}", "yellow")
             else:
@@ -102,6 +106,8 @@ class IdleGpus:
 
     def _group_sizes(self, stage: str, people: int) -> list[int]:
         recipe, resources = self._recipe, self._recipe.resources
+        if time.monotonic() < self._paused_until:
+            return []
         if not (resources.worker_gpus and 0 < people <= (resources.slots or people)):
             return []
         options = group_sizes(recipe, stage, self._allowance(people) // people)
@@ -117,7 +123,7 @@ class IdleGpus:
 
     def _allowance(self, wave: int) -> int:
         records = list(self._accounts.ledger.records.values())
-        return spreading.allowance(self._recipe, ray.cluster_resources().get("GPU", 0.0), wave, records)
+        return spreading.max_gpus_for_wave(self._recipe, ray.cluster_resources().get("GPU", 0.0), wave, records)
 
 
 def _wait_for_free_gpus(wanted: int) -> int:

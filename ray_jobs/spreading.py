@@ -16,7 +16,7 @@ from ray_jobs.waves import is_training
 CLIPS_PER_BLOCK = 4  # small, so that the pools overlap and a lost node loses little work
 
 
-def allowance(recipe: Recipe, gpus: float, wave: int, records: Iterable[ledger.Record]) -> int:
+def max_gpus_for_wave(recipe: Recipe, gpus: float, wave: int, records: Iterable[ledger.Record]) -> int:
     """Return the most GPUs over which a wave may spread: its people's equal share, or 0 if that is under two each.
 
     Args:
@@ -25,11 +25,11 @@ def allowance(recipe: Recipe, gpus: float, wave: int, records: Iterable[ledger.R
         records: all ledger records. Every person who is waiting or in training has a share.
     """
     people = sum(record.state == ledger.WAITING or is_training(record) for record in records)
-    each = int(gpus / max(1, wave, people))
-    return each * wave if recipe.fleet.spread and each > 1 else 0
+    gpus_per_person = int(gpus / max(1, wave, people))
+    return gpus_per_person * wave if recipe.fleet.spread and gpus_per_person > 1 else 0
 
 
-def generators(recipe: Recipe, clips: int) -> int:
+def max_generators(recipe: Recipe, clips: int) -> int:
     """Return the most GPUs that can generate this many clips at once."""
     pool = recipe.resources.generator
     return min(clips, pool.max_size or clips) if pool.gpus else 0
@@ -41,7 +41,7 @@ def kept_for_clips(recipe: Recipe, clips: Sequence[Clip]) -> int:
     Encoding a photo is much quicker than loading a model, so photos need no GPU each.
     """
     photos = sum(clip.kind == STATIC_CLIP for clip in clips)
-    return generators(recipe, len(clips) - photos + math.ceil(photos / CLIPS_PER_BLOCK))
+    return max_generators(recipe, len(clips) - photos + math.ceil(photos / CLIPS_PER_BLOCK))
 
 
 def block_size(clips: int, idle_gpus: int) -> int:

@@ -21,7 +21,7 @@ from typing import Any
 
 import torch.distributed as dist
 from diffusers.models.transformers.transformer_wan import WanAttnProcessor
-from torch import Tensor, nn
+from torch import Tensor, autograd, nn
 from torch.distributed._functional_collectives import all_to_all_single, wait_tensor
 
 from magicid.backbones.experts import Experts
@@ -66,7 +66,22 @@ class TokenGroup:
 
         Unlike `torch.distributed.all_to_all_single`, this can be differentiated and compiled.
         """
+        if rows.requires_grad:
+            return _Exchange.apply(rows, self, sent, received)
         return wait_tensor(all_to_all_single(rows.contiguous(), received, sent, self.process_group))
+
+
+class _Exchange(autograd.Function):
+    """Gives `TokenGroup.exchange` a backward pass, which the collective lacks in older versions of torch."""
+
+    @staticmethod
+    def forward(ctx: Any, rows: Tensor, group: TokenGroup, sent: list[int], received: list[int]) -> Tensor:
+        ctx.group, ctx.sent, ctx.received = group, sent, received
+        return group.exchange(rows.detach(), sent, received)
+
+    @staticmethod
+    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None, None, None]:
+        return ctx.group.exchange(gradient.detach(), ctx.received, ctx.sent), None, None, None
 
 
 def split_tokens(transformer: Any, process_group: dist.ProcessGroup | None = None) -> TokenGroup:
@@ -87,7 +102,7 @@ def split_tokens(transformer: Any, process_group: dist.ProcessGroup | None = Non
         return group
     for expert in _experts(transformer):
         if problem := split_problem(type(expert).__name__, expert.config, group.size):
-            raise BackboneError(problem, "use another number of GPUs")
+            raise BackboneError(problem, "use one GPU, or another number of GPUs")
         for block in expert.blocks:
             block.attn1.set_processor(_SplitAttention(expert, block.attn1.processor))
         expert.forward = _split_forward(expert)

@@ -22,9 +22,9 @@ from magicid.backbones import PARTS, load_backbone
 from magicid.backbones.base import TextEmbeddings
 from magicid.clips import distillation
 from magicid.clips.framing import clip_size
+from magicid.clips.model_lock import ModelLock
 from magicid.clips.mp4 import Frames, decode_mp4, encode_mp4, inflate_photo
 from magicid.clips.shared_clips import SharedClips
-from magicid.clips.turn import Turn
 from magicid.clips.wanted import quality_of, sampling_steps, text_settings_sha256
 from magicid.errors import GenerationError, GpuMemoryError, MagicIDError, StorageError
 from magicid.out_of_memory import explained
@@ -46,7 +46,7 @@ class Generator:
         decode: replaces `decode_mp4` in the check of a stored clip, so that the caller can reuse the frames.
 
     Attributes:
-        turn: held while a thread uses the model. If two threads call `make`, one denoises while the other stores.
+        model_lock: held while a thread uses the model, so that a second thread can store its clip meanwhile.
     """
 
     def __init__(
@@ -60,7 +60,7 @@ class Generator:
         decode: Callable[[bytes], tuple[Frames, int]] = decode_mp4,
     ) -> None:
         self.recipe, self.run = recipe, run
-        self.turn, self._decode = Turn(), decode
+        self.model_lock, self._decode = ModelLock(), decode
         self.attempts = Attempts(run, job, recipe.repository.attempts)
         self.shared = SharedClips(recipe.fleet.shared_clips, run)
         self.backbone = load_backbone(recipe, parts=parts, device=device, only_clips=True)
@@ -80,10 +80,10 @@ class Generator:
             GpuMemoryError: the GPU ran out of memory, which does not use up the clip's attempts.
         """
         for clip in wanted:
-            with self.turn:
+            with self.model_lock:
                 row = self._finished(clip)
                 if row is None and self.shared.take(clip):
-                    self.turn.take()
+                    self.model_lock.acquire()
                     row = self._finished(clip)
                 if row is None:
                     row = self._try(clip)
@@ -103,7 +103,7 @@ class Generator:
                 return None
             latents_uri = places[video_uri]
             text = self._stored_text_uri(clip)
-            self.turn.pass_on()
+            self.model_lock.release()
             video = storage.read_bytes(self.run.path(video_uri))
             frames, _ = self._decode(video)
             storage.read_arrays(self.run.path(latents_uri))
@@ -145,7 +145,7 @@ class Generator:
         return dataclasses.replace(clip, attempts=limit, error=problem)
 
     def _make(self, clip: Clip) -> Clip:
-        self.turn.take()  # An earlier attempt may have passed it on.
+        self.model_lock.acquire()  # An earlier attempt may have released it.
         latents = self._latents(clip)
         if not torch.isfinite(latents).all():
             raise GenerationError(f"clip {clip.clip_id} has non-finite latents", "check the adapter and the precision")
@@ -154,7 +154,7 @@ class Generator:
         latents = latents.cpu()
         still = self._still_latents(frames) if clip.still_uri else None
         text = self._stored_text_uri(clip)
-        self.turn.pass_on()
+        self.model_lock.release()
         if still is not None:
             self._write_latents(str(clip.still_uri), still)
         video_uri, latents_uri = files(clip)
@@ -193,7 +193,7 @@ class Generator:
             return self.backbone.encode_prompts([prompt])
 
     def _encode_video(self, frames: NDArray[np.uint8]) -> torch.Tensor:
-        self.turn.take()
+        self.model_lock.acquire()
         with explained("video encoding", self.recipe):
             return self.backbone.encode_video(frames[None])
 

@@ -58,7 +58,8 @@ def load(name_or_path: str | Path, overrides: dict[str, Any] | None = None) -> R
     """Read the operator's recipe: a shipped recipe by name, or a TOML file.
 
     If `backbone.kind` is an import path, the model is imported. A file named `recipe.toml` counts as a run's stored
-    recipe, which can only name a model that is allowed already (see `magicid.video_models.external`).
+    recipe, which can only name a model that is allowed already (see `magicid.video_models.external`). So does a
+    symbolic link to it. A copy under another name is trusted, so check its `backbone.kind` first.
 
     Raises:
         RecipeError: the recipe does not exist, is not TOML, or has an unknown key or an invalid value.
@@ -68,7 +69,7 @@ def load(name_or_path: str | Path, overrides: dict[str, Any] | None = None) -> R
     values = _overridden(_values(_read(name), name), overrides)
     match values:
         case {"backbone": {"kind": str(kind)}} if external.is_import_path(kind):
-            if Path(name).name != _STORED_NAME:
+            if _STORED_NAME not in (Path(name).name, Path(name).resolve().name):
                 external.allow(kind)
             external.load(kind)
     return validate(values, name)

@@ -112,7 +112,7 @@ class Engine:
 
     def accumulate(self, gradients: Sequence[Tensor], weight: float = 1.0) -> None:
         """Add `weight` * `gradients` to this worker's accumulated gradients, which `step` averages over the workers."""
-        self._has_gradient = self._has_gradient or _largest(gradients) != 0
+        self._has_gradient = self._has_gradient or _max_abs(gradients) != 0
         if self._sum is None:
             self._sum = [gradient * weight for gradient in gradients]
         else:
@@ -137,7 +137,7 @@ class Engine:
 
     def finite(self) -> bool:
         """Return whether all of this worker's accumulated gradients are finite."""
-        return math.isfinite(_largest(self._sum or []))
+        return math.isfinite(_max_abs(self._sum or []))
 
     # --- update ------------------------------------------------------------------------------------------------
 
@@ -297,6 +297,6 @@ class Engine:
         return values[0]
 
 
-def _largest(tensors: Sequence[Tensor]) -> float:
+def _max_abs(tensors: Sequence[Tensor]) -> float:
     """Return the largest magnitude in the tensors, or NaN if they hold one. The host waits for the GPU only once."""
     return float(torch.nn.utils.get_total_norm(tensors, math.inf))

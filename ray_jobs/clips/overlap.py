@@ -58,7 +58,7 @@ class Overlap:
 
     Args:
         run_stages: takes a clip through the stages, and returns its row, or no row if the clip is skipped. It calls its
-            second argument once the clip has the first stage's turn.
+            second argument once the clip holds the first stage's model.
     """
 
     def __init__(self, run_stages: RunStages, run: Run, job: str) -> None:

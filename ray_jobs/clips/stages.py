@@ -35,8 +35,8 @@ import pyarrow as pa
 
 from magicid import out_of_memory, storage, storage_errors, video_models
 from magicid.backbones import PARTS
+from magicid.clips.model_lock import ModelLock
 from magicid.clips.mp4 import Frames, decode_mp4
-from magicid.clips.turn import Turn
 from magicid.clips.wanted import FAST_SUFFIX
 from magicid.errors import GpuMemoryError, MagicIDError, RewardError, StorageError, described
 from magicid.models.locations import resolve
@@ -84,7 +84,7 @@ class ClipStage:
     def __init__(self, recipe: Recipe, run: Run, job: str, last: bool = False) -> None:
         self.recipe, self.run, self.job, self.last = recipe, run, job, last
         self.device = own_device()
-        self.turn = Turn()  # a `StageGroup` takes it for each clip
+        self.model_lock = ModelLock()  # a `StageGroup` takes it for each clip
         if self.torch_modules:
             preload(*self.torch_modules)
             process_limits.limit_threads(recipe.resources.threads)
@@ -195,13 +195,15 @@ class GenerateClips(ClipStage):
         self.generator = Generator(
             self.recipe, self.run, job=self.job, device=self.device, parts=self.parts, decode=_decode_once
         )
-        self.turn = self.generator.turn
+        self.model_lock = self.generator.model_lock
 
     def process(self, clips: list[Clip]) -> Iterator[ScoredClip]:
         for clip in clips:
-            seconds: dict[str, float] = {}
-            with self.timed(seconds):
+            held_before = self.model_lock.held_seconds
+            with process_limits.time_limit(self.recipe.fleet.clip_limit_s):
                 (made,) = self.generator.make([clip])
+            # While this clip is encoded and stored, the next clip pays for the GPU.
+            seconds = {self.name: self.model_lock.held_seconds - held_before}
             yield ScoredClip(**vars(made), seconds=seconds, definition=self.recipe.rewards.definition)
 
 
@@ -380,7 +382,7 @@ class StageGroup(ClipStage):
         """Take a clip through all stages, and return its row, or no row if the clip is skipped."""
         rows = [clip]
         for stage in self._stages:
-            with stage.turn:
+            with stage.model_lock:
                 on_turn()
                 if stage.pool == "generator" and self.skips(clip):
                     return []

@@ -19,12 +19,14 @@ from magicid.recipe import Recipe
 from magicid.runs.directory import Run
 from ray_jobs.cluster import own_device, set_environment
 from ray_jobs.imports import preload
+from ray_jobs.process_limits import time_limit
 from ray_jobs.training.turns import STOPPED, Training
 
 PROGRESS_INTERVAL_S = 1.0
 IDLE_POLL_S = 0.5  # how often a worker without a training asks an open queue for one
 CONTROLLER_BYTES = 900 << 20  # memory of a Ray Train controller, in addition to its workers
 ALL = "all"  # the name of the single trainer that holds all workers in a run without GPUs
+CONNECT_S = 120.0  # the longest time that a token group may take for its first exchange
 PLACEMENT_RETRIES = 10  # one-minute waits for all its workers; after a lost node, it then restarts with fewer
 
 
@@ -120,6 +122,11 @@ def take_turns(config: dict[str, Any]) -> None:
 
         # Ray Train alone would hand the node's first GPU to a worker that requested none.
         device = torch.device("cpu") if own_device() == "cpu" else ray.train.torch.get_device()
+        if config["token_group"]:
+            ray.train.collective.barrier()
+            with time_limit(CONNECT_S):  # NCCL waits half an hour if the GPUs cannot reach each other
+                torch.distributed.all_reduce(probe := torch.ones(1, device=device))
+                probe.item()
         worker = TrainingWorker(recipe, config["run"], device, token_group=config["token_group"])
     except Exception as error:
         ray.get(turns.report_broken_worker.remote(described(error)))

@@ -79,6 +79,7 @@ class Worker:
         self._max_waiting = moderation.max_waiting if moderation else None
         self._judge: OptionalModel[Judge] = OptionalModel.wrap(judge)
         self._steerer: OptionalModel[Steerer] = OptionalModel.wrap(steerer)
+        self._is_split, self._claiming = gpus > 1, threading.Lock()
         self._gpu_time = GpuTime(jobs, gpus)
         self._adapters = JobAdapters(run, cache, metrics, wait_s=lease_s)
         self._claims = Claims(name, jobs, sampler, self._adapters, self._gpu_time, metrics)
@@ -159,7 +160,11 @@ class Worker:
         ]
 
     def _is_full(self) -> bool:
-        needs_slot = [claim.needs_slot for claim in self._claims.held().values()]
+        held = self._claims.held().values()
+        # On several GPUs, running out of memory costs every held job an attempt, so retried jobs must not meet again.
+        if self._is_split and any(claim.job.attempt > 1 for claim in held):
+            return True
+        needs_slot = [claim.needs_slot for claim in held]
         too_many_wait = self._max_waiting is not None and needs_slot.count(False) > self._max_waiting
         return too_many_wait or sum(needs_slot) >= self.sampler.max_batch
 
@@ -170,13 +175,14 @@ class Worker:
             A future for the outcome of the attempt. None if the batch is full, if too many clips wait for moderation,
             or if this replica cannot run any of the queued jobs now.
         """
-        if self._is_full() or self._stopping.is_set():
-            return None
-        can_rate, can_steer = not self._judge.is_retrying, not self._steerer.is_retrying
-        job = self._jobs.claim(self.name, resident=self.cache.resident(), can_rate=can_rate, can_steer=can_steer)
-        if job is None:
-            return None
-        claim = self._claims.add(job)
+        with self._claiming:
+            if self._is_full() or self._stopping.is_set():
+                return None
+            can_rate, can_steer = not self._judge.is_retrying, not self._steerer.is_retrying
+            job = self._jobs.claim(self.name, resident=self.cache.resident(), can_rate=can_rate, can_steer=can_steer)
+            if job is None:
+                return None
+            claim = self._claims.add(job)
         try:
             self._prepare(claim)
         except (CacheFull, ModelUnavailable):  # another replica may be able to run the job now

@@ -1,11 +1,14 @@
-"""Prepared token groups outlive a pass only if it succeeds."""
+"""Token groups do not hold or request GPUs after a failure."""
 
 import threading
 from unittest.mock import Mock
 
 import pytest
 
+from magicid import recipe
+from ray_jobs import idle_gpus
 from ray_jobs.idle_gpus import IdleGpus
+from ray_jobs.training.turns import Ended
 
 
 def test_only_a_failed_pass_releases_the_prepared_groups():
@@ -17,3 +20,14 @@ def test_only_a_failed_pass_releases_the_prepared_groups():
     with pytest.raises(OSError, match="outage"), idle.releasing_on_error():
         raise OSError("outage")
     groups.close.assert_called_once()
+
+
+@pytest.mark.parametrize(("tries", "groups_started"), [(0, 1), (1, 2)])
+def test_only_a_group_that_never_started_stops_further_groups(monkeypatch, tries, groups_started):
+    idle = IdleGpus(recipe.load("wan-480p"), None, Mock(), lambda _: True)
+    groups = Mock(gpus=2, train=lambda _, __, on_end, ___: on_end("ada", Ended("failed", tries, 0.0)))
+    idle._start, idle._allowance = Mock(return_value=groups), lambda _: 2
+    monkeypatch.setattr(idle_gpus, "fit_on_nodes", lambda *_: True)
+    for stage in ("sft", "hpo"):
+        idle.train(stage, [Mock()], Mock(), Mock())
+    assert idle._start.call_count == groups_started

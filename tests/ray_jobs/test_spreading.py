@@ -23,7 +23,7 @@ def test_a_person_leaves_an_equal_share_to_everyone_who_waits(gpus, waiting, exp
     new = ledger.Record("ada", "team")
     running = replace(new, state=ledger.RUNNING)
     records = [running, replace(running, stage="evaluation"), replace(new, state=ledger.DONE), *[new] * waiting]
-    assert spreading.allowance(recipe.load("wan-480p"), gpus, 1, records) == expected
+    assert spreading.max_gpus_for_wave(recipe.load("wan-480p"), gpus, 1, records) == expected
 
 
 @pytest.mark.parametrize(

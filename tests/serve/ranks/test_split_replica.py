@@ -119,7 +119,7 @@ class Replica:
         self.sampler, self.clips = PausableSampler(self.backbone, max_batch=2, channel=channel), FakeClipWriter()
         load = functools.partial(load_adapter, base_sha256=base, transformer=self.backbone.transformer)
         parts = (self.sampler, AdapterCache(load, 1 << 30), self.jobs, self.clips, FakeMetrics())
-        self.worker = Worker("one", *parts, lease_s=60, run=run)
+        self.worker = Worker("one", *parts, lease_s=60, gpus=2, run=run)
         channel.on_failure = self.worker.fail
 
     def take(self, key, **changes):
@@ -177,6 +177,19 @@ def test_a_failing_rank_returns_all_jobs_to_the_queue(replica, rank, fault, part
         assert (outcome.result(60), replica.jobs.get(job_id, "t").status) == ("lost", QUEUED)
     assert isinstance(replica.worker.failure, RankFailure)
     assert replica.worker.take() is None
+
+
+def test_retried_jobs_do_not_share_a_batch_again(replica):
+    replica.sampler.unpaused.clear()
+    for key in ("too large", "innocent"):
+        replica.jobs.create("t", replica.target, REQUEST, request_id=key, dedupe_key=key, dedupe_s=0)
+        replica.worker._claims.add(replica.jobs.claim("one"))
+    replica.worker._claims.requeue_all(broken=True)
+    first = replica.worker.take()
+    assert replica.worker.take() is None
+    replica.sampler.unpaused.set()
+    assert first.result(60) == COMPLETED
+    assert replica.worker.take().result(60) == COMPLETED
 
 
 def test_jobs_return_to_the_queue_while_rank_0_is_stuck_as_with_nccl(replica):
