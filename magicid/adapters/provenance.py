@@ -29,6 +29,7 @@ _MADE_BY_AI = f"{_DIGITAL_SOURCES}trainedAlgorithmicMedia"
 _AI_SOURCES = (_MADE_BY_AI, f"{_DIGITAL_SOURCES}compositeWithTrainedAlgorithmicMedia")
 _BASE_SHA256, _ADAPTER_VERSION = "magicid.base_sha256", "magicid.adapter_version"
 _VIDEO_ID = "magicid.video_id"
+_SOURCE_KIND, _SOURCE_SHA256 = "magicid.source_kind", "magicid.source_sha256"
 _UNTRUSTED = "signingCredential.untrusted"
 _SETTINGS = {
     "builder": {"thumbnail": {"enabled": False}},
@@ -48,6 +49,7 @@ class Claim:
         created: The creation time in ISO 8601, with a time zone.
         generator: The generating software as `name/version`. None means this version of magicid.
         video_id: The video's id at the endpoint. None if no endpoint generated it, or an earlier version did.
+        source_kind, source_sha256: `photo` or `video`, and the hash of the file that the clip starts from, if any.
     """
 
     base: str
@@ -56,6 +58,8 @@ class Claim:
     created: str
     generator: str | None = None
     video_id: str | None = None
+    source_kind: str | None = None
+    source_sha256: str | None = None
 
 
 @dataclass(frozen=True)
@@ -135,6 +139,7 @@ def sign(data: bytes, claim: Claim, signer: Signer) -> bytes:
     """
     name, _, version = (claim.generator or f"{_GENERATOR}/{magicid.__version__}").partition("/")
     parameters = {_BASE_SHA256: claim.base_sha256, _ADAPTER_VERSION: claim.adapter_version, _VIDEO_ID: claim.video_id}
+    parameters |= {_SOURCE_KIND: claim.source_kind, _SOURCE_SHA256: claim.source_sha256}
     action = {
         "action": "c2pa.created",
         "when": claim.created,
@@ -220,6 +225,8 @@ def _claim(manifest: dict[str, Any]) -> Claim | None:
                 created=str(action["when"]),
                 generator=f"{generator['name']}/{generator['version']}",
                 video_id=str(parameters[_VIDEO_ID]) if _VIDEO_ID in parameters else None,
+                source_kind=str(parameters[_SOURCE_KIND]) if _SOURCE_KIND in parameters else None,
+                source_sha256=str(parameters[_SOURCE_SHA256]) if _SOURCE_SHA256 in parameters else None,
             )
         except (KeyError, IndexError, TypeError):
             continue

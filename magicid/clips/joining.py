@@ -25,7 +25,7 @@ _CHUNK_FRAMES = 32  # The number of decoded frames in memory while a video is re
 
 
 @dataclass(frozen=True)
-class Ending:
+class VideoTail:
     """A video's last frame as uint8 RGB (H, W, 3), its number of frames and its rounded frame rate."""
 
     last_frame: NDArray[np.uint8]
@@ -37,12 +37,12 @@ def check_length(video_frames: int, clip_frames: int) -> None:
     """Raise MagicIDError if a video and a clip that starts with its last frame exceed `MAX_JOINED_FRAMES` together."""
     if (total := video_frames + clip_frames - 1) > MAX_JOINED_FRAMES:
         raise MagicIDError(
-            f"the continued video would have {total} frames, and the limit is {MAX_JOINED_FRAMES}",
+            f"the joined video would have {total} frames, and the limit is {MAX_JOINED_FRAMES}",
             "add fewer frames, or start a new video",
         )
 
 
-def read_ending(video: bytes) -> Ending:
+def read_tail(video: bytes) -> VideoTail:
     """Decode an MP4 from its last keyframe on. Raises StorageError if it is not a video."""
     with open_mp4(video) as container:
         stream = container.streams.video[0]
@@ -50,7 +50,7 @@ def read_ending(video: bytes) -> Ending:
         last = deque(rgb_frames(container), maxlen=1)
         if not last:
             raise StorageError("the video's last frame cannot be decoded", "give a complete copy")
-        return Ending(last[0], stream.frames, round(float(stream.average_rate or 1)))
+        return VideoTail(last[0], stream.frames, round(float(stream.average_rate or 1)))
 
 
 def join(video: bytes, clip_FHWC: Frames, fps: int) -> bytes:

@@ -29,7 +29,7 @@ from magicid.clips.steering import Steerer, Steering
 from magicid.devices import device_name
 from magicid.errors import MagicIDError, PhotoError
 from magicid.markdown import table
-from magicid.operations.video_start import VideoStarts
+from magicid.operations.video_start import FirstFrameLoader
 from magicid.runs.directory import Run
 from magicid.world.language import ACTIONS
 
@@ -71,11 +71,11 @@ def generate_chain(
         steering = [steer(clip_seed)] if steer else []
         clip = backbone.decode(backbone.sample([prompt], [clip_seed], steering=steering, first_frames=[frame]))[0]
         video = joining.join(video, clip, fps) if video else encode_mp4(clip, fps)
-        frame = joining.read_ending(video).last_frame
+        frame = joining.read_tail(video).last_frame
     return decode_mp4(video)[0]
 
 
-def rate_chain(frames: Frames, starts: VideoStarts, method: str) -> Chain:
+def rate_chain(frames: Frames, starts: FirstFrameLoader, method: str) -> Chain:
     """Measure a joined video (F, H, W, 3) of `CLIPS` equally long clips."""
     likeness = [starts.likeness(clip) for clip in np.split(frames[1:], CLIPS)]
     changes = np.reshape([np.abs(b.astype(np.int16) - a).mean() for a, b in pairwise(frames)], (CLIPS, -1))
@@ -95,7 +95,7 @@ def measure(run: Run, device: str = "cpu") -> list[Chain]:
     for identity_id in sorted({*run.identity_ids()} & {*adapters.list_identities(run.location)}):
         adapter = adapters.resolve(run.location, identity_id)
         refusals.check(adapter.location)
-        starts, state = VideoStarts(recipe, run, identity_id), adapters.load(adapter.weights)
+        starts, state = FirstFrameLoader(recipe, run, identity_id), adapters.load(adapter.weights)
         person = run.identity(identity_id)
         steer = partial(steerer.clip, [person.references], recipe.sampling.steering)
         for name, caption in zip_longest(starts.photos, person.captions, fillvalue=""):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import posixpath
 import tempfile
+from dataclasses import replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
@@ -16,7 +17,7 @@ from magicid.clips.mp4 import encode_mp4
 from magicid.devices import device_name
 from magicid.errors import MagicIDError
 from magicid.operations.prompt_hints import unknown_words, vocabulary_warning
-from magicid.operations.video_start import VideoStart, VideoStarts
+from magicid.operations.video_start import FirstFrameLoader, VideoStart
 from magicid.out_of_memory import explained
 from magicid.planning import fitting
 from magicid.planning.detection import local_gpus, usable_gib
@@ -85,7 +86,7 @@ def generate_video(
     refusals.check(adapter.location)  # the person may have withdrawn during the minutes of sampling
     fps = recipe.sampling.fps
     video = joining.join(start.video, frames, fps) if start and start.video else encode_mp4(frames, fps)
-    storage.write_bytes(out, _signed(video, recipe, adapter.version))
+    storage.write_bytes(out, _signed(video, recipe, adapter.version, start))
 
 
 def _start(
@@ -96,10 +97,10 @@ def _start(
         raise MagicIDError("a clip cannot start from both a photo and a video", "give only one of them")
     if photo is not None:
         has_size = "sampling.height" in overrides or "sampling.width" in overrides
-        return VideoStarts(recipe, run, identity_id).from_photo(photo, keep_shape=not has_size)
+        return FirstFrameLoader(recipe, run, identity_id).from_photo(photo, keep_shape=not has_size)
     if video is None:
         return None
-    start = VideoStarts(recipe, run, identity_id).from_video(video)
+    start = FirstFrameLoader(recipe, run, identity_id).from_video(video)
     for key, value in start.overrides.items():
         if overrides.get(key, value) != value:
             raise MagicIDError(f"the video to continue has {key} = {value}, not {overrides[key]}", f"leave out {key}")
@@ -131,11 +132,13 @@ def _steering(backbone: PipelineBackbone, run: Run, identity_id: str, seed: int)
     return [Steerer(backbone).clip([references], recipe.sampling.steering, seed)]
 
 
-def _signed(video: bytes, recipe: Recipe, version: str) -> bytes:
+def _signed(video: bytes, recipe: Recipe, version: str, start: VideoStart | None = None) -> bytes:
     """Return the video with signed metadata that marks it as AI-generated, as the endpoint does.
 
     The signature uses a throwaway self-made certificate, so verifiers will not trust the signer.
     """
     claim = provenance.Claim(recipe.name, base_sha256(recipe), version, datetime.now(UTC).isoformat(timespec="seconds"))
+    if start:
+        claim = replace(claim, source_kind="video" if start.video else "photo", source_sha256=start.sha256)
     with tempfile.TemporaryDirectory() as folder:
         return provenance.sign(video, claim, provenance.Signer.self_made(f"{folder}/certificate"))

@@ -31,6 +31,7 @@ class VideoStart:
 
     frame: NDArray[np.uint8]
     fps: int
+    sha256: str  # of the photo's or the source video's file
     video: bytes = b""
 
     @property
@@ -39,7 +40,7 @@ class VideoStart:
         return {"sampling.height": self.frame.shape[0], "sampling.width": self.frame.shape[1], "sampling.fps": self.fps}
 
 
-class VideoStarts:
+class FirstFrameLoader:
     """Provides verified first frames for the videos of one person in a run.
 
     Attributes:
@@ -61,7 +62,8 @@ class VideoStarts:
             raise MagicIDError("the threshold of evaluation.identity is unknown", "set evaluation.verified")
         self.same_person = recipe.evaluation.same_person
         uris = run.identity(identity_id).photos if run.has(identity_uri(identity_id)) else []
-        self.photos = {posixpath.basename(uri): read_image(run.path(uri)) for uri in uris}
+        self._paths = {posixpath.basename(uri): run.path(uri) for uri in uris}
+        self.photos = {name: read_image(path) for name, path in self._paths.items()}
         references = references_of(list(self.photos.values()), self._faces)
         if references is None:
             raise IdentityError(f"the run has no photos of {identity_id} to verify a face with", "generate from text")
@@ -83,10 +85,16 @@ class VideoStarts:
         if keep_shape:
             step = video_models.get(self._recipe.backbone.kind).pixel_step
             size = clip_size(photo.shape[0], photo.shape[1], *size, step)
-        return VideoStart(first_frame(photo, *size, self._faces, self._references, self.same_person), sampling.fps)
+        return VideoStart(
+            first_frame(photo, *size, self._faces, self._references, self.same_person),
+            sampling.fps,
+            storage.sha256_bytes(storage.read_bytes(self._paths[name])),
+        )
 
     def from_video(self, location: str) -> VideoStart:
         """Start from the last frame of an MP4 that one of the person's adapters generated.
+
+        Any signer is accepted, so this check only prevents mistakes. The caller holds the weights anyway.
 
         Raises:
             StorageError: the file cannot be read.
@@ -102,8 +110,8 @@ class VideoStarts:
                 f"{name} is not an unchanged video that was generated with only {self._identity_id}'s adapter",
                 "give a video of this person from `magicid generate` or the endpoint",
             )
-        ending, clip_frames = joining.read_ending(video), self._recipe.sampling.frames
-        joining.check_length(ending.frames, clip_frames)
+        tail, clip_frames = joining.read_tail(video), self._recipe.sampling.frames
+        joining.check_length(tail.frames, clip_frames)
         with open_mp4(video) as container:  # The video's first frame may be a given photo, which does not count.
             generated = np.stack(list(deque(islice(rgb_frames(container), 1, None), maxlen=clip_frames - 1)))
         if (likeness := self.likeness(generated)) < self.same_person:
@@ -111,7 +119,7 @@ class VideoStarts:
                 f"the end of {name} does not pass face verification: {likeness:.2f} is below {self.same_person:.2f}",
                 "generate it again with another seed",
             )
-        return VideoStart(ending.last_frame, ending.fps, video)
+        return VideoStart(tail.last_frame, tail.fps, storage.sha256_bytes(video), video)
 
     def likeness(self, frames: Frames) -> float:
         """Return the cosine similarity of RGB frames (F, H, W, 3) to the person's photos, as the endpoint rates it."""

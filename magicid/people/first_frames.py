@@ -19,7 +19,7 @@ def first_frame(
     width: int,
     faces: FaceReader,
     references_ND: NDArray[np.float32],
-    same_person: float,
+    min_similarity: float,
 ) -> NDArray[np.uint8]:
     """Crop an RGB photo around its largest face, and return it as a uint8 RGB frame (height, width, 3).
 
@@ -28,7 +28,7 @@ def first_frame(
 
     Args:
         references_ND: The unit embeddings of the person's training photos, computed by `faces`.
-        same_person: The mean cosine similarity with them that the face must reach.
+        min_similarity: The mean cosine similarity with them that the face must reach.
 
     Raises:
         PhotoError: The frame shows no face, several faces or another person. The error's `code` says which.
@@ -41,6 +41,6 @@ def first_frame(
         raise PhotoError(f"{subject} shows no face", _ACTION, "no_face")
     if len(detected) > 1:
         raise PhotoError(f"{subject} shows {len(detected)} faces", _ACTION, "several_faces")
-    if (references_ND @ detected[0].embedding).mean() < same_person:
+    if (references_ND @ detected[0].embedding).mean() < min_similarity:
         raise PhotoError(f"{subject} does not pass face verification", _ACTION, "different_person")
     return frame

@@ -12,7 +12,7 @@ import numpy as np
 
 from magicid import storage
 from magicid.adapters.provenance import Claim, Signer, sign
-from magicid.clips.joining import join, read_ending
+from magicid.clips.joining import join, read_tail
 from magicid.clips.mp4 import encode_mp4
 from serve.clips import clip_uri
 from serve.label import with_label, without_label
@@ -42,16 +42,18 @@ class ClipWriter:
             StorageError: The file cannot be written.
             SourceUnavailable: The source video was deleted.
         """
+        source, fps = job.request.source, job.request.fps
         claim = Claim(
             base=job.target.model.split(":")[0],
             base_sha256=self.base_sha256,
             adapter_version="+".join(str(adapter.target.version) for adapter in job.adapters) or None,
             created=datetime.now(UTC).isoformat(timespec="seconds"),
             video_id=job.id,
+            source_kind=source.kind if source else None,
+            source_sha256=source.sha256 if source else None,
         )
         if self.visible_label:
             frames = with_label(frames)
-        source, fps = job.request.source, job.request.fps
         if source and source.kind == "video":
             video = join(read_source(self.location, source), frames, fps)
         else:
@@ -63,7 +65,7 @@ class ClipWriter:
 
     def last_frame(self, video: Source) -> np.ndarray:
         """Return a stored video's last frame (height, width, 3). Raises SourceUnavailable or StorageError."""
-        frame = read_ending(read_source(self.location, video)).last_frame
+        frame = read_tail(read_source(self.location, video)).last_frame
         return without_label(frame) if self.visible_label else frame
 
     def remove(self, uri: str) -> None:

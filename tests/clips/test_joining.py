@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from magicid.clips import mp4
-from magicid.clips.joining import MAX_JOINED_FRAMES, check_length, join, read_ending
+from magicid.clips.joining import MAX_JOINED_FRAMES, check_length, join, read_tail
 from magicid.clips.mp4 import decode_mp4, encode_mp4
 from magicid.errors import MagicIDError, StorageError
 
@@ -26,9 +26,9 @@ def test_a_chain_has_each_frame_once_and_never_changes_the_earlier_frames(side):
     frames = brightening(17, side)
     video = encode_mp4(frames[:5], 24)
     for start in (4, 8, 12):
-        before, ending = decode_mp4(video)[0], read_ending(video)
-        assert (ending.frames, ending.fps) == (start + 1, 24)
-        np.testing.assert_array_equal(ending.last_frame, before[-1])
+        before, tail = decode_mp4(video)[0], read_tail(video)
+        assert (tail.frames, tail.fps) == (start + 1, 24)
+        np.testing.assert_array_equal(tail.last_frame, before[-1])
         video = join(video, frames[start : start + 5], 24)
         np.testing.assert_array_equal(decode_mp4(video)[0][: start + 1], before)
     assert numbers(decode_mp4(video)[0]) == list(range(17))
@@ -50,6 +50,6 @@ def test_bad_input_is_rejected():
     with pytest.raises(MagicIDError, match="the limit is"):
         check_length(MAX_JOINED_FRAMES - 3, 5)
     with pytest.raises(StorageError, match="cannot decode"):
-        read_ending(b"text")
+        read_tail(b"text")
     with pytest.raises(ValueError, match="the clip is 48x48"):
         join(encode_mp4(brightening(5), 8), brightening(5, 48), 8)

@@ -18,7 +18,7 @@ from magicid.clips.mp4 import encode_mp4, inflate_photo, read_clip
 from magicid.errors import MagicIDError
 from magicid.laboratory import chain
 from magicid.operations.video import _signed
-from magicid.operations.video_start import VideoStarts
+from magicid.operations.video_start import FirstFrameLoader
 from magicid.people.photos import read_image
 from magicid.runs.directory import Run
 from tests.serve.endpoint import store_identity
@@ -97,7 +97,7 @@ def test_other_people_and_bad_input_are_rejected_before_the_model_loads(run, mon
 
 def test_the_chain_measurement_finds_seams_and_ignores_given_frames(run):
     frames = np.concatenate([still(ADA[0], 1), still(BRUNO[1], 4), still(ADA[0], 4)])
-    rated = chain.rate_chain(frames, VideoStarts(run.recipe(), run, "ada"), chain.ADAPTER)
+    rated = chain.rate_chain(frames, FirstFrameLoader(run.recipe(), run, "ada"), chain.ADAPTER)
     assert rated.verified == [False, False, True, True]
     assert rated.likeness[0] == rated.likeness[1]
     cut = difference(frames[0], frames[1])

@@ -202,6 +202,9 @@ def test_delivery_records_the_safeguards_and_checks_the_photo_again(bench, repli
     assert replica.run_next() == "completed"
     made = bench.endpoint.jobs.get(video["id"], None).made
     assert (made.moderated, made.labelled) == (True, False)
+    claim = provenance.read(bench.a.get(f"/v1/videos/{video['id']}/content").content).claim
+    photo = storage.read_bytes(bench.run.path("identities/ada/photo-0.png"))
+    assert (claim.source_kind, claim.source_sha256) == ("photo", storage.sha256_bytes(photo))
     replica.checks.check_frames = lambda _: storage.remove(bench.run.path("identities/ada/photo-0.png"))
     ok(animate(bench.a, num_frames=5))
     assert replica.run_next() == "source_unavailable"
