@@ -14,6 +14,7 @@ from typing import Any
 
 import psycopg
 import pytest
+from sqlalchemy import make_url
 
 from serve.database import Database
 from tests import postgres_programs
@@ -83,17 +84,20 @@ def postgres_template(make_postgres: Callable[..., str]) -> str:
 
 
 @pytest.fixture(params=["sqlite", "postgresql"])
-def database_url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
-    """Return the URL of a new database, once for SQLite and once for PostgreSQL.
+def database_url(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
+    """Yield the URL of a new database, once for SQLite and once for PostgreSQL.
 
     The database is empty, unless the test also uses the fixture `database`.
     """
     if request.param == "sqlite":
-        return f"sqlite:///{tmp_path / 'records.sqlite'}"
-    create_database = request.getfixturevalue("make_postgres")
-    if "database" in request.fixturenames:
-        return create_database(request.getfixturevalue("postgres_template"))
-    return create_database()
+        yield f"sqlite:///{tmp_path / 'records.sqlite'}"
+        return
+    server, create_database = map(request.getfixturevalue, ("postgres_server", "make_postgres"))
+    template = request.getfixturevalue("postgres_template") if "database" in request.fixturenames else "template1"
+    yield (url := create_database(template))
+    # Hundreds of databases would otherwise be written to the disk, and take half a minute to remove.
+    with psycopg.connect(server, autocommit=True) as connection:
+        connection.execute(f"drop database if exists {make_url(url).database} with (force)".encode())
 
 
 @pytest.fixture

@@ -52,7 +52,6 @@ def expected(tmp_path_factory, wanted):
     return made
 
 
-@pytest.mark.gpu
 def test_the_next_block_is_denoised_during_encoding_and_gives_the_same_rows(tmp_path, monkeypatch, wanted, expected):
     both_denoised, encode = threading.Barrier(2, timeout=60), generation.encode_mp4
 
