@@ -127,7 +127,7 @@ class Gpus:
         finally:
             if piece is not None:
                 (pool.interrupted if pool.trains else pool.todo).appendleft(piece)
-            self._on.pop(asyncio.current_task(), None)  # type: ignore[arg-type]
+            self._on.pop(asyncio.current_task(), None)  # type: ignore[arg-type]  # This always runs in a task.
             pool.running -= 1
             pool.size -= pool.gpus > 1
             for gpu in self.free.keys() & gpus:

@@ -15,14 +15,14 @@ class HunyuanVideo15(VideoModel):
     transformer = "HunyuanVideo15Transformer3DModel"
     vae = "AutoencoderKLHunyuanVideo15"
     text_parts = ("text_encoder", "tokenizer", "text_encoder_2", "tokenizer_2")
-    configuration = {"num_attention_heads": 16, "attention_head_dim": 128, "num_layers": 54}  # noqa: RUF012
+    configuration = {"num_attention_heads": 16, "attention_head_dim": 128, "num_layers": 54}  # noqa: RUF012 -- read-only
     blocks = ("num_layers",)
     published = (
         Published(title, "hunyuanvideo-community/HunyuanVideo-1.5-Diffusers-480p_t2v", Parameters(8.3e9, 1.3e9, 7.3e9)),
     )
     licence = "Tencent Hunyuan Community"
     text_tokens = 1000
-    sampling = {"fps": 24, "steps": 50, "guidance_scale": 6.0, "shift": 5.0}  # noqa: RUF012
+    sampling = {"fps": 24, "steps": 50, "guidance_scale": 6.0, "shift": 5.0}  # noqa: RUF012 -- read-only
     text_layers = r"context|image_embedder|attn\.(add_|to_add_out)"
 
     def load_pipeline(self, folder, **options):

@@ -114,7 +114,7 @@ def test_the_model_passes_the_checks_and_samples_like_its_pipeline(recipe, folde
     assert (latents - other).abs().max() > 1e-3
 
 
-def test_a_person_is_trained_and_served(recipe, folder, tmp_path, monkeypatch, start_replica) -> None:  # noqa: F811
+def test_a_person_is_trained_and_served(recipe, folder, tmp_path, monkeypatch, start_replica) -> None:  # noqa: F811 -- a fixture
     sft, hpo = train(recipe, Run(str(tmp_path / "run")))
     before, after = storage.read_arrays(sft), storage.read_arrays(hpo)
     assert all(before[key].any() and not np.array_equal(before[key], after[key]) for key in after if ".lora_B." in key)

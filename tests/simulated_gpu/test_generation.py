@@ -100,7 +100,7 @@ def test_steering_raises_face_similarity_with_the_trained_face_world_model():
     assert similarity([Steerer(backbone).clip([photo_embeddings], 0.05, 1)]) > similarity([])
 
 
-def test_a_steered_video_of_two_people_starts_from_a_frame(folders, detector):  # noqa: F811
+def test_a_steered_video_of_two_people_starts_from_a_frame(folders, detector):  # noqa: F811 -- a fixture
     detector.faces = FACE_BOXES
     model = Model(folders, "wan22-5b", "")
     backbone, clip = model.backbone, model.recipe.sampling
