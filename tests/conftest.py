@@ -48,13 +48,14 @@ def pytest_unconfigure() -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Keep each file on one worker, so that its fixtures run once.
 
-    Tests that start Ray form two groups, one for each worker. The group "ray" starts first and "ray-2" last, so that
-    they overlap little: on two cores, a cluster of several nodes starves any other cluster.
+    Tests that start Ray form two groups, which start first, one on each worker. The other files then go to whichever
+    worker is free. On two cores, a cluster of several nodes starves any other cluster, so such tests belong to the
+    longer group, "ray", and run after "ray-2" has finished.
     """
     for item in items:
         if not item.get_closest_marker("xdist_group"):
             item.add_marker(pytest.mark.xdist_group(item.nodeid.split("::")[0]))
-    positions = {"ray": -1, "ray-2": 1}
+    positions = {"ray": -2, "ray-2": -1}
     items.sort(key=lambda item: positions.get(item.get_closest_marker("xdist_group").args[0], 0))
 
 
