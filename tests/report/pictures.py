@@ -8,7 +8,6 @@ This command reads runs/demo/report.html and writes docs/report.png and docs/pai
 from __future__ import annotations
 
 import io
-import shutil
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -17,7 +16,7 @@ from pathlib import Path
 from PIL import Image
 from playwright.sync_api import Browser, Locator, sync_playwright
 
-from tests.serve.browser import ARGUMENTS, BROWSERS
+from tests.serve.browser import ARGUMENTS, EXECUTABLE, NO_BROWSER
 
 DOCS = Path(__file__).parents[2] / "docs"
 TAKES, PAIRS = 2, 3  # The number of before-and-after rows, and of preference pairs, in the screenshots.
@@ -31,12 +30,11 @@ HIDE_EXTRAS = f"""
 @contextmanager
 def browser() -> Iterator[Browser | None]:
     """Launch the first supported browser on PATH, or yield None if there is none."""
-    executable = next(filter(None, map(shutil.which, BROWSERS)), None)
-    if executable is None:
+    if EXECUTABLE is None:
         yield None
         return
     with sync_playwright() as playwright:
-        launched = playwright.chromium.launch(executable_path=executable, args=ARGUMENTS)
+        launched = playwright.chromium.launch(executable_path=EXECUTABLE, args=ARGUMENTS)
         yield launched
         launched.close()
 
@@ -44,7 +42,7 @@ def browser() -> Iterator[Browser | None]:
 def take(report: Path, out: Path) -> None:
     """Write the first person's preference pairs to `pairs.png`, and their photos and clips to `report.png`."""
     with browser() as chromium:
-        assert chromium, f"none of {', '.join(BROWSERS)} is on PATH"
+        assert chromium, NO_BROWSER
         page = chromium.new_page(
             viewport={"width": 1000, "height": 1600}, device_scale_factor=1.5, reduced_motion="reduce"
         )

@@ -11,6 +11,8 @@ import pytest
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 BROWSERS = ("chromium", "chromium-browser", "google-chrome", "chrome")
+EXECUTABLE = next(filter(None, map(shutil.which, BROWSERS)), None)
+NO_BROWSER = f"no browser found: none of {', '.join(BROWSERS)} is on PATH"
 DISABLED_FEATURES = [
     # Chromium draws its address bar as web pages and starts a spare renderer, which costs each test a second.
     "InitialWebUI", "PreloadTopChromeWebUI", "SpareRendererForSitePerProcess", "WebUIOmniboxAimPopup",
@@ -42,12 +44,11 @@ expect.set_options(timeout=30_000)  # In milliseconds. A busy machine can delay 
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
-    executable = next(filter(None, map(shutil.which, BROWSERS)), None)
-    if executable is None:
+    if EXECUTABLE is None:
         # The browser is a system package that `make setup` cannot install.
-        pytest.skip(f"no browser found: none of {', '.join(BROWSERS)} is on PATH")
+        pytest.skip(NO_BROWSER)
     with sync_playwright() as playwright:
-        launched = playwright.chromium.launch(executable_path=executable, args=ARGUMENTS)
+        launched = playwright.chromium.launch(executable_path=EXECUTABLE, args=ARGUMENTS)
         yield launched
         launched.close()
 

@@ -25,7 +25,7 @@ from magicid.world.language import caption
 from magicid.world.renderer import photo_places, render_crowd, render_photos, sample_people
 from serve.enrolment.photo_check import MESSAGES
 from tests.ray_jobs.job import ROOT
-from tests.serve.browser import browser, open_page, screenshot, sign_in
+from tests.serve.browser import EXECUTABLE, NO_BROWSER, browser, open_page, screenshot, sign_in
 from tests.serve.served import Served
 
 __all__ = ["browser"]
@@ -76,6 +76,8 @@ def enrol_and_generate(page: Page, key: str, photos: list[Path]) -> bytes:
     return download.value.path().read_bytes()
 
 
+# The fixture `browser` would skip this test too, but only after `served` has started Ray.
+@pytest.mark.skipif(EXECUTABLE is None, reason=NO_BROWSER)
 def test_the_page_and_the_example_client_take_a_person_from_upload_to_video(
     served: Served, browser: Browser, tmp_path: Path
 ) -> None:
