@@ -36,7 +36,7 @@ from tests.serve.calls import error_of, post
 from tests.serve.endpoint import BASE, BASE_SHA256, SIDE, Server, publish, store_identity
 from tests.serve.enrolment_bench import FINGERPRINT, Bench, FakePhotoChecks, ok
 from tests.serve.test_openai_client import connect
-from tests.serve.test_worker import FakeMetrics
+from tests.serve.worker_bench import FakeMetrics
 
 pytestmark = pytest.mark.filterwarnings("ignore:The Sora API:DeprecationWarning")
 

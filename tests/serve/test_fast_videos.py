@@ -33,7 +33,7 @@ from tests.serve.calls import as_tenant, error_of, post
 from tests.serve.endpoint import BASE, Endpoint, Server
 from tests.serve.job_records import ADA, claim
 from tests.serve.test_likeness import FakeJudge
-from tests.serve.test_worker import FakeMetrics
+from tests.serve.worker_bench import FakeMetrics
 from tests.tiny_models import tiny_folder, tiny_recipe
 
 

@@ -40,7 +40,7 @@ from serve.tables import outbox, shares
 from tests.serve.calls import as_tenant, error_of, post
 from tests.serve.endpoint import BASE, Endpoint, Server, publish, store_identity
 from tests.serve.job_records import ADA, REQUEST, Clock, claim, make_job
-from tests.serve.test_worker import Bench, bench, models, until
+from tests.serve.worker_bench import Bench, bench, models, until
 
 __all__ = ["bench", "models"]
 

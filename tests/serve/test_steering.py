@@ -21,7 +21,7 @@ from tests.serve import people
 from tests.serve.calls import post
 from tests.serve.endpoint import BASE
 from tests.serve.test_likeness import FakeJudge, job_of
-from tests.serve.test_worker import FakeMetrics, bench, models
+from tests.serve.worker_bench import FakeMetrics, bench, models
 
 __all__ = ["bench", "models"]
 

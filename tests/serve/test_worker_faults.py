@@ -28,7 +28,7 @@ from serve.replica.sampler import Sample
 from serve.replica.worker import Worker
 from serve.schema import FAILED, QUEUED, Likeness, Target
 from tests.serve.job_records import REQUEST, Clock, migrated_database, open_store
-from tests.serve.test_worker import FakeClipWriter, FakeMetrics, until
+from tests.serve.worker_bench import FakeClipWriter, FakeMetrics, until
 
 OUTAGE = StorageError("503 Slow Down", "try again")
 RECIPE = recipe.load("face-world")

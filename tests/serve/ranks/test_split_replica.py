@@ -30,7 +30,7 @@ from tests.backbones.test_token_parallel import random_lora
 from tests.serve.job_records import migrated_database
 from tests.serve.ranks.group import break_at, decode_strips, follow, has_copies, ranks, report
 from tests.serve.test_sampler import finish
-from tests.serve.test_worker import FakeClipWriter, FakeMetrics, PausableSampler, until
+from tests.serve.worker_bench import FakeClipWriter, FakeMetrics, PausableSampler, until
 
 pytestmark = pytest.mark.slow
 
