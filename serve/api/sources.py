@@ -43,13 +43,13 @@ def resolve(call: Call, body: CreateVideo) -> Resolved:
 
     Raises:
         ApiError: The source is unknown or unsuitable, or the key may not use it. See also `resolve_adapters`.
-        NotFound: The video does not exist, or belongs to another tenant.
+        NotFound: The video does not exist, or the key may not see it.
     """
     field = _VIDEO if isinstance(body, ExtendVideo) else _PHOTO
     if getattr(body, field) and (reason := why_not_offered(call.context.parts.recipe)):
         raise _invalid(field, f"{reason}: request a video from text alone")
     if isinstance(body, ExtendVideo):
-        return _continuation(call, body, call.jobs.get(body.video.id, call.tenant.name))
+        return _continuation(call, body, call.jobs.get(body.video.id, call.scope))
     body = read_tags(call, body)
     chosen = resolve_adapters(call, body)
     if body.input_reference is None:
@@ -95,6 +95,8 @@ def _size_for(recipe: Recipe, aspect: float) -> str:
 
 
 def _continuation(call: Call, body: CreateVideo, video: Job) -> Resolved:
+    if video.tenant != call.tenant.name:  # Only an admin key finds such a video.
+        raise _invalid(_VIDEO, f"it belongs to the tenant {video.tenant}: continue it with that tenant's key")
     if video.status != COMPLETED:
         code = "video_failed" if video.status == FAILED else "video_not_ready"
         raise ApiError(409, code, "only a completed video can be continued: check its status", param=_VIDEO)

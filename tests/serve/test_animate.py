@@ -32,9 +32,10 @@ from serve.replica.likeness import Judge
 from serve.replica.sampler import BatchSampler
 from serve.replica.worker import Worker
 from serve.schema import GenerationResult, Likeness, Source
+from tests.serve.backup.site import Site
 from tests.serve.calls import error_of, post
 from tests.serve.endpoint import BASE, BASE_SHA256, SIDE, Server, publish, store_identity
-from tests.serve.enrolment_bench import FINGERPRINT, Bench, FakePhotoChecks, ok
+from tests.serve.enrolment_bench import FINGERPRINT, FakePhotoChecks, ok
 from tests.serve.test_openai_client import connect
 from tests.serve.worker_bench import FakeMetrics
 
@@ -54,7 +55,7 @@ class AcceptAll(FakePhotoChecks):
 
 @pytest.fixture
 def bench(tmp_path):
-    bench = Bench(tmp_path, AcceptAll(), recipe="demo", base=BASE)
+    bench = Site(tmp_path, photo_checks=AcceptAll(), recipe="demo", base=BASE)
     store_identity(bench.endpoint.run, "ada", ADA)
     return bench
 
@@ -194,7 +195,8 @@ def test_a_source_video_needs_the_enabled_safeguards_and_the_same_tenant(bench, 
     monkeypatch.setitem(vars(bench.endpoint.settings), setting, True)
     assert "no record of" in error_of(extend(bench.a, before), 400)["message"]
     ok(extend(bench.a, after))
-    error_of(extend(bench.root, after), 404)
+    error_of(extend(bench.b, after), 404)
+    assert "belongs to the tenant team-a" in error_of(extend(bench.root, after), 400)["message"]
 
 
 def test_delivery_records_the_safeguards_and_checks_the_photo_again(bench, replica):
@@ -208,6 +210,19 @@ def test_delivery_records_the_safeguards_and_checks_the_photo_again(bench, repli
     replica.checks.check_frames = lambda _: storage.remove(bench.run.path("identities/ada/photo-0.png"))
     ok(animate(bench.a, num_frames=5))
     assert replica.run_next() == "source_unavailable"
+
+
+def test_queued_videos_find_their_sources_after_a_restore(bench, replica):
+    replica.judge.same_person = -1  # The adapter is untrained.
+    first = ok(animate(bench.a, num_frames=5))
+    assert replica.run_next() == "completed"
+    queued = [ok(extend(bench.a, first["id"], num_frames=5)), ok(animate(bench.a, "photo-1.png", num_frames=5))]
+    bench.back_up()
+    bench.lose("run", "data")
+    bench.restore()
+    assert [replica.run_next() for _ in queued] == ["completed"] * 2
+    files = [bench.a.get(f"/v1/videos/{video['id']}/content").content for video in queued]
+    assert [len(decode_mp4(file)[0]) for file in files] == [9, 5]
 
 
 def test_a_block_stops_queued_and_new_requests(bench, replica):
