@@ -45,6 +45,7 @@ def provenance(
             rows += [["generator", claim.generator or ""], ["base model", f"{claim.base} {claim.base_sha256}"]]
             rows += [["adapter", claim.adapter_version or "none"], ["created", claim.created]]
             rows += [["video", claim.video_id]] if claim.video_id else []
+            rows += [["starts from", f"{claim.source_kind} {claim.source_sha256}"]] if claim.source_kind else []
         show(["", ""], rows)
     for problem in record.problems:
         typer.echo(escape_controls(problem))

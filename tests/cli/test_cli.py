@@ -175,7 +175,8 @@ def test_a_damaged_alias_file_is_reported_and_all_adapters_are_listed(tmp_path: 
 def test_provenance_is_reported_with_an_exit_code(tmp_path: Path) -> None:
     plain, marked, changed, root = (str(tmp_path / name) for name in ("a.mp4", "b.mp4", "c.mp4", "keys/root.pem"))
     video = encode_mp4(np.random.default_rng(0).integers(0, 255, (3, 48, 48, 3), dtype=np.uint8), 8)
-    claim = Claim("face-world", "b" * 64, "28ae72f7565f", "2026-11-24T10:00:00+00:00")
+    source = {"source_kind": "photo", "source_sha256": "c" * 64}
+    claim = Claim("face-world", "b" * 64, "28ae72f7565f", "2026-11-24T10:00:00+00:00", **source)
     signed = sign(video, claim, Signer.self_made(tmp_path / "keys"))
     Signer.self_made(tmp_path / "others")
     Path(plain).write_bytes(video)
@@ -191,6 +192,7 @@ def test_provenance_is_reported_with_an_exit_code(tmp_path: Path) -> None:
     assert (code, text.splitlines()[0]) == (0, "valid")
     for part in ("magicid (trusted)", "28ae72f7565f", "face-world", "b" * 64, "2026-11-24T10:00:00+00:00"):
         assert part in text
+    assert f"starts from photo {'c' * 64}" in " ".join(text.split())
     code, text = provenance(marked)
     assert (code, "give --root to check" in text) == (0, True)
     code, text = provenance(marked, "--root", str(tmp_path / "others" / "root.pem"))
