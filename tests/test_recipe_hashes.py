@@ -6,6 +6,7 @@ import pytest
 
 from magicid.clips import wanted
 from magicid.laboratory import study
+from magicid.people.originals import training_overrides
 from magicid.recipe import Recipe
 from magicid.schema import TRAINED_CLIP
 from magicid.storage import sha256_json
@@ -58,3 +59,9 @@ def test_the_hashes_are_those_of_version_0_1_0():
 def test_a_key_changes_only_its_own_hashes(key, value, changed):
     before, after = hashes(DEFAULTS), hashes(DEFAULTS.with_overrides({key: value}))
     assert [name for name in before if before[name] != after[name]] == changed.split()
+
+
+def test_the_hash_of_a_manifest_row_omits_the_same_overrides_as_in_released_versions():
+    sections = {name: keys for name, keys in DEFAULTS.model_dump().items() if isinstance(keys, dict)}
+    overrides = {f"{name}.{key}": "1" for name, keys in sections.items() for key in keys}
+    assert overrides.keys() - training_overrides(overrides).keys() == {"sft.min_likeness"}

@@ -416,7 +416,7 @@ def settings_sha256(recipe: Recipe, base_sha256: str, *, steered: bool) -> str:
     Omitting unused keys also lets a study continue in a folder from a release that did not have them.
     """
     sections = recipe.hashed(Hash.STUDY)
-    if not steered:
+    if not steered:  # This depends on the plan, which a mark on the field cannot see.
         del sections["sampling"]["steering"]
     return storage.sha256_json({**sections, "base_sha256": base_sha256})
 

@@ -15,9 +15,12 @@ from magicid.errors import ManifestError, StorageError
 from magicid.people.lists import photo_files
 from magicid.people.lists.rows import ManifestRow
 from magicid.people.lists.zipped_photos import expand_archives, names_archive
+from magicid.recipe import Recipe
+from magicid.recipe.hashing import Hash
 from magicid.schema import Identity
 
 _THREADS = 8  # Object stores have a high latency per request.
+_CHANGEABLE_KEYS = Recipe.never_hashed(Hash.ROW)
 
 
 def stamp(photos: Sequence[str]) -> str:
@@ -27,8 +30,8 @@ def stamp(photos: Sequence[str]) -> str:
 
 
 def training_overrides(overrides: Mapping[str, str]) -> dict[str, str]:
-    """Return a person's overrides without `sft.min_likeness`, which may change so that a stopped person continues."""
-    return {key: value for key, value in overrides.items() if key != "sft.min_likeness"}
+    """Return a person's overrides without the keys that may change, so that a stopped person can continue."""
+    return {key: value for key, value in overrides.items() if key not in _CHANGEABLE_KEYS}
 
 
 def settings_sha256(row: ManifestRow) -> str:

@@ -21,7 +21,8 @@ class Hash(Flag):
     CLIP = auto()  # a clip's id, from `backbone`, `sampling` and `fast`
     CHECKPOINT = auto()  # decides whether a training resumes, from `trainer` and either `sft` or `hpo`
     STUDY = auto()  # marks a folder of `magicid.laboratory`
-    ALL = RUN | CLIP | CHECKPOINT | STUDY
+    ROW = auto()  # decides whether a started person's manifest row has changed, from the row's overrides
+    ALL = RUN | CLIP | CHECKPOINT | STUDY  # the hashes of a recipe; a key counts in `ROW` unless its mark names it
 
 
 @dataclass(frozen=True)

@@ -24,6 +24,15 @@ class Section(BaseModel):
         fields = cls.model_fields.items()
         return [(key, mark) for key, field in fields for mark in field.metadata if isinstance(mark, kind)]
 
+    @classmethod
+    def never_hashed(cls, target: Hash) -> set[str]:
+        """Return the dotted keys that do not count in a hash, whatever the recipe's values are."""
+        keys = {key for key, mark in cls.marks(NotHashed) if target in mark.hashes and mark.when is None}
+        for name, field in cls.model_fields.items():
+            if isinstance(field.annotation, type) and issubclass(field.annotation, Section):
+                keys |= {f"{name}.{key}" for key in field.annotation.never_hashed(target)}
+        return keys
+
     def hashed(self, target: Hash) -> dict[str, Any]:
         """Return the settings that count in a hash, as a nested dict of JSON values."""
         return self._dump_without([*self._not_hashed(target), *self._unused_later(target)])

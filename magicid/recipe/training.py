@@ -74,7 +74,7 @@ class Sft(Section):
         description="Shift of the training timesteps in the steps on single frames. With 1, half of those steps are "
         "below noise level 0.5, where facial detail is learned. 0 uses `trainer.shift`.",
     )
-    min_likeness: Annotated[float, NotHashed()] = Field(
+    min_likeness: Annotated[float, NotHashed(), NotHashed(Hash.ROW)] = Field(
         0.0,
         ge=0,
         le=1,
