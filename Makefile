@@ -107,7 +107,7 @@ lab: $(READY)  ## Run the small study on two people, and write its tables and fi
 	@$(BIN)/magicid results runs/lab/small --threshold $(VERIFIED) --out runs/lab/small/results
 
 lab-full: $(READY)  ## Run the whole study (hours): tuning on four people, results on eight others.
-	@for plan in dev dev-captions dev-cheaper dev-likeness dev-rounds dev-base-clips cheaper likeness pairs full recipe; do $(BIN)/python -m magicid.laboratory runs/lab --plan $$plan && \
+	@for plan in dev dev-cheaper dev-likeness dev-rounds dev-base-clips dev-pictures dev-robustness likeness pairs full recipe; do $(BIN)/python -m magicid.laboratory runs/lab --plan $$plan && \
 	  $(BIN)/magicid results runs/lab/$$plan --threshold $(VERIFIED) --out runs/lab/$$plan/results || exit 1; done
 
 world: $(READY)  ## Train the face world's models from scratch (hours on a CPU).
