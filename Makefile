@@ -87,7 +87,7 @@ lint-style: $(READY)
 	@$(BIN)/ruff format --check . && $(BIN)/ruff check .
 
 lint-types: $(READY)
-	@$(BIN)/mypy
+	@$(BIN)/mypy --num-workers 2
 
 docs: $(READY)  ## Regenerate docs/reference/ and the GPU tables.
 	@$(BIN)/python -m docs.generate
