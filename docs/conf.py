@@ -37,6 +37,8 @@ python_maximum_signature_line_length = 90
 
 html_theme = "furo"
 html_title = f"magicid {release}"
+html_static_path = ["tables.css"]
+html_css_files = ["tables.css"]
 html_show_copyright = False
 html_copy_source = False
 html_domain_indices = False
