@@ -46,7 +46,7 @@ while identity["status"] in ("queued", "training"):
 if identity["status"] != "ready":
     sys.exit(identity["error"]["message"] if identity["error"] else identity["status"])
 
-request = {"model": identity["model"], "prompt": "a person jumps on the beach"}
+request = {"model": identity["model"], "prompt": "a person leans in on the beach"}
 video = call("POST", "/videos", json=request, headers={"Idempotency-Key": str(uuid.uuid4())}).json()
 while video["status"] in ("queued", "in_progress"):
     time.sleep(1)

@@ -8,7 +8,7 @@ const call = async (path, body) => {
   if (!response.ok) throw new Error((await response.json()).error.message)
   return response
 }
-let video = await (await call("", { model: "demo:ada", prompt: "a person jumps on the beach" })).json()
+let video = await (await call("", { model: "demo:ada", prompt: "a person leans in on the beach" })).json()
 while (["queued", "in_progress"].includes(video.status)) {
   await new Promise((resolve) => setTimeout(resolve, 1000))
   video = await (await call(`/${video.id}`)).json()

@@ -7,7 +7,7 @@ import httpx
 
 headers = {"Authorization": f"Bearer {os.environ['MAGICID_API_KEY']}"}
 with httpx.Client(base_url="http://127.0.0.1:8000/v1", headers=headers) as api:
-    request = {"model": "demo:ada", "prompt": "a person jumps on the beach"}
+    request = {"model": "demo:ada", "prompt": "a person leans in on the beach"}
     video = api.post("/videos", json=request).raise_for_status().json()
     while video["status"] in ("queued", "in_progress"):
         time.sleep(1)

@@ -53,6 +53,6 @@ def test_documented_client_generates_and_downloads_a_clip(
     assert (job.status, job.target.identity_id, job.request.prompt) == (
         "completed",
         "ada",
-        "a person jumps on the beach",
+        "a person leans in on the beach",
     )
     assert (tmp_path / "clip.mp4").read_bytes() == storage.read_bytes(endpoint.file(job))
