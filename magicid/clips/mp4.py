@@ -38,10 +38,13 @@ _EXACT = (
 _BT709 = 1  # AVCOL_SPC_BT709, AVCOL_PRI_BT709 and AVCOL_TRC_BT709 share this number
 
 
-def encode_mp4(frames_FHWC: Frames, fps: int) -> bytes:
+def encode_mp4(frames_FHWC: Frames, fps: int, *, crf: int | None = None) -> bytes:
     """Encode uint8 RGB frames (F, H, W, 3), with even H and W, as an H.264 MP4 that plays at `fps`.
 
     The MP4's frame index is written last, so a truncated file cannot be mistaken for a complete one.
+
+    Args:
+        crf: x264's constant rate factor, up to 51; higher values give smaller files. The default is nearly lossless.
 
     Raises:
         ValueError: the frames are empty or not uint8 (F, H, W, 3), their height or width is odd, or `fps` is below 1.
@@ -52,9 +55,11 @@ def encode_mp4(frames_FHWC: Frames, fps: int) -> bytes:
     height, width = frames.shape[1:3]
     if height % 2 or width % 2 or fps < 1:
         raise ValueError(f"height and width must be even and fps at least 1, not {height}x{width} at {fps} fps")
+    options = _QUICK_X264 if height * width >= _QUICK_PIXELS else _X264
+    if crf is not None:
+        options = _X264 | {"crf": str(crf)}
     buffer = io.BytesIO()
     with av.open(buffer, "w", format="mp4") as container:
-        options = _QUICK_X264 if height * width >= _QUICK_PIXELS else _X264
         stream = container.add_stream("libx264", rate=fps, options=options)
         stream.width, stream.height, stream.pix_fmt = width, height, "yuv420p"
         context = stream.codec_context

@@ -6,18 +6,18 @@ import base64
 import io
 from dataclasses import dataclass, field
 
-import av
 import numpy as np
 from PIL import Image
 
 from magicid import storage
-from magicid.clips.mp4 import Frames, decode_mp4
+from magicid.clips.mp4 import Frames, decode_mp4, encode_mp4
 from magicid.errors import MagicIDError, StorageError
 from magicid.runs.directory import Run
 
 BUDGET = 16 * 2**20  # Total MP4 bytes per report. Base64 encoding adds another third.
 KEEP_BYTES = 96 * 2**10  # Clips up to this size are embedded without re-encoding.
 PREVIEW_SIDE = 320  # The longer side of re-encoded clips, in pixels.
+_PREVIEW_CRF = 26
 PHOTO_SIDE = 240
 POSTER_SIDE = 192
 
@@ -127,12 +127,5 @@ def preview(frames_FHWC: Frames, fps: int) -> bytes:
     height, width = frames_FHWC.shape[1:3]
     scale = min(1.0, PREVIEW_SIDE / max(height, width))
     new_height, new_width = (max(2, round(side * scale / 2) * 2) for side in (height, width))
-    buffer = io.BytesIO()
-    with av.open(buffer, "w", format="mp4") as container:
-        stream = container.add_stream("libx264", rate=fps, options={"crf": "25", "preset": "medium"})
-        stream.width, stream.height, stream.pix_fmt = new_width, new_height, "yuv420p"
-        for pixels in frames_FHWC:
-            small = Image.fromarray(pixels).resize((new_width, new_height), Image.Resampling.LANCZOS)
-            container.mux(stream.encode(av.VideoFrame.from_ndarray(np.asarray(small), format="rgb24")))
-        container.mux(stream.encode())
-    return buffer.getvalue()
+    small = [Image.fromarray(frame).resize((new_width, new_height), Image.Resampling.LANCZOS) for frame in frames_FHWC]
+    return encode_mp4(np.array(small), fps, crf=_PREVIEW_CRF)

@@ -14,6 +14,7 @@ import pytest
 from magicid.clips import mp4
 from magicid.clips.mp4 import decode_mp4, encode_mp4, inflate_photo, pan_photo, read_clip
 from magicid.errors import StorageError
+from magicid.report.media import preview
 from magicid.storage import sha256_bytes, write_bytes
 from tests.real_faces import photo as real_photo
 
@@ -58,8 +59,9 @@ def test_the_quick_setting_for_large_frames_loses_less_than_half_a_decibel(monke
 
 
 def round_trip_hashes() -> list[str]:
-    """Return the hashes of four encoded clips and of their decoded frames."""
+    """Return the hashes of four encoded clips and a report's preview, and of their decoded frames."""
     encoded = [encode_mp4(moving_square(13, size), 8) for size in (48, 64, 96, 264)]
+    encoded.append(preview(moving_square(13, 400), 8))
     return [sha256_bytes(content) for data in encoded for content in (data, decode_mp4(data)[0].tobytes())]
 
 
