@@ -30,7 +30,7 @@ def stamp(photos: Sequence[str]) -> str:
 
 
 def training_overrides(overrides: Mapping[str, str]) -> dict[str, str]:
-    """Return a person's overrides without the keys that may change, so that a stopped person can continue."""
+    """Return the overrides that must stay fixed once training starts. `sft.min_likeness`, for example, may change."""
     return {key: value for key, value in overrides.items() if key not in _CHANGEABLE_KEYS}
 
 

@@ -22,14 +22,14 @@ class Hash(Flag):
     CHECKPOINT = auto()  # decides whether a training resumes, from `trainer` and either `sft` or `hpo`
     STUDY = auto()  # marks a folder of `magicid.laboratory`
     ROW = auto()  # decides whether a started person's manifest row has changed, from the row's overrides
-    ALL = RUN | CLIP | CHECKPOINT | STUDY  # the hashes of a recipe; a key counts in `ROW` unless its mark names it
+    RECIPE = RUN | CLIP | CHECKPOINT | STUDY  # the hashes that are computed from a recipe, unlike `ROW`
 
 
 @dataclass(frozen=True)
 class NotHashed:
     """The key does not count in `hashes`. With `when`, that holds only for sections for which it returns true."""
 
-    hashes: Hash = Hash.ALL
+    hashes: Hash = Hash.RECIPE
     when: Callable[[Any], object] | None = None
 
 
@@ -37,7 +37,7 @@ class NotHashed:
 class AddedLater:
     """The key is newer than `hashes`, so it counts only if it differs from its default, the earlier behaviour."""
 
-    hashes: Hash = Hash.ALL
+    hashes: Hash = Hash.RECIPE
 
 
 @dataclass(frozen=True)

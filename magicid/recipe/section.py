@@ -26,7 +26,7 @@ class Section(BaseModel):
 
     @classmethod
     def never_hashed(cls, target: Hash) -> set[str]:
-        """Return the dotted keys that do not count in a hash, whatever the recipe's values are."""
+        """Return the dotted names of the keys and whole sections that a hash omits, whatever their values are."""
         keys = {key for key, mark in cls.marks(NotHashed) if target in mark.hashes and mark.when is None}
         for name, field in cls.model_fields.items():
             if isinstance(field.annotation, type) and issubclass(field.annotation, Section):

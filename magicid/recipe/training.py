@@ -74,7 +74,7 @@ class Sft(Section):
         description="Shift of the training timesteps in the steps on single frames. With 1, half of those steps are "
         "below noise level 0.5, where facial detail is learned. 0 uses `trainer.shift`.",
     )
-    min_likeness: Annotated[float, NotHashed(), NotHashed(Hash.ROW)] = Field(
+    min_likeness: Annotated[float, NotHashed(Hash.RECIPE | Hash.ROW)] = Field(
         0.0,
         ge=0,
         le=1,
@@ -96,7 +96,7 @@ class Sft(Section):
     )
 
 
-SFT_KEYS_WITHOUT_EFFECT = tuple(key for key, mark in Sft.marks(NotHashed) if mark == NotHashed())  # a released name
+SFT_KEYS_WITHOUT_EFFECT = tuple(sorted(Sft.never_hashed(Hash.RECIPE)))  # a released name
 
 
 class Hpo(Section):

@@ -134,7 +134,7 @@ class Backbone(Section):
 
         They may change when a run resumes.
         """
-        return set(self._not_hashed(Hash.RUN)) - set(self._not_hashed(Hash.ALL))
+        return set(self._not_hashed(Hash.RUN)) - set(self._not_hashed(Hash.RECIPE))
 
     def of_clips(self) -> dict[str, Any]:
         """Return the settings of this section that are hashed into a clip's id, because they affect its content."""
