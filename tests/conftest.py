@@ -50,7 +50,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
     Tests that start Ray form two groups, which start first, one on each worker. The other files then go to whichever
     worker is free. On two cores, a cluster of several nodes starves any other cluster, so such tests belong to the
-    longer group, "ray", and run after "ray-2" has finished.
+    longer group, "ray". It runs in path order, and usually reaches tests/ray_jobs/ after "ray-2" has finished.
     """
     for item in items:
         if not item.get_closest_marker("xdist_group"):

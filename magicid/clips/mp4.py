@@ -45,6 +45,7 @@ def encode_mp4(frames_FHWC: Frames, fps: int, *, crf: int | None = None) -> byte
 
     Args:
         crf: x264's constant rate factor, up to 51; higher values give smaller files. The default is nearly lossless.
+            With a value, large frames also use the slower preset `medium`.
 
     Raises:
         ValueError: the frames are empty or not uint8 (F, H, W, 3), their height or width is odd, or `fps` is below 1.
