@@ -25,7 +25,7 @@ from tests.ray_jobs.test_submit import Cluster
 from tests.serve import people
 from tests.serve.served import difference
 
-PROMPT = "a person jumps on the beach"
+PROMPT = "a person leans in on the beach"
 # In grey levels. `generate` applies the LoRA as the endpoint does, which rounds differently from PEFT in the
 # reference, and the MP4 encoder amplifies a difference in the last bit of a pixel.
 ROUNDING = 1.0
