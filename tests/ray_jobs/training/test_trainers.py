@@ -239,7 +239,7 @@ def test_two_workers_share_a_model_and_one_loses_the_storage(tmp_path: Path, mon
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join(filter(None, path)))
     monkeypatch.setenv("MAGICID_POISON", str(tmp_path))
     settings = tiny_recipe(
-        "hunyuan-480p", tiny_hunyuan_folder(tmp_path / "video"), sft__steps=2, trainer__checkpoint_every=1,
+        "hunyuan-480p", tiny_hunyuan_folder(tmp_path / "video"), sft__steps=4, trainer__checkpoint_every=1,
         trainer__precision="float32", trainer__zero_stage=3, resources__workers_per_slot=2,
         resources__worker_cpus=0.5, resources__worker_gpus=1, rewards__identity="world:identity", stills__times=2,
         stills__steps=2, stills__count=1,
@@ -251,9 +251,9 @@ def test_two_workers_share_a_model_and_one_loses_the_storage(tmp_path: Path, mon
     examples = [{"clip_id": "photo", "latents_uri": "photo.safetensors", "text_uri": "text.safetensors"}]
     prepare_stills(settings, run, "bo")  # the other people's stills fail on rank 0 only
     people = [
-        Training("training-alone", "sft", 2, {}, examples),
-        Training("none", "sft", 2),
-        Training("bo", "sft", 2, {}, examples),
+        Training("training-alone", "sft", 4, {}, examples),
+        Training("none", "sft", 4),
+        Training("bo", "sft", 4, {}, examples),
     ]
     ended: dict[str, Ended] = {}
     monkeypatch.setenv("RAY_ADDRESS", "local")
@@ -268,4 +268,4 @@ def test_two_workers_share_a_model_and_one_loses_the_storage(tmp_path: Path, mon
         "training-alone": (False, 2), "none": (True, 1), "bo": (False, 1),
     }  # fmt: skip
     assert all(run.has(training_uri(name, "sft", WEIGHTS_FILE)) for name in ("training-alone", "bo"))
-    assert [(made.step, made.error) for made in stills.read(run, "bo")] == [(0, ""), (1, ""), (2, "")]
+    assert [(made.step, made.error) for made in stills.read(run, "bo")] == [(0, ""), (2, ""), (4, "")]
