@@ -19,7 +19,7 @@ export TOKENIZERS_PARALLELISM := false
 export RAY_USAGE_STATS_ENABLED := 0
 export HF_HUB_OFFLINE := 1
 
-.PHONY: setup demo serve test test-simulated-gpu test-gpu-memory test-jobs test-slow test-studies test-all test-gpu soak lint lint-style lint-types docs interface site bench lab lab-full world clean help
+.PHONY: setup demo serve test test-simulated-gpu test-gpu-memory test-jobs test-slow test-distributed test-studies test-all test-gpu soak lint lint-style lint-types docs interface site bench lab lab-full world clean help
 
 help:  ## List the targets.
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/' | expand -t 20
@@ -68,12 +68,15 @@ test-gpu-memory: $(READY)  ## Compare the memory estimates with full-size models
 test-jobs: $(READY)  ## Run the slow tests: whole jobs, an enrolment and the web page.
 	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m slow $(SHARED) $(PYTEST)
 
-test-slow: test-jobs
+test-slow: test-jobs test-distributed
+
+test-distributed: $(READY)  ## Test training, serving and recovery on several Ray nodes or ranks.
+	@OMP_NUM_THREADS=1 $(BIN)/python -m tests.distributed $(PYTEST)
 
 test-studies: $(READY)  ## Measure the shipped networks and repeat the small studies.
 	@OMP_NUM_THREADS=1 $(BIN)/python -m tests.studies $(PYTEST)
 
-test-all: lint test-studies test test-simulated-gpu test-gpu-memory test-jobs  ## Run all of the above, before a release.
+test-all: lint test-studies test test-simulated-gpu test-gpu-memory test-jobs test-distributed  ## Run all of the above, before a release.
 
 test-gpu: $(READY)  ## Test this machine's GPU, and measure its speed on RECIPE=wan-480p.
 	@$(BIN)/python -m tests.gpu && $(BIN)/magicid rehearse --recipe $(RECIPE)

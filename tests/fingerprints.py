@@ -24,7 +24,7 @@ INFRASTRUCTURE = (
     "magicid/runs/", "magicid/models/download/", "magicid/models/inspection/", "magicid/recipe/cluster.py",
     "magicid/version.py",
 )  # fmt: skip
-"""Path prefixes of modules that the long tests import but that compute none of their numbers."""
+"""Path prefixes of modules that the studies and the memory counts import but that compute none of their numbers."""
 
 
 @dataclass(frozen=True)
@@ -58,11 +58,11 @@ class LongTests:
         `--if-changed` skips the run if the fingerprint is current. Other options go to pytest. They might leave tests
         out, so such a run records nothing.
         """
-        if list(options) == ["--if-changed"]:
+        if "--if-changed" in options:
             if self.passed():
                 print(f"Skipping `make {self.target}`, which passed with the current sources.")
                 return 0
-            options = []
+            options = [option for option in options if option != "--if-changed"]
         tested = digest(self.sources())
         exit_code = subprocess.run([sys.executable, *self.command, *options], cwd=ROOT).returncode
         if exit_code or options or os.environ.get("PYTEST_ADDOPTS"):
@@ -73,14 +73,22 @@ class LongTests:
         return 0
 
 
-def with_imports(names: Iterable[str | Path]) -> list[Path]:
-    """Return these files, the files in these folders, and every module that they import except `INFRASTRUCTURE`."""
+def marked_files(marker: str) -> list[Path]:
+    """Return the test files that use this pytest marker."""
+    return [path for path in (ROOT / "tests").rglob("test_*.py") if f"pytest.mark.{marker}" in path.read_text()]
+
+
+def with_imports(names: Iterable[str | Path], ignored: tuple[str, ...] = INFRASTRUCTURE) -> list[Path]:
+    """Return these files, the files in these folders, and the modules that they import.
+
+    Files whose paths start with one of the `ignored` prefixes are left out, and their imports are not followed.
+    """
     roots = [ROOT / name for name in names]
     pending = [path for root in roots for path in (root.rglob("*") if root.is_dir() else [root]) if not path.is_dir()]
     found = set()
     while pending:
         path = pending.pop()
-        if path in found or path.suffix in (".md", ".pyc") or _name(path).startswith(INFRASTRUCTURE):
+        if path in found or path.suffix in (".md", ".pyc") or _name(path).startswith(ignored):
             continue
         found.add(path)
         if path.suffix == ".py":

@@ -9,7 +9,7 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from tests.fingerprints import ROOT, TWO_WORKERS, LongTests, with_imports
+from tests.fingerprints import TWO_WORKERS, LongTests, marked_files, with_imports
 
 FOLDERS = ("magicid/world", "magicid/laboratory", "magicid/video_models")
 """Folders that count as a whole, because they hold weights or modules that are imported by name."""
@@ -24,8 +24,7 @@ DATA_FILES = (
 
 def sources() -> list[Path]:
     """Return the studies, `FOLDERS`, `DATA_FILES`, and the modules that they import."""
-    tests = [path for path in (ROOT / "tests").rglob("test_*.py") if "pytest.mark.studies" in path.read_text()]
-    return with_imports([*tests, *DATA_FILES, *FOLDERS])
+    return with_imports([*marked_files("studies"), *DATA_FILES, *FOLDERS])
 
 
 COMMAND = ("-m", "pytest", "-m", "studies", *TWO_WORKERS)

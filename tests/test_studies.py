@@ -1,4 +1,4 @@
-"""The studies and the memory counts, which `make test` leaves out, must run again when their sources change."""
+"""The studies, the memory counts and the distributed tests must run again when their sources change."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import hashlib
 
 import pytest
 
-from tests import fingerprints, memory_counts, studies
+from tests import distributed, fingerprints, memory_counts, studies
 
 MODULE = b'''
 """A module."""
@@ -72,6 +72,16 @@ def test_no_other_run_renews_the_fingerprint(script, options, added_options, fai
     assert tests.record.read_text() == "outdated"
 
 
+def test_if_changed_passes_other_options_on_and_still_skips(long_tests, tmp_path) -> None:
+    options = ["--retry-list=failed", "--if-changed"]
+    tests = long_tests("import sys; open('options', 'w').write(' '.join(sys.argv[1:]))")
+    assert tests.main(options) == 0
+    assert (tmp_path / "options").read_text() == "--retry-list=failed"
+    assert not tests.passed()
+    assert tests.main([]) == 0
+    assert long_tests("exit(1)").main(options) == 0
+
+
 def test_everything_that_computes_a_result_is_covered(source_names: set[str]) -> None:
     assert source_names >= {
         "magicid/training/loss.py",
@@ -105,6 +115,21 @@ def test_the_memory_counts_cover_the_estimates_and_the_code_that_allocates() -> 
         "magicid/rewards/semantics.py",
         "serve/replica/sampler.py",
         "tests/simulated_gpu/device.cpp",
+    }
+
+
+def test_the_distributed_tests_cover_recovery_and_the_processes_that_they_start() -> None:
+    assert {path.relative_to(fingerprints.ROOT).as_posix() for path in distributed.sources()} >= {
+        "ray_jobs/customize.py",
+        "magicid/runs/lease.py",
+        "magicid/storage/connection.py",
+        "magicid/training/hpo.py",
+        "serve/records/jobs.py",
+        "serve/replica/ranks/channel.py",
+        "tests/head/test_faults.py",
+        "tests/serve/ranks/conftest.py",
+        "tests/ray_jobs/poison/sitecustomize.py",
+        "cluster/requirements.lock",
     }
 
 

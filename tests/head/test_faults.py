@@ -37,7 +37,7 @@ def upload_people(folder: Path, destination: str, names: list[str]) -> str:
 @pytest.mark.parametrize(
     ("faults", "names", "overrides"),
     [
-        pytest.param(scenarios.TWO_FAULTS, ["ada"], WITHOUT_MEASUREMENTS, id="short", marks=pytest.mark.slow),
+        pytest.param(scenarios.TWO_FAULTS, ["ada"], WITHOUT_MEASUREMENTS, id="short", marks=pytest.mark.distributed),
         pytest.param(scenarios.FOUR_FAULTS, ["ada", "bruno"], {}, id="long", marks=pytest.mark.soak),
     ],
 )

@@ -39,7 +39,7 @@ def config(asked: Path) -> dict[str, object]:
     }  # fmt: skip
 
 
-@pytest.mark.slow
+@pytest.mark.distributed
 @pytest.mark.timeout(600)
 def test_a_run_asks_for_all_machines_that_it_has_work_for(tmp_path: Path) -> None:
     """Sixteen clips need four generators, and six people in another wave need six trainers."""

@@ -13,7 +13,7 @@ import stage_worker
 import torch
 from torch import Tensor
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.distributed
 
 HERE = Path(__file__).parent
 STAGES = "0123"

@@ -24,7 +24,12 @@ from ray_jobs.training.turns import Training
 from tests.ray_jobs.clips import probes
 from tests.ray_jobs.job import NOT_AHEAD, ROOT
 
-pytestmark = [pytest.mark.process_timing, pytest.mark.slow, pytest.mark.xdist_group("ray"), pytest.mark.timeout(600)]
+pytestmark = [
+    pytest.mark.process_timing,
+    pytest.mark.distributed,
+    pytest.mark.xdist_group("ray"),
+    pytest.mark.timeout(600),
+]
 
 SMALL_GPU = {"resources.generator.gpus": 1, "resources.motion.gpus": 0.3, "resources.semantics.gpus": 0.85}
 EVERY_STAGE = {stage.name for stage in probes.STAGES}

@@ -231,7 +231,7 @@ def test_a_trainer_that_never_gets_resources_does_not_block_the_stage(
 
 
 @pytest.mark.process_timing
-@pytest.mark.slow
+@pytest.mark.distributed
 @pytest.mark.timeout(900)
 @pytest.mark.xdist_group("ray-2")
 def test_two_workers_share_a_model_and_one_loses_the_storage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

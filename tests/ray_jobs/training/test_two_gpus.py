@@ -45,7 +45,7 @@ def killed(tmp_path, monkeypatch):
     return tmp_path / "killed"
 
 
-@pytest.mark.slow
+@pytest.mark.distributed
 def test_hpo_takes_both_idle_gpus_survives_a_killed_rank_and_equals_one_process(killed, tmp_path, monkeypatch):
     recipe = tiny_recipe("wan-480p", tiny_folder("wan-480p", tmp_path / "video"), **SETTINGS)
     alone, split = Run(str(tmp_path / "alone")), Run(str(tmp_path / "split"))

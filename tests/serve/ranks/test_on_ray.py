@@ -16,7 +16,12 @@ from tests.backbones.test_adapters import published_lora
 from tests.ray_jobs.job import ROOT, session_processes
 from tests.serve.served import Served, prompt
 
-pytestmark = [pytest.mark.slow, pytest.mark.two_gpus, pytest.mark.process_timing, pytest.mark.xdist_group("ray-2")]
+pytestmark = [
+    pytest.mark.distributed,
+    pytest.mark.two_gpus,
+    pytest.mark.process_timing,
+    pytest.mark.xdist_group("ray-2"),
+]
 
 RANK_0, RANK_1 = "magicid:Engine", "EngineRank"
 
