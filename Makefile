@@ -65,7 +65,7 @@ test-simulated-gpu: $(READY)  ## Test GPU behaviour on a simulated device. Needs
 test-gpu-memory: $(READY)  ## Compare the memory estimates with full-size models on the simulated device.
 	@OMP_NUM_THREADS=1 $(BIN)/python -m tests.memory_counts $(PYTEST)
 
-test-jobs: $(READY)  ## Run the slow tests: whole jobs, an enrolment and the web page.
+test-jobs: $(READY)  ## Run the slow tests: a whole job, an enrolment and the web page.
 	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m slow $(SHARED) $(PYTEST)
 
 test-slow: test-jobs test-distributed

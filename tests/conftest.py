@@ -49,8 +49,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Keep each file on one worker, so that its fixtures run once.
 
     Tests that start Ray form two groups, which start first, one on each worker. The other files then go to whichever
-    worker is free. On two cores, a cluster of several nodes starves any other cluster, so such tests belong to the
-    longer group, "ray". It runs in path order, and usually reaches tests/ray_jobs/ after "ray-2" has finished.
+    worker is free. On two cores, a cluster of several nodes slows any other cluster, so such tests belong to the
+    group "ray", where they run one after another.
     """
     for item in items:
         if not item.get_closest_marker("xdist_group"):

@@ -1,6 +1,6 @@
 """A fingerprint of the code that the tests on several Ray nodes or ranks exercise.
 
-`make test-distributed` runs this program. Its tests start and kill many processes, each of which imports Ray or torch.
+`make test-distributed` runs this program. Its tests start and kill many processes, which takes minutes.
 When they pass, it records the fingerprint, and CI skips them for as long as the fingerprint stays the same.
 """
 
@@ -11,22 +11,25 @@ from pathlib import Path
 
 from tests.fingerprints import ROOT, TWO_WORKERS, LongTests, marked_files, with_imports
 
-ROOTS = (
+EXTRA_SOURCES = (
     "ray_jobs", "serve/local.py", "serve/replica", "magicid/video_models", "magicid/recipes", "magicid/world",
     "magicid/clips/prompt_sets", "serve/migrations", "examples/identities", "cluster/requirements.lock",
-    "tests/training/stage_worker.py", "tests/ray_jobs/growing.py",
+    "tests/training/stage_worker.py", "tests/ray_jobs/growing.py", "cluster/requirements-dev.lock",
 )  # fmt: skip
-"""The programs that the tests start, and the modules and data that those programs load by name."""
+"""Programs, modules and data that the tests use without importing them.
+
+The commands and report templates of the undisturbed reference run are left out, because `make test-jobs` repeats it.
+"""
 
 
 def sources() -> list[Path]:
-    """Return the tests, their fixtures, their fault hooks, `ROOTS`, and every module that these import."""
+    """Return the tests, their fixtures, all start-up hooks, `EXTRA_SOURCES`, and every module that these import."""
     tests = marked_files("distributed")
     conftests = (ROOT / "tests").rglob("conftest.py")
     fixtures = [path for path in conftests if any(path.parent in test.parents for test in tests)]
     hooks = (ROOT / "tests").rglob("sitecustomize.py")
     # Recovery depends on storage and the run directory, so no module is ignored.
-    return with_imports([*tests, *fixtures, *hooks, *ROOTS], ignored=())
+    return with_imports([*tests, *fixtures, *hooks, *EXTRA_SOURCES], ignored=())
 
 
 COMMAND = ("-m", "pytest", "-m", "distributed", *TWO_WORKERS, "--no-loadscope-reorder")

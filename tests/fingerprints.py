@@ -15,6 +15,7 @@ import sys
 import tomllib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import product
 from pathlib import Path
 
 ROOT = Path(__file__).parent.parent
@@ -121,6 +122,8 @@ def _name(path: Path) -> str:
 
 def _imported_files(path: Path) -> Iterator[Path]:
     """Yield the project's files that a module imports, also inside functions, and the packages that contain them."""
+    # A module outside a package can import its neighbours by their bare names.
+    search_path = [ROOT] if path.with_name("__init__.py").exists() else [ROOT, path.parent]
     for node in ast.walk(ast.parse(path.read_bytes())):
         if not isinstance(node, ast.Import | ast.ImportFrom):
             continue
@@ -128,8 +131,8 @@ def _imported_files(path: Path) -> Iterator[Path]:
         if isinstance(node, ast.ImportFrom):
             package = path.relative_to(ROOT).parts[: -node.level] if node.level else ()
             parent = [*package, *(node.module.split(".") if node.module else ())]
-        for alias in node.names:
-            location = ROOT
+        for alias, folder in product(node.names, search_path):
+            location = folder
             for part in [*parent, *alias.name.split(".")]:
                 location /= part
                 yield from (file for file in (location / "__init__.py", Path(f"{location}.py")) if file.is_file())

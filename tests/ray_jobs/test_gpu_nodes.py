@@ -15,7 +15,7 @@ from magicid.runs.directory import Run
 from tests.published_world import published_world
 from tests.ray_jobs import job, nodes
 
-pytestmark = pytest.mark.soak  # clips/test_pools.py loses a GPU node in CI
+pytestmark = pytest.mark.soak  # clips/test_pools.py loses a GPU node in `make test-distributed`
 
 FACE_WORLD = {
     "backbone__prompt_template": "{}", "backbone__max_sequence_length": 20, "sampling__frames": 13, "sampling__fps": 8,

@@ -118,7 +118,7 @@ def test_the_memory_counts_cover_the_estimates_and_the_code_that_allocates() -> 
     }
 
 
-def test_the_distributed_tests_cover_recovery_and_the_processes_that_they_start() -> None:
+def test_the_distributed_fingerprint_covers_recovery_code_and_started_programs() -> None:
     assert {path.relative_to(fingerprints.ROOT).as_posix() for path in distributed.sources()} >= {
         "ray_jobs/customize.py",
         "magicid/runs/lease.py",
@@ -127,6 +127,7 @@ def test_the_distributed_tests_cover_recovery_and_the_processes_that_they_start(
         "serve/records/jobs.py",
         "serve/replica/ranks/channel.py",
         "tests/head/test_faults.py",
+        "tests/training/tiny_backbone.py",  # Imported by its bare name.
         "tests/serve/ranks/conftest.py",
         "tests/ray_jobs/poison/sitecustomize.py",
         "cluster/requirements.lock",
