@@ -125,10 +125,23 @@ class Hpo(Section):
         description="Weight of the face-identity loss, which backpropagates the face recogniser's similarity on the"
         " adapter's own clips. The paper uses 0.",
     )
-    hold: Annotated[float, NotHashed(Hash.CHECKPOINT, when=lambda hpo: not hpo.likeness)] = Field(
+    hold: Annotated[float, NotHashed(Hash.CHECKPOINT, when=lambda hpo: not hpo.trains_on_own_clips)] = Field(
         1.0,
         ge=0,
         description="Weight of the loss that keeps the prediction for those clips close to the reference adapter's.",
+    )
+    motion_guidance: Annotated[float, AddedLater()] = Field(
+        0.0,
+        ge=0,
+        description="Maximum weight with which the loss `hold` trains the base model's motion back into the adapter. A "
+        "person's weight rises from 0 if they kept 90% of that motion to this value if they kept 50%. The checkpoint "
+        "choice then also compares with the base model. 0 turns both off, as in the paper.",
+    )
+    pair_every: Annotated[int, AddedLater()] = Field(
+        1,
+        ge=1,
+        description="Interval of the steps that train on preference pairs, which cost most of HPO's time. If the pairs "
+        "are the only loss, every step trains on them.",
     )
     face_frames: Annotated[int, AddedLater()] = Field(
         0,
@@ -194,6 +207,11 @@ class Hpo(Section):
         if 0 < value < FACE_LOSS_FRAMES:
             raise ValueError(f"must be 0 or at least {FACE_LOSS_FRAMES}")
         return value
+
+    @property
+    def trains_on_own_clips(self) -> bool:
+        """Whether HPO also trains on single clips of the adapter, for the face-identity loss or the motion guidance."""
+        return bool(self.likeness or self.motion_guidance)
 
     @property
     def validates(self) -> bool:

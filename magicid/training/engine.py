@@ -14,8 +14,8 @@ cases the step needs the sum of their gradients. DeepSpeed averages them, so the
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -86,8 +86,18 @@ class Engine:
     # --- forward -----------------------------------------------------------------------------------------------
 
     def use(self, adapter: lora.AdapterName) -> None:
-        """Activate either the trainable adapter ("policy") or the frozen adapter ("reference")."""
+        """Activate the trainable adapter ("policy"), the frozen adapter ("reference") or neither ("base")."""
         lora.activate(self.transformer, adapter)
+
+    @contextmanager
+    def frozen(self, adapter: lora.AdapterName) -> Iterator[None]:
+        """Run the reference or the base model without gradients, and activate the policy again afterwards."""
+        self.use(adapter)
+        try:
+            with torch.no_grad():
+                yield
+        finally:
+            self.use(POLICY)
 
     def autocast(self) -> AbstractContextManager[Any]:
         """Return a context that enables bfloat16 autocast if the recipe asks for it. The LoRA stays in float32."""

@@ -7,8 +7,9 @@ The winner and loser of a pair share the prompt and the noise level. If they hav
 noise. Each pair cycles through `hpo.noise_draws` fixed samples of noise and noise level. The frozen model's errors for
 each sample are cached on first use, so only the policy runs when that sample comes up again.
 
-A step can also apply the face-identity loss (`training.likeness`) to as many of the SFT adapter's clips as it has
-pairs. The pairs preserve motion, while the face recogniser's gradient improves likeness.
+A step can also apply the face-identity loss (`training.likeness`) and the hold loss (`training.hold`) to a batch of the
+SFT adapter's clips. The first improves likeness, and the second restores motion. Both use only a clip's first frames,
+so they cost much less than the pairs, which then train only on one of `hpo.pair_every` steps.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from magicid.recipe.hashing import Hash
 from magicid.storage import sha256_json
 from magicid.training.checkpoint import CheckpointStore, ReferenceErrors
 from magicid.training.engine import Engine
+from magicid.training.hold import Hold, hold_gradients
 from magicid.training.likeness import Followed, levels_with_faces, likeness_gradients, with_decodable_faces
 from magicid.training.loop import (
     SPEED_COLUMN,
@@ -39,7 +41,7 @@ from magicid.training.loop import (
     to_device,
     velocity_errors,
 )
-from magicid.training.lora import POLICY, REFERENCE, LoraState, state_sha256
+from magicid.training.lora import REFERENCE, LoraState, state_sha256
 from magicid.training.loss import HpoLoss, hpo_loss_from_errors
 from magicid.training.pairs import PairOrder, PairTensors, Visit, draw_number, draws, visits_of_step
 
@@ -53,7 +55,7 @@ LOGGED = (
     "reference_winner",
     "reference_loser",
 )
-# Also logged with the face-identity loss: the face cosine and the distance to the reference's velocity.
+# Also logged with the face-identity loss: the face cosine and the hold loss.
 FOLLOWED = ("likeness", "held")
 _LOGGED_AS_SATURATED = 1e-3  # Below this mean gradient factor, a step's pairs teach almost nothing.
 _UNDERFLOW = 1e-12  # Below this mean gradient factor all pairs are learned, and their gradient may underflow to zero.
@@ -105,6 +107,7 @@ def train_hpo(
     checkpoints: CheckpointStore | None = None,
     *,
     followed: Followed | None = None,
+    hold: Hold | None = None,
     on_log: Callable[[LogRow], None] = lambda row: None,
     on_step: Callable[[int], None] = lambda step: None,
     validate: Callable[[int], None] = lambda step: None,
@@ -119,6 +122,8 @@ def train_hpo(
         guidance_scale: the guidance scale with which the pairs' clips were sampled. Only models that take it as an
             input use it.
         followed: the inputs of the face-identity loss, if `settings.likeness` is set.
+        hold: the inputs of the hold loss, if `settings.motion_guidance` is set. That loss then also applies where the
+            face-identity loss cannot, such as in a high-noise expert.
         on_log: called on rank 0 with a log row every `trainer.log_every` steps.
         on_step: called on every worker after each step, with the number of steps done.
         validate: called on every worker every `settings.validate_every` steps, before that step's checkpoint is saved.
@@ -137,7 +142,7 @@ def train_hpo(
         checkpoints,
         trainer,
         settings.seed,
-        settings_sha256=_settings_sha256(settings, trainer, guidance_scale, pairs, followed),
+        settings_sha256=_settings_sha256(settings, trainer, guidance_scale, pairs, followed, hold),
         reference_sha256=state_sha256(reference),
     )
     engine.set_reference(reference)
@@ -154,9 +159,9 @@ def train_hpo(
 
     short_of_memory = trainer.gradient_checkpointing
 
-    def micro_batches(step: int) -> Iterator[tuple[PairBatch, tuple[Tensor, Tensor]]]:
-        """Yield this worker's pairs of a step, with the reference model's errors on the winners and losers."""
-        for part in progress.together(partial(progress.shares, order.batch(step), shapes)):
+    def micro_batches(number: int) -> Iterator[tuple[PairBatch, tuple[Tensor, Tensor]]]:
+        """Yield this worker's part of a batch of pairs, with the reference's errors on the winners and losers."""
+        for part in progress.together(partial(progress.shares, order.batch(number), shapes)):
             batch = progress.together(partial(load_batch, engine, pairs, part, settings, trainer))
             kept = progress.reference_errors
             yield (
@@ -168,33 +173,53 @@ def train_hpo(
         settings = _rescaled(settings, _error_level(engine, micro_batches, settings.batch_size))
     levels = levels_with_faces(trainer) if followed else None
     followed = progress.together(partial(with_decodable_faces, followed)) if followed and levels else None
-    pairs_only_factor = settings.pairs_only_rate_factor if settings.likeness and not followed else 1.0
-    logged = LOGGED + FOLLOWED if followed else LOGGED
-    for step in range(start, settings.steps):
-        started = time.perf_counter()
-        sums = torch.zeros(len(logged), dtype=torch.float64)
-        for batch, cached_errors in micro_batches(step):
+    own_clips = progress.together(partial(dict, source.clips)) if (source := followed or hold) else {}
+    own_columns = FOLLOWED if followed else FOLLOWED[1:] if hold else ()
+    pairs_only_factor = settings.pairs_only_rate_factor if settings.likeness and not own_clips else 1.0
+    pair_every = settings.pair_every if own_clips else 1
+
+    def train_on_pairs(number: int) -> Tensor:
+        """Accumulate the gradient of a batch of pairs, and return this worker's sums of the `LOGGED` columns."""
+        sums = torch.zeros(len(LOGGED), dtype=torch.float64)
+        for batch, cached_errors in micro_batches(number):
             loss = pair_gradients(
                 engine, backbone, batch, cached_errors, settings, guidance_scale, short_of_memory=short_of_memory
             )
-            sums[: len(LOGGED)] += _weighted_log_sums(loss, batch.weights)
+            sums += _weighted_log_sums(loss, batch.weights)
             if not settings.noise_draws:
                 progress.reference_errors.clear()  # Fresh draws are never repeated, so the cache is useless.
-        pair_gradient = engine.mean_gradient(engine.device)
-        norms = {"pair_gradient_norm": float(pair_gradient.norm())}
-        if followed and levels:
-            for micro_batch in _face_micro_batches(progress, followed, settings, step):
-                sums[len(LOGGED) :] += likeness_gradients(
-                    engine, backbone, followed, micro_batch, settings, levels, trainer.shift, guidance_scale
+        return sums
+
+    def train_on_own_clips(step: int) -> Tensor:
+        """Accumulate the gradient of a step's single clips, and return this worker's sums of `own_columns`."""
+        sums = torch.zeros(len(own_columns), dtype=torch.float64)
+        visits = visits_of_step(list(own_clips), settings.batch_size, settings.seed, step)
+        for part in progress.shares(visits, lambda visit: own_clips[visit.pair_id].latents.shape):
+            if followed and levels:
+                weight = hold.motion_weight if hold else 0.0
+                sums += likeness_gradients(
+                    engine, backbone, followed, part, settings, levels, trainer.shift, guidance_scale, weight
                 )
+            elif hold:
+                sums += hold_gradients(engine, backbone, hold, part, settings, trainer, guidance_scale)
+        return sums
+
+    for step in range(start, settings.steps):
+        started, has_pairs = time.perf_counter(), step % pair_every == 0
+        sums = [train_on_pairs(step // pair_every)] if has_pairs else []
+        pair_gradient = engine.mean_gradient(engine.device)
+        norms = {"pair_gradient_norm": float(pair_gradient.norm())} if has_pairs else {}
+        if own_clips:
+            sums.append(train_on_own_clips(step))
             norms["face_gradient_norm"] = float(torch.dist(engine.mean_gradient(engine.device), pair_gradient))
         del pair_gradient  # The memory estimate allows for three gradients, and the next pair needs all of them.
-        means = progress.agree(sums / settings.batch_size, step)
-        row = dict(zip(logged, means.tolist())) | norms
-        row["saturated"] = float(row["gradient_factor"] < _LOGGED_AS_SATURATED)
-        norm = engine.step(
-            pairs_only_factor * rate_factor(settings, step), saturated=row["gradient_factor"] < _UNDERFLOW
-        )
+        means = progress.agree(torch.cat(sums) / settings.batch_size, step)
+        row = dict(zip(LOGGED + own_columns if has_pairs else own_columns, means.tolist())) | norms
+        if has_pairs:
+            row["saturated"] = float(row["gradient_factor"] < _LOGGED_AS_SATURATED)
+        # The hold loss alone has no gradient while the adapter's prediction rounds to its target.
+        may_be_flat = row["gradient_factor"] < _UNDERFLOW if has_pairs else not followed
+        norm = engine.step(pairs_only_factor * rate_factor(settings, step), saturated=may_be_flat)
         row |= {"gradient_norm": norm, SPEED_COLUMN: 1 / (time.perf_counter() - started)}
         # Validate before checkpointing, so that a checkpoint implies a finished validation. Every training draw has its
         # own generator, so random numbers used in validation do not affect the training.
@@ -234,14 +259,6 @@ def rate_factor(settings: recipe.Hpo, step: int) -> float:
     """
     decay_steps = settings.decay * settings.steps
     return min(1.0, (settings.steps - step) / decay_steps) if decay_steps else 1.0
-
-
-def _face_micro_batches(
-    progress: Progress, followed: Followed, settings: recipe.Hpo, step: int
-) -> list[list[tuple[Visit, float]]]:
-    """Return this worker's micro-batches of the clips for the face-identity loss."""
-    visits = visits_of_step(list(followed.clips), settings.batch_size, settings.seed, step)
-    return progress.shares(visits, lambda visit: followed.clips[visit.pair_id].latents.shape)
 
 
 def load_batch(
@@ -296,12 +313,8 @@ def reference_errors(
     flags = [float(any(key not in kept for key in keys)), float(short_of_memory or batch.apart)]
     missing, apart = (engine.sum_over_workers(torch.tensor(flags)) > 0).tolist()
     if missing:
-        engine.use(REFERENCE)
-        try:
-            with torch.no_grad():
-                winner, loser = _both_errors(engine, backbone, batch, guidance_scale, apart=apart)
-        finally:
-            engine.use(POLICY)
+        with engine.frozen(REFERENCE):
+            winner, loser = _both_errors(engine, backbone, batch, guidance_scale, apart=apart)
         for key, *both in zip(keys, winner.tolist(), loser.tolist()):
             kept.setdefault(key, (both[0], both[1]))
     values = torch.tensor([kept[key] for key in keys], device=engine.device)
@@ -324,27 +337,28 @@ def pair_gradients(
     `settings`. `reference` holds the frozen reference model's errors on the winners and on the losers.
 
     With `short_of_memory`, the batch must hold one pair. Winner and loser are then differentiated one after the other,
-    so that only one clip's activations are in memory at a time. The gradients of their errors, g_winner and g_loser,
-    are combined afterwards:
-
-        gradient of the HPO loss = 0.5 * beta * HpoLoss.gradient_factor * (g_winner - g_loser)
+    so that only one clip's activations are in memory at a time. By the chain rule, the gradients of their errors are
+    weighted afterwards with the objective's slopes, which autograd derives from the two errors alone.
     """
     scale = engine.world_size / settings.batch_size
-    anchor = settings.anchor * settings.beta
-    if not short_of_memory:
-        winner, loser = _both_errors(engine, backbone, batch, guidance_scale, apart=batch.apart)
+
+    def objective(winner: Tensor, loser: Tensor) -> tuple[Tensor, HpoLoss]:
         loss = hpo_loss_from_errors(winner, loser, *reference, beta=settings.beta)
-        engine.backward(((loss.per_pair + anchor * winner) * batch.weights).sum(), scale)
+        return ((loss.per_pair + settings.anchor * settings.beta * winner) * batch.weights).sum(), loss
+
+    if not short_of_memory:
+        total, loss = objective(*_both_errors(engine, backbone, batch, guidance_scale, apart=batch.apart))
+        engine.backward(total, scale)
         return loss
-    winner = _error(engine, backbone, batch, guidance_scale, winner=True)
-    winner_gradients = engine.gradients(winner.sum())
-    loser = _error(engine, backbone, batch, guidance_scale, winner=False)
-    loser_gradients = engine.gradients(loser.sum())
-    loss = hpo_loss_from_errors(winner.detach(), loser.detach(), *reference, beta=settings.beta)
-    weight = 0.5 * settings.beta * float(loss.gradient_factor)
-    scale *= float(batch.weights)
-    engine.accumulate(winner_gradients, scale * (weight + anchor))
-    engine.accumulate(loser_gradients, -scale * weight)
+    errors, gradients = [], []
+    for is_winner in (True, False):
+        error = _error(engine, backbone, batch, guidance_scale, winner=is_winner)
+        gradients.append(engine.gradients(error.sum()))
+        errors.append(error.detach().requires_grad_())
+    total, loss = objective(*errors)
+    slopes = torch.cat(torch.autograd.grad(total, errors, materialize_grads=True)).tolist()
+    for error_gradients, slope in zip(gradients, slopes, strict=True):
+        engine.accumulate(error_gradients, scale * slope)
     return loss
 
 
@@ -380,7 +394,12 @@ def _weighted_log_sums(loss: HpoLoss, weights: Tensor) -> Tensor:
 
 
 def _settings_sha256(
-    settings: recipe.Hpo, trainer: recipe.Trainer, guidance_scale: float, pairs: Pairs, followed: Followed | None
+    settings: recipe.Hpo,
+    trainer: recipe.Trainer,
+    guidance_scale: float,
+    pairs: Pairs,
+    followed: Followed | None,
+    hold: Hold | None = None,
 ) -> str:
     return sha256_json(
         {
@@ -389,5 +408,6 @@ def _settings_sha256(
             "guidance_scale": guidance_scale,
             "pairs": pairs.sha256,
             **({"followed": list(followed.clips)} if followed else {}),
+            **({"hold": [list(hold.clips), hold.motion_weight]} if hold else {}),
         }
     )

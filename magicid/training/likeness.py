@@ -4,11 +4,11 @@ A stored clip from the SFT adapter is noised, and one forward pass predicts the 
 around the face, and the face's embedding is compared with the person's photos. A step therefore costs one forward and
 backward pass and a small decode, rather than sampling a clip. The loss of a clip is
 
-    likeness * (1 - cosine) + hold * |velocity - velocity of the SFT adapter|^2,
+    likeness * (1 - cosine) + hold * |velocity - target|^2,
 
-where `likeness` and `hold` are weights from the recipe's `hpo` section. The second term keeps the clip close to the SFT
-adapter's, and so preserves what the prompt asks for. Only the size of these weights relative to the preference loss
-matters, because AdamW normalizes the gradient's scale.
+where `likeness` and `hold` are weights from the recipe's `hpo` section. The second term is the hold loss
+(`training.hold`), which preserves what the prompt asks for. Only the size of these weights relative to the preference
+loss matters, because AdamW normalizes the gradient's scale.
 
 Only the first nine frames are used, because decoding a frame requires decoding all earlier frames. Wan 2.2 A14B applies
 the loss to its low-noise expert only, because no face is recognisable at high noise.
@@ -29,15 +29,13 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from magicid import recipe
-from magicid.backbones.base import TextEmbeddings, VideoBackbone, add_noise, stack_text
+from magicid.backbones.base import TextEmbeddings, VideoBackbone
 from magicid.errors import TrainingError
 from magicid.rewards.likeness import Likeness
 from magicid.schema import FaceClip
 from magicid.training.engine import Engine
-from magicid.training.loop import to_device
-from magicid.training.lora import POLICY, REFERENCE
-from magicid.training.loss import velocity_error
-from magicid.training.pairs import Visit, draws, first_frames, read_latents, read_text
+from magicid.training.hold import Hold, predict
+from magicid.training.pairs import Visit, read_latents, read_text
 
 MOST_NOISE = 0.9  # Above this noise level, the predicted clip is too blurred to recognise a face.
 _log = logging.getLogger(__name__)
@@ -137,6 +135,7 @@ def likeness_gradients(
     levels: tuple[float, float],
     shift: float,
     guidance_scale: float,
+    motion_weight: float = 0.0,
 ) -> Tensor:
     """Accumulate the gradient of the face-identity loss for one micro-batch in the engine.
 
@@ -144,10 +143,10 @@ def likeness_gradients(
         followed: the face scorer, the person's clips and the person's face embedding.
         part: the clips of the micro-batch, each with its loss weight. All clips must have the same shape.
         levels, shift: the range and the shift of the noise levels.
+        motion_weight: the weight of the motion guidance in the hold loss.
 
     Returns:
-        Two weighted sums over the clips, as a float64 CPU tensor: the face similarity (cosine), and the mean squared
-        difference from the frozen reference model's velocity.
+        Two weighted sums over the clips, as a float64 CPU tensor: the face similarity (cosine), and the hold loss.
 
     Raises:
         TrainingError: a clip has no face that can be decoded within the memory limit. Filter the clips with
@@ -164,23 +163,9 @@ def likeness_gradients(
                 "select the clips with `with_decodable_faces` first",
             )
         looks.append(faces)
-    frame_step = followed.likeness.temporal
-    clean = torch.stack([first_frames(clip.latents, settings.face_frames, frame_step) for clip in clips]).to(device)
-    keys = [(visit.pair_id, visit.number) for visit, _ in part]
-    drawn = draws(settings.seed, keys, clean.shape[1:], shift, levels)
-    noise, sigma = drawn.noise.to(device), drawn.sigma.to(device)
-    text, noisy = to_device(stack_text([clip.text for clip in clips]), device), add_noise(clean, noise, sigma)
-    with engine.autocast():
-        engine.use(REFERENCE)
-        try:
-            with torch.no_grad():
-                reference_velocity = backbone.predict_velocity(noisy, sigma, text, guidance_scale)
-        finally:
-            engine.use(POLICY)
-        velocity = backbone.predict_velocity(noisy, sigma, text, guidance_scale)
-    predicted = noisy - sigma.view(-1, 1, 1, 1, 1) * velocity
+    hold, visits = Hold(followed.clips, followed.likeness.temporal, motion_weight), [visit for visit, _ in part]
+    predicted, distance = predict(engine, backbone, hold, visits, settings, levels, shift, guidance_scale)
     cosine = followed.likeness(predicted, looks, followed.person.to(device).expand(len(part), -1))
-    distance = velocity_error(velocity, reference_velocity)
     weights = torch.tensor([weight for _, weight in part], device=device)
     loss = settings.likeness * (1 - cosine) + settings.hold * distance
     engine.backward((loss * weights).sum(), engine.world_size / settings.batch_size)

@@ -180,10 +180,10 @@ class Progress:
 
 
 def _averaged(rows: Sequence[LogRow]) -> LogRow:
-    """Average the rows of several steps. The speed is their number divided by their total time."""
+    """Average each column over the steps that have it. The speed is their number divided by their total time."""
     return {
         name: (harmonic_mean if name == SPEED_COLUMN else fmean)([row[name] for row in rows if name in row])
-        for name in rows[-1]
+        for name in dict.fromkeys(name for row in rows for name in row)
     }
 
 

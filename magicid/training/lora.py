@@ -19,10 +19,11 @@ from magicid.errors import TrainingError
 from magicid.storage import sha256_bytes, sha256_json
 from magicid.training.pairs import generator
 
-AdapterName = Literal["policy", "reference"]
+AdapterName = Literal["policy", "reference", "base"]
 
 POLICY: Final = "policy"
 REFERENCE: Final = "reference"
+BASE: Final = "base"  # no adapter
 
 LoraState = dict[str, Tensor]  # name -> float32 CPU tensor
 
@@ -63,13 +64,13 @@ def parameters(transformer: nn.Module, adapter: str) -> dict[str, nn.Parameter]:
 
 
 def activate(transformer: nn.Module, adapter: AdapterName) -> None:
-    """Activate only the given adapter. Gradients stay enabled for "policy" and disabled for "reference".
+    """Activate only the given adapter, or none for "base". Gradients stay enabled for "policy" alone.
 
     PEFT's `set_adapter` alone would enable gradients for whichever adapter is active, even the reference.
     """
     for module in transformer.modules():
         if isinstance(module, BaseTunerLayer):
-            module.set_adapter(adapter)
+            module.set_adapter([] if adapter == BASE else adapter)
             for attribute in module.adapter_layer_names:
                 layers = getattr(module, attribute)
                 for name in {POLICY, REFERENCE} & set(layers):

@@ -19,6 +19,7 @@ from tiny_backbone import (
     MemoryPairs,
     TinyBackbone,
     followed,
+    hold,
     hpo_settings,
     tiny_text,
     trainer_settings,
@@ -60,6 +61,7 @@ def train(kind: str, stage: int, checkpointing: bool) -> dict[str, Tensor]:
     one_step = settings().model_copy(update={"steps": 1})
     first = train_hpo(engine, backbone, MemoryPairs(2, 3), reference, one_step, trainer, 6.0, followed=followed())
     photos = photos_of_other_shapes(engine, backbone, reference, trainer)
+    guided = with_motion_guidance(engine, backbone, reference, trainer)
     try:
         broken = MemoryPairs(2, 3, broken={"dy0", "dy1", "dy2"})
         train_hpo(engine, backbone, broken, lora.initial_state(engine.shapes, 9), settings(), trainer, 6.0)
@@ -70,7 +72,7 @@ def train(kind: str, stage: int, checkpointing: bool) -> dict[str, Tensor]:
     result = train_hpo(engine, backbone, MemoryPairs(2, 3), reference, settings(), trainer, 6.0, followed=followed())
     adam = engine.adam_state()
     assert adam.step == STEPS
-    tensors = photos | {f"first/{n}": t for n, t in first.lora_state.items()}
+    tensors = photos | guided | {f"first/{n}": t for n, t in first.lora_state.items()}
     tensors |= {f"last/{n}": t for n, t in result.lora_state.items()}
     tensors |= {f"exp_avg/{n}": t for n, t in adam.exp_avg.items()}
     tensors |= {f"exp_avg_sq/{n}": t for n, t in adam.exp_avg_sq.items()}
@@ -94,6 +96,17 @@ def photos_of_other_shapes(
     pairs, one_step = MemoryPairs(3, 2, photos=PHOTOS), settings().model_copy(update={"steps": 1, "batch_size": 5})
     result = train_hpo(engine, backbone, pairs, reference, one_step, trainer, 6.0)
     return tensors | {f"hpo/{n}": t for n, t in result.lora_state.items()}
+
+
+def with_motion_guidance(
+    engine: Engine, backbone: TinyBackbone, reference: lora.LoraState, trainer: recipe.Trainer
+) -> dict[str, Tensor]:
+    """Run a step with pairs and one without, with the face-identity loss and then with the hold loss alone."""
+    sparse, tensors = settings().model_copy(update={"steps": 2, "pair_every": 2}), {}
+    for name, face in (("face", followed()), ("hold", None)):
+        result = train_hpo(engine, backbone, MemoryPairs(), reference, sparse, trainer, 6.0, followed=face, hold=hold())
+        tensors |= {f"{name}/{n}": t for n, t in result.lora_state.items()}
+    return tensors
 
 
 class PairsFailingOnRankOne(MemoryPairs):

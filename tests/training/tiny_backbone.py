@@ -11,6 +11,7 @@ from torch import Tensor
 
 from magicid import recipe
 from magicid.storage import sha256_json
+from magicid.training.hold import Hold
 from magicid.training.likeness import Followed, OwnClip
 from magicid.training.pairs import PairTensors, generator
 
@@ -120,6 +121,11 @@ def followed() -> Followed:
         for name in ("own0", "own1", "own2")
     }
     return Followed(Bright(), clips, torch.tensor([0.5, -0.5, 0.5, -0.5]))
+
+
+def hold(motion_weight: float = 1.5) -> Hold:
+    """The same clips, for the motion guidance."""
+    return Hold(followed().clips, Bright.temporal, motion_weight)
 
 
 def hpo_settings(**changes: object) -> recipe.Hpo:
