@@ -36,7 +36,7 @@ from magicid.people.manifests import ManifestRow
 from magicid.planning import plan
 from magicid.planning.scaling import group_sizes, speedup
 from magicid.recipe import Recipe
-from magicid.recipe.needed import needs_base
+from magicid.recipe.needed import needs_base_clips
 from magicid.runs import ledger
 from magicid.runs.ledger import Record
 from magicid.schema import BASE_CLIP, CANDIDATE_CLIP, EVALUATION_CLIP, STATIC_CLIP, TRAINED_CLIP, Clip
@@ -186,7 +186,7 @@ class Simulation:
         """Simulate `customize` of `ray_jobs/method.py`, with one HPO round."""
         people = len(rows)
         settings = self.recipe
-        base = settings.repository.base_clips * needs_base(settings.selection) * first  # once for a class word
+        base = settings.repository.base_clips * needs_base_clips(settings) * first  # once for a class word
         trained = clips(TRAINED_CLIP, people * settings.repository.trained_clips) + clips(BASE_CLIP, base)
         for wanted, stage in ((clips(STATIC_CLIP, people * plan.PHOTOS), "sft"), (trained, "hpo")):
             prepared = await self._prepare(stage, people, wanted)
@@ -197,7 +197,8 @@ class Simulation:
         await self._spread_pass(clips(CANDIDATE_CLIP, people * candidates), people)
         for row in rows:
             self.published[row.id] = _now()
-            self.unmeasured[row.id] = 2 * settings.evaluation.clips
+            measures_sft = len(self.published) <= (settings.evaluation.sft_identities or math.inf)
+            self.unmeasured[row.id] = (1 + measures_sft) * settings.evaluation.clips
         self._update([row.id for row in rows], stage="evaluation")
 
     async def _evaluate(self, names: list[str], limit: int | None) -> None:

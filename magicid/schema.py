@@ -225,6 +225,16 @@ class Candidate:
     video_uri: str | None = None  # one of its clips, of the same prompt and seed for all
     semantics: float | None = None  # R_sem, 1..10; null if it was not scored, as in the tables of earlier releases
     clips: int | None = None  # the number of clips on which `semantics` was compared with step 0
+    motion_kept: float | None = None  # its `Retention.motion`
+    prompt_kept: float | None = None  # its `Retention.prompt`
+
+
+@dataclass(frozen=True)
+class Retention:
+    """An adapter's rewards as shares of the base model's, where 1 means unchanged. A share is null if not measured."""
+
+    motion: float | None = None
+    prompt: float | None = None
 
 
 @dataclass(frozen=True)

@@ -9,6 +9,7 @@ import ray
 
 from magicid.clips import wanted
 from magicid.clips.wanted import AdapterFile
+from magicid.runs import ledger
 from magicid.schema import CURVE_CLIP, EVALUATION_CLIP, Clip, Identity
 from ray_jobs import short_tasks
 from ray_jobs.cluster import runs_ray_serve
@@ -36,12 +37,14 @@ def shared_clips(job: Job, person: WaveMember) -> list[Clip]:
 def measured_clips(job: Job, person: WaveMember) -> list[Clip]:
     """List the clips to measure: those of the base model, the SFT adapter and the published HPO adapter.
 
-    All have the same prompts and seeds. If `evaluation.every` is set, the list also has clips for the checkpoints of
-    SFT and of the first HPO round, for learning curves.
+    All have the same prompts and seeds. An unpublished SFT adapter is measured only for `evaluation.sft_identities`
+    people. If `evaluation.every` is set, the list also has clips for the checkpoints of SFT and of the first HPO round,
+    for learning curves.
     """
     identity, sft_steps = person.identity, person.recipe.sft.steps
     clips = _heldout_clips(job, person, "base", identity)
-    if sft := person.trained.get("sft"):  # a restored run has only the published adapters
+    sft = person.trained.get("sft")  # a restored run has only the published adapters
+    if sft and (not person.reference or _is_in_sft_sample(job, person)):
         clips += _heldout_clips(job, person, "sft", identity, sft, sft_steps)
     if person.reference:
         clips += _heldout_clips(job, person, "hpo", identity, person.adapter, person.steps)
@@ -73,6 +76,13 @@ def _heldout_clips(
     return wanted.evaluation_clips(
         job.recipe, job.base_sha256, job.heldout, person.identity.class_word, method, identity, adapter, step, kind
     )
+
+
+def _is_in_sft_sample(job: Job, person: WaveMember) -> bool:
+    """Return whether the person's id is among the run's first `evaluation.sft_identities`, which the report shows."""
+    size, records = job.recipe.evaluation.sft_identities, list(job.accounts.ledger.records.values())
+    active = (record for record in records if record.state not in (ledger.FAILED, ledger.CANCELLED))
+    return not size or sum(record.identity_id < person.id for record in active) < size
 
 
 def _would_block_videos(job: Job) -> bool:

@@ -11,12 +11,12 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from magicid.adapters import candidates, rounds
+from magicid.adapters import candidates, retention, rounds
 from magicid.clips import wanted
 from magicid.errors import SelectionError
 from magicid.people.manifests import ManifestRow
 from magicid.runs.directory import hpo_folder
-from magicid.schema import BASE_CLIP, Clip
+from magicid.schema import Clip
 from ray_jobs import measuring, publishing, short_tasks
 from ray_jobs.job import Job
 from ray_jobs.learned_face import stop_if_not_learned
@@ -73,7 +73,7 @@ def clips_for_pairs(job: Job, person: WaveMember) -> list[Clip]:
 
 
 def choose_pairs(job: Job, person: WaveMember) -> None:
-    """Select the round's preference pairs by Pareto dominance, and log how many there are of each kind."""
+    """Select the round's preference pairs by Pareto dominance, and log their kinds and the lost motion."""
     if not person.in_hpo:
         return
     clip_ids = [clip.clip_id for clip in [*person.made["photo clips"], *person.made["trained clips"]]]
@@ -86,6 +86,11 @@ def choose_pairs(job: Job, person: WaveMember) -> None:
         return
     listed = describe_pairs(counts)
     job.accounts.display.say(f"pairs of {person.id}{person.round_label}: {listed}")
+    if person.recipe.hpo.motion_guidance:
+        start = job.run.retention(person.id, person.hpo_round)
+        job.accounts.display.say(
+            f"motion of {person.id}{person.round_label}: {retention.describe(start, person.recipe.hpo)}"
+        )
 
 
 def candidate_clips(job: Job, person: WaveMember) -> list[Clip]:
@@ -112,11 +117,14 @@ def choose_adapter(job: Job, person: WaveMember) -> None:
     if not person.in_hpo:
         return
     person.in_hpo = False
-    own_clips = [clip.clip_id for clip in person.made["trained clips"] if clip.kind != BASE_CLIP]
+    round_clips = [clip.clip_id for clip in person.made["trained clips"]]
     clip_ids = {step: [clip.clip_id for clip in clips] for step, (_, clips) in person.candidates.items()}
     follows_sft = person.hpo_round == 1
     sft_competes = follows_sft and rounds.may_fall_back(person.recipe)
-    choice = job.call(short_tasks.choose_adapter, person.id, own_clips, clip_ids, person.hpo_round, sft_competes)
+    against_base = bool(person.recipe.hpo.motion_guidance)
+    choice = job.call(
+        short_tasks.choose_adapter, person.id, round_clips, clip_ids, person.hpo_round, sft_competes, against_base
+    )
     continues_served = bool(person.revision.continues)
     if accepted := rounds.accept(choice, person.recipe.hpo, person.rounds_started, continues_served=continues_served):
         checkpoint = person.candidates[accepted.step][0] if choice else person.trained["hpo"]

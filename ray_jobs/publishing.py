@@ -8,8 +8,10 @@ alias `prod`, so that `magicid adapters rollback` can undo the change. If it val
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from magicid import adapters
-from magicid.adapters import candidates
+from magicid.adapters import candidates, retention
 from magicid.adapters.candidates import FALLBACK_CLIPS
 from magicid.adapters.versions import VERSION_LENGTH
 from magicid.clips import wanted
@@ -52,8 +54,10 @@ def comparison_clips(job: Job, person: WaveMember) -> list[Clip]:
 
 
 def publish(job: Job, person: WaveMember) -> None:
-    """Publish the person's finished adapter, and flag it if it lacks HPO, is held back or has a poor likeness."""
+    """Publish the person's finished adapter, and flag it if it lacks HPO, is held back, or lacks likeness or motion."""
     manifest = _manifest(job, person, adapters.HELD if _is_worse(job, person) else adapters.FINAL)
+    shares = retention.for_manifest(job.run.retention(person.id), person.scores if person.reference else None)
+    manifest = replace(manifest, retention=shares)
     rounds = range(person.revision.first_round, person.last_accepted_round + 1)
     revision = job.call(short_tasks.publish, person.id, person.adapter, manifest, rounds)
     job.accounts.published(
@@ -77,6 +81,8 @@ def publish(job: Job, person: WaveMember) -> None:
         action = f"to serve it anyway, run `magicid adapters alias RUN {person.id}@{revision.published} prod`"
         job.accounts.reject("adapter", person.id, MagicIDError(problem, action))
     elif was_validated and (warning := candidates.not_learnt(person.scores, least)):
+        job.accounts.reject("adapter", person.id, warning)
+    if warning := retention.lost_motion(person.scores, person.recipe.hpo):
         job.accounts.reject("adapter", person.id, warning)
 
 

@@ -13,7 +13,7 @@ from functools import partial
 
 from magicid import adapters, storage
 from magicid.adapters import AdapterManifest, candidates
-from magicid.adapters.rounds import Choice, choose, training_data
+from magicid.adapters.rounds import Choice, choose, judge, training_data
 from magicid.adapters.versions import VERSION_LENGTH, folder_of
 from magicid.clips.wanted import AdapterFile
 from magicid.errors import AdapterError, SelectionError
@@ -23,8 +23,17 @@ from magicid.operations.revisions import Revision
 from magicid.recipe import Recipe
 from magicid.rewards.scale import reward_rows
 from magicid.rewards.selection import DYNAMIC_PAIR, STATIC_PAIR, with_identity_reward
-from magicid.runs.directory import Run, candidates_uri, dropped_uri, faces_uri, pairs_uri, rewards_uri, training_uri
-from magicid.schema import Candidate, FaceClip, MetricRow, Pair, Rejected, RewardRow, ScoredClip
+from magicid.runs.directory import (
+    Run,
+    candidates_uri,
+    dropped_uri,
+    faces_uri,
+    pairs_uri,
+    retention_uri,
+    rewards_uri,
+    training_uri,
+)
+from magicid.schema import Candidate, FaceClip, MetricRow, Pair, Rejected, Retention, RewardRow, ScoredClip
 from ray_jobs.clips.rows import best
 
 CPUS = 0.1  # small, so that these tasks fit beside the actor pools on two cores
@@ -48,13 +57,12 @@ def choose_pairs(run: str, recipe: Recipe, identity_id: str, clip_ids: list[str]
     name = pairs_uri(identity_id, hpo_round)
     pairs = directory.read(name, Pair) if directory.has(name) else []
     if not pairs:
-        rows = best(
-            [row for part in ("_shared", identity_id) for row in directory.read_parts(f"scored/{part}", ScoredClip)]
-        )
+        rows = _scored_rows(directory, identity_id)
         data = training_data(recipe, directory.identity(identity_id), [rows[clip_id] for clip_id in clip_ids])
         rewards = reward_rows(data.clips, data.selection, recipe.rewards)
         directory.write(rewards_uri(identity_id, hpo_round), rewards, RewardRow)
         directory.write(dropped_uri(identity_id, hpo_round), data.selection.dropped, Rejected)
+        directory.write(retention_uri(identity_id, hpo_round), [data.retention], Retention)
         if data.faces:
             directory.write(faces_uri(identity_id, hpo_round), data.faces, FaceClip)
         pairs = data.selection.pairs
@@ -69,19 +77,20 @@ def choose_pairs(run: str, recipe: Recipe, identity_id: str, clip_ids: list[str]
 def choose_adapter(
     run: str,
     identity_id: str,
-    trained: list[str],
+    round_clips: list[str],
     kept: Mapping[int, list[str]],
     hpo_round: int = 1,
     starts_from_sft: bool = False,
+    against_base: bool = False,
 ) -> Choice | None:
     """Choose a round's best candidate by the rewards of its validation clips, and store the scores of all candidates.
 
     Returns None if there are no clips that can be compared.
 
     Args:
-        trained: the ids of the clips of the adapter from which the round started, which serve as the baseline.
+        round_clips: the ids of the clips of the base model and of the adapter from which the round started.
         kept: the ids of each checkpoint's validation clips, by HPO step. Their scores must already be stored.
-        starts_from_sft: whether the SFT adapter is a candidate too.
+        starts_from_sft, against_base: see `rounds.choose`.
 
     Raises:
         StorageError: rows cannot be read or written.
@@ -95,8 +104,8 @@ def choose_adapter(
     judged = stored(hpo_round)
     if kept and not judged:
         scored = _clip_reader(directory, identity_id)
-        judged = candidates.judge_round(scored(trained), {step: scored(names) for step, names in kept.items()})
-    choice = choose(judged, stored(1), starts_from_sft=starts_from_sft)
+        judged = judge(scored(round_clips), {step: scored(names) for step, names in kept.items()})
+    choice = choose(judged, stored(1), starts_from_sft=starts_from_sft, against_base=against_base)
     if choice and not any(candidate.chosen for candidate in judged):
         directory.write(candidates_uri(identity_id, hpo_round), choice.candidates, Candidate)
     return choice
@@ -115,9 +124,14 @@ def is_worse(run: str, identity_id: str, served: list[str], new: list[str]) -> b
     return had_faces and not has_faces
 
 
+def _scored_rows(run: Run, identity_id: str) -> dict[str, ScoredClip]:
+    """Return the scored clips of a person and of the base model, by id."""
+    return best(row for part in ("_shared", identity_id) for row in run.read_parts(f"scored/{part}", ScoredClip))
+
+
 def _clip_reader(run: Run, identity_id: str) -> Callable[[list[str]], list[ScoredClip]]:
     """Return a function that looks up a person's scored clips by id, and adds their identity reward."""
-    rows, references = best(run.read_parts(f"scored/{identity_id}", ScoredClip)), run.identity(identity_id).references
+    rows, references = _scored_rows(run, identity_id), run.identity(identity_id).references
     return lambda clip_ids: with_identity_reward([rows[name] for name in clip_ids if name in rows], references)
 
 

@@ -15,6 +15,7 @@ FOLDERS = ("magicid/world", "magicid/laboratory", "magicid/video_models")
 """Folders that count as a whole, because they hold weights or modules that are imported by name."""
 DATA_FILES = (
     "magicid/recipes/_measured.toml",
+    "magicid/recipes/_motion.toml",
     "magicid/recipes/demo.toml",
     "magicid/recipes/face-world.toml",
     "magicid/clips/prompt_sets/face-world.json",

@@ -1,4 +1,4 @@
-"""The GPU recipes learn with the face world's measured settings. Each difference is listed here with its reason."""
+"""The GPU recipes learn with the demo's measured settings. Each difference is listed here with its reason."""
 
 import pytest
 
@@ -16,7 +16,6 @@ NOT_LEARNING = {
 REASONS = {
     "prompts.name": "The face world's model knows only its own actions and places.",
     "repository.sampling_steps": "It is about the same fraction of each model's own number of steps.",
-    "rewards.definition": "The face world keeps the definition with which its ablations were measured.",
     "selection.min_motion_factor": "A real smile moves a far smaller part of the frame than a cartoon's action does.",
     "rewards.detection_size": "The face world's frames have 48 pixels.",
     "rewards.semantics_frames": "The face world's vision-language model was trained on all 13 frames of a clip.",
@@ -26,8 +25,8 @@ REASONS = {
     "sft.batch_size": "One real clip fills a GPU, and public trainers also use 1.",
     "sft.pictures": "A step on one frame costs a thirtieth of a step on a real clip, but a quarter in the face world.",
     "sft.picture_shift": "Real models learn facial detail at low noise levels, which their video shift rarely reaches.",
-    "hpo.learning_rate": "It is a tenth to a third of SFT's rate in all recipes, as the test below checks.",
-    "hpo.batch_size": "A second pair per step would add an hour per person to `wan-480p`.",
+    "hpo.learning_rate": "After a long SFT, it is a tenth to a third of SFT's rate, as the test below checks.",
+    "hpo.batch_size": "A second pair per step would add 20 minutes per person to `wan-480p`.",
     "hpo.rounds": "A further round costs hours on a real model, so the user decides whether to pay for it.",
     "hpo.target_likeness": "It decides only about further rounds, and its scale depends on the face recogniser.",
     "trainer.shift": "Each model trains with the shift that its authors sample with.",
@@ -40,8 +39,8 @@ def learning_settings(name):
     return {key: value for key, value in values.items() if key not in NOT_LEARNING}
 
 
-def test_every_difference_from_the_face_world_has_a_reason():
-    measured = learning_settings("face-world")
+def test_every_difference_from_the_demo_has_a_reason():
+    measured = learning_settings("demo")
     others = [learning_settings(name) for name in GPU_RECIPES]
     different = {key for key, value in measured.items() if any(other[key] != value for other in others)}
     assert different == set(REASONS)
@@ -66,9 +65,16 @@ def test_sft_takes_the_step_size_of_the_example_that_it_cites(name):
     assert settings.sft.learning_rate * settings.lora.alpha == pytest.approx(1e-4 * 32)
 
 
-def test_the_demo_learns_with_the_face_worlds_settings_and_the_gpu_recipes_rewards():
-    definition = recipe.load("wan-480p").rewards.definition
-    assert learning_settings("demo") == learning_settings("face-world") | {"rewards.definition": definition}
+@pytest.mark.parametrize("name", ["demo", *GPU_RECIPES])
+def test_every_prompt_has_two_clips_for_a_pareto_pair_and_a_base_clip_to_compare_with(name):
+    settings = recipe.load(name)
+    assert settings.repository.trained_clips >= 2 * settings.prompts.training
+    assert settings.repository.base_clips >= settings.prompts.training
+
+
+@pytest.mark.parametrize(("name", "released"), [("face-world", "69884f4d9fc1"), ("hunyuan-paper", "fd308536c7bb")])
+def test_a_recipe_with_published_results_keeps_the_settings_of_version_0_2_0(name, released):
+    assert recipe.load(name).content_sha256.startswith(released)
 
 
 def test_the_papers_recipe_keeps_the_papers_definitions():

@@ -31,6 +31,7 @@ SEMANTICS_KEPT = 0.9  # The fraction of an earlier adapter's prompt reward that 
 # A clip's prompt reward mostly stays the same over a round, but sometimes changes by half of its scale. Its margin for
 # noise therefore depends on the number of clips. This is the standard deviation of that change in the face world.
 SEMANTICS_DEVIATION = 2.0
+SHARE_NOISE = 0.15  # About two standard errors of the prompt reward's share on six clips, and three of the motion's.
 FALLBACK_CLIPS = 4  # The fewest validation clips whose evidence may discard HPO in favour of the SFT adapter.
 _LEAST_MOTION = 1e-9  # With it, two adapters whose shared clips all stand still count as moving alike.
 _MAX_MOTION_RATIO = 1.25  # Caps a clip's motion relative to its earlier motion, so it cannot offset a frozen clip.
@@ -139,6 +140,20 @@ def best(sft: Candidate, kept: Sequence[Candidate], current: Candidate | None = 
         return max(moving, key=lambda candidate: (candidate.semantics, candidate.step))
     highest = max(candidate.likeness for candidate in qualified)
     return [candidate for candidate in qualified if candidate.likeness >= highest - LIKENESS_NOISE][-1]
+
+
+def closest_to_base(checkpoints: Sequence[Candidate]) -> list[Candidate]:
+    """Leave out the checkpoints that keep clearly less of the base model's motion, or then of its prompt reward.
+
+    A checkpoint stays if it keeps `MOTION_KEPT` and `SEMANTICS_KEPT` of those rewards, so exceeding the base model
+    earns nothing. Below such a limit, it stays if it is within `SHARE_NOISE` of the best checkpoint.
+    """
+    for name, enough in (("motion_kept", MOTION_KEPT), ("prompt_kept", SEMANTICS_KEPT)):
+        shares = [getattr(checkpoint, name) for checkpoint in checkpoints]
+        if shares and None not in shares:
+            least = min(enough, max(shares) - SHARE_NOISE)
+            checkpoints = [checkpoint for checkpoint, share in zip(checkpoints, shares) if share >= least]
+    return list(checkpoints)
 
 
 def is_worse(new: Candidate, current: Candidate, sft: Candidate | None = None) -> bool:

@@ -8,13 +8,13 @@ laboratory schedule this work differently, but both take every decision from the
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 
-from magicid.adapters import candidates
+from magicid.adapters import candidates, retention
 from magicid.recipe import Hpo, Recipe
 from magicid.rewards.selection import Selection, select_pairs, with_faces, with_identity_reward, with_stills
-from magicid.schema import Candidate, FaceClip, Identity, ScoredClip
+from magicid.schema import TRAINED_CLIP, Candidate, FaceClip, Identity, Retention, ScoredClip
 
 
 @dataclass(frozen=True)
@@ -24,12 +24,15 @@ class TrainingData:
     Attributes:
         clips: The round's clips and their still copies, with the person's identity reward.
         selection: The preference pairs, and the reasons for everything that was dropped.
-        faces: The clips for the face-identity loss. The list is empty if that loss is off or no clip shows a face.
+        faces: The clips for the face-identity loss and the motion guidance. The list is empty if both are off or no
+            clip shows a face.
+        retention: The shares of the base model's rewards that the round's starting adapter keeps.
     """
 
     clips: list[ScoredClip]
     selection: Selection
     faces: list[FaceClip]
+    retention: Retention = field(default_factory=Retention)
 
 
 @dataclass(frozen=True)
@@ -84,7 +87,8 @@ def training_data(recipe: Recipe, identity: Identity, clips: Sequence[ScoredClip
     scored = with_identity_reward(with_stills(clips), identity.references)
     shorter_side = min(recipe.sampling.height, recipe.sampling.width)
     selection = select_pairs(identity.identity_id, scored, recipe.selection, shorter_side=shorter_side)
-    return TrainingData(scored, selection, with_faces(scored) if recipe.hpo.likeness else [])
+    faces = with_faces(scored) if recipe.hpo.trains_on_own_clips else []
+    return TrainingData(scored, selection, faces, retention.at_start(scored))
 
 
 def checkpoint_steps(steps: int, every: int) -> range:
@@ -97,8 +101,23 @@ def may_fall_back(recipe: Recipe) -> bool:
     return min(recipe.hpo.validation_clips, recipe.repository.trained_clips) >= candidates.FALLBACK_CLIPS
 
 
+def judge(round_clips: Sequence[ScoredClip], validation: Mapping[int, Sequence[ScoredClip]]) -> list[Candidate]:
+    """Score a round's starting adapter (step 0) and its checkpoints, against each other and against the base model.
+
+    Args:
+        round_clips: The clips of `wanted.round_clips`, with the person's identity reward.
+        validation: The clips of each checkpoint by HPO step, also with that reward.
+    """
+    judged = candidates.judge_round([clip for clip in round_clips if clip.kind == TRAINED_CLIP], validation)
+    return retention.with_shares(judged, round_clips, validation)
+
+
 def choose(
-    judged: Sequence[Candidate], first_round: Sequence[Candidate], *, starts_from_sft: bool = False
+    judged: Sequence[Candidate],
+    first_round: Sequence[Candidate],
+    *,
+    starts_from_sft: bool = False,
+    against_base: bool = False,
 ) -> Choice | None:
     """Choose a round's best candidate, or return None if there is none.
 
@@ -106,11 +125,12 @@ def choose(
     is already marked as chosen stays chosen, because it may have been published.
 
     Args:
-        judged: The round's result of `candidates.judge_round`.
+        judged: The round's result of `judge`.
         first_round: The candidates of the person's first round, or an empty list during that round. Its step 0 is the
             SFT adapter, against which the limits also hold, so that small losses cannot add up over the rounds.
         starts_from_sft: Whether the SFT adapter is a candidate too. It is in the first round after SFT, if
             `may_fall_back` allows it.
+        against_base: Whether `candidates.closest_to_base` narrows the choice.
     """
     if not (judged if starts_from_sft else judged[1:]):
         return None
@@ -120,6 +140,8 @@ def choose(
     if best is None:
         checkpoints = [row for row in judged[1:] if not (starts_from_sft and candidates.loses_to_sft(row, sft))]
         not_worse = [row for row in checkpoints if not candidates.is_worse(row, current, sft)]
+        if against_base:
+            not_worse = candidates.closest_to_base(not_worse)
         best = replace(candidates.best(sft, not_worse or checkpoints, current) if checkpoints else sft, chosen=True)
     marked = [best if candidate.step == best.step else candidate for candidate in judged]
     return Choice(best, candidates.is_worse(best, current, sft), marked)

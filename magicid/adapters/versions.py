@@ -47,6 +47,8 @@ class AdapterManifest:
         training_revision: The training of this identity that produced the adapter, counted from 1.
         steps: The optimizer steps of SFT and of all HPO rounds together; 0 if unknown.
         sft_fallback: Why the job published the SFT adapter although it ran HPO. It is empty for all other versions.
+        retention: The shares of the base model's motion and prompt reward that remained after SFT (`sft_motion`,
+            `sft_prompt`) and after HPO (`hpo_motion`, `hpo_prompt`). A share that was not measured is omitted.
     """
 
     base_sha256: str
@@ -63,6 +65,7 @@ class AdapterManifest:
     training_revision: int = 1
     steps: int = 0
     sft_fallback: str = ""
+    retention: dict[str, float] = field(default_factory=dict)
 
 
 _DEFAULTS = AdapterManifest("", "", 0, 0)  # for the keys that manifests from earlier releases lack

@@ -64,6 +64,8 @@ def plan(
     speed = f"{planned.share:.0%} of its {card.tflops:.0f} TFLOP/s"
     typer.echo(f"{settings.name}: {planned.source}. {card.title} at {speed}\n")
     show(["stage", "amount", "GPU-hours", "with cache"], _stage_rows(planned, people))
+    if sample := max(stage.max_people for stage in planned.stages):
+        typer.echo(f"SFT is evaluated only for the first {sample} people (evaluation.sft_identities).")
     hours = planned.hours_on(gpus, people)
     typer.echo(f"\n{gpus} {card.title}{'s' if gpus > 1 else ''}: at least {planning.format_hours(hours)} hours")
     final, preview = (
@@ -208,6 +210,7 @@ def _stage_rows(planned: Plan, people: int) -> list[list[str]]:
     }
     if people > 1:
         totals[f"{people} people of one class word"] = [variant.total(people) for variant in plans]
+        totals["per person in this batch"] = [variant.total(people) / people for variant in plans]
     return [*rows, [""] * 4, *([name, "", *map(planning.format_hours, hours)] for name, hours in totals.items())]
 
 

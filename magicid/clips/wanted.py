@@ -16,7 +16,7 @@ from magicid import schema, video_models
 from magicid.clips.prompts import for_class
 from magicid.recipe import FAST, STANDARD, Quality, Recipe
 from magicid.recipe.hashing import Hash
-from magicid.recipe.needed import needs_base, needs_still
+from magicid.recipe.needed import needs_base_clips, needs_still
 from magicid.runs.directory import STILL_SUFFIX, clip_file
 from magicid.schema import Clip, Identity, Prompt
 from magicid.storage import sha256_json
@@ -69,14 +69,14 @@ def round_clips(
 ) -> list[Clip]:
     """Return the requests for the sampled clips from which an HPO round's preference pairs are chosen.
 
-    These are the clips of the adapter from which the round starts and, if pair selection uses them, the base model's.
+    These are the clips of the adapter from which the round starts and, if the recipe uses them, the base model's.
 
     Args:
         recipe: the recipe with the person's overrides.
         run_recipe: the recipe without them, if it differs. It decides the base model's clips, which people share.
     """
     clips = trained_clips(recipe, base_sha256, prompts, identity, adapter)
-    if needs_base(recipe.selection):
+    if needs_base_clips(recipe):
         clips += base_clips(run_recipe or recipe, base_sha256, prompts, identity.class_word)
     return clips
 

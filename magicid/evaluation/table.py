@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import rich.table
 from rich.text import Text
 
-from magicid.evaluation import results
+from magicid.evaluation import kept, results
 from magicid.evaluation.cells import cell
 from magicid.evaluation.intervals import LEVEL
 from magicid.evaluation.names import MEASURES, method_name, order
@@ -37,6 +37,22 @@ def summary(rows: Sequence[MetricRow], identity_id: str, method: str) -> dict[st
             values |= {metric: estimate.mean, f"{metric}_low": estimate.low, f"{metric}_high": estimate.high}
         values[f"{metric}_n"] = float(estimate.clips if estimate else 0)
     return {name: value for name, value in values.items() if value is not None}
+
+
+def render_kept(cells: Mapping[str, Sequence[str]]) -> rich.table.Table:
+    """Build the table of `kept.cells`, which are given by identity, for an 80-column terminal."""
+    table = rich.table.Table(
+        "identity",
+        *kept.COLUMNS,
+        box=None,
+        padding=(0, 1, 0, 0),
+        pad_edge=False,
+        title=kept.TITLE,
+        title_justify="left",
+    )
+    for identity_id, row in cells.items():
+        table.add_row(*map(Text, (identity_id, *row)))
+    return table
 
 
 def render(rows: Sequence[MetricRow]) -> rich.table.Table:

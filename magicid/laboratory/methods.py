@@ -259,7 +259,8 @@ DEV_ROBUSTNESS = Plan(
     prompts=20,
 )
 
-# Separates what longer SFT, the preference loss and the face-identity loss contribute, at 180 steps each.
+# Separates what longer SFT, the preference loss and the face-identity loss contribute, at 180 steps each. The overrides
+# give `demo` the training settings of `face-world`.
 DEV_LOSSES = Plan(
     variants=(
         Variant("hpo"),
@@ -270,6 +271,37 @@ DEV_LOSSES = Plan(
     hpo_steps=(120,),
     sft_steps=(180,),
     paper_sft=False,
+    overrides={
+        "prompts.training": 20, "repository.trained_clips": 36, "repository.base_clips": 4, "sft.steps": 60,
+        "hpo.steps": 120, "hpo.validate_every": 60, "hpo.learning_rate": 1e-3, "hpo.pair_every": 1,
+        "hpo.motion_guidance": 0.0,
+    },
+)  # fmt: skip
+
+# The next three plans are for `demo`. The first leaves out one part of HPO at a time.
+NO_GUIDANCE = Variant("no_motion_guidance", {"hpo.motion_guidance": 0.0}, named=False)
+DEV_PARTS = Plan(
+    variants=(
+        Variant("hpo"),
+        NO_GUIDANCE,
+        Variant("no_pairs", {"hpo.beta": 1e-3, "hpo.pair_every": 180}, named=False),
+        Variant("no_face_loss", {"hpo.likeness": 0.0}, named=False),
+    ),
+    hpo_steps=(180,),
+)
+
+# SFT as in the GPU recipes, with nearly all steps on single frames.
+DEV_SINGLE_FRAMES = Plan(
+    variants=(Variant("hpo"),),
+    hpo_steps=(180,),
+    overrides={"sft.steps": 200, "sft.pictures": 0.96, "sft.picture_shift": 1.0},
+)
+
+# Sampling as with Wan, whose classifier-free guidance has a negative prompt that describes a still picture.
+DEV_TRUE_CFG = Plan(
+    variants=(Variant("hpo"), NO_GUIDANCE),
+    hpo_steps=(180,),
+    overrides={"sampling.guidance_scale": 1.0, "sampling.true_cfg_scale": 3.0, "sampling.negative_prompt": "a person"},
 )
 
 # The main result: the recipe as a run trains it, with checkpoint selection and further rounds.
@@ -381,6 +413,9 @@ PLANS = {
     "dev-pictures": DEV_PICTURES,
     "dev-robustness": DEV_ROBUSTNESS,
     "dev-losses": DEV_LOSSES,
+    "dev-parts": DEV_PARTS,
+    "dev-single-frames": DEV_SINGLE_FRAMES,
+    "dev-true-cfg": DEV_TRUE_CFG,
     "recipe": RECIPE,
     "cheaper": CHEAPER,
     "likeness": LIKENESS,

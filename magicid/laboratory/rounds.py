@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 
-from magicid.adapters import candidates
-from magicid.adapters.rounds import accept, checkpoint_steps, choose, may_fall_back, training_data
+from magicid.adapters.retention import describe, guidance_weight
+from magicid.adapters.rounds import accept, checkpoint_steps, choose, judge, may_fall_back, training_data
 from magicid.laboratory.repositories import Repositories
 from magicid.laboratory.training import Trainer
 from magicid.models import locations
@@ -15,7 +15,8 @@ from magicid.recipe import Recipe
 from magicid.rewards.likeness import Likeness, person_of
 from magicid.rewards.recogniser import Recogniser
 from magicid.rewards.selection import with_identity_reward
-from magicid.schema import TRAINED_CLIP, Candidate, Identity, ScoredClip
+from magicid.schema import Candidate, Identity, ScoredClip
+from magicid.training.hold import Hold
 from magicid.training.likeness import Followed, OwnClips
 from magicid.training.lora import LoraState
 from magicid.training.pairs import PairStore
@@ -82,7 +83,10 @@ class Rounds:
                 return adapter if history else None, [*history, Round(number, [], discarded=True)]
             judged = self._judge(adapter, checkpoints) if hpo.validates else []
             starts_from_sft = not history and may_fall_back(self.settings)
-            choice = choose(judged, history[0].candidates if history else [], starts_from_sft=starts_from_sft)
+            first_round = history[0].candidates if history else []
+            choice = choose(
+                judged, first_round, starts_from_sft=starts_from_sft, against_base=bool(hpo.motion_guidance)
+            )
             accepted = accept(choice, hpo, number)
             history.append(Round(number, choice.candidates if choice else [], discarded=accepted is None))
             if accepted:
@@ -101,8 +105,7 @@ class Rounds:
             step: with_likeness(self.repositories.validation_clips(self.settings, self.person, checkpoint))
             for step, checkpoint in checkpoints.items()
         }
-        trained = with_likeness([clip for clip in clips if clip.kind == TRAINED_CLIP])
-        judged = candidates.judge_round(trained, validation)
+        judged = judge(with_likeness(clips), validation)
         return [replace(candidate, video_uri=None) for candidate in judged]  # A study does not keep its clips.
 
     def _train(self, adapter: LoraState, at: Sequence[int]) -> dict[int, LoraState]:
@@ -115,10 +118,13 @@ class Rounds:
         folder = self.repositories.run.location
         store = PairStore(data.selection.pairs, folder)
         pairs = {pair_id: store[pair_id] for pair_id in store.kinds}
-        face_inputs = None
-        if data.faces:
-            face_inputs = Followed(self._likeness, OwnClips(data.faces, folder), person_of(self.person.references))
-        return self.trainer.hpo(self.name, adapter, pairs, face_inputs, self.settings.hpo, at)
+        hpo, own_clips, face, hold = self.settings.hpo, OwnClips(data.faces, folder), None, None
+        if own_clips and hpo.likeness:
+            face = Followed(self._likeness, own_clips, person_of(self.person.references))
+        if own_clips and hpo.motion_guidance:
+            self.trainer.say(f"{self.name}: motion {describe(data.retention, hpo)}")
+            hold = Hold(own_clips, self.repositories.backbone.model.frame_step, guidance_weight(data.retention, hpo))
+        return self.trainer.hpo(self.name, adapter, pairs, face, hpo, at, hold)
 
     @cached_property
     def _likeness(self) -> Likeness:

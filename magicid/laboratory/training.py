@@ -17,6 +17,7 @@ from magicid.backbones.base import TextEmbeddings, VideoBackbone
 from magicid.storage import sha256_json
 from magicid.training.engine import Engine
 from magicid.training.engines import create_engine
+from magicid.training.hold import Hold
 from magicid.training.hpo import rate_factor, train_hpo
 from magicid.training.likeness import MOST_NOISE, Followed, likeness_gradients
 from magicid.training.loop import TrainingResult
@@ -139,10 +140,11 @@ class Trainer:
         followed: Followed | None,
         hpo: recipe.Hpo,
         at: Sequence[int],
+        hold: Hold | None = None,
     ) -> dict[int, LoraState]:
         """Run preference training, starting from the SFT adapter `reference`.
 
-        `followed` holds the inputs of the face-identity loss, or is None to train without that loss.
+        `followed` and `hold` are the inputs of the face-identity loss and of the motion guidance, or None without them.
 
         Returns:
             A snapshot of the adapter after each step in `at`, keyed by step.
@@ -150,7 +152,7 @@ class Trainer:
         hpo = hpo.model_copy(update={"steps": max(at)})
         train = partial(
             train_hpo, self.engine, self.backbone, Pairs(pairs), reference, hpo, self.settings.trainer,
-            self.settings.sampling.guidance_scale, followed=followed,
+            self.settings.sampling.guidance_scale, followed=followed, hold=hold,
         )  # fmt: skip
         return self._train_with_snapshots(name, at, train)
 
@@ -164,7 +166,8 @@ class Trainer:
                 snapshots[step] = self.engine.lora_state()
 
         result = train(on_step=take_snapshot)
-        self.say(f"{name}: loss {result.history[-1]['loss']:.4f} after {result.steps} steps")
+        loss = next(row["loss"] for row in reversed(result.history) if "loss" in row)
+        self.say(f"{name}: loss {loss:.4f} after {result.steps} steps")
         return snapshots
 
     def follow(self, name: str, reference: LoraState, followed: Followed, hpo: recipe.Hpo) -> LoraState:

@@ -326,7 +326,7 @@ def to_json(status: Status) -> dict[str, Any]:
         ],
         "device_seconds": dict(status.seconds),
         "device_seconds_total": float(sum(status.seconds.values())),
-        "planned_person": status.planned.person_seconds() if status.planned else None,
+        "planned_person": status.planned.person_seconds(len(status.records)) if status.planned else None,
         "left_s": status.left_s,
         "attempts": status.attempts,
         "under_way": [

@@ -37,7 +37,7 @@ def render(status: Status) -> RenderableType:
     if status.seconds:
         parts += [Text(), _cost(status)]
     if status.planned:
-        parts += [Text(), _planned(status.planned, status.done)]
+        parts += [Text(), _planned(status.planned, status.done, len(status.records))]
     if status.failed:
         parts += [Text(), render_failed(status, SHOWN_FAILED)]
     if status.sft_fallbacks:
@@ -153,10 +153,10 @@ def render_failures(status: Status, page: int = 1) -> RenderableType:
     return Group(*parts)
 
 
-def _planned(plan: Plan, done: Sequence[Record]) -> Table:
+def _planned(plan: Plan, done: Sequence[Record], people: int) -> Table:
     """Return a table that compares the estimated GPU-hours per person with the measured mean, for each stage."""
     rows = []
-    for name, seconds in plan.person_seconds().items():
+    for name, seconds in plan.person_seconds(people).items():
         used = sum(record.seconds.get(name, 0.0) for record in done) / len(done) if done else None
         rows.append([name, f"{seconds / 3600:.2f}", DASH if used is None else f"{used / 3600:.2f}"])
     headers = ["GPU-hours per person", f"estimate for {plan.card.title}", f"mean of {len(done)} finished"]

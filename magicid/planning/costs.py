@@ -6,6 +6,7 @@ matrix products, which are under 1 % of a step.
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
 from magicid import schema, video_models
@@ -98,19 +99,41 @@ class Costs:
         return sft.batch_size * (1 - sft.pictures) * clip / self.sft_step()
 
     def hpo_step(self) -> float:
-        """Return the FLOPs of one HPO step over the whole batch, assuming that the reference model's errors are cached.
+        """Return the FLOPs of an HPO step with pairs over the whole batch, if the reference's errors are cached."""
+        return self._pair_loss() + self._own_clip_loss() * self._experts_with_own_clips() / self._experts()
 
-        Each preference pair costs two training passes, one for the winner and one for the loser. The face-identity loss
-        adds one training pass and one forward pass of the reference model, both over `hpo.face_frames`. If the model
-        has several expert transformers, only one of them uses that loss, so its cost is divided by their number.
+    def hpo_round(self) -> float:
+        """Return the FLOPs of an HPO round for all expert transformers, including the reference's errors."""
+        hpo, with_clips = self.recipe.hpo, self._experts_with_own_clips()
+
+        def pairs(steps: int) -> float:
+            return steps * self._pair_loss() + new_draws(self.recipe, steps) * self.reference_errors()
+
+        both = hpo.steps * self._own_clip_loss() + pairs(math.ceil(hpo.steps / hpo.pair_every))
+        return with_clips * both + (self._experts() - with_clips) * pairs(hpo.steps)
+
+    def _pair_loss(self) -> float:
+        """Return the FLOPs of a batch of pairs: one training pass for each winner and one for each loser."""
+        clip = training_flops(self.forward(), checkpointing=self.recipe.trainer.gradient_checkpointing)
+        return self.recipe.hpo.batch_size * 2 * clip
+
+    def _own_clip_loss(self) -> float:
+        """Return the FLOPs of a batch of the face-identity and hold losses, which use `hpo.face_frames` frames.
+
+        A clip takes one training pass and one forward pass of the reference. The motion guidance adds a forward pass of
+        the base model, which is counted for every person.
         """
         hpo = self.recipe.hpo
-        checkpointing = self.recipe.trainer.gradient_checkpointing
-        face_forward = self.forward(min(hpo.face_frames, self.recipe.sampling.frames))
-        face_loss = training_flops(face_forward, checkpointing=checkpointing) + face_forward.total
-        experts = len(video_models.get(self.recipe.backbone.kind).experts)
-        pair = 2 * training_flops(self.forward(), checkpointing=checkpointing)
-        return hpo.batch_size * (pair + (face_loss / experts if hpo.likeness else 0.0))
+        forward = self.forward(min(hpo.face_frames, self.recipe.sampling.frames))
+        training = training_flops(forward, checkpointing=self.recipe.trainer.gradient_checkpointing)
+        return hpo.batch_size * (training + (2 if hpo.motion_guidance else 1) * forward.total)
+
+    def _experts(self) -> int:
+        return len(video_models.get(self.recipe.backbone.kind).experts)
+
+    def _experts_with_own_clips(self) -> int:
+        """The motion guidance trains every expert, but the face-identity loss only the one for low noise."""
+        return self._experts() if self.recipe.hpo.motion_guidance else int(bool(self.recipe.hpo.likeness))
 
     def reference_errors(self) -> float:
         """Return the FLOPs of computing the frozen reference model's errors for one pair and one noise sample.
@@ -120,15 +143,15 @@ class Costs:
         return 2 * self.forward().total
 
 
-def new_draws(recipe: Recipe) -> int:
+def new_draws(recipe: Recipe, steps: int | None = None) -> int:
     """Return how many distinct (preference pair, noise sample) combinations HPO trains on.
 
     The reference model must be evaluated once for each of them. The count assumes that selection finds as many pairs as
     the recipe allows. Training takes the pairs in the order of `magicid.training.pairs.PairOrder`, and each pair cycles
-    through `hpo.noise_draws` fixed noise samples.
+    through `hpo.noise_draws` fixed noise samples. `steps` counts the steps with pairs, and defaults to `hpo.steps`.
     """
     hpo, selection = recipe.hpo, recipe.selection
-    visits = hpo.steps * hpo.batch_size
+    visits = (hpo.steps if steps is None else steps) * hpo.batch_size
     static, dynamic = selection.static_pairs, selection.dynamic_pairs + selection.still_pairs
     if not hpo.noise_draws or not static + dynamic:
         return visits

@@ -13,17 +13,18 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from magicid import schema, video_models
+from magicid.adapters.rounds import checkpoint_steps
 from magicid.errors import MagicIDError
 from magicid.planning import cards, fitting
 from magicid.planning.cards import Card
-from magicid.planning.costs import Costs, new_draws
+from magicid.planning.costs import Costs
 from magicid.planning.memory import MemoryNeed
 from magicid.planning.scaling import EFFICIENCY, group_sizes, speedup
 from magicid.planning.sizes import sizes
 from magicid.planning.splitting import gpu_counts
 from magicid.planning.video_time import VideoTime, video_time
 from magicid.recipe import Quality, Recipe
-from magicid.recipe.needed import needs_base, needs_still
+from magicid.recipe.needed import needs_base_clips, needs_still
 
 SHARE = 0.4  # the assumed fraction of the GPU's peak speed, which is typical of large training jobs
 # HunyuanVideo with a first-block cache, by huggingface.co/docs/diffusers/optimization/para_attn: 2271 s instead of 3676
@@ -51,6 +52,7 @@ class Stage:
         group_sizes: the possible numbers of GPUs in such a group.
         vae_flops, vae_speed: the VAE's FLOPs, and its speed as a fraction of the transformer's.
         mp4_s: the seconds of encoding one clip as MP4. Only the last clip's count: the others overlap with sampling.
+        max_people: the most people of a run for whom it runs, or 0 for no limit.
     """
 
     name: str
@@ -65,6 +67,11 @@ class Stage:
     vae_flops: float = 0.0
     vae_speed: float = 1.0
     mp4_s: float = 0.0
+    max_people: int = 0
+
+    def repeats(self, people: int) -> int:
+        """Return how often the stage runs for `people` people who share a class word."""
+        return 1 if self.per == CLASS_WORD else min(people, self.max_people or people)
 
     def hours(self, speed: float) -> float:
         """Return the GPU-hours if the transformer reaches `speed` FLOPs per second."""
@@ -106,7 +113,7 @@ def stages(recipe: Recipe, costs: Costs) -> list[Stage]:
             group_sizes=tuple(group_sizes(recipe, busy)),
         )  # fmt: skip
 
-    base = recipe.repository.base_clips if hpo.steps and needs_base(recipe.selection) else 0
+    base = recipe.repository.base_clips if hpo.steps and needs_base_clips(recipe) else 0
     sft_stage = training("SFT", f"{sft.steps} steps", experts * sft.steps * costs.sft_step(), sft.batch_size, SFT)
     work = [with_vae(sft_stage, PHOTOS, PHOTOS)]
     if stills := len(recipe.stills.due_steps(sft.steps)) * recipe.stills.count:
@@ -115,19 +122,21 @@ def stages(recipe: Recipe, costs: Costs) -> list[Stage]:
     work += clips("clips of the base model", base, CLASS_WORD, schema.BASE_CLIP)
     if hpo.steps:
         work += clips("clips of the SFT model", recipe.repository.trained_clips, PERSON, schema.TRAINED_CLIP)
-        flops = experts * (hpo.steps * costs.hpo_step() + new_draws(recipe) * costs.reference_errors())
-        work.append(training("HPO", f"{hpo.steps} steps", flops, hpo.batch_size, HPO))
+        work.append(training("HPO", f"{hpo.steps} steps", costs.hpo_round(), hpo.batch_size, HPO))
         if hpo.validate_every:  # with several experts, only the final adapter can generate clips
             kept = 1 if experts > 1 else -(-hpo.steps // hpo.validate_every)
             work += clips(VALIDATION, kept * hpo.validation_clips, PERSON, schema.CANDIDATE_CLIP)
     if evaluation.clips and evaluation.identity and recipe.prompts.heldout:
-        adapters = 2 if hpo.steps else 1
-        if evaluation.every:  # intermediate adapters
-            adapters += sum((steps - 1) // evaluation.every for steps in (sft.steps, hpo.steps) if steps)
-        work += clips("evaluation of the adapters", adapters * evaluation.clips, EVALUATION)
-        if evaluation.quality == "both":
-            count = (2 if hpo.steps else 1) * evaluation.clips
-            work += clips("evaluation in fast mode", count, EVALUATION, quality="fast")
+        samples_sft = bool(hpo.steps and evaluation.sft_identities)
+        adapters = 2 if hpo.steps and not samples_sft else 1
+        intermediate = sum(len(checkpoint_steps(steps, evaluation.every)) for steps in (sft.steps, hpo.steps))
+        fast_clips = evaluation.clips if evaluation.quality == "both" else 0
+        work += clips("evaluation of the adapters", (adapters + intermediate) * evaluation.clips, EVALUATION)
+        work += clips("evaluation in fast mode", adapters * fast_clips, EVALUATION, quality="fast")
+        if samples_sft:
+            sample = clips("evaluation of SFT", evaluation.clips, EVALUATION)
+            sample += clips("evaluation of SFT in fast mode", fast_clips, EVALUATION, quality="fast")
+            work += [replace(stage, max_people=evaluation.sft_identities) for stage in sample]
         work += clips("evaluation of the base model", evaluation.clips, CLASS_WORD)
     return work
 
@@ -175,7 +184,7 @@ class Plan:
 
     def total(self, people: int) -> float:
         """Return the GPU-hours to train and evaluate `people` people who share the base model's clips."""
-        return people * self.hours(PERSON, EVALUATION) + self.hours(CLASS_WORD)
+        return sum(stage.repeats(people) * stage.hours(self.speed) for stage in self.stages)
 
     def hours_on(self, gpus: int, people: int) -> float:
         """Return a lower bound on the wall-clock hours to finish `people` people on `gpus` GPUs.
@@ -187,9 +196,9 @@ class Plan:
             sum(stage.wall_hours(self.speed, gpus) for stage in self.stages),
             self.total(people) / gpus,
         ]
-        resources, clips = self.recipe.resources, self.person_seconds()[CLIPS] / 3600
+        resources, seconds = self.recipe.resources, self.person_seconds(people)
+        clips, training = seconds[CLIPS] / 3600, (seconds[SFT] + seconds[HPO]) / 3600
         if resources.slots:
-            training = self.hours(PERSON, EVALUATION) - clips
             bounds.append(people * training / (resources.slots * resources.workers_per_slot))
         if resources.generator.max_size:
             bounds.append((people * clips + self.hours(CLASS_WORD)) / resources.generator.max_size)
@@ -217,12 +226,13 @@ class Plan:
         """Return the GPU-hours of one further HPO round for one person."""
         return sum(stage.hours(self.speed) for stage in self.stages if stage.per == PERSON and stage.busy != SFT)
 
-    def person_seconds(self) -> dict[str, float]:
-        """Return one person's GPU-seconds for SFT, HPO and clip generation, including the evaluation's clips."""
+    def person_seconds(self, people: int = 1) -> dict[str, float]:
+        """Return a person's mean GPU-seconds for SFT, HPO and clips, including the evaluation, in a run of `people`."""
+        people = max(1, people)
         seconds = dict.fromkeys((SFT, HPO, CLIPS), 0.0)
         for stage in self.stages:
             if stage.per != CLASS_WORD:
-                seconds[stage.busy] += 3600 * stage.hours(self.speed)
+                seconds[stage.busy] += 3600 * stage.hours(self.speed) * stage.repeats(people) / people
         return seconds
 
     def clip_seconds(self) -> float:
@@ -293,7 +303,8 @@ def to_json(planned: Plan, people: int, gpus: int) -> dict[str, Any]:
 
     recipe, sizes     the recipe's name; where the model's sizes were read
     gpu, share        {name, tflops, gib}; the assumed fraction of that peak
-    stages            [{name, amount, per, busy_with, flops, vae_flops, gpu_hours}]; per: person, evaluation, class word
+    stages            [{name, amount, per, busy_with, flops, vae_flops, gpu_hours, max_people}]; per: person,
+                      evaluation or class word; max_people: the most people for whom it runs, or 0 for all
     gpu_hours         {person, evaluation, class_word, all}; all is for `people` who share a class word
     gpu_hours_cached  the same with `backbone.cache` enabled, assuming its published speed-up
     people, gpus      the arguments of this function
@@ -317,6 +328,7 @@ def to_json(planned: Plan, people: int, gpus: int) -> dict[str, Any]:
             {
                 "name": stage.name, "amount": stage.amount, "per": stage.per, "busy_with": stage.busy,
                 "flops": stage.flops, "vae_flops": stage.vae_flops, "gpu_hours": stage.hours(planned.speed),
+                "max_people": stage.max_people,
             }
             for stage in planned.stages
         ],

@@ -29,6 +29,7 @@ from magicid.recipe.training import FACE_LOSS_FRAMES
 from magicid.training import lora
 from magicid.training.engine import Engine
 from magicid.training.engines import create_engine
+from magicid.training.hold import Hold
 from magicid.training.hpo import train_hpo
 from magicid.training.likeness import Followed, Likeness, OwnClip
 from magicid.training.pairs import PairTensors, first_frames
@@ -259,7 +260,11 @@ def _hpo(costs: Costs, device: torch.device) -> tuple[Call, int]:
         reference = lora.initial_state(engine.shapes, 0)
         guidance = recipe.sampling.guidance_scale
         followed = _face_loss_inputs(costs, device, torch.Size(pairs.shape))
-        done = train_hpo(engine, backbone, pairs, reference, settings, recipe.trainer, guidance, followed=followed)
+        clip = OwnClip("clip", torch.randn(pairs.shape), _text(costs, torch.device("cpu")), np.empty(0, np.float32))
+        hold = Hold({"clip": clip}, backbone.model.frame_step, 1.0) if settings.motion_guidance else None
+        done = train_hpo(
+            engine, backbone, pairs, reference, settings, recipe.trainer, guidance, followed=followed, hold=hold
+        )
         return 1 / done.history[-1]["steps_per_second"], _part_flops("hpo", costs)
 
     return call, backbone.latent_shape()[1]

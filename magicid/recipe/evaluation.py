@@ -17,6 +17,12 @@ class Evaluation(Section):
     """Evaluation on held-out prompts, with networks that no reward uses. An empty folder leaves its metrics null."""
 
     clips: int = Field(40, ge=0, description="Held-out clips per identity and training stage. 0 skips the evaluation.")
+    sft_identities: Annotated[int, AddedLater(), NotHashed(Hash.STUDY)] = Field(
+        0,
+        ge=0,
+        description="Number of identities, the first in the order of their ids, whose SFT adapter is evaluated beside "
+        "the published one. 0 evaluates it for all identities.",
+    )
     quality: Annotated[Literal["standard", "fast", "both"], AddedLater(), NotHashed(Hash.STUDY)] = Field(
         "standard",
         description="The mode in which held-out clips are generated. `both` also evaluates each adapter in fast mode, "

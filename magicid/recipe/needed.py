@@ -18,6 +18,11 @@ def needs_base(settings: Selection) -> bool:
     return bool(settings.static_pairs or settings.dynamic_pairs)
 
 
+def needs_base_clips(recipe: Recipe) -> bool:
+    """Return whether an HPO round needs the base model's clips, for its pairs or to measure the lost motion."""
+    return needs_base(recipe.selection) or bool(recipe.hpo.motion_guidance)
+
+
 def needs_still(settings: Selection) -> bool:
     """Return whether the preference pairs can include still copies, made by repeating a clip's first frame."""
     return bool(settings.still_pairs or (settings.dynamic_pairs and settings.fronts == "prompt"))
@@ -38,7 +43,7 @@ def rewarded(recipe: Recipe) -> dict[str, tuple[str, ...]]:
         return {"identity": ()}
     used = USED[settings.rewards] if needs_base(settings) else ()
     kinds: dict[str, tuple[str, ...]] = {"identity": (*REWARDED, CANDIDATE_CLIP)}
-    if "motion" in used or settings.still_pairs or hpo.validates:
+    if "motion" in used or settings.still_pairs or hpo.validates or hpo.motion_guidance:
         kinds["motion"] = kinds["identity"]
     if "semantics" in used and settings.dynamic_pairs:
         kinds["semantics"] = (BASE_CLIP, TRAINED_CLIP, CANDIDATE_CLIP)  # A photo has no prompt to follow.

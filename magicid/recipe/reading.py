@@ -15,13 +15,13 @@ from magicid.recipe.whole import Recipe, parse_value, set_dotted, validate
 from magicid.video_models import external
 
 _STORED_NAME = "recipe.toml"  # The recipe in a run directory.
-_SHARED_SETTINGS = "_measured"  # A shipped file that recipes extend, but that is not a complete recipe.
+_SHARED_SETTINGS = {"_measured", "_motion"}  # Shipped files that recipes extend, but that are not complete recipes.
 
 
 def shipped() -> list[str]:
     """Return the names of the shipped recipes."""
     files = (entry.name for entry in resources.files("magicid.recipes").iterdir())
-    return sorted({name.removesuffix(".toml") for name in files if name.endswith(".toml")} - {_SHARED_SETTINGS})
+    return sorted({name.removesuffix(".toml") for name in files if name.endswith(".toml")} - _SHARED_SETTINGS)
 
 
 def parse_overrides(arguments: list[str]) -> dict[str, Any]:
@@ -106,16 +106,17 @@ def _overridden(values: dict[str, Any], overrides: dict[str, Any] | None) -> dic
 
 
 def _values(text: str, name: str) -> dict[str, Any]:
-    """Parse a recipe's TOML text. If it has an `extends` key, take missing values from that built-in recipe."""
+    """Parse a recipe's TOML text. Missing values come from the built-in recipes in `extends`, where later ones win."""
     try:
         values = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         raise RecipeError(f"recipe {name} is not valid TOML: {error}", "correct that line") from error
-    if (base := values.pop("extends", None)) is None:
-        return values
-    if base not in (*shipped(), _SHARED_SETTINGS):
-        raise RecipeError(f"recipe {name} extends {base!r}", f"it can extend one of {', '.join(shipped())}")
-    return _merge(_values(_read_shipped(base), base), values)
+    extends, inherited = values.pop("extends", []), dict[str, Any]()
+    for base in extends if isinstance(extends, list) else [extends]:
+        if base not in (*shipped(), *_SHARED_SETTINGS):
+            raise RecipeError(f"recipe {name} extends {base!r}", f"it can extend one of {', '.join(shipped())}")
+        inherited = _merge(inherited, _values(_read_shipped(base), base))
+    return _merge(inherited, values)
 
 
 def _merge(base: dict[str, Any], values: dict[str, Any]) -> dict[str, Any]:

@@ -20,7 +20,7 @@ from magicid.models.locations import resolve_tokenizers
 from magicid.models.tokenizers import class_reads_otherwise
 from magicid.recipe import NO_CONTENT, Recipe
 from magicid.runs import layout
-from magicid.schema import Clip, Identity
+from magicid.schema import Clip, Identity, Retention
 from magicid.version import commit
 
 SENT_LIST, SENT_PHOTOS = "sent.jsonl", "sent"
@@ -150,6 +150,14 @@ class Run:
         """Read the stored record of a person whose photos passed validation. Raises StorageError if there is none."""
         return self.read(identity_uri(identity_id), Identity)[0]
 
+    def retention(self, identity_id: str, hpo_round: int = 1) -> Retention:
+        """Read the shares of the base model's rewards that a round's starting adapter keeps. Raises StorageError.
+
+        They are null if the round has not selected its pairs, or if an earlier release selected them.
+        """
+        name = retention_uri(identity_id, hpo_round)
+        return self.read(name, Retention)[0] if self.has(name) else Retention()
+
     def identity_ids(self) -> list[str]:
         """Return the sorted ids of all identities whose photos passed validation."""
         files = storage.list_files(self.path("identities"), "/identity.parquet")
@@ -270,6 +278,11 @@ def faces_uri(identity_id: str, hpo_round: int = 1) -> str:
 def candidates_uri(identity_id: str, hpo_round: int = 1) -> str:
     """Return the run-relative path of the checkpoint scores that decide which adapter an HPO round produces."""
     return training_uri(identity_id, hpo_folder(hpo_round), "candidates.parquet")
+
+
+def retention_uri(identity_id: str, hpo_round: int = 1) -> str:
+    """Return the run-relative path of the table that compares a round's starting adapter with the base model."""
+    return training_uri(identity_id, hpo_folder(hpo_round), "retention.parquet")
 
 
 def _of_round(identity_id: str, hpo_round: int, first_round_uri: str, name: str) -> str:

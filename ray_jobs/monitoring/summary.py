@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from magicid import storage
+from magicid import adapters, storage
 from magicid.errors import MagicIDError, cause
-from magicid.evaluation import results, table
+from magicid.evaluation import kept, results, table
 from magicid.runs import ledger
 from magicid.runs.directory import Run
 from magicid.runs.lock import rewriting
@@ -61,6 +62,15 @@ def _rejected(accounts: Accounts) -> list[Rejected]:
     return list(dict.fromkeys([*kept, *accounts.rejected]))
 
 
+def _kept_cells(run: Run, record: ledger.Record, measured: Sequence[MetricRow]) -> list[str]:
+    """Return the shares of the base model's motion and prompt following that a person's adapter keeps."""
+    try:
+        manifest = adapters.read_manifest(run.path("adapters", record.identity_id, str(record.adapter)))
+    except MagicIDError:  # an operator may have deleted the version
+        return []
+    return kept.cells(manifest.get("retention", {}), [row for row in measured if row.identity_id == record.identity_id])
+
+
 def summarise(accounts: Accounts, manifest: str, report: str) -> int:
     """Print the metrics table and the locations of the adapters and the report. Return the number of adapters.
 
@@ -76,6 +86,9 @@ def summarise(accounts: Accounts, manifest: str, report: str) -> int:
     measured = results.without_superseded([row for row in measured if row.method != "validation"])
     if measured:
         console.print(table.render(measured))
+    shares = {record.identity_id: cells for record in shown if (cells := _kept_cells(accounts.run, record, measured))}
+    if shares:
+        console.print("", table.render_kept(shares), "")
     for record in shown:
         if not record.adapter:  # older runs measured extended tokens without publishing an adapter
             continue

@@ -14,6 +14,7 @@ import pyarrow as pa
 import torch
 
 from magicid import adapters, storage
+from magicid.adapters.retention import guidance_weight
 from magicid.adapters.rounds import checkpoint_steps
 from magicid.backbones import load_backbone
 from magicid.backbones.pipeline import PipelineBackbone
@@ -28,6 +29,7 @@ from magicid.runs.directory import Run, faces_uri, pairs_uri, training_uri
 from magicid.schema import FaceClip, Pair
 from magicid.training.checkpoint import CheckpointStore
 from magicid.training.engines import create_engine
+from magicid.training.hold import Hold
 from magicid.training.hpo import train_hpo
 from magicid.training.likeness import Followed, OwnClips
 from magicid.training.loggers import Curves, remove_abandoned_folders, uses_server
@@ -177,22 +179,31 @@ class TrainingWorker:
         stills.after_expert()
         return result
 
-    def _face_target(self, task: Training, recipe: Recipe) -> Followed | None:
-        """Return the inputs of the face-identity loss, or None if it is off or no clip shows a face."""
-        name = faces_uri(task.identity_id, task.hpo_round)
-        if not recipe.hpo.likeness or not self.run.has(name):
-            return None
+    def _own_clip_inputs(self, task: Training, recipe: Recipe) -> tuple[Followed | None, Hold | None]:
+        """Return the inputs of the face-identity loss and of the motion guidance.
+
+        Each is None if it is off or no clip shows a face.
+        """
+        name, face, hold = faces_uri(task.identity_id, task.hpo_round), None, None
+        if not self.run.has(name):
+            return None, None
         clips = OwnClips(self.run.read(name, FaceClip), self.run.location)
-        return Followed(self._likeness, clips, person_of(self.run.identity(task.identity_id).references))
+        if recipe.hpo.likeness:
+            face = Followed(self._likeness, clips, person_of(self.run.identity(task.identity_id).references))
+        if recipe.hpo.motion_guidance:
+            weight = guidance_weight(self.run.retention(task.identity_id, task.hpo_round), recipe.hpo)
+            hold = Hold(clips, self.backbone.model.frame_step, weight)
+        return face, hold
 
     def _hpo(
         self, task: Training, recipe: Recipe, checkpoints: CheckpointStore, monitor: _StepMonitor
     ) -> TrainingResult:
         pairs = PairStore(self.run.read(pairs_uri(task.identity_id, task.hpo_round), Pair), self.run.location)
         reference = self._reference(task, monitor.expert_position[0])
+        face, hold = self._own_clip_inputs(task, recipe)
         return train_hpo(
             self.engine, self.backbone, pairs, reference, recipe.hpo, recipe.trainer,
-            recipe.sampling.guidance_scale, checkpoints, followed=self._face_target(task, recipe),
+            recipe.sampling.guidance_scale, checkpoints, followed=face, hold=hold,
             on_log=monitor.log, on_step=monitor.step,
             validate=self._snapshot_callback(task, recipe, recipe.hpo.validate_every),
         )  # fmt: skip

@@ -13,6 +13,7 @@ import torch
 from PIL import Image
 
 from magicid import adapters, recipe
+from magicid.adapters import retention
 from magicid.backbones import base_sha256
 from magicid.clips.prompts import load_prompts
 from magicid.laboratory import measuring
@@ -30,13 +31,13 @@ from ray_jobs.training.turns import Ended
 from ray_jobs.training.worker import TrainingWorker
 from ray_jobs.wave_member import WaveMember
 
-# Two rounds with two checkpoints each, both kinds of pair, still copies and the face-identity loss.
+# Two rounds with two checkpoints each, both kinds of pair, still copies, the face-identity loss and motion guidance.
 SMALLEST = {
     "sampling.frames": 5, "rewards.semantics_frames": 5, "repository.sampling_steps": 4, "repository.trained_clips": 2,
     "repository.base_clips": 1, "selection.static_pairs": 2, "selection.motion_tolerance": 9.0, "sft.steps": 2,
     "sft.batch_size": 1, "hpo.steps": 2, "hpo.batch_size": 1, "hpo.static_share": 0.5, "hpo.learning_rate": 1e-4,
     "hpo.validate_every": 1, "hpo.validation_clips": 1, "hpo.rounds": 2, "hpo.target_likeness": 1.0,
-    "stills.times": 0,
+    "stills.times": 0, "hpo.motion_guidance": 0.5,
     "identities.min_photos": 2, "evaluation.clips": 0, "resources.threads": 0, "fleet.memory_limit_gib": 0,
 }  # fmt: skip
 
@@ -87,6 +88,7 @@ def adapter_of_a_run(settings, person, folder):
             lambda _: None,
         )
     assert job.run.has(faces_uri(person.name)), "the comparison must cover the face-identity loss"
+    assert retention.guidance_weight(job.run.retention(person.name), settings.hpo), "and the motion guidance"
     assert job.person.last_accepted_round == 2, "the comparison must cover a further round"
     return adapters.load(adapters.served(job.run.location, person.name).location + "/" + adapters.WEIGHTS_NAME)
 
@@ -122,7 +124,10 @@ def one_cpu_thread(monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("one_cpu_thread")
-def test_a_study_and_a_run_train_identical_weights_over_two_rounds(tmp_path) -> None:
+def test_a_study_and_a_run_train_identical_weights_over_two_rounds(tmp_path, monkeypatch) -> None:
+    # One clip of a barely trained adapter must be enough for a correction.
+    monkeypatch.setattr(retention, "MIN_CLIPS", 1)
+    monkeypatch.setattr(retention, "INTACT_MOTION", 3.0)
     settings = recipe.load("face-world", SMALLEST)
     (person,) = people("dev", 1, photos=2)
     from_run = adapter_of_a_run(settings, person, tmp_path)

@@ -259,3 +259,19 @@ def test_a_plan_needs_no_torch() -> None:
 )
 def test_the_command_says_whether_five_second_videos_fit(gpu: str, outcome: str) -> None:
     assert f"Videos of 5 seconds: {outcome}" in cli.invoke(app, ["plan", "--recipe", "wan22-5b", "--gpu", gpu]).output
+
+
+def test_a_wan_adapter_stays_within_its_budget_alone_and_in_a_batch() -> None:
+    planned = plan.plan(recipe.load("wan-480p"))
+    assert planned.hours_to_first_adapter() <= 2.2
+    assert planned.total(100) / 100 <= 3.2
+
+
+@pytest.mark.parametrize("quality", ["standard", "both"])
+def test_only_people_beyond_the_sample_save_the_evaluation_of_sft(quality: str) -> None:
+    sampled, everyone = (
+        plan.plan(recipe.load("wan-480p", {"evaluation.sft_identities": size, "evaluation.quality": quality}))
+        for size in (10, 0)
+    )
+    assert sampled.total(10) == pytest.approx(everyone.total(10), rel=1e-3)
+    assert everyone.total(100) - sampled.total(100) == pytest.approx(90 * everyone.hours(plan.EVALUATION) / 2, rel=1e-3)

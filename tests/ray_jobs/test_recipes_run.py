@@ -26,8 +26,8 @@ from magicid.clips.wanted import (
     trained_clips,
 )
 from magicid.recipe import Recipe
-from magicid.runs.directory import Run, training_uri
-from magicid.schema import Clip, FaceClip, Identity, Pair, ScoredClip
+from magicid.runs.directory import Run, retention_uri, training_uri
+from magicid.schema import Clip, FaceClip, Identity, Pair, Retention, ScoredClip
 from ray_jobs.clips.stages import ClipStage, EncodePhotos, GenerateClips, ScoreIdentity, ScoreMotion, ScoreSemantics
 from ray_jobs.ray_data import packed, unpacked
 from ray_jobs.short_tasks import kept_adapters
@@ -61,6 +61,7 @@ def test_a_production_recipe_runs_on_a_tiny_folder(name: str, tmp_path: Path) ->
         hpo__validate_every=1,
         hpo__learning_rate=1e-3,
         hpo__likeness=1.0,
+        trainer__log_every=1,
         trainer__precision="float32",
     )
     run, base = Run(str(tmp_path / "run")), base_sha256(recipe)
@@ -122,6 +123,7 @@ def test_a_production_recipe_runs_on_a_tiny_folder(name: str, tmp_path: Path) ->
     followed = FaceClip(trained[0].clip_id, str(trained[0].latents_uri), str(trained[0].text_uri), [face, None, face])
     run.write("pairs/ada.faces.parquet", [followed], FaceClip)
     run.write("identities/ada/identity.parquet", [replace(ada, references=[[1.0] * 128])], Identity)
+    run.write(retention_uri("ada"), [Retention(motion=0.5)], Retention)
     worker.train(Training("ada", "hpo", 2), lambda step, metrics: steps.append(step))
     expected_steps = [0, 0, 1, 1, 2] if name == "wan22-480p" else [0, 1, 2]  # the experts share the step count
     assert steps == 2 * expected_steps
@@ -131,6 +133,8 @@ def test_a_production_recipe_runs_on_a_tiny_folder(name: str, tmp_path: Path) ->
     # The high-noise expert has no face-identity loss, because no face is recognisable at its noise levels.
     assert ["likeness" in log[-1] for log in logs][-2:] == ([False, True] if len(files) > 1 else [True])
     assert -1 <= logs[-1][-1]["likeness"] <= 1
+    # In the first step, the adapter equals its reference, so only the motion guidance can give a hold loss.
+    assert [log[0]["held"] > 0 for log in logs] == [name != "hunyuan-paper"] * len(logs)
     kept = kept_adapters(run.location, ada.identity_id, "hpo", 1)
     assert list(kept) == ([] if name == "wan22-480p" else [1])  # one expert alone cannot generate a clip
     for adapter in kept.values():

@@ -30,6 +30,7 @@ from magicid.rewards import FACE_PIXELS
 from magicid.rewards.likeness import MARGIN, Likeness
 from magicid.training import lora
 from magicid.training.engines import create_engine
+from magicid.training.hold import Hold
 from magicid.training.hpo import train_hpo
 from magicid.training.likeness import Followed, OwnClip
 from magicid.training.pairs import PairTensors
@@ -140,8 +141,10 @@ def trainer(recipe: Recipe, face_frames: int) -> Peaks:
             landmarks = _largest_face(likeness, recipe, face_frames)
             landmarks[:-4] = np.nan  # The loss then has to use the last latent frame.
             face = Followed(likeness, {"clip": OwnClip("clip", clip, text, landmarks)}, PERSON)
+        hold = Hold(face.clips, backbone.model.frame_step, 1.0) if hpo.motion_guidance and face else None
         peaks.count(
-            "HPO", lambda: train_hpo(engine, backbone, pairs, reference, hpo, recipe.trainer, 6.0, followed=face)
+            "HPO",
+            lambda: train_hpo(engine, backbone, pairs, reference, hpo, recipe.trainer, 6.0, followed=face, hold=hold),
         )
     return peaks
 

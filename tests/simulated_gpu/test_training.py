@@ -6,6 +6,7 @@ import torch
 
 from magicid.backbones import load_backbone
 from magicid.training.checkpoint import CheckpointStore
+from magicid.training.hold import Hold
 from magicid.training.hpo import train_hpo
 from magicid.training.likeness import Followed, OwnClip
 from magicid.training.pairs import PairTensors
@@ -36,12 +37,22 @@ def test_training_changes_every_tensor_and_resumes_exactly(folders, tmp_path, na
 
     face_clips = {"clip": OwnClip("clip", winner, text, np.stack([LANDMARKS] * 5))}
     face_loss = Followed(worker._likeness, face_clips, TARGET_EMBEDDING)
+    hold = Hold(face_clips, backbone.model.frame_step, 2.0)
     pairs = Pairs(pair=PairTensors("pair", "P_dy", winner, loser, text))
     checkpoints = CheckpointStore(str(tmp_path), "hpo")
 
     def run_hpo():
         return train_hpo(
-            engine, backbone, pairs, after_sft, recipe.hpo, recipe.trainer, 6.0, checkpoints, followed=face_loss
+            engine,
+            backbone,
+            pairs,
+            after_sft,
+            recipe.hpo,
+            recipe.trainer,
+            6.0,
+            checkpoints,
+            followed=face_loss,
+            hold=hold,
         ).lora_state
 
     uninterrupted = run_hpo()

@@ -12,8 +12,8 @@ import torch.distributed as dist
 
 from magicid import adapters, storage
 from magicid.runs import stills
-from magicid.runs.directory import Run, faces_uri, pairs_uri
-from magicid.schema import FaceClip, Pair
+from magicid.runs.directory import Run, faces_uri, pairs_uri, retention_uri
+from magicid.schema import FaceClip, Pair, Retention
 from magicid.training.checkpoint import CheckpointStore
 from magicid.training.loop import SPEED_COLUMN
 from ray_jobs.training.turns import Training
@@ -30,18 +30,18 @@ RESUMED = replace(HPO, hpo_round=2, reference_uri="reference.safetensors")
 SETTINGS = {
     "sampling.frames": 9, "sampling.height": 48, "sampling.width": 48, "rewards.identity": "world:identity",
     "sft.steps": SFT.steps, "sft.pictures": 0.5, "sft.learning_rate": 1e-2, "stills.times": 1, "stills.count": 1,
-    "stills.steps": 2, "hpo.steps": HPO.steps, "hpo.learning_rate": 1e-3, "hpo.noise_draws": 1,
+    "stills.steps": 2, "hpo.steps": HPO.steps, "hpo.learning_rate": 1e-3, "hpo.noise_draws": 1, "hpo.pair_every": 2,
     "hpo.validate_every": 2, "trainer.precision": "float32", "trainer.log_every": 1, "trainer.checkpoint_every": 1,
 }  # fmt: skip
 MODELS = {
-    "wan-480p": {},
+    "wan-480p": {"hpo.pair_every": 1},  # Its resumed training needs a pair on each number of workers.
     "wan22-480p": {"trainer.zero_stage": 0, "trainer.gradient_checkpointing": False, "hpo.batch_size": 2},
     "wan22-5b": {"trainer.zero_stage": 3, "sampling.height": 32, "sampling.width": 96},
 }
 
 
 def write_inputs(recipe, run):
-    """Store a photo, a pair and a clip with a face. Return the SFT training."""
+    """Store a photo, a pair, a clip with a face and a loss of motion. Return the SFT training."""
     (photo,) = prepare_stills(recipe, run, "ada", [[1.0] * 128])
     for name in ("winner", "loser"):
         latents = torch.randn(4, 3, 6, 6)  # 27 tokens
@@ -53,6 +53,7 @@ def write_inputs(recipe, run):
             pairs_uri("ada", number), [Pair("pair", "ada", "P_dy", 0, "", photo["text_uri"], *winner, *loser)], Pair
         )
         run.write(faces_uri("ada", number), [FaceClip("winner", "winner", photo["text_uri"], [face])], FaceClip)
+        run.write(retention_uri("ada", number), [Retention(motion=0.5)], Retention)
     return replace(SFT, examples=[photo])
 
 
