@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import functools
 import math
-import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +17,7 @@ from magicid.models.download.classifiers import IMAGE, TEXT
 from magicid.moderation.interface import ModerationUnavailable
 from magicid.moderation.labels import folder_of, label_indices, rules_by_key
 from magicid.moderation.policy import Policy, Rule
+from magicid.moderation.turns import Turns
 
 _WINDOW_TOKENS = 128  # A few words weigh little in a long text, so a text is classified in overlapping windows.
 _MAX_SQUARES = 4
@@ -41,30 +41,45 @@ class _Classifier:
         self._model = model_class.from_pretrained(
             folder, use_safetensors=True, trust_remote_code=False, dtype=torch.float32
         ).eval()
-        self._lock = threading.Lock()  # Tokenizers are not thread-safe, and one batch at a time bounds the memory.
+        self._turns = Turns()  # Tokenizers are not thread-safe, and one batch at a time bounds the memory.
 
     def check_text(self, text: str) -> str | None:
-        with self._lock:
+        with self._turns.take():
             return self._category(lambda hypotheses: self._windows(text, hypotheses))
 
     def check_image(self, image: Image.Image) -> str | None:
-        with self._lock:
-            return self._category(lambda _: self._preprocess(square_views(image), return_tensors="pt"))
+        with self._turns.take():
+            return self._category(lambda _: [self._preprocess(square_views(image), return_tensors="pt")])
 
-    def _windows(self, text: str, hypotheses: Sequence[str]) -> _Batch:
-        """Return one row of tokens for each window of the text, or for each pair of a window and a hypothesis."""
+    def _windows(self, text: str, hypotheses: Sequence[str]) -> Iterator[_Batch]:
+        """Yield batches with a row of tokens for each window of the text, or each pair of a window and a hypothesis.
+
+        A batch has no more tokens than a full window, so that a long text's turns take as long as a short text's.
+        """
         length = min(_WINDOW_TOKENS, self._preprocess.model_max_length)
         texts = ([text] * len(hypotheses), list(hypotheses)) if hypotheses else (text,)
         windows = self._preprocess(
             *texts, truncation="only_first", max_length=length, stride=length // 4, return_overflowing_tokens=True,
             padding=True, return_tensors="pt",
         )  # fmt: skip
-        return {name: rows for name, rows in windows.items() if name != "overflow_to_sample_mapping"}
+        windows.pop("overflow_to_sample_mapping", None)
+        count, tokens = windows["input_ids"].shape
+        step = max(1, _WINDOW_TOKENS // tokens)
+        for start in range(0, count, step):
+            yield {name: rows[start : start + step] for name, rows in windows.items()}
+
+    def _logits(self, batches: Iterable[_Batch]) -> torch.Tensor:
+        """Return the logits (rows, labels) of all batches. Other tenants get a turn before each one."""
+        logits = []
+        for batch in batches:
+            self._turns.give_way()
+            logits.append(self._model(**batch).logits)
+        return torch.cat(logits)
 
     @torch.inference_mode()
-    def _category(self, batch_for: Callable[[Sequence[str]], _Batch]) -> str | None:
-        """Return the category of the first rule that any row breaks. `batch_for` receives the rule's hypotheses."""
-        logits_for = functools.cache(lambda *hypotheses: self._model(**batch_for(hypotheses)).logits)
+    def _category(self, batches_for: Callable[[Sequence[str]], Iterable[_Batch]]) -> str | None:
+        """Return the category of the first rule that any row breaks. `batches_for` receives the rule's hypotheses."""
+        logits_for = functools.cache(lambda *hypotheses: self._logits(batches_for(hypotheses)))
         for rule, labels in self.rules:
             logits = logits_for(*rule.hypotheses)
             if not logits.isfinite().all():

@@ -11,6 +11,7 @@ from email.utils import mktime_tz, parsedate_tz
 import httpx
 
 from magicid.moderation.interface import ModerationUnavailable
+from magicid.moderation.turns import current_caller
 
 _MIN_PAUSE_S = 1.0
 _MAX_BACKOFF_S = 60.0
@@ -31,8 +32,10 @@ class Throttle:
         """Send a request when the service allows it, and repeat it after a 429 or an error with `Retry-After`.
 
         Raises:
-            ModerationUnavailable: The service would not accept the request within `max_wait_s` seconds.
+            ModerationUnavailable: The service would not accept the request within `max_wait_s` seconds, or before the
+                caller's deadline.
         """
+        max_wait_s = current_caller().seconds_left(max_wait_s)
         deadline = time.monotonic() + max_wait_s
         if not self._slots.acquire(timeout=max_wait_s):
             problem = "too many checks are waiting for the moderation service"

@@ -20,6 +20,7 @@ from PIL import Image
 from magicid.errors import MagicIDError, PhotoError
 from magicid.moderation import policy
 from magicid.moderation.interface import ModerationUnavailable, Moderator
+from magicid.moderation.turns import Turns
 from magicid.recipe import Identities, Recipe
 from serve.records.rejections import RejectionLog
 from serve.settings import ServeSettings
@@ -42,7 +43,10 @@ class PhotoFinding:
 
 
 class ContentChecks(Protocol):
-    """Access to a `PolicyChecks`, which normally runs in another process. The methods block and are thread-safe."""
+    """Access to a `PolicyChecks`, which normally runs in another process. The methods block and are thread-safe.
+
+    Call them inside `magicid.moderation.turns.on_behalf_of`, which gives a check its tenant and its deadline.
+    """
 
     def check_text(self, text: str) -> str | None:
         """Return the category for which the text is blocked, or None. Raises ModerationUnavailable."""
@@ -82,7 +86,7 @@ class PolicyChecks:
         self._photo_limits = photo_limits
         self._moderators: list[Moderator] = []
         self._loading = threading.Lock()
-        self._decoding = threading.Lock()  # A decoded photo can take hundreds of megabytes.
+        self._decoding = Turns()  # A decoded photo can take hundreds of megabytes.
 
     def check_text(self, text: str) -> str | None:
         """Return the category for which the text is blocked, or None. Raises ModerationUnavailable."""
@@ -98,7 +102,7 @@ class PolicyChecks:
         from magicid.people.photos import MAX_CHECKED_PIXELS, decode_photo
 
         try:
-            with self._decoding:
+            with self._decoding.take():
                 image = _downscaled(decode_photo(data, "the photo", self._photo_limits, MAX_CHECKED_PIXELS))
         except PhotoError as error:
             return PhotoFinding(decoding_error=error.code)

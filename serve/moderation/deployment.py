@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import numpy as np
@@ -20,12 +21,15 @@ from ray.serve.handle import DeploymentHandle
 
 from magicid import recipe
 from magicid.moderation.interface import ModerationUnavailable
+from magicid.moderation.turns import current_caller, on_behalf_of
 from serve import logs
 from serve.moderation.checks import PhotoFinding, PolicyChecks, probe
 from serve.settings import MODERATION_CPUS, ServeSettings
 
 NAME = "Moderation"
 TIMEOUT_S = 120.0  # This allows for the frames of a clip on one busy core. The API gives up on its own checks sooner.
+# Checks must wait in the classifiers, where tenants take turns, and not in the queues of Ray Serve or a thread pool.
+_MAX_CHECKS = 256
 _log = logging.getLogger("magicid.serve")
 
 
@@ -40,15 +44,17 @@ class ModerationReplica:
         settings = ServeSettings.model_validate(values)
         logs.set_up(settings.log_level)
         self._checks = PolicyChecks(settings.moderation, recipe.load(settings.recipe).identities)
+        self._threads = ThreadPoolExecutor(_MAX_CHECKS, thread_name_prefix="moderation")
         try:
             probe(self._checks)  # This loads the classifiers before the first request.
         except ModerationUnavailable as error:
             _log.error("moderation is unavailable: %s", error)
 
-    async def check(self, method: str, content: object) -> object:
+    async def check(self, method: str, content: object, tenant: str, timeout_s: float) -> object:
         """Call a method of `PolicyChecks`. An outage is returned, because Ray logs a traceback for each exception."""
+        check = on_behalf_of(tenant, timeout_s)(getattr(self._checks, method))
         try:
-            return await asyncio.to_thread(getattr(self._checks, method), content)
+            return await asyncio.wrap_future(self._threads.submit(check, content))
         except ModerationUnavailable as error:
             return ModerationUnavailable(error.problem, error.action)
 
@@ -58,7 +64,7 @@ def bind(settings: ServeSettings, values: dict[str, Any]) -> Application:
     deployment = serve.deployment(
         name=NAME,
         num_replicas=settings.api_replicas,
-        max_ongoing_requests=8,
+        max_ongoing_requests=_MAX_CHECKS,
         graceful_shutdown_wait_loop_s=0.5,
         ray_actor_options={"num_cpus": MODERATION_CPUS},
     )(ModerationReplica)
@@ -87,9 +93,11 @@ class RemoteChecks:
         return category
 
     def _call(self, method: str, content: object) -> Any:
-        response: Any = self._handle.check.remote(method, content)
+        caller = current_caller()
+        timeout_s = caller.seconds_left(TIMEOUT_S)  # A deadline would mean nothing on another machine's clock.
+        response: Any = self._handle.check.remote(method, content, caller.tenant, timeout_s)
         try:
-            result = response.result(timeout_s=TIMEOUT_S)
+            result = response.result(timeout_s=timeout_s)
         except (RayError, RayServeException, TimeoutError) as error:
             response.cancel()
             problem = f"the deployment {NAME} failed with {type(error).__name__}"

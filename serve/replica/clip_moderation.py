@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from magicid.moderation.turns import on_behalf_of
 from magicid.rewards.frames import evenly_spaced
 from serve.moderation.checks import Moderation
 from serve.schema import Job
@@ -36,7 +37,8 @@ class ClipModeration:
         Raises:
             ModerationUnavailable: The clip was not checked.
         """
-        category = self.moderation.checks.check_frames(frames[evenly_spaced(len(frames), self.frame_count)])
+        with on_behalf_of(job.tenant):
+            category = self.moderation.checks.check_frames(frames[evenly_spaced(len(frames), self.frame_count)])
         if category:
             self.moderation.rejections.record(
                 "clip", category, tenant=job.tenant, request_id=job.request_id, subject=job.id, user=job.end_user
