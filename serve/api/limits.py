@@ -19,8 +19,9 @@ from serve.api.quality import Qualities
 from serve.schema import MAX_ADAPTERS, MAX_CANDIDATES, MAX_PEOPLE, MAX_SEED, MAX_TAKES, Source, VideoRequest
 from serve.settings import ServeSettings
 
-# the sizes in the `openai` client's type definitions
+# the sizes and durations in the `openai` client's type definitions
 _CLIENT_SIZES = ("1280x720", "720x1280", "1792x1024", "1024x1792")
+_CLIENT_SECONDS = (4, 8, 12, 16, 20)
 _MAX_LISTED_VALUES = 20  # error messages abbreviate longer lists of allowed values
 _SEEDS = 2**32
 
@@ -148,8 +149,9 @@ class Limits:
             _reject("num_frames", f"must be {_one_of([str(n) for n in self._frames])}")
         if body.seconds is None:
             return body.num_frames or min(self._sampling.frames, self._frames[-1])
-        requested_frames = _parse_seconds(body.seconds) * fps
-        if not 0 < requested_frames <= MAX_OVERSHOOT * self._frames[-1]:
+        seconds = _parse_seconds(body.seconds)
+        requested_frames = seconds * fps
+        if not 0 < requested_frames <= MAX_OVERSHOOT * self._frames[-1] and seconds not in _CLIENT_SECONDS:
             longest = f"{self._frames[-1] / fps:g} at {fps} fps"
             _reject(
                 "seconds",
@@ -183,6 +185,9 @@ class Limits:
                 f"must be WIDTHxHEIGHT, with no side above {longest} ({MAX_OVERSHOOT} times the model's longer side)",
             )
         rounded = [max(step, step * round(side / step)) for side in (height, width)]
+        if width == height:  # Unequal sides can come nearer in area, but they do not fit a square layout.
+            side = min(rounded[0], math.isqrt(max_pixels) // step * step)
+            return side, side
         possible = [
             (min(rounded[0], max_pixels // (step * candidate_width) * step), candidate_width)
             for candidate_width in range(step, min(rounded[1], max_pixels // step) + 1, step)

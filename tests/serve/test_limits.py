@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, get_args
 
 import httpx
 import pytest
+from openai.types import VideoSeconds
 
 from magicid import recipe
 from serve.api.limits import Limits
@@ -85,6 +86,13 @@ def test_seconds_round_to_the_nearest_supported_length(endpoint: Endpoint, clien
     assert actual == {"0.1": "0.625", "1": "1.125", "1.3": "1.125", "1.6": "1.625", "4": "1.625", "6.5": "1.625"}
 
 
+@pytest.mark.parametrize("seconds", [*get_args(VideoSeconds), "16", "20"])  # `videos.extend` documents the last two.
+def test_the_openai_clients_durations_give_the_longest_clip(seconds: str) -> None:
+    limits = Limits(recipe.load("wan22-5b", {"backbone.path": "world:video"}), ServeSettings())
+    (request,) = limits.requests(CreateVideo(prompt="a person nods", seconds=seconds))
+    assert (request.frames, request.seconds) == (61, "2.54167")
+
+
 @pytest.mark.parametrize(
     ("recipe_name", "requested", "expected"),
     [
@@ -94,11 +102,14 @@ def test_seconds_round_to_the_nearest_supported_length(endpoint: Endpoint, clien
         ("hunyuan-480p", "1280x720", "832x480"),
         ("hunyuan-480p", "1024x1792", "480x832"),
         ("hunyuan-480p", "640x480", "640x480"),
-        ("hunyuan-480p", "1024x1024", "624x640"),
+        ("hunyuan-480p", "1024x1024", "624x624"),
         ("hunyuan-480p", "3328x1920", "832x480"),
         ("hunyuan-paper", "720x1280", "720x1280"),
         ("hunyuan-paper", "1792x1024", "1280x720"),
         ("wan22-5b", "1280x720", "1280x704"),
+        ("wan22-5b", "1024x1024", "928x928"),
+        ("wan22-5b", "500x500", "512x512"),
+        ("wan22-5b", "928x960", "928x960"),  # Stored videos have this size, and can be continued.
     ],
 )
 def test_size_rounds_to_the_nearest_supported_size(recipe_name: str, requested: str, expected: str) -> None:

@@ -101,14 +101,15 @@ def test_a_person_and_a_style_go_in_extra_body(endpoint: Endpoint, server: Serve
 
 def test_client_lengths_and_sizes_round_to_supported_values(endpoint: Endpoint, server: Server) -> None:
     with connect(server, endpoint.keys["team-a"]) as client:
-        video = client.videos.create(prompt="a person jumps", seconds="4", size="1280x720")
-    assert (video.seconds, video.size) == ("1.625", "48x48")
+        for seconds in ("4", "8", "12"):
+            video = client.videos.create(prompt="a person jumps", seconds=seconds, size="1280x720")
+            assert (video.seconds, video.size) == ("1.625", "48x48")
 
 
 def test_errors_map_to_the_client_exceptions_and_are_not_retried(endpoint: Endpoint, server: Server) -> None:
     with connect(server, endpoint.keys["team-a"]) as client:
         with pytest.raises(openai.BadRequestError) as rejected:
-            client.videos.create(prompt="a", seconds="12")
+            client.videos.create(prompt="a", seconds="13")
         body = rejected.value
         assert (body.param, body.code, body.type) == ("seconds", "invalid_value", "invalid_request_error")
         assert "the model's longest clip, 1.625 at 8 fps" in body.message

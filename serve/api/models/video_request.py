@@ -75,7 +75,8 @@ class CreateVideo(BaseModel):
     seconds: Annotated[str, Field(max_length=20, coerce_numbers_to_str=True)] | None = Field(
         None,
         description="The video's duration in seconds. The nearest supported duration at `fps` is used. Values above "
-        f"{MAX_OVERSHOOT} times the model's longest duration are rejected.",
+        f"{MAX_OVERSHOOT} times the model's longest duration are rejected, except 4, 8, 12, 16 and 20. The response "
+        "states the real duration.",
     )
     size: Annotated[str, Field(pattern=r"^[0-9]{1,5}x[0-9]{1,5}$")] | None = Field(
         None,
