@@ -19,7 +19,7 @@ def register(app: typer.Typer) -> None:
 @exits_on_error
 def frames(
     context: typer.Context,
-    video: str = typer.Argument(..., help="The path of an MP4, MOV, WebM, MKV or AVI file."),
+    video: str = typer.Argument(..., help="The path of a video, such as an MP4, MOV, WebM, MKV, AVI or MTS file."),
     out: str = typer.Option(..., "--out", help="The folder for the photos, as a path or an fsspec URL."),
     count: int = typer.Option(12, min=1, help="The maximum number of photos."),
     recipe_name: str = RECIPE,
@@ -35,7 +35,7 @@ def frames(
     from magicid.people.video_photos import SAMPLED_FRAMES, choose_frames
 
     recipe = load_recipe(recipe_name, context)
-    sampled = sample_frames(Path(video), SAMPLED_FRAMES)
+    sampled = sample_frames(Path(video), SAMPLED_FRAMES, _warn)
     photos, warnings = choose_frames(sampled, count, recipe, load_face_reader(recipe))
     files = {
         storage.join(out, f"{Path(video).stem}-{1000 * photo.seconds:07.0f}ms.jpg"): photo.jpeg for photo in photos
@@ -50,5 +50,9 @@ def frames(
     if recipe.rewards.identity.startswith("world:"):
         warnings.append(f"the recipe {recipe.name} recognises only drawn faces: for a real person, set --recipe")
     for warning in warnings:
-        typer.echo(f"warning {warning}")
+        _warn(warning)
     typer.echo("review the photos, and delete any with closed eyes, a covered face or another person")
+
+
+def _warn(warning: str) -> None:
+    typer.echo(f"warning {warning}")

@@ -25,6 +25,8 @@ _TO_709 = {  # For each H.273 primaries code, the matrix from linear RGB to line
     12: ((1.2249, -0.2247, 0.0), (-0.0420, 1.0419, 0.0), (-0.0197, -0.0786, 1.0979)),  # Display P3
 }
 _REFERENCE_WHITE = 203.0  # cd/m2, from BT.2408
+_HLG_GAMMA = 1.2  # The system gamma of BT.2100 for a display of 1000 cd/m2, which shows reference white at 203.
+_LUMINANCE = np.array([0.2126, 0.7152, 0.0722], np.float32)  # of linear sRGB
 _KNEE = 0.75  # Light above this fraction of reference white is compressed, so that lamps and skies keep their detail.
 _PIXELS_PER_CHUNK = 1 << 20  # A whole large photo would need gigabytes as floats.
 
@@ -75,6 +77,8 @@ def tone_mapped(image: Image.Image, known: Signal) -> Image.Image:
         chunk = light[flat[start : start + _PIXELS_PER_CHUNK]]
         if known.primaries in _TO_709:
             chunk = chunk @ np.array(_TO_709[known.primaries], np.float32).T
+        if known.transfer == _HLG:  # HLG encodes the scene's light, which a display shows with more contrast.
+            chunk *= (chunk @ _LUMINANCE).clip(0)[:, None] ** (_HLG_GAMMA - 1)
         flat[start : start + _PIXELS_PER_CHUNK] = _encode_srgb(chunk, _KNEE if known.transfer in (_PQ, _HLG) else 1.0)
     mapped = Image.fromarray(pixels)
     if alpha is not None:

@@ -17,7 +17,10 @@ RAW_ENDINGS = (
     *(".dng", ".cr2", ".cr3", ".crw", ".nef", ".nrw", ".arw", ".sr2", ".srf", ".raf", ".orf", ".rw2", ".pef", ".srw"),
     *(".3fr", ".fff", ".iiq", ".x3f", ".rwl", ".dcr", ".kdc", ".erf", ".mef", ".mos", ".mrw", ".gpr", ".raw"),
 )
-VIDEO_ENDINGS = (".mp4", ".mov", ".m4v", ".3gp", ".mkv", ".webm", ".avi")
+VIDEO_ENDINGS = (
+    *(".mp4", ".mov", ".m4v", ".3gp", ".mkv", ".webm", ".avi"),
+    *(".mts", ".m2ts", ".mpg", ".mpeg", ".wmv", ".flv", ".ogv", ".dv", ".mxf"),
+)
 
 
 @dataclass(frozen=True, slots=True)

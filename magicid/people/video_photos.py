@@ -14,11 +14,13 @@ from numpy.typing import NDArray
 from PIL import Image
 from scipy.cluster.hierarchy import cut_tree, linkage
 from scipy.spatial.distance import pdist
+from scipy.stats import median_abs_deviation
 
 from magicid.errors import IdentityError, PhotoError
 from magicid.people.faces import group_by_person, has_second_person, upright_turns
 from magicid.people.photo_rules import check_photo
 from magicid.people.photos import Copies, decode_photo
+from magicid.people.video_display import without_black_bars
 from magicid.recipe import Recipe
 from magicid.rewards.identity import Face, IdentityReward
 
@@ -26,6 +28,8 @@ SAMPLED_FRAMES = 48
 _ORIENTATION_FRAMES = 6
 _FACE_PX = 112  # Sharpness is measured at one size, so that near and distant faces can be compared.
 _MIN_SHARPNESS = 0.75  # as a fraction of the person's median
+_MAX_EXTRA_NOISE = 0.25  # above the person's lower quartile, because most of a video may be dim
+_GRAIN_PX = 0.7  # The blur that removes the finest noise before sharpness is measured.
 _MAX_SCORE_DROP = 0.03  # below the person's median. It must allow turned heads, so some covered faces pass.
 # With SFace, the mean cosine was 0.80 to 0.90 between frames of steady clips, and 0.62 to 0.76 between photos from
 # different days. For other recognisers, this limit is an estimate.
@@ -34,12 +38,19 @@ _ALIKE_SIMILARITY = 0.8
 
 @dataclass(frozen=True)
 class VideoPhoto:
-    """A frame that passes the photo rules, as a JPEG without metadata. `seconds` is its time in the video."""
+    """A frame that passes the photo rules, as a JPEG without metadata.
+
+    Attributes:
+        seconds: Its time in the video.
+        sharpness: The face's fine detail without noise. It is relative to the contrast, so that dim is not blurred.
+        noise: The fraction of the fine detail that is noise or an even texture, 0..1.
+    """
 
     seconds: float
     jpeg: bytes
     face: Face
     sharpness: float
+    noise: float = 0.0
 
 
 def choose_frames(
@@ -48,14 +59,14 @@ def choose_frames(
     """Return up to `count` photos of the person who appears most often, in the video's order, and warnings about them.
 
     Args:
-        frames: At least one RGB frame (H, W, 3), by its time in seconds.
+        frames: At least one RGB frame (H, W, 3), by its time in seconds. Black bars that all share are removed.
 
     Raises:
         IdentityError: No frame is usable.
         RewardError: A face model failed.
     """
     limits = recipe.identities
-    usable = _usable_frames(frames, recipe, faces)
+    usable = _usable_frames(without_black_bars(frames), recipe, faces)
     groups = group_by_person(np.stack([photo.face.embedding for photo in usable]), limits.outlier_similarity)
     copies = Copies()
     distinct = [
@@ -101,7 +112,7 @@ def _usable_frames(
             problems[error.problem] += 1
             continue
         face = cast(Face, photo.face)
-        usable.append(VideoPhoto(seconds, file.getvalue(), face, _sharpness(photo.pixels, face)))
+        usable.append(VideoPhoto(seconds, file.getvalue(), face, *_sharpness_and_noise(photo.pixels, face)))
     if not usable:
         raise IdentityError(
             f"none of {len(frames)} frames is usable with the recipe {recipe.name}: {problems.most_common(1)[0][0]}",
@@ -110,18 +121,24 @@ def _usable_frames(
     return usable
 
 
-def _sharpness(pixels_HWC: NDArray[np.uint8], face: Face) -> float:
-    """Return the face's fine detail relative to its contrast, so that a dim frame does not count as blurred."""
+def _sharpness_and_noise(pixels_HWC: NDArray[np.uint8], face: Face) -> tuple[float, float]:
+    """Measure a face's `sharpness` and `noise`, as `VideoPhoto` defines them."""
     x1, y1, x2, y2 = face.box.clip(0).astype(int)
     crop = Image.fromarray(pixels_HWC[y1:y2, x1:x2]).convert("L").resize((_FACE_PX, _FACE_PX))
     grey = np.asarray(crop, np.float32)
-    return float(cv2.Laplacian(grey, cv2.CV_32F).var()) / max(float(grey.var()), 1.0)
+    detail = cv2.Laplacian(cv2.GaussianBlur(grey, (0, 0), _GRAIN_PX), cv2.CV_32F)
+    variance = max(float(detail.var()), 1e-6)
+    # Edges cover little of a face, but noise covers all of it, so the median measures the noise alone.
+    noise = min(1.0, float(median_abs_deviation(detail, axis=None, scale="normal")) ** 2 / variance)
+    return (1 - noise) * variance / max(float(grey.var()), 1.0), noise
 
 
 def _clearest(photos: list[VideoPhoto]) -> list[VideoPhoto]:
-    """Drop the frames whose face is more blurred or more hidden than usual. At least one frame remains."""
-    min_sharpness = _MIN_SHARPNESS * np.median([photo.sharpness for photo in photos])
-    sharp = [photo for photo in photos if photo.sharpness >= min_sharpness]
+    """Drop the frames whose face is more blurred, noisy or hidden than usual. At least one frame remains."""
+    max_noise = np.quantile([photo.noise for photo in photos], 0.25) + _MAX_EXTRA_NOISE
+    clean = [photo for photo in photos if photo.noise <= max_noise]
+    min_sharpness = _MIN_SHARPNESS * np.median([photo.sharpness for photo in clean])
+    sharp = [photo for photo in clean if photo.sharpness >= min_sharpness]
     min_score = np.median([photo.face.score for photo in sharp]) - _MAX_SCORE_DROP
     return [photo for photo in sharp if photo.face.score >= min_score]
 

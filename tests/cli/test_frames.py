@@ -14,6 +14,7 @@ from magicid.people.video_files import sample_frames
 from magicid.world.renderer import render_photos, sample_people
 from tests.people.test_identities import check
 from tests.people.test_photo_choice import pictures
+from tests.people.test_video_files import zero_packet
 
 ADVICE = "magicid identities frames"
 
@@ -66,6 +67,20 @@ def test_samples_span_the_video_and_follow_its_rotation(tmp_path, name, turns):
     frames = sample_frames(write_video(tmp_path / name, np.rot90(shots, -turns, (1, 2)), rotation=90 * turns), 9)
     assert list(frames) == list(range(0, 41, 5))
     np.testing.assert_allclose(np.stack(list(frames.values())), shots[::5], atol=4)
+
+
+def test_clear_frames_are_preferred_to_a_majority_of_dim_noisy_ones(tmp_path):
+    shots = render_photos(sample_people(1, seed=6)[0], 15, seed=1, size=192)
+    shots[:9] = (0.4 * shots[:9] + np.random.default_rng(0).normal(0, 6, (9, 192, 192, 1))).clip(0, 255)
+    run("frames", write_video(tmp_path / "me.mp4", shots), "--out", tmp_path / "ada", "--count", 4)
+    assert [int(file.name[3:7]) >= 9 for file in (tmp_path / "ada").iterdir()] == [True] * 4
+
+
+def test_a_damaged_video_with_black_bars_gives_cropped_photos_and_a_warning(tmp_path, people):
+    video = write_video(tmp_path / "me.mp4", np.pad(people[0], ((0, 0), (0, 0), (32, 32), (0, 0))))
+    zero_packet(video, 5)
+    assert "warning parts of the video are damaged" in run("frames", video, "--out", tmp_path / "ada").output
+    assert {cv2.imread(file).shape for file in (tmp_path / "ada").iterdir()} == {(96, 96, 3)}
 
 
 def test_hdr_reference_white_becomes_nearly_white(tmp_path):

@@ -132,7 +132,8 @@ def test_hdr_stills_match_their_sdr_original(kind: str, transfer: int) -> None:
         power = (linear * 203 / 10_000) ** 0.1593017578125
         signal = ((0.8359375 + 18.8515625 * power) / (1 + 18.6875 * power)) ** 78.84375
     else:
-        scene = linear * 0.265
+        display = linear * 203 / 1000  # BT.2100's inverse OOTF follows, for a display of 1000 cd/m2.
+        scene = display * (display @ [0.2126, 0.7152, 0.0722])[..., None] ** (-0.2 / 1.2)
         bright = 0.17883277 * np.log(np.maximum(12 * scene, 0.3) - 0.28466892) + 0.55991073
         signal = np.where(scene <= 1 / 12, np.sqrt(3 * scene), bright)
     picture = Image.fromarray(np.round(signal * 255).astype(np.uint8))
