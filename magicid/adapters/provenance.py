@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import io
 import json
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -30,12 +30,23 @@ _AI_SOURCES = (_MADE_BY_AI, f"{_DIGITAL_SOURCES}compositeWithTrainedAlgorithmicM
 _BASE_SHA256, _ADAPTER_VERSION = "magicid.base_sha256", "magicid.adapter_version"
 _VIDEO_ID = "magicid.video_id"
 _SOURCE_KIND, _SOURCE_SHA256 = "magicid.source_kind", "magicid.source_sha256"
+_PARTS = "magicid.parts"
 _UNTRUSTED = "signingCredential.untrusted"
 _SETTINGS = {
     "builder": {"thumbnail": {"enabled": False}},
     "core": {"allowed_network_hosts": [], "decode_identity_assertions": False},
     "verify": {"remote_manifest_fetch": False, "ocsp_fetch": False, "verify_after_sign": True},
 }
+
+
+@dataclass(frozen=True)
+class Part:
+    """A `photo` or an earlier `video` that a joined video contains, with its file's hash and its own claim's values."""
+
+    kind: str
+    sha256: str
+    video_id: str | None = None
+    adapter_version: str | None = None
 
 
 @dataclass(frozen=True)
@@ -50,6 +61,8 @@ class Claim:
         generator: The generating software as `name/version`. None means this version of magicid.
         video_id: The video's id at the endpoint. None if no endpoint generated it, or an earlier version did.
         source_kind, source_sha256: `photo` or `video`, and the hash of the file that the clip starts from, if any.
+        parts: What a video that `magicid generate` has joined contains, oldest first. An endpoint keeps this record in
+            its database instead, under `video_id`.
     """
 
     base: str
@@ -60,6 +73,13 @@ class Claim:
     video_id: str | None = None
     source_kind: str | None = None
     source_sha256: str | None = None
+    parts: tuple[Part, ...] = ()
+
+    @property
+    def known_parts(self) -> tuple[Part, ...]:
+        """The `parts`, or else the file that the clip starts from, if any."""
+        source = (Part(self.source_kind, self.source_sha256),) if self.source_kind and self.source_sha256 else ()
+        return self.parts or source
 
 
 @dataclass(frozen=True)
@@ -138,8 +158,14 @@ def sign(data: bytes, claim: Claim, signer: Signer) -> bytes:
         ProvenanceError: The file is damaged or in another format, or C2PA rejects the certificate.
     """
     name, _, version = (claim.generator or f"{_GENERATOR}/{magicid.__version__}").partition("/")
-    parameters = {_BASE_SHA256: claim.base_sha256, _ADAPTER_VERSION: claim.adapter_version, _VIDEO_ID: claim.video_id}
-    parameters |= {_SOURCE_KIND: claim.source_kind, _SOURCE_SHA256: claim.source_sha256}
+    parameters = {
+        _BASE_SHA256: claim.base_sha256,
+        _ADAPTER_VERSION: claim.adapter_version,
+        _VIDEO_ID: claim.video_id,
+        _SOURCE_KIND: claim.source_kind,
+        _SOURCE_SHA256: claim.source_sha256,
+        _PARTS: [asdict(part) for part in claim.parts] or None,
+    }
     action = {
         "action": "c2pa.created",
         "when": claim.created,
@@ -227,10 +253,16 @@ def _claim(manifest: dict[str, Any]) -> Claim | None:
                 video_id=str(parameters[_VIDEO_ID]) if _VIDEO_ID in parameters else None,
                 source_kind=str(parameters[_SOURCE_KIND]) if _SOURCE_KIND in parameters else None,
                 source_sha256=str(parameters[_SOURCE_SHA256]) if _SOURCE_SHA256 in parameters else None,
+                parts=tuple(map(_part, parameters.get(_PARTS, ()))),
             )
         except (KeyError, IndexError, TypeError):
             continue
     return None
+
+
+def _part(stored: dict[str, Any]) -> Part:
+    optional = {name: str(stored[name]) for name in ("video_id", "adapter_version") if stored[name]}
+    return Part(str(stored["kind"]), str(stored["sha256"]), **optional)
 
 
 def _media_type(data: bytes) -> str:

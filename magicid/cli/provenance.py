@@ -46,6 +46,9 @@ def provenance(
             rows += [["adapter", claim.adapter_version or "none"], ["created", claim.created]]
             rows += [["video", claim.video_id]] if claim.video_id else []
             rows += [["starts from", f"{claim.source_kind} {claim.source_sha256}"]] if claim.source_kind else []
+            for part in claim.parts:
+                adapter = f", adapter {part.adapter_version}" if part.adapter_version else ""
+                rows += [["contains", f"{part.kind} {part.video_id or part.sha256}{adapter}"]]
         show(["", ""], rows)
     for problem in record.problems:
         typer.echo(escape_controls(problem))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import io
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from fractions import Fraction
 from itertools import chain, islice
@@ -17,11 +17,14 @@ import av
 import numpy as np
 from numpy.typing import NDArray
 
+from magicid.clips.h264_levels import equal_but_for_level
 from magicid.clips.mp4 import Frames, encode_mp4, open_mp4, rgb_frames
 from magicid.errors import MagicIDError, StorageError
 
 MAX_JOINED_FRAMES = 481  # 20 seconds at 24 fps. A file is signed in memory, and every continuation stores it again.
 _CHUNK_FRAMES = 32  # The number of decoded frames in memory while a video is re-encoded.
+
+Encoder = Callable[[Frames, int], bytes]
 
 
 @dataclass(frozen=True)
@@ -53,36 +56,37 @@ def read_tail(video: bytes) -> VideoTail:
         return VideoTail(last[0], stream.frames, round(float(stream.average_rate or 1)))
 
 
-def join(video: bytes, clip_FHWC: Frames, fps: int) -> bytes:
+def join(video: bytes, clip_FHWC: Frames, fps: int, *, encode: Encoder = encode_mp4) -> bytes:
     """Return an unsigned MP4 of `video`, followed by the clip without its first frame, which repeats the video's last.
 
     A video from another encoder, or with the settings of another magicid version, is re-encoded this one time.
 
     Args:
         clip_FHWC: At least two uint8 RGB frames of the video's size.
+        encode: `encode_mp4` or `encode_compact`.
 
     Raises:
         StorageError: `video` is not a video.
         ValueError: The frames have the wrong size or dtype.
     """
-    added = encode_mp4(clip_FHWC[1:], fps)
+    added = encode(clip_FHWC[1:], fps)
     with open_mp4(video) as first, open_mp4(added) as second:
         old, new = first.streams.video[0].codec_context, second.streams.video[0].codec_context
         if (old.width, old.height) != (new.width, new.height):
             raise ValueError(f"the video is {old.width}x{old.height}, but the clip is {new.width}x{new.height}")
-        can_copy = old.extradata == new.extradata  # All frames of a stream share these H.264 parameters.
-    return _concatenate(chain([video] if can_copy else _reencoded(video, fps), [added]), fps)
+        can_copy = equal_but_for_level(old.extradata or b"", new.extradata or b"")
+    return _concatenate(chain([video] if can_copy else _reencoded(video, fps, encode), [added]), fps)
 
 
-def _reencoded(video: bytes, fps: int) -> Iterator[bytes]:
+def _reencoded(video: bytes, fps: int, encode: Encoder) -> Iterator[bytes]:
     with open_mp4(video) as container:
         frames = rgb_frames(container)
         while chunk := list(islice(frames, _CHUNK_FRAMES)):
-            yield encode_mp4(np.stack(chunk), fps)
+            yield encode(np.stack(chunk), fps)
 
 
 def _concatenate(parts: Iterable[bytes], fps: int) -> bytes:
-    """Copy the frames of MP4s from `encode_mp4` into one. They have no B-frames, so their packets are in order."""
+    """Copy the frames of MP4s from our encoders into one. They have no B-frames, so their packets are in order."""
     buffer, position = io.BytesIO(), 0
     with av.open(buffer, "w", format="mp4") as target:
         for part in parts:

@@ -31,6 +31,12 @@ _X264 = {"crf": "8", "preset": "medium", "x264-params": "mbtree=0:bframes=0:scen
 # Several times as fast with the same PSNR, for files of almost twice the size (benchmarks/bench_mp4.py).
 _QUICK_X264 = _X264 | {"crf": "6", "preset": "ultrafast"}
 _QUICK_PIXELS = 256 * 256  # Clips with smaller frames take little time with either setting.
+# The tools of slower presets that save the most bytes for their time (benchmarks/bench_delivery.py). `chromaloc` states
+# where our conversion samples the colours. Without it, they would shift by half a pixel with every continuation.
+_COMPACT_TOOLS = "cabac=1:deblock=0,0:8x8dct=1:subme=1:chromaloc=1"
+_COMPACT_X264 = _QUICK_X264 | {"crf": "19", "x264-params": f"{_X264['x264-params']}:{_COMPACT_TOOLS}"}
+_MAX_BITS_PER_PIXEL = 0.3  # Limits grainy clips, to 6.5 Mbit/s at 1280x704 and 24 fps.
+_BUFFER_FRAMES = 24  # The number of frames over which that limit is averaged.
 # Without these flags each conversion between RGB and YUV darkens the picture by a level.
 _EXACT = (
     Interpolation.BICUBIC | Interpolation.ACCURATE_RND | Interpolation.FULL_CHR_H_INP | Interpolation.FULL_CHR_H_INT
@@ -50,15 +56,35 @@ def encode_mp4(frames_FHWC: Frames, fps: int, *, crf: int | None = None) -> byte
     Raises:
         ValueError: the frames are empty or not uint8 (F, H, W, 3), their height or width is odd, or `fps` is below 1.
     """
+    frames = _checked(frames_FHWC, fps)
+    if crf is not None:
+        return _encode(frames, fps, _X264 | {"crf": str(crf)})
+    return _encode(frames, fps, _QUICK_X264 if frames.shape[1] * frames.shape[2] >= _QUICK_PIXELS else _X264)
+
+
+def encode_compact(frames_FHWC: Frames, fps: int) -> bytes:
+    """Do what `encode_mp4` does, but at an ordinary bit rate for viewing. Small frames stay nearly lossless."""
+    frames = _checked(frames_FHWC, fps)
+    pixels = frames.shape[1] * frames.shape[2]
+    if pixels < _QUICK_PIXELS:
+        return _encode(frames, fps, _X264)
+    frame_kbits = round(_MAX_BITS_PER_PIXEL * pixels / 1000)
+    limits = {"maxrate": f"{frame_kbits * fps}k", "bufsize": f"{frame_kbits * _BUFFER_FRAMES}k"}
+    return _encode(frames, fps, _COMPACT_X264 | limits)
+
+
+def _checked(frames_FHWC: Frames, fps: int) -> Frames:
     frames = np.asarray(frames_FHWC)
     if frames.dtype != np.uint8 or frames.ndim != 4 or frames.shape[-1] != 3 or len(frames) == 0:
         raise ValueError(f"frames must be uint8 (F, H, W, 3) with F > 0, not {frames.dtype} {frames.shape}")
     height, width = frames.shape[1:3]
     if height % 2 or width % 2 or fps < 1:
         raise ValueError(f"height and width must be even and fps at least 1, not {height}x{width} at {fps} fps")
-    options = _QUICK_X264 if height * width >= _QUICK_PIXELS else _X264
-    if crf is not None:
-        options = _X264 | {"crf": str(crf)}
+    return frames
+
+
+def _encode(frames: Frames, fps: int, options: dict[str, str]) -> bytes:
+    height, width = frames.shape[1:3]
     buffer = io.BytesIO()
     with av.open(buffer, "w", format="mp4") as container:
         stream = container.add_stream("libx264", rate=fps, options=options)

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 from magicid import adapters, storage
 from magicid.adapters import provenance, refusals
 from magicid.backbones import base_sha256, load_backbone
-from magicid.clips import distillation, joining
-from magicid.clips.mp4 import encode_mp4
+from magicid.clips import distillation
+from magicid.clips.delivery import encode_for_delivery
 from magicid.devices import device_name
 from magicid.errors import MagicIDError
 from magicid.operations.prompt_hints import unknown_words, vocabulary_warning
@@ -84,8 +84,7 @@ def generate_video(
     with explained("decoding", recipe):
         frames = backbone.decode(latents)[0]
     refusals.check(adapter.location)  # the person may have withdrawn during the minutes of sampling
-    fps = recipe.sampling.fps
-    video = joining.join(start.video, frames, fps) if start and start.video else encode_mp4(frames, fps)
+    video = encode_for_delivery(frames, recipe.sampling.fps, after=start.video if start else b"")
     storage.write_bytes(out, _signed(video, recipe, adapter.version, start))
 
 
@@ -140,5 +139,8 @@ def _signed(video: bytes, recipe: Recipe, version: str, start: VideoStart | None
     claim = provenance.Claim(recipe.name, base_sha256(recipe), version, datetime.now(UTC).isoformat(timespec="seconds"))
     if start:
         claim = replace(claim, source_kind="video" if start.video else "photo", source_sha256=start.sha256)
+    if start and start.video and (earlier := provenance.read(start.video).claim):
+        source = provenance.Part("video", start.sha256, earlier.video_id, earlier.adapter_version)
+        claim = replace(claim, parts=(*earlier.known_parts, source))
     with tempfile.TemporaryDirectory() as folder:
         return provenance.sign(video, claim, provenance.Signer.self_made(f"{folder}/certificate"))

@@ -14,6 +14,7 @@ from magicid import adapters, storage, video_models
 from magicid.adapters import provenance
 from magicid.clips import joining
 from magicid.clips.framing import clip_size
+from magicid.clips.label import without_label
 from magicid.clips.mp4 import Frames, open_mp4, rgb_frames
 from magicid.errors import BackboneError, IdentityError, MagicIDError
 from magicid.people.first_frames import first_frame
@@ -108,7 +109,7 @@ class FirstFrameLoader:
         }:
             raise MagicIDError(
                 f"{name} is not an unchanged video that was generated with only {self._identity_id}'s adapter",
-                "give a video of this person from `magicid generate` or the endpoint",
+                "give a video of this person from `magicid generate` or the endpoint, whose adapter version exists",
             )
         tail, clip_frames = joining.read_tail(video), self._recipe.sampling.frames
         joining.check_length(tail.frames, clip_frames)
@@ -119,7 +120,7 @@ class FirstFrameLoader:
                 f"the end of {name} does not pass face verification: {likeness:.2f} is below {self.same_person:.2f}",
                 "generate it again with another seed",
             )
-        return VideoStart(tail.last_frame, tail.fps, storage.sha256_bytes(video), video)
+        return VideoStart(without_label(tail.last_frame), tail.fps, storage.sha256_bytes(video), video)
 
     def likeness(self, frames: Frames) -> float:
         """Return the cosine similarity of RGB frames (F, H, W, 3) to the person's photos, as the endpoint rates it."""

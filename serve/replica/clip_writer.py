@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-import io
-import tempfile
 from datetime import UTC, datetime
-from pathlib import Path
 
-import av
 import numpy as np
 
 from magicid import storage
 from magicid.adapters.provenance import Claim, Signer, sign
-from magicid.clips.joining import join, read_tail
-from magicid.clips.mp4 import encode_mp4
+from magicid.clips.delivery import encode_for_delivery
+from magicid.clips.joining import read_tail
+from magicid.clips.label import without_label
 from serve.clips import clip_uri
-from serve.label import with_label, without_label
+from serve.label import with_label
 from serve.replica.sources import read_source
 from serve.schema import Job, Source
 
@@ -54,36 +51,15 @@ class ClipWriter:
         )
         if self.visible_label:
             frames = with_label(frames)
-        if source and source.kind == "video":
-            video = join(read_source(self.location, source), frames, fps)
-        else:
-            video = encode_mp4(frames, fps)
-        video = move_index_to_front(video)
-        video = sign(video, claim, self.signer)
+        earlier = read_source(self.location, source) if source and source.kind == "video" else b""
+        video = sign(encode_for_delivery(frames, fps, after=earlier), claim, self.signer)
         uri = clip_uri(job.id, job.fence)
         return uri, storage.write_bytes(storage.join(self.location, uri), video)
 
     def last_frame(self, video: Source) -> np.ndarray:
-        """Return a stored video's last frame (height, width, 3). Raises SourceUnavailable or StorageError."""
-        frame = read_tail(read_source(self.location, video)).last_frame
-        return without_label(frame) if self.visible_label else frame
+        """Return a stored video's last frame (H, W, 3) without a label. Raises SourceUnavailable or StorageError."""
+        return without_label(read_tail(read_source(self.location, video)).last_frame)
 
     def remove(self, uri: str) -> None:
         """Remove a clip that is no longer needed. Raises StorageError."""
         storage.remove(storage.join(self.location, uri))
-
-
-def move_index_to_front(video: bytes) -> bytes:
-    """Remux an MP4 with its index first (faststart), so that playback can start during the download."""
-    with tempfile.NamedTemporaryFile(suffix=".mp4") as file:  # The muxer reopens its output by name.
-        with (
-            av.open(io.BytesIO(video), "r") as source,
-            av.open(file.name, "w", format="mp4", options={"movflags": "faststart"}) as target,
-        ):
-            stream = source.streams.video[0]
-            copy = target.add_stream_from_template(stream)
-            for packet in source.demux(stream):
-                if packet.size:  # The last packet is an empty end-of-stream marker.
-                    packet.stream = copy
-                    target.mux(packet)
-        return Path(file.name).read_bytes()

@@ -9,7 +9,7 @@ import pytest
 import torch
 from typer.testing import CliRunner
 
-from magicid import adapters, api, recipe
+from magicid import adapters, api, recipe, storage
 from magicid.adapters import provenance
 from magicid.backbones import base_sha256
 from magicid.cli import app
@@ -21,6 +21,7 @@ from magicid.operations.video import _signed
 from magicid.operations.video_start import FirstFrameLoader
 from magicid.people.photos import read_image
 from magicid.runs.directory import Run
+from serve.label import with_label
 from tests.serve.endpoint import store_identity
 
 PROMPT = "a person nods in the kitchen"
@@ -71,6 +72,18 @@ def test_a_continuation_is_one_signed_video_without_a_repeated_frame(run):
     assert np.array_equal(frames[:13], read_clip(source)[0])
     assert 2 * difference(frames[13], frames[12]) < difference(frames[13], frames[0])
     assert provenance.read(Path("b.mp4").read_bytes()).state == "valid"
+    video = Path("b.mp4").read_bytes()
+    assert video.index(b"moov") < video.index(b"mdat")
+    part = f"video {storage.sha256_file(Path(source))}, adapter {adapters.find(run.location, 'ada').version}"
+    assert part in " ".join(CliRunner().invoke(app, ["provenance", "b.mp4"]).output.split())
+
+
+def test_the_label_of_an_endpoints_video_is_not_continued(run):
+    scene = still(ADA[0])
+    scene[:, -12:, -16:] = 128
+    source = write_video(run, "a.mp4", with_label(scene))
+    frame = FirstFrameLoader(run.recipe(), run, "ada").from_video(source).frame
+    np.testing.assert_allclose(frame[-9:, -13:], 128, atol=16)
 
 
 def test_other_people_and_bad_input_are_rejected_before_the_model_loads(run, monkeypatch):

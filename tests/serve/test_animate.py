@@ -22,7 +22,6 @@ from magicid.people import blocks
 from magicid.people.photos import read_image
 from serve.api.sources import _size_for
 from serve.enrolment.photo_check import Verdict
-from serve.label import with_label, without_label
 from serve.moderation.checks import Moderation
 from serve.records.rejections import RejectionLog
 from serve.replica.adapter_cache import AdapterCache
@@ -315,8 +314,3 @@ def test_other_recipes_reject_both_with_the_reason(endpoint, client):
 
 def test_a_portrait_photo_gives_a_portrait_video():
     assert _size_for(recipe.load("wan22-5b"), 704 / 1280) == "704x1280"
-
-
-def test_the_label_is_removed_from_the_frame_that_a_continuation_starts_from():
-    frame = np.full((SIDE, SIDE, 3), 90, np.uint8)
-    np.testing.assert_allclose(without_label(with_label(frame[None])[0]), frame, atol=8)

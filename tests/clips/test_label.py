@@ -1,0 +1,25 @@
+"""The visible label is removed from a frame that has one, and other frames stay as they are."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from magicid.clips.delivery import encode_for_delivery
+from magicid.clips.joining import read_tail
+from magicid.clips.label import without_label
+from serve.label import with_label
+
+
+@pytest.mark.parametrize("size", [(48, 48), (480, 832), (1280, 704)])
+@pytest.mark.parametrize("colour", [(0, 0, 0), (255, 255, 255), (160, 120, 90)])
+def test_a_compressed_label_is_removed(size, colour):
+    frames = np.full((2, *size, 3), colour, np.uint8)
+    last_frame = read_tail(encode_for_delivery(with_label(frames), 24)).last_frame
+    np.testing.assert_allclose(without_label(last_frame), frames[0], atol=16)
+
+
+@pytest.mark.parametrize("levels", [(0, 30), (225, 256), (0, 256)])
+def test_a_frame_without_a_label_is_unchanged(levels):
+    frame = np.random.default_rng(0).integers(*levels, (48, 48, 3), np.uint8)
+    np.testing.assert_array_equal(without_label(frame), frame)
