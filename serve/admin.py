@@ -26,7 +26,6 @@ from magicid import storage
 from magicid.errors import StorageError
 from magicid.terminal import escape_controls, exits_on_error, show
 from serve.database import Database
-from serve.records import origins
 from serve.records.audit import AuditLog
 from serve.records.enrolments import EnrolmentLimits, EnrolmentStore
 from serve.records.jobs import JobStore
@@ -295,38 +294,22 @@ def trace(
 ) -> None:
     """Show the id, tenant, `user` and people of the video in a file, even if the video was deleted or has expired.
 
+    The output also lists a joined video's photo and earlier parts, and the stored videos that contain this one.
+
     The exit code is 1 if the file cannot be traced. It is also 1 if the file is neither the stored video nor validly
     signed by this endpoint, because anyone can copy a video's id into a manifest of their own.
     """
-    from magicid.adapters import certificates, provenance
+    from magicid.adapters import certificates
+    from serve.tracing import trace_file
 
     own_root = Path(_load_settings(settings).data, "certificate", certificates.ROOT_NAME)
     root = root or (str(own_root) if own_root.is_file() else None)
     data = storage.read_bytes(file)
-    record = provenance.read(data, storage.read_bytes(root) if root else None)
-    video_id = record.claim.video_id if record.claim else None
-    origin = origins.find(_open_stores(settings).database, storage.sha256_bytes(data), video_id)
-    if origin is None:
-        problem = f"this database has no video {video_id}" if video_id else "the file has no C2PA manifest with an id"
-        typer.echo(escape_controls(f"{problem}: another endpoint may have made it, or it was re-encoded"), err=True)
-        raise typer.Exit(1)
-    is_signed = record.state == provenance.VALID and record.trusted
-    evidence = "the file is the stored video" if origin.is_same_file else "the endpoint signed the file"
-    rows = {
-        "video": origin.video_id,
-        "tenant": origin.tenant,
-        "user": origin.user or "-",
-        "models": " ".join(origin.models),
-        "requested": datetime.fromtimestamp(origin.created_at, UTC).isoformat(timespec="seconds"),
-        "still stored": "yes" if origin.is_stored else "no",
-        "authentic": f"yes: {evidence}" if origin.is_same_file or is_signed else "not proven",
-    }
-    for name, value in rows.items():
+    found = trace_file(_open_stores(settings).database, data, storage.read_bytes(root) if root else None)
+    for name, value in found.rows:
         typer.echo(escape_controls(f"{name:14}{value}"))
-    if not (origin.is_same_file or is_signed):
-        typer.echo(
-            "the file was changed, or its signer is unknown: give the endpoint's certificate as --root", err=True
-        )
+    if found.problem:
+        typer.echo(escape_controls(found.problem), err=True)
         raise typer.Exit(1)
 
 

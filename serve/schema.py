@@ -71,6 +71,30 @@ class Source:
 
 
 @dataclass(frozen=True)
+class EarlierVideo:
+    """A video whose frames a joined video contains.
+
+    Attributes:
+        user: Its request's `user`.
+        models: Its adapters, each as `<base>:<identity>@<version>`.
+        num_frames: Its length, including the videos before it. None if that can no longer be reconstructed.
+    """
+
+    id: str
+    user: str | None
+    models: tuple[str, ...]
+    num_frames: int | None
+
+
+@dataclass(frozen=True)
+class Lineage:
+    """What a video shows before its own clip: the hash of a photo's file, and the earlier videos, oldest first."""
+
+    photo_sha256: str | None = None
+    videos: tuple[EarlierVideo, ...] = ()
+
+
+@dataclass(frozen=True)
 class VideoRequest:
     """The parameters of one video apart from the base model and adapters, validated and with defaults filled in.
 
@@ -249,6 +273,8 @@ class Job:
         end_user: The request's `user`, which is the tenant's id for the user who asked for the video.
         blocked_category: The moderation category for which the clip was rejected, if it was.
         client_metadata: The request's `metadata`. It is the tenant's data: only the video and its webhook hold it.
+        lineage: None if the video has no source, or if an earlier version stored it. `Lineages.of` covers that case.
+        body_sha256: The hash of the request's body, which identifies a retry. Earlier versions did not store it.
     """
 
     id: str
@@ -278,6 +304,8 @@ class Job:
     end_user: str | None = None
     blocked_category: str | None = None
     client_metadata: dict[str, str] | None = None
+    lineage: Lineage | None = None
+    body_sha256: str | None = None
 
     @property
     def adapters(self) -> tuple[ScaledTarget, ...]:

@@ -55,6 +55,8 @@ jobs = sa.Table(
     sa.Column("client_metadata", sa.JSON(none_as_null=True)),
     # The `GenerationResult`: which candidate was delivered, and its likeness scores.
     sa.Column("made", sa.JSON(none_as_null=True)),
+    sa.Column("lineage", sa.JSON(none_as_null=True)),  # The photo and the earlier videos that the video contains.
+    sa.Column("body_sha256", sa.String),
     sa.CheckConstraint("status in ('queued', 'in_progress', 'completed', 'failed')", name="status_known"),
     sa.CheckConstraint("progress between 0 and 100", name="progress_in_per_cent"),
     sa.CheckConstraint(

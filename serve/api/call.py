@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import date
 from typing import Annotated, Any
 
@@ -26,6 +26,7 @@ from serve.clips import Clips
 from serve.deletion import Deleter
 from serve.enrolment.photo_check import PhotoChecks
 from serve.moderation.checks import Moderation
+from serve.previews import Previews
 from serve.readiness import EngineStatus, ReadinessChecks
 from serve.records.audit import AuditLog
 from serve.records.enrolment_photos import PhotoStore
@@ -79,7 +80,8 @@ class Context:
         self.settings, self.parts = settings, parts
         self.base = settings.base or parts.recipe.name
         self.limits = Limits(parts.recipe, settings)
-        self.clips = Clips(settings.clips_location, parts.signer)
+        self.clips = Clips(settings.clips_location)
+        self.previews = Previews(settings.clips_location, parts.signer)
 
 
 @dataclass(frozen=True)
@@ -145,6 +147,7 @@ class Call:
         tenant = job.tenant if self.tenant.admin else None
         takes = self.jobs.sibling_takes(job)
         unknown = unknown_words(self.context.parts.recipe, job.request.prompt)
+        job = replace(job, lineage=self.jobs.lineages.of(job))
         return Video.from_job(
             job, queue_position, other_takes=takes, content_url=link, tenant=tenant, unknown_words=unknown
         )

@@ -87,8 +87,8 @@ def download_content(
     if if_none_match is not None and (if_none_match.strip() == "*" or etag in if_none_match):
         return Response(status_code=304, headers=headers)
     clips, uri = request.app.state.context.clips, job.video_uri
-    if variant != "video":  # images are signed per request, so their bytes vary and ranges cannot work
-        return Response(getattr(clips, variant)(uri), 200, headers, MEDIA_TYPES[variant])
+    if variant != "video":  # two processes may each sign an image, so its bytes can vary and ranges cannot work
+        return Response(request.app.state.context.previews.read(uri, variant), 200, headers, MEDIA_TYPES[variant])
     headers["Accept-Ranges"] = "bytes"
     size = clips.size(uri)
     start, stop, status = 0, size, 200

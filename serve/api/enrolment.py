@@ -46,9 +46,11 @@ def retrieve_enrolment_settings(call: Authorized) -> EnrolmentSettings:
 async def create_identity(call: Authorized, body: CreateIdentity) -> Identity:
     """Create an identity and record its consent. Repeating the same request returns the same identity."""
     enrolled.require_enabled(call)
-    if "class_word" in body.model_fields_set:  # The job fills it into captions and training prompts.
+    new = await run_in_threadpool(_validate, call, body)
+    is_repeated = await run_in_threadpool(call.context.parts.enrolments.check_new, new) is not None
+    if "class_word" in body.model_fields_set and not is_repeated:  # The job fills it into captions and prompts.
         await moderation.check_field(call, "class_word", body.class_word, call.context.base)
-    identity = await run_in_threadpool(_create, call, body)
+    identity = await run_in_threadpool(_create, call, new)
     call.context.parts.photo_checks.warm_up()  # The face models load while the user chooses photos.
     return identity
 
@@ -150,7 +152,7 @@ def roll_back(call: Authorized, identity_id: IdentityId, body: Rollback | None =
     return enrolled.describe(call, enrolment, replace(person, aliases={adapters.DEFAULT_ALIAS: alias}))
 
 
-def _create(call: Call, body: CreateIdentity) -> Identity:
+def _validate(call: Call, body: CreateIdentity) -> Enrolment:
     _check_name(call, body.id)
     _check_reference(body.consent)
     reenrolment.check_new_identity(call, body.id, body.consent)
@@ -164,12 +166,14 @@ def _create(call: Call, body: CreateIdentity) -> Identity:
     if row.owner != call.tenant.name:  # The adapter would belong to a tenant with a similar name.
         message = "your tenant's name has spacing or accents that a manifest would change: ask the operator for another"
         raise ApiError(403, "enrolment_disabled", message)
+    return Enrolment(identity_id, row.owner, body.id, row.class_word, GRANTED, reference, webhook_url=body.webhook_url)
 
+
+def _create(call: Call, new: Enrolment) -> Identity:
     def record_consent(connection: sa.Connection) -> int:
-        call.audit_log("identity.create", identity_id, connection, id=body.id)
-        return consent.grant(call.context.settings.adapters, identity_id, reference, actor=call.actor).sequence
+        call.audit_log("identity.create", new.identity_id, connection, id=new.name)
+        return consent.grant(call.context.settings.adapters, new.identity_id, new.consent, actor=call.actor).sequence
 
-    new = Enrolment(identity_id, row.owner, body.id, row.class_word, GRANTED, reference, webhook_url=body.webhook_url)
     return enrolled.describe(call, call.context.parts.enrolments.create(new, record_consent))
 
 

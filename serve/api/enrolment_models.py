@@ -8,6 +8,7 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from magicid.people.lists.rows import LONGEST_TEXT
 from serve.api.models import ModerationDetails
+from serve.api.models.fields import DeletedVideos, ShownIn
 from serve.api.texts import Name, PlainText, Text
 from serve.enrolment.verification import Status
 
@@ -89,6 +90,13 @@ class PhotoDeleted(BaseModel):
     object: Literal["photo.deleted"] = Field("photo.deleted", description="Always `photo.deleted`.")
     name: str = Field(description="Your name for the photo.")
     deleted: Literal[True] = Field(True, description="Always `true`.")
+    shown_in: ShownIn = []
+    deleted_videos: DeletedVideos = []
+    unlisted_videos: int = Field(
+        0,
+        description="The number of videos that these lists omit, because an admin key made them from the photo. "
+        "`cascade` deletes them too.",
+    )
 
 
 class IdentityVersion(BaseModel):

@@ -69,7 +69,10 @@ ERROR_CODES: dict[str, tuple[int, str]] = {
     "budget_spent": (429, "The requested videos or training would exceed the tenant's monthly budget of GPU-seconds."),
     "queue_full": (429, "The requested videos would exceed the endpoint's `max_queued`."),
     "quota_exceeded": (429, "The request would exceed the tenant's `max_open`, `max_identities` or `max_trainings`."),
-    "rate_limit_exceeded": (429, "The tenant exceeded its requests per minute, or sends too many photos at once."),
+    "rate_limit_exceeded": (
+        429,
+        "The tenant exceeded its requests per minute, or has too many uploads or moderation checks at once.",
+    ),
     "headers_too_large": (431, "The request has more than 100 headers, or more than 16 KiB of headers."),
     "internal_error": (500, "The endpoint failed unexpectedly. Search its log for the response's `x-request-id`."),
     "unavailable": (

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import asdict
 from typing import Annotated
 
 from fastapi import APIRouter, Path, Query, Request
@@ -20,6 +21,7 @@ from serve.api.call import Authorized, Call
 from serve.api.enrolled import IdentityId, StoredName
 from serve.api.enrolment_models import PhotoDeleted, UploadedPhoto
 from serve.api.errors import field_error
+from serve.api.takedown import Cascade, take_down
 from serve.api.texts import PlainText
 from serve.enrolment.odd_photos import ODD_PHOTO
 from serve.enrolment.photo_check import MESSAGES, Verdict
@@ -79,15 +81,20 @@ async def upload_photo(
 
 
 @router.delete("/v1/identities/{identity_id}/photos/{name}")
-def delete_photo(call: Authorized, identity_id: IdentityId, name: StoredName) -> PhotoDeleted:
+def delete_photo(call: Authorized, identity_id: IdentityId, name: StoredName, cascade: Cascade = False) -> PhotoDeleted:
     """Delete an uploaded photo and its thumbnail, so that further versions are trained without it.
 
-    Versions that were trained on it, and the job's copy of it, stay until the identity is deleted.
+    Versions that were trained on it, and the job's copy of it, stay until the identity is deleted. The response
+    names the videos that begin with the photo.
     """
-    enrolment = enrolled.find(call, identity_id)
-    run = Run(call.context.settings.adapters)
-    call.context.parts.photos.remove(enrolment.identity_id, name, lambda uri: storage.remove(run.path(uri)))
-    return PhotoDeleted(name=name)
+    run_id, photos = enrolled.find(call, identity_id).identity_id, call.context.parts.photos
+    photo = photos.get_removable(run_id, name)
+
+    def remove() -> None:  # If the file cannot be removed, the row stays for a repeated request.
+        storage.remove(Run(call.context.settings.adapters).path(photo.uri))
+        photos.remove(run_id, photo)
+
+    return PhotoDeleted(name=name, **asdict(take_down(call, run_id, photo.sha256, remove, cascade=cascade)))
 
 
 router.include_router(thumbnails.router)  # The OpenAPI document lists the routes in this order.

@@ -114,7 +114,7 @@ def _continuation(call: Call, body: CreateVideo, video: Job) -> Resolved:
             raise _invalid(field, f"the source video has {value}: omit {field}")
     body = read_tags(call, body)
     if not (body.model or body.people or body.lora):
-        inherited |= _adapter_fields(video)
+        inherited |= _adapter_fields(call, video)
     body = body.model_copy(update=inherited)
     chosen = resolve_adapters(call, body)
     # Consent, blocks and deletion find a video by its adapters, so these must cover the earlier frames too.
@@ -132,11 +132,18 @@ def _continuation(call: Call, body: CreateVideo, video: Job) -> Resolved:
     return body, chosen, source
 
 
-def _adapter_fields(video: Job) -> dict[str, Any]:
+def _adapter_fields(call: Call, video: Job) -> dict[str, Any]:
     """Return the request fields that select a video's adapters, with their versions and strengths."""
-    loras = [Lora(name=f"{each.target.identity_id}@{each.target.version}", scale=each.scale) for each in video.adapters]
+    loras = [Lora(name=_inherited_name(call, each.target), scale=each.scale) for each in video.adapters]
     people = video.request.people
     return {"people": [lora.name for lora in loras[:people]] or None, "lora": loras[people:]}
+
+
+def _inherited_name(call: Call, target: Target) -> str:
+    """Name an adapter's version, or the person's served version if that one has been deleted."""
+    name = str(target.identity_id)
+    exists = call.context.parts.catalog.published.person(name, call.tenant).choose(target.version, draw=1.0)
+    return f"{name}@{target.version}" if exists else name
 
 
 def _identities(adapters: Sequence[ScaledTarget]) -> list[tuple[str | None, str | None]]:

@@ -8,23 +8,18 @@ from __future__ import annotations
 import hashlib
 import logging
 import math
-from collections.abc import Sequence
-from dataclasses import replace
+from functools import partial
 from typing import Annotated, Literal
 
 import sqlalchemy as sa
 from fastapi import APIRouter, Depends, Query, Response
 from fastapi.concurrency import run_in_threadpool
 
-from magicid.clips.prompts import TOKEN, for_people
-from magicid.errors import BackboneError
-from magicid.models import locations
-from magicid.runs.directory import Run, identity_uri
-from serve.api import own_ids, sources
-from serve.api.adapters import class_word, class_words_of_people
+from serve.api import own_ids
 from serve.api.body import EXTENSIONS, read_body
 from serve.api.call import Authorized, Call, VideoId
 from serve.api.errors import ApiError
+from serve.api.idempotency import check_same_request
 from serve.api.models import (
     CancelVideos,
     CreateVideo,
@@ -39,26 +34,15 @@ from serve.api.models import (
 from serve.api.moderation import check_field
 from serve.api.prompt_tags import without_tags
 from serve.api.retries import AuthorizedAttempt, IdempotencyKey, RetryCount, track_attempt
+from serve.api.takedown import Cascade, remove_video, take_down
 from serve.api.texts import Name
-from serve.clips import remove_all
+from serve.api.video_validation import validate
+from serve.records.job_limits import CapacityError
 from serve.schema import OPEN, Job, ScaledTarget, VideoRequest
 
 _log = logging.getLogger("magicid.serve")
 # clients far back in the queue should poll less often
 _POLL_MS, _POLL_MS_PER_POSITION, _MAX_POLL_MS = 1000, 100, 10_000
-
-# The body fields that determine each parameter of a `VideoRequest`. If they are omitted, the parameter comes from the
-# recipe, which may change between a request and its retry.
-_BODY_FIELDS_BY_PARAMETER = {
-    "frames": ("num_frames", "seconds"),
-    "height": ("size",),
-    "width": ("size",),
-    "fps": ("fps",),
-    "quality": ("quality",),
-    "steps": ("num_inference_steps",),
-    "guidance_scale": ("guidance_scale",),
-    "steering": ("steering",),
-}
 
 router = APIRouter(tags=["videos"])
 Body = Annotated[CreateVideo, Depends(read_body)]
@@ -76,9 +60,13 @@ async def create_video(
     async with track_attempt(
         call.context, call.tenant.name, body, None if idempotency_key else retry_count
     ) as is_retry:
-        body, chosen, takes = await run_in_threadpool(_validate, call, body)
-        await check_field(call, "prompt", takes[0].prompt, chosen[0].target.identity_id or call.context.base, body.user)
-        job = await run_in_threadpool(_queue, call, body, chosen, takes, idempotency_key, is_retry)
+        if idempotency_key:
+            dedupe_key, dedupe_s = f"key:{hashlib.sha256(idempotency_key.encode()).hexdigest()}", math.inf
+        else:
+            dedupe_key, dedupe_s = f"body:{body.sha256()}", call.context.settings.dedupe_s if is_retry else 0
+        job = await _find_or_create(call, body, dedupe_key, dedupe_s)
+        if idempotency_key:
+            await run_in_threadpool(check_same_request, call, body, job)
     return _video_response(await run_in_threadpool(call.video, job))
 
 
@@ -93,17 +81,24 @@ async def extend_video(
     return await create_video(call, body, idempotency_key, retry_count)
 
 
-def _validate(call: Call, body: CreateVideo) -> tuple[CreateVideo, list[ScaledTarget], list[VideoRequest]]:
-    """Check a request, and return its body without `<lora:...>` tags, its adapters and its `n` complete videos."""
-    body, chosen, source = sources.resolve(call, body)
-    takes = call.context.limits.requests(_fill_class_words(call, body, chosen), chosen[0].scale, source)
-    _check_takes(call, body.n)
-    if body.people:
-        _check_detector(call)
-    if body.require_verified:
-        _check_verifiable(call, chosen, len(body.people or ()))
-    call.check_webhook(body.webhook_url)
-    return body, chosen, takes
+async def _find_or_create(call: Call, body: CreateVideo, dedupe_key: str, dedupe_s: float) -> Job:
+    """Return the video of the request that this one repeats, or else check the request and queue its videos."""
+    tenant = call.tenant
+    find_repeated = partial(call.jobs.duplicate, tenant.name, dedupe_key, dedupe_s)
+    if dedupe_s and (job := await run_in_threadpool(find_repeated)):
+        return job
+    chosen, takes = await run_in_threadpool(validate, call, body)
+    if call.context.parts.moderation:  # A request that a limit rejects must cost no classification.
+        try:
+            await run_in_threadpool(
+                call.jobs.check_limits, tenant.name, takes, tenant.max_open, tenant.gpu_seconds_per_month
+            )
+        except CapacityError:
+            if job := await run_in_threadpool(find_repeated):  # The first attempt has just taken the last place.
+                return job
+            raise
+        await check_field(call, "prompt", takes[0].prompt, chosen[0].target.identity_id or call.context.base, body.user)
+    return await run_in_threadpool(_queue, call, body, chosen, takes, dedupe_key, dedupe_s)
 
 
 def _queue(
@@ -111,18 +106,18 @@ def _queue(
     body: CreateVideo,
     chosen: list[ScaledTarget],
     takes: list[VideoRequest],
-    idempotency_key: str | None,
-    is_retry: bool,
+    dedupe_key: str,
+    dedupe_s: float,
 ) -> Job:
-    """Store the videos of a valid request, or find the video of the request that it repeats."""
-    key = hashlib.sha256(idempotency_key.encode()).hexdigest() if idempotency_key else None
+    """Store the videos of a valid request, unless another attempt has done so in the meantime."""
     job, created = call.jobs.create(
         call.tenant.name,
         chosen[0].target,
         takes[0],
         request_id=call.request_id,
-        dedupe_key=f"key:{key}" if key else f"body:{body.sha256()}",
-        dedupe_s=math.inf if key else call.context.settings.dedupe_s if is_retry else 0,
+        dedupe_key=dedupe_key,
+        dedupe_s=dedupe_s,
+        body_sha256=body.sha256(),
         others=takes[1:],
         further=chosen[1:],
         webhook_url=body.webhook_url,
@@ -135,9 +130,6 @@ def _queue(
     )
     if created:
         _log_prompt(call, job)
-    elif key and not _is_same_request(job, chosen, takes, body):
-        message = "this Idempotency-Key was used for another video: use a new key"
-        raise ApiError(422, "idempotency_key_reused", message, param="idempotency-key")
     return job
 
 
@@ -203,16 +195,14 @@ def cancel_videos(call: Authorized, body: CancelVideos) -> VideosCancelled:
 
 
 @router.delete("/v1/videos/{video_id}")
-def delete_video(call: Authorized, video_id: VideoId) -> VideoDeleted:
-    """Delete a video and its files. An unfinished video is stopped."""
-    job, location = call.jobs.get(video_id, call.scope), call.context.settings.clips_location
-    # Delete the file first. If the row were deleted and the file remained, the client could not retry the deletion.
-    remove_all(location, job)
-    last = call.jobs.delete(job.id, call.scope)
-    if last != job or last.status in OPEN:  # a clip may have been stored in between
-        remove_all(location, last)
-    call.audit_log("video.delete", job.id, model=job.target.model, status=last.status)
-    return VideoDeleted(id=job.id)
+def delete_video(call: Authorized, video_id: VideoId, cascade: Cascade = False) -> VideoDeleted:
+    """Delete a video and its files. An unfinished video is stopped.
+
+    Its continuations hold copies of its frames, and the response names them.
+    """
+    job = call.jobs.get(video_id, call.scope)
+    result = take_down(call, job.target.identity_id, job.id, partial(remove_video, call, job), cascade=cascade)
+    return VideoDeleted(id=job.id, shown_in=result.shown_in, deleted_videos=result.deleted_videos)
 
 
 @router.post("/v1/videos/edits", include_in_schema=False)
@@ -226,92 +216,6 @@ def reject_unsupported(call: Authorized) -> None:
         "from GET /v1/models"
     )
     raise ApiError(404, "not_offered", message)
-
-
-def _fill_class_words(call: Call, body: CreateVideo, chosen: list[ScaledTarget]) -> CreateVideo:
-    """Return a copy of the body in which `{class_word}` in the prompts is replaced by the person's noun, such as "man".
-
-    Training prompts are filled in the same way. With several people, the first placeholder gets the first person's
-    noun, the second placeholder gets the second person's noun, and so on.
-    """
-    texts = {"prompt": body.prompt, "negative_prompt": body.negative_prompt}
-    templates = {field: text for field, text in texts.items() if text and TOKEN in text}
-    if not templates:
-        return body
-    words = class_words_of_people(call, chosen[: len(body.people)]) if body.people else [class_word(call, chosen)]
-    together = not call.context.parts.recipe.backbone.person_width
-    return body.model_copy(
-        update={field: for_people(text, words, together=together) for field, text in templates.items()}
-    )
-
-
-def _check_takes(call: Call, count: int) -> None:
-    """Reject a request for more videos (`n`) than the queue limits could ever allow.
-
-    The status is 400 instead of 429, because a retry cannot succeed.
-    """
-    limit = min(call.tenant.max_open, call.context.settings.max_queued)
-    if count > limit:
-        message = f"n exceeds the limit of {limit} videos that this key may have queued or running: request fewer"
-        raise ApiError(400, "invalid_value", message, param="n")
-
-
-def _check_detector(call: Call) -> None:
-    """Reject a request that uses `people` if the face detector is not installed. The detector locates each person."""
-    folder = call.context.parts.recipe.rewards.identity
-    try:
-        if not locations.is_remote(folder):  # replicas download remote models themselves
-            locations.resolve(folder)
-    except BackboneError:
-        message = (
-            "`people` is unavailable on this server because the face detector is missing: ask the operator to run "
-            "`magicid models fetch`"
-        )
-        raise ApiError(400, "invalid_value", message, param="people") from None
-
-
-def _check_verifiable(call: Call, chosen: Sequence[ScaledTarget], people: int) -> None:
-    """Reject a request with `require_verified` if its faces cannot be verified, before any GPU time is spent."""
-    if call.context.parts.recipe.evaluation.same_person is None:
-        message = "is unavailable on this server: the operator must set the threshold evaluation.verified"
-        raise ApiError(400, "invalid_value", f"require_verified {message}", param="require_verified")
-    run, names = Run(call.context.settings.adapters), [adapter.target.identity_id for adapter in chosen]
-    have_photos = [bool(name and run.has(identity_uri(name))) for name in (names[:people] or names)]
-    if not people and sum(have_photos) > 1:
-        message = "cannot verify a blend of several people: name one person, or use the people field"
-        raise ApiError(400, "invalid_value", f"require_verified {message}", param="require_verified")
-    if not (all if people else any)(have_photos):
-        message = "works only for people who were trained here, because it compares the clip with their photos"
-        raise ApiError(400, "invalid_value", f"require_verified {message}", param="require_verified")
-
-
-def _is_same_request(
-    job: Job, chosen: Sequence[ScaledTarget], takes: Sequence[VideoRequest], body: CreateVideo
-) -> bool:
-    """Return whether a request that reuses an idempotency key asks for the same video as the existing `job`.
-
-    The request still matches if, in the meantime, an alias was moved to another adapter version, the recipe's defaults
-    changed, or some of the first request's `n` videos were deleted.
-    """
-    defaulted = [
-        parameter
-        for parameter, fields in _BODY_FIELDS_BY_PARAMETER.items()
-        if all(getattr(body, field) is None for field in fields)
-    ]
-    requested = replace(
-        takes[0], seed=job.request.seed, **{parameter: getattr(job.request, parameter) for parameter in defaulted}
-    )
-    seed_matches = body.seed is None or job.request.seed in {take.seed for take in takes}
-    stored_adapters, requested_adapters = (
-        [(adapter.target.identity_id, adapter.scale) for adapter in adapters] for adapters in (job.further, chosen[1:])
-    )
-    labels_match = job.end_user == body.user and job.client_metadata == (body.metadata or None)
-    stored = (job.target.identity_id, stored_adapters, job.request, job.takes)
-    return (
-        seed_matches
-        and labels_match
-        and stored == (chosen[0].target.identity_id, requested_adapters, requested, body.n)
-    )
 
 
 def _audit_creation(call: Call, connection: sa.Connection, job: Job) -> None:

@@ -34,7 +34,8 @@ def restore(
         report: Receives a warning with the number of lost clips.
 
     Returns:
-        The clips in `location` that have no row. No deletion would ever find them, so the caller must remove them.
+        The clips and preview images in `location` that belong to no finished video. A deletion might never find them,
+        so the caller must remove them.
 
     Raises:
         StorageError: A clip cannot be read or written.
@@ -43,18 +44,20 @@ def restore(
     people = [identity for identity, _ in personal_data.VIDEO_PEOPLE]
     videos = connection.execute(sa.select(jobs.c.id, jobs.c.status, jobs.c.video_uri, *people)).all()
     kept = {row.id for row in videos if row.id not in deleted and not any(map(is_deleted, filter(None, row[3:])))}
-
-    def has_no_row(name: str) -> bool:
-        found = _VIDEO_ID.search(name)
-        return found is not None and found[0] not in kept
-
-    wanted = [name for name in backup.files_in(folders.CLIPS) if not has_no_row(name)]
+    finished = {row.id for row in videos if row.id in kept and row.status == COMPLETED}
+    wanted = [name for name in backup.files_in(folders.CLIPS) if not _is_unused(name, finished)]
     files.put_back(backup, folders.CLIPS, wanted, location)
     stored = set(storage.list_relative(location))
-    lost = {row.id for row in videos if row.id in kept and row.status == COMPLETED and row.video_uri not in stored}
+    lost = {row.id for row in videos if row.id in finished and row.video_uri not in stored}
     if lost:
         report(f"warning finished videos that are removed because their clip is lost: {len(lost)}")
     for row in videos:
         if row.id not in kept or row.id in lost:
             personal_data.remove_videos(connection, [row.id])
-    return [storage.join(location, name) for name in sorted(stored) if has_no_row(name)]
+    finished -= lost
+    return [storage.join(location, name) for name in sorted(stored) if _is_unused(name, finished)]
+
+
+def _is_unused(name: str, finished_ids: set[str]) -> bool:
+    found = _VIDEO_ID.search(name)
+    return found is not None and found[0] not in finished_ids

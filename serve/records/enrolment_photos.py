@@ -121,23 +121,19 @@ class PhotoStore:
             enrolment_hashes.add(connection, identity_id, [photo_hash(enrolment.tenant, photo.sha256)])
             return True, replaced
 
-    def remove(self, identity_id: str, name: str, remove_file: Callable[[str], object]) -> None:
-        """Remove a photo's row, which holds its thumbnail.
-
-        Args:
-            remove_file: Removes the file at the photo's `uri`. If it fails, the row stays for a repeated request.
-
-        Raises:
-            UnknownIdentity, TrainingInProgress, UnknownPhoto: Nothing was changed.
-        """
+    def get_removable(self, identity_id: str, name: str) -> Photo:
+        """Return a photo that may be deleted now. Raises UnknownIdentity, TrainingInProgress or UnknownPhoto."""
         with self._database.session() as connection:
             _check_changeable(enrolment_rows.lock(connection, identity_id))
-            uri: str | None = connection.execute(sa.select(photos.c.uri).where(*_named(identity_id, name))).scalar()
-        if uri is None:
+            row = connection.execute(_SELECT.where(*_named(identity_id, name))).first()
+        if row is None:
             raise UnknownPhoto("the identity has no photo with this name", "GET /v1/identities/{id} lists its photos")
-        remove_file(uri)  # Outside a transaction, because a slow bucket would hold up every writer of SQLite.
+        return Photo(*row[1:])
+
+    def remove(self, identity_id: str, photo: Photo) -> None:
+        """Remove a photo's row, which holds its thumbnail, unless the photo has been replaced."""
         with self._database.session() as connection:
-            connection.execute(sa.delete(photos).where(*_named(identity_id, name), photos.c.uri == uri))
+            connection.execute(sa.delete(photos).where(*_named(identity_id, photo.name), photos.c.uri == photo.uri))
 
     def _check_count(self, others: int) -> None:
         if others >= self._max_photos:

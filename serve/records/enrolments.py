@@ -79,17 +79,27 @@ class EnrolmentStore:
         """
         with self._database.session() as connection:
             self._database.exclusively(connection, f"enrolments of {new.tenant}")
-            for existing in rows.fetch(connection, SELECT.where(_is_named(new.tenant, new.name))):
-                if _request_fields(existing) == _request_fields(new):
-                    return existing
-                raise IdentityExists("you already have an identity with this id", "choose another id, or delete it")
-            if _count(connection, enrolments.c.tenant == new.tenant) >= self._limits.max_identities:
-                problem = f"you have {self._limits.max_identities} identities, which is the maximum"
-                raise QuotaExceeded(problem, _RETRY_S, "delete an identity first")
+            if existing := self._check_new(connection, new):
+                return existing
             new = replace(new, created_at=self.clock(), consent_sequence=on_insert(connection))
             connection.execute(sa.insert(enrolments).values(**asdict(new), name_key=ids.key(new.name)))
             enrolment_hashes.add(connection, new.identity_id, [blocks.name_hash(new.tenant, new.name)])
         return new
+
+    def check_new(self, new: Enrolment) -> Enrolment | None:
+        """Raise what `create` would raise now, and return the enrolment that the request repeats, if any."""
+        with self._database.reading() as connection:
+            return self._check_new(connection, new)
+
+    def _check_new(self, connection: sa.Connection, new: Enrolment) -> Enrolment | None:
+        for existing in rows.fetch(connection, SELECT.where(_is_named(new.tenant, new.name))):
+            if _request_fields(existing) == _request_fields(new):
+                return existing
+            raise IdentityExists("you already have an identity with this id", "choose another id, or delete it")
+        if _count(connection, enrolments.c.tenant == new.tenant) >= self._limits.max_identities:
+            problem = f"you have {self._limits.max_identities} identities, which is the maximum"
+            raise QuotaExceeded(problem, _RETRY_S, "delete an identity first")
+        return None
 
     def find(self, requested_id: str, tenant: str, *, admin: bool = False) -> Enrolment | None:
         """Return the tenant's enrolment with this name or identity id. An admin may give any tenant's identity id."""

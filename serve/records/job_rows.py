@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Any
 
@@ -10,17 +11,18 @@ from pydantic import TypeAdapter
 
 from serve.records import events
 from serve.records.personal_data import VIDEO_PEOPLE
-from serve.schema import IN_PROGRESS, Job
+from serve.schema import FAILED, IN_PROGRESS, Job
 from serve.tables import jobs
 
 BY_AGE = (jobs.c.created_at, jobs.c.id)
 _JOB = TypeAdapter(Job)
 
 # Requests that earlier versions stored lack these fields.
+HAS_SOURCE = jobs.c.request["source", "id"].as_string().is_not(None)
 NEEDS_RATING = sa.or_(
     sa.func.coalesce(jobs.c.request["candidates"].as_integer(), 1) > 1,
     jobs.c.request["require_verified"].as_boolean().is_(True),
-    jobs.c.request["source", "id"].as_string().is_not(None),
+    HAS_SOURCE,
 )
 COST = sa.func.coalesce(jobs.c.request["cost"].as_float(), jobs.c.steps)  # `VideoRequest.charged_steps`
 IS_FAST = sa.func.coalesce(jobs.c.request["quality"].as_string(), "standard") == "fast"
@@ -90,6 +92,17 @@ def takes_of(job_id: str) -> sa.Select[Any]:
     original = jobs.alias()
     conditions = [jobs.c[name] == original.c[name] for name in ("tenant", "dedupe_key", "request_id")]
     return sa.select(jobs).join(original, sa.and_(*conditions)).where(original.c.id == job_id).order_by(*BY_AGE)
+
+
+def find_duplicate(connection: sa.Connection, tenant: str, dedupe_key: str, dedupe_s: float, now: float) -> Job | None:
+    """Return the first video of the latest request with this key, if any. `JobStore.create` explains the arguments."""
+    is_duplicate = [jobs.c.tenant == tenant, jobs.c.dedupe_key == dedupe_key, jobs.c.created_at > now - dedupe_s]
+    if math.isfinite(dedupe_s):  # A client that retries after a failure wants a new attempt.
+        is_duplicate.append(jobs.c.status != FAILED)
+    last = sa.select(jobs.c.id).where(*is_duplicate).order_by(jobs.c.created_at.desc()).limit(1)
+    job_id = connection.execute(last).scalar() if dedupe_s else None
+    takes = fetch_rows(connection, takes_of(job_id)) if job_id else []
+    return to_job(takes[0]) if takes else None
 
 
 def to_job(row: sa.RowMapping) -> Job:

@@ -22,7 +22,7 @@ import sqlalchemy as sa
 
 from magicid.errors import MagicIDError
 from serve.database import Database
-from serve.records import personal_data, queue_statistics, replica_versions, usage, verified
+from serve.records import lineages, personal_data, queue_statistics, replica_versions, usage, verified
 from serve.records.budget import check_budget
 from serve.records.fair_order import (
     COUNT_BEFORE,
@@ -40,6 +40,7 @@ from serve.records.job_rows import (
     NEEDS_STEERING,
     enqueue_webhook,
     fetch_rows,
+    find_duplicate,
     has_identity,
     lock_claimed,
     of_identity,
@@ -110,6 +111,7 @@ class JobStore:
         self._max_queued = max_queued
         self._clock = clock or database.clock
         self.rejected_attempts = RejectedAttempts(database, self._clock)
+        self.lineages = lineages.Lineages(database)
 
     def create(
         self,
@@ -120,6 +122,7 @@ class JobStore:
         request_id: str,
         dedupe_key: str,
         dedupe_s: float,
+        body_sha256: str | None = None,
         others: Sequence[VideoRequest] = (),
         further: Sequence[ScaledTarget] = (),
         webhook_url: str | None = None,
@@ -136,6 +139,7 @@ class JobStore:
             dedupe_key: Two requests of a tenant with the same key are duplicates.
             dedupe_s: How many seconds back to look for a duplicate that has not failed; 0 disables the search. Use
                 `math.inf` for a client's idempotency key. Any existing job then counts, even one that has failed.
+            body_sha256: The hash of the request's body.
             others: The remaining videos of a request with `n` above 1. Either all videos are created or none is.
             further: The adapters that each video uses in addition to `target`.
             end_user: The tenant's id for the user who asked for the videos.
@@ -154,21 +158,11 @@ class JobStore:
         with self._database.session() as connection:
             self._database.exclusively(connection, "create")
             now = self._clock()
-            is_duplicate = [
-                jobs.c.tenant == tenant,
-                jobs.c.dedupe_key == dedupe_key,
-                jobs.c.created_at > now - dedupe_s,
-            ]
-            if math.isfinite(dedupe_s):  # A client that retries after a failure wants a new attempt.
-                is_duplicate.append(jobs.c.status != FAILED)
-            last = sa.select(jobs).where(*is_duplicate).order_by(jobs.c.created_at.desc()).limit(1)
-            if dedupe_s and (rows := fetch_rows(connection, last)):
-                return to_job(fetch_rows(connection, takes_of(rows[0]["id"]))[0]), False
+            if duplicate := find_duplicate(connection, tenant, dedupe_key, dedupe_s, now):
+                return duplicate, False
             takes = [request, *others]
-            check_capacity(
-                connection, tenant, limit, self._max_queued, new_jobs=len(takes), now=now, longest_s=self._lease_s
-            )
-            check_budget(connection, tenant, gpu_seconds_per_month, takes, now=now, longest_s=self._lease_s)
+            self._check_limits(connection, tenant, takes, limit, gpu_seconds_per_month, now)
+            lineage = request.source and dataclasses.asdict(lineages.starting_from(connection, request.source))
             start, weight = start_tag(connection, tenant)
             created = []
             for number, take in enumerate(takes):
@@ -183,6 +177,8 @@ class JobStore:
                     "tenant": tenant,
                     "request_id": request_id,
                     "dedupe_key": dedupe_key,
+                    "body_sha256": body_sha256,
+                    "lineage": lineage,
                     "target": dataclasses.asdict(target),
                     "request": dataclasses.asdict(take),
                     "identity_id": target.identity_id,
@@ -208,6 +204,18 @@ class JobStore:
                 created.append(to_job(fetch_rows(connection, sa.insert(jobs).values(values).returning(jobs))[0]))
                 note(connection, created[-1])
             return created[0], True
+
+    def duplicate(self, tenant: str, dedupe_key: str, dedupe_s: float) -> Job | None:
+        """Return the existing job that `create` would return for these arguments, if there is one."""
+        now = self._clock()
+        with self._database.reading() as connection:
+            return find_duplicate(connection, tenant, dedupe_key, dedupe_s, now)
+
+    def check_limits(self, tenant: str, takes: Sequence[VideoRequest], limit: float, per_month: float) -> None:
+        """Raise CapacityError if `create` would now reject these videos, given the tenant's limit and GPU budget."""
+        now = self._clock()
+        with self._database.reading() as connection:
+            self._check_limits(connection, tenant, takes, limit, per_month, now)
 
     def sibling_takes(self, job: Job) -> Sequence[str]:
         """Return the ids of the other videos that the same request created, in order. Deleted videos are omitted."""
@@ -512,6 +520,20 @@ class JobStore:
         """Return, for each adapter version, how many of the tenant's videos underwent and passed face verification."""
         with self._database.reading() as connection:
             return verified.read(connection, tenant)
+
+    def _check_limits(
+        self,
+        connection: sa.Connection,
+        tenant: str,
+        takes: Sequence[VideoRequest],
+        limit: float,
+        per_month: float,
+        now: float,
+    ) -> None:
+        check_capacity(
+            connection, tenant, limit, self._max_queued, new_jobs=len(takes), now=now, longest_s=self._lease_s
+        )
+        check_budget(connection, tenant, per_month, takes, now=now, longest_s=self._lease_s)
 
     def _cancel(self, connection: sa.Connection, row: sa.RowMapping) -> sa.RowMapping:
         if row["status"] in OPEN:

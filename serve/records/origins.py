@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import sqlalchemy as sa
 
 from serve.database import Database
-from serve.tables import audit, jobs
+from serve.records import lineages
+from serve.schema import Lineage
+from serve.tables import jobs
 
 
 @dataclass(frozen=True)
@@ -20,6 +22,7 @@ class Origin:
         models: The video's model names, which contain its people's ids.
         is_stored: Whether the endpoint still has the video.
         is_same_file: Whether the traced file is, byte for byte, the stored video.
+        lineage: The photo and the earlier videos that the video contains.
     """
 
     video_id: str
@@ -29,6 +32,12 @@ class Origin:
     models: list[str]
     is_stored: bool
     is_same_file: bool
+    lineage: Lineage
+
+    @property
+    def identity_id(self) -> str | None:
+        """The identity of the video's first adapter, or None for the base model."""
+        return self.models[0].rpartition("@")[0].rpartition(":")[2] or None
 
 
 def find(database: Database, file_sha256: str, video_id: str | None) -> Origin | None:
@@ -36,21 +45,23 @@ def find(database: Database, file_sha256: str, video_id: str | None) -> Origin |
 
     Without an id, as in files from earlier versions, the stored video with this SHA-256 is looked up.
     """
-    if video_id and not video_id.isprintable():  # The id comes from a file, and PostgreSQL rejects a NUL character.
+    if not (video_id or file_sha256).isprintable():  # It may come from a file, and PostgreSQL rejects a NUL character.
         return None
     is_video = jobs.c.id == video_id if video_id else jobs.c.video_sha256 == file_sha256
     with database.reading() as connection:
         job = connection.execute(sa.select(jobs.c.id, jobs.c.tenant, jobs.c.video_sha256).where(is_video)).first()
-        is_creation = (audit.c.subject == (job.id if job else video_id), audit.c.action == "video.create")
-        entry = connection.execute(sa.select(audit).where(*is_creation)).first()
-    if entry is None:
-        return None
+        entry = lineages.creation_entry(connection, job.id if job else video_id)
+        if entry is None:
+            return None
+        chain = lineages.ending_with(connection, entry.subject)
+    *earlier, video = chain.videos
     return Origin(
         video_id=entry.subject,
         tenant=job.tenant if job else entry.tenant,  # A job is moved to another name if its tenant's name is reused.
-        user=entry.detail.get("user"),
+        user=video.user,
         created_at=entry.at,
-        models=[adapter["model"] for adapter in (entry.detail, *entry.detail.get("further", ()))],
+        models=list(video.models),
         is_stored=job is not None,
         is_same_file=job is not None and job.video_sha256 == file_sha256,
+        lineage=replace(chain, videos=tuple(earlier)),
     )

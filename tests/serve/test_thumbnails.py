@@ -102,10 +102,11 @@ def test_a_deletion_that_the_storage_denies_can_be_repeated(bench):
     assert not bench.run.has(photo.uri)
 
 
-def test_the_database_accepts_writes_while_the_storage_removes_a_photo(bench):
+def test_the_database_accepts_writes_while_the_storage_removes_a_photo(bench, monkeypatch):
     upload(bench, "1.png", "dana/01.png")
     photos = bench.endpoint.photos
-    photos.remove(bench.identity, "1.png", lambda _: upload(bench, "2.png", "dana/02.png"))
+    monkeypatch.setattr("magicid.storage.remove", lambda _: upload(bench, "2.png", "dana/02.png"))
+    ok(bench.a.delete("/v1/identities/42/photos/1.png"))
     assert [photo.name for photo in photos.of(bench.identity)] == ["2.png"]
 
 

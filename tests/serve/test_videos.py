@@ -67,6 +67,7 @@ def test_post_returns_a_stored_queued_video(endpoint: Endpoint, client: httpx.Cl
         "tenant": None,
         "input_reference": None,
         "extended_from": None,
+        "contains": None,
         "remixed_from_video_id": None,
     }
     assert response.headers["openai-poll-after-ms"] == "1000"
@@ -233,7 +234,13 @@ def test_cancel_and_delete(endpoint: Endpoint, client: httpx.Client) -> None:
     job = finished_job(endpoint, client, seed=3)
     assert client.post(f"/v1/videos/{job.id}/cancel").json()["status"] == "completed"
     response = client.delete(f"/v1/videos/{job.id}")
-    assert response.json() == {"id": job.id, "object": "video.deleted", "deleted": True}
+    assert response.json() == {
+        "id": job.id,
+        "object": "video.deleted",
+        "deleted": True,
+        "shown_in": [],
+        "deleted_videos": [],
+    }
     assert not storage.exists(endpoint.file(job))
     for again in (client.delete(f"/v1/videos/{job.id}"), client.get(f"/v1/videos/{job.id}/content")):
         assert error_of(again, 404)["code"] == "video_not_found"

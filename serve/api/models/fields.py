@@ -12,6 +12,10 @@ def constant(value: str | bool) -> Any:
     return Field(value, description=f"Always `{str(value).lower()}`.")
 
 
+ShownIn = Annotated[
+    list[str], Field(description="The ids of the completed and unfinished videos that still contain what was deleted.")
+]
+DeletedVideos = Annotated[list[str], Field(description="The ids of the videos that `cascade` has also deleted.")]
 UnknownWords = Annotated[
     list[str],
     Field(

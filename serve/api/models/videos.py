@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import asdict
 from typing import Literal
 
 from pydantic import BaseModel, ConfigDict, Field
@@ -11,7 +12,7 @@ from magicid.operations.prompt_hints import vocabulary_warning
 from magicid.recipe import Quality
 from serve.api.lora import UsedLora
 from serve.api.models.errors import ModerationDetails
-from serve.api.models.fields import PromptWarning, UnknownWords, constant
+from serve.api.models.fields import DeletedVideos, PromptWarning, ShownIn, UnknownWords, constant
 from serve.api.models.video_request import InputReference
 from serve.api.texts import Name
 from serve.records.rejections import Stage
@@ -68,6 +69,22 @@ class SourceVideo(BaseModel):
 
     id: str = Field(description="That video's id.")
     num_frames: int = Field(description="That video's number of frames.")
+
+
+class ContainedVideo(BaseModel):
+    """An earlier video whose frames a joined video contains. It may have been deleted since."""
+
+    id: str = Field(description="That video's id.")
+    user: str | None = Field(description="The `user` of that video's request, if it had one.")
+    models: list[str] = Field(description="That video's adapters, each as `<base>:<identity>@<version>`.")
+    num_frames: int | None = Field(description="Its length, including the videos before it, or null if unknown.")
+
+
+class VideoContents(BaseModel):
+    """Everything that a video shows before its own clip."""
+
+    photo_sha256: str | None = Field(description="The SHA-256 of the photo with which the video begins, if any.")
+    videos: list[ContainedVideo] = Field(description="The earlier videos, oldest first.")
 
 
 class Video(BaseModel):
@@ -146,6 +163,9 @@ class Video(BaseModel):
     metadata: dict[str, str] = Field({}, description="The request's `metadata`. Empty if it had none.")
     input_reference: InputReference | None = Field(None, description="The photo that the request animates, if any.")
     extended_from: SourceVideo | None = Field(None, description="The video that the request continues, if any.")
+    contains: VideoContents | None = Field(
+        None, description="The photo and all earlier videos that this video shows. Null for a video from text alone."
+    )
     remixed_from_video_id: None = Field(None, description="Always null. It exists for the `openai` client.")
 
     @classmethod
@@ -219,6 +239,7 @@ class Video(BaseModel):
                 "tenant": tenant,
                 "user": job.end_user,
                 "metadata": job.client_metadata or {},
+                "contains": job.lineage and asdict(job.lineage),
                 **origin,
             }
         )
@@ -262,3 +283,5 @@ class VideoDeleted(BaseModel):
     id: str = Field(description="The id of the deleted video.")
     object: Literal["video.deleted"] = constant("video.deleted")
     deleted: Literal[True] = constant(True)
+    shown_in: ShownIn = []
+    deleted_videos: DeletedVideos = []

@@ -1,0 +1,78 @@
+"""Records which photo and earlier videos a video contains, and finds the videos that contain a given one.
+
+Each video's row holds its whole lineage, which therefore outlives the earlier videos and is deleted with the video. For
+a row without one, which an earlier version may write even after the migration, the audit log supplies the chain.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import sqlalchemy as sa
+
+from serve.database import Database
+from serve.records.job_rows import BY_AGE, HAS_SOURCE, fetch_rows, to_job
+from serve.schema import FAILED, EarlierVideo, Job, Lineage, Source
+from serve.tables import audit, jobs
+
+
+class Lineages:
+    """Reads the lineages of stored videos."""
+
+    def __init__(self, database: Database) -> None:
+        self._database = database
+
+    def of(self, job: Job) -> Lineage | None:
+        """Return what a video contains, or None if it was generated from text alone."""
+        if job.lineage or job.request.source is None:
+            return job.lineage
+        with self._database.reading() as connection:
+            return starting_from(connection, job.request.source)
+
+    def videos_showing(self, identity_id: str | None, part: str) -> list[Job]:
+        """Return all tenants' completed and unfinished videos that contain a photo or a video, oldest first.
+
+        Args:
+            identity_id: The identity of the first adapter, which is the same along a chain.
+            part: The photo's SHA-256 or the video's id.
+        """
+        may_match = sa.or_(jobs.c.lineage.is_(None), sa.cast(jobs.c.lineage, sa.Text).contains(part))
+        query = sa.select(jobs).where(jobs.c.identity_id == identity_id, jobs.c.status != FAILED, HAS_SOURCE, may_match)
+        with self._database.reading() as connection:
+            candidates = [to_job(row) for row in fetch_rows(connection, query.order_by(*BY_AGE))]
+        return [
+            job
+            for job in candidates
+            if (lineage := self.of(job)) and part in (lineage.photo_sha256, *(video.id for video in lineage.videos))
+        ]
+
+
+def starting_from(connection: sa.Connection, source: Source | None) -> Lineage:
+    """Return the lineage of a video that starts from this source."""
+    if source is None:
+        return Lineage()
+    return Lineage(source.sha256) if source.kind == "photo" else ending_with(connection, source.id, source.frames)
+
+
+def ending_with(connection: sa.Connection, video_id: str, num_frames: int | None = None) -> Lineage:
+    """Return a video's lineage followed by the video itself, even if it was deleted. Pass its length if it is known."""
+    if rows := fetch_rows(connection, sa.select(jobs).where(jobs.c.id == video_id)):
+        job = to_job(rows[0])
+        earlier = job.lineage or starting_from(connection, job.request.source)
+        models = (job.target.model, *(adapter.target.model for adapter in job.further))
+        video = EarlierVideo(video_id, job.end_user, models, job.request.total_frames)
+    elif entry := creation_entry(connection, video_id):
+        source_id = entry.detail.get("extended_from")
+        earlier = ending_with(connection, source_id) if source_id else Lineage(entry.detail.get("photo_sha256"))
+        models = tuple(adapter["model"] for adapter in (entry.detail, *entry.detail.get("further", ())))
+        video = EarlierVideo(video_id, entry.detail.get("user"), models, num_frames)
+    else:
+        earlier, video = Lineage(), EarlierVideo(video_id, None, (), num_frames)
+    return replace(earlier, videos=(*earlier.videos, video))
+
+
+def creation_entry(connection: sa.Connection, video_id: str | None) -> sa.Row[Any] | None:
+    """Return the audit log's entry for the request that created a video, if it has one."""
+    is_creation = (audit.c.subject == video_id, audit.c.action == "video.create")
+    return connection.execute(sa.select(audit).where(*is_creation)).first()

@@ -1,0 +1,234 @@
+"""A joined video knows its parts, so it can be taken down, traced and retried after they are gone."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from unittest import mock
+
+import numpy as np
+import pytest
+import sqlalchemy as sa
+
+from magicid import adapters, storage
+from magicid.adapters import provenance
+from magicid.clips.mp4 import encode_mp4
+from magicid.errors import StorageError
+from magicid.operations.video import _signed
+from magicid.operations.video_start import VideoStart
+from serve.api import takedown
+from serve.replica.clip_writer import ClipWriter
+from serve.tables import jobs
+from tests.serve.backup.site import Site, magicid
+from tests.serve.calls import error_of
+from tests.serve.endpoint import BASE, BASE_SHA256, publish, store_identity
+from tests.serve.enrolment_bench import ok
+from tests.serve.test_animate import ADA, DEMO, VERIFIED, AcceptAll, animate, enrol, extend
+
+GREY = np.full((13, 48, 48, 3), 128, np.uint8)
+KEY = {"Idempotency-Key": "order-17"}
+PHOTO = "/v1/identities/42/photos/new"
+either_version = pytest.mark.parametrize("is_upgraded", [False, True])
+
+
+class Studio(Site):
+    """An endpoint that completes each request with a grey clip."""
+
+    def __init__(self, folder, **settings):
+        super().__init__(folder, photo_checks=AcceptAll(), recipe="demo", base=BASE, **settings)
+        store_identity(self.endpoint.run, "ada", ADA)
+        self.writer = ClipWriter(self.endpoint.settings.clips_location, BASE_SHA256, self.endpoint.signer)
+
+    def complete(self, response):
+        ok(response)
+        job = self.endpoint.claim()
+        uri, digest = self.writer.write(job, GREY)
+        self.endpoint.jobs.complete(job.id, job.fence, video_uri=uri, video_sha256=digest, made=VERIFIED)
+        return job.id
+
+    def chain(self, *photo):
+        first = self.complete(animate(self.a, *photo, user="user-1"))
+        middle = self.complete(extend(self.a, first, user="user-2"))
+        return first, middle, self.complete(extend(self.a, middle, user="user-3"))
+
+    def upgrade_from_0018(self):
+        with self.endpoint.database.session() as connection:
+            for column in ("lineage", "body_sha256"):
+                connection.exec_driver_sql(f"alter table jobs drop column {column}")
+            connection.exec_driver_sql("update alembic_version set version_num = '0018'")
+        self.endpoint.database.migrate()
+
+    def stored(self):
+        return [video["id"] for video in ok(self.root.get("/v1/videos?order=asc"))["data"]]
+
+    def download(self, video_id):
+        return self.a.get(f"/v1/videos/{video_id}/content").content
+
+    def trace(self, data, code=0):
+        (self.folder / "file.mp4").write_bytes(data)
+        return magicid("admin", "trace", self.folder / "file.mp4", *self.settings, code=code)
+
+
+@pytest.fixture
+def site(tmp_path):
+    return Studio(tmp_path)
+
+
+def test_the_record_survives_deleted_parts_and_a_restore_but_not_the_person(site):
+    first = site.complete(animate(site.a, user="user-1"))
+    newer = publish(site.endpoint.run, "ada", "team-a", 2.0)
+    middle = site.complete(extend(site.a, first, model=f"{BASE}:ada"))
+    last = site.complete(extend(site.a, middle))
+    for part in (middle, first):
+        ok(site.a.delete(f"/v1/videos/{part}"))
+    site.back_up()
+    site.lose("run", "data")
+    site.restore()
+    assert ok(site.a.get(f"/v1/videos/{last}"))["contains"] == {
+        "photo_sha256": storage.sha256_file(site.folder / "run/identities/ada/photo-0.png"),
+        "videos": [
+            {"id": first, "user": "user-1", "models": [f"{BASE}:ada@{site.endpoint.ada.version}"], "num_frames": 13},
+            {"id": middle, "user": None, "models": [f"{BASE}:ada@{newer.version}"], "num_frames": 25},
+        ],
+    }
+    ok(site.a.delete("/v1/identities/ada"))
+    with site.endpoint.database.reading() as connection:
+        assert connection.execute(sa.select(jobs.c.lineage)).all() == []
+
+
+@either_version
+@pytest.mark.parametrize("cascade", [False, True])
+def test_deleting_a_video_names_or_deletes_those_that_show_it(tmp_path, database_url, is_upgraded, cascade):
+    site = Studio(tmp_path, database=database_url)
+    first, middle, last = site.chain()
+    unrelated = site.complete(extend(site.a, site.complete(animate(site.a, user=first))))
+    assert ok(site.a.delete(f"/v1/videos/{middle}"))["shown_in"] == [last]
+    if is_upgraded:
+        site.upgrade_from_0018()
+    showing = [last, ok(extend(site.a, last))["id"]]
+    error_of(site.b.delete(f"/v1/videos/{first}?cascade=true"), 404)
+    result = ok(site.root.delete(f"/v1/videos/{first}", params={"cascade": True} if cascade else {}))
+    assert (result["shown_in"], result["deleted_videos"]) == (([], showing) if cascade else (showing, []))
+    assert set(site.stored()) & {first, unrelated, *showing} == {unrelated, *result["shown_in"]}
+    assert bool(site.traces(last)) != cascade
+    site.endpoint.database.close()
+
+
+@either_version
+@pytest.mark.parametrize("cascade", [False, True])
+def test_deleting_a_photo_names_only_the_tenants_own_videos(site, is_upgraded, cascade):
+    enrol(site, new=ADA[0], other=ADA[1])
+    first, *later = site.chain("new", "42")
+    admins = site.complete(animate(site.root, "new", ok(site.a.get("/v1/identities/42"))["identity"]))
+    unrelated = site.complete(animate(site.a, "other", "42"))
+    ok(site.a.delete(f"/v1/videos/{first}"))
+    if is_upgraded:
+        site.upgrade_from_0018()
+    result = ok(site.a.delete(PHOTO, params={"cascade": True} if cascade else {}))
+    assert (result["deleted_videos" if cascade else "shown_in"], result["unlisted_videos"]) == (later, 1)
+    assert site.stored() == ([unrelated] if cascade else [*later, admins, unrelated])
+
+
+def test_an_interrupted_takedown_can_be_repeated_and_stays_in_force_after_a_restore(site):
+    first, _, last = site.chain()
+    site.back_up()
+    outcomes = [mock.DEFAULT, StorageError("the bucket is unavailable", "wait")]
+    with mock.patch.object(takedown, "remove_all", wraps=takedown.remove_all, side_effect=outcomes):
+        error_of(site.a.delete(f"/v1/videos/{first}?cascade=true"), 503)
+    assert ok(site.a.delete(f"/v1/videos/{first}?cascade=true"))["deleted_videos"] == [last]
+    site.restore()
+    assert site.stored() == site.traces(last) == []
+
+
+def test_a_continuation_that_completes_during_a_takedown_is_deleted_too(site, monkeypatch):
+    first, remove_all = site.complete(animate(site.a)), takedown.remove_all
+
+    def continue_and_remove(location, job):
+        if job.id == first:
+            site.complete(extend(site.a, first))
+        remove_all(location, job)
+
+    monkeypatch.setattr(takedown, "remove_all", continue_and_remove)
+    assert len(ok(site.a.delete(f"/v1/videos/{first}?cascade=true"))["deleted_videos"]) == 1
+    assert site.stored() == []
+
+
+@either_version
+def test_a_trace_leads_to_every_part_and_to_every_copy(site, is_upgraded):
+    first, middle, last = site.chain()
+    beginning, joined = site.download(first), site.download(last)
+    photo_sha256 = storage.sha256_file(site.folder / "run/identities/ada/photo-0.png")
+    if is_upgraded:
+        site.upgrade_from_0018()
+    for deleted in (middle, first, last):
+        assert last in site.trace(beginning).partition("shown in")[2]
+        ok(site.a.delete(f"/v1/videos/{deleted}"))
+        rows = {line[:14].strip(): line[14:] for line in site.trace(joined).splitlines()}
+        assert (rows["user"], rows["photo"]) == ("user-3", photo_sha256)
+        for number, part in enumerate((first, middle), 1):
+            assert rows[f"part {number}"].startswith(part)
+            assert rows[f"part {number}"].endswith(f"ada@{site.endpoint.ada.version}, user user-{number}")
+
+
+def test_command_line_continuations_lead_to_the_endpoints_video(site):
+    def continued(video):
+        return _signed(encode_mp4(GREY, 8), DEMO, "version", VideoStart(GREY[0], 8, storage.sha256_bytes(video), video))
+
+    first, _, last = site.chain()
+    once = continued(site.download(last))
+    with_hash_only = provenance.sign(
+        encode_mp4(GREY, 8), replace(provenance.read(once).claim, parts=()), site.endpoint.signer
+    )
+    assert last in site.trace(with_hash_only, code=1), "earlier versions recorded only the source's hash"
+    ok(site.a.delete(f"/v1/videos/{last}"))
+    output = site.trace(continued(once), code=1)
+    assert all(text in output for text in (first, last, "user-3", "`magicid generate`", "not proven"))
+    assert not any(advice in output for advice in ("--root", "re-encoded"))
+    assert "`magicid generate`" in site.trace(_signed(encode_mp4(GREY, 8), DEMO, "version"), code=1)
+
+
+@either_version
+@pytest.mark.parametrize("headers", [KEY, {"x-stainless-retry-count": "1"}])
+def test_a_retry_finds_its_video_after_the_source_is_deleted(site, is_upgraded, headers):
+    first = site.complete(animate(site.a))
+    joined = site.complete(extend(site.a, first, headers))
+    ok(site.a.delete(f"/v1/videos/{first}"))
+    if is_upgraded:
+        site.upgrade_from_0018()
+    assert ok(extend(site.a, first, headers))["id"] == joined
+    error_of(extend(site.b, first, headers), 404)
+    ok(site.a.delete(f"/v1/videos/{joined}"))
+    error_of(extend(site.a, first, headers), 404)
+
+
+@either_version
+def test_a_retry_finds_its_video_after_the_photo_is_replaced_or_deleted(site, is_upgraded):
+    enrol(site, new=ADA[0], other=ADA[1])
+    site.a.headers.update(KEY)
+    video_id = site.complete(animate(site.a, "new", "42"))
+    if is_upgraded:
+        site.upgrade_from_0018()
+    ok(site.a.put(PHOTO, content="another photo"))
+    assert ok(animate(site.a, "new", "42"))["id"] == video_id
+    ok(site.a.delete(PHOTO))
+    assert ok(animate(site.a, "new", "42"))["id"] == video_id
+    assert error_of(animate(site.a, "other", "42"), 422)["code"] == "idempotency_key_reused"
+
+
+def test_a_continuation_uses_the_served_version_once_its_sources_is_deleted(site):
+    first, older = site.complete(animate(site.a)), site.endpoint.ada.version
+    newer = publish(site.endpoint.run, "ada", "team-a", 2.0).version
+    assert ok(extend(site.a, first))["lora_version"] == older
+    pinned = ok(extend(site.a, first, KEY, model=f"{BASE}:ada@{older}"))
+    adapters.delete(site.endpoint.run, "ada", older)
+    assert ok(extend(site.a, first))["lora_version"] == newer
+    assert error_of(extend(site.a, first, model=f"{BASE}:ada@{older}"), 404)["code"] == "model_not_found"
+    assert ok(extend(site.a, first, KEY, model=f"{BASE}:ada@{older}"))["id"] == pinned["id"]
+
+
+def test_the_model_gets_no_label_after_the_setting_is_turned_off(site):
+    first = site.complete(animate(site.a))
+    site.writer.visible_label = True
+    partly_labelled = site.complete(extend(site.a, first))
+    site.writer.visible_label = False
+    ok(extend(site.a, partly_labelled))
+    np.testing.assert_allclose(site.writer.last_frame(site.endpoint.claim().request.source), GREY[0], atol=10)
