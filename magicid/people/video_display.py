@@ -68,13 +68,13 @@ def without_black_bars(frames: Mapping[float, NDArray[np.uint8]]) -> dict[float,
     """Crop the black bars that all RGB frames (H, W, 3) of one size share. PyAV's FFmpeg has no `cropdetect`."""
     crops = {}
     for shape in {pixels.shape for pixels in frames.values()}:
-        grey_FHW = np.stack([cv2.cvtColor(each, cv2.COLOR_RGB2GRAY) for each in frames.values() if each.shape == shape])
-        crops[shape] = _rows_between_bars(grey_FHW), _rows_between_bars(grey_FHW.swapaxes(1, 2))
+        greys = (cv2.cvtColor(pixels, cv2.COLOR_RGB2GRAY) for pixels in frames.values() if pixels.shape == shape)
+        rows, columns = zip(*((grey.mean(axis=1), grey.mean(axis=0)) for grey in greys))
+        crops[shape] = _between_bars(np.max(rows, axis=0)), _between_bars(np.max(columns, axis=0))
     return {seconds: pixels[crops[pixels.shape]] for seconds, pixels in frames.items()}
 
 
-def _rows_between_bars(grey_FHW: NDArray[np.uint8]) -> slice:
-    levels = grey_FHW.mean(axis=2).max(axis=0)
+def _between_bars(levels: NDArray[np.float64]) -> slice:
     return slice(_bar_width(levels), len(levels) - _bar_width(levels[::-1]))
 
 
