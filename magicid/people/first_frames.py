@@ -6,6 +6,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from magicid.clips.framing import crop_around_head
+from magicid.clips.label import without_label
 from magicid.clips.mp4 import inflate_photo
 from magicid.errors import PhotoError
 from magicid.people.faces import FaceReader
@@ -33,6 +34,7 @@ def first_frame(
     Raises:
         PhotoError: The frame shows no face, several faces or another person. The error's `code` says which.
     """
+    photo_HWC = without_label(photo_HWC)  # The photo may be a frame of a labelled video.
     if detected := faces.detect(photo_HWC):
         photo_HWC, _ = crop_around_head(photo_HWC, detected[0].box, height, width)
     frame: NDArray[np.uint8] = inflate_photo(photo_HWC, 1, height, width)[0]

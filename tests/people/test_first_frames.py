@@ -1,7 +1,10 @@
-"""The check of a first frame, with real face models and photographs."""
+"""The preparation and the check of a first frame."""
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
+import numpy as np
 import pytest
 
 from magicid import recipe
@@ -10,11 +13,17 @@ from magicid.errors import PhotoError
 from magicid.people.faces import one_face
 from magicid.people.first_frames import first_frame
 from magicid.rewards.identity import IdentityReward, references_of
+from serve.label import with_label
 from tests.real_faces import identity_folder, photo
 
-pytestmark = pytest.mark.slow
+
+def test_the_visible_label_is_removed_from_a_photo():
+    wall, face = np.full((192, 192, 3), 128, np.uint8), SimpleNamespace(box=(64, 64, 128, 128), embedding=np.ones(1))
+    frame = first_frame(with_label(wall[None])[0], 96, 96, SimpleNamespace(detect=lambda _: [face]), np.ones((1, 1)), 0)
+    np.testing.assert_allclose(frame, 128, atol=8)
 
 
+@pytest.mark.slow
 def test_a_stranger_and_a_bystander_that_enrolment_ignores_are_rejected(tmp_path):
     faces, real = IdentityReward.from_pretrained(identity_folder(tmp_path)), recipe.load("wan22-5b")
     check = (960, 928, faces, references_of([photo("a2")], faces), real.evaluation.same_person)
