@@ -42,9 +42,11 @@ export function selectAdapters(model, { people = [], adapters = [], scale = 1 } 
   showSelection(version === defaultVersion(selectedModel()) ? "" : version);
 }
 
+// A version that has been deleted is also replaced by the default.
 function withoutDefaultVersion(name) {
   const [identity, version] = name.split("@");
-  return version === defaultVersion(modelOf(identity)) ? identity : name;
+  const model = modelOf(identity);
+  return version !== defaultVersion(model) && model?.versions.includes(version) ? name : identity;
 }
 
 // Show the models. The user's selection is kept, because the list also changes while the form is being filled in.

@@ -4,6 +4,8 @@
 //   signed-out         Every module must forget the tenant's data.
 //   models-changed     The models, or their people's names or faces, have changed.
 //   request-changed    The video form now describes another request.
+//   videos-loaded      A poll has returned this list of videos.
+//   videos-deleted     The user has deleted the videos with these ids.
 //   use-again          The user wants the settings of this video in the form.
 //   continue           The user wants to continue this video.
 //   animate            The user wants a video that starts from a photo: {model: its id, name: the photo's name}.

@@ -5,8 +5,10 @@ import { callJson } from "./api.js";
 import { $, button, clear, element } from "./dom.js";
 import { emit, on } from "./events.js";
 import { withImage } from "./images.js";
+import { isOpen } from "./video-text.js";
 
-let source = null; // {model: the id of its person's model, fields: its part of the request}
+// {model: the id of its person's model, fields: its part of the request, nextId: its unfinished continuation}
+let source = null;
 
 // Return the request's field `input_reference` or `video`, if it has one.
 export const sourceFields = () => source?.fields ?? {};
@@ -22,6 +24,25 @@ export function startFromVideo(id, seconds) {
   setSource({ video: { id } }, `Continues after ${seconds.toFixed(1)} s`, `videos/${id}/content?variant=thumbnail`);
 }
 
+export const isWaitingForSource = () => Boolean(source?.nextId);
+
+// Make a new continuation of the source the next source, so that continuing twice gives a longer video.
+export function followContinuation(video) {
+  if (!video.extended_from || video.extended_from.id !== sourceFields().video?.id) return;
+  source.nextId = video.id;
+  $("source-text").textContent = "Waiting for the longer video";
+}
+
+function advanceSource(videos) {
+  if (!isWaitingForSource()) return;
+  const next = videos.find(({ id }) => id === source.nextId);
+  if (next && isOpen(next)) return;
+  if (next?.status === "completed" && next.verified) return startFromVideo(next.id, Number(next.seconds));
+  source.nextId = null;
+  $("source-text").textContent = "Continues the earlier video, because the new one cannot be continued";
+  emit("request-changed");
+}
+
 export const startFromText = () => setSource(null);
 
 function setSource(fields, text, picturePath) {
@@ -30,6 +51,7 @@ function setSource(fields, text, picturePath) {
 }
 
 function showSource(fields, text = "", picturePath = null) {
+  if (sourceFields().video && !fields?.video) $("size").value = $("fps").value = ""; // These were the video's.
   source = fields && { model: selectedModel().id, fields };
   $("source").hidden = !source;
   $("source-text").textContent = text;
@@ -64,6 +86,8 @@ function showChoices() {
 
 $("source-remove").addEventListener("click", startFromText);
 on("request-changed", showChoices);
+on("videos-loaded", advanceSource);
+on("videos-deleted", (ids) => ids.includes(sourceFields().video?.id) && startFromText());
 on("identity-changed", ({ id }) => {
   if (id !== selectedModel()?.identity) return;
   clear($("start-photos"));

@@ -1,13 +1,14 @@
 // An identity's photos: the drop zone, the uploads and the feedback on each photo.
 // The API has the thumbnails of stored photos. The browser draws those of the other files that were chosen in this tab.
 
-import { ApiError, call, callWithRetries, errorMessage, session } from "./api.js";
+import { ApiError, callWithRetries, errorMessage, session } from "./api.js";
 import { isWithheld, modelOf } from "./catalog.js";
 import { $, button, clear, element, replaceIfChanged, show } from "./dom.js";
 import { emit, on } from "./events.js";
 import { animateButton } from "./first-frame.js";
 import { isBusy, pathOf } from "./identity-text.js";
 import { withImage } from "./images.js";
+import { takeDown } from "./takedown.js";
 
 const MAX_NAME_LENGTH = 90; // The API allows 100 characters, which leaves room for a number.
 const THUMBNAIL_PX = 128;
@@ -160,7 +161,7 @@ async function thumbnailOf(file) {
 async function remove(identity, name) {
   show($("photo-problem"));
   try {
-    await call(photoPath(identity, name), { method: "DELETE" });
+    await takeDown("photo", photoPath(identity, name));
     forget(identity, name);
   } catch (error) {
     show($("photo-problem"), errorMessage(error));

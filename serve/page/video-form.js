@@ -5,7 +5,14 @@ import { ApiError, callWithRetries, errorMessage } from "./api.js";
 import { catalog, loadCatalog } from "./catalog.js";
 import { $, clear, option, scrollToIfStacked, show } from "./dom.js";
 import { emit, on } from "./events.js";
-import { sourceFields, startFromPhoto, startFromText, startFromVideo } from "./first-frame.js";
+import {
+  followContinuation,
+  isWaitingForSource,
+  sourceFields,
+  startFromPhoto,
+  startFromText,
+  startFromVideo,
+} from "./first-frame.js";
 import "./prompt-field.js";
 import { showSnippets } from "./snippets.js";
 import { addVideo } from "./video-list.js";
@@ -26,6 +33,8 @@ const INPUTS = {
 };
 const TEXT_FIELDS = ["size", "negative_prompt"];
 const FIXED_IN_FAST_MODE = ["num_inference_steps", "guidance_scale", "negative_prompt"];
+
+let isSubmitting = false;
 
 // Fit the form to the server's limits and defaults.
 export function showLimits() {
@@ -93,12 +102,20 @@ function reveal(field) {
   if (section) section.open = true;
 }
 
+function updateSubmitButton() {
+  $("make").disabled = isSubmitting || isWaitingForSource();
+}
+
 async function submit(event) {
   event.preventDefault();
+  if ($("make").disabled) return; // The keyboard shortcut ignores the button.
   show($("problem"));
-  $("make").disabled = true;
+  isSubmitting = true;
+  updateSubmitButton();
   try {
-    addVideo(await createVideo(requestBody()));
+    const video = await createVideo(requestBody());
+    addVideo(video);
+    followContinuation(video);
     scrollToIfStacked($("stage"));
   } catch (error) {
     // The API names an enrolled person by the run-wide id, which the user never sees.
@@ -110,11 +127,13 @@ async function submit(event) {
       field.focus();
     }
   } finally {
-    $("make").disabled = false;
+    isSubmitting = false;
+    updateSubmitButton();
   }
 }
 
 function copySettings(video) {
+  startFromText();
   if (!$("quality-row").hidden) $("quality").value = video.quality;
   const clipFrames = video.num_frames - (video.extended_from?.num_frames ?? 1) + 1;
   const requested = { ...video, num_frames: clipFrames, steering: video.steering_requested };
@@ -138,7 +157,6 @@ function useAgain(video) {
   copySettings(video);
   if (photo) startFromPhoto(photo.file_id);
   else if (earlier) startFromVideo(earlier.id, earlier.num_frames / video.fps);
-  else startFromText();
   $("more").open = true; // Show the restored settings.
   $("prompt").focus();
 }
@@ -159,5 +177,6 @@ on("signed-out", () => {
   show($("problem"));
 });
 on("request-changed", () => {
+  updateSubmitButton();
   if ($("code").open && selectedModel()) showSnippets(requestPath(), requestBody());
 });

@@ -3,7 +3,7 @@
 import { API_URL, call, list } from "./api.js";
 import { showBudget } from "./budget.js";
 import { $, ago, button, element } from "./dom.js";
-import { on } from "./events.js";
+import { emit, on } from "./events.js";
 import { Poller } from "./poller.js";
 import { showStage } from "./video-stage.js";
 import { isOpen, showStatus, showsWithheldPerson, statusNote, title } from "./video-text.js";
@@ -48,6 +48,7 @@ function apply(loaded) {
   Object.assign(state, loaded);
   if (!state.videos.some(({ id }) => id === state.selectedId)) state.selectedId = state.videos[0]?.id;
   render();
+  emit("videos-loaded", state.videos);
   return state.videos.some(isOpen) ? BUSY_POLL_MS : IDLE_POLL_MS;
 }
 
@@ -148,6 +149,7 @@ $("older").addEventListener("click", () => {
   state.limit += PAGE_SIZE;
   refreshVideos();
 });
+on("videos-deleted", refreshVideos);
 on("models-changed", () => state.videos.length && render());
 on("signed-out", () => {
   state = initialState();

@@ -4,11 +4,12 @@ import { call, errorMessage } from "./api.js";
 import { catalog, identityOf, modelOf } from "./catalog.js";
 import { $, button, clear, element, replaceIfChanged, show } from "./dom.js";
 import { emit, on } from "./events.js";
+import { takeDown } from "./takedown.js";
 import { WITHHELD_NOTE, facts, isOpen, isRefusal, showStatus, showsWithheldPerson, statusNote } from "./video-text.js";
 
 let clip = { id: null, url: null }; // The downloaded video. The player cannot send the API key itself.
 
-// Show a video, or hide the stage if there is none. `refresh` is called after the video is cancelled or deleted.
+// Show a video, or hide the stage if there is none. `refresh` is called after the video is cancelled.
 export function showStage(video, delayReason, refresh) {
   $("stage").hidden = !video;
   if (!video) return clearStage();
@@ -57,10 +58,11 @@ async function loadClip(video, placeholder, refresh) {
 }
 
 function showActions(video, refresh) {
-  const send = (method, path) =>
-    call(path, { method }).then(refresh, (error) => ($("state-note").textContent = errorMessage(error)));
+  const path = `videos/${video.id}`;
+  const showError = (error) => ($("state-note").textContent = errorMessage(error));
+  const cancel = () => call(`${path}/cancel`, { method: "POST" }).then(refresh, showError);
   const download = () => element("a", { href: clip.url, download: `${video.id}.mp4` }).click();
-  const remove = () => confirm("Delete this video permanently?") && send("DELETE", `videos/${video.id}`);
+  const remove = () => confirm("Delete this video permanently?") && takeDown("video", path).catch(showError);
   const isDownloaded = clip.id === video.id;
   const isWithheld = showsWithheldPerson(video);
   const canExtend = video.lora.some(({ name }) => modelOf(identityOf(name))?.can_extend);
@@ -68,7 +70,7 @@ function showActions(video, refresh) {
     [
       isDownloaded && button("Download", download),
       video.status === "completed" && canExtend && !isWithheld && continueButton(video),
-      isOpen(video) && button("Cancel", () => send("POST", `videos/${video.id}/cancel`)),
+      isOpen(video) && button("Cancel", cancel),
       !isWithheld && button("Use again", () => emit("use-again", video)),
       !isOpen(video) && button("Delete", remove, { className: "danger" }),
     ].filter(Boolean),

@@ -1,53 +1,126 @@
-"""The page's Animate and Continue buttons, in a headless browser against a live API."""
+"""The page's animated and continued videos, in a headless browser against a live API."""
 
 from __future__ import annotations
 
+import io
+
+import numpy as np
 import pytest
+from PIL import Image
 from playwright.sync_api import expect
 
+from magicid.clips.mp4 import encode_mp4
 from serve.schema import GenerationResult, Likeness
 from tests.serve.browser import browser, open_page, screenshot, sign_in
-from tests.serve.endpoint import Server
-from tests.serve.test_animate import ADA, bench, enrol
+from tests.serve.calls import post
+from tests.serve.endpoint import BASE, Server
+from tests.serve.enrolment_bench import ok
+from tests.serve.test_animate import ADA, BRUNO, VERIFIED, animate, bench, enrol, extend, finished
 
 __all__ = ["bench", "browser"]
 
 pytestmark = [pytest.mark.slow, pytest.mark.process_timing]
 
 
-def test_photos_are_animated_and_verified_videos_are_continued(bench, browser):
-    def button(name):
-        return page.get_by_role("button", name=name, exact=True)
-
-    def submit(name, *, verified=True):
-        button(name).click()
-        expect(page.locator("#state")).to_have_text("Queued")
-        job = bench.endpoint.finish(bench.endpoint.claim(), GenerationResult(1, 1, (Likeness(0.5, verified),)))
-        expect(button("Download")).to_be_visible()
-        return job
-
-    enrol(bench, new=ADA[0])
+@pytest.fixture
+def page(bench, browser):
     with Server(bench.endpoint.app) as server, open_page(browser, server.address, quick_timers=True) as page:
-        sign_in(page, bench.endpoint.keys["team-a"])
-        button("Animate photo-1.png").click()
-        expect(page.locator("#source img")).to_be_visible()
-        page.get_by_label("Prompt", exact=True).fill("a person nods")
-        first = submit("Animate photo")
-        assert (first.target.identity_id, first.request.source.id) == ("ada", "photo-1.png")
+        yield page
 
-        button("Continue").click()
-        assert submit("Continue video", verified=False).request.source.id == first.id
-        expect(button("Continue")).to_be_disabled()
-        screenshot(page, "continue")
-        button("Use again").click()
-        assert submit("Continue video").request.total_frames == 25
-        page.get_by_role("radio", name="42").check()
-        assert submit("Generate video").request.source is None
 
-        page.get_by_role("link", name="People").click()
-        page.locator("#identities").get_by_role("button", name="42").click()
-        screenshot(page, "animate")
-        button("Animate new").click()
-        assert submit("Animate photo").request.source.uri.startswith("uploads/")
-        button("Sign out").click()
-        expect(page.locator(".start-photos li, #source img")).to_have_count(0)
+def button(page, name):
+    return page.get_by_role("button", name=name, exact=True)
+
+
+def submit(bench, page, name, *, verified=True):
+    button(page, name).click()
+    expect(page.locator("#state")).to_have_text("Queued")
+    expect(button(page, name)).to_be_enabled(enabled=name != "Continue video")
+    job = bench.endpoint.finish(bench.endpoint.claim(), GenerationResult(1, 1, (Likeness(0.5, verified),)))
+    expect(button(page, "Download")).to_be_visible()
+    return job
+
+
+def test_photos_are_animated_and_verified_videos_are_continued(bench, page):
+    enrol(bench, new=ADA[0])
+    sign_in(page, bench.endpoint.keys["team-a"])
+    button(page, "Animate photo-1.png").click()
+    expect(page.locator("#source img")).to_be_visible()
+    page.get_by_label("Prompt", exact=True).fill("a person nods")
+    first = submit(bench, page, "Animate photo")
+    assert (first.target.identity_id, first.request.source.id) == ("ada", "photo-1.png")
+
+    button(page, "Continue").click()
+    assert submit(bench, page, "Continue video", verified=False).request.source.id == first.id
+    expect(button(page, "Continue")).to_be_disabled()
+    expect(page.locator("#source-text")).to_contain_text("Continues the earlier video")
+    screenshot(page, "continue")
+    button(page, "Use again").click()
+    assert submit(bench, page, "Continue video").request.total_frames == 25
+    page.get_by_role("radio", name="42").check()
+    assert submit(bench, page, "Generate video").request.source is None
+
+    page.get_by_role("link", name="People").click()
+    page.locator("#identities").get_by_role("button", name="42").click()
+    screenshot(page, "animate")
+    button(page, "Animate new").click()
+    assert submit(bench, page, "Animate photo").request.source.uri.startswith("uploads/")
+    button(page, "Sign out").click()
+    expect(page.locator(".start-photos li, #source img")).to_have_count(0)
+
+
+def test_continuing_twice_gives_a_longer_video_and_remove_forgets_its_size(bench, page):
+    post(bench.a, model=f"{BASE}:ada", size="64x32", fps=12)
+    bench.endpoint.finish(bench.endpoint.claim(), VERIFIED)
+    sign_in(page, bench.endpoint.keys["team-a"])
+    button(page.locator("#acts"), "Continue").click()
+    second, third = (submit(bench, page, "Continue video") for _ in range(2))
+    assert (third.request.source.id, third.request.total_frames, third.request.size) == (second.id, 37, "64x32")
+    screenshot(page, "continued-twice")
+    button(page, "Start from text alone").click()
+    request = submit(bench, page, "Generate video").request
+    assert (request.source, request.size, request.fps) == (None, "48x48", 8)
+
+
+@pytest.mark.parametrize("is_wide", [True, False])
+def test_a_card_shows_both_ends_of_a_video(bench, page, monkeypatch, is_wide):
+    frame = np.hstack([ADA[0], BRUNO[0]])
+    frame[:, :8], frame[:, -8:] = colours = (255, 0, 255), (0, 255, 0)
+    clip = encode_mp4(np.stack([frame if is_wide else frame.swapaxes(0, 1)] * 5), 8)
+    monkeypatch.setattr("tests.serve.endpoint.colour_clip", lambda _: clip)
+    finished(bench, bench.a)
+    sign_in(page, bench.endpoint.keys["team-a"])
+    page.locator(".card img").evaluate("image => image.decode()")
+    card = np.asarray(Image.open(io.BytesIO(page.locator(".card .picture").screenshot())).convert("RGB"), int)
+    assert all((np.abs(card - colour).max(axis=2) < 60).sum() > 100 for colour in colours)
+    button(page, "Continue").click()
+    expect(page.locator("#source img")).to_be_visible()
+    screenshot(page, "wide" if is_wide else "tall")
+
+
+def test_a_deletion_names_the_videos_that_still_show_the_item_and_offers_to_delete_them(bench, page):
+    enrol(bench, new=ADA[0])
+    ok(animate(bench.a, "new", "42"))
+    for _ in range(2):
+        ok(extend(bench.a, bench.endpoint.finish(bench.endpoint.claim(), VERIFIED).id))
+    bench.endpoint.finish(bench.endpoint.claim(), VERIFIED)
+    questions = []
+
+    def answer(dialog):
+        questions.append(dialog.message)
+        (dialog.dismiss if dialog.message.startswith("The video") else dialog.accept)()
+
+    page.on("dialog", answer)
+    sign_in(page, bench.endpoint.keys["team-a"])
+    page.locator(".card").nth(1).click()
+    button(page, "Continue").click()
+    button(page, "Delete").click()
+    expect(page.locator(".card")).to_have_count(2)
+    assert "1 video still shows it:\n\na person smiles (4.6 s)" in questions[-1]
+    expect(button(page, "Generate video")).to_be_visible()
+
+    page.get_by_role("link", name="People").click()
+    page.locator("#identities").get_by_role("button", name="42").click()
+    button(page, "Remove new").click()
+    expect(page.locator(".card")).to_have_count(0)
+    assert questions[-1].startswith("The photo was deleted, but 2 videos still show it")
