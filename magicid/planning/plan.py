@@ -100,10 +100,12 @@ def stages(recipe: Recipe, costs: Costs) -> list[Stage]:
     def clips(
         name: str, count: int, per: str, kind: str = schema.EVALUATION_CLIP, quality: Quality | None = None
     ) -> list[Stage]:
+        if not count:
+            return []
         flops = count * costs.clip(kind, quality)
         stage = Stage(name, f"{count} clips", flops, count, CLIPS, per, kind != schema.EVALUATION_CLIP)
         still_copies = count if kind == schema.TRAINED_CLIP and needs_still(recipe.selection) else 0
-        return [with_vae(stage, count, still_copies)] if count else []
+        return [with_vae(stage, count, still_copies)]
 
     def training(name: str, amount: str, flops: float, batch_size: int, busy: str) -> Stage:
         workers = recipe.resources.workers_per_slot

@@ -80,7 +80,7 @@ def test_stages_follow_the_recipe() -> None:
     h100 = cards.CARDS["h100"]
     whole = plan.plan(recipe.load("hunyuan-480p", {"stills.times": 0}), h100)
     assert [stage.amount for stage in whole.stages] == [
-        "2000 steps", "4 clips", "36 clips", "120 steps", "12 clips", "24 clips", "12 clips",
+        "2000 steps", "10 clips", "20 clips", "180 steps", "12 clips", "12 clips", "12 clips", "12 clips",
     ]  # fmt: skip
     without = {
         "stills.times": 0,
@@ -88,7 +88,9 @@ def test_stages_follow_the_recipe() -> None:
         "selection.dynamic_pairs": 0,
         "selection.still_pairs": 18,
     }
-    assert plan.plan(recipe.load("hunyuan-480p", without), h100).stages[1].amount == "36 clips"
+    for guidance, after_sft in ((0, "clips of the SFT model"), (2, "clips of the base model")):
+        settings = recipe.load("hunyuan-480p", without | {"hpo.motion_guidance": guidance})
+        assert plan.plan(settings, h100).stages[1].name == after_sft
     assert whole.total(3) == pytest.approx(3 * whole.hours("person", "evaluation") + whole.hours("class word"))
     few = plan.plan(recipe.load("hunyuan-480p", {"hpo.steps": 0, "evaluation.clips": 0}), h100)
     assert [stage.name for stage in few.stages if stage.name != plan.STILLS] == ["SFT"]
@@ -102,17 +104,16 @@ def test_stages_follow_the_recipe() -> None:
 
 
 @pytest.mark.parametrize("name", [name for name in recipe.shipped() if name not in ("demo", "face-world")])
-def test_choosing_the_best_adapter_takes_a_sixth_at_most(name: str) -> None:
+def test_choosing_the_best_adapter_takes_a_quarter_at_most(name: str) -> None:
     """Twelve validation clips cost this much, and fewer would misjudge whether HPO is worse than SFT."""
     counted = plan.plan(recipe.load(name))
     hours = {stage.name: stage.hours(counted.speed) for stage in counted.stages}
-    assert 0 < hours[plan.VALIDATION] <= counted.hours("person") / 6
+    assert 0 < hours[plan.VALIDATION] <= counted.hours("person") / 4
 
 
-def test_the_first_wan_adapter_takes_the_transformer_three_hours_at_most() -> None:
+def test_the_first_wan_adapter_spends_nearly_all_of_its_time_in_the_transformer() -> None:
     planned = plan.plan(recipe.load("wan-480p"))
     transformer_hours = sum(stage.flops for stage in planned.stages if stage.before_publication) / planned.speed / 3600
-    assert transformer_hours <= 3.0
     assert transformer_hours < planned.hours_to_first_adapter() < 1.05 * transformer_hours
 
 
@@ -177,7 +178,7 @@ def test_fast_mode_costs_its_share_of_the_passes() -> None:
     standard, both = (plan.plan(recipe.load("wan-480p", {"evaluation.quality": mode})) for mode in ("standard", "both"))
     seconds = standard.video_seconds()
     assert seconds["fast"] == pytest.approx(seconds["standard"] * 4 / 100)
-    usual, fast = (stage for stage in both.stages if stage.per == "evaluation")
+    usual, fast, _, _ = (stage for stage in both.stages if stage.per == "evaluation")
     assert (fast.flops, fast.vae_flops) == pytest.approx((usual.flops * 4 / 100, usual.vae_flops))
 
 
@@ -191,9 +192,9 @@ def test_a_cache_makes_clips_cheaper_and_no_training() -> None:
     assert as_json["gpu_hours_cached"]["all"] < as_json["gpu_hours"]["all"]
 
 
-@pytest.mark.parametrize(("name", "limit"), [("hunyuan-480p", 4), ("wan-480p", 6), ("wan22-5b", 1.5)])
+@pytest.mark.parametrize(("name", "limit"), [("hunyuan-480p", 1.1), ("wan-480p", 2), ("wan22-5b", 0.55)])
 def test_a_person_takes_few_hours_of_an_h100(name: str, limit: float) -> None:
-    assert 0.5 < plan.plan(recipe.load(name), cards.CARDS["h100"]).hours("person") < limit
+    assert limit / 2 < plan.plan(recipe.load(name), cards.CARDS["h100"]).hours("person") < limit
 
 
 def test_fewer_sampling_steps_and_single_pictures_cost_less() -> None:

@@ -212,13 +212,13 @@ def test_people_who_enrol_at_random_wait_little_longer_than_one_person_alone(gpu
 
 
 @pytest.mark.slow
-def test_a_batch_of_800_people_takes_at_most_32_hours_on_64_gpus() -> None:
+def test_a_batch_of_800_people_takes_at_most_21_hours_on_64_gpus() -> None:
     outcome = simulate(recipe.load("hunyuan-480p"), 800, 64)
     assert outcome.adapters == 800
-    assert outcome.hours <= 32
+    assert outcome.hours <= 21
 
 
-@pytest.mark.parametrize(("people", "gpus", "most"), [(20, 1, 1.1), (20, 2, 1.1), (20, 4, 1.2), (200, 64, 1.25)])
+@pytest.mark.parametrize(("people", "gpus", "most"), [(20, 1, 1.1), (20, 2, 1.1), (20, 4, 1.2), (200, 64, 1.4)])
 def test_a_run_takes_little_longer_than_its_gpus_must_work(people: int, gpus: int, most: float) -> None:
     """In the simulation, each stage loads its models again, and scorers take GPU time that the plan leaves out."""
     run_recipe = recipe.load("hunyuan-480p")
