@@ -15,7 +15,7 @@ from magicid.adapters import candidates, retention, rounds
 from magicid.clips import wanted
 from magicid.errors import SelectionError
 from magicid.people.manifests import ManifestRow
-from magicid.runs.directory import hpo_folder
+from magicid.runs.directory import faces_uri, hpo_folder
 from magicid.schema import Clip
 from ray_jobs import measuring, publishing, short_tasks
 from ray_jobs.job import Job
@@ -87,10 +87,10 @@ def choose_pairs(job: Job, person: WaveMember) -> None:
     listed = describe_pairs(counts)
     job.accounts.display.say(f"pairs of {person.id}{person.round_label}: {listed}")
     if person.recipe.hpo.motion_guidance:
-        start = job.run.retention(person.id, person.hpo_round)
-        job.accounts.display.say(
-            f"motion of {person.id}{person.round_label}: {retention.describe(start, person.recipe.hpo)}"
-        )
+        outcome = "not corrected, because no clip shows a face in its first frames"
+        if job.run.has(faces_uri(person.id, person.hpo_round)):
+            outcome = retention.describe(job.run.retention(person.id, person.hpo_round), person.recipe.hpo)
+        job.accounts.display.say(f"motion of {person.id}{person.round_label}: {outcome}")
 
 
 def candidate_clips(job: Job, person: WaveMember) -> list[Clip]:

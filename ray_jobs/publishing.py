@@ -16,7 +16,8 @@ from magicid.adapters.candidates import FALLBACK_CLIPS
 from magicid.adapters.versions import VERSION_LENGTH
 from magicid.clips import wanted
 from magicid.errors import MagicIDError
-from magicid.schema import Clip
+from magicid.operations import revisions
+from magicid.schema import Clip, Retention
 from ray_jobs import short_tasks
 from ray_jobs.job import Job
 from ray_jobs.wave_member import WaveMember
@@ -56,8 +57,7 @@ def comparison_clips(job: Job, person: WaveMember) -> list[Clip]:
 def publish(job: Job, person: WaveMember) -> None:
     """Publish the person's finished adapter, and flag it if it lacks HPO, is held back, or lacks likeness or motion."""
     manifest = _manifest(job, person, adapters.HELD if _is_worse(job, person) else adapters.FINAL)
-    shares = retention.for_manifest(job.run.retention(person.id), person.scores if person.reference else None)
-    manifest = replace(manifest, retention=shares)
+    manifest = replace(manifest, retention=_retention(job, person))
     rounds = range(person.revision.first_round, person.last_accepted_round + 1)
     revision = job.call(short_tasks.publish, person.id, person.adapter, manifest, rounds)
     job.accounts.published(
@@ -95,6 +95,16 @@ def _is_worse(job: Job, person: WaveMember) -> bool:
         problem = "the new version cannot be compared with the served one, because the clips of one of them failed"
         raise MagicIDError(problem, "see the clips' errors, and run again")
     return job.call(short_tasks.is_worse, person.id, *person.comparison)
+
+
+def _retention(job: Job, person: WaveMember) -> dict[str, float]:
+    """Return the shares of the base model's rewards that remained after SFT and after HPO, for the manifest."""
+    if continued := person.revision.continues[:VERSION_LENGTH]:  # after a rollback, round 1 is another version's
+        earlier = revisions.retention_of(job.run, person.id, continued)
+        sft = Retention(earlier.get("sft_motion"), earlier.get("sft_prompt"))
+    else:
+        sft = job.run.retention(person.id)
+    return retention.for_manifest(sft, person.scores if person.reference else None)
 
 
 def _manifest(job: Job, person: WaveMember, release: str) -> adapters.AdapterManifest:

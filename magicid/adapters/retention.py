@@ -49,7 +49,7 @@ def at_start(round_clips: Sequence[ScoredClip]) -> Retention:
     return measure(*([clip for clip in round_clips if clip.kind == kind] for kind in (BASE_CLIP, TRAINED_CLIP)))
 
 
-def with_shares(
+def with_retention(
     judged: Sequence[Candidate], round_clips: Sequence[ScoredClip], validation: Mapping[int, Sequence[ScoredClip]]
 ) -> list[Candidate]:
     """Return a round's candidates with their shares of the base model's rewards.
@@ -74,7 +74,7 @@ def with_shares(
 
 def guidance_weight(start: Retention, hpo: Hpo) -> float:
     """Return the weight of a round's motion guidance. It is 0 if the motion is intact or could not be measured."""
-    if start.motion is None:
+    if start.motion is None or not hpo.hold:  # The guidance acts through the hold loss.
         return 0.0
     return float(np.interp(start.motion, [FULLY_GUIDED_MOTION, INTACT_MOTION], [hpo.motion_guidance, 0.0]))
 
@@ -82,8 +82,13 @@ def guidance_weight(start: Retention, hpo: Hpo) -> float:
 def describe(start: Retention, hpo: Hpo) -> str:
     """Format the motion that a round's starting adapter keeps, and the correction that follows from it."""
     if start.motion is None:
-        return f"not corrected, because fewer than {MIN_CLIPS} clips match a moving clip of repository.base_clips"
-    return f"{start.motion:.0%} of the base model's, so the guidance weight is {guidance_weight(start, hpo):.2f}"
+        return (
+            f"not corrected, because fewer than {MIN_CLIPS} clips could be compared with a moving clip of the base "
+            "model; raise repository.base_clips and repository.trained_clips in a new run"
+        )
+    return (
+        f"{start.motion:.0%} of the base model's remains, so the guidance weight is {guidance_weight(start, hpo):.2f}"
+    )
 
 
 def for_manifest(sft: Retention, checkpoint: Candidate | None) -> dict[str, float]:

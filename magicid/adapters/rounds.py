@@ -109,7 +109,7 @@ def judge(round_clips: Sequence[ScoredClip], validation: Mapping[int, Sequence[S
         validation: The clips of each checkpoint by HPO step, also with that reward.
     """
     judged = candidates.judge_round([clip for clip in round_clips if clip.kind == TRAINED_CLIP], validation)
-    return retention.with_shares(judged, round_clips, validation)
+    return retention.with_retention(judged, round_clips, validation)
 
 
 def choose(

@@ -8,7 +8,7 @@ from typing import Any
 import rich.table
 from rich.text import Text
 
-from magicid.evaluation import kept, results
+from magicid.evaluation import results, retention
 from magicid.evaluation.cells import cell
 from magicid.evaluation.intervals import LEVEL
 from magicid.evaluation.names import MEASURES, method_name, order
@@ -39,15 +39,15 @@ def summary(rows: Sequence[MetricRow], identity_id: str, method: str) -> dict[st
     return {name: value for name, value in values.items() if value is not None}
 
 
-def render_kept(cells: Mapping[str, Sequence[str]]) -> rich.table.Table:
-    """Build the table of `kept.cells`, which are given by identity, for an 80-column terminal."""
+def render_retention(cells: Mapping[str, Sequence[str]]) -> rich.table.Table:
+    """Build the table of `retention.cells`, which are given by identity, for an 80-column terminal."""
     table = rich.table.Table(
         "identity",
-        *kept.COLUMNS,
+        *retention.COLUMNS,
         box=None,
         padding=(0, 1, 0, 0),
         pad_edge=False,
-        title=kept.TITLE,
+        title=retention.TITLE,
         title_justify="left",
     )
     for identity_id, row in cells.items():

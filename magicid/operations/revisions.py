@@ -111,6 +111,12 @@ def plan_next(run: Run, recipe: Recipe, identity_id: str, owner: str, number: in
     return Revision(number, first_round=last_round + 1, continues=served.sha256, steps=steps)
 
 
+def retention_of(run: Run, identity_id: str, version: str) -> dict[str, float]:
+    """Return a published version's `AdapterManifest.retention`, or {} if the version is gone. Raises StorageError."""
+    manifests = adapters.list_manifests(run.location, identity_id) if version else []
+    return next((dict(manifest.get("retention", {})) for ref, manifest in manifests if ref.version == version), {})
+
+
 def has_finished_version(run: Run, identity_id: str) -> bool:
     """Return whether the identity has a published version that is not a preview. Raises StorageError."""
     manifests = adapters.list_manifests(run.location, identity_id)

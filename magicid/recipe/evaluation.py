@@ -21,7 +21,8 @@ class Evaluation(Section):
         0,
         ge=0,
         description="Number of identities, the first in the order of their ids, whose SFT adapter is evaluated beside "
-        "the published one. 0 evaluates it for all identities.",
+        "the published one. Someone who joins the run later is included if their id is then among the first. 0 "
+        "evaluates it for all identities.",
     )
     quality: Annotated[Literal["standard", "fast", "both"], AddedLater(), NotHashed(Hash.STUDY)] = Field(
         "standard",

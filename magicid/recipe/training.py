@@ -133,21 +133,21 @@ class Hpo(Section):
     motion_guidance: Annotated[float, AddedLater()] = Field(
         0.0,
         ge=0,
-        description="Maximum weight with which the loss `hold` trains the base model's motion back into the adapter. A "
-        "person's weight rises from 0 if they kept 90% of that motion to this value if they kept 50%. The checkpoint "
-        "choice then also compares with the base model. 0 turns both off, as in the paper.",
+        description="Maximum weight of the motion guidance, which changes the target of the loss `hold`. The weight is "
+        "0 if a round's starting adapter keeps at least 90% of the base model's motion, and rises linearly to this "
+        "value at 50%. Above 0, checkpoint selection also compares with the base model. The paper uses 0.",
     )
     pair_every: Annotated[int, AddedLater()] = Field(
         1,
         ge=1,
-        description="Interval of the steps that train on preference pairs, which cost most of HPO's time. If the pairs "
+        description="Train on preference pairs, which cost most of HPO's time, only every N steps. If the pairs "
         "are the only loss, every step trains on them.",
     )
     face_frames: Annotated[int, AddedLater()] = Field(
         0,
         ge=0,
-        description="Number of leading frames of a clip that the transformer processes for the face-identity loss, "
-        "which decodes only the first nine. 0 uses the whole clip.",
+        description="Number of leading frames of a clip that the transformer processes for the face-identity and "
+        "hold losses. The former decodes only the first nine. 0 uses the whole clip.",
     )
     error_level: Annotated[float, AddedLater()] = Field(
         0.0,
@@ -162,7 +162,7 @@ class Hpo(Section):
         gt=0,
         le=1,
         description="Multiplier of the learning rate where the face-identity loss is on but cannot apply: for Wan "
-        "2.2's high-noise expert, and if no clip shows a usable face.",
+        "2.2's high-noise expert, and if no clip shows a usable face. It is not used where motion guidance applies.",
     )
     static_share: float = Field(
         0.5, ge=0, le=1, description="Maximum fraction of a step's pairs that are identity pairs (P_id)."

@@ -10,7 +10,7 @@ from typing import Any
 
 import jinja2
 
-from magicid.evaluation import kept
+from magicid.evaluation import retention
 from magicid.evaluation.cells import number
 from magicid.evaluation.names import MEASURES, method_name, order
 from magicid.report import comparison, curves, pareto, plane
@@ -140,8 +140,8 @@ def build_report(run: Run, limit: int = 50) -> str:
         fast_sentences=comparison.fast_verdict(differences, contents.evaluation),
         planes=plane.planes([line for line in lines if line.identity_id == chart_identity]),
         planes_of=chart_identity,
-        kept=kept,
-        kept_cells=_kept_cells(contents.people),
+        retention=retention,
+        retention_cells=_retention_cells(contents.people),
         metrics={name: Scale.over(values or [0.0], 0, 120, margin=0.04) for name, values in axes.items()},
         column_groups=comparison.column_groups(metrics),
         stage_names={"sft": "SFT", "hpo": "HPO"},
@@ -154,12 +154,12 @@ def build_report(run: Run, limit: int = 50) -> str:
     )
 
 
-def _kept_cells(people: Sequence[IdentityData]) -> dict[str, list[str]]:
+def _retention_cells(people: Sequence[IdentityData]) -> dict[str, list[str]]:
     """Return the shares of the base model's values that each person's newest adapter keeps, where they are known."""
     return {
         person.identity.identity_id: cells
         for person in people
-        if person.manifests and (cells := kept.cells(person.manifests[-1].get("retention", {}), person.evaluation))
+        if (cells := retention.cells(person.retention, person.evaluation))
     }
 
 

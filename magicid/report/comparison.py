@@ -60,13 +60,17 @@ def differences(rows: Sequence[MetricRow]) -> Differences:
     """
     by_key: Differences = {}
     for (name,), identity_rows in {(EVERYBODY,): whole(rows), **results.grouped(rows, ["identity_id"])}.items():
-        for method, baseline in AGAINST.items():
-            first, second = (
-                [row for row in identity_rows if row.method == selected] for selected in (method, baseline)
-            )
-            for metric in (*REPORTED, JITTER):
-                if interval := results.compare(first, second, metric):
-                    by_key[name, method, metric] = interval
+        by_key |= _differences_of(name, identity_rows)
+    return by_key
+
+
+def _differences_of(name: str, rows: Sequence[MetricRow]) -> Differences:
+    by_key: Differences = {}
+    for method, baseline in AGAINST.items():
+        first, second = ([row for row in rows if row.method == selected] for selected in (method, baseline))
+        for metric in (*REPORTED, JITTER):
+            if interval := results.compare(first, second, metric):
+                by_key[name, method, metric] = interval
     return by_key
 
 
@@ -141,7 +145,7 @@ def verdict(found: Differences, rows: Sequence[MetricRow] = ()) -> tuple[str, li
     if not people:
         return "HPO cannot be compared with SFT, because no identity has evaluation results for both.", []
     if any(key[:2] == (EVERYBODY, "hpo") for key in found):
-        headlines = {EVERYBODY: _headline(found, EVERYBODY, whole(rows))}
+        headlines = {EVERYBODY: _headline(found, EVERYBODY, whole(rows), pool=_pool_name(whole(rows), rows))}
     else:
         headlines = {name: _headline(found, name, [row for row in rows if row.identity_id == name]) for name in people}
     reported = {name for name in headlines if sign(found.get((name, "hpo", "prompt_score"))) < 0}
@@ -166,20 +170,29 @@ def fast_verdict(found: Differences, rows: Sequence[MetricRow]) -> list[str]:
         One sentence for all pooled identities together, and one for each identity that is not pooled. The list is empty
         if the run did not evaluate both modes.
     """
-    together = whole(rows)
-    pooled_ids = {row.identity_id for row in together}
+    # Fast mode needs no SFT rows, which a large run has only for some people.
+    ids = {name for name, method, _ in found if method == "hpo" + FAST_SUFFIX} - {EVERYBODY}
+    pooled_ids = ids if len(ids) > 1 else set()
+    together = [row for row in rows if row.identity_id in pooled_ids]
+    found = {key: change for key, change in found.items() if key[0] != EVERYBODY} | _differences_of(EVERYBODY, together)
     others = results.grouped([row for row in rows if row.identity_id not in pooled_ids], ["identity_id"])
     sentences = []
     for (name,), own_rows in {(EVERYBODY,): together, **others}.items():
         if methods := [method for method in FAST_METHODS if any(key[:2] == (name, method) for key in found)]:
-            sentences.append(_headline(found, name, own_rows, methods[0]))
+            sentences.append(_headline(found, name, own_rows, methods[0], _pool_name(together, rows)))
     return sentences
 
 
-def _headline(found: Differences, name: str, rows: Sequence[MetricRow], method: str = "hpo") -> str:
+def _pool_name(pooled_rows: Sequence[MetricRow], rows: Sequence[MetricRow]) -> str:
+    """Say whether the pooled rows cover all identities that have HPO results, or only some."""
+    count, total = (len({row.identity_id for row in part if row.method == "hpo"}) for part in (pooled_rows, rows))
+    return "all identities" if count == total else f"the {count} identities with results for both"
+
+
+def _headline(found: Differences, name: str, rows: Sequence[MetricRow], method: str = "hpo", pool: str = "") -> str:
     """Return a sentence that says how the main metrics changed from SFT to HPO, or from standard to fast mode.
 
-    `name` is an identity id, or `EVERYBODY` for all identities together. `rows` must contain only their metric rows.
+    `name` is an identity id, or `EVERYBODY` for those that `pool` describes. `rows` must hold only their rows.
     """
     changes = {metric: change for metric in JUDGED if (change := found.get((name, method, metric)))}
     clauses = [
@@ -187,7 +200,7 @@ def _headline(found: Differences, name: str, rows: Sequence[MetricRow], method: 
         for metric, change in changes.items()
         if metric in _ALWAYS_IN_HEADLINE or sign(change)
     ]
-    subject = "across all identities" if name == EVERYBODY else f"for {name}"
+    subject = f"across {pool}" if name == EVERYBODY else f"for {name}"
     step = "standard to fast mode" if method in FAST_METHODS else "SFT to HPO"
     headline = f"From {step} {subject}, {'; '.join(clauses) or 'face similarity and motion were not measured'}."
     if sign(found.get((name, method, JITTER))) > 0 and any(sign(changes.get(metric)) > 0 for metric in MOTIONS):

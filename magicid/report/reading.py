@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 from magicid import adapters, storage
 from magicid.errors import FaceNotLearned, MagicIDError
 from magicid.evaluation.results import grouped, without_superseded
+from magicid.operations import revisions
 from magicid.people import permission
 from magicid.recipe import FAST, STANDARD
 from magicid.runs import ledger, stills
@@ -35,6 +36,7 @@ class IdentityData:
         candidates: The HPO checkpoints from which the first round's adapter was chosen.
         rounds: The scores of each HPO round's starting adapter and of its chosen checkpoint, by round.
         stills: The stills that SFT has generated so far.
+        retention: The entry of that name in the manifest of the version that the latest training published.
     """
 
     identity: Identity
@@ -49,6 +51,7 @@ class IdentityData:
     candidates: list[Candidate] = field(default_factory=list)
     rounds: dict[int, tuple[Candidate, Candidate]] = field(default_factory=dict)
     stills: list[StillSet] = field(default_factory=list)
+    retention: dict[str, float] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -139,6 +142,7 @@ def read(run: Run, limit: int) -> Contents:
             candidates=candidates,
             rounds={number: (rows[0], row) for number, rows in rounds.items() for row in rows if row.chosen},
             stills=attempt(partial(stills.read, run, name), []),
+            retention=attempt(lambda: revisions.retention_of(run, name, revisions.read(run, name).published), {}),
         )
 
     no_ids: list[str] = []

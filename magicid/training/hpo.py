@@ -30,7 +30,7 @@ from magicid.recipe.hashing import Hash
 from magicid.storage import sha256_json
 from magicid.training.checkpoint import CheckpointStore, ReferenceErrors
 from magicid.training.engine import Engine
-from magicid.training.hold import Hold, hold_gradients
+from magicid.training.hold import Hold, PromptedClip, hold_gradients
 from magicid.training.likeness import Followed, levels_with_faces, likeness_gradients, with_decodable_faces
 from magicid.training.loop import (
     SPEED_COLUMN,
@@ -136,6 +136,7 @@ def train_hpo(
             adapter in a step.
         Exception: any error from loading a pair, `validate` or `on_log` on one worker is raised on all workers.
     """
+    hold = hold if settings.hold else None  # Without a weight, that loss cannot stabilize the pairs.
     order = PairOrder(pairs.kinds, settings.batch_size, settings.static_share, settings.seed)
     progress = Progress(
         engine,
@@ -173,7 +174,8 @@ def train_hpo(
         settings = _rescaled(settings, _error_level(engine, micro_batches, settings.batch_size))
     levels = levels_with_faces(trainer) if followed else None
     followed = progress.together(partial(with_decodable_faces, followed)) if followed and levels else None
-    own_clips = progress.together(partial(dict, source.clips)) if (source := followed or hold) else {}
+    source = followed or hold
+    own_clips: dict[str, PromptedClip] = progress.together(partial(dict, source.clips)) if source else {}
     own_columns = FOLLOWED if followed else FOLLOWED[1:] if hold else ()
     pairs_only_factor = settings.pairs_only_rate_factor if settings.likeness and not own_clips else 1.0
     pair_every = settings.pair_every if own_clips else 1

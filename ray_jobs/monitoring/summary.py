@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from magicid import adapters, storage
+from magicid import storage
 from magicid.errors import MagicIDError, cause
-from magicid.evaluation import kept, results, table
+from magicid.evaluation import results, retention, table
+from magicid.operations import revisions
 from magicid.runs import ledger
 from magicid.runs.directory import Run
 from magicid.runs.lock import rewriting
@@ -62,13 +63,10 @@ def _rejected(accounts: Accounts) -> list[Rejected]:
     return list(dict.fromkeys([*kept, *accounts.rejected]))
 
 
-def _kept_cells(run: Run, record: ledger.Record, measured: Sequence[MetricRow]) -> list[str]:
+def _retention_cells(run: Run, record: ledger.Record, measured: Sequence[MetricRow]) -> list[str]:
     """Return the shares of the base model's motion and prompt following that a person's adapter keeps."""
-    try:
-        manifest = adapters.read_manifest(run.path("adapters", record.identity_id, str(record.adapter)))
-    except MagicIDError:  # an operator may have deleted the version
-        return []
-    return kept.cells(manifest.get("retention", {}), [row for row in measured if row.identity_id == record.identity_id])
+    rewards = revisions.retention_of(run, record.identity_id, record.adapter or "")
+    return retention.cells(rewards, [row for row in measured if row.identity_id == record.identity_id])
 
 
 def summarise(accounts: Accounts, manifest: str, report: str) -> int:
@@ -86,9 +84,11 @@ def summarise(accounts: Accounts, manifest: str, report: str) -> int:
     measured = results.without_superseded([row for row in measured if row.method != "validation"])
     if measured:
         console.print(table.render(measured))
-    shares = {record.identity_id: cells for record in shown if (cells := _kept_cells(accounts.run, record, measured))}
+    shares = {
+        record.identity_id: cells for record in shown if (cells := _retention_cells(accounts.run, record, measured))
+    }
     if shares:
-        console.print("", table.render_kept(shares), "")
+        console.print("", table.render_retention(shares), "")
     for record in shown:
         if not record.adapter:  # older runs measured extended tokens without publishing an adapter
             continue

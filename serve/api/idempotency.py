@@ -5,13 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
+from magicid.clips.prompts import TOKEN
 from magicid.errors import MagicIDError
 from serve.api.call import Call
 from serve.api.errors import ApiError
-from serve.api.models import (
-    CreateVideo,
-    ExtendVideo,
-)
+from serve.api.models import CreateVideo, ExtendVideo
 from serve.api.video_validation import validate
 from serve.schema import Job, ScaledTarget, VideoRequest
 
@@ -41,12 +39,23 @@ def check_same_request(call: Call, body: CreateVideo, job: Job) -> None:
     try:
         chosen, takes = validate(call, body)
     except (ApiError, MagicIDError):
-        if job.body_sha256 is None and source and has_same_source:  # An earlier version left no hash to compare.
+        if job.body_sha256 is None and source and has_same_source and _has_same_stated_fields(job, body):
             return
         raise
     if not (has_same_source and _is_same_request(job, chosen, takes, body)):
         message = "this Idempotency-Key was used for another video: use a new key"
         raise ApiError(422, "idempotency_key_reused", message, param="idempotency-key")
+
+
+def _has_same_stated_fields(job: Job, body: CreateVideo) -> bool:
+    """Compare the fields that need no source or adapter, for a video that an earlier version stored without a hash."""
+    prompt_matches = TOKEN in body.prompt or body.prompt == job.request.prompt  # The stored prompt is filled in.
+    seed_matches = body.seed is None or body.n > 1 or body.seed == job.request.seed
+    return prompt_matches and seed_matches and job.takes == body.n and _has_same_labels(job, body)
+
+
+def _has_same_labels(job: Job, body: CreateVideo) -> bool:
+    return job.end_user == body.user and job.client_metadata == (body.metadata or None)
 
 
 def _source_id(body: CreateVideo) -> str | None:
@@ -73,10 +82,9 @@ def _is_same_request(
     stored_adapters, requested_adapters = (
         [(adapter.target.identity_id, adapter.scale) for adapter in adapters] for adapters in (job.further, chosen[1:])
     )
-    labels_match = job.end_user == body.user and job.client_metadata == (body.metadata or None)
     stored = (job.target.identity_id, stored_adapters, job.request, job.takes)
     return (
         seed_matches
-        and labels_match
+        and _has_same_labels(job, body)
         and stored == (chosen[0].target.identity_id, requested_adapters, requested, body.n)
     )

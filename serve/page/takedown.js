@@ -8,8 +8,9 @@ const MAX_PROMPT_LENGTH = 60;
 
 // `kind` is "photo" or "video". Throws as `call` does if the item at `path` cannot be deleted.
 export async function takeDown(kind, path) {
-  const { id, shown_in: others } = await callJson(path, { method: "DELETE" });
+  const { id, shown_in: others, unlisted_videos: unlisted } = await callJson(path, { method: "DELETE" });
   const deleted = kind === "video" ? [id] : [];
+  if (unlisted) alert(`Videos that your key cannot access still show the ${kind}. Ask the operator to delete them.`);
   try {
     if (!others.length || !confirm(await question(kind, others))) return;
     for (const other of others) {

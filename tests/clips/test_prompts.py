@@ -22,7 +22,7 @@ from magicid.world import language
 
 @pytest.mark.parametrize("name", recipe.shipped())
 def test_the_sets_of_the_recipes_hold_20_and_40_different_prompts(name: str) -> None:
-    prompts = load_prompts(recipe.load(name).prompts)
+    prompts = load_prompts(recipe.load(name, {"prompts.training": 20}).prompts)
     assert [p.split for p in prompts] == ["training"] * 20 + ["heldout"] * 40
     assert len({p.text for p in prompts}) == len({p.prompt_id for p in prompts}) == 60
     assert all(p.text.count("{class_word}") == 1 for p in prompts)

@@ -21,7 +21,14 @@ def test_the_summary_the_report_and_the_manifest_show_the_kept_motion(tmp_path, 
     def scored(clip):
         share = shares[clip.method]
         metrics = replace(clip.metrics, dynamic_magnitude=4 + 4 * share)
-        return replace(clip, motion_reward=2 * share, semantics_reward=8 + 2 * share, metrics=metrics)
+        return replace(
+            clip,
+            motion_reward=2 * share,
+            semantics_reward=8 + 2 * share,
+            metrics=metrics,
+            landmarks=[[1.0] * 10],
+            text_uri="text",
+        )
 
     def choose_pairs(job, member, plain=method.choose_pairs):
         clip_ids = [clip.clip_id for clip in member.made["trained clips"]]
@@ -54,4 +61,6 @@ def test_sft_is_evaluated_for_the_first_people_and_wherever_it_is_published(tmp_
     instant.start(manifest(tmp_path, people), out, instant.settings(evaluation__sft_identities=2), report=write_report)
     methods = [{row.method for row in Run(str(out)).read_parts(f"evaluation/{p['id']}", MetricRow)} for p in people]
     assert methods == [{"base", "sft"}, {"base", "hpo"}, {"base", "sft", "hpo"}, {"base", "sft", "hpo"}]
-    assert "SFT adapter was not evaluated" in (out / "report.html").read_text()
+    report = (out / "report.html").read_text()
+    assert "SFT adapter was not evaluated" in report
+    assert "across the 2 identities with results for both" in report

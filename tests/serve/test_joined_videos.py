@@ -195,6 +195,7 @@ def test_a_retry_finds_its_video_after_the_source_is_deleted(site, is_upgraded, 
     if is_upgraded:
         site.upgrade_from_0018()
     assert ok(extend(site.a, first, headers))["id"] == joined
+    error_of(extend(site.a, first, headers, user="another user"), 404)
     error_of(extend(site.b, first, headers), 404)
     ok(site.a.delete(f"/v1/videos/{joined}"))
     error_of(extend(site.a, first, headers), 404)

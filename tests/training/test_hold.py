@@ -83,7 +83,7 @@ def test_a_high_noise_expert_learns_the_guided_target_without_the_face_loss():
 
 def test_sparse_pair_steps_skip_no_pair_and_apply_only_beside_another_loss():
     sparse, _ = train({"steps": 5, "pair_every": 2}, hold=hold())
-    pairs_only, _ = train({"steps": 3, "pair_every": 2})
+    pairs_only, _ = train({"steps": 3, "pair_every": 2, "hold": 0}, hold=hold())
     assert [row["step"] for row in sparse.history if "loss" in row] == [1, 3, 5]
     errors = [row["reference_winner"] for row in pairs_only.history]
     assert [row["reference_winner"] for row in sparse.history[::2]] == errors

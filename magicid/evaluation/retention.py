@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from magicid.evaluation import results
 from magicid.schema import MetricRow
 
-TITLE = "Share of the base model's value that is kept after SFT → after HPO"
+TITLE = "Share of the base model's value (after SFT → after HPO)"
 COLUMNS = ("motion reward", "prompt reward", "held-out motion", "held-out prompt score")
 _STAGES = ("sft", "hpo")
 
