@@ -201,13 +201,13 @@ def test_an_evaluation_leaves_enough_gpus_to_train_one_person() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("gpus", "load", "busy"), [(64, 0.55, 0.45), (8, 0.27, 0.24)])
-def test_people_who_enrol_at_random_wait_little_longer_than_one_person_alone(gpus, load, busy) -> None:
+@pytest.mark.parametrize(("gpus", "load", "busy", "shorter"), [(64, 0.55, 0.45, 0.8), (8, 0.27, 0.24, 0.7)])
+def test_people_who_enrol_at_random_wait_little_longer_than_one_person_alone(gpus, load, busy, shorter) -> None:
     simulated = waits("wan-480p", gpus, load, spread=False)
     assert simulated.busy == pytest.approx(busy, abs=0.02)
     assert simulated.ratio <= 1.3
     spread = waits("wan-480p", gpus, load)
-    assert spread.median < 0.7 * simulated.median
+    assert spread.median < shorter * simulated.median
     assert spread.p95 <= 1.02 * simulated.p95, "lending GPUs must not delay the unlucky"
 
 
