@@ -105,6 +105,11 @@ def weights(run, uri):
     return torch.cat([tensor.flatten() for _, tensor in sorted(adapters.load(run.path(uri)).items())])
 
 
+def logged_values(row):
+    """Leave out the speed, and the pairs' columns in a step without pairs."""
+    return {name: value for name, value in row.items() if value is not None and name != SPEED_COLUMN}
+
+
 def assert_same_update(alone, split, uri, expected_uri=None):
     """Compare with the size of HPO's update, because the SFT adapter is close to the expected one too."""
     expected = weights(alone, expected_uri or uri)
@@ -118,8 +123,7 @@ def test_the_adapters_losses_and_gradient_norms_are_those_of_one_worker(trained,
     for training in (SFT, HPO):  # AdamW would hide a wrong factor in the gradients, but their logged norms do not.
         log = training.uri("log-2.parquet" if name == "wan22-480p" else "log.parquet")
         for actual, expected in zip(*(storage.read_table(run.path(log)) for run in (split, alone)), strict=True):
-            del actual[SPEED_COLUMN], expected[SPEED_COLUMN]
-            assert actual == pytest.approx(expected, rel=0.01, abs=1e-4)
+            assert logged_values(actual) == pytest.approx(logged_values(expected), rel=0.01, abs=1e-4)
     assert actual["face_gradient_norm"] > 0
     assert [(made.step, made.error) for made in stills.read(split, "ada")] == [(0, ""), (2, "")]
 
