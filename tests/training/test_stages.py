@@ -13,7 +13,7 @@ import stage_worker
 import torch
 from torch import Tensor
 
-pytestmark = pytest.mark.distributed
+pytestmark = pytest.mark.slow
 
 HERE = Path(__file__).parent
 STAGES = "0123"

@@ -22,7 +22,7 @@ from tests.ranks import on_ranks
 from tests.ray_jobs.training.still_inputs import prepare_stills
 from tests.tiny_models import DEVICE, tiny_folder, tiny_recipe
 
-pytestmark = [pytest.mark.distributed, pytest.mark.two_gpus]
+pytestmark = [pytest.mark.slow, pytest.mark.two_gpus]
 
 SFT, HPO = Training("ada", "sft", 2), Training("ada", "hpo", 3)
 # The same training again. Its three steps run on one worker, on two, and on one.

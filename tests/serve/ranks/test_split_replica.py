@@ -32,7 +32,7 @@ from tests.serve.ranks.group import break_at, decode_strips, follow, has_copies,
 from tests.serve.test_sampler import finish
 from tests.serve.worker_bench import FakeClipWriter, FakeMetrics, PausableSampler, until
 
-pytestmark = pytest.mark.distributed
+pytestmark = pytest.mark.slow
 
 REQUEST = VideoRequest("a man jumps", 5, 32, 48, 8, 3, 5.0, 7)
 
