@@ -22,7 +22,7 @@ def test_a_shipped_recipe_survives_a_round_trip(name: str, tmp_path: Path) -> No
 
 
 def test_the_expected_recipes_are_shipped() -> None:
-    shipped = ["demo", "face-world", "hunyuan-480p", "hunyuan-paper", "wan-480p", "wan22-480p", "wan22-5b"]
+    shipped = ["demo", "face-world", "hunyuan-480p", "hunyuan-paper", "wan-480p", "wan-trial", "wan22-480p", "wan22-5b"]
     assert recipe.shipped() == shipped
 
 

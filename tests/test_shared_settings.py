@@ -31,6 +31,11 @@ REASONS = {
     "hpo.target_likeness": "It decides only about further rounds, and its scale depends on the face recogniser.",
     "trainer.shift": "Each model trains with the shift that its authors sample with.",
 }
+# `wan-trial` does less work than `wan-480p`, and continues with a weak adapter (test_trial_recipe.py).
+TRIAL_CHANGES = {
+    "prompts.training", "repository.trained_clips", "repository.base_clips", "selection.static_pairs", "sft.steps",
+    "sft.min_likeness", "hpo.steps", "hpo.validate_every", "hpo.validation_clips", "trainer.shift",
+}  # fmt: skip
 
 
 def learning_settings(name):
@@ -41,9 +46,14 @@ def learning_settings(name):
 
 def test_every_difference_from_the_demo_has_a_reason():
     measured = learning_settings("demo")
-    others = [learning_settings(name) for name in GPU_RECIPES]
+    others = [learning_settings(name) for name in GPU_RECIPES if name != "wan-trial"]
     different = {key for key, value in measured.items() if any(other[key] != value for other in others)}
     assert different == set(REASONS)
+
+
+def test_the_trial_otherwise_learns_like_the_full_recipe():
+    trial, full = learning_settings("wan-trial"), learning_settings("wan-480p")
+    assert {key for key in full if trial[key] != full[key]} == TRIAL_CHANGES
 
 
 @pytest.mark.parametrize("name", ["face-world", *GPU_RECIPES])

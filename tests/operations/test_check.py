@@ -169,7 +169,7 @@ def test_a_small_gpu_gets_memory_saving_settings_or_an_error() -> None:
     assert "host memory" in only(findings, "memory of the endpoint").problem
     findings = check(recipe.load("wan-480p"), gpu_gib=22)
     assert only(findings, "memory of a training worker").level == "error"
-    assert only(findings, "memory of the job").action.endswith("use the recipe wan22-5b")
+    assert only(findings, "memory of the job").action.endswith("use the recipe wan-trial or wan22-5b")
 
 
 def test_check_uses_the_gpus_of_this_machine(fake_gpus) -> None:  # noqa: F811

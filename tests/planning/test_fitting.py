@@ -28,7 +28,13 @@ def fitted(name, gpu_gib, overrides=None, **options):
 
 @pytest.mark.parametrize(
     ("name", "gpu_gib", "lossy"),
-    [("wan22-5b", 22, {TILES}), ("wan-480p", 44, set()), ("hunyuan-480p", 44, set()), ("wan22-480p", 79, set())],
+    [
+        ("wan-trial", 22, set()),
+        ("wan22-5b", 22, {TILES}),
+        ("wan-480p", 44, set()),
+        ("hunyuan-480p", 44, set()),
+        ("wan22-480p", 79, set()),
+    ],
 )
 @pytest.mark.parametrize("replica", [None, Replica()])
 def test_the_shipped_recipes_fit_their_gpus_without_flags(name, gpu_gib, lossy, replica):
@@ -84,7 +90,7 @@ def test_an_explicit_share_is_kept_with_a_warning():
 def test_a_gpu_that_is_too_small_is_told_what_would_fit():
     with pytest.raises(GpuMemoryError, match="a training worker needs") as caught:
         fitted("wan-480p", 22)
-    assert caught.value.action.endswith("use the recipe wan22-5b")
+    assert caught.value.action.endswith("use the recipe wan-trial or wan22-5b")
     assert fitted("wan-480p", int(caught.value.action.split()[4])).fits
     with pytest.raises(GpuMemoryError, match="only demo and face-world fit"):
         fitted("wan22-5b", 12)

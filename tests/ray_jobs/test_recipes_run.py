@@ -45,7 +45,7 @@ def through(stage: ClipStage, clips: list[ScoredClip] | list[Clip]) -> list[Scor
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["hunyuan-480p", "hunyuan-paper", "wan-480p", "wan22-480p", "wan22-5b"])
+@pytest.mark.parametrize("name", ["hunyuan-480p", "hunyuan-paper", "wan-480p", "wan-trial", "wan22-480p", "wan22-5b"])
 def test_a_production_recipe_runs_on_a_tiny_folder(name: str, tmp_path: Path) -> None:
     recipe = tiny_recipe(
         name,

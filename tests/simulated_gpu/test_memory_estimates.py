@@ -15,6 +15,7 @@ def clip(frames, height, width):
 
 
 CASES = {  # recipe, usable GiB of the GPU, overrides
+    "wan-trial on 22 GiB": ("wan-trial", 22, {}),
     "wan22-5b on 22 GiB": ("wan22-5b", 22, {}),
     "wan-480p on 44 GiB": ("wan-480p", 44, {}),
     "hunyuan-480p on 44 GiB": ("hunyuan-480p", 44, {}),
@@ -69,7 +70,9 @@ def test_the_estimate_follows_the_batch_size(folders):
     check_estimate("a batch of four", found.needs[fitting.REPLICA], count_memory.replica(found.recipe, found.replica))
 
 
-@pytest.mark.parametrize(("name", "gpu_gib"), [("wan22-5b", 44), ("wan-480p", 44), ("wan22-480p", 79)])
+@pytest.mark.parametrize(
+    ("name", "gpu_gib"), [("wan-trial", 22), ("wan22-5b", 44), ("wan-480p", 44), ("wan22-480p", 79)]
+)
 def test_a_replica_holds_five_second_videos(folders, name, gpu_gib):
     recipe = recipes.load(name, {"backbone.path": str(folders[name])})
     size = published_sizes(recipe)

@@ -18,6 +18,7 @@ from tests.tiny_models import tiny_folder, tiny_hunyuan_folder
 
 WAN = {
     "wan-480p": "Wan2.1-T2V-14B-Diffusers",
+    "wan-trial": "Wan2.1-T2V-1.3B-Diffusers",
     "wan22-480p": "Wan2.2-T2V-A14B-Diffusers",
     "wan22-5b": "Wan2.2-TI2V-5B-Diffusers",
 }
