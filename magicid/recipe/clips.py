@@ -41,11 +41,11 @@ class Repository(Section):
         20, ge=1, description="Number of clips that the base model generates for each class word (V_s in the paper)."
     )
     sampling_steps: int = Field(
-        0, ge=0, description="Denoising steps for those two kinds of clips. 0 uses `sampling.steps`."
+        0, ge=0, description="Denoising steps for the SFT and base-model clips. 0 uses `sampling.steps`."
     )
     quality: Annotated[Quality, AddedLater(), NotHashed(Hash.STUDY)] = Field(
         "standard",
-        description="`fast` generates those clips and HPO's validation clips in fast mode, and ignores "
+        description="`fast` generates the clips for pairs and HPO's validation clips in fast mode, and ignores "
         "`sampling_steps`. HPO then learns from clips of the distilled model.",
     )
     seed: Annotated[int, NotHashed(Hash.STUDY)] = Field(

@@ -147,7 +147,7 @@ class Hpo(Section):
         0,
         ge=0,
         description="Number of leading frames of a clip that the transformer processes for the face-identity and "
-        "hold losses. The former decodes only the first nine. 0 uses the whole clip.",
+        "hold losses. The face-identity loss decodes only the first nine. 0 uses the whole clip.",
     )
     error_level: Annotated[float, AddedLater()] = Field(
         0.0,

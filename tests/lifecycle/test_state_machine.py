@@ -54,7 +54,7 @@ ID_LISTS = st.lists(
     min_size=PEOPLE, max_size=PEOPLE, unique_by=ids.key,
 )  # fmt: skip
 
-# The consent cells of a manifest row. A file name was once enough to reverse a withdrawal.
+# The consent cells of a manifest row. A file name must not reverse a withdrawal.
 GRANTING = [{"consent_status": "granted", "consent": "form 17"}, {"consent": "2031-05-03"}, {"consent": "optout.pdf"}]
 WITHDRAWING = [{"consent_status": "withdrawn", "consent": "form 17"}, {"consent": "no"}]
 CELLS = st.sampled_from([*GRANTING, *GRANTING, *WITHDRAWING, None])  # None leaves the person out of the manifest.
