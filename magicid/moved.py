@@ -176,7 +176,7 @@ def place(name: str) -> str | None:
 
 
 def names(package: str) -> Callable[[str], Any]:
-    """Return a module-level `__getattr__` for a package that used to be a single module.
+    """Return a module-level `__getattr__` for a package that was released as a single module.
 
     It finds the old module's names in the submodules to which they moved, so that old imports still work.
     """
