@@ -12,19 +12,24 @@ from magicid import storage
 from magicid.errors import BackboneError
 from magicid.models.download.filling import fill
 from magicid.models.download.sources import hub_id
-from magicid.models.inspection.files import UPLOADING, Files, broken
+from magicid.models.inspection.files import PREPARED, UPLOADING, Files, broken
 
 FOLDER = "MAGICID_MODEL_CACHE"
 """The environment variable that sets the cache directory."""
 _TOKENIZER_FILES = ("model_index.json", "tokenizer/", "tokenizer_2/")
 
 
+def root() -> Path:
+    """Return this node's cache directory, whether or not it exists yet."""
+    default = Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache", "magicid", "models")
+    return Path(os.environ.get(FOLDER) or default).expanduser()
+
+
 def folder_of(location: str) -> Path:
     """Return the cache folder for a model location, whether or not it exists yet."""
-    root = os.environ.get(FOLDER) or os.path.join(os.environ.get("XDG_CACHE_HOME") or "~/.cache", "magicid", "models")
     location = location.rstrip("/")
     name = re.sub(r"[^\w.-]+", "-", location.rpartition("/")[2])
-    return Path(root).expanduser() / f"{name}-{hashlib.sha256(location.encode()).hexdigest()[:8]}"
+    return root() / f"{name}-{hashlib.sha256(location.encode()).hexdigest()[:8]}"
 
 
 def local_copy(location: str) -> Path:
@@ -95,7 +100,7 @@ def list_uploaded(location: str) -> Files:
     if UPLOADING in files.sizes:
         raise broken(f"the upload of {files.display_name()} did not finish")
     for name in files.sizes:
-        if name.endswith(".safetensors.index.json"):
+        if name.endswith(".safetensors.index.json") and not name.startswith(f"{PREPARED}/"):
             folder = name.rpartition("/")[0]
             weight_map = storage.read_json(storage.join(location, name))["weight_map"]
             shards = {os.path.join(folder, shard) for shard in weight_map.values()}

@@ -20,6 +20,7 @@ USE_DIFFUSERS_LAYOUT = (
 )
 """The suggested action for a video model in an unsupported layout."""
 UPLOADING = "magicid-uploading"  # This marker file exists while a folder is being uploaded to an object store.
+PREPARED = "prepared"  # This subfolder holds the optional 16-bit copies of a video model's parts.
 
 _LFS_POINTER = b"version https://git-lfs.github.com/spec/"
 _PICKLE_PREFIX_BYTES = 1 << 20  # A legacy checkpoint names its first tensors within this many bytes.
@@ -107,6 +108,10 @@ class Files:
 
     def tensors(self, name: str) -> list[str]:
         """Return the tensor names in a safetensors file. Raises BackboneError if it is truncated or invalid."""
+        return list(self.header(name))
+
+    def header(self, name: str) -> dict[str, dict[str, Any]]:
+        """Return each tensor's `dtype`, `shape` and `data_offsets` in a safetensors file. Raises like `tensors`."""
         size = self.sizes.get(name, 0)
         with self.open(name) as stream:
             length = int.from_bytes(stream.read(8), "little")
@@ -123,7 +128,7 @@ class Files:
             raise broken(
                 f"{self.display_name(name)} is damaged: it has {size} bytes, but its header implies {expected_size}"
             )
-        return list(entries)
+        return entries
 
     def pickled(self, name: str) -> tuple[bool, bytes]:
         """Inspect a pickled PyTorch file without unpickling it.
