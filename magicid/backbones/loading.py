@@ -19,6 +19,7 @@ from magicid.backbones.base import TextEmbeddings
 from magicid.backbones.experts import Experts
 from magicid.backbones.regions import Grid
 from magicid.errors import BackboneError
+from magicid.models import prepared
 from magicid.models.locations import base_sha256
 from magicid.models.tokenizers import as_written
 from magicid.recipe import STANDARD, Quality, Recipe
@@ -91,13 +92,16 @@ class LoadedPipeline:
             absent.update(dict.fromkeys(self.model.text_parts))
         diffusers.utils.logging.disable_progress_bar()
         transformers.utils.logging.disable_progress_bar()
+        dtypes = part_dtypes(self.model, self.dtype)
         try:
+            copies = {
+                name: module
+                for name in (*self.model.experts, *self.model.text_parts)
+                if name not in absent
+                and (module := prepared.load_part(self.folder, name, dtypes.get(name, self.dtype))) is not None
+            }
             pipeline = self.model.load_pipeline(
-                self.folder,
-                dtype=part_dtypes(self.model, self.dtype),
-                use_safetensors=True,
-                local_files_only=True,
-                **absent,
+                self.folder, dtype=dtypes, use_safetensors=True, local_files_only=True, **absent, **copies
             )
             for name in self.model.text_parts:
                 if name.startswith("tokenizer") and name not in absent:
@@ -147,12 +151,13 @@ class LoadedPipeline:
         """
         if expert == self.expert:
             return
-        self.expert, folder = None, self.folder / self.model.experts[expert]
+        self.expert = None
         weights = {
             name.replace(".base_layer.", "."): parameter
             for name, parameter in self.transformer.named_parameters()
             if ".lora_" not in name
         }
+        folder = prepared.weights_folder(self.folder, self.model.experts[expert], self.dtype, weights)
         missing = set(weights)
         for file in sorted(folder.glob("*.safetensors")):
             with safetensors.safe_open(file, framework="pt") as tensors:

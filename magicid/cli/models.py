@@ -12,6 +12,7 @@ from magicid.terminal import OVERRIDES, exits_on_error, show
 
 if TYPE_CHECKING:
     from magicid.models.download.plan import Wanted
+    from magicid.recipe import Recipe
 
 
 def register(app: typer.Typer) -> None:
@@ -70,6 +71,9 @@ def fetch(
     Licences and sizes are shown first. Complete files are not downloaded again, even after an interruption. The exit
     code is 1 if a model that a run needs is still missing. Fast mode's optional distillation LoRA is downloaded too;
     --fast.lora= leaves it out. Override any recipe key with --section.key=value.
+
+    A float32 video model also gets a copy in the precision of backbone.dtype, in its subfolder `prepared`. The copy
+    needs half as much space again, and loads the same weights from half as many bytes.
     """
     from rich.filesize import decimal
 
@@ -121,6 +125,9 @@ def fetch(
         except MagicIDError as error:
             failed.append(model)
             typer.echo(f"error {error}", err=True)
+    for model in recipe_models:
+        if "backbone.path" in model.keys and model not in failed:
+            _prepare(settings, model)
     if to:
         typer.echo(
             "pass these options to the run: "
@@ -135,6 +142,21 @@ def fetch(
     for model in failed:
         typer.echo(f"warning {model.shown} is missing, so fast mode is unavailable. Runs work without it.", err=True)
     typer.echo(f"next: magicid check --recipe {recipe_name}")
+
+
+def _prepare(settings: Recipe, model: Wanted) -> None:
+    """Write the video model's missing 16-bit copies. A failure is only a warning, because runs work without them."""
+    from rich.filesize import decimal
+
+    from magicid.errors import MagicIDError
+    from magicid.models.download.preparing import missing_copies
+
+    try:
+        for copy in missing_copies(settings, model.target if "://" in model.target else model.folder):
+            typer.echo(f"writing {copy.files.display_name(copy.subfolder)} ({decimal(copy.size)}) for faster loading")
+            copy.write()
+    except MagicIDError as error:
+        typer.echo(f"warning {error}. Until then, runs load the larger original.", err=True)
 
 
 def _classifiers(policy_location: str, to: str) -> list[Wanted]:

@@ -1,0 +1,135 @@
+"""Writes the 16-bit copies that `magicid.models.prepared` describes, into a local folder or an object store.
+
+It converts one file at a time, so it needs memory for one file instead of the whole model.
+"""
+
+from __future__ import annotations
+
+import shutil
+import tempfile
+from dataclasses import dataclass
+from pathlib import Path
+
+from rich.filesize import decimal
+
+from magicid import storage, video_models
+from magicid.errors import BackboneError
+from magicid.models import prepared
+from magicid.models.download import cache, hash_record
+from magicid.models.inspection.files import Files
+from magicid.recipe import Recipe
+
+
+@dataclass(frozen=True)
+class Copy:
+    """A copy that a model lacks.
+
+    Attributes:
+        files: the listing of the model's folder.
+        rounded: the names of the tensors to store in `dtype`.
+        size: the copy's approximate size in bytes.
+    """
+
+    files: Files
+    part: str
+    dtype: str
+    rounded: frozenset[str]
+    size: int
+
+    @property
+    def subfolder(self) -> str:
+        """The copy's path, relative to the model's folder."""
+        return prepared.subfolder(self.part, self.dtype)
+
+    def write(self) -> None:
+        """Write the copy, and its manifest last, so that an interrupted copy is never loaded.
+
+        Raises:
+            BackboneError: The folder is read-only or its disk is too small.
+            StorageError: The storage is unavailable.
+        """
+        from safetensors import SafetensorError
+
+        location = self.files.location
+        originals = prepared.model_files(self.files, self.part)
+        copies = [f"{self.subfolder}/{Path(name).name}" for name in originals]
+        try:
+            for outdated in prepared.model_files(self.files, self.subfolder):
+                storage.remove(storage.join(location, outdated))
+            if not self.files.remote and (free := shutil.disk_usage(location).free) < self.size:
+                raise OSError(f"it needs {decimal(self.size)}, but only {decimal(free)} are free")
+            sha256 = prepared.hashes(self.files, originals)
+            for original, copy in zip(originals, copies):
+                self._write_file(original, copy)
+            sha256 |= prepared.hashes(self.files, copies)
+        except (OSError, SafetensorError) as error:
+            raise BackboneError(
+                f"cannot write {self.files.display_name(self.subfolder)}: {error}",
+                "free some space or correct the folder's permissions, and run the command again",
+            ) from error
+        manifest = prepared.Manifest(sha256=sha256, rounded=sorted(self.rounded))
+        storage.write_json(storage.join(location, self.subfolder, prepared.MANIFEST), manifest.model_dump())
+
+    def _write_file(self, original: str, copy: str) -> None:
+        location, remote = self.files.location, self.files.remote
+        parent = cache.root() if remote else Path(location, self.subfolder)
+        parent.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(prefix=".partial-", dir=parent) as scratch:
+            source, target = Path(scratch if remote else location, original), Path(scratch, "copy")
+            if remote:
+                storage.download(storage.join(location, original), source)
+            self._convert(source, target)
+            if remote:
+                storage.upload(target, storage.join(location, copy))
+                hash_record.add(location, copy, storage.sha256_file(target))
+            else:
+                shutil.copymode(source, target)  # The workers may run as another user.
+                target.replace(Path(location, copy))
+
+    def _convert(self, source: Path, target: Path) -> None:
+        import torch
+        from safetensors.torch import load_file, save_file
+
+        if source.suffix != ".safetensors":
+            shutil.copyfile(source, target)
+            return
+        tensors = load_file(source)
+        for name in self.rounded & tensors.keys():
+            tensors[name] = tensors[name].to(getattr(torch, self.dtype))
+        save_file(tensors, target, {"format": "pt"})
+
+
+def missing_copies(recipe: Recipe, location: str | Path) -> list[Copy]:
+    """Return the copies that would speed up loading the recipe's video model from a folder, and that it lacks.
+
+    Raises:
+        BackboneError: The model is incomplete.
+        StorageError: The storage is unavailable.
+    """
+    model, files, missing = video_models.get(recipe.backbone.kind), Files.at(location), []
+    dtypes = model.dtypes(recipe.backbone.dtype)
+    for part in (*model.experts, *model.text_parts):
+        dtype = dtypes.get(part, dtypes["default"])
+        if dtype == "float32" or prepared.current_manifest(files, part, dtype):
+            continue
+        if rounded := _tensors_to_round(files, part, dtype):
+            size = sum(files.sizes[name] for name in prepared.model_files(files, part)) - sum(rounded.values()) // 2
+            missing.append(Copy(files, part, dtype, frozenset(rounded), size))
+    return missing
+
+
+def _tensors_to_round(files: Files, part: str, dtype: str) -> dict[str, int]:
+    """Return the bytes of each float32 weight matrix that `from_pretrained` would round to `dtype`, by name."""
+    matrices = {
+        name: entry["data_offsets"][1] - entry["data_offsets"][0]
+        for file in prepared.model_files(files, part)
+        if file.endswith(".safetensors")
+        for name, entry in files.header(file).items()
+        if entry["dtype"] == "F32" and len(entry["shape"]) > 1 and name.endswith(".weight")
+    }
+    if not matrices or (cls := prepared.part_class(files, part)) is None:
+        return {}
+    kept = set(getattr(cls, "_keep_in_fp32_modules_strict", None) or ())
+    if dtype == "float16" or cls.__module__.startswith("diffusers"):  # transformers ignores this list for bfloat16.
+        kept.update(getattr(cls, "_keep_in_fp32_modules", None) or ())
+    return {name: size for name, size in matrices.items() if not any(module in name for module in kept)}
