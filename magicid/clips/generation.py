@@ -42,7 +42,8 @@ class Generator:
     Args:
         job: the name of this job launch. Attempts are counted per job, so a resumed run starts with fresh attempts.
         device: the torch device.
-        parts: the parts of the video model to load. Encoding photos needs only "vae" and "text".
+        parts: the parts of the video model to load. Encoding photos needs only "vae" and "text". Without "text", the
+            run must already hold the embeddings of the clips' prompts.
         decode: replaces `decode_mp4` in the check of a stored clip, so that the caller can reuse the frames.
 
     Attributes:
@@ -180,7 +181,10 @@ class Generator:
         """Return a clip's latents (1, C, F, H, W), either sampled or encoded from a photo."""
         if clip.kind == STATIC_CLIP:
             return self._photo_latents(clip)
-        text = self._encode_prompt(clip.prompt)
+        if "text" in self.backbone.parts:
+            text = self._encode_prompt(clip.prompt)
+        else:
+            text = self._read_tensors(self.store_prompt(clip.prompt))
         quality = quality_of(self.recipe, clip.kind, clip.method)
         steps = sampling_steps(self.recipe, clip.kind, quality)
         backbone = self.backbone.with_quality(quality).with_sampling(steps=steps)
@@ -208,12 +212,11 @@ class Generator:
     def _use_adapter(self, clip: Clip) -> None:
         if clip.adapter_sha256 == self._adapter:
             return
-        state = None
-        if clip.adapter_uri is not None:
-            arrays = storage.read_arrays(self.run.path(clip.adapter_uri))
-            state = {name: torch.from_numpy(array) for name, array in arrays.items()}
-        self.backbone.load_adapter(state)
+        self.backbone.load_adapter(None if clip.adapter_uri is None else self._read_tensors(clip.adapter_uri))
         self._adapter = clip.adapter_sha256
+
+    def _read_tensors(self, uri: str) -> dict[str, torch.Tensor]:
+        return {name: torch.from_numpy(array) for name, array in storage.read_arrays(self.run.path(uri)).items()}
 
     def _stored_text_uri(self, clip: Clip) -> str:
         """Write a clip's text embeddings for training, unless they exist, and return their URI.

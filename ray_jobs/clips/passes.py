@@ -21,7 +21,7 @@ import ray
 from magicid.recipe import Recipe
 from magicid.runs.directory import Run, rows_folder
 from magicid.schema import CURVE_CLIP, EVALUATION_CLIP, Clip, Made, MetricRow, ScoredClip, from_row, to_row
-from ray_jobs.clips import layout, stages
+from ray_jobs.clips import layout, stages, stored_prompts
 from ray_jobs.clips.overlap import CLIPS_AT_ONCE, overlaps
 from ray_jobs.clips.pause import PausableGroup, Pause, PausedError, StoppableStageGroup
 from ray_jobs.clips.rows import best, failure, is_measured
@@ -65,6 +65,8 @@ def make(
     if not wanted:
         return {}
     needed = stages.with_work(recipe, wanted)
+    if stored_prompts.are_stored(recipe, run, wanted):
+        needed[0] = stored_prompts.GenerateFromStoredPrompts
     phases = [
         replace(phase, max_processes=max_processes, idle_gpus=idle_gpus) for phase in layout.phases(recipe, needed)
     ]
