@@ -18,6 +18,7 @@ from magicid.adapters.retention import guidance_weight
 from magicid.adapters.rounds import checkpoint_steps
 from magicid.backbones import load_backbone
 from magicid.backbones.pipeline import PipelineBackbone
+from magicid.backbones.shared_reading import move_together
 from magicid.backbones.token_parallel import split_tokens
 from magicid.models.locations import resolve
 from magicid.out_of_memory import explained
@@ -69,11 +70,14 @@ class TrainingWorker:
         self.recipe = recipe
         self.run = run
         unsharded = recipe.trainer.zero_stage < 3  # with ZeRO-3, the engine moves only this rank's shard to the GPU
+        loading_device = device if unsharded and not token_group else CPU
         with explained("training", recipe):
-            self.backbone = load_backbone(recipe, parts=("transformer",), device=device if unsharded else CPU, expert=0)
+            self.backbone = load_backbone(recipe, parts=("transformer",), device=loading_device, expert=0)
             self.backbone.device = device
             if token_group:
-                split_tokens(self.backbone.transformer)
+                group = split_tokens(self.backbone.transformer)
+                if unsharded:
+                    move_together(self.backbone.transformer, device, group)
             self.engine = create_engine(
                 self.backbone.transformer, self.backbone.lora_target_modules(), recipe.lora, recipe.trainer,
                 kind=engine, device=device,
