@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
 
 import ray
 
+from magicid.errors import cause
 from magicid.planning.scaling import group_sizes
 from magicid.recipe import Recipe
 from magicid.runs.directory import Run
@@ -64,11 +66,17 @@ class IdleGpus:
                 prepared.close()
             raise
 
-    def train(self, stage: str, trainings: Sequence[Training], on_progress: OnProgress, on_end: OnEnd) -> None:
+    def train(
+        self, stage: str, trainings: Sequence[Training], on_progress: OnProgress, on_end: OnEnd,
+        use_spare_gpus: Callable[[int], None] | None = None,
+    ) -> None:  # fmt: skip
         """Run each training on a token group, or none of them if there is no room: a wave waits for its slowest member.
 
         The callbacks are those of `trainers.train`, with times multiplied by the group's size. A training that fails is
         only charged and logged, so that the caller resumes it on one GPU.
+
+        Args:
+            use_spare_gpus: runs in a thread beside the groups, with the number of idle GPUs left in the wave's share.
         """
         if not (groups := self._groups(stage, len(trainings))):
             return
@@ -89,11 +97,21 @@ class IdleGpus:
 
         for training in trainings:
             say(f"{stage} of {training.identity_id} runs on {gpus} GPUs")
-        try:
-            groups.train(trainings, progressed, ended, self._is_wanted)
-        except ray.exceptions.RayActorError:
-            say(f"{stage} continues on one GPU for each person: the training queue actor died", "yellow")
-        groups.join()
+        spare = self._allowance(len(trainings)) - gpus * len(trainings)
+
+        def beside_groups() -> None:
+            if use_spare_gpus and spare > 0:
+                use_spare_gpus(_wait_for_free_gpus(spare))
+
+        with ThreadPoolExecutor(1) as thread:
+            beside = thread.submit(beside_groups)
+            try:
+                groups.train(trainings, progressed, ended, self._is_wanted)
+            except ray.exceptions.RayActorError:
+                say(f"{stage} continues on one GPU for each person: the training queue actor died", "yellow")
+            groups.join()
+        if error := beside.exception():
+            say(f"the work beside {stage} failed, and is repeated later: {cause(error)}", "yellow")
 
     def _groups(self, stage: str, people: int) -> TokenParallelTrainers | None:
         """Return the prepared groups, or new ones if those have ended or now exceed the share of the wave."""

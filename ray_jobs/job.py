@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
+from functools import partial
 from queue import SimpleQueue
 from threading import Lock
 from typing import Any, TypeVar
@@ -20,7 +21,7 @@ from magicid.runs import ledger
 from magicid.runs.directory import Run, training_uri
 from magicid.runs.lease import Lease
 from magicid.schema import Clip, Made, Prompt
-from ray_jobs import short_tasks
+from ray_jobs import short_tasks, spreading
 from ray_jobs.arrivals import Arrivals
 from ray_jobs.clips import passes
 from ray_jobs.idle_gpus import IdleGpus
@@ -155,6 +156,8 @@ class Job:
         stage: str,
         people: list[WaveMember],
         examples: Callable[[WaveMember], Sequence[dict[str, Any]]] = lambda _: (),
+        *,
+        clips_ahead: Callable[[Job, WaveMember], Sequence[Clip]] | None = None,
     ) -> list[WaveMember]:
         """Run the training stage "sft" or "hpo" for these people, and return those who continue to the next stage.
 
@@ -163,6 +166,7 @@ class Job:
 
         Args:
             examples: returns a person's SFT examples. HPO reads its pairs from the run directory instead.
+            clips_ahead: lists shared clips of the stage "trained clips", which spare GPUs may generate meanwhile.
         """
         people = self._still_active(people)
         tasks = {person.id: _training(person, stage, examples) for person in people if self._takes_part(person, stage)}
@@ -186,7 +190,8 @@ class Job:
 
         for training in trainings:
             self.accounts.progress(training.identity_id, stage, 0, training.steps)
-        self.idle_gpus.train(stage, trainings, on_progress, on_end)
+        use_spare_gpus = partial(self._make_ahead, people, clips_ahead) if clips_ahead else None
+        self.idle_gpus.train(stage, trainings, on_progress, on_end, use_spare_gpus)
         until_done(
             lambda: [training for training in trainings if training.identity_id not in ended],
             lambda missing: self.trainers.train(missing, on_progress, on_end),
@@ -203,6 +208,23 @@ class Job:
             return person
 
         return self._map_isolating_failures(people, attach_adapter)
+
+    def _make_ahead(
+        self, people: list[WaveMember], wanted: Callable[[Job, WaveMember], Sequence[Clip]], spare_gpus: int
+    ) -> None:
+        """Generate the missing shared clips, unless the spare GPUs are too few or another wave is generating some."""
+        lock = self._shared_clips_locks["trained clips"]
+        if not lock.acquire(blocking=False):
+            return
+        try:
+            clips = {passes.key(clip): clip for person in people for clip in wanted(self, person)}
+            made = passes.made_earlier(self.run, list(clips.values()))
+            missing = [clip for key, clip in clips.items() if key not in made]
+            if gpus := spreading.generators_ahead(self.recipe, len(missing), spare_gpus):
+                finished = self.accounts.add_clips
+                passes.make(self.recipe, self.run, self.name, missing, finished, max_processes=gpus, idle_gpus=gpus)
+        finally:
+            lock.release()
 
     def _takes_part(self, person: WaveMember, stage: str) -> bool:
         if stage != "sft":

@@ -15,6 +15,7 @@ from magicid.adapters import candidates, retention, rounds
 from magicid.clips import wanted
 from magicid.errors import SelectionError
 from magicid.people.manifests import ManifestRow
+from magicid.recipe.needed import needs_base_clips
 from magicid.runs.directory import faces_uri, hpo_folder
 from magicid.schema import Clip
 from ray_jobs import measuring, publishing, short_tasks
@@ -28,7 +29,7 @@ def customize(job: Job, rows: Sequence[ManifestRow], on_published: Callable[[Wav
     """Run all stages for one group of people, from checking photos to publishing. People who fail drop out."""
     people = job.check(rows)
     people = job.make("photo clips", people, photo_clips, next_training="sft")
-    people = job.train("sft", people, photo_examples)
+    people = job.train("sft", people, photo_examples, clips_ahead=base_clips)
     people = job.each("sft", people, stop_if_not_learned)
     people = job.each("trained clips", people, publishing.publish_preview)
 
@@ -60,6 +61,13 @@ def photo_examples(person: WaveMember) -> list[dict[str, Any]]:
     """Return the id and the tensor locations of each of a person's photo clips, for a training worker."""
     columns = ("clip_id", "latents_uri", "text_uri")
     return [{name: getattr(clip, name) for name in columns} for clip in person.made["photo clips"]]
+
+
+def base_clips(job: Job, person: WaveMember) -> list[Clip]:
+    """List the base model's clips among `clips_for_pairs`, which need not wait for SFT."""
+    if not (person.in_hpo and needs_base_clips(person.recipe)):
+        return []
+    return wanted.base_clips(job.recipe, job.base_sha256, job.prompts, person.identity.class_word)
 
 
 def clips_for_pairs(job: Job, person: WaveMember) -> list[Clip]:

@@ -1,6 +1,6 @@
 """Decides how many idle GPUs a wave may borrow for one stage, and how its clips are divided between them.
 
-All functions are pure, so the job (`idle_gpus.py`) and its simulation (`benchmarks/bench_fleet.py`) share them.
+All functions are pure, so the job (`idle_gpus.py`) and its simulation (`benchmarks/simulated_run.py`) share them.
 """
 
 from __future__ import annotations
@@ -42,6 +42,15 @@ def kept_for_clips(recipe: Recipe, clips: Sequence[Clip]) -> int:
     """
     photos = sum(clip.kind == STATIC_CLIP for clip in clips)
     return max_generators(recipe, len(clips) - photos + math.ceil(photos / CLIPS_PER_BLOCK))
+
+
+def generators_ahead(recipe: Recipe, clips: int, spare_gpus: int) -> int:
+    """Return how many spare GPUs generate a later stage's clips during a training, or 0 if there are too few.
+
+    Each takes one block, so that few processes load the model, and the clips are ready when the training ends.
+    """
+    blocks = math.ceil(clips / CLIPS_PER_BLOCK)
+    return blocks if blocks <= min(spare_gpus, max_generators(recipe, clips)) else 0
 
 
 def block_size(clips: int, idle_gpus: int) -> int:

@@ -11,8 +11,9 @@ from benchmarks.bench_fleet import simulate
 from magicid import recipe
 from magicid.planning.scaling import group_sizes
 from magicid.runs import ledger
+from magicid.schema import BASE_CLIP
 from ray_jobs import idle_gpus, spreading
-from ray_jobs.clips import layout, stages
+from ray_jobs.clips import layout, passes, stages
 from ray_jobs.training import trainers
 from ray_jobs.training.turns import Ended
 from tests.ray_jobs.instant import manifest, person, settings, start
@@ -96,6 +97,26 @@ def test_a_group_starts_before_its_stage_and_shrinks_for_people_who_arrive_meanw
     with mock.patch("ray_jobs.waves.room", lambda _, gpus, waves: int(not waves)):  # the newcomers keep waiting
         assert charged(tmp_path, at={"p0/pairs": arrive}) == (2.0 * 4, 2.0 * 2)
     assert started == [2]
+
+
+@pytest.mark.parametrize(("gpus", "fails", "ahead"), [(8, False, [3]), (8, True, [3]), (6, False, [])])
+def test_spare_gpus_generate_the_base_models_clips_during_sft(groups, tmp_path, monkeypatch, gpus, fails, ahead):
+    make, limits = passes.make, []
+
+    def watched(*arguments, **options):
+        if {clip.kind for clip in arguments[3]} == {BASE_CLIP}:
+            limits.append(options["max_processes"])
+            if fails:
+                raise RuntimeError("the node is gone")
+        return make(*arguments, **options)
+
+    monkeypatch.setattr(passes, "make", watched)
+    run_recipe = settings(
+        resources__worker_gpus=1, resources__slots=0, resources__generator__gpus=1, resources__generator__max_size=0,
+        repository__base_clips=10, hpo__motion_guidance=1,
+    )  # fmt: skip
+    outcome = start(manifest(tmp_path, [person("ada")]), tmp_path / "run", run_recipe, gpus=gpus)
+    assert (limits, outcome.events.count(BASE_CLIP), outcome.published) == (ahead, 10, ["ada"])
 
 
 @pytest.mark.parametrize(("gpus", "minutes"), [(64, 45), (8, 60)])
