@@ -132,6 +132,12 @@ def test_every_row_of_the_reference_has_a_description(name: str) -> None:
     assert re.findall(r"^\| (.*?) \|.* \|  \|$", PAGES[f"docs/reference/{name}.md"], re.M) == []
 
 
+def test_every_shipped_recipe_is_listed_with_its_clip_size() -> None:
+    listed = dict(re.findall(r"^\| `(\S+)` \|.*\| (\d+ frames of \w+) \|", PAGES["docs/recipes.md"], re.M))
+    clips = {name: recipe.load(name).sampling for name in recipe.shipped()}
+    assert listed == {name: f"{clip.frames} frames of {clip.width}x{clip.height}" for name, clip in clips.items()}
+
+
 def test_every_environment_variable_of_magicid_is_documented() -> None:
     sources = [file for package in ("magicid", "ray_jobs", "serve") for file in (ROOT / package).rglob("*.py")]
     read = {name for file in sources for name in re.findall(r'"(MAGICID_[A-Z_]+)"', file.read_text())}
