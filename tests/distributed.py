@@ -14,9 +14,10 @@ from tests.fingerprints import ROOT, TWO_WORKERS, LongTests, marked_files, with_
 EXTRA_SOURCES = (
     "ray_jobs", "serve/local.py", "serve/replica", "magicid/video_models", "magicid/recipes", "magicid/world",
     "magicid/clips/prompt_sets", "serve/migrations", "examples/identities", "cluster/requirements.lock",
-    "tests/training/stage_worker.py", "tests/ray_jobs/growing.py", "cluster/requirements-dev.lock",
+    "tests/ray_jobs/growing.py", "tests/ray_jobs/borrowing.py",
+    "cluster/requirements-dev.lock", "pyproject.toml", "Makefile", "tests/timing.py", "tests/strict_skips.py",
 )  # fmt: skip
-"""Programs, modules and data that the tests use without importing them.
+"""Programs, plugins, settings and data that the tests use without importing them.
 
 The commands and report templates of the undisturbed reference run are left out, because `make test-jobs` repeats it.
 """

@@ -57,16 +57,18 @@ class LongTests:
         """Run the tests, record the fingerprint if they pass, and return the value for `sys.exit`.
 
         `--if-changed` skips the run if the fingerprint is current. Other options go to pytest. They might leave tests
-        out, so such a run records nothing.
+        out, so such a run records nothing. In a run without them, an unexpected skip is a failure.
         """
         if "--if-changed" in options:
             if self.passed():
                 print(f"Skipping `make {self.target}`, which passed with the current sources.")
                 return 0
             options = [option for option in options if option != "--if-changed"]
+        command = [sys.executable, *self.command, *options]
+        if options or os.environ.get("PYTEST_ADDOPTS"):
+            return subprocess.call(command, cwd=ROOT)
         tested = digest(self.sources())
-        exit_code = subprocess.run([sys.executable, *self.command, *options], cwd=ROOT).returncode
-        if exit_code or options or os.environ.get("PYTEST_ADDOPTS"):
+        if exit_code := subprocess.call([*command, "-p", "tests.strict_skips"], cwd=ROOT):
             return exit_code
         if digest(self.sources()) != tested:
             return self.advice

@@ -72,6 +72,28 @@ def test_no_other_run_renews_the_fingerprint(script, options, added_options, fai
     assert tests.record.read_text() == "outdated"
 
 
+@pytest.mark.parametrize(
+    ("code", "is_expected"),
+    [
+        ("@pytest.mark.skip(reason='one GPU')\ndef test_ranks(): pass", False),
+        ("def test_page(): pytest.skip(NO_BROWSER)", False),
+        ("pytest.importorskip('no_such_module')", False),
+        ("def test_kernel(): pytest.skip('this attention backend needs a GPU')", True),
+    ],
+    ids=["a marker", "a missing program", "a whole module", "no GPU"],
+)
+def test_an_unexpected_skip_fails_and_records_nothing(code, is_expected, tmp_path, monkeypatch, capfd) -> None:
+    monkeypatch.delenv("PYTEST_ADDOPTS", raising=False)
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    (tmp_path / "test_passes.py").write_text("def test_passes(): pass")
+    (tmp_path / "test_skips.py").write_text(f"import pytest\nfrom tests.programs import NO_BROWSER\n{code}")
+    (tmp_path / "record").write_text("outdated")
+    command = ("-m", "pytest", "--rootdir", str(tmp_path), str(tmp_path))
+    tests = fingerprints.LongTests("test-long", command, list, tmp_path / "record")
+    assert (tests.main([]) == 0) == tests.passed() == is_expected
+    assert ("Unexpected skip" in capfd.readouterr().out) != is_expected
+
+
 def test_if_changed_passes_other_options_on_and_still_skips(long_tests, tmp_path) -> None:
     options = ["--retry-list=failed", "--if-changed"]
     tests = long_tests("import sys; open('options', 'w').write(' '.join(sys.argv[1:]))")
@@ -127,11 +149,18 @@ def test_the_distributed_fingerprint_covers_recovery_code_and_started_programs()
         "serve/records/jobs.py",
         "serve/replica/ranks/channel.py",
         "tests/head/test_faults.py",
-        "tests/training/tiny_backbone.py",  # Imported by its bare name.
+        "tests/timing.py",
+        "pyproject.toml",
+        "Makefile",
         "tests/serve/ranks/conftest.py",
         "tests/ray_jobs/poison/sitecustomize.py",
         "cluster/requirements.lock",
     }
+
+
+def test_an_import_by_a_bare_name_is_followed() -> None:
+    folder = fingerprints.ROOT / "tests/training"
+    assert folder / "tiny_backbone.py" in fingerprints.with_imports([folder / "stage_worker.py"])
 
 
 def test_the_digest_follows_the_content_of_a_source(tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
