@@ -12,10 +12,23 @@ from hypothesis import settings
 settings.register_profile("same", derandomize=True, deadline=None)  # Every run draws the same examples.
 settings.load_profile("same")
 
-# Ray lowers its workers' priority, so on a busy machine its own polling processes would starve them.
-os.environ.setdefault("RAY_worker_niceness", "0")
+RAY_SETTINGS = {
+    # Ray lowers its workers' priority, so on a busy machine its own polling processes would starve them.
+    "RAY_worker_niceness": "0",
+    # At Ray's default intervals, these background loops take a large share of two cores.
+    "REPORTER_UPDATE_INTERVAL_MS": "30000",
+    "METRICS_RECORD_INTERVAL_S": "60",
+    "LOG_NAME_UPDATE_INTERVAL_S": "10",
+    "RAY_LOG_MONITOR_MANY_FILES_THRESHOLD": "0",
+    "RAY_SERVE_CONTROL_LOOP_INTERVAL_S": "0.3",
+    "RAY_SERVE_METRICS_EXPORT_INTERVAL_MS": "2000",
+}
+for name, value in RAY_SETTINGS.items():
+    os.environ.setdefault(name, value)
 
 pytest_plugins = ["tests.timing"]
+if os.environ.get("CI"):
+    pytest_plugins.append("tests.strict_skips")
 
 # The simulated GPU needs a C++ compiler and changes torch for the whole process, so it is collected only by name.
 collect_ignore = ["simulated_gpu"]

@@ -9,14 +9,12 @@ from __future__ import annotations
 
 import io
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 from PIL import Image
-from playwright.sync_api import Browser, Locator, sync_playwright
+from playwright.sync_api import Locator
 
-from tests.serve.browser import ARGUMENTS, EXECUTABLE, NO_BROWSER
+from tests.serve.browser import launch_browser
 
 DOCS = Path(__file__).parents[2] / "docs"
 TAKES, PAIRS = 2, 3  # The number of before-and-after rows, and of preference pairs, in the screenshots.
@@ -27,22 +25,9 @@ HIDE_EXTRAS = f"""
 """
 
 
-@contextmanager
-def browser() -> Iterator[Browser | None]:
-    """Launch the first supported browser on PATH, or yield None if there is none."""
-    if EXECUTABLE is None:
-        yield None
-        return
-    with sync_playwright() as playwright:
-        launched = playwright.chromium.launch(executable_path=EXECUTABLE, args=ARGUMENTS)
-        yield launched
-        launched.close()
-
-
 def take(report: Path, out: Path) -> None:
     """Write the first person's preference pairs to `pairs.png`, and their photos and clips to `report.png`."""
-    with browser() as chromium:
-        assert chromium, NO_BROWSER
+    with launch_browser() as chromium:
         page = chromium.new_page(
             viewport={"width": 1000, "height": 1600}, device_scale_factor=1.5, reduced_motion="reduce"
         )

@@ -24,8 +24,8 @@ from magicid.report.scale import Scale
 from magicid.runs.directory import Run, candidates_uri, identity_uri
 from magicid.schema import Candidate, Identity, MetricRow, Pair, Rejected, RewardRow
 from tests.report.fake_run import fill
-from tests.report.pictures import browser
 from tests.report.test_fast_mode import evaluate_fast_mode
+from tests.serve.browser import launch_browser
 
 HOSTILE = '<script>alert("x")</script><img src=https://evil.example/x onerror=alert(1)>\'"&'
 
@@ -131,9 +131,7 @@ def test_arrows_lead_from_sft_to_hpo_of_one_prompt_and_seed() -> None:
 @pytest.mark.process_timing
 def test_a_browser_plays_the_pairs_and_highlights_the_hovered_pair(page: str, tmp_path: Path) -> None:
     (tmp_path / "report.html").write_text(page)
-    with browser() as chromium:
-        if chromium is None:
-            pytest.skip("Chromium is not installed")
+    with launch_browser() as chromium:
         tab = chromium.new_page(viewport={"width": 390, "height": 800})
         problems: list[str] = []
         tab.on("pageerror", lambda error: problems.append(str(error)))
@@ -159,9 +157,7 @@ def test_every_metric_fits_the_screen_and_the_main_table_has_the_prompt_score(tm
     evaluate_fast_mode(run)
     row = run.read_parts("evaluation/ada", MetricRow)[0]
     run.append("evaluation/ada", [dataclasses.replace(row, seed=1, **dict.fromkeys(REPORTED, 0.5))], MetricRow)
-    with browser() as chromium:
-        if chromium is None:
-            pytest.skip("Chromium is not installed")
+    with launch_browser() as chromium:
         tab = chromium.new_page(reduced_motion="reduce")
         tab.set_content(build_report(run))
         assert "prompt score" in tab.locator(".estimates thead").first.inner_text()

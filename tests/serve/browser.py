@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import os
-import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 import pytest
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
-BROWSERS = ("chromium", "chromium-browser", "google-chrome", "chrome")
-EXECUTABLE = next(filter(None, map(shutil.which, BROWSERS)), None)
-NO_BROWSER = f"no browser found: none of {', '.join(BROWSERS)} is on PATH"
+from tests.programs import NO_BROWSER, find_browser
+
 DISABLED_FEATURES = [
     # Chromium draws its address bar as web pages and starts a spare renderer, which costs each test a second.
     "InitialWebUI", "PreloadTopChromeWebUI", "SpareRendererForSitePerProcess", "WebUIOmniboxAimPopup",
@@ -39,24 +37,33 @@ QUICK_TIMERS = """{
     window.setTimeout = (call, ms) => realTimeout(call, ms <= 1000 ? ms / 5 : ms);
 }"""
 
-expect.set_options(timeout=30_000)  # In milliseconds. A busy machine can delay the browser.
+TIMEOUT_MS = 90_000  # A Ray cluster that starts beside the browser can starve it.
+
+expect.set_options(timeout=TIMEOUT_MS)
 
 
-@pytest.fixture(scope="module")
-def browser() -> Iterator[Browser]:
-    if EXECUTABLE is None:
-        # The browser is a system package that `make setup` cannot install.
-        pytest.skip(NO_BROWSER)
+@contextmanager
+def launch_browser() -> Iterator[Browser]:
+    """Launch a browser from the PATH, or skip the test if there is none."""
+    executable = find_browser() or pytest.skip(NO_BROWSER)
     with sync_playwright() as playwright:
-        launched = playwright.chromium.launch(executable_path=EXECUTABLE, args=ARGUMENTS)
+        launched = playwright.chromium.launch(executable_path=executable, args=ARGUMENTS)
         yield launched
         launched.close()
+
+
+# Playwright's event loop would break `asyncio.run` in other modules' tests, so the scope cannot be the session.
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Browser]:
+    with launch_browser() as launched:
+        yield launched
 
 
 @contextmanager
 def open_page(browser: Browser, address: str, *, quick_timers: bool = False) -> Iterator[Page]:
     """Open the page, signed out. A script error, CSP violation or external request fails the test."""
     context = browser.new_context(viewport={"width": 1280, "height": 900}, reduced_motion="reduce")
+    context.set_default_timeout(TIMEOUT_MS)
     if quick_timers:
         context.add_init_script(QUICK_TIMERS)
     opened = context.new_page()

@@ -17,7 +17,7 @@ import pytest
 from sqlalchemy import make_url
 
 from serve.database import Database
-from tests import postgres_programs
+from tests.programs import NO_POSTGRES, find_postgres
 from tests.serve.job_records import migrated_database
 
 NEEDS_PASSWORD = "guarded"  # The only role whose password the server checks.
@@ -36,8 +36,7 @@ def _as_plain_user(folder: Path) -> dict[str, Any]:
 @pytest.fixture(scope="session")
 def postgres_server() -> Iterator[str]:
     """Start a PostgreSQL server and yield the connection string of its `postgres` database."""
-    # PostgreSQL is optional for developers. `.ci/run` installs it or fails, so CI never skips these tests.
-    programs = postgres_programs.find() or pytest.skip(postgres_programs.MISSING)
+    programs = find_postgres() or pytest.skip(NO_POSTGRES)
     folder = Path(tempfile.mkdtemp(prefix="pg"))  # The path is short because socket paths are limited.
     user = _as_plain_user(folder)
 

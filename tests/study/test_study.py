@@ -26,7 +26,9 @@ from magicid.study import build as study
 from magicid.study import score as scoring
 from magicid.study.score import Answer, bradley_terry
 from tests.report.fake_run import fill
-from tests.serve.browser import browser as browser  # a fixture
+from tests.serve.browser import browser, open_page
+
+__all__ = ["browser"]
 
 METHODS = ["base", "sft", "hpo"]
 
@@ -183,16 +185,8 @@ def address(study_dir: Path) -> Iterator[str]:
 
 @pytest.fixture
 def page(browser: Browser, address: str) -> Iterator[Page]:
-    context = browser.new_context(viewport={"width": 1200, "height": 900}, accept_downloads=True)
-    opened = context.new_page()
-    problems: list[str] = []
-    opened.on("pageerror", lambda error: problems.append(str(error)))
-    opened.on("console", lambda line: problems.append(line.text) if "Content Security Policy" in line.text else None)
-    opened.on("request", lambda r: None if r.url.startswith((address, "blob:")) else problems.append(r.url))
-    opened.goto(address)
-    yield opened
-    context.close()
-    assert problems == []
+    with open_page(browser, address) as opened:
+        yield opened
 
 
 def choose(page: Page, letter: str) -> None:

@@ -16,8 +16,8 @@ from serve.backup import database_copy
 from serve.database import Database
 from serve.records.audit import AuditLog
 from serve.tables import metadata
-from tests import postgres_programs
 from tests.object_store import s3_bucket
+from tests.programs import find_postgres
 from tests.serve.backup.site import Site, magicid, shell
 from tests.serve.documented import section_blocks
 from tests.serve.enrolment_bench import ok
@@ -45,7 +45,7 @@ def busy_site(folder: Path, url: str) -> Site:
 
 @pytest.fixture
 def _postgres_tools(postgres_server, monkeypatch) -> None:
-    monkeypatch.setenv("PATH", f"{postgres_programs.find()}{os.pathsep}{os.environ['PATH']}")
+    monkeypatch.setenv("PATH", f"{find_postgres()}{os.pathsep}{os.environ['PATH']}")
 
 
 @pytest.mark.process_timing

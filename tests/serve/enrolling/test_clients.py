@@ -24,15 +24,16 @@ from magicid.runs.directory import Run
 from magicid.world.language import caption
 from magicid.world.renderer import photo_places, render_crowd, render_photos, sample_people
 from serve.enrolment.photo_check import MESSAGES
+from tests.programs import NO_BROWSER, find_browser
 from tests.ray_jobs.job import ROOT
-from tests.serve.browser import EXECUTABLE, NO_BROWSER, browser, open_page, screenshot, sign_in
+from tests.serve.browser import browser, open_page, screenshot, sign_in
 from tests.serve.served import Served
 
 __all__ = ["browser"]
 
 pytestmark = [pytest.mark.process_timing, pytest.mark.slow, pytest.mark.xdist_group("ray-2")]
 PAGE_SEED, EXAMPLE_SEED = 9_000_036, 9_000_017  # No face-world model has seen these people.
-TIMEOUT_S = 1400  # On two slow cores beside another cluster, the whole test takes about 15 minutes.
+TIMEOUT_S = 1400  # The job may share two slow cores with another cluster.
 
 
 def write_photos(folder: Path, seed: int) -> list[Path]:
@@ -77,7 +78,7 @@ def enrol_and_generate(page: Page, key: str, photos: list[Path]) -> bytes:
 
 
 # The fixture `browser` would skip this test too, but only after `served` has started Ray.
-@pytest.mark.skipif(EXECUTABLE is None, reason=NO_BROWSER)
+@pytest.mark.skipif(find_browser() is None, reason=NO_BROWSER)
 def test_the_page_and_the_example_client_take_a_person_from_upload_to_video(
     served: Served, browser: Browser, tmp_path: Path
 ) -> None:
