@@ -11,6 +11,17 @@ from serve.schema import COMPLETED, IN_PROGRESS, OPEN, QUEUED
 from serve.tables import jobs
 
 _REACHED_MODERATION = jobs.c.moderation_since >= jobs.c.started_at  # An earlier time belongs to an earlier attempt.
+_WAITING = jobs.c.status == QUEUED
+_UNCHECKED = sa.and_(jobs.c.status == IN_PROGRESS, _REACHED_MODERATION)
+# The dispatcher runs this query ten times a second, so it is built only once.
+_OPEN_WORK = sa.select(
+    sa.func.count().filter(_WAITING),
+    sa.func.count().filter(jobs.c.status == IN_PROGRESS),
+    sa.func.coalesce(sa.func.sum(jobs.c.steps).filter(_WAITING), 0),
+    sa.func.min(jobs.c.created_at).filter(_WAITING),
+    sa.func.count().filter(_UNCHECKED),
+    sa.func.min(jobs.c.moderation_since).filter(_UNCHECKED),
+).where(jobs.c.status.in_(OPEN))
 _RECENT = 16  # The number of recently completed jobs from which the duration of a video is estimated.
 
 
@@ -45,17 +56,7 @@ class TenantQueue:
 
 def open_work(connection: sa.Connection, now: float) -> OpenWork:
     """Return the totals of the queued and running jobs at the Unix time `now`."""
-    waiting = jobs.c.status == QUEUED
-    unchecked = sa.and_(jobs.c.status == IN_PROGRESS, _REACHED_MODERATION)
-    query = sa.select(
-        sa.func.count().filter(waiting),
-        sa.func.count().filter(jobs.c.status == IN_PROGRESS),
-        sa.func.coalesce(sa.func.sum(jobs.c.steps).filter(waiting), 0),
-        sa.func.min(jobs.c.created_at).filter(waiting),
-        sa.func.count().filter(unchecked),
-        sa.func.min(jobs.c.moderation_since).filter(unchecked),
-    ).where(jobs.c.status.in_(OPEN))
-    queued, in_progress, steps, oldest, in_moderation, since = connection.execute(query).one()
+    queued, in_progress, steps, oldest, in_moderation, since = connection.execute(_OPEN_WORK).one()
     oldest_s, wait_s = (0.0 if start is None else max(0.0, now - start) for start in (oldest, since))
     return OpenWork(queued, in_progress, int(steps), oldest_s, in_moderation, wait_s)
 
