@@ -1,0 +1,60 @@
+# The make targets of .ci/run as parallel jobs. This workflow passes actionlint, but has not run on GitHub yet.
+name: Tests
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  workflow_dispatch:
+    inputs:
+      gpu:
+        description: Run `make test-gpu` on your own runner with the label `gpu`, instead of the other tests
+        type: boolean
+        default: false
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.event.pull_request.number || github.run_id }}
+  cancel-in-progress: true
+
+jobs:
+  cpu:
+    name: make ${{ matrix.target }}
+    if: ${{ !inputs.gpu }}
+    runs-on: ubuntu-24.04  # Its image includes Chrome, PostgreSQL, Node.js and a C++ compiler.
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        target: [lint, site, test, test-simulated-gpu, test-gpu-memory, test-jobs, test-distributed, test-studies]
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      # GitHub promises 14 GB. The environment takes 6 GB, the tests write more, and Ray rejects a nearly full disk.
+      - name: Free disk space
+        if: startsWith(matrix.target, 'test')
+        run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
+      - run: .ci/install-programs
+      - run: make setup
+      - run: make "$TARGET"
+        env:
+          TARGET: ${{ matrix.target }}
+          # Every target runs here, so no fingerprint needs to be current.
+          PYTEST: --deselect tests/test_fingerprints.py::test_the_studies_passed_with_the_current_sources
+
+  gpu:
+    name: make test-gpu
+    if: inputs.gpu  # Only a manual start sets it.
+    runs-on: [self-hosted, linux, gpu]
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - run: make test-gpu
