@@ -1,4 +1,4 @@
-"""A pass whose tokens are split over two processes gives the velocity and the gradients of one process."""
+"""A pass whose tokens are split over two or four processes gives the velocity and the gradients of one process."""
 
 from __future__ import annotations
 
@@ -101,6 +101,13 @@ CASES = {
     "gradients with a timestep per token": partial(gradients, first_frame=True),
     "gradients with checkpointing and offloading": partial(gradients, save_memory=True),
 }
+ON_FOUR_RANKS = {
+    **{name: case for name, case in CASES.items() if name != "compiled"},  # 27 tokens are split into 7, 7, 7 and 6
+    "even tokens": partial(mixed_batch, grid=(2, 2, 3)),
+    "as many own tokens as text tokens": partial(mixed_batch, text=7),
+    "gradients of 5, 5, 4 and 4 tokens": partial(gradients, grid=(2, 3, 3)),
+    "gradients of 3, 2, 2 and 2 tokens": partial(gradients, grid=(1, 3, 3)),
+}
 
 
 def rejection(call):
@@ -109,13 +116,14 @@ def rejection(call):
     return str(caught.value)
 
 
-def run_cases(device):
+def compare(device, cases, heads=2):
+    """Return each case's result on this rank of the group, and in one process."""
     results = {}
-    for name, case in CASES.items():
+    for name, case in cases.items():
         torch.manual_seed(0)
-        alone = wan_transformer()
+        alone = wan_transformer(heads)
         if name.startswith("expert"):
-            alone = Experts({"transformer": alone, "transformer_2": wan_transformer()}, 0.875)
+            alone = Experts({"transformer": alone, "transformer_2": wan_transformer(heads)}, 0.875)
         split = copy.deepcopy(alone.to(device))
         split_tokens(split)
         with torch.random.fork_rng([]):
@@ -123,7 +131,11 @@ def run_cases(device):
         results[name] = case(split), expected
         if name.startswith("gradients"):
             dist.all_reduce(results[name][0])
+    return results
 
+
+def run_cases(device):
+    results = compare(device, CASES)
     model = wan_transformer().to(device)
     model.set_attention_backend("_native_math")
     split_tokens(model)
@@ -147,6 +159,16 @@ def test_two_ranks_compute_the_result_of_one_process(ranks, case):
     (first, expected), (second, _) = (results[case] for results in ranks)
     assert torch.equal(first, second)
     assert (first - expected).abs().max() < ROUNDING * expected.abs().max()
+
+
+@pytest.mark.slow
+@pytest.mark.two_gpus
+def test_four_ranks_with_two_heads_each_compute_the_result_of_one_process(tmp_path):
+    first, *others = on_ranks(compare, tmp_path, ON_FOUR_RANKS, 8, ranks=4)
+    for case in ON_FOUR_RANKS:
+        actual, expected = first[case]
+        assert all(torch.equal(actual, results[case][0]) for results in others), case
+        assert (actual - expected).abs().max() < ROUNDING * expected.abs().max(), case
 
 
 def test_each_rank_computes_only_its_tokens_with_the_chosen_attention_backend(ranks):

@@ -66,6 +66,16 @@ def train(worker, training, until=None):
         worker.train(training, report)
 
 
+def train_alone(recipe, alone, split):
+    """Give both runs the same inputs, and train the first on one worker. Return the worker and its trainings."""
+    trainings = [write_inputs(recipe, alone), HPO]
+    shutil.copytree(alone.location, split.location)
+    worker = TrainingWorker(recipe, alone, DEVICE, engine="torch")
+    for training in trainings:
+        train(worker, training)
+    return worker, trainings
+
+
 def train_together(device, jobs):
     """Return the numbers of tokens that this rank computed in the last model's passes."""
     for recipe, run, trainings in jobs:
@@ -85,11 +95,7 @@ def trained(tmp_path_factory):
     for name, changes in reversed(MODELS.items()):
         recipe = tiny_recipe(name, tiny_folder(name, root / name), **SETTINGS | changes)
         alone, split = runs[name] = Run(str(root / f"{name}-alone")), Run(str(root / f"{name}-split"))
-        trainings = [write_inputs(recipe, alone), HPO]
-        shutil.copytree(alone.location, split.location)
-        worker = TrainingWorker(recipe, alone, DEVICE, engine="torch")
-        for training in trainings:
-            train(worker, training)
+        worker, trainings = train_alone(recipe, alone, split)
         jobs.append((recipe, split, trainings))
 
     shutil.copy(alone.path(SFT.uri()), split.path(RESUMED.reference_uri))
@@ -116,9 +122,7 @@ def assert_same_update(alone, split, uri, expected_uri=None):
     assert torch.dist(weights(split, uri), expected) < 0.01 * torch.dist(expected, weights(alone, SFT.uri()))
 
 
-@pytest.mark.parametrize("name", MODELS)
-def test_the_adapters_losses_and_gradient_norms_are_those_of_one_worker(trained, name):
-    alone, split = trained[0][name]
+def assert_same_training(name, alone, split):
     assert_same_update(alone, split, HPO.uri())
     for training in (SFT, HPO):  # AdamW would hide a wrong factor in the gradients, but their logged norms do not.
         log = training.uri("log-2.parquet" if name == "wan22-480p" else "log.parquet")
@@ -126,6 +130,11 @@ def test_the_adapters_losses_and_gradient_norms_are_those_of_one_worker(trained,
             assert logged_values(actual) == pytest.approx(logged_values(expected), rel=0.01, abs=1e-4)
     assert actual["face_gradient_norm"] > 0
     assert [(made.step, made.error) for made in stills.read(split, "ada")] == [(0, ""), (2, "")]
+
+
+@pytest.mark.parametrize("name", MODELS)
+def test_the_adapters_losses_and_gradient_norms_are_those_of_one_worker(trained, name):
+    assert_same_training(name, *trained[0][name])
 
 
 def test_the_adapter_for_validation_clips_is_that_of_one_worker(trained):
