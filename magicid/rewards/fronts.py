@@ -16,32 +16,23 @@ def dominates(a: NDArray[Any], b: NDArray[Any]) -> NDArray[np.bool_]:
     return np.asarray((np.asarray(a) > np.asarray(b)).all(axis=-1))
 
 
-def upper_front(rewards: NDArray[Any]) -> NDArray[np.bool_]:
-    """Return a mask of the clips that no other clip beats in every reward (the upper Pareto front).
+def dominance(rewards: NDArray[Any], may_beat: NDArray[np.bool_] | bool = True) -> NDArray[np.bool_]:
+    """Return a matrix whose entry (i, j) is True if clip i beats clip j, by being better in every reward.
 
-    `rewards` has shape (clips, rewards), with NaN for a missing reward. A clip with a missing reward is never on the
-    front and beats no other clip.
-    """
-    return ~dominance(rewards).any(axis=0) & ~np.isnan(rewards).any(axis=1)
-
-
-def lower_front(rewards: NDArray[Any]) -> NDArray[np.bool_]:
-    """Return a mask of the clips that beat no other clip in every reward (the lower Pareto front).
-
-    `rewards` has shape (clips, rewards), with NaN for a missing reward. A clip with a missing reward is never on the
-    front, and no other clip beats it.
-    """
-    return ~dominance(rewards).any(axis=1) & ~np.isnan(rewards).any(axis=1)
-
-
-def dominance(rewards: NDArray[Any]) -> NDArray[np.bool_]:
-    """Return a matrix whose entry (i, j) is True if clip i is better than clip j in every reward.
-
-    `rewards` has shape (clips, rewards).
+    Args:
+        rewards: has shape (clips, rewards), with NaN for a missing reward. Such a clip neither beats nor is beaten.
+        may_beat: False at (i, j) if clip i must not beat clip j. It is broadcast to (clips, clips).
     """
     if np.ndim(rewards) != 2 or (len(rewards) and not rewards.shape[1]):
         raise ValueError(f"rewards must have shape (N, R), not {np.shape(rewards)}")
-    beats = np.ones((len(rewards), len(rewards)), bool)
-    for column in rewards.T:  # one reward at a time needs no (N, N, R) array
-        beats &= column[:, None] > column[None, :]
-    return beats
+    return dominates(rewards[:, None], rewards[None, :]) & may_beat
+
+
+def upper_front(rewards: NDArray[Any], may_beat: NDArray[np.bool_] | bool = True) -> NDArray[np.bool_]:
+    """Return a mask of the clips that have every reward and that no clip beats. See `dominance` for the arguments."""
+    return ~dominance(rewards, may_beat).any(axis=0) & ~np.isnan(rewards).any(axis=1)
+
+
+def lower_front(rewards: NDArray[Any], may_beat: NDArray[np.bool_] | bool = True) -> NDArray[np.bool_]:
+    """Return a mask of the clips that have every reward and beat no clip. See `dominance` for the arguments."""
+    return ~dominance(rewards, may_beat).any(axis=1) & ~np.isnan(rewards).any(axis=1)

@@ -219,22 +219,21 @@ class _Pairing:
             self._record_no_pairs(DYNAMIC_PAIR, "no complete V_s or V_t clip")
             return [], [], []
         rewards = np.array([[getattr(clip, f"{name}_reward") for name in names] for clip in clips], dtype=np.float64)
+        rewards = rewards.reshape(-1, len(names))  # There may be no clips.
         can_win = np.array([not _flaw(clip) for clip in clips], dtype=bool)
-        beats = dominance(rewards.reshape(-1, len(names))) & can_win[:, None]
         prompts = np.unique([clip.prompt for clip in clips], return_inverse=True)[1]
         same_prompt = prompts[:, None] == prompts[None, :]
-        if settings.fronts == "prompt":
-            beats &= same_prompt
+        may_beat = can_win[:, None] & (same_prompt | (settings.fronts == "all"))
         # With one reward the clips are totally ordered, so each front would hold a single clip.
         single_reward = len(names) == 1
-        upper, lower = (np.asarray(~beats.any(axis=axis) | single_reward) for axis in (0, 1))
-        upper &= can_win
+        upper = (upper_front(rewards, may_beat) | single_reward) & can_win
+        lower = lower_front(rewards, may_beat) | single_reward
         gap = _gaps(clips, clips)
         min_gap = max(0.0, settings.min_identity_gap)
         wide = gap > min_gap  # The gap must be positive, so a clip is never paired with itself.
         fronts = upper[:, None] & lower[None, :]
         if settings.fronts == "prompt":
-            fronts &= beats
+            fronts &= dominance(rewards, may_beat)
         ranked = _ranked(gap, fronts & wide, clips, clips)
         # The sort is stable, so the order by gap is preserved.
         chosen = sorted(ranked, key=lambda pair: not same_prompt[pair]) if settings.same_prompt else ranked

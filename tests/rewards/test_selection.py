@@ -44,8 +44,7 @@ def names(pairs, kind) -> list[tuple[str, str]]:
 # --- the fronts
 
 
-def test_the_released_front_functions_match_a_worked_example() -> None:
-    """Selection does not call them. Its own fronts are checked with its pairs."""
+def test_the_front_functions_match_a_worked_example() -> None:
     rewards = np.array([[3, 3, 3], [1, 1, 1], [2, 2, 2], [3, 0, 3], [NAN, 9, 9], [0, 0, 0]], dtype=float)
     # Row 3 is not dominated, because row 0 only ties it in the first reward. The row with a NaN dominates no row.
     assert upper_front(rewards).tolist() == [True, False, False, True, False, False]
