@@ -160,6 +160,7 @@ ALIASES = {
     },
     "magicid.training.pairs": {"FRAMES_PER_LATENT": "VideoModel.frame_step"},
     "magicid.training.sft": {"FRAMES_PER_LATENT": "magicid.training.pairs:FRAMES_PER_LATENT"},
+    "magicid.video_models.external": {"ALLOWED_VARIABLE": "VIDEO_MODELS.variable"},
 }
 """For each module: its old names, each with the current name in that module, or with `module:name` in another one."""
 

@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 import pydantic
 from pydantic import BaseModel, ConfigDict
 
+from magicid import external
 from magicid.recipe.hashing import AddedLater, Hash, NoEffect, NotHashed, StoredIfUsed
 
 _Mark = TypeVar("_Mark")
@@ -79,3 +80,19 @@ class Section(BaseModel):
     def _without_unused(self, write: pydantic.SerializerFunctionWrapHandler, info: pydantic.SerializationInfo) -> Any:
         unused = [] if info.exclude_unset else [key for key, _ in self.marks(StoredIfUsed) if self._has_default(key)]
         return {key: value for key, value in write(self).items() if key not in unused}
+
+
+class ImportingSection(Section):
+    """A section that may name code in other packages. Workers that receive it inherit the permission to import it."""
+
+    def _allowed_imports(self) -> list[str]:
+        """Return those of the section's import paths that the operator has allowed in this process."""
+        raise NotImplementedError
+
+    def __getstate__(self) -> dict[Any, Any]:
+        return {**super().__getstate__(), "allowed_imports": self._allowed_imports()}
+
+    def __setstate__(self, state: dict[Any, Any]) -> None:
+        super().__setstate__(state)
+        for path in state.get("allowed_imports", ()):
+            external.allow(path)

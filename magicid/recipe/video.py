@@ -9,7 +9,7 @@ from pydantic import Field
 
 from magicid import video_models
 from magicid.recipe.hashing import Hash, NotHashed, StoredIfUsed
-from magicid.recipe.section import Section
+from magicid.recipe.section import ImportingSection, Section
 from magicid.video_models import external
 
 SAVINGS = ("storage_dtype", "attention", "compile", "cache")  # keys of `backbone` that make a forward cheaper
@@ -30,7 +30,7 @@ def _attention_is_exact(backbone: Backbone) -> bool:
     return "sage" not in backbone.attention  # sage quantises to 8 bits
 
 
-class Backbone(Section):
+class Backbone(ImportingSection):
     """The text-to-video model."""
 
     kind: str = Field(
@@ -113,14 +113,8 @@ class Backbone(Section):
             raise ValueError(f"must be empty or one of {', '.join(ATTENTION)}")
         return value
 
-    def __getstate__(self) -> dict[Any, Any]:
-        """Pass the operator's permission to import the model on to the workers that receive this recipe."""
-        return {**super().__getstate__(), "may_import": external.is_allowed(self.kind)}
-
-    def __setstate__(self, state: dict[Any, Any]) -> None:
-        super().__setstate__(state)
-        if state.get("may_import"):
-            external.allow(self.kind)
+    def _allowed_imports(self) -> list[str]:
+        return [self.kind] if external.is_allowed(self.kind) else []
 
     def why_no_first_frame(self) -> str | None:
         """Return why this model cannot start a clip from a given frame, or None if it can."""

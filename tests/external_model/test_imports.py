@@ -8,12 +8,11 @@ import sys
 import pytest
 import torch
 
-from magicid import recipe, storage, video_models
+from magicid import external, recipe, storage, video_models
 from magicid.backbones import load_backbone
 from magicid.errors import BackboneError, RecipeError
 from magicid.runs.directory import Run
 from magicid.training.pairs import first_frames
-from magicid.video_models import external
 from serve.local import with_run_defaults
 
 MODULE = "operators_model"
@@ -29,7 +28,6 @@ LONG_STEP.frame_step = 6
 def forget():
     """Return to the state of a new process."""
     external._allowed.difference_update({path for path in external._allowed if path.startswith(MODULE)})
-    external._import.cache_clear()
     sys.modules.pop(MODULE, None)
 
 
@@ -76,7 +74,7 @@ def test_the_operators_recipe_allows_the_model_also_in_the_workers_that_receive_
 
 
 def test_the_environment_allows_only_the_models_that_it_lists(run, monkeypatch) -> None:
-    monkeypatch.setenv(external.ALLOWED_VARIABLE, f"other:MODEL, {KIND}")
+    monkeypatch.setenv("MAGICID_VIDEO_MODELS", f"other:MODEL, {KIND}")
     assert run.recipe().passes() == recipe.load("face-world").passes()
     with pytest.raises(BackboneError, match="another package"):
         video_models.get(f"{MODULE}:LONG_STEP")
