@@ -20,6 +20,7 @@ from pathlib import Path, PurePath
 from magicid import video_models
 from magicid.errors import BackboneError
 from magicid.models.download import sources
+from magicid.models.download.hash_record import HASHES
 from magicid.models.inspection.files import FETCH, broken, single_file_error
 from magicid.models.record import RECORD, file_hashes
 from magicid.recipe import Recipe
@@ -174,4 +175,4 @@ def _remote_sha256(location: str, subfolders: tuple[str, ...]) -> str:
 
 
 def _is_hashed(file: PurePath) -> bool:
-    return file.suffix in _WEIGHT_SUFFIXES and file.name != RECORD
+    return file.suffix in _WEIGHT_SUFFIXES and file.name not in (RECORD, HASHES)

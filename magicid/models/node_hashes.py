@@ -21,14 +21,14 @@ from magicid.models.download import cache
 MIN_BYTES = 1 << 20  # Hashing a smaller file takes no longer than looking it up.
 
 
-def sha256_files(files: Sequence[Path]) -> dict[Path, str]:
-    """Return the SHA-256 of each file. Raises OSError if one cannot be read."""
-    hashes: dict[Path, str] = {}
+def of_files(folder: Path, names: Sequence[str]) -> dict[str, str]:
+    """Return the SHA-256 of the named files in a folder. Raises OSError if one cannot be read."""
+    hashes: dict[str, str] = {}
     for blocking in (False, True):
-        for file in files:
-            if file not in hashes:
+        for name in names:
+            if name not in hashes:
                 with suppress(Timeout):
-                    hashes[file] = _sha256(file, blocking=blocking)
+                    hashes[name] = _sha256(folder / name, blocking=blocking)
     return hashes
 
 

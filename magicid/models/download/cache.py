@@ -10,6 +10,7 @@ from pathlib import Path
 
 from magicid import storage
 from magicid.errors import BackboneError
+from magicid.models.download import hash_record
 from magicid.models.download.filling import fill
 from magicid.models.download.sources import hub_id
 from magicid.models.inspection.files import PREPARED, UPLOADING, Files, broken
@@ -113,4 +114,4 @@ def _download_from_store(location: str, working: Path, prefixes: tuple[str, ...]
     for name, size in list_uploaded(location).sizes.items():
         file = working / name
         if name.startswith(prefixes) and (not file.is_file() or file.stat().st_size != size):
-            storage.download(storage.join(location, name), file)
+            hash_record.download(location, name, working)

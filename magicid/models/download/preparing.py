@@ -81,6 +81,7 @@ class Copy:
             self._convert(source, target)
             if remote:
                 storage.upload(target, storage.join(location, copy))
+                hash_record.add(location, original, storage.sha256_file(source))  # Another tool may have uploaded it.
                 hash_record.add(location, copy, storage.sha256_file(target))
             else:
                 shutil.copymode(source, target)  # The workers may run as another user.

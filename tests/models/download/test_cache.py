@@ -36,7 +36,7 @@ def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def test_a_folder_on_a_store_is_copied_once(tmp_path: Path, cache: Path) -> None:
     upload(motion_folder(tmp_path / "raft"), f"{STORE}/raft")
     require(f"{STORE}/raft")
-    assert not cache.exists()
+    assert not list(cache.glob("[!.]*"))
     copy = resolve(f"{STORE}/raft")
     assert copy.parent == cache
     assert {file.name: file.read_bytes() for file in copy.iterdir()} == {
@@ -141,4 +141,4 @@ def test_local_models_are_uploaded_to_an_object_store(tmp_path: Path, cache: Pat
         assert expected in result.output
         assert f"--rewards.motion={STORE}/all/mine" in result.output
     check_model("rewards.motion", f"{STORE}/all/mine")
-    assert not cache.exists()
+    assert not list(cache.glob("[!.]*"))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 
 import pytest
@@ -59,6 +60,28 @@ def test_an_uploaded_model_is_not_read(bucket, streamed, tmp_path):
     assert streamed == []
     assert (locations.resolve(bucket) / WEIGHTS).is_file()
     assert hash_in_new_process(bucket) == locations.base_sha256(LOCAL)
+
+
+def sync_like_aws(bucket, folder):
+    """`aws s3 sync` copies hidden files too, and gives each file its object's modification time in whole seconds."""
+    fs, root = storage.open_fs(bucket)
+    for path in fs.find(root):
+        file = folder / os.path.relpath(path, root)
+        storage.write_bytes(file, fs.cat_file(path))
+        os.utime(file, (int(fs.modified(path).timestamp()),) * 2)
+    return folder
+
+
+@pytest.mark.parametrize("is_synced", [False, True])
+def test_a_node_hashes_only_changed_files_of_an_uploaded_model(bucket, tmp_path, monkeypatch, is_synced):
+    expected = locations.folder_sha256(locations.resolve("world:video"))
+    folder = sync_like_aws(bucket, tmp_path / "node") if is_synced else cache.local_copy(bucket)
+    hashed, sha256_file = [], storage.sha256_file
+    monkeypatch.setattr(storage, "sha256_file", lambda file: hashed.append(file) or sha256_file(file))
+    assert (locations.folder_sha256(folder), hashed) == (expected, [])
+    (folder / WEIGHTS).write_bytes(bytes((folder / WEIGHTS).stat().st_size))
+    assert locations.folder_sha256(folder) != expected
+    assert hashed == [folder / WEIGHTS]
 
 
 def test_a_model_that_another_tool_uploaded_is_read_once_for_all_nodes(bucket, streamed, tmp_path):
