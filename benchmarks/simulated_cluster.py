@@ -1,4 +1,4 @@
-"""Simulates time and a Ray cluster's GPUs for `bench_fleet.py`.
+"""Simulates time and a Ray cluster's GPUs for `simulated_run.py`.
 
 A process requests its share of a GPU, loads its models, works until its stage has nothing left, and exits. As on Ray,
 waiting generators and scorers (actors) get a free GPU before waiting trainers (placement groups). Each process goes to
@@ -10,14 +10,13 @@ from __future__ import annotations
 import asyncio
 import random
 import selectors
-from collections import deque
-from collections.abc import Awaitable, Callable
+from collections import defaultdict, deque
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import groupby
 from typing import Any
 
 REPLACED_S = 3600.0  # until a lost machine is replaced
-PER_MACHINE = 8
 
 Gpu = tuple[int, int]  # machine and index
 
@@ -73,10 +72,16 @@ class Pool:
 
 
 class Gpus:
-    """GPUs of which processes hold shares, given out in the order that Ray uses."""
+    """GPUs of which processes hold shares, given out in the order that Ray uses.
 
-    def __init__(self, gpus: int) -> None:
-        self.free: dict[Gpu, float] = {divmod(number, PER_MACHINE): 1.0 for number in range(gpus)}
+    Args:
+        hashing_s: the seconds for each file that a machine's processes must hash between them before they load.
+    """
+
+    def __init__(self, gpus: int, per_machine: int = 8, hashing_s: Sequence[float] = ()) -> None:
+        self._unhashed: defaultdict[int, list[float]] = defaultdict(lambda: list(hashing_s))
+        self._hashed_at: defaultdict[int, float] = defaultdict(float)
+        self.free: dict[Gpu, float] = {divmod(number, per_machine): 1.0 for number in range(gpus)}
         self._pools: list[Pool] = []
         self._on: dict[asyncio.Task[None], list[Gpu]] = {}
 
@@ -119,6 +124,7 @@ class Gpus:
 
     async def _process(self, pool: Pool, gpus: list[Gpu], piece: Any) -> None:
         try:
+            await self._hash_model(gpus)
             await asyncio.sleep(pool.load_s)
             while piece is not None or pool.todo:
                 piece = pool.todo.popleft() if piece is None else piece
@@ -137,6 +143,16 @@ class Gpus:
                 pool.finished.set()
             self._schedule()
 
+    async def _hash_model(self, gpus: list[Gpu]) -> None:
+        """Hash one of the machine's remaining files on each GPU's process, until all files are done."""
+        machine, now = gpus[0][0], asyncio.get_running_loop().time
+        while files := self._unhashed[machine]:
+            seconds = max(files[: len(gpus)])
+            del files[: len(gpus)]
+            self._hashed_at[machine] = max(self._hashed_at[machine], now() + seconds)
+            await asyncio.sleep(seconds)
+        await asyncio.sleep(max(0.0, self._hashed_at[machine] - now()))
+
     async def lose_and_replace(self, machine: int, stays_s: float, chance: random.Random) -> None:
         """Repeatedly lose a machine without notice, after `stays_s` on average, and get a replacement later."""
         while True:
@@ -147,5 +163,6 @@ class Gpus:
             for task in [task for task, gpus in self._on.items() if gpus[0] in lost]:
                 task.cancel()
             await asyncio.sleep(chance.expovariate(1 / REPLACED_S))
+            self._unhashed.pop(machine, None)
             self.free |= dict.fromkeys(lost, 1.0)
             self._schedule()

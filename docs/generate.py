@@ -16,6 +16,7 @@ import typer
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 
+from docs import simulated_figures
 from magicid import markdown
 from magicid import recipe as recipes
 from magicid.planning import fitting, plan
@@ -424,6 +425,7 @@ def generated_files() -> dict[str, str]:
     """Return the up-to-date text of every file that is wholly or partly generated, by its path."""
     tables = {"gpu-summary": gpu_summary(), "gpu-details": gpu_details(), "hours": hours(), "fast-video": fast_video()}
     tables |= {"waiting-times": waiting_times(), "full-length": full_length(), "thresholds": thresholds()}
+    tables |= simulated_figures.blocks({recipe.name: recipe for recipe in _gpu_recipes()})
     files = {
         name: _GENERATED_TABLE.sub(lambda match: f"{match[1]}{tables[match[2]]}\n{match[3]}", (ROOT / name).read_text())
         for name in PAGES_WITH_TABLES

@@ -1,6 +1,6 @@
 """Decides when the next wave starts and chooses its members. A wave is a group of people that is trained together.
 
-All functions are pure, so the job (`wave_loop.py`) and its simulation (`benchmarks/bench_fleet.py`) share them.
+All functions are pure, so the job (`wave_loop.py`) and its simulation (`benchmarks/simulated_run.py`) share them.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 
-from benchmarks.bench_fleet import simulate
+from benchmarks.simulated_run import simulate
 from magicid import recipe
 from magicid.planning.scaling import group_sizes
 from magicid.runs import ledger
@@ -119,6 +119,6 @@ def test_spare_gpus_generate_the_base_models_clips_during_sft(groups, tmp_path, 
     assert (limits, outcome.events.count(BASE_CLIP), outcome.published) == (ahead, 10, ["ada"])
 
 
-@pytest.mark.parametrize(("gpus", "minutes"), [(64, 45), (8, 60)])
+@pytest.mark.parametrize(("gpus", "minutes"), [(64, 38), (8, 45)])
 def test_the_simulated_time_to_one_persons_adapter(gpus, minutes):
     assert 60 * simulate(recipe.load("wan-480p"), 1, gpus).first <= minutes

@@ -9,8 +9,10 @@ from dataclasses import replace
 
 import pytest
 
-from benchmarks.bench_fleet import simulate, transformer_plan, waits
+from benchmarks.bench_fleet import waits
 from benchmarks.simulated_cluster import Clock, Gpus, Pool
+from benchmarks.simulated_run import simulate
+from benchmarks.simulated_times import transformer_plan
 from magicid import recipe
 from magicid.people.manifests import ManifestRow
 from magicid.recipe import Fleet
@@ -201,7 +203,7 @@ def test_an_evaluation_leaves_enough_gpus_to_train_one_person() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("gpus", "load", "busy", "shorter"), [(64, 0.55, 0.45, 0.8), (8, 0.27, 0.24, 0.7)])
+@pytest.mark.parametrize(("gpus", "load", "busy", "shorter"), [(64, 0.55, 0.55, 0.85), (8, 0.27, 0.3, 0.7)])
 def test_people_who_enrol_at_random_wait_little_longer_than_one_person_alone(gpus, load, busy, shorter) -> None:
     simulated = waits("wan-480p", gpus, load, spread=False)
     assert simulated.busy == pytest.approx(busy, abs=0.02)
@@ -212,13 +214,13 @@ def test_people_who_enrol_at_random_wait_little_longer_than_one_person_alone(gpu
 
 
 @pytest.mark.slow
-def test_a_batch_of_800_people_takes_at_most_21_hours_on_64_gpus() -> None:
+def test_a_batch_of_800_people_takes_at_most_23_hours_on_64_gpus() -> None:
     outcome = simulate(recipe.load("hunyuan-480p"), 800, 64)
     assert outcome.adapters == 800
-    assert outcome.hours <= 21
+    assert outcome.hours <= 23
 
 
-@pytest.mark.parametrize(("people", "gpus", "most"), [(20, 1, 1.1), (20, 2, 1.1), (20, 4, 1.2), (200, 64, 1.4)])
+@pytest.mark.parametrize(("people", "gpus", "most"), [(20, 1, 1.3), (20, 2, 1.3), (20, 4, 1.4), (200, 64, 1.6)])
 def test_a_run_takes_little_longer_than_its_gpus_must_work(people: int, gpus: int, most: float) -> None:
     """In the simulation, each stage loads its models again, and scorers take GPU time that the plan leaves out."""
     run_recipe = recipe.load("hunyuan-480p")

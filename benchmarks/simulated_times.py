@@ -1,0 +1,114 @@
+"""The durations that `simulated_run.py` gives to loading, clips and training steps.
+
+`magicid plan` estimates the transformer's seconds, and assumes the efficiency of token groups (90% on up to four GPUs,
+80% on up to eight). The other durations are assumed here. No process profits from the page cache.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+from dataclasses import dataclass, replace
+
+from magicid.planning import plan
+from magicid.planning.cards import CARDS
+from magicid.planning.costs import Costs
+from magicid.planning.scaling import speedup
+from magicid.planning.sizes import published_sizes
+from magicid.recipe import Recipe
+from magicid.schema import STATIC_CLIP, Clip
+from ray_jobs.clips import layout
+
+# Assumed, not measured. Names that end in _S are seconds.
+START_S, READ_GIB_S = 30.0, 0.25  # a process starts, and then reads its weights at so many GiB per second
+HASH_GIB_S, BROADCAST_GIB_S = 1.3, 10.0  # to hash what has been read, and to send it to a token group's other GPUs
+DECODED_S, PHOTO_CLIP_S, STORED_S = 10.0, 5.0, 2.0  # to decode a clip, to encode a photo's clip, to store either
+SCORED_S = {"ScoreMotion": 4.0, "ScoreSemantics": 4.0, "ScoreIdentity": 12.0, "MeasureClips": 12.0}  # for one clip
+SCORER_GIB = {"ScoreSemantics": 16.0}  # weights; those of the other scorers are negligible
+STAGE_S = 40.0  # overhead of a training stage or of a phase of a pass
+SPREAD = 0.1  # each piece of work takes up to this fraction more or less
+
+SHARD_GIB = 4.6  # the size of Wan's published weight files
+FLOAT32_PARTS = {"wan": ("transformer", "text"), "wan2.2": ("transformer",), "wan2.2-5b": ("transformer",)}
+"""The parts that are published in float32 but run in 16 bits, by `backbone.kind`."""
+
+
+@dataclass(frozen=True)
+class Nodes:
+    """The simulated nodes, which are running and have the models on their disks.
+
+    Attributes:
+        gpu: a key of `magicid.planning.cards.CARDS`.
+        gpus: the number of GPUs on each node.
+        has_copy: whether `magicid models fetch` has prepared the 16-bit copy.
+        has_hashes: whether the hashes that it recorded apply to the nodes' files, as they do with the volume and the
+            bucket of `cluster/`. Otherwise each node's first processes compute them.
+    """
+
+    gpu: str = "h100"
+    gpus: int = 8
+    has_copy: bool = True
+    has_hashes: bool = True
+
+
+def transformer_plan(settings: Recipe, gpu: str = "h100") -> plan.Plan:
+    """Return the plan without its VAE and MP4 work, for which `DECODED_S`, `PHOTO_CLIP_S` and `STORED_S` stand."""
+    planned = plan.plan(settings, CARDS[gpu])
+    return replace(planned, stages=[replace(stage, vae_flops=0.0, mp4_s=0.0) for stage in planned.stages])
+
+
+class Times:
+    """The seconds that a recipe's pieces of work take on some nodes.
+
+    Attributes:
+        recipe: the recipe with the settings and GPU shares that a job would choose for the nodes' GPU.
+    """
+
+    def __init__(self, settings: Recipe, nodes: Nodes) -> None:
+        planned = transformer_plan(settings, nodes.gpu)
+        self.recipe = planned.job.recipe if planned.job else settings
+        self._nodes, self._sizes, self._speed = nodes, published_sizes(settings), planned.speed
+        self._costs = Costs(settings, self._sizes)
+        self._float32_parts = FLOAT32_PARTS.get(settings.backbone.kind, ())
+        self._training_s = planned.person_seconds()
+        self._split_s = {stage.busy: stage.split_flops / planned.speed for stage in planned.stages if stage.split_flops}
+
+    def read_gib(self, parts: Collection[str], *, original: bool = False) -> float:
+        """Return the size of the files from which these parts of the video model are loaded, with all experts."""
+        parameters, experts = self._sizes.parameters, len(self._sizes.model.experts)
+        counts = {"transformer": experts * parameters.transformer, "text": parameters.text, "vae": parameters.vae}
+        in_float32 = {"vae", *(self._float32_parts if original or not self._nodes.has_copy else ())}
+        return sum(counts[part] * (4 if part in in_float32 else 2) for part in parts) / 2**30
+
+    def hashing(self) -> list[float]:
+        """Return the seconds for each file that a node must read and hash before it loads the model."""
+        if self._nodes.has_hashes:
+            return []
+        copied = self._float32_parts if self._nodes.has_copy else ()
+        gib = self.read_gib({"transformer", "vae", *copied}, original=True) + self.read_gib(copied)
+        files = math.ceil(gib / SHARD_GIB)
+        return [gib / files * (1 / READ_GIB_S + 1 / HASH_GIB_S)] * files
+
+    def load_trainer(self, gpus: int = 1) -> float:
+        """Return the seconds to start a trainer. A token group shares the reading if no weight must be rounded."""
+        gib = self.read_gib(["transformer"])
+        if gpus > 1 and self._nodes.has_copy:
+            shared = gib / len(self._sizes.model.experts)  # Each rank reads a second expert by itself.
+            return START_S + (gib - shared + shared / gpus) / READ_GIB_S + shared / BROADCAST_GIB_S
+        return START_S + gib / READ_GIB_S
+
+    def load(self, process: layout.Process) -> float:
+        """Return the seconds to start a process of a pass."""
+        gib = self.read_gib(getattr(process.stages[0], "parts", ()))
+        return START_S + (gib + sum(SCORER_GIB.get(stage.name, 0.0) for stage in process.stages)) / READ_GIB_S
+
+    def clip(self, process: layout.Process, clip: Clip) -> float:
+        """Return how long the stages of a process work on a clip."""
+        generated = PHOTO_CLIP_S if clip.kind == STATIC_CLIP else self._costs.clip(clip.kind) / self._speed + DECODED_S
+        seconds = {**SCORED_S, "GenerateClips": generated}
+        return sum(seconds[stage.name] for stage in process.stages if stage.concerns(self.recipe, clip))
+
+    def step(self, stage: str, gpus: int = 1) -> float:
+        """Return the mean seconds of a step of "sft" or "hpo" on a token group of `gpus` GPUs."""
+        saved = self._split_s.get(stage, 0.0) * (1 - 1 / speedup(gpus))
+        return float((self._training_s[stage] - saved) / getattr(self.recipe, stage).steps)

@@ -1,0 +1,69 @@
+"""Generates the manual's simulated times, and its table of the bytes that a process reads."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from pathlib import Path
+
+from benchmarks.bench_fleet import BATCHES
+from benchmarks.simulated_run import simulate, simulate_arrivals
+from benchmarks.simulated_times import Nodes
+from magicid import markdown
+from magicid.planning import plan
+from magicid.recipe import Recipe
+
+
+def blocks(recipes: Mapping[str, Recipe]) -> dict[str, str]:
+    """Return the text of each generated block by its name, given the shipped GPU recipes by theirs."""
+    wan = recipes["wan-480p"]
+    video_s = plan.plan(wan.with_overrides({"backbone.compile": True})).served_videos(4)["fast"].total
+    trial = simulate_arrivals(recipes["wan-trial"], [0.0], 1, nodes=Nodes("rtx4090", gpus=1))
+    ratios = json.loads((Path(__file__).parent / "results/loading.json").read_text())
+    return {
+        "one-person": _one_person(wan),
+        "batches": _batches(recipes["hunyuan-480p"]),
+        "trial": f"On one RTX 4090, a simulated `wan-trial` run publishes its adapter after {60 * trial.first:.0f} "
+        f"minutes, and ends after {60 * trial.hours:.0f}.\n",
+        "bytes-read": markdown.table(
+            ["Process", "Bytes read, relative to the float32 files"],
+            [[process, f"{ratio:.2f}"] for process, ratio in ratios.items()],
+            1,
+        ),
+        "headline-times": "A person [borrows idle GPUs](docs/fleet.md#idle-gpus). In "
+        "[a simulation](docs/benchmarks.md#time-to-the-first-adapter), a `wan-480p` adapter takes\n"
+        f"{_minutes(wan, 8, Nodes())} minutes on a running node with eight H100s, and {_minutes(wan, 64, Nodes())} on "
+        "eight such nodes. In [fast mode](docs/fast-mode.md), a compiled replica on four H100s\n"
+        f"needs [an estimated {video_s:.1f} seconds](docs/benchmarks.md#one-fast-video) from a request to a verified "
+        "480p video.\n",
+    }
+
+
+def _minutes(recipe: Recipe, gpus: int, nodes: Nodes) -> str:
+    return f"{60 * simulate_arrivals(recipe, [0.0], gpus, nodes=nodes).first:.0f}"
+
+
+def _one_person(recipe: Recipe) -> str:
+    cluster_sizes = (1, 2, 4, 8, 16, 64)
+    cases = {
+        "Nodes with up to eight GPUs": (recipe, Nodes()),
+        "The same, if each node must first hash the model": (recipe, Nodes(has_hashes=False)),
+        "The same, without the 16-bit copy": (recipe, Nodes(has_copy=False)),
+        "The same, with `fleet.spread = false`": (recipe.with_overrides({"fleet.spread": False}), Nodes()),
+        "Nodes with one GPU, the default in `cluster/`": (recipe, Nodes(gpus=1)),
+    }
+    rows = [
+        [name, *(_minutes(settings, gpus, nodes) for gpus in cluster_sizes)]
+        for name, (settings, nodes) in cases.items()
+    ]
+    return markdown.table(["H100s in the cluster", *map(str, cluster_sizes)], rows, 1)
+
+
+def _batches(recipe: Recipe) -> str:
+    rows = []
+    for people, gpus, lost_after_h in BATCHES:
+        run = simulate(recipe, people, gpus, 3600 * lost_after_h)
+        hours = [f"{value:.1f} h" for value in (run.hours, run.first, run.between)]
+        rows.append([str(people), str(gpus), f"{lost_after_h:g} h" if lost_after_h else "–", *hours, f"{run.busy:.0%}"])
+    heads = ["People", "GPUs", "A node is lost after", "Duration", "First adapters", "A wave starts every", "GPUs busy"]
+    return markdown.table(heads, rows, 0)

@@ -1,0 +1,37 @@
+"""The simulation counts the bytes of the published files, hashing, and each kind of clip's own steps."""
+
+import pytest
+
+from benchmarks.simulated_run import clips, simulate_arrivals
+from benchmarks.simulated_times import DECODED_S, FLOAT32_PARTS, READ_GIB_S, START_S, Nodes, Times
+from magicid import recipe, video_models
+from magicid.schema import EVALUATION_CLIP, TRAINED_CLIP
+from ray_jobs.clips.layout import Process
+from ray_jobs.clips.stages import EncodePhotos, GenerateClips
+
+WAN = recipe.load("wan-480p")
+TRANSFORMER_BYTES, TEXT_BYTES, VAE_BYTES = 57.15e9, 22.7e9, 0.51e9  # in Wan-AI/Wan2.1-T2V-14B-Diffusers
+
+
+def reading_s(size):
+    return size / 2**30 / READ_GIB_S
+
+
+@pytest.mark.parametrize(("has_copy", "share"), [(False, 1), (True, 0.5)])
+def test_processes_read_the_published_files_or_their_copy(has_copy, share):
+    times = Times(WAN, Nodes(has_copy=has_copy))
+    assert times.load_trainer() - START_S == pytest.approx(reading_s(share * TRANSFORMER_BYTES), rel=0.01)
+    photos_s = times.load(Process((EncodePhotos,), 1, 1)) - START_S
+    assert photos_s == pytest.approx(reading_s(share * TEXT_BYTES + VAE_BYTES), rel=0.01)
+    assert FLOAT32_PARTS.keys() <= video_models.known().keys()
+
+
+def test_a_node_without_hashes_reads_the_original_and_the_copy_once():
+    first, later = (simulate_arrivals(WAN, [0.0], 1, nodes=Nodes(has_hashes=known)).first for known in (False, True))
+    assert 1 < 3600 * (first - later) / reading_s(1.5 * (TRANSFORMER_BYTES + TEXT_BYTES)) < 1.3
+
+
+def test_an_evaluation_clip_has_50_steps_instead_of_20():
+    times, generator = Times(WAN, Nodes()), Process((GenerateClips,), 1, 1)
+    evaluated, paired = (times.clip(generator, *clips(kind, 1)) - DECODED_S for kind in (EVALUATION_CLIP, TRAINED_CLIP))
+    assert evaluated / paired == pytest.approx(50 / 20)
