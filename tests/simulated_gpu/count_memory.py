@@ -102,8 +102,8 @@ def _adapter(backbone: full_size.FullSizeBackbone) -> dict[str, torch.Tensor]:
     rank, state = backbone.recipe.lora.rank, {}
     for name, layer in backbone.transformer.named_modules():
         if re.fullmatch(backbone.lora_target_modules(), name):
-            state[f"{name}.lora_A.weight"] = torch.empty(rank, layer.in_features)
-            state[f"{name}.lora_B.weight"] = torch.empty(layer.out_features, rank)
+            state[f"{name}.lora_A.weight"] = torch.zeros(rank, layer.in_features)
+            state[f"{name}.lora_B.weight"] = torch.zeros(layer.out_features, rank)
     return backbone.lora_state_dict(state)
 
 
