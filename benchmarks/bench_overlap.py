@@ -24,6 +24,7 @@ import torch
 from benchmarks.bench_mp4 import footage
 from magicid import recipe
 from magicid.clips import generation
+from magicid.rewards.built_in import OpticalFlow, PromptFollowing
 from magicid.rewards.dynamics import MotionReward
 from magicid.runs.directory import Run
 from magicid.schema import TRAINED_CLIP, Clip
@@ -82,14 +83,16 @@ class Generate(stages.GenerateClips):
 class Motion(stages.ScoreMotion):
     def setup(self) -> None:
         rewards = self.recipe.rewards
-        self.model = MotionReward(NoFlow(1, 1), window=rewards.motion_window, definition=rewards.definition)
+        self.reward = object.__new__(OpticalFlow)  # without loading its model
+        self.reward.network = MotionReward(NoFlow(1, 1), window=rewards.motion_window, definition=rewards.definition)
 
 
 class Semantics(stages.ScoreSemantics):
     torch_modules = ()
 
     def setup(self) -> None:
-        self.model = argparse.Namespace(score=lambda *_: 5.0)
+        self.reward = object.__new__(PromptFollowing)
+        self.reward.network = argparse.Namespace(score=lambda *_: 5.0)
 
 
 def main() -> None:

@@ -54,6 +54,7 @@ PLACES = {
     "magicid.lora_files": "magicid.adapters.lora_files",
     "magicid.manifests": "magicid.people.manifests",
     "magicid.memory": "magicid.planning.memory",
+    "magicid.models.download.plan": "magicid.planning.downloads",
     "magicid.originals": "magicid.people.originals",
     "magicid.people_lists": "magicid.people.lists",
     "magicid.people.consent_of_adapters": "magicid.adapters.refusals",
@@ -65,6 +66,7 @@ PLACES = {
     "magicid.provenance": "magicid.adapters.provenance",
     "magicid.people_lists.workbook_errors": "magicid.people.lists.workbooks",
     "magicid.published": "magicid.models.download",
+    "magicid.published.plan": "magicid.planning.downloads",
     "magicid.rehearsal": "magicid.planning.rehearsal",
     "magicid.rehearsal_parts": "magicid.planning.rehearsal_parts",
     "magicid.repository": "magicid.clips.wanted",
@@ -130,6 +132,10 @@ ALIASES = {
     "magicid.laboratory.people": {"Person": "StudySubject"},
     "magicid.laboratory.repositories": {"Start": "magicid.laboratory.training:Start"},
     "magicid.models.inspection.files": {"Files.told": "Files.display_name"},
+    "magicid.models.locations": {
+        name: f"magicid.planning.needed_models:{name}"
+        for name in ("NO_FOLDER", "model_folders", "model_locations", "optional_locations")
+    },
     "magicid.operations.erasure": {
         **{
             name: f"{_ERASURE_SEARCH}:{name}"
@@ -147,10 +153,11 @@ ALIASES = {
         "parameter_count": "magicid.planning.sizes:parameter_count",
         "parameters": "magicid.planning.sizes:parameters",
     },
+    "magicid.recipe.needed": {"USED": "magicid.recipe.clips:USED", "rewarded": "magicid.rewards.registry:rewarded"},
     "magicid.report.reading": {"Person": "IdentityData"},
     "magicid.rewards.selection": {
         "LOOKED_AT": "magicid.recipe.training:FACE_LOSS_FRAMES",
-        "USED": "magicid.recipe.needed:USED",
+        "USED": "magicid.recipe.clips:USED",
     },
     "magicid.storage": {"T": "magicid.storage.connection:T", "told": "wrap_storage_errors"},
     "magicid.terminal": {"told_plainly": "exits_on_error"},

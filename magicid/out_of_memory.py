@@ -10,33 +10,31 @@ from typing import Literal
 
 from magicid.errors import GpuMemoryError, RecipeError
 from magicid.recipe import Recipe
+from magicid.recipe.cluster import gpus_key
 
-Stage = Literal[
-    "generation", "decoding", "video encoding", "text encoding", "training", "steering", "motion", "semantics",
-    "evaluation",
-]  # fmt: skip
+Stage = Literal["generation", "decoding", "video encoding", "text encoding", "training", "steering", "evaluation"]
 
 _TEXT_ENCODER = ("memory.offload_text_encoder", True)
 _ACTIVATIONS = ("memory.offload_activations", True)
 _WHOLE_GPU = ("resources.generator.gpus", 1)
 _TILES = ("backbone.tile_vae", True)
 _FLOAT8 = ("backbone.storage_dtype", "float8")
-_SETTINGS: dict[Stage, tuple[tuple[str, object], ...]] = {  # lossless settings first
+_SETTINGS: dict[str, tuple[tuple[str, object], ...]] = {  # lossless settings first
     "generation": (_TEXT_ENCODER, _WHOLE_GPU, _FLOAT8),
     "decoding": (_TEXT_ENCODER, _WHOLE_GPU, _TILES, _FLOAT8),
     "video encoding": (_TEXT_ENCODER, _WHOLE_GPU, _TILES, _FLOAT8),
     "text encoding": (_TEXT_ENCODER, _WHOLE_GPU, _FLOAT8),
     "training": (_ACTIVATIONS, ("trainer.gradient_checkpointing", True), _FLOAT8),
     "steering": (_ACTIVATIONS, _TEXT_ENCODER, ("sampling.steering", 0)),
-    "motion": (("resources.motion.gpus", 1),),
-    "semantics": (("resources.semantics.gpus", 1),),
     "evaluation": (("resources.motion.gpus", 1),),
 }
 
 
 @contextmanager
-def explained(stage: Stage, recipe: Recipe) -> Iterator[None]:
+def explained(stage: Stage | str, recipe: Recipe) -> Iterator[None]:
     """Convert `torch.OutOfMemoryError` into `GpuMemoryError`, and free the tensors of the failed attempt.
+
+    `stage` is a `Stage` or the name of a reward.
 
     Raises:
         GpuMemoryError: the code in the block ran out of GPU memory.
@@ -63,10 +61,10 @@ def _out_of_memory_cause(error: BaseException | None) -> BaseException | None:
     return None
 
 
-def _advice(stage: Stage, recipe: Recipe) -> str:
+def _advice(stage: str, recipe: Recipe) -> str:
     """Return advice for an out-of-memory error, which suggests the first helpful setting that is not yet enabled."""
     otherwise = "check that no other process uses the GPU, or use a larger one; finished work is kept"
-    for key, value in _SETTINGS[stage]:
+    for key, value in _SETTINGS.get(stage, ((gpus_key(stage), 1),)):
         with suppress(RecipeError):  # the setting conflicts with another one
             if (changed := recipe.with_overrides({key: value})) != recipe:
                 where = " in a new run directory, because it changes results" if changed.changes(recipe) else ""

@@ -28,7 +28,7 @@ CANDIDATE_CLIP = "candidate"  # from an HPO checkpoint with V_t's prompts and se
 VALIDATION_CLIP = "validation"  # only in older runs: latents that a trainer wrote
 REWARDED = (BASE_CLIP, TRAINED_CLIP, STATIC_CLIP)  # the kinds that are scored and compared in pair selection
 
-REWARD_NAMES = ("identity", "motion", "semantics")  # the order of the columns of every rewards matrix (N, 3)
+REWARD_NAMES = ("identity", "motion", "semantics")  # the rewards that have their own columns and recipe keys
 
 # The values of `rewards.definition`. Scores of different definitions cannot be compared.
 FRAME_DEFINITION = "frame"  # each frame's largest face and all optical flow, as in the paper and in older runs
@@ -146,6 +146,23 @@ class ScoredClip(Clip):
     other_landmarks: list[list[list[float]]] | None = None  # (F, faces, 10)
     presence: float | None = None  # the fraction of the clip in which the person is visible or only briefly absent
     person_landmarks: list[list[float] | None] | None = None  # (F, 10); null where no face is surely the person's
+    extra_rewards: dict[str, float] = field(default_factory=dict)  # the recipe's `rewards.extra`, by name
+    extra_errors: dict[str, str] = field(default_factory=dict)
+    still_extra_rewards: dict[str, float] = field(default_factory=dict)  # those of its first frame held still
+
+    def reward(self, name: str) -> float | None:
+        """Return a built-in or extra reward, or None if the clip lacks it."""
+        return getattr(self, f"{name}_reward") if name in REWARD_NAMES else self.extra_rewards.get(name)
+
+    def reward_error(self, name: str) -> str | None:
+        """Return the reason why a reward failed, or None if it did not."""
+        return getattr(self, f"{name}_error") if name in REWARD_NAMES else self.extra_errors.get(name)
+
+    def with_reward_error(self, name: str, reason: str) -> ScoredClip:
+        """Return a copy that records why a reward failed."""
+        if name in REWARD_NAMES:
+            return dataclasses.replace(self, **{f"{name}_error": reason})  # type: ignore[arg-type]
+        return dataclasses.replace(self, extra_errors={**self.extra_errors, name: reason})
 
     @property
     def shows_no_face(self) -> bool:
@@ -189,13 +206,14 @@ class RewardRow:
     upper_front: bool
     lower_front: bool
     definition: str = FRAME_DEFINITION
+    extra: dict[str, float | None] = field(default_factory=dict, hash=False)  # raw, in the order of a pair's rewards
 
 
 @dataclass(frozen=True)
 class Pair:
     """One preference pair. The winner and the loser are stored as latents and share one prompt.
 
-    Rewards are raw values in the order identity, motion, semantics.
+    Rewards are raw values in the order identity, motion, semantics, followed by the extra rewards.
     """
 
     pair_id: str
@@ -227,6 +245,8 @@ class Candidate:
     clips: int | None = None  # the number of clips on which `semantics` was compared with step 0
     motion_kept: float | None = None  # its `Retention.motion`
     prompt_kept: float | None = None  # its `Retention.prompt`
+    extra: dict[str, float] = field(default_factory=dict, hash=False)  # the extra rewards that could be compared
+    tolerances: dict[str, float] = field(default_factory=dict, hash=False)  # their `Reward.tolerance`
 
 
 @dataclass(frozen=True)

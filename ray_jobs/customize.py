@@ -33,10 +33,11 @@ from magicid.backbones.prompt_length import prompt_length
 from magicid.clips import distillation, prompts
 from magicid.errors import AdapterError, MagicIDError, StorageError, cause
 from magicid.models.inspection.loaders import check_model
-from magicid.models.locations import is_remote, model_locations, require, resolve
+from magicid.models.locations import is_remote, require, resolve
 from magicid.outcomes import TrainResult
 from magicid.people import enrolment_queue
 from magicid.planning import plan
+from magicid.planning.needed_models import model_locations
 from magicid.recipe import Recipe
 from magicid.runs import handover, ledger
 from magicid.runs.attempts import Attempts
@@ -75,8 +76,8 @@ def train(identities: str | None, out: str, recipe_name: str, overrides: dict[st
         settings, explicit = run.recipe_for(recipe_name, overrides), recipe.explicit_keys(recipe_name, overrides)
     else:
         settings, explicit = run.recipe().with_overrides(overrides), set(overrides)
-        if not video_models.is_available(settings.backbone.kind):
-            recipe.load(recipe_name)  # only the operator's recipe can allow the model's import
+        if settings.rewards.extra or not video_models.is_available(settings.backbone.kind):
+            recipe.load(recipe_name)  # only the operator's recipe can allow an import
     connect(settings)
     try:
         return customize(settings, people, out, explicit=explicit)

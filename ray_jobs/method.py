@@ -16,6 +16,7 @@ from magicid.clips import wanted
 from magicid.errors import SelectionError
 from magicid.people.manifests import ManifestRow
 from magicid.recipe.needed import needs_base_clips
+from magicid.rewards import registry
 from magicid.runs.directory import faces_uri, hpo_folder
 from magicid.schema import Clip
 from ray_jobs import measuring, publishing, short_tasks
@@ -130,9 +131,8 @@ def choose_adapter(job: Job, person: WaveMember) -> None:
     follows_sft = person.hpo_round == 1
     sft_competes = follows_sft and rounds.may_fall_back(person.recipe)
     against_base = bool(person.recipe.hpo.motion_guidance)
-    choice = job.call(
-        short_tasks.choose_adapter, person.id, round_clips, clip_ids, person.hpo_round, sft_competes, against_base
-    )
+    rules = sft_competes, against_base, registry.tolerances(person.recipe)
+    choice = job.call(short_tasks.choose_adapter, person.id, round_clips, clip_ids, person.hpo_round, *rules)
     continues_served = bool(person.revision.continues)
     if accepted := rounds.accept(choice, person.recipe.hpo, person.rounds_started, continues_served=continues_served):
         checkpoint = person.candidates[accepted.step][0] if choice else person.trained["hpo"]

@@ -67,6 +67,8 @@ def choose_pairs(run: str, recipe: Recipe, identity_id: str, clip_ids: list[str]
             directory.write(faces_uri(identity_id, hpo_round), data.faces, FaceClip)
         pairs = data.selection.pairs
         directory.write(name, pairs, Pair)
+        if not pairs and (errors := [text for clip in data.clips for text in clip.extra_errors.values()]):
+            raise SelectionError(f"no preference pair could be made; {errors[0]}", "then run again")
     if not pairs:
         raise SelectionError("no preference pair could be made", f"see {dropped_uri(identity_id, hpo_round)}")
     counts = Counter({STATIC_PAIR: 0, DYNAMIC_PAIR: 0})  # always report the paper's two kinds, even if 0
@@ -82,6 +84,7 @@ def choose_adapter(
     hpo_round: int = 1,
     starts_from_sft: bool = False,
     against_base: bool = False,
+    tolerances: Mapping[str, float] | None = None,
 ) -> Choice | None:
     """Choose a round's best candidate by the rewards of its validation clips, and store the scores of all candidates.
 
@@ -91,6 +94,7 @@ def choose_adapter(
         round_clips: the ids of the clips of the base model and of the adapter from which the round started.
         kept: the ids of each checkpoint's validation clips, by HPO step. Their scores must already be stored.
         starts_from_sft, against_base: see `rounds.choose`.
+        tolerances: see `rounds.judge`.
 
     Raises:
         StorageError: rows cannot be read or written.
@@ -104,21 +108,23 @@ def choose_adapter(
     judged = stored(hpo_round)
     if kept and not judged:
         scored = _clip_reader(directory, identity_id)
-        judged = judge(scored(round_clips), {step: scored(names) for step, names in kept.items()})
+        judged = judge(scored(round_clips), {step: scored(names) for step, names in kept.items()}, tolerances)
     choice = choose(judged, stored(1), starts_from_sft=starts_from_sft, against_base=against_base)
     if choice and not any(candidate.chosen for candidate in judged):
         directory.write(candidates_uri(identity_id, hpo_round), choice.candidates, Candidate)
     return choice
 
 
-def is_worse(run: str, identity_id: str, served: list[str], new: list[str]) -> bool:
+def is_worse(
+    run: str, identity_id: str, served: list[str], new: list[str], tolerances: Mapping[str, float] | None = None
+) -> bool:
     """Return whether a new adapter validates worse than the served one, given the ids of their scored clips.
 
     Both are compared with the person's current photos. An adapter of which too many clips failed counts as worse.
     Raises StorageError.
     """
     served_clips, new_clips = map(_clip_reader(Run(run), identity_id), (served, new))
-    if judged := candidates.judge_round(served_clips, {1: new_clips}):
+    if judged := candidates.judge_round(served_clips, {1: new_clips}, tolerances):
         return len(judged) == 1 or candidates.is_worse(judged[1], judged[0])
     had_faces, has_faces = (any(c.identity_reward is not None for c in clips) for clips in (served_clips, new_clips))
     return had_faces and not has_faces

@@ -37,10 +37,11 @@ from rich.text import Text
 
 from magicid import recipe, storage
 from magicid.errors import BackboneError, MagicIDError, StorageError, cause
-from magicid.models.locations import is_remote, model_folders
+from magicid.models.locations import is_remote
 from magicid.operations.status import GO_ON
 from magicid.outcomes import Submission
 from magicid.people import sending
+from magicid.planning.needed_models import model_folders
 from magicid.recipe import Identities, Recipe
 from magicid.runs.directory import Run
 from magicid.version import COMMIT_VARIABLE, checkout_commit

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from magicid import recipe
-from magicid.models.locations import model_locations
-from magicid.recipe.needed import rewarded
+from magicid.planning.needed_models import model_locations
+from magicid.rewards.registry import rewarded
 from magicid.schema import CANDIDATE_CLIP
 
 

@@ -19,7 +19,7 @@ def error_of(stage, settings=None) -> GpuMemoryError:
     return caught.value
 
 
-@pytest.mark.parametrize("stage", get_args(Stage))
+@pytest.mark.parametrize("stage", [*get_args(Stage), "motion", "semantics", "exposure"])
 def test_the_error_names_the_stage_and_a_valid_option(stage):
     error = error_of(stage)
     assert f"during {stage} (CUDA out of memory. Tried to allocate 2.00 GiB)" in error.problem

@@ -39,9 +39,13 @@ _STILL_FRACTION = 0.02  # Motion below this fraction of the median clip's is noi
 
 
 def judge(
-    trained: Sequence[ScoredClip], kept: Mapping[int, Sequence[ScoredClip]], *, clip_by_clip: bool = True
+    trained: Sequence[ScoredClip],
+    kept: Mapping[int, Sequence[ScoredClip]],
+    *,
+    clip_by_clip: bool = True,
+    tolerances: Mapping[str, float] | None = None,
 ) -> list[Candidate]:
-    """Estimate the three rewards of the adapter from which a round started, and of each checkpoint of that round.
+    """Estimate the rewards of the adapter from which a round started, and of each checkpoint of that round.
 
     The starting adapter's estimates are its mean rewards over all of its clips. A checkpoint has only a few clips, so
     it is compared with the starting adapter on the seeds that all adapters share. If those are fewer than
@@ -65,6 +69,7 @@ def judge(
         trained: The starting adapter's scored clips of the person. In the first round, this is the SFT adapter.
         kept: The scored clips of each checkpoint, by HPO step.
         clip_by_clip: If false, the motion uses the ratio of the two means, which the liveliest clip dominates.
+        tolerances: The `Reward.tolerance` of each extra reward, by name. These are estimated like the likeness.
 
     Returns:
         The candidates in order of step, with the starting adapter at step 0. A checkpoint without a clip that counts
@@ -91,21 +96,28 @@ def judge(
         kept_motion = (means[1] + _LEAST_MOTION) / (baseline[1] + _LEAST_MOTION)
         if clip_by_clip and seeds:
             kept_motion = _kept_motion(start, clips, seeds)
-        semantics, compared = _estimate_semantics(start, clips, seeds)
+        semantics, compared = _estimate("semantics", start, clips, seeds)
+        extra = {name: _estimate(name, start, clips, seeds)[0] for name in tolerances or {}}
         candidates.append(
             Candidate(
                 step=step,
                 likeness=likeness + means[0] - baseline[0],
                 motion=motion * kept_motion,
                 video_uri=clips[min(seeds or clips)].video_uri,
-                semantics=semantics,
+                semantics=None if semantics is None else float(np.clip(semantics, 1, 10)),
                 clips=compared,
+                extra={name: value for name, value in extra.items() if value is not None},
+                tolerances=dict(tolerances or {}),
             )
         )
     return candidates
 
 
-def judge_round(trained: Sequence[ScoredClip], kept: Mapping[int, Sequence[ScoredClip]]) -> list[Candidate]:
+def judge_round(
+    trained: Sequence[ScoredClip],
+    kept: Mapping[int, Sequence[ScoredClip]],
+    tolerances: Mapping[str, float] | None = None,
+) -> list[Candidate]:
     """Return the result of `judge` for the checkpoints that have enough clips.
 
     If none has enough but the starting adapter has scored clips, the result holds only the starting adapter. Motion is
@@ -115,7 +127,8 @@ def judge_round(trained: Sequence[ScoredClip], kept: Mapping[int, Sequence[Score
     usable = {step: clips for step, clips in kept.items() if _has_enough_clips(clips)}
     if start and not usable:
         return [Candidate(0, *_mean_rewards(start, start), video_uri=start[min(start)].video_uri)]
-    return judge(trained, usable, clip_by_clip=any(clip.definition == ACTING_DEFINITION for clip in trained))
+    clip_by_clip = any(clip.definition == ACTING_DEFINITION for clip in trained)
+    return judge(trained, usable, clip_by_clip=clip_by_clip, tolerances=tolerances)
 
 
 def best(sft: Candidate, kept: Sequence[Candidate], current: Candidate | None = None) -> Candidate:
@@ -161,7 +174,8 @@ def is_worse(new: Candidate, current: Candidate, sft: Candidate | None = None) -
 
     It is worse if its likeness is lower by more than `LIKENESS_NOISE`, or if it keeps less than `MOTION_KEPT` of the
     motion reward or less than `SEMANTICS_KEPT` of the prompt reward. The limit for the prompt reward is lowered by two
-    standard errors, `2 * SEMANTICS_DEVIATION / sqrt(new.clips)`. A prompt reward of None is not compared.
+    standard errors, `2 * SEMANTICS_DEVIATION / sqrt(new.clips)`. A prompt reward of None is not compared. It is also
+    worse if an extra reward is lower by more than its tolerance.
 
     Args:
         new, current: Two candidates from the same call of `judge`.
@@ -170,7 +184,7 @@ def is_worse(new: Candidate, current: Candidate, sft: Candidate | None = None) -
             such a limit, `new` must not fall further.
     """
     sft = sft or current
-    return not (
+    return not all(_keeps_extra(name, new, current, sft) for name in new.extra) or not (
         _keeps_likeness(new, current) and _keeps_motion(new, current, sft) and _keeps_semantics(new, current, sft)
     )
 
@@ -192,6 +206,10 @@ def describe_loss(new: Candidate, current: Candidate) -> str:
         ("face similarity", current.likeness, new.likeness, _keeps_likeness(new, current)),
         ("motion", current.motion, new.motion, _keeps_motion(new, current, current)),
         ("prompt reward", current.semantics, new.semantics, _keeps_semantics(new, current, current)),
+        *(
+            (name, current.extra.get(name), now, _keeps_extra(name, new, current, current))
+            for name, now in new.extra.items()
+        ),
     )
     return ", ".join(f"{name} fell from {old:.2f} to {now:.2f}" for name, old, now, is_kept in rewards if not is_kept)
 
@@ -276,22 +294,27 @@ def _kept_motion(start: Mapping[int, ScoredClip], clips: Mapping[int, ScoredClip
     return float(np.minimum(ratios, max(_MAX_MOTION_RATIO, ratios.min())).mean())
 
 
-def _estimate_semantics(
-    start: Mapping[int, ScoredClip], clips: Mapping[int, ScoredClip], seeds: Iterable[int]
+def _estimate(
+    name: str, start: Mapping[int, ScoredClip], clips: Mapping[int, ScoredClip], seeds: Iterable[int]
 ) -> tuple[float | None, int]:
-    """Estimate the prompt reward of the adapter behind `clips`, and count the clips that could be compared."""
+    """Estimate a reward of the adapter behind `clips`, and count the clips that could be compared."""
     before, after = (
-        {seed: clip.semantics_reward for seed, clip in by_seed.items() if clip.semantics_reward is not None}
+        {seed: value for seed, clip in by_seed.items() if (value := clip.reward(name)) is not None}
         for by_seed in (start, clips)
     )
     changes = [after[seed] - before[seed] for seed in seeds if seed in before and seed in after]
     if not changes:
         return None, 0
-    return float(np.clip(np.mean(list(before.values())) + np.mean(changes), 1, 10)), len(changes)
+    return float(np.mean(list(before.values())) + np.mean(changes)), len(changes)
 
 
 def _keeps_likeness(new: Candidate, current: Candidate) -> bool:
     return new.likeness >= current.likeness - LIKENESS_NOISE
+
+
+def _keeps_extra(name: str, new: Candidate, current: Candidate, sft: Candidate) -> bool:
+    before = current.extra.get(name, -math.inf)
+    return new.extra[name] >= min(before, max(before, sft.extra.get(name, before)) - new.tolerances[name])
 
 
 def _keeps_motion(new: Candidate, current: Candidate, sft: Candidate) -> bool:

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field, replace
 
 from magicid.adapters import candidates, retention
 from magicid.recipe import Hpo, Recipe
+from magicid.rewards import registry
 from magicid.rewards.selection import Selection, select_pairs, with_faces, with_identity_reward, with_stills
 from magicid.schema import TRAINED_CLIP, Candidate, FaceClip, Identity, Retention, ScoredClip
 
@@ -86,7 +87,8 @@ def training_data(recipe: Recipe, identity: Identity, clips: Sequence[ScoredClip
     """
     scored = with_identity_reward(with_stills(clips), identity.references)
     shorter_side = min(recipe.sampling.height, recipe.sampling.width)
-    selection = select_pairs(identity.identity_id, scored, recipe.selection, shorter_side=shorter_side)
+    extra = [reward.name for reward in registry.extra(recipe)]
+    selection = select_pairs(identity.identity_id, scored, recipe.selection, shorter_side=shorter_side, extra=extra)
     faces = with_faces(scored) if recipe.hpo.trains_on_own_clips else []
     return TrainingData(scored, selection, faces, retention.at_start(scored))
 
@@ -101,14 +103,19 @@ def may_fall_back(recipe: Recipe) -> bool:
     return min(recipe.hpo.validation_clips, recipe.repository.trained_clips) >= candidates.FALLBACK_CLIPS
 
 
-def judge(round_clips: Sequence[ScoredClip], validation: Mapping[int, Sequence[ScoredClip]]) -> list[Candidate]:
+def judge(
+    round_clips: Sequence[ScoredClip],
+    validation: Mapping[int, Sequence[ScoredClip]],
+    tolerances: Mapping[str, float] | None = None,
+) -> list[Candidate]:
     """Score a round's starting adapter (step 0) and its checkpoints, against each other and against the base model.
 
     Args:
         round_clips: The clips of `wanted.round_clips`, with the person's identity reward.
         validation: The clips of each checkpoint by HPO step, also with that reward.
+        tolerances: The result of `registry.tolerances`.
     """
-    judged = candidates.judge_round([clip for clip in round_clips if clip.kind == TRAINED_CLIP], validation)
+    judged = candidates.judge_round([clip for clip in round_clips if clip.kind == TRAINED_CLIP], validation, tolerances)
     return retention.with_retention(judged, round_clips, validation)
 
 

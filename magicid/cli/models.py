@@ -11,7 +11,7 @@ from magicid.cli.options import RECIPE, load_recipe
 from magicid.terminal import OVERRIDES, exits_on_error, show
 
 if TYPE_CHECKING:
-    from magicid.models.download.plan import Wanted
+    from magicid.planning.downloads import Wanted
     from magicid.recipe import Recipe
 
 
@@ -31,7 +31,8 @@ def models(context: typer.Context, recipe_name: str = RECIPE) -> None:
 
     settings = load_recipe(recipe_name, context)
     from magicid.errors import BackboneError
-    from magicid.models.locations import is_remote, model_folders, optional_locations, resolve
+    from magicid.models.locations import is_remote, resolve
+    from magicid.planning.needed_models import model_folders, optional_locations
     from magicid.storage import public_name
 
     rows, missing, required = [], 0, model_folders(settings)
@@ -79,10 +80,10 @@ def fetch(
 
     settings = load_recipe(recipe_name, context)
     from magicid.errors import BackboneError, MagicIDError
-    from magicid.models.download import plan
-    from magicid.models.locations import model_folders
+    from magicid.planning import downloads
+    from magicid.planning.needed_models import model_folders
 
-    recipe_models = plan.wanted(settings, to)
+    recipe_models = downloads.wanted(settings, to)
     classifiers = _classifiers(moderation, to) if moderation else []
     required = recipe_models + classifiers
     missing = [model for model in required if not model.is_there()]
@@ -110,7 +111,7 @@ def fetch(
         rows.append([model.shown, origin, decimal(need.download), licence])
     if downloadable:
         show(["model folder", "from", "to download", "licence"], rows)
-        plan.check_room(downloadable, sum(need.disk for need in needs))
+        downloads.check_room(downloadable, sum(need.disk for need in needs))
         download_bytes = sum(need.download for need in needs)
         if download_bytes and not yes:
             if not sys.stdin.isatty():
@@ -161,8 +162,10 @@ def _prepare(settings: Recipe, model: Wanted) -> None:
 
 def _classifiers(policy_location: str, to: str) -> list[Wanted]:
     """Return each classifier of a moderation policy once. Any one of the rules that share it may give its source."""
-    from magicid.models.download import plan
     from magicid.moderation import labels, policy
+    from magicid.planning import downloads
 
     rules = sorted(labels.rules_by_key(policy.load(policy_location)), key=lambda entry: bool(entry[1].source))
-    return list({rule.model: plan.wanted_classifier(key, rule.model, rule.source, to) for key, rule in rules}.values())
+    return list(
+        {rule.model: downloads.wanted_classifier(key, rule.model, rule.source, to) for key, rule in rules}.values()
+    )

@@ -92,7 +92,7 @@ def keys(section: Section, before: str = "") -> Iterator[list[str]]:
         if hasattr(value, "model_fields_set"):
             yield from keys(value, f"{before}{name}.")
         else:
-            yield [f"{before}{name}", json.dumps(value, ensure_ascii=False), field.description or ""]
+            yield [f"{before}{name}", json.dumps(value, ensure_ascii=False, default=dict), field.description or ""]
 
 
 def summary(settings: Recipe) -> str:

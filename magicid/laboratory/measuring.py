@@ -7,7 +7,6 @@ import os
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Executor, Future, ProcessPoolExecutor
 from contextlib import contextmanager
-from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -15,20 +14,19 @@ from numpy.typing import NDArray
 
 from magicid.errors import RewardError
 from magicid.evaluation.metrics import Metrics, Sample
-from magicid.models.locations import resolve
 from magicid.recipe import Recipe
-from magicid.rewards.identity import IdentityReward, references_of
-from magicid.rewards.scoring import with_embeddings, with_semantics
-from magicid.rewards.semantics import SemanticsReward
+from magicid.rewards import registry
+from magicid.rewards.base import Reward
+from magicid.rewards.built_in import FaceSimilarity, OpticalFlow
+from magicid.rewards.identity import references_of
 from magicid.schema import ScoredClip
 
 Frames = NDArray[np.uint8]
 Video = tuple[Frames, int]  # A clip's frames (F, H, W, 3) and its frame rate.
-Kinds = Mapping[str, Sequence[str]]  # The kinds of clip that get each reward, from `magicid.recipe.needed.rewarded`.
+Kinds = Mapping[str, Sequence[str]]  # The kinds of clip that get each reward, from `registry.rewarded`.
 _BATCH = 16  # The number of clips per worker task.
 
-_identity: IdentityReward | None = None
-_semantics: SemanticsReward | None = None
+_rewards: dict[str, Reward] = {}
 _metrics: Metrics | None = None
 
 
@@ -49,10 +47,10 @@ class Measuring:
     def rewards(
         self, clips: Sequence[ScoredClip], videos: Sequence[Video], kinds: Kinds, rates_still_copies: bool = True
     ) -> Iterator[ScoredClip]:
-        """Submit clips for scoring, and yield them in order with their face embeddings and prompt rewards.
+        """Submit clips for scoring, and yield them in order with all rewards but motion.
 
         The caller computes the motion reward, whose network may need the GPU. If `rates_still_copies` is true, the
-        still copies also get a prompt reward.
+        still copies are scored too.
         """
         futures = [
             self._pool.submit(_score_rewards, clips[batch], videos[batch], kinds, rates_still_copies)
@@ -82,29 +80,21 @@ def _batch_slices(count: int) -> list[slice]:
 
 
 def _load_networks(recipe: Recipe) -> None:
-    global _identity, _semantics, _metrics
+    global _rewards, _metrics
     import torch
 
     torch.set_num_threads(1)
     os.environ["CUDA_VISIBLE_DEVICES"] = ""
-    _identity = IdentityReward.from_pretrained(
-        resolve(recipe.rewards.identity),
-        detection_size=recipe.rewards.detection_size,
-        detection_threshold=recipe.identities.detection_threshold,
-    )
-    _semantics = SemanticsReward.from_pretrained(
-        resolve(recipe.rewards.semantics),
-        frames=recipe.rewards.semantics_frames,
-        question=recipe.rewards.semantics_question,
-    )
+    _rewards = {name: reward(recipe) for name, reward in registry.declared(recipe).items() if reward is not OpticalFlow}
     _metrics = Metrics.from_recipe(recipe)
 
 
 def _embed_photos(photos: Frames) -> tuple[NDArray[np.float32], NDArray[np.float32]]:
-    assert _identity is not None
+    identity = _rewards[FaceSimilarity.name]
+    assert isinstance(identity, FaceSimilarity)
     assert _metrics is not None
     assert _metrics.faces is not None
-    for_reward, for_metric = (references_of(list(photos), faces) for faces in (_identity, _metrics.faces))
+    for_reward, for_metric = (references_of(list(photos), faces) for faces in (identity.network, _metrics.faces))
     if for_reward is None or for_metric is None:
         raise RewardError("no face was found in a person's photos", "use a recipe with the face world's recognisers")
     return for_reward, for_metric
@@ -113,17 +103,16 @@ def _embed_photos(photos: Frames) -> tuple[NDArray[np.float32], NDArray[np.float
 def _score_rewards(
     clips: Sequence[ScoredClip], videos: Sequence[Video], kinds: Kinds, rates_still_copies: bool
 ) -> list[ScoredClip]:
-    assert _identity is not None
-    assert _semantics is not None
     scored = []
     for clip, (frames, fps) in zip(clips, videos):
         rated = clip
-        if clip.kind in kinds.get("semantics", ()):
-            rated = with_semantics(clip, frames, fps, _semantics, rates_still_copies)
-        try:
-            scored.append(with_embeddings(rated, frames, _identity, fps))
-        except RewardError as error:
-            scored.append(replace(rated, identity_error=str(error)))
+        for name, reward in _rewards.items():
+            if clip.kind in kinds.get(name, ()):
+                try:
+                    rated = reward.apply(rated, frames, fps, rates_still_copies)
+                except RewardError as error:
+                    rated = rated.with_reward_error(name, str(error))
+        scored.append(rated)
     return scored
 
 

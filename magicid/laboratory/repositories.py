@@ -22,10 +22,10 @@ from magicid.errors import GenerationError
 from magicid.laboratory.measuring import Measuring
 from magicid.laboratory.people import CLASS_WORD, StudySubject
 from magicid.laboratory.training import Say
-from magicid.models import locations
 from magicid.recipe import STANDARD, Recipe
-from magicid.recipe.needed import rates_still_copies, rewarded
-from magicid.rewards.dynamics import MotionReward
+from magicid.recipe.needed import rates_still_copies
+from magicid.rewards.built_in import OpticalFlow
+from magicid.rewards.registry import rewarded
 from magicid.rewards.scoring import with_motion
 from magicid.runs.directory import Run, photo_uri
 from magicid.schema import Clip, Identity, ScoredClip
@@ -60,9 +60,7 @@ class Repositories:
         self._measuring = measuring
         self._say = say
         self._device = str(backbone.device)
-        rewards = backbone.recipe.rewards
-        motion_folder = locations.resolve(rewards.motion)
-        self._motion = MotionReward.from_pretrained(motion_folder, self._device, rewards.motion_window)
+        self._motion = OpticalFlow(backbone.recipe, self._device).network
         self._prompts = [prompt for prompt in load_prompts(backbone.recipe.prompts) if prompt.split == "training"]
         self._generators: dict[int, Generator] = {}  # by `repository.sampling_steps`
         self._scored: dict[tuple[Clip, _Scoring], ScoredClip] = {}

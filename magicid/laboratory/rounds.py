@@ -12,6 +12,7 @@ from magicid.laboratory.repositories import Repositories
 from magicid.laboratory.training import Trainer
 from magicid.models import locations
 from magicid.recipe import Recipe
+from magicid.rewards import registry
 from magicid.rewards.likeness import Likeness, person_of
 from magicid.rewards.recogniser import Recogniser
 from magicid.rewards.selection import with_identity_reward
@@ -105,7 +106,7 @@ class Rounds:
             step: with_likeness(self.repositories.validation_clips(self.settings, self.person, checkpoint))
             for step, checkpoint in checkpoints.items()
         }
-        judged = judge(with_likeness(clips), validation)
+        judged = judge(with_likeness(clips), validation, registry.tolerances(self.settings))
         return [replace(candidate, video_uri=None) for candidate in judged]  # A study does not keep its clips.
 
     def _train(self, adapter: LoraState, at: Sequence[int]) -> dict[int, LoraState]:

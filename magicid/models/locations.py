@@ -24,10 +24,19 @@ from magicid.models.download.hash_record import HASHES
 from magicid.models.inspection.files import FETCH, broken, single_file_error
 from magicid.models.record import RECORD, file_hashes
 from magicid.recipe import Recipe
-from magicid.recipe.needed import rewarded
 from magicid.storage import public_name, sha256_json
 
-NO_FOLDER = ("", "dis", "landmarks")  # Recipe values that are not model locations.
+__all__ = [
+    "base_sha256",
+    "folder_sha256",
+    "hashes_of_files",
+    "is_only_remote",
+    "is_remote",
+    "require",
+    "resolve",
+    "resolve_tokenizers",
+]
+
 _LIKE_AN_ID = re.compile(r"[\w-][\w.-]*/[\w.-]+")
 _WEIGHT_SUFFIXES = (".safetensors", ".onnx", ".json", ".txt", ".model")
 
@@ -99,30 +108,6 @@ def _path(location: str) -> Path:
     if location.startswith("world:"):
         return Path(str(resources.files("magicid.world"))) / "weights" / location.removeprefix("world:")
     return Path(location).expanduser()
-
-
-def model_locations(recipe: Recipe) -> dict[str, str]:
-    """Return a dict that maps recipe keys to model locations, for every model that a run of the recipe needs."""
-    locations = {"backbone.path": recipe.backbone.path}
-    locations |= {f"rewards.{key}": getattr(recipe.rewards, key) for key in rewarded(recipe)}
-    if recipe.evaluation.clips:
-        keys = ("identity", "motion", "pose", "clip", "video", "classifier")
-        locations |= {f"evaluation.{key}": getattr(recipe.evaluation, key) for key in keys}
-    if recipe.makes_fast_clips:
-        locations["fast.lora"] = recipe.fast.lora
-    if recipe.prompts.source == "transformers":
-        locations["prompts.model"] = recipe.prompts.model
-    return {key: location for key, location in locations.items() if location not in NO_FOLDER}
-
-
-def optional_locations(recipe: Recipe) -> dict[str, str]:
-    """Return the locations, by recipe key, of the models that only fast videos need. A run works without them."""
-    return {"fast.lora": recipe.fast.lora} if recipe.fast.lora and not recipe.makes_fast_clips else {}
-
-
-def model_folders(recipe: Recipe) -> list[str]:
-    """Return the location of every model that a run of the recipe needs."""
-    return list(model_locations(recipe).values())
 
 
 def folder_sha256(folder: Path, subfolders: tuple[str, ...] = ("",)) -> str:

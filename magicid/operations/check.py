@@ -17,16 +17,17 @@ from huggingface_hub import constants
 
 from magicid import extras
 from magicid.clips.prompts import load_prompts
-from magicid.errors import BackboneError, MagicIDError, RecipeError, StorageError
+from magicid.errors import BackboneError, MagicIDError, RecipeError, RewardError, StorageError
 from magicid.evaluation.paper import empty_columns
 from magicid.models.download import cache, sources
 from magicid.models.inspection.loaders import check_model, check_raft_file
-from magicid.models.locations import is_remote, model_locations, optional_locations, require, resolve
+from magicid.models.locations import is_remote, require, resolve
 from magicid.planning import fitting, memory
 from magicid.planning.detection import check_generation, local_gpus
+from magicid.planning.needed_models import model_locations, optional_locations
 from magicid.planning.sizes import Sizes, sizes
 from magicid.recipe import Recipe, shipped
-from magicid.recipe.needed import rewarded
+from magicid.rewards import registry
 from magicid.storage import check_creates_once, check_deletable, public_name
 
 Level = Literal["ok", "warning", "error"]
@@ -63,7 +64,13 @@ def check(
         gpu_gib: usable memory of one GPU. None uses `memory.gpu_gib`, or else this machine's smallest GPU.
         explicit: dotted recipe keys that the user set, which are not changed to fit the GPU.
     """
-    findings = [*licences(recipe), *_weights(recipe), *_evaluation(recipe)]
+    findings = []
+    try:
+        findings += [Finding("ok", "rewards.extra", f"imported {reward.name}", "") for reward in registry.extra(recipe)]
+    except RewardError as error:
+        findings.append(Finding("error", "rewards.extra", error.problem, error.action))
+        recipe = recipe.without_extra_rewards()
+    findings += [*licences(recipe), *_weights(recipe), *_evaluation(recipe)]
     findings += _speedups(recipe)
     findings += _memory(recipe, gpu_gib, explicit)
     findings += _cpus(recipe, cpus)
@@ -276,7 +283,8 @@ def _cpus(recipe: Recipe, cpus: float | None) -> Iterator[Finding]:
     # A GPU job is often checked on the submitting machine, so a shortage there is only a warning.
     wants_gpus = bool(resources.worker_gpus or resources.generator.gpus)
     supply = f"this machine's {available:g}" if is_local else f"{available:g}"
-    pools = resources.pool_cpus(rewarded(recipe)) if resources.generator.gpus else resources.generator.cpus
+    scorers = registry.needed(recipe) if resources.generator.gpus else []
+    pools = resources.generator.cpus + sum(reward.pool(recipe).cpus for reward in scorers)
     for subject, needed, keys in (
         ("CPUs for Ray Data", pools, "resources.*.cpus"),
         ("CPUs for training", resources.workers_per_slot * resources.worker_cpus, "resources.worker_cpus"),

@@ -47,7 +47,7 @@ def remove_hpo_results(run: Run, identity_id: str) -> None:
 
 
 def remove_incomplete_scores(run: Run, recipe: Recipe, identity_id: str) -> None:
-    """Remove the scores that lack a still copy's prompt reward, if the person's recipe needs that reward.
+    """Remove the scores that lack a still copy's prompt or extra rewards, if the person's recipe needs them.
 
     The job then scores the stored clips again. It notices a missing still copy by itself. Raises StorageError.
     """
@@ -55,7 +55,12 @@ def remove_incomplete_scores(run: Run, recipe: Recipe, identity_id: str) -> None
         return
     table = f"scored/{identity_id}"
     rows = run.read_parts(table, ScoredClip)
-    complete = [row for row in rows if not row.still_uri or row.semantics_reward is None or row.still_semantics]
+    complete = [row for row in rows if not row.still_uri or _has_rated_copy(row)]
     if len(complete) < len(rows):
         storage.remove(run.path(table))
         run.append(table, complete, ScoredClip)
+
+
+def _has_rated_copy(row: ScoredClip) -> bool:
+    has_semantics = row.semantics_reward is None or bool(row.still_semantics)
+    return has_semantics and row.extra_rewards.keys() <= row.still_extra_rewards.keys()

@@ -31,7 +31,7 @@ from magicid.people.originals import settings_sha256
 from magicid.people.permission import check_consent
 from magicid.people.photo_choice import ChosenPhoto, choose_photos
 from magicid.recipe import Recipe
-from magicid.recipe.needed import rewarded
+from magicid.rewards.registry import rewarded
 from magicid.runs.directory import photo_uri
 from magicid.schema import Identity
 from magicid.storage import join, public_text, write_bytes
@@ -71,7 +71,7 @@ def check_identity(
         identity_recipe = recipe.for_identity(row.overrides)
     except RecipeError as error:
         raise IdentityError(f"{row.id}: {error.problem}", error.action) from error
-    if missing := rewarded(identity_recipe).keys() - rewarded(recipe).keys():
+    if row.overrides and (missing := rewarded(identity_recipe).keys() - rewarded(recipe).keys()):
         raise IdentityError(
             f"{row.id}: its overrides need the reward {' and '.join(sorted(missing))}, which the run does not have",
             "remove the selection and hpo overrides, or start a run whose recipe uses that reward",

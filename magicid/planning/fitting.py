@@ -20,7 +20,10 @@ from magicid.planning import memory
 from magicid.planning.memory import MemoryNeed, Replica
 from magicid.planning.sizes import Sizes, published_sizes
 from magicid.recipe import Recipe
-from magicid.recipe.needed import rewarded
+from magicid.recipe.cluster import gpus_key
+from magicid.rewards import registry
+from magicid.rewards.base import Reward
+from magicid.rewards.built_in import OpticalFlow
 
 TRAINER, GENERATOR = "a training worker", "a generator of clips"  # keys of `magicid plan --json`
 MOTION, SEMANTICS, REPLICA = "the motion scorer", "the semantics scorer", "a serving replica"
@@ -30,13 +33,6 @@ _FLOAT8 = "backbone.storage_dtype"
 LOSSLESS: Mapping[str, Any] = {"memory.offload_text_encoder": True, "memory.offload_activations": True}
 LOSSY: Mapping[str, Any] = {"backbone.tile_vae": True, _FLOAT8: "float8"}
 """Recipe keys and their memory-saving values, from the least to the most harmful."""
-
-_SHARE_KEYS = {
-    TRAINER: "resources.worker_gpus",
-    GENERATOR: "resources.generator.gpus",
-    MOTION: "resources.motion.gpus",
-    SEMANTICS: "resources.semantics.gpus",
-}
 
 
 @dataclass(frozen=True)
@@ -104,8 +100,8 @@ class Fit:
         return [
             f"{key}={share:g} reserves less than the {self.needs[name].total:.1f} of {self.gpu_gib:g} GiB that {name} "
             "needs, so the processes on one GPU may run out of memory. Remove the setting to have it chosen."
-            for name, key in _SHARE_KEYS.items()
-            if name in self.needs and 0 < (share := _value(self.recipe, key)) < _share(self.needs[name], self.gpu_gib)
+            for name, key, share in _requested_shares(self.recipe)
+            if 0 < share < _share(self.needs[name], self.gpu_gib)
         ]
 
 
@@ -247,18 +243,32 @@ def _needs(recipe: Recipe, sizes: Sizes, replica: Replica | None) -> dict[str, M
     if replica is not None:
         return {REPLICA: memory.replica_memory(recipe, sizes, replica)}
     needs = {TRAINER: memory.training_memory(recipe, sizes), GENERATOR: memory.sampling_memory(recipe, sizes)}
-    if recipe.resources.motion.gpus:  # the evaluation's networks use this share too
-        needs[MOTION] = memory.motion_memory(recipe)
-    if recipe.resources.semantics.gpus and "semantics" in rewarded(recipe):
-        needs[SEMANTICS] = memory.semantics_memory(recipe, sizes)
-    return needs
+    return needs | {name: memory.reward_memory(reward, recipe, sizes) for name, reward in _gpu_scorers(recipe).items()}
+
+
+def _gpu_scorers(recipe: Recipe) -> dict[str, type[Reward]]:
+    """Return the rewards that run on a GPU and declare their size, by process name."""
+    return {
+        f"the {name} scorer": reward
+        for name, reward in registry.declared(recipe).items()
+        if reward.parameters and reward.pool(recipe).gpus
+        if reward.is_needed(recipe) or reward is OpticalFlow  # the evaluation's networks use its share too
+    }
+
+
+def _requested_shares(recipe: Recipe) -> Iterator[tuple[str, str, float]]:
+    """Yield the name of each of a job's processes, with the recipe key and the value of its GPU fraction."""
+    yield TRAINER, "resources.worker_gpus", recipe.resources.worker_gpus
+    yield GENERATOR, "resources.generator.gpus", recipe.resources.generator.gpus
+    for name, reward in _gpu_scorers(recipe).items():
+        yield name, gpus_key(reward.name), reward.pool(recipe).gpus
 
 
 def _with_shares(found: Fit, explicit: Collection[str]) -> Fit:
     shares = {
-        key: max(_value(found.recipe, key), _share(found.needs[name], found.gpu_gib))
-        for name, key in _SHARE_KEYS.items()
-        if name in found.needs and key not in explicit and _value(found.recipe, key)
+        key: max(share, _share(found.needs[name], found.gpu_gib))
+        for name, key, share in _requested_shares(found.recipe)
+        if share and key not in explicit
     }
     return replace(found, recipe=found.recipe.with_overrides(shares))
 

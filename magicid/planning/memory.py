@@ -15,8 +15,9 @@ from dataclasses import dataclass
 
 from magicid.planning.sizes import Sizes
 from magicid.recipe import Recipe
-from magicid.rewards import FACE_PIXELS, flow_batch
-from magicid.schema import FRAME_DEFINITION
+from magicid.rewards import FACE_PIXELS
+from magicid.rewards.base import Reward
+from magicid.rewards.built_in import OpticalFlow, PromptFollowing
 
 GIB = 2**30
 CUDA_OVERHEAD_GIB = 1.5  # per process: the CUDA context, cuDNN's workspaces and fragmentation
@@ -146,32 +147,21 @@ def replica_memory(recipe: Recipe, size: Sizes, replica: Replica) -> MemoryNeed:
     return _need(weights + _RECOGNISER_BYTES, adapters, max(generating, face), host, on_gpu=True)
 
 
-def motion_memory(recipe: Recipe) -> MemoryNeed:
-    """Estimate the peak GPU memory of the motion reward's optical-flow model, RAFT (large).
+def reward_memory(reward: type[Reward], recipe: Recipe, size: Sizes | None = None) -> MemoryNeed:
+    """Estimate the peak GPU memory of a reward's scorer. `size` gives the actual size of the vision-language model."""
+    parameters = size.semantics_parameters if size and reward is PromptFollowing else reward.parameters
+    weights = parameters * reward.parameter_bytes
+    return _need(weights, 0.0, reward.activation_bytes(recipe), weights, on_gpu=True)
 
-    RAFT correlates every 8x8-pixel cell of one frame with every cell of the next. It processes a few frame pairs at
-    once.
-    """
-    pixels = recipe.sampling.height * recipe.sampling.width
-    cells = pixels // 64
-    correlations = cells**2
-    batch = max(1, min(flow_batch(cells), recipe.sampling.frames - 1))
-    # The peak is either where the correlation pyramid is built, or where the encoders run beside it.
-    activations = batch * max(13.4 * correlations + 70 * pixels, 5.4 * correlations + 400 * pixels)
-    if recipe.rewards.definition != FRAME_DEFINITION:
-        # Aligned pairs share no frames, so twice as many frames are encoded.
-        activations = max(activations, batch * 2 * 430 * pixels)
-    return _need(5.3e6 * 4, 0.0, activations, 0.0, on_gpu=True)
+
+def motion_memory(recipe: Recipe) -> MemoryNeed:
+    """Return the `reward_memory` of the motion reward."""
+    return reward_memory(OpticalFlow, recipe)
 
 
 def semantics_memory(recipe: Recipe, size: Sizes) -> MemoryNeed:
-    """Estimate the peak GPU memory of the vision-language reward model in bfloat16.
-
-    The activations are estimated for Qwen2.5-VL-7B, even if the recipe names another model.
-    """
-    pixels = recipe.rewards.semantics_frames * recipe.sampling.height * recipe.sampling.width
-    weights = 2 * size.semantics_parameters
-    return _need(weights, 0.0, 150 * pixels, weights, on_gpu=True)
+    """Return the `reward_memory` of the prompt reward."""
+    return reward_memory(PromptFollowing, recipe, size)
 
 
 def adapter_bytes(recipe: Recipe, size: Sizes) -> int:

@@ -279,7 +279,7 @@ def of_run(recipe: Recipe) -> Plan | None:
     if not recipe.resources.worker_gpus:
         return None
     try:
-        return plan(recipe)
+        return plan(recipe.without_extra_rewards())  # The times exclude rewards, whose packages may be absent.
     except MagicIDError:
         return None
 

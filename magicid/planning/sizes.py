@@ -13,9 +13,10 @@ from magicid import video_models
 from magicid.errors import BackboneError
 from magicid.models.locations import is_remote, resolve
 from magicid.recipe import Recipe
+from magicid.rewards.built_in import PromptFollowing
 from magicid.video_models.base import Parameters, VideoModel
 
-QWEN_VL_7B_PARAMETERS = 8.3e9
+QWEN_VL_7B_PARAMETERS = PromptFollowing.parameters
 DISTILLATION_PARAMETERS = 3.3e8  # per expert; by their ranks, the published LoRAs have 307 to 330 million
 _ITEM_BYTES = {"F64": 8, "F32": 4, "F16": 2, "BF16": 2, "F8_E4M3": 1, "I64": 8, "I32": 4, "I8": 1, "U8": 1}
 

@@ -7,9 +7,15 @@ from typing import Annotated, Literal
 import pydantic
 from pydantic import Field
 
+from magicid import external
 from magicid.recipe.fast import Quality
-from magicid.recipe.hashing import AddedLater, Hash, NotHashed
-from magicid.recipe.section import Section
+from magicid.recipe.hashing import AddedLater, Hash, NotHashed, StoredIfUsed
+from magicid.recipe.section import ImportingSection, Section
+from magicid.schema import REWARD_NAMES
+
+EXTRA_MODELS = "rewards.extra_models."  # The prefix of the keys that name the models of extra rewards.
+USED = {"id": REWARD_NAMES[:1], "id+dy": REWARD_NAMES[:2], "all": REWARD_NAMES}
+"""The built-in rewards that decide dominance, for each value of `selection.rewards`."""
 
 
 class Prompts(Section):
@@ -59,8 +65,8 @@ class Repository(Section):
     )
 
 
-class Rewards(Section):
-    """The three reward models."""
+class Rewards(ImportingSection):
+    """The three built-in reward models, and rewards from other packages."""
 
     identity: str = Field(
         description="Face models for the identity reward: a folder with a detector and a recogniser in ONNX "
@@ -98,6 +104,25 @@ class Rewards(Section):
     motion_range: tuple[float, float] = Field(
         (0.0, 20.0), description="Raw motion rewards that reports display as 1 and 10, in pixels per frame."
     )
+    extra: Annotated[tuple[str, ...], StoredIfUsed()] = Field(
+        (),
+        description="Rewards from other packages, each as `package.module:Class`. Each is a further axis of the "
+        "Pareto fronts, whatever `selection.rewards` is.",
+    )
+    extra_models: Annotated[dict[str, str], StoredIfUsed()] = Field(
+        {}, description="Model locations that replace those of the extra rewards' classes, by reward name."
+    )
+
+    def _allowed_imports(self) -> list[str]:
+        return [path for path in self.extra if external.REWARDS.is_allowed(path)]
+
+    @pydantic.field_validator("extra", mode="before")
+    @classmethod
+    def _are_import_paths(cls, value: object) -> object:
+        paths = value if isinstance(value, list | tuple) else [value]
+        if not all(isinstance(path, str) and external.is_import_path(path) for path in paths):
+            raise ValueError("each reward must be named as package.module:Class")
+        return paths
 
     @pydantic.field_validator("identity_range", "motion_range")
     @classmethod
@@ -132,8 +157,8 @@ class Selection(Section):
     )
     rewards: Literal["id", "id+dy", "all"] = Field(
         "all",
-        description="Rewards that decide dominance: identity only, identity and motion, or all three (the paper's "
-        "Table 3).",
+        description="Built-in rewards that decide dominance: identity only, identity and motion, or all three (the "
+        "paper's Table 3).",
     )
     static_prompt: Literal["loser", "own"] = Field(
         "loser",

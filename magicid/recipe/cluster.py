@@ -8,8 +8,9 @@ from typing import Annotated
 import pydantic
 from pydantic import Field
 
-from magicid.recipe.hashing import NoEffect, NotHashed
+from magicid.recipe.hashing import NoEffect, NotHashed, StoredIfUsed
 from magicid.recipe.section import Section
+from magicid.schema import REWARD_NAMES
 
 
 class Pool(Section):
@@ -34,6 +35,18 @@ class Pool(Section):
     )
 
 
+class ExtraPool(Section):
+    """The resources that replace those of an extra reward's class."""
+
+    cpus: Annotated[float | None, StoredIfUsed()] = Field(None, gt=0)
+    gpus: Annotated[float | None, StoredIfUsed()] = Field(None, ge=0, le=1)
+
+
+def gpus_key(reward: str) -> str:
+    """Return the recipe key of the GPU fraction that a reward's scorer requests."""
+    return f"resources.{reward}.gpus" if reward in REWARD_NAMES else f"resources.extra.{reward}.gpus"
+
+
 class Resources(Section):
     """How many processes run, and the CPUs and GPUs that each requests."""
 
@@ -51,9 +64,12 @@ class Resources(Section):
     identity: Pool = Pool()
     motion: Pool = Pool()
     semantics: Pool = Pool()
+    extra: Annotated[dict[str, ExtraPool], StoredIfUsed()] = Field(
+        {}, description="`cpus` and `gpus` that replace those of the extra rewards' classes, by reward name."
+    )
 
-    def pool_cpus(self, rewards: Iterable[str] = ("identity", "motion", "semantics")) -> float:
-        """Return the total CPUs needed to run one clip generator plus one scorer for each reward in `rewards`."""
+    def pool_cpus(self, rewards: Iterable[str] = REWARD_NAMES) -> float:
+        """Return the total CPUs needed to run one clip generator plus one scorer for each named built-in reward."""
         pools: list[Pool] = [self.generator, *(getattr(self, name) for name in rewards)]
         return sum(pool.cpus for pool in pools)
 

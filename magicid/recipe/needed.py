@@ -1,16 +1,11 @@
-"""Decides which kinds of clips and which reward models a recipe needs.
-
-All code that loads, downloads, checks or plans for a reward model uses these functions.
-"""
+"""Decides which kinds of clips a recipe needs."""
 
 from __future__ import annotations
 
 from magicid.recipe.clips import Selection
 from magicid.recipe.whole import Recipe
-from magicid.schema import BASE_CLIP, CANDIDATE_CLIP, REWARD_NAMES, REWARDED, TRAINED_CLIP
 
-USED = {"id": REWARD_NAMES[:1], "id+dy": REWARD_NAMES[:2], "all": REWARD_NAMES}
-"""The rewards that decide dominance, for each value of `selection.rewards`."""
+__all__ = ["needs_base", "needs_base_clips", "needs_still", "rates_still_copies"]
 
 
 def needs_base(settings: Selection) -> bool:
@@ -29,22 +24,5 @@ def needs_still(settings: Selection) -> bool:
 
 
 def rates_still_copies(settings: Selection) -> bool:
-    """Return whether still copies get a prompt reward, which they need only to compete with other clips."""
+    """Return whether still copies get the prompt and extra rewards, which they need only to compete."""
     return settings.still_copies == "compete"
-
-
-def rewarded(recipe: Recipe) -> dict[str, tuple[str, ...]]:
-    """Map each reward that the recipe uses ("identity", "motion", "semantics") to the kinds of clips that it scores.
-
-    "identity" is always present, because its face recogniser also checks the photos.
-    """
-    settings, hpo = recipe.selection, recipe.hpo
-    if not hpo.steps:
-        return {"identity": ()}
-    used = USED[settings.rewards] if needs_base(settings) else ()
-    kinds: dict[str, tuple[str, ...]] = {"identity": (*REWARDED, CANDIDATE_CLIP)}
-    if "motion" in used or settings.still_pairs or hpo.validates or hpo.motion_guidance:
-        kinds["motion"] = kinds["identity"]
-    if "semantics" in used and settings.dynamic_pairs:
-        kinds["semantics"] = (BASE_CLIP, TRAINED_CLIP, CANDIDATE_CLIP)  # A photo has no prompt to follow.
-    return kinds

@@ -10,9 +10,9 @@ from importlib import resources
 from pathlib import Path
 from typing import Any
 
+from magicid import external, video_models
 from magicid.errors import RecipeError
 from magicid.recipe.whole import Recipe, parse_value, set_dotted, validate
-from magicid.video_models import external
 
 _STORED_NAME = "recipe.toml"  # The recipe in a run directory.
 _SHARED_SETTINGS = {"_measured", "_motion"}  # Shipped files that recipes extend, but that are not complete recipes.
@@ -57,9 +57,9 @@ def _toml(value: Any) -> str:
 def load(name_or_path: str | Path, overrides: dict[str, Any] | None = None) -> Recipe:
     """Read the operator's recipe: a shipped recipe by name, or a TOML file.
 
-    If `backbone.kind` is an import path, the model is imported. A file named `recipe.toml` counts as a run's stored
-    recipe, which can only name a model that is allowed already (see `magicid.video_models.external`). So does a
-    symbolic link to it. A copy under another name is trusted, so check its `backbone.kind` first.
+    This allows the import paths in `backbone.kind` and `rewards.extra` (see `magicid.external`), and imports the video
+    model. A file named `recipe.toml` counts as a run's stored recipe, which allows nothing. So does a symbolic link to
+    it. A copy under another name is trusted, so check those keys first.
 
     Raises:
         RecipeError: the recipe does not exist, is not TOML, or has an unknown key or an invalid value.
@@ -67,12 +67,17 @@ def load(name_or_path: str | Path, overrides: dict[str, Any] | None = None) -> R
     """
     name = str(name_or_path)
     values = _overridden(_values(_read(name), name), overrides)
+    is_trusted = _STORED_NAME not in (Path(name).name, Path(name).resolve().name)
     match values:
         case {"backbone": {"kind": str(kind)}} if external.is_import_path(kind):
-            if _STORED_NAME not in (Path(name).name, Path(name).resolve().name):
+            if is_trusted:
                 external.allow(kind)
-            external.load(kind)
-    return validate(values, name)
+            video_models.get(kind)
+    recipe = validate(values, name)
+    if is_trusted:
+        for path in recipe.rewards.extra:
+            external.allow(path)
+    return recipe
 
 
 def explicit_keys(name_or_path: str | Path, overrides: dict[str, Any] | None = None) -> set[str]:

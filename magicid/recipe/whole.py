@@ -184,6 +184,10 @@ class Recipe(Section):
         """Return a copy of the recipe that has no distillation LoRA and generates only standard clips."""
         return self.with_overrides({"fast.lora": "", "repository.quality": STANDARD, "evaluation.quality": STANDARD})
 
+    def without_extra_rewards(self) -> Recipe:
+        """Return a copy of the recipe that has only the built-in rewards, and so needs no other reward's package."""
+        return self.with_overrides({"rewards.extra": (), "rewards.extra_models": {}, "resources.extra": {}})
+
     def width_for(self, people: int) -> int:
         """Return the width in pixels of a clip that shows `people` people."""
         person_width = self.backbone.person_width

@@ -74,8 +74,8 @@ class Reason:
 class Side:
     """The winning or losing clip of a preference pair, as the report shows it.
 
-    A static clip is shown as `picture` instead of `video`. `rewards` holds the unscaled identity, motion and prompt
-    rewards, in that order.
+    A static clip is shown as `picture` instead of `video`. `rewards` holds the unscaled rewards, in the order of
+    `pareto.labels`.
     """
 
     kind: str
@@ -141,6 +141,7 @@ def build_report(run: Run, limit: int = 50) -> str:
         planes=plane.planes([line for line in lines if line.identity_id == chart_identity]),
         planes_of=chart_identity,
         retention=retention,
+        pareto=pareto,
         retention_cells=_retention_cells(contents.people),
         metrics={name: Scale.over(values or [0.0], 0, 120, margin=0.04) for name, values in axes.items()},
         column_groups=comparison.column_groups(metrics),

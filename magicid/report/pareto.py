@@ -13,6 +13,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from magicid.report.scale import Scale
+from magicid.rewards.built_in import BUILT_IN
 from magicid.schema import REWARD_NAMES, MetricRow, Pair, RewardRow
 
 LEFT, RIGHT, TOP, BOTTOM = 40.0, 432.0, 20.0, 300.0  # The plot area of both charts, in pixels.
@@ -143,14 +144,25 @@ def shown(pairs: Sequence[Pair], count: int) -> list[Pair]:
     return [pair for *_, pair in sorted(order, key=lambda entry: entry[:3])[:count]]
 
 
+def extra_names(clips: Sequence[RewardRow]) -> list[str]:
+    """Return the names of the extra rewards. They come from the rows, because their packages may be absent."""
+    return list(clips[0].extra) if clips else []
+
+
+def labels(clips: Sequence[RewardRow]) -> list[str]:
+    """Return the displayed name of each of a pair's rewards."""
+    return [*(reward.label for reward in BUILT_IN), *extra_names(clips)]
+
+
 def lessons(clips: Sequence[RewardRow], pairs: Sequence[Pair]) -> dict[str, int]:
     """Find the reward in which each pair's winner leads its loser by the most.
 
-    The result maps each pair id to 0 (identity), 1 (motion) or 2 (prompt). Rewards have different units, so each lead
-    is divided by that reward's standard deviation over `clips`. Missing rewards are ignored, and a pair is omitted if
-    its two clips have no reward in common.
+    The result maps each pair id to an index into `labels`. Rewards have different units, so each lead is divided by
+    that reward's standard deviation over `clips`. Missing rewards are ignored, and a pair is omitted if its two clips
+    have no reward in common.
     """
     columns = [[getattr(clip, name) for clip in clips] for name in REWARD_NAMES]
+    columns += [[clip.extra.get(name) for clip in clips] for name in extra_names(clips)]
     spread = [float(np.std([value for value in column if value is not None] or [0.0])) or 1.0 for column in columns]
     largest_lead = {}
     for pair in pairs:

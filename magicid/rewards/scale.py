@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from magicid.recipe import Rewards
 from magicid.rewards.selection import Selection
-from magicid.schema import RewardRow, ScoredClip, from_row, to_row
+from magicid.schema import REWARD_NAMES, RewardRow, ScoredClip, from_row, to_row
 
 LOWEST, HIGHEST = 1.0, 10.0
 
@@ -52,8 +52,9 @@ def reward_rows(scored: Sequence[ScoredClip], selected: Selection, settings: Rew
     upper, lower = set(selected.upper), set(selected.lower)
     rows = []
     for clip in scored:
-        raw = {"identity": clip.identity_reward, "motion": clip.motion_reward, "semantics": clip.semantics_reward}
+        raw = {name: clip.reward(name) for name in REWARD_NAMES}
+        extra = {name: clip.reward(name) for name in selected.extra}
         shown = {f"{name}_scaled": value for name, value in scaled_rewards(**raw, settings=settings).items()}
         fronts = {"upper_front": clip.clip_id in upper, "lower_front": clip.clip_id in lower}
-        rows.append(from_row(RewardRow, {**to_row(clip), **raw, **shown, **fronts}))
+        rows.append(from_row(RewardRow, {**to_row(clip), **raw, **shown, **fronts, "extra": extra}))
     return rows

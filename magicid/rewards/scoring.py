@@ -1,7 +1,6 @@
-"""Fills in a clip's reward columns from its pixels, for the training job and for the laboratory.
+"""Fills in the columns of the built-in rewards from a clip's pixels.
 
-`frames` are the uint8 RGB frames (F, H, W, 3) of the clip's stored MP4. `magicid.recipe.needed.rewarded` says which
-kinds of clip get which reward. This module does not import torch, so a process that only scores faces starts quickly.
+`frames` are the uint8 RGB frames (F, H, W, 3) of the clip's stored MP4. This module imports no model library.
 """
 
 from __future__ import annotations
@@ -13,12 +12,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from magicid.errors import RewardError
-from magicid.rewards.identity import IdentityReward
-from magicid.rewards.matching import MAX_FACES
+from magicid.rewards.still_copies import still_frames
 from magicid.schema import FRAME_DEFINITION, NO_FACE, STATIC_CLIP, ScoredClip
 
 if TYPE_CHECKING:
     from magicid.rewards.dynamics import MotionReward
+    from magicid.rewards.identity import IdentityReward
     from magicid.rewards.semantics import SemanticsReward
 
 
@@ -32,6 +31,8 @@ def with_embeddings(
     Raises:
         RewardError: No frame shows a face.
     """
+    from magicid.rewards.matching import MAX_FACES
+
     limit = 1 if clip.definition == FRAME_DEFINITION else MAX_FACES
     found = model.detect_all(frames[:1] if clip.kind == STATIC_CLIP else frames, limit)  # A photo's frames are equal.
     if not any(found):
@@ -67,4 +68,4 @@ def with_semantics(
     clip = replace(clip, semantics_reward=model.score(frames, clip.prompt, fps))
     if not (clip.still_uri and rates_still_copies):
         return clip
-    return replace(clip, still_semantics=model.score(np.repeat(frames[:1], len(frames), axis=0), clip.prompt, fps))
+    return replace(clip, still_semantics=model.score(still_frames(frames), clip.prompt, fps))

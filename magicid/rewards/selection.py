@@ -17,7 +17,8 @@ adapter then also gets a still copy, which repeats its first frame. With `select
 moves wins against its own copy, so that winner and loser differ in nothing but motion. With "compete", the copies
 compete in the Pareto fronts like any other clip.
 
-A clip that has a cut or loses the person never wins a pair.
+A clip that has a cut or loses the person never wins a pair. Each of the recipe's `rewards.extra` is a further axis of
+the fronts.
 
 Stored tables and messages use these symbols:
 
@@ -38,11 +39,11 @@ from numpy.typing import NDArray
 
 from magicid import recipe
 from magicid.errors import SelectionError
-from magicid.recipe.needed import USED
+from magicid.recipe.clips import USED
 from magicid.rewards.fronts import dominance, dominates, lower_front, upper_front
 from magicid.rewards.still_copies import least_motion, with_stills
 from magicid.rewards.stored_faces import with_faces, with_identity_reward
-from magicid.schema import BASE_CLIP, STATIC_CLIP, STILL_CLIP, TRAINED_CLIP, Pair, Rejected, ScoredClip
+from magicid.schema import BASE_CLIP, REWARD_NAMES, STATIC_CLIP, STILL_CLIP, TRAINED_CLIP, Pair, Rejected, ScoredClip
 from magicid.storage import sha256_json
 
 __all__ = [
@@ -64,16 +65,23 @@ class Selection:
         dropped: the excluded clips and pairs, with the reasons.
         upper: the ids of the clips that no other clip beats in every reward (the upper Pareto front).
         lower: the ids of the clips that beat no other clip in every reward (the lower Pareto front).
+        extra: the names of the extra rewards, in their order in each pair.
     """
 
     pairs: list[Pair] = field(default_factory=list)
     dropped: list[Rejected] = field(default_factory=list)
     upper: list[str] = field(default_factory=list)
     lower: list[str] = field(default_factory=list)
+    extra: tuple[str, ...] = ()
 
 
 def select_pairs(
-    identity_id: str, scored: Sequence[ScoredClip], settings: recipe.Selection, *, shorter_side: int = 0
+    identity_id: str,
+    scored: Sequence[ScoredClip],
+    settings: recipe.Selection,
+    *,
+    shorter_side: int = 0,
+    extra: Sequence[str] = (),
 ) -> Selection:
     """Select the preference pairs of one identity.
 
@@ -102,6 +110,7 @@ def select_pairs(
         settings: the recipe's `selection` section.
         shorter_side: the shorter side of the clips' frames, in pixels. In large frames, a clip must move more to beat
             its still copy. With 0, that limit is not scaled.
+        extra: the names of further rewards that count in the fronts. A clip that lacks one is in no dynamic pair.
 
     Returns:
         The selection. If no pair can be formed, `pairs` is empty and `dropped` gives the reasons.
@@ -109,15 +118,15 @@ def select_pairs(
     Raises:
         SelectionError: the clips were scored by different reward definitions.
     """
-    pairing = _Pairing(identity_id, settings)
-    names = USED[settings.rewards]
+    pairing = _Pairing(identity_id, settings, tuple(extra))
+    names, static_names = (*USED[settings.rewards], *extra), USED[settings.rewards][:2]
     clips = pairing.usable(scored)
 
     def complete(names: Sequence[str], *kinds: str) -> list[ScoredClip]:
         return pairing.complete([clip for clip in clips if clip.kind in kinds], names)
 
-    sampled = complete(names if settings.dynamic_pairs else names[:2], BASE_CLIP, TRAINED_CLIP)
-    photos = complete(names[:2], STATIC_CLIP) if settings.static_pairs else []
+    sampled = complete(names if settings.dynamic_pairs else static_names, BASE_CLIP, TRAINED_CLIP)
+    photos = complete(static_names, STATIC_CLIP) if settings.static_pairs else []
     pairs = pairing.static_pairs(photos, [clip for clip in sampled if clip.kind == BASE_CLIP])
     stills = [clip for clip in clips if clip.kind == STILL_CLIP]
     compared = sampled
@@ -129,7 +138,7 @@ def select_pairs(
         own_copy_pairs = pairing.own_copy_pairs(trained, stills, shorter_side)
     dynamic, upper, lower = pairing.dynamic_pairs(compared, names, own_copy_pairs)
     pairs += dynamic + pairing.still_pairs([clip for clip in sampled if clip.kind == TRAINED_CLIP], stills)
-    return Selection(pairs, pairing.dropped, upper, lower)
+    return Selection(pairs, pairing.dropped, upper, lower, pairing.extra)
 
 
 @dataclass(frozen=True)
@@ -138,6 +147,7 @@ class _Pairing:
 
     identity_id: str
     settings: recipe.Selection
+    extra: tuple[str, ...]
     dropped: list[Rejected] = field(default_factory=list)
 
     def usable(self, scored: Iterable[ScoredClip]) -> list[ScoredClip]:
@@ -162,10 +172,10 @@ class _Pairing:
         """Return the clips that have all of the named rewards, and record the others as dropped."""
         complete = []
         for clip in clips:
-            values = {name: getattr(clip, f"{name}_reward") for name in names}
+            values = {name: clip.reward(name) for name in names}
             missing = [name for name, value in values.items() if value is None or not np.isfinite(value)]
             if missing:
-                reasons = [f"no {name} reward: {getattr(clip, f'{name}_error') or 'not computed'}" for name in missing]
+                reasons = [f"no {name} reward: {clip.reward_error(name) or 'not computed'}" for name in missing]
                 self._drop(clip, "; ".join(reasons), "it is excluded from pair selection")
             else:
                 complete.append(clip)
@@ -218,7 +228,7 @@ class _Pairing:
         if not clips and not own_copy_pairs:
             self._record_no_pairs(DYNAMIC_PAIR, "no complete V_s or V_t clip")
             return [], [], []
-        rewards = np.array([[getattr(clip, f"{name}_reward") for name in names] for clip in clips], dtype=np.float64)
+        rewards = np.array([[clip.reward(name) for name in names] for clip in clips], dtype=np.float64)
         rewards = rewards.reshape(-1, len(names))  # There may be no clips.
         can_win = np.array([not _flaw(clip) for clip in clips], dtype=bool)
         prompts = np.unique([clip.prompt for clip in clips], return_inverse=True)[1]
@@ -259,7 +269,7 @@ class _Pairing:
         least = self.settings.min_motion_factor * least_motion(trained, shorter_side)
         pairs: list[Pair] = []
         for clip, still in _with_own_copies(trained, stills):
-            if clip.identity_reward is None or clip.motion_reward is None:
+            if clip.motion_reward is None or None in map(clip.reward, ("identity", *self.extra)):
                 continue  # `complete` has recorded the reason.
             if clip.motion_reward >= least:
                 pairs.append(self._pair(DYNAMIC_PAIR, len(pairs), clip, still, clip))
@@ -283,6 +293,7 @@ class _Pairing:
     def _pair(self, kind: str, rank: int, winner: ScoredClip, loser: ScoredClip, prompted: ScoredClip) -> Pair:
         """Build a pair that trains with the prompt of the clip `prompted`. Its id is a hash of its content."""
         key = ["pair", self.identity_id, kind, winner.clip_id, loser.clip_id, prompted.prompt]
+        names = (*REWARD_NAMES, *self.extra)
         return Pair(
             pair_id=sha256_json(key)[:32],
             identity_id=self.identity_id,
@@ -293,11 +304,11 @@ class _Pairing:
             winner_id=winner.clip_id,
             winner_kind=winner.kind,
             winner_latents_uri=winner.latents_uri or "",
-            winner_rewards=_rewards(winner),
+            winner_rewards=[winner.reward(name) for name in names],
             loser_id=loser.clip_id,
             loser_kind=loser.kind,
             loser_latents_uri=loser.latents_uri or "",
-            loser_rewards=_rewards(loser),
+            loser_rewards=[loser.reward(name) for name in names],
         )
 
     def _drop(self, clip: ScoredClip, problem: str, action: str) -> None:
@@ -328,10 +339,6 @@ def _with_own_copies(clips: Sequence[ScoredClip], stills: Sequence[ScoredClip]) 
     winners = [clip for clip in clips if clip.clip_id in still_by_source and not _flaw(clip)]
     winners.sort(key=lambda clip: (-(clip.motion_reward or 0.0), clip.clip_id))
     return [(clip, still_by_source[clip.clip_id]) for clip in winners]
-
-
-def _rewards(clip: ScoredClip) -> list[float | None]:
-    return [clip.identity_reward, clip.motion_reward, clip.semantics_reward]
 
 
 def _gaps(winners: Sequence[ScoredClip], losers: Sequence[ScoredClip]) -> NDArray[np.float64]:

@@ -5,12 +5,20 @@ from __future__ import annotations
 from collections.abc import Sequence
 from statistics import median
 
+import numpy as np
+from numpy.typing import NDArray
+
 from magicid.schema import STILL_CLIP, ScoredClip
 
 # A clip does not really move if its motion reward is below either limit. Both are estimates.
 MIN_MOTION = 0.02  # In pixels per frame, for frames with a shorter side of up to `_SMALL_SIDE` pixels.
 MIN_MOTION_FRACTION = 0.1  # Of the median of the person's clips.
 _SMALL_SIDE = 160  # In larger frames, the flow that remains of a camera's motion grows with the side.
+
+
+def still_frames(frames: NDArray[np.uint8]) -> NDArray[np.uint8]:
+    """Return the frames (F, H, W, 3) of a clip's still copy."""
+    return np.repeat(frames[:1], len(frames), axis=0)
 
 
 def with_stills(clips: Sequence[ScoredClip]) -> list[ScoredClip]:
@@ -40,6 +48,8 @@ def _still(clip: ScoredClip) -> ScoredClip:
         motion_reward=0.0,
         semantics_reward=clip.still_semantics,
         semantics_error=clip.semantics_error,
+        extra_rewards=clip.still_extra_rewards,
+        extra_errors=clip.extra_errors,
     )
 
 

@@ -34,7 +34,7 @@ TABLES_MIGRATED = f"pairs/{ENROLLED}/migrated.json"  # Marks a run without the u
 _PLACEHOLDERS = {
     "{person}": f"(?P<person>{ID_PATTERN})",
     "{clip}": "(?P<clip>[0-9a-f]{24,})",
-    "{stage}": "[A-Z][A-Za-z]*",
+    "{stage}": "[A-Z][A-Za-z0-9]*",
     "**/": "(?:.+/)?",
     "**": ".+",
     "*": "[^/]*",

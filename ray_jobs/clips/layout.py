@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from magicid.recipe import Recipe
+from magicid.rewards import registry
 from ray_jobs.clips.stages import ClipStage
 from ray_jobs.spreading import CLIPS_PER_BLOCK
 
@@ -61,12 +62,12 @@ class Phase:
 def phases(recipe: Recipe, stages: Sequence[type[ClipStage]]) -> list[Phase]:
     """Group `stages` into consecutive phases that each fit on one GPU. The first stage must be the clip generator."""
     resources = recipe.resources
-    if not (resources.identity.gpus or resources.motion.gpus or resources.semantics.gpus):
+    if not any(reward.pool(recipe).gpus for reward in registry.declared(recipe).values()):
         # Small models: starting a process for each of them would take longer than the clips do.
         return [Phase(recipe, (Process(tuple(stages), resources.generator.cpus, resources.generator.gpus),), last=True)]
 
     def process(group: Sequence[type[ClipStage]]) -> Process:
-        cpus = max(getattr(resources, stage.pool).cpus for stage in group)
+        cpus = max(stage.resources(recipe).cpus for stage in group)
         return Process(tuple(group), cpus, round(sum(stage.gpu_share(recipe) for stage in group), 4))
 
     generator, *scorers = stages

@@ -38,7 +38,10 @@ def failure(row: ScoredClip | MetricRow) -> str | None:
 
     A clip in which no face was found is not retried.
     """
-    return row.error or (row.motion_error or row.semantics_error if isinstance(row, ScoredClip) else None)
+    if row.error or not isinstance(row, ScoredClip):
+        return row.error
+    errors = (row.reward_error(name) for name in (*schema.REWARD_NAMES, *row.extra_errors) if name != "identity")
+    return next(filter(None, errors), None)
 
 
 def best(rows: Iterable[Row]) -> dict[str, Row]:

@@ -3,10 +3,8 @@
 | stage           | reads                     | adds                                                        |
 |-----------------|---------------------------|-------------------------------------------------------------|
 | GenerateClips   | prompt, seed, adapter_uri | video_uri, latents_uri, text_uri, attempts, error           |
-| ScoreMotion     | video_uri                 | motion_reward, motion_error                                 |
-| ScoreSemantics  | video_uri, prompt         | semantics_reward, semantics_error                           |
+| Score<Reward>   | video_uri, prompt         | the reward or its error; one stage for each reward          |
 | MeasureClips    | video_uri, prompt         | a MetricRow beside the clip                                 |
-| ScoreIdentity   | video_uri                 | embeddings and landmarks of its faces, identity_error       |
 
 The last stage writes the rows to the run directory and returns a summary to the driver (rows.py). Rewards are computed
 for the clips that are used to choose preference pairs or an adapter, and metrics for the evaluation clips. A scorer
@@ -39,11 +37,12 @@ from magicid.clips.model_lock import ModelLock
 from magicid.clips.mp4 import Frames, decode_mp4
 from magicid.clips.wanted import FAST_SUFFIX
 from magicid.errors import GpuMemoryError, MagicIDError, RewardError, StorageError, described
-from magicid.models.locations import resolve
 from magicid.people.photos import read_image
-from magicid.recipe import Recipe
-from magicid.recipe.needed import rates_still_copies, rewarded
-from magicid.rewards import scoring
+from magicid.recipe import Pool, Recipe
+from magicid.recipe.needed import rates_still_copies
+from magicid.rewards import registry
+from magicid.rewards.base import Reward
+from magicid.rewards.built_in import BUILT_IN
 from magicid.runs.attempts import Attempts, clip_key
 from magicid.runs.directory import Run, identity_uri
 from magicid.schema import STATIC_CLIP, Clip, ScoredClip
@@ -78,7 +77,7 @@ class ClipStage:
 
     name = ""  # the class's name: Ray Data subclasses the class, so `type(self)` has another one
     pool = ""  # the section of the recipe's `resources` that says what the stage needs
-    gpu_stage: out_of_memory.Stage | None = None  # its name in out-of-memory errors; None: torch runs none of it
+    gpu_stage: str | None = None  # its name in out-of-memory errors; None: torch runs none of it
     torch_modules: tuple[str, ...] = ()  # the modules that `setup` imports and that need torch
 
     def __init__(self, recipe: Recipe, run: Run, job: str, last: bool = False) -> None:
@@ -93,9 +92,14 @@ class ClipStage:
         process_limits.limit_memory(recipe.fleet.memory_limit_gib)
 
     @classmethod
+    def resources(cls, recipe: Recipe) -> Pool:
+        """Return the resources of a process that runs only this stage."""
+        return getattr(recipe.resources, cls.pool)
+
+    @classmethod
     def gpu_share(cls, recipe: Recipe) -> float:
         """Return the fraction of one GPU that the stage needs; 0 if it runs on the CPU."""
-        return float(getattr(recipe.resources, cls.pool).gpus)
+        return float(cls.resources(recipe).gpus)
 
     def on_gpu(self) -> AbstractContextManager[None]:
         """Return a context that turns torch's out-of-memory error into a `GpuMemoryError` about this stage."""
@@ -133,8 +137,6 @@ class Scorer(ClipStage):
     score.
     """
 
-    failure = ""  # the column that receives this stage's error message
-
     @functools.cached_property
     def _stream(self) -> Callable[[], AbstractContextManager[object]]:
         return own_stream(self.device)
@@ -156,10 +158,6 @@ class Scorer(ClipStage):
                 scored = self.failed(clip, described(error))
             yield dataclasses.replace(scored, seconds=seconds)
 
-    @classmethod
-    def concerns(cls, recipe: Recipe, clip: Clip) -> bool:
-        return clip.kind in rewarded(recipe).get(cls.pool, ())
-
     def score(self, clip: ScoredClip, frames: np.ndarray, fps: int) -> ScoredClip:
         """Return the clip with this stage's scores added. The caller handles any error that this raises.
 
@@ -170,7 +168,7 @@ class Scorer(ClipStage):
 
     def failed(self, clip: ScoredClip, reason: str) -> ScoredClip:
         """Return the clip with `reason` in this stage's error column."""
-        return dataclasses.replace(clip, **{self.failure: reason})  # type: ignore[arg-type]
+        raise NotImplementedError(f"{self.name} must record a failure")
 
     def _frames(self, clip: Clip) -> tuple[np.ndarray, int]:
         """Read a clip, verify its SHA-256, and return its frames and frame rate."""
@@ -227,68 +225,43 @@ class EncodePhotos(GenerateClips):
         yield from super().process(clips)
 
 
-class ScoreIdentity(Scorer):
-    """Computes the embeddings of the faces in each frame.
+class ScoreReward(Scorer):
+    """Computes the reward that `pool` names. `scorer_of` creates the subclass for each reward."""
 
-    The identity reward for any person can later be computed from these embeddings with a dot product.
-    """
+    @classmethod
+    def resources(cls, recipe: Recipe) -> Pool:
+        return registry.declared(recipe)[cls.pool].pool(recipe)
 
-    name, pool, failure = "ScoreIdentity", "identity", "identity_error"
-
-    def setup(self) -> None:
-        from ray_jobs.people.checks import face_reader
-
-        self.model = face_reader(self.recipe, self.recipe.rewards.identity, self.recipe.rewards.detection_size)
-
-    def score(self, clip: ScoredClip, frames: np.ndarray, fps: int) -> ScoredClip:
-        return scoring.with_embeddings(clip, frames, self.model, fps)
-
-
-class ScoreMotion(Scorer):
-    """Computes the motion reward: the mean optical-flow magnitude, in pixels per frame."""
-
-    name, pool, gpu_stage, failure = "ScoreMotion", "motion", "motion", "motion_error"
-    torch_modules = ("magicid.rewards.dynamics",)
+    @classmethod
+    def concerns(cls, recipe: Recipe, clip: Clip) -> bool:
+        return clip.kind in registry.rewarded(recipe).get(cls.pool, ())
 
     def setup(self) -> None:
-        from magicid.rewards.dynamics import MotionReward
-
-        rewards = self.recipe.rewards
-        self.model = MotionReward.from_pretrained(
-            resolve(rewards.motion), self.device, rewards.motion_window, rewards.definition
-        )
+        threads = process_limits.thread_count(self.recipe.resources.threads)
+        self.reward = registry.declared(self.recipe)[self.pool](self.recipe, self.device, threads)
 
     def score(self, clip: ScoredClip, frames: np.ndarray, fps: int) -> ScoredClip:
-        return scoring.with_motion(clip, frames, self.model)
+        return self.reward.apply(clip, frames, fps, bool(clip.still_uri) and self._rates_still_copy(clip))
 
-
-class ScoreSemantics(Scorer):
-    """Rates how well a clip follows its prompt, from 1 to 10, with a vision-language model."""
-
-    name, pool, gpu_stage, failure = "ScoreSemantics", "semantics", "semantics", "semantics_error"
-    torch_modules = ("magicid.rewards.semantics", "transformers.modeling_utils")
-
-    def setup(self) -> None:
-        from magicid.rewards.semantics import SemanticsReward
-
-        rewards = self.recipe.rewards
-        self.model = SemanticsReward.from_pretrained(
-            resolve(rewards.semantics),
-            frames=rewards.semantics_frames,
-            device=self.device,
-            question=rewards.semantics_question,
-        )
-
-    def score(self, clip: ScoredClip, frames: np.ndarray, fps: int) -> ScoredClip:
-        return scoring.with_semantics(
-            clip, frames, fps, self.model, bool(clip.still_uri) and self._rates_still_copy(clip)
-        )
+    def failed(self, clip: ScoredClip, reason: str) -> ScoredClip:
+        return clip.with_reward_error(self.pool, reason)
 
     def _rates_still_copy(self, clip: Clip) -> bool:
-        """Return whether the clip's still copy needs a prompt reward, which a person's overrides may change."""
+        """Return whether the clip's still copy must be scored too, which a person's overrides may change."""
         name = str(clip.identity_id)
         overrides = self.run.identity(name).overrides if self.run.has(identity_uri(name)) else {}
         return rates_still_copies(self.recipe.for_identity(overrides).selection)
+
+
+@functools.cache
+def scorer_of(reward: type[Reward]) -> type[ScoreReward]:
+    """Return the stage that computes a reward, such as `ScoreMotion`.
+
+    The stage holds only the reward's name, so a worker that lacks its package can unpickle the stage and report that.
+    """
+    name = "Score" + reward.name.title().replace("_", "")
+    attributes = {"name": name, "pool": reward.name, "gpu_stage": reward.name, "torch_modules": reward.torch_modules}
+    return type(name, (ScoreReward,), attributes)
 
 
 class MeasureClips(Scorer):
@@ -392,12 +365,18 @@ class StageGroup(ClipStage):
         return rows
 
 
+ScoreIdentity, ScoreMotion, ScoreSemantics = map(scorer_of, BUILT_IN)
 STAGES: tuple[type[ClipStage], ...] = (GenerateClips, ScoreMotion, ScoreSemantics, MeasureClips, ScoreIdentity)
+
+
+def stages_of(recipe: Recipe) -> list[type[ClipStage]]:
+    """Return `STAGES` with the stages of the recipe's extra rewards. The large face embeddings are still added last."""
+    return [*STAGES[:-1], *map(scorer_of, registry.extra(recipe)), STAGES[-1]]
 
 
 def with_work(recipe: Recipe, clips: Sequence[Clip]) -> list[type[ClipStage]]:
     """Return the stages that have work to do on these clips, in order."""
-    stages = [stage for stage in STAGES if any(stage.concerns(recipe, clip) for clip in clips)]
+    stages = [stage for stage in stages_of(recipe) if any(stage.concerns(recipe, clip) for clip in clips)]
     if all(clip.kind == STATIC_CLIP for clip in clips):
         return [EncodePhotos if stage is GenerateClips else stage for stage in stages]
     return stages

@@ -22,7 +22,7 @@ from ray.util import metrics as ray_metrics
 from magicid.recipe import Recipe
 from magicid.runs import ledger
 from magicid.runs.ledger import Record
-from ray_jobs.clips.stages import STAGES
+from ray_jobs.clips.stages import stages_of
 
 IDENTITIES, OTHERS, SHARED = 100, "others", "shared"
 
@@ -36,7 +36,8 @@ def devices(recipe: Recipe) -> dict[str, float]:
     resources = recipe.resources
     trainer = resources.workers_per_slot * (resources.worker_gpus or 1.0)
     on_cpu = 0.0 if resources.generator.gpus else 1.0  # CPU seconds must not be reported as GPU-seconds
-    return {**{stage.name: stage.gpu_share(recipe) or on_cpu for stage in STAGES}, "sft": trainer, "hpo": trainer}
+    shares = {stage.name: stage.gpu_share(recipe) or on_cpu for stage in stages_of(recipe)}
+    return {**shares, "sft": trainer, "hpo": trainer}
 
 
 class FleetMetrics:

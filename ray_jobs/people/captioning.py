@@ -11,7 +11,7 @@ from magicid import out_of_memory, storage_errors
 from magicid.errors import BackboneError, GpuMemoryError, MagicIDError, RewardError
 from magicid.people import captions
 from magicid.recipe import Recipe
-from magicid.recipe.needed import rewarded
+from magicid.rewards.registry import rewarded
 from magicid.runs.attempts import Attempts
 from magicid.runs.directory import Run
 from magicid.schema import Identity

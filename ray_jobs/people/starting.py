@@ -11,7 +11,7 @@ from magicid.people import originals
 from magicid.people.lists.zipped_photos import expand_archives
 from magicid.people.manifests import ManifestRow
 from magicid.recipe import Recipe
-from magicid.recipe.needed import rewarded
+from magicid.rewards.registry import rewarded
 from magicid.runs import lifecycle
 from magicid.runs.directory import Run, identity_uri
 from magicid.runs.ledger import Ledger

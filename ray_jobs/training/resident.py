@@ -14,19 +14,21 @@ from typing import Self
 
 import ray
 
-from magicid.recipe import Recipe, Resources
+from magicid.recipe import Recipe
+from magicid.rewards import registry
 from magicid.runs.directory import Run
 from ray_jobs.training import trainers
 from ray_jobs.training.trainers import IsWanted, OnEnd, OnProgress, SingleTrainer
 from ray_jobs.training.turns import Training
 
 
-def can_stay(resources: Resources, workers: int) -> bool:
+def can_stay(recipe: Recipe, workers: int) -> bool:
     """Return whether `workers` idle training workers leave room for the other stages on any cluster.
 
     That is the case if the recipe uses no GPU, and the workers fit on one CPU together with a process of any pool.
     """
-    pools = (resources.generator, resources.identity, resources.motion, resources.semantics)
+    resources = recipe.resources
+    pools = [resources.generator, *(reward.pool(recipe) for reward in registry.declared(recipe).values())]
     if resources.worker_gpus or resources.workers_per_slot > 1 or any(pool.gpus for pool in pools):
         return False
     return workers * resources.worker_cpus + max(pool.cpus for pool in pools) <= 1
@@ -67,7 +69,7 @@ class JobTrainers:
         if self._resident and not (self._resident.workers >= workers and self._resident.is_usable()):
             self._resident.join()
             self._resident = None
-        if not self._resident and not self._is_closed and can_stay(resources, workers):
+        if not self._resident and not self._is_closed and can_stay(self._recipe, workers):
             self._resident = SingleTrainer(self._recipe, self._run, workers)
         return self._resident
 

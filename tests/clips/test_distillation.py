@@ -16,10 +16,10 @@ from magicid.clips import distillation, wanted
 from magicid.clips.generation import Generator
 from magicid.clips.mp4 import decode_mp4, encode_mp4
 from magicid.errors import BackboneError, RecipeError, StorageError
-from magicid.models.locations import model_locations
 from magicid.operations.check import check
 from magicid.planning import fitting, memory
 from magicid.planning.costs import Costs
+from magicid.planning.needed_models import model_locations
 from magicid.planning.sizes import published_sizes, sizes
 from magicid.runs.directory import Run
 from tests.backbones.test_adapters import published_lora

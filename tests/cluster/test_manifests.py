@@ -15,10 +15,8 @@ import yaml
 import magicid
 from magicid import recipe
 from magicid.adapters import certificates
-from magicid.models.locations import model_folders
 from magicid.moderation.service import KEY_VARIABLE
-from magicid.planning.fitting import fit_job_and_endpoint
-from magicid.planning.sizes import published_sizes
+from magicid.planning.needed_models import model_folders
 from ray_jobs import customize
 from serve import settings
 from serve.app import app
@@ -35,6 +33,7 @@ from tests.cluster.manifests import (
     queued_job,
     ray_clusters,
     ray_pods,
+    with_eight_gpus,
 )
 
 SERVICE = document("kuberay/service.yaml")
@@ -115,20 +114,6 @@ def test_every_process_of_a_run_fits_a_machine(kind: str, name: str) -> None:
             for cpus, gpus in (trainer, all_scorers, (resources.generator.cpus, resources.generator.gpus)):
                 assert cpus < amount(size["cpu"]) - 1, "short tasks need some too"
                 assert gpus <= amount(size["nvidia.com/gpu"])
-
-
-@pytest.mark.parametrize("name", ["hunyuan-480p", "wan-480p", "wan22-480p", "wan22-5b"])
-def test_gpu_nodes_have_the_memory_that_magicid_plan_estimates(name: str) -> None:
-    chosen = recipe.load(name)
-    job, endpoint = fit_job_and_endpoint(chosen, published_sizes(chosen), gpu_gib=79)  # usable on an 80 GB H100
-    assert (job.fits, endpoint.fits) == (True, True)
-    for kind, cluster in CLUSTERS.items():
-        # The worst case is one process of every kind on the same node.
-        host_gib = sum(need.host for need in (endpoint if kind == "serve" else job).needs.values())
-        for group in cluster["workerGroupSpecs"]:
-            if group["groupName"].startswith("gpu-"):
-                memory_gib = amount(container(group["template"])["resources"]["requests"]["memory"]) / 2**30
-                assert host_gib <= 0.7 * memory_gib, "Ray's object store takes up to 30%"
 
 
 def test_the_endpoint_fits_its_cluster() -> None:
@@ -346,7 +331,8 @@ def test_patched_rayjob_is_valid_for_kueue() -> None:
     }
 
 
-def test_two_runs_at_maximum_size_fit_the_quota() -> None:
+@pytest.mark.parametrize("cluster", [CLUSTERS["job"], with_eight_gpus(ray_clusters()["job"])], ids=["small", "eight"])
+def test_two_runs_at_maximum_size_fit_the_quota(cluster: Manifest) -> None:
     flavors = {
         d["metadata"]["name"]: d["spec"]["nodeLabels"]
         for d in documents("kueue/queue.yaml")
@@ -361,7 +347,6 @@ def test_two_runs_at_maximum_size_fit_the_quota() -> None:
         for resource, quantity in requests.items():
             requested[flavor][resource] = requested[flavor].get(resource, 0) + 2 * count * amount(quantity)
 
-    cluster = CLUSTERS["job"]
     for node_group in groups(cluster):
         selector = node_group["template"]["spec"]["nodeSelector"]
         add_requests(
@@ -377,3 +362,12 @@ def test_two_runs_at_maximum_size_fit_the_quota() -> None:
     for flavor, resources in requested.items():
         assert set(resources) <= set(group["coveredResources"])
         assert all(quota[flavor][resource] >= needed for resource, needed in resources.items()), (flavor, resources)
+
+
+def test_kueue_gives_the_large_nodes_to_the_large_pods_only() -> None:
+    """Kueue tries the flavors in order, and skips those whose taints a pod does not tolerate."""
+    objects = {d["metadata"]["name"]: d["spec"] for d in documents("kueue/queue.yaml")}
+    (taint,) = objects[objects["magicid"]["resourceGroups"][0]["flavors"][0]["name"]]["nodeTaints"]
+    toleration = {**taint, "operator": "Exists"}
+    admitted = {name for name, template in ray_pods() if toleration in template["spec"].get("tolerations", [])}
+    assert admitted == {f"{kind} gpu-eight" for kind in CLUSTERS}

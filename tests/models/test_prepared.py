@@ -13,10 +13,10 @@ from magicid import storage
 from magicid.backbones import load_backbone
 from magicid.cli import app
 from magicid.models import prepared
-from magicid.models.download import plan
 from magicid.models.download.fetch import upload
 from magicid.models.download.preparing import missing_copies
 from magicid.models.locations import folder_sha256
+from magicid.planning import downloads
 from tests.tiny_models import tiny_folder, tiny_recipe, wan_transformer
 
 COPY = "prepared/bfloat16/transformer"
@@ -135,8 +135,8 @@ def test_a_node_receives_the_copy_of_a_model_in_an_object_store(wan, tmp_path, i
 
 
 def test_fetch_prepares_a_model_that_is_already_there_and_only_warns_about_a_full_disk(wan, monkeypatch):
-    wanted = plan.wanted
-    monkeypatch.setattr(plan, "wanted", lambda *arguments: wanted(*arguments)[:1])
+    wanted = downloads.wanted
+    monkeypatch.setattr(downloads, "wanted", lambda *arguments: wanted(*arguments)[:1])
     command = ["models", "fetch", "--recipe", "wan-480p", f"--backbone.path={wan}"]
     with mock.patch("shutil.disk_usage", return_value=mock.Mock(free=1000)):
         result = CliRunner().invoke(app, command)

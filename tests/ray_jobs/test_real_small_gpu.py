@@ -17,7 +17,7 @@ import pytest
 
 from magicid import adapters, recipe, storage
 from magicid.clips.mp4 import decode_mp4
-from magicid.models.locations import model_locations
+from magicid.planning.needed_models import model_locations
 from magicid.runs import stills
 from magicid.runs.directory import Run, candidates_uri, pairs_uri, training_uri
 from magicid.schema import CANDIDATE_CLIP, STILL_CLIP, TRAINED_CLIP, Candidate, MetricRow, Pair, ScoredClip

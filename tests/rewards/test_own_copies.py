@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 from magicid import recipe
+from magicid.rewards.built_in import PromptFollowing
 from magicid.rewards.selection import select_pairs, with_identity_reward, with_stills
 from magicid.runs.directory import Run, identity_uri
 from magicid.schema import Identity
@@ -96,7 +97,8 @@ def test_still_copies_are_rated_only_for_a_person_whose_copies_compete(tmp_path,
         def __init__(self):
             self.recipe = recipe.load("face-world")
             self.run = run
-            self.model = SimpleNamespace(score=lambda frames, prompt, fps: 5.0)
+            self.reward = object.__new__(PromptFollowing)
+            self.reward.network = SimpleNamespace(score=lambda frames, prompt, fps: 5.0)
 
     scored = Stage().score(trained("a", semantics=None), np.zeros((2, 8, 8, 3), np.uint8), 8)
     assert (scored.semantics_reward, scored.still_semantics) == (5.0, still_rating)

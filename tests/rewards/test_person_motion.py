@@ -11,6 +11,7 @@ import pytest
 
 from magicid import recipe
 from magicid.adapters.rounds import training_data
+from magicid.rewards.built_in import OpticalFlow
 from magicid.rewards.camera import camera_motion
 from magicid.rewards.dynamics import MotionReward
 from magicid.rewards.scoring import with_motion
@@ -18,7 +19,6 @@ from magicid.rewards.selection import select_pairs
 from magicid.schema import TRAINED_CLIP, ScoredClip
 from magicid.world.language import ACTIONS
 from magicid.world.renderer import render_clips, sample_people
-from ray_jobs.clips.stages import ScoreMotion
 from tests.rewards.footage import DisFlow, acted, frozen, shot
 
 PERSON = MotionReward(DisFlow(), definition="person")
@@ -93,18 +93,17 @@ def test_blank_frames_have_no_motion(level) -> None:
 
 
 def test_the_face_worlds_scorer_counts_acting_but_no_pan_or_cut() -> None:
-    stage = SimpleNamespace(recipe=recipe.load("face-world"), device="cpu")
-    ScoreMotion.setup(stage)
+    network = OpticalFlow(recipe.load("face-world")).network
     actions = [ACTIONS.index("talks"), ACTIONS.index("jumps")]
     talks, jumps = render_clips(sample_people(2, seed=1), actions=actions, places=[1, 7], seeds=[5, 6]).frames[:, :5]
     wide = np.pad(talks[0], ((0, 0), (0, 5), (0, 0)), mode="reflect")
-    pan = stage.model.measure(np.stack([wide[:, shift : shift + 48] for shift in range(5)]))
-    cut = stage.model.measure(np.stack([talks[0]] * 2 + [jumps[0]] * 3))
+    pan = network.measure(np.stack([wide[:, shift : shift + 48] for shift in range(5)]))
+    cut = network.measure(np.stack([talks[0]] * 2 + [jumps[0]] * 3))
     assert cut.has_cut
     assert not pan.has_cut
-    all_flow = MotionReward(stage.model.model, stage.model.updates, stage.model.window)
+    all_flow = MotionReward(network.model, network.updates, network.window)
     for frames in (talks, jumps):
-        motion = stage.model.measure(frames)
+        motion = network.measure(frames)
         assert not motion.has_cut
         assert motion.reward == pytest.approx(all_flow.score(frames), rel=0.1)
         assert motion.reward > 3 * max(pan.reward, cut.reward)

@@ -11,6 +11,7 @@ from magicid import storage, video_models
 from magicid.errors import BackboneError
 from magicid.models.inspection.choice import CLIP_NETWORKS, clip_file, onnx_folder, raft_file
 from magicid.models.inspection.files import UPLOADING, USE_DIFFUSERS_LAYOUT, Files, broken
+from magicid.recipe.clips import EXTRA_MODELS
 
 _TOKENIZERS = (
     ("tokenizer.json",),
@@ -44,6 +45,9 @@ def check_model(key: str, location: str | Path, kind: str = "") -> None:
         if key == "fast.lora":
             distillation_files(files, kind)
             return
+        if key.startswith(EXTRA_MODELS):
+            _check_any_model(files)
+            return
         part = key.rpartition(".")[2]
         if part in _CONFIG_CHECKS and "config.json" in files.sizes:
             check_configuration(key, files.json("config.json"), files.display_name())
@@ -74,6 +78,8 @@ def check_configuration(key: str, found: Mapping[str, Any], told: str, kind: str
         if not found:
             raise _layout_error(told)
         video_models.check_index(found, kind, told)
+        return
+    if key.startswith(EXTRA_MODELS):  # Only the reward knows its model's type.
         return
     matches, description = _CONFIG_CHECKS.get(
         key.rpartition(".")[2], (lambda _: False, "a model in a format that this recipe key does not support")
@@ -287,6 +293,14 @@ def _check_i3d(files: Files) -> None:
 def _check_language_model(files: Files) -> None:
     weights(files, "model")
     _check_tokenizer(files)
+
+
+def _check_any_model(files: Files) -> None:
+    if not files.sizes:
+        raise broken(f"{files.display_name()} has no files")
+    for name in files.sizes:
+        if name.endswith(".safetensors"):
+            files.tensors(name)
 
 
 def _check_world_network(files: Files) -> None:

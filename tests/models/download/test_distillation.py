@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 from magicid import recipe
 from magicid.cli import app
 from magicid.clips import distillation
-from magicid.models.download import plan
+from magicid.planning import downloads
 
 LIGHTNING = "lightx2v/Wan2.2-Lightning/Wan2.2-T2V-A14B-4steps-lora-rank64-Seko-V2.0"
 PUBLISHED = {
@@ -25,8 +25,8 @@ def test_the_lora_is_downloaded_after_its_licence_is_accepted(hub, monkeypatch, 
     for path in (*PUBLISHED[name], f"{PUBLISHED[name][0]}-another"):
         (file := hub.root / f"{path}.safetensors").parent.mkdir(parents=True, exist_ok=True)
         save_file({"weight": zeros(2)}, file)
-    (lora,) = [model for model in plan.wanted(recipe.load(name)) if model.keys == ("fast.lora",)]
-    monkeypatch.setattr(plan, "wanted", lambda *_: [lora])
+    (lora,) = [model for model in downloads.wanted(recipe.load(name)) if model.keys == ("fast.lora",)]
+    monkeypatch.setattr(downloads, "wanted", lambda *_: [lora])
     assert "optional" in CliRunner().invoke(app, ["models", "list", "--recipe", name]).stdout
 
     shown = CliRunner().invoke(app, ["models", "fetch", "--recipe", name])

@@ -20,10 +20,10 @@ from typer.testing import CliRunner
 
 from magicid.cli import app
 from magicid.errors import BackboneError
-from magicid.models.download import plan
 from magicid.models.download.fetch import fetch, need
 from magicid.models.download.filling import place
 from magicid.models.download.sources import Source
+from magicid.planning import downloads
 from magicid.recipe import load
 from tests.hub_server import HubServer
 from tests.rewards.folders import motion_folder
@@ -129,10 +129,10 @@ def test_downloaded_files_need_no_more_disk_space(server: HubServer, monkeypatch
 
     usage = shutil.disk_usage("/")._replace(free=500)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
-    models = plan.wanted(load("face-world", {"rewards.motion": "hf://studio/flow"}))
-    plan.check_room(models, 400)
+    models = downloads.wanted(load("face-world", {"rewards.motion": "hf://studio/flow"}))
+    downloads.check_room(models, 400)
     with pytest.raises(BackboneError, match="500 bytes free, but the remaining model files require 501 bytes"):
-        plan.check_room(models, 501)
+        downloads.check_room(models, 501)
 
 
 def test_a_full_disk_is_reported(server: HubServer, monkeypatch: pytest.MonkeyPatch) -> None:

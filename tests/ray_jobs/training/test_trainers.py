@@ -194,9 +194,7 @@ def test_a_pass_waits_for_earlier_trainers_only_and_trainers_not_for_each_other(
 
 @pytest.mark.parametrize("key", ["worker_gpus", "generator.gpus", "motion.gpus", "generator.cpus", "workers_per_slot"])
 def test_a_trainer_does_not_stay_if_another_stage_could_wait_for_its_resources(key: str) -> None:
-    assert not resident.can_stay(
-        recipe.load("face-world", {f"resources.{key}": 2 if "slot" in key else 1}).resources, 1
-    )
+    assert not resident.can_stay(recipe.load("face-world", {f"resources.{key}": 2 if "slot" in key else 1}), 1)
 
 
 @pytest.mark.process_timing

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from magicid.models.download import cache, classifiers, plan
+from magicid.models.download import cache, classifiers
+from magicid.planning import downloads
 
 TEXT_MODEL = "distilbert/distilbert-base-uncased-finetuned-sst-2-english"
 IMAGE_MODEL = "microsoft/resnet-18"
@@ -36,7 +37,7 @@ def classifier_policy(folder: Path) -> str:
         category = "cats"
         labels = ["tabby", "tiger cat", "Persian cat", "Siamese cat", "Egyptian cat"]
     """)
-    if not all(plan.wanted_classifier(key, location).is_there() for key, location in models.items()):
+    if not all(downloads.wanted_classifier(key, location).is_there() for key, location in models.items()):
         command = [sys.executable, "-m", "magicid.cli", "models", "fetch", "--yes", "--moderation", policy]
         done = subprocess.run(command, env={**os.environ, "HF_HUB_OFFLINE": "0"}, capture_output=True, text=True)
         if done.returncode:

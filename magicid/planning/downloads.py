@@ -14,7 +14,7 @@ from magicid.errors import BackboneError
 from magicid.models.download import cache, classifiers, hub, sources
 from magicid.models.download.fetch import Need, fetch, is_complete, need, upload
 from magicid.models.download.sources import Source
-from magicid.models.locations import model_locations, optional_locations
+from magicid.planning.needed_models import model_locations, optional_locations
 from magicid.recipe import Recipe
 
 

@@ -1,0 +1,32 @@
+"""Lists the models that a recipe needs. All code that downloads or checks them uses these functions."""
+
+from __future__ import annotations
+
+from magicid.recipe import Recipe
+from magicid.rewards import registry
+
+NO_FOLDER = ("", "dis", "landmarks")  # Recipe values that are not model locations.
+
+
+def model_locations(recipe: Recipe) -> dict[str, str]:
+    """Return a dict that maps recipe keys to model locations, for every model that a run of the recipe needs."""
+    locations = {"backbone.path": recipe.backbone.path}
+    locations |= dict(reward.location(recipe) for reward in registry.needed(recipe))
+    if recipe.evaluation.clips:
+        keys = ("identity", "motion", "pose", "clip", "video", "classifier")
+        locations |= {f"evaluation.{key}": getattr(recipe.evaluation, key) for key in keys}
+    if recipe.makes_fast_clips:
+        locations["fast.lora"] = recipe.fast.lora
+    if recipe.prompts.source == "transformers":
+        locations["prompts.model"] = recipe.prompts.model
+    return {key: location for key, location in locations.items() if location not in NO_FOLDER}
+
+
+def optional_locations(recipe: Recipe) -> dict[str, str]:
+    """Return the locations, by recipe key, of the models that only fast videos need. A run works without them."""
+    return {"fast.lora": recipe.fast.lora} if recipe.fast.lora and not recipe.makes_fast_clips else {}
+
+
+def model_folders(recipe: Recipe) -> list[str]:
+    """Return the location of every model that a run of the recipe needs."""
+    return list(model_locations(recipe).values())

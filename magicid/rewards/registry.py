@@ -1,0 +1,71 @@
+"""Lists a recipe's rewards: the built-in ones, followed by those that `rewards.extra` names.
+
+Every function imports the extra rewards, and raises RewardError if one is not allowed, not installed or not valid. Code
+that only reads a run takes their names from the stored rows instead, so that it works without their packages.
+"""
+
+from __future__ import annotations
+
+import re
+
+from magicid import external
+from magicid.errors import RewardError
+from magicid.recipe import Recipe
+from magicid.rewards.base import Reward
+from magicid.rewards.built_in import BUILT_IN
+from magicid.schema import BASE_CLIP, TRAINED_CLIP
+
+
+def declared(recipe: Recipe) -> dict[str, type[Reward]]:
+    """Return all of a recipe's rewards by name, including those that it does not need."""
+    rewards: dict[str, type[Reward]] = {reward.name: reward for reward in BUILT_IN}
+    unknown = {*recipe.rewards.extra_models, *recipe.resources.extra}
+    for path in recipe.rewards.extra:
+        reward = _load(path)
+        if reward.name in (*rewards, "generator"):  # A reward's name is also the name of its pool.
+            raise RewardError(f"the name {reward.name!r} of the reward {path} is taken", "give it another name")
+        rewards[reward.name] = reward
+        unknown.discard(reward.name)
+    if unknown:
+        raise RewardError(
+            f"rewards.extra has no reward named {min(unknown)!r}",
+            "add it, or correct the name under rewards.extra_models or resources.extra",
+        )
+    return rewards
+
+
+def needed(recipe: Recipe) -> list[type[Reward]]:
+    """Return the rewards whose models a run of the recipe loads."""
+    return [reward for reward in declared(recipe).values() if reward.is_needed(recipe)]
+
+
+def extra(recipe: Recipe) -> list[type[Reward]]:
+    """Return the needed rewards that come from other packages."""
+    return [reward for reward in needed(recipe) if reward not in BUILT_IN]
+
+
+def rewarded(recipe: Recipe) -> dict[str, tuple[str, ...]]:
+    """Map the name of each needed reward to the kinds of clip that it scores. Without HPO, no clip is scored."""
+    return {reward.name: reward.kinds if recipe.hpo.steps else () for reward in needed(recipe)}
+
+
+def tolerances(recipe: Recipe) -> dict[str, float]:
+    """Return the `Reward.tolerance` of each extra reward, by name."""
+    return {reward.name: reward.tolerance for reward in extra(recipe)}
+
+
+def _load(path: str) -> type[Reward]:
+    reward = external.REWARDS.load(path)
+    if not (isinstance(reward, type) and issubclass(reward, Reward)):
+        raise RewardError(f"{path} is not a subclass of magicid.rewards.base.Reward", "name the class itself")
+    rules = {
+        "a `name` of lower-case letters, digits and underscores": re.fullmatch(r"[a-z][a-z0-9_]*", reward.name),
+        "a `score` method": reward.score is not Reward.score,
+        "BASE_CLIP and TRAINED_CLIP among its `kinds`": {BASE_CLIP, TRAINED_CLIP} <= {*reward.kinds},
+        "`cpus` above 0, and `gpus` from 0 to 1": reward.cpus > 0 and 0 <= reward.gpus <= 1,
+        "a `tolerance` of at least 0": reward.tolerance >= 0,
+    }
+    for rule, holds in rules.items():
+        if not holds:
+            raise RewardError(f"the reward {path} needs {rule}", "correct its class")
+    return reward

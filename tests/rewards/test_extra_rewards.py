@@ -1,0 +1,194 @@
+"""A reward from another package, from the recipe to the report. tests/ray_jobs/test_extra_reward.py runs a job."""
+
+import math
+import pickle
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from examples.exposure import Exposure
+from magicid import external, recipe, storage
+from magicid.adapters import rounds
+from magicid.cli.recipes import keys
+from magicid.clips.mp4 import encode_mp4
+from magicid.errors import RecipeError, RewardError, SelectionError, StorageError
+from magicid.operations import check, sft_reuse
+from magicid.planning import downloads, fitting, plan
+from magicid.planning.sizes import published_sizes
+from magicid.report import build_report
+from magicid.rewards import registry
+from magicid.rewards.built_in import BUILT_IN
+from magicid.rewards.selection import select_pairs, with_stills
+from magicid.runs.directory import Run, candidates_uri, identity_uri
+from magicid.schema import REWARD_NAMES, Candidate, Identity, ScoredClip
+from ray_jobs import short_tasks
+from ray_jobs.clips import layout, passes, rows, stages
+from tests.rewards.outside import Brightness
+from tests.rewards.test_selection import clip, names, rules
+
+NAME = Brightness.name
+BRIGHTNESS, AESTHETICS = "tests.rewards.outside:Brightness", "tests.rewards.outside:Aesthetics"
+
+
+@pytest.fixture(autouse=True)
+def allowed(monkeypatch):
+    """Return the allowed import paths. Clearing them gives the state of a new process."""
+    monkeypatch.setattr(external, "_allowed", set())
+    return external._allowed
+
+
+@pytest.fixture
+def settings():
+    return recipe.load("face-world", {"rewards.extra": BRIGHTNESS, f"resources.extra.{NAME}.cpus": 0.5})
+
+
+@pytest.fixture
+def run(settings, tmp_path):
+    run = Run(str(tmp_path / "run"))
+    run.open(settings, "b" * 64)
+    run.write(identity_uri("ann"), [Identity("ann", "team", [], references=[[1.0, 0.0]])], Identity)
+    return run
+
+
+def rated(name, level, extra, kind="V_t", **columns):
+    """Return a clip whose built-in rewards all rise with `level`, from 0 to 1."""
+    columns |= {"extra_errors": {NAME: "it broke"}} if extra is None else {"extra_rewards": {NAME: extra}}
+    return clip(name, kind, level, level, 1 + level, embeddings=[[level, math.sqrt(1 - level**2)]], **columns)
+
+
+def test_the_built_in_declarations_have_the_order_of_the_stored_columns():
+    assert tuple(reward.name for reward in BUILT_IN) == REWARD_NAMES
+
+
+@pytest.mark.parametrize(("level", "expected"), [(0, math.exp(-3.125)), (128, 1), (255, math.exp(-3.125))])
+def test_the_example_prefers_mid_grey(settings, level, expected):
+    assert Exposure(settings).score(np.full((2, 4, 4, 3), level, np.uint8), "", 8) == pytest.approx(expected, abs=1e-4)
+
+
+def test_only_the_operator_allows_the_import(run, settings, allowed, monkeypatch):
+    sent = pickle.dumps(settings)
+    allowed.clear()
+    for stored in (run.recipe(), recipe.load(run.path("recipe.toml")), pickle.loads(pickle.dumps(run.recipe()))):
+        assert stored == settings
+        with pytest.raises(RewardError, match=f"MAGICID_REWARDS={BRIGHTNESS}"):
+            registry.extra(stored)
+    with pytest.raises(RecipeError, match="cannot override"):
+        settings.for_identity({"rewards.extra": AESTHETICS})
+    assert registry.extra(pickle.loads(sent)) == [Brightness], "a worker inherits the permission"
+    allowed.clear()
+    monkeypatch.setenv("MAGICID_REWARDS", BRIGHTNESS)
+    assert registry.extra(run.recipe_for("face-world", {})) == [Brightness]
+
+
+def test_a_started_run_keeps_its_rewards_but_may_change_their_resources(run, settings):
+    assert "extra" not in recipe.load("face-world").to_toml()
+    assert any(key == "resources.extra" and "0.5" in value for key, value, _ in keys(settings))
+    run.check_recipe(settings.with_overrides({f"resources.extra.{NAME}.gpus": 1}))
+    with pytest.raises(StorageError, match=r"rewards\.extra"):
+        run.check_recipe(settings.without_extra_rewards())
+
+
+@pytest.mark.parametrize(
+    ("overrides", "attributes", "problem"),
+    [
+        ({"rewards.extra": "not_installed:Reward"}, {}, "cannot import the reward"),
+        ({"rewards.extra": "math:pi"}, {}, "not a subclass"),
+        ({"resources.extra.typo.cpus": 1}, {}, "no reward named 'typo'"),
+        ({}, {"name": "motion"}, "is taken"),
+        ({}, {"name": "../x"}, "needs a `name`"),
+        ({}, {"kinds": ("V_t",)}, "needs BASE_CLIP"),
+    ],
+)
+def test_the_check_reports_an_unusable_reward(overrides, attributes, problem, monkeypatch):
+    for name, value in attributes.items():
+        monkeypatch.setattr(Brightness, name, value)
+    findings = check.check(recipe.load("wan22-5b", {"rewards.extra": BRIGHTNESS, **overrides}), gpu_gib=80)
+    assert [problem in row.problem for row in findings if row.subject == "rewards.extra"] == [True]
+
+
+def test_downloads_planning_and_pools_read_the_declaration(allowed):
+    settings = recipe.load("wan22-5b", {"rewards.extra": AESTHETICS})
+    assert "example/aesthetics" in [model.source.repository for model in downloads.wanted(settings)]
+    fitted = fitting.fit(settings, published_sizes(settings), 40).recipe
+    stage = stages.scorer_of(*registry.extra(fitted))
+    assert stage.gpu_share(fitted) == 0.45  # 16 GiB of weights, a margin of 2% and 1.5 GiB for CUDA
+    phases = layout.phases(fitted, stages.with_work(fitted, [clip("a", "V_s")]))
+    assert [process.cpus for phase in phases for process in phase.processes if stage in process.stages] == [3]
+    assert stage not in stages.with_work(fitted, [clip("a", "V_id")])
+    assert registry.extra(settings.with_overrides({"hpo.steps": 0})) == []
+    allowed.clear()
+    assert plan.of_run(settings), "the status needs no import"
+    assert fitting.require_fit(settings, published_sizes(settings), 80, replica=fitting.Replica()).warnings() == []
+
+
+def test_a_damaged_model_is_reported(tmp_path):
+    key = "rewards.extra_models.aesthetics"
+    settings = recipe.load("wan22-5b", {"rewards.extra": AESTHETICS, key: str(tmp_path)})
+    file = tmp_path / "model.safetensors"
+    storage.write_arrays(file, {"weight": np.ones(4)})
+    for level in ("ok", "error"):
+        assert [row.level for row in check.check(settings, gpu_gib=80) if row.subject == key] == [level]
+        file.write_bytes(file.read_bytes()[:-1])
+    with pytest.raises(RewardError, match="aesthetics cannot be loaded: FileNotFoundError"):
+        registry.extra(settings)[0](settings)
+
+
+def test_a_failure_costs_only_its_clip_which_a_resumed_run_scores_again(run, settings, monkeypatch):
+    monkeypatch.setattr(stages, "own_device", lambda: "cpu")
+    sha256 = storage.write_bytes(run.path("v.mp4"), encode_mp4(np.full((5, 32, 32, 3), 100, np.uint8), 8))
+    problems = {"raises": "failed: KeyError", "nan": "returned nan", "inf": "returned inf", "none": "failed: TypeError"}
+    clips = [clip(text, "V_t", prompt=text, video_uri="v.mp4", video_sha256=sha256) for text in (*problems, "p")]
+    scored = list(stages.scorer_of(Brightness)(settings, run, "job").process(clips))
+    for summary in rows.keep(run, scored)[:-1]:
+        assert f"the reward {NAME} {problems[summary.clip_id]}" in summary.again
+    assert scored[-1].reward(NAME) == pytest.approx(100, abs=2), "the shared frames were not overwritten"
+    assert list(passes.made_earlier(run, clips)) == [("ann", "p")]
+
+
+@pytest.mark.parametrize("built_in", ["id", "id+dy", "all"])
+def test_the_reward_is_a_further_axis_that_photos_do_not_need(built_in):
+    clips = [rated("dark", 0.9, 1.0), rated("good", 0.8, 3.0), rated("base", 0.2, 2.0, "V_s"), clip("photo", "V_id")]
+    settings = rules(fronts="prompt", rewards=built_in)
+    assert ("dark", "base") in names(select_pairs("ann", clips, settings).pairs, "P_dy")
+    pairs = select_pairs("ann", clips, settings, extra=[NAME]).pairs
+    assert (names(pairs, "P_id"), names(pairs, "P_dy")) == ([("photo", "base")], [("good", "base")])
+    assert [pair.winner_rewards[3:] for pair in pairs] == [[None], [3.0]]
+
+
+def test_competing_still_copies_get_their_own_score(run, settings):
+    frames = np.stack([np.full((4, 4, 3), level, np.uint8) for level in (10, 30)])
+    scored = [
+        Brightness(settings).apply(clip(name, "V_t", still_uri="s", still_semantics=5.0), frames, 8, name == "rated")
+        for name in ("rated", "unrated")
+    ]
+    assert [row.reward(NAME) for row in with_stills(scored)] == [20, 20, 10, None]
+    rows.keep(run, scored)
+    sft_reuse.remove_incomplete_scores(run, settings.with_overrides({"selection.still_copies": "compete"}), "ann")
+    assert run.read_parts("scored/ann", ScoredClip) == scored[:1]
+
+
+def test_a_reward_that_fails_on_every_clip_stops_the_person_with_its_error(run, settings):
+    rows.keep(run, [rated("a", 0.9, None, still_uri="a.still"), rated("b", 0.5, None, still_uri="b.still")])
+    with pytest.raises(SelectionError, match="it broke"):
+        short_tasks.choose_pairs(run.location, settings, "ann", ["a", "b"])
+
+
+@pytest.mark.parametrize(("scores", "step"), [((0.5, 0.45), 2), ((0.5, 0.3), 1), ((0.3, 0.3), 0), ((0.5, None), 2)])
+def test_validation_rejects_a_checkpoint_that_loses_more_than_the_tolerance(settings, scores, step):
+    validation = {number: [rated("c", 0.5, score, "candidate")] for number, score in enumerate(scores, 1)}
+    judged = rounds.judge([rated("a", 0.5, 0.5)], validation, registry.tolerances(settings))
+    choice = rounds.choose(judged, [], starts_from_sft=True)
+    assert choice.best.step == step
+    assert (f"{NAME} fell from 0.50 to 0.30" in choice.sft_fallback) == (step == 0)
+
+
+def test_the_report_shows_the_reward_without_importing_it(run, settings, allowed):
+    rows.keep(run, [rated("a", 0.9, 7.77), rated("b", 0.5, 3.33)])
+    short_tasks.choose_pairs(run.location, settings, "ann", ["a", "b"])
+    start = Candidate(0, 0.5, 1.0, extra={NAME: 1.11})
+    run.write(candidates_uri("ann", 2), [start, replace(start, step=5, chosen=True, extra={NAME: 2.22})], Candidate)
+    allowed.clear()
+    page = build_report(run)
+    for text in (f"{NAME} 7.77\n", f">{NAME}</span>", ">3.33</span>", "1.11 → 2.22"):
+        assert text in page
