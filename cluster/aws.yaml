@@ -5,7 +5,7 @@
 # cluster/aws.yaml` running and set `ray_jobs_address=http://127.0.0.1:8265` (docs/runbook.md). The Jobs API then stays
 # behind SSH, so no port has to be opened. That machine's role needs read and write access to the bucket too.
 cluster_name: magicid
-max_workers: 15  # total of both GPU node types; a run requests as many GPUs as it has work for
+max_workers: 15  # total of all GPU node types; a run requests as many GPUs as it has work for
 idle_timeout_minutes: 10  # loading a model takes minutes, so keep nodes through the pauses between stages
 
 provider:
@@ -52,8 +52,9 @@ available_node_types:
       # must start and stop instances, pass the magicid-worker role, pull the image, and read and write the bucket
       IamInstanceProfile: {Name: magicid-head}
       BlockDeviceMappings: &disk
-        # The disk holds the image (12 GB), the weights, spilled objects and logs.
-        - {DeviceName: /dev/sda1, Ebs: {VolumeSize: 300, VolumeType: gp3, Encrypted: true}}
+        # The disk holds the image (12 GB), the weights (139 GB for wan-480p), spilled objects and logs.
+        # The time estimates assume that each GPU reads its weights at 256 MiB/s, twice the default throughput.
+        - {DeviceName: /dev/sda1, Ebs: {VolumeSize: 400, VolumeType: gp3, Throughput: 256, Encrypted: true}}
       # the container adds one network hop
       MetadataOptions: &metadata {HttpTokens: required, HttpPutResponseHopLimit: 2}
   gpu-spot:
@@ -61,7 +62,7 @@ available_node_types:
     min_workers: 0
     max_workers: 13
     node_config: &gpu
-      InstanceType: p5.4xlarge  # one 80 GB H100, 16 CPUs and 256 GiB of RAM; compare with `magicid plan --recipe NAME`
+      InstanceType: p5.4xlarge  # one 80 GB H100, 16 CPUs and 256 GiB of RAM; see `magicid plan --recipe wan-480p`
       ImageId: *image
       IamInstanceProfile: {Name: magicid-worker}  # must pull the image, and read and write the bucket
       BlockDeviceMappings: *disk
@@ -80,6 +81,21 @@ available_node_types:
       ImageId: *image
       IamInstanceProfile: {Name: magicid-worker}
       BlockDeviceMappings: *disk
+      MetadataOptions: *metadata
+  gpu-eight:
+    resources: {CPU: 192, GPU: 8}
+    min_workers: 0
+    max_workers: 0  # off, so that the autoscaler cannot rent it; see "A node with eight GPUs" in docs/runbook.md
+    docker:
+      # Ray would give /dev/shm only the 200 GB that its object store may take, but NCCL needs shared memory too.
+      worker_run_options: [--shm-size=256g]
+    node_config:
+      InstanceType: p5.48xlarge  # eight 80 GB H100s with NVLink, 192 CPUs and 2 TiB of RAM
+      ImageId: *image
+      IamInstanceProfile: {Name: magicid-worker}
+      BlockDeviceMappings:
+        # Eight GPUs read 2 GiB/s, which exceeds gp3's limit. With these IOPS, io2 delivers up to 4,000 MiB/s.
+        - {DeviceName: /dev/sda1, Ebs: {VolumeSize: 1200, VolumeType: io2, Iops: 16000, Encrypted: true}}
       MetadataOptions: *metadata
 
 head_start_ray_commands:

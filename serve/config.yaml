@@ -13,7 +13,7 @@ applications:
     import_path: serve.app:app
     route_prefix: /
     args:
-      recipe: hunyuan-480p
+      recipe: wan-480p
       adapters: s3://bucket/run-1  # a run directory; new versions and aliases are picked up without a redeploy
       clips: s3://bucket/clips
       database: postgresql+psycopg://magicid@postgres/magicid  # the password comes from PGPASSWORD or .pgpass

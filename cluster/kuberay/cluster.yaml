@@ -91,10 +91,10 @@ spec:
               name: ray-worker
               image: registry.example.com/magicid:0.2.0
               securityContext: *unprivileged
-              ports:
+              ports: &worker-ports
                 - {name: metrics, containerPort: 8080}
               envFrom: *storage
-              lifecycle:
+              lifecycle: &drain
                 preStop:
                   exec:
                     # Drain the Ray node before the pod stops. Ray schedules nothing new on it, and running work gets
@@ -125,4 +125,35 @@ spec:
           terminationGracePeriodSeconds: 120  # same as for spot; a longer period would only delay node upgrades
           securityContext: *non-root
           containers: [*worker]
+          volumes: *volumes
+    - groupName: gpu-eight
+      replicas: 0
+      minReplicas: 0
+      maxReplicas: 0  # off, so that the autoscaler cannot rent it; see "A node with eight GPUs" in docs/runbook.md
+      idleTimeoutSeconds: 600
+      rayStartParams: {}
+      template:
+        metadata: *gpu-labels
+        spec:
+          serviceAccountName: magicid
+          automountServiceAccountToken: false
+          nodeSelector: {karpenter.sh/capacity-type: on-demand, node.kubernetes.io/instance-type: p5.48xlarge}
+          tolerations:
+            - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
+            - {key: magicid/eight-gpus, operator: Exists, effect: NoSchedule}  # this taint keeps the small pods off
+          terminationGracePeriodSeconds: 120
+          securityContext: *non-root
+          containers:
+            - name: ray-worker
+              image: registry.example.com/magicid:0.2.0
+              securityContext: *unprivileged
+              ports: *worker-ports
+              envFrom: *storage
+              lifecycle: *drain
+              resources:
+                # A p5.48xlarge has eight 80 GB H100s with NVLink, 192 CPUs and 2 TiB. KubeRay gives /dev/shm the size
+                # of this memory limit, which leaves NCCL room beside Ray's object store.
+                requests: &eight-size {cpu: "180", memory: 1600Gi, ephemeral-storage: 800Gi, nvidia.com/gpu: "8"}
+                limits: *eight-size
+              volumeMounts: *models
           volumes: *volumes

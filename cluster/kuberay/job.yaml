@@ -10,7 +10,7 @@ spec:
   jobId: run-1  # the submission id must match the run's name and the last part of --out
   entrypoint: >-
     python -m ray_jobs.customize
-    --recipe hunyuan-480p
+    --recipe wan-480p
     --identities s3://bucket/people.jsonl
     --out s3://bucket/run-1
   backoffLimit: 3  # retries on up to three new clusters, each of which resumes from --out
@@ -127,10 +127,10 @@ spec:
                 name: ray-worker
                 image: registry.example.com/magicid:0.2.0
                 securityContext: *unprivileged
-                ports:
+                ports: &worker-ports
                   - {name: metrics, containerPort: 8080}
                 envFrom: *storage
-                lifecycle:
+                lifecycle: &drain
                   preStop:
                     exec:
                       command: [bash, -c, "ray drain-node --reason DRAIN_NODE_REASON_PREEMPTION --reason-message 'the pod is being stopped' --deadline-remaining-seconds 110 && sleep 110"]
@@ -156,4 +156,33 @@ spec:
             terminationGracePeriodSeconds: 120
             securityContext: *non-root
             containers: [*worker]
+            volumes: *volumes
+      - groupName: gpu-eight
+        replicas: 0
+        minReplicas: 0
+        maxReplicas: 0  # off, so that the autoscaler cannot rent it; see "A node with eight GPUs" in docs/runbook.md
+        idleTimeoutSeconds: 600
+        rayStartParams: {}
+        template:
+          metadata: *gpu-labels
+          spec:
+            serviceAccountName: magicid
+            automountServiceAccountToken: false
+            nodeSelector: {karpenter.sh/capacity-type: on-demand, node.kubernetes.io/instance-type: p5.48xlarge}
+            tolerations:
+              - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
+              - {key: magicid/eight-gpus, operator: Exists, effect: NoSchedule}
+            terminationGracePeriodSeconds: 120
+            securityContext: *non-root
+            containers:
+              - name: ray-worker
+                image: registry.example.com/magicid:0.2.0
+                securityContext: *unprivileged
+                ports: *worker-ports
+                envFrom: *storage
+                lifecycle: *drain
+                resources:
+                  requests: &eight-size {cpu: "180", memory: 1600Gi, ephemeral-storage: 800Gi, nvidia.com/gpu: "8"}
+                  limits: *eight-size
+                volumeMounts: *models
             volumes: *volumes

@@ -29,9 +29,9 @@ metadata:
   namespace: magicid
 spec:
   accessModes: [ReadWriteMany]  # pods on many nodes read it, so it needs a network file system
-  storageClassName: efs  # replace with your storage class
+  storageClassName: efs  # replace with your storage class; the time estimates assume reads of 0.25 GiB/s per GPU
   resources:
     requests:
-      # HunyuanVideo takes 40 GB, the 7B reward model 16 GB, and detectors and RAFT 1 GB; the rest is for a second video
-      # model
-      storage: 200Gi
+      # wan-480p's model takes 121 GB with its 16-bit copy, and the reward models 18 GB; the rest is for a second or a
+      # larger video model
+      storage: 300Gi

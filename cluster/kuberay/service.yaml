@@ -37,7 +37,7 @@ spec:
         import_path: serve.app:app
         route_prefix: /
         args:
-          recipe: hunyuan-480p
+          recipe: wan-480p
           adapters: s3://bucket/run-1  # a run directory; new versions and aliases are picked up without a redeploy
           clips: s3://bucket/clips
           database: postgresql+psycopg://magicid@postgres/magicid  # the password comes from PGPASSWORD or .pgpass
@@ -195,14 +195,14 @@ spec:
                 ports: *worker-ports
                 envFrom: *storage
                 env: *environment
-                lifecycle:
+                lifecycle: &drain
                   preStop:
                     exec:
                       # Ray Serve places no new replica on a draining node and stops the existing ones, which get up to
                       # shutdown_s to finish their videos. The node exits once it is idle, which also ends the sleep.
                       command: [bash, -c, "ray drain-node --reason DRAIN_NODE_REASON_PREEMPTION --reason-message 'the pod is being stopped' --deadline-remaining-seconds 3700 && sleep 3700"]
                 resources:
-                  # A replica cannot span pods, and each of its GPUs loads the model: multiply these by replica_gpus.
+                  # A replica cannot span pods, so a replica_gpus above 1 needs the group gpu-eight.
                   requests: &gpu-size {cpu: "14", memory: 200Gi, ephemeral-storage: 100Gi, nvidia.com/gpu: "1"}
                   limits: *gpu-size
                 volumeMounts: *mounts
@@ -224,4 +224,34 @@ spec:
             terminationGracePeriodSeconds: 3900
             securityContext: *non-root
             containers: [*worker]
+            volumes: *volumes
+      - groupName: gpu-eight
+        replicas: 0
+        minReplicas: 0
+        maxReplicas: 0  # off, so that the autoscaler cannot rent it; see "A node with eight GPUs" in docs/runbook.md
+        idleTimeoutSeconds: 600
+        rayStartParams: {}
+        template:
+          metadata: *worker-labels
+          spec:
+            serviceAccountName: magicid
+            automountServiceAccountToken: false
+            nodeSelector: {karpenter.sh/capacity-type: on-demand, node.kubernetes.io/instance-type: p5.48xlarge}
+            tolerations:
+              - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
+              - {key: magicid/eight-gpus, operator: Exists, effect: NoSchedule}
+            terminationGracePeriodSeconds: 3900
+            securityContext: *non-root
+            containers:
+              - name: ray-worker
+                image: registry.example.com/magicid:0.2.0
+                securityContext: *unprivileged
+                ports: *worker-ports
+                envFrom: *storage
+                env: *environment
+                lifecycle: *drain
+                resources:
+                  requests: &eight-size {cpu: "180", memory: 1600Gi, ephemeral-storage: 800Gi, nvidia.com/gpu: "8"}
+                  limits: *eight-size
+                volumeMounts: *mounts
             volumes: *volumes

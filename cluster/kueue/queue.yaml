@@ -15,6 +15,16 @@ spec:
   nodeLabels: {karpenter.sh/capacity-type: spot}
 ---
 apiVersion: kueue.x-k8s.io/v1beta2
+kind: ResourceFlavor
+metadata:
+  name: eight-gpus
+spec:
+  nodeLabels: {karpenter.sh/capacity-type: on-demand, node.kubernetes.io/instance-type: p5.48xlarge}
+  nodeTaints:
+    # Only the group gpu-eight tolerates this. Otherwise Kueue would send heads and small workers to such nodes.
+    - {key: magicid/eight-gpus, effect: NoSchedule}
+---
+apiVersion: kueue.x-k8s.io/v1beta2
 kind: ClusterQueue
 metadata:
   name: magicid
@@ -27,9 +37,15 @@ spec:
   resourceGroups:
     # List every resource that a pod requests, or Kueue never admits a run. The quota covers two runs of
     # ../kuberay/job.yaml at maximum size. Each has a head (4.5 CPUs, 17 GiB), a submitter (0.5 CPUs, 0.5 GiB), 2
-    # on-demand nodes and 13 spot nodes.
+    # on-demand nodes and 13 spot nodes, or one node with eight GPUs.
     - coveredResources: [cpu, memory, ephemeral-storage, nvidia.com/gpu]
       flavors:
+        - name: eight-gpus  # first, because a group without pods takes the first matching flavor and then keeps it
+          resources:
+            - {name: cpu, nominalQuota: "360"}
+            - {name: memory, nominalQuota: 3200Gi}
+            - {name: ephemeral-storage, nominalQuota: 1600Gi}
+            - {name: nvidia.com/gpu, nominalQuota: "16"}
         - name: on-demand
           resources:
             - {name: cpu, nominalQuota: "66"}

@@ -62,12 +62,13 @@ class Cloud:
         return [machine.instance for machine in self.machines.values() if machine.joins_at <= time.time()]
 
 
-def gpu_nodes(kind, *, gpus, minutes, has_spot, start_minutes=0):
+def gpu_nodes(kind, *, gpus, minutes, has_spot, start_minutes=0, edit=lambda manifest: manifest, bundles=()):
     """Request GPUs for some minutes, and return the number of GPU nodes of each group that have joined the cluster.
 
-    `kind` is `aws` or a key of `ray_clusters()`. A node joins `start_minutes` after its launch.
+    `kind` is `aws` or a key of `ray_clusters()`. A node joins `start_minutes` after its launch. `edit` changes the
+    file. `bundles` are those of a placement group that needs one node, and waits until a node has enough GPUs.
     """
-    config = _load_config(kind)
+    config = _load_config(kind, edit)
     cloud = Cloud(kind == "aws", has_spot, start_minutes * 60)
     cloud.machines["head"] = Machine(CloudInstance("head", config.get_head_node_type(), NodeKind.HEAD, True), 0)
     monitor = CloudResourceMonitor()
@@ -86,24 +87,24 @@ def gpu_nodes(kind, *, gpus, minutes, has_spot, start_minutes=0):
     with mock.patch.multiple(time, time=lambda: now, time_ns=lambda: int(now * 1e9)):
         reconcile(autoscaler_pb2.ClusterResourceState())  # The autoscaler first finds the head's machine.
         for _ in range(minutes * 60 // STEP_S):
-            reconcile(_ray_state(cloud.joined(), config, gpus))
+            reconcile(_ray_state(cloud.joined(), config, gpus, bundles))
             now += STEP_S
         return Counter(node.node_type for node in cloud.joined() if node.node_type.startswith("gpu-"))
 
 
-def _load_config(kind):
+def _load_config(kind, edit):
     if kind == "aws":
-        raw = document("aws.yaml")
+        raw = edit(document("aws.yaml"))
         variables = {}
     else:
-        spec = ray_clusters()[kind]
+        spec = edit(ray_clusters()[kind])
         raw = _derive_autoscaling_config_from_ray_cr({"metadata": {"name": kind, "namespace": "magicid"}, "spec": spec})
         variables = {each["name"]: each["value"] for each in spec["autoscalerOptions"].get("env", [])}
     with mock.patch.dict(os.environ, variables):  # Ray reads them on import, so its module is executed again.
         return runpy.run_path(config_module.__file__)["AutoscalingConfig"](raw, skip_content_hash=True)
 
 
-def _ray_state(nodes, config, gpus):
+def _ray_state(nodes, config, gpus, bundles):
     """Return Ray's view of the cluster, in which every GPU is busy and the other requests are pending."""
     state = autoscaler_pb2.ClusterResourceState()
     for node in nodes:
@@ -115,4 +116,9 @@ def _ray_state(nodes, config, gpus):
         )  # fmt: skip
     if gpus > 0:
         state.pending_resource_requests.add(count=gpus).request.resources_bundle.update({"GPU": 1, "CPU": 4})
+    if bundles and all(node.total_resources.get("GPU", 0) < len(bundles) for node in state.node_states):
+        requests = state.pending_gang_resource_requests.add().bundle_selectors.add().resource_requests
+        for bundle in bundles:
+            same_node = {"affinity": {"label_name": "_PG_group", "label_value": ""}}  # Ray's form of STRICT_PACK
+            requests.add(resources_bundle=bundle, placement_constraints=[same_node])
     return state

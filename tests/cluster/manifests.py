@@ -65,6 +65,17 @@ def ray_clusters() -> dict[str, Manifest]:
     }
 
 
+def with_eight_gpus(cluster: Manifest) -> Manifest:
+    """Choose the large node in aws.yaml or a RayCluster spec as the runbook says, and return the changed manifest."""
+    for name, node_type in cluster.get("available_node_types", {}).items():
+        if name.startswith("gpu-"):
+            node_type["max_workers"] = int(name == "gpu-eight")
+    for group in cluster.get("workerGroupSpecs", []):
+        if group["groupName"].startswith("gpu-"):
+            group.update(replicas=0, minReplicas=0, maxReplicas=int(group["groupName"] == "gpu-eight"))
+    return cluster
+
+
 def groups(cluster: Manifest) -> list[Manifest]:
     """Return the head group and the worker groups of a RayCluster spec."""
     return [cluster["headGroupSpec"], *cluster["workerGroupSpecs"]]

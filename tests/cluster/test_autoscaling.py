@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import pytest
+import yaml
 
+from serve import settings
+from serve.replica.ranks.placement import check_split, replica_resources
 from tests.cluster.autoscaler import gpu_nodes
+from tests.cluster.manifests import ROOT, with_eight_gpus
 
 
 @pytest.fixture(autouse=True)
@@ -33,3 +37,20 @@ def test_spot_nodes_that_take_ten_minutes_to_start_are_used(kind, expected):
 @pytest.mark.parametrize("kind", ["aws", "cluster"])
 def test_a_huge_request_starts_at_most_15_nodes(kind):
     assert gpu_nodes(kind, gpus=50, minutes=5, has_spot=True) == {"gpu-on-demand": 2, "gpu-spot": 13}
+
+
+@pytest.mark.parametrize("kind", ["aws", "cluster", "job", "serve"])
+def test_a_node_with_eight_gpus_starts_only_once_it_is_chosen(kind):
+    demand = {"gpus": 50, "bundles": [{"GPU": 1}] * 8, "minutes": 2, "has_spot": True}
+    assert set(gpu_nodes(kind, **demand)) == {"gpu-spot", "gpu-on-demand"}
+    assert gpu_nodes(kind, **demand, edit=with_eight_gpus) == {"gpu-eight": 1}
+
+
+@pytest.mark.parametrize("kind", ["aws", "serve"])
+def test_a_replica_with_four_gpus_gets_the_chosen_node(kind):
+    (application,) = yaml.safe_load((ROOT / "serve/config.yaml").read_text())["applications"]
+    split = settings.load({**application["args"], "replica_gpus": 4, "replica_cpus": 16, "max_replicas": 2})
+    check_split(split)
+    demand = {"gpus": 0, "bundles": replica_resources(split)["placement_group_bundles"], "minutes": 2, "has_spot": True}
+    assert gpu_nodes(kind, **demand) == {}
+    assert gpu_nodes(kind, **demand, edit=with_eight_gpus) == {"gpu-eight": 1}

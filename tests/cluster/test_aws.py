@@ -52,11 +52,13 @@ def test_the_host_logs_in_to_the_images_registry(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_ray_launches_every_node_type_on_a_mock_of_ec2() -> None:
+def test_ray_launches_every_node_type_on_a_mock_of_ec2(monkeypatch: pytest.MonkeyPatch) -> None:
     import moto
     from ray.autoscaler._private.aws.node_provider import AWSNodeProvider
     from ray.autoscaler._private.aws.utils import client_cache
 
+    # moto's RunInstances drops a volume's Iops, and then misses them. test_node_sizes.py checks that they are set.
+    monkeypatch.setattr("moto.ec2.models.elastic_block_store.IOPS_REQUIRED_VOLUME_TYPES", [])
     config = document("aws.yaml")
     region = config["provider"]["region"]
     with moto.mock_aws():

@@ -8,12 +8,14 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from packaging.version import Version
 
 import magicid
-from tests.cluster.manifests import CLUSTER, ROOT, container, ray_pods
+from magicid.models.download import cache
+from tests.cluster.manifests import CLUSTER, ROOT, container, document, ray_pods
 from tests.cluster.test_locks import locked
 
 DOCKERFILE = (CLUSTER / "Dockerfile").read_text()
@@ -56,6 +58,15 @@ def test_image_runs_as_non_root_in_the_folder_that_contains_the_models() -> None
     (start,) = _arguments("WORKDIR")
     mounts = {m["mountPath"] for name, t in ray_pods() if name != "submitter" for m in container(t)["volumeMounts"]}
     assert mounts == {f"{start}/models", f"{start}/signing"}
+
+
+def test_the_model_cache_is_in_the_users_own_writable_home() -> None:
+    """A node keeps the hashes of the read-only models there."""
+    (home,) = re.findall(r"usermod .*? --home (\S+) --move-home", " ".join(FINAL))
+    with mock.patch.dict("os.environ", environment(), clear=True):
+        assert cache.root().is_relative_to(home)
+    assert not any(container(template)["securityContext"].get("readOnlyRootFilesystem") for _, template in ray_pods())
+    assert "--read-only" not in document("aws.yaml")["docker"]["run_options"]
 
 
 def test_image_has_the_required_tools_label_and_ports() -> None:

@@ -48,3 +48,9 @@ def test_resource_names_match_the_manifests() -> None:
         for r in g["rules"]
     }
     assert alerts == set(re.findall(r"`(Magicid\w+)`", RUNBOOK))
+
+
+def test_the_cluster_files_name_the_recipe_that_the_runbook_fetches() -> None:
+    (fetched,) = re.findall(r"models fetch --recipe (\S+)", RUNBOOK)
+    text = RUNBOOK + "".join(file.read_text() for file in (ROOT / "cluster").rglob("*.yaml"))
+    assert set(re.findall(r"(?:--recipe |recipe=|  recipe: )([\w-]+)", text)) == {fetched}

@@ -18,7 +18,8 @@ def test_the_shipped_config_serves_a_video(head: dict[str, str], home: Path, tmp
     run = str(tmp_path / "run")
     base = backbones.base_sha256(recipe.load("hunyuan-480p", {"backbone.path": str(home / "models" / "HunyuanVideo")}))
     adapter = people.publish(run, "ada", 1, "team-a", base=base)
-    with deployed(head, home / "head.log", tmp_path, "team-a", adapters=run, replica_gpus="0") as endpoint:
+    settings = {"recipe": "hunyuan-480p", "adapters": run, "replica_gpus": "0"}
+    with deployed(head, home / "head.log", tmp_path, "team-a", **settings) as endpoint:
         assert endpoint.get("/readyz").json()["replicas"] == 0, "the endpoint is ready while it is scaled to zero"
         video, content = endpoint.generate(
             model="hunyuan-480p:ada", prompt="a {class_word} jumps on the beach", seed=7, size="48x48", num_frames=5,
