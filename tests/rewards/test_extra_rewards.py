@@ -24,6 +24,7 @@ from magicid.runs.directory import Run, candidates_uri, identity_uri
 from magicid.schema import REWARD_NAMES, Candidate, Identity, ScoredClip
 from ray_jobs import short_tasks
 from ray_jobs.clips import layout, passes, rows, stages
+from serve.enrolment import schedule
 from tests.rewards.outside import Brightness
 from tests.rewards.test_selection import clip, names, rules
 
@@ -119,6 +120,7 @@ def test_downloads_planning_and_pools_read_the_declaration(allowed):
     assert registry.extra(settings.with_overrides({"hpo.steps": 0})) == []
     allowed.clear()
     assert plan.of_run(settings), "the status needs no import"
+    assert schedule.of_recipe(settings) == schedule.of_recipe(recipe.load("wan22-5b"))
     assert fitting.require_fit(settings, published_sizes(settings), 80, replica=fitting.Replica()).warnings() == []
 
 
