@@ -156,7 +156,8 @@ def inflate_photo(image_HWC: NDArray[np.uint8], frames: int, height: int, width:
     """
     photo_height, photo_width = image_HWC.shape[:2]
     scale = min(photo_height / height, photo_width / width)
-    crop_height, crop_width = scale * height, scale * width
+    # Rounding can make a product exceed the photo's side, and Pillow rejects a box outside the photo.
+    crop_height, crop_width = min(photo_height, scale * height), min(photo_width, scale * width)
     top, left = (photo_height - crop_height) / 2, (photo_width - crop_width) / 2
     resized = Image.fromarray(image_HWC).resize(
         (width, height), Image.Resampling.LANCZOS, box=(left, top, left + crop_width, top + crop_height)

@@ -40,6 +40,14 @@ def test_copies_that_were_cropped_to_the_clips_shape_keep_the_clips_size(clip: t
         assert clip_size(min(height, round(width * aspect)), min(width, round(height / aspect)), *clip) == clip
 
 
+def test_a_photo_of_any_size_becomes_a_clip() -> None:
+    sides = [side for side in range(100, 624) if side / 624 * 624 > side]  # Rounding enlarges these.
+    assert sides
+    for side in sides:
+        clip = inflate_photo(np.full((side, side, 3), 90, np.uint8), 1, 624, 624)
+        assert np.array_equal(clip, np.full((1, 624, 624, 3), 90))
+
+
 def test_a_panorama_is_cropped_around_the_head() -> None:
     pixels = np.zeros((1000, 5000, 3), np.uint8)
     pixels[:, 3900:4300] = 200  # The head. Its face spans x = 4000 to 4200.
