@@ -409,9 +409,9 @@ def fast_video() -> str:
     rows = []
     for gpus, compiled in ((1, False), (4, False), (4, True)):
         seconds = plan.plan(recipe.with_overrides({"backbone.compile": compiled})).served_videos(gpus)["fast"]
-        parts = (seconds.text, seconds.transformer, seconds.decoding, seconds.mp4, seconds.total)
+        parts = (seconds.text, seconds.transformer, seconds.decoding, seconds.rating, seconds.mp4, seconds.total)
         rows.append([gpus, str(compiled).lower(), *(f"{part:.1f}" for part in parts)])
-    heads = ["`replica_gpus`", "`backbone.compile`", "Text", "Transformer", "Decoding", "MP4", "Total"]
+    heads = ["`replica_gpus`", "`backbone.compile`", "Text", "Transformer", "Decoding", "Face rating", "MP4", "Total"]
     return table(heads, rows, left=2)
 
 

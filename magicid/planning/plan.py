@@ -314,7 +314,7 @@ def to_json(planned: Plan, people: int, gpus: int) -> dict[str, Any]:
     first_adapter_hours  {final, preview}: the time until a run of one person publishes on `gpus` GPUs
     round_gpu_hours   the cost of one further HPO round for one person, which `gpu_hours` does not include
     video_seconds     quality -> the GPU-seconds of sampling one served video
-    served_videos     [{quality, gpus, text, transformer, decoding, mp4, total}]: the seconds from request to file
+    served_videos     [{quality, gpus, text, transformer, decoding, mp4, rating, total}]: seconds from request to file
     memory_gib        process -> estimated GPU memory with the chosen settings
     host_memory_gib   process -> estimated host memory
     fits              process -> whether it fits on the GPU: yes or no

@@ -25,7 +25,7 @@ from magicid.planning import plan
 from magicid.planning.costs import Costs
 from magicid.planning.rehearsal_rows import Row, keep, prepare, read
 from magicid.planning.sizes import sizes
-from magicid.planning.video_time import TEXT_S, VideoTime
+from magicid.planning.video_time import TEXT_S, VideoTime, rating_seconds
 from magicid.recipe import Quality, Recipe
 
 __all__ = [
@@ -95,7 +95,11 @@ def served_videos(recipe: Recipe, rows: list[Row]) -> dict[Quality, VideoTime]:
     vae_speed, mp4_s = _vae_and_mp4(costs, latest)
     return {
         quality: VideoTime(
-            TEXT_S, recipe.passes(quality) * latest["transformer"].seconds, costs.decoding() / vae_speed, mp4_s
+            TEXT_S,
+            recipe.passes(quality) * latest["transformer"].seconds,
+            costs.decoding() / vae_speed,
+            mp4_s,
+            rating_seconds(recipe),
         )
         for quality in plan.qualities(recipe)
     }

@@ -1,6 +1,6 @@
-"""Estimates the time from a request to its stored video, on an idle replica that has loaded its model.
+"""Estimates the time from a request to its verified and stored video, on an idle replica that has loaded its model.
 
-It leaves out the face rating, the safeguards and the storage's latency, which depend on the endpoint's settings.
+It leaves out the safeguards and the storage's latency, which depend on the endpoint's settings.
 """
 
 from __future__ import annotations
@@ -9,10 +9,13 @@ from dataclasses import astuple, dataclass
 
 from magicid.planning.costs import Costs
 from magicid.planning.scaling import speedup
-from magicid.recipe import Quality
+from magicid.recipe import Quality, Recipe
 
 TEXT_S = 0.2  # assumed, from SGLang's baselines for an H100
 COMPILE_FACTOR = 1.3  # the speed-up that FastVideo published for Wan 2.1 1.3B
+# The CPU seconds of rating one person's video with YuNet and SFace, measured by benchmarks/bench_rating.py. Several
+# cores share only the models' part. The person's photos are embedded while the video is denoised.
+RATING_MODELS_S, RATING_SERIAL_S = 1.15, 0.18
 
 
 @dataclass(frozen=True)
@@ -23,6 +26,7 @@ class VideoTime:
     transformer: float
     decoding: float
     mp4: float
+    rating: float = 0.0
 
     @property
     def total(self) -> float:
@@ -30,9 +34,16 @@ class VideoTime:
         return float(sum(astuple(self)))
 
 
+def rating_seconds(recipe: Recipe, cores: int = 1) -> float:
+    """Estimate the seconds of one video's face rating. They are 0 without a recogniser, or with a tiny bundled one."""
+    recogniser = recipe.evaluation.identity
+    return RATING_SERIAL_S + RATING_MODELS_S / cores if recogniser and not recogniser.startswith("world:") else 0.0
+
+
 def video_time(costs: Costs, quality: Quality, speed: float, gpus: int = 1) -> VideoTime:
     """Estimate one video with `replica_gpus=gpus`, where each GPU runs the transformer at `speed` FLOPs per second."""
     backbone = costs.recipe.backbone
     transformer = costs.video(quality) / speed / speedup(gpus) / (COMPILE_FACTOR if backbone.compile else 1.0)
     decoding = costs.decoding() / (costs.vae_speed() * speed) / (1.0 if backbone.tile_vae else speedup(gpus))
-    return VideoTime(TEXT_S, transformer, decoding, costs.mp4_seconds())
+    rating = rating_seconds(costs.recipe, cores=gpus)  # A replica rates on at least one core per GPU.
+    return VideoTime(TEXT_S, transformer, decoding, costs.mp4_seconds(), rating)

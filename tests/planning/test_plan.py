@@ -131,7 +131,9 @@ def test_idle_gpus_shorten_the_training_only_if_it_may_be_split() -> None:
 
 def test_a_replicas_gpus_share_only_the_transformer_and_untiled_decoding() -> None:
     one, four = (plan.plan(recipe.load("wan-480p")).served_videos(gpus)["fast"] for gpus in (1, 4))
-    assert four.total == pytest.approx(one.text + (one.transformer + one.decoding) / 3.6 + one.mp4)
+    assert four.total == pytest.approx(one.text + (one.transformer + one.decoding) / 3.6 + one.mp4 + four.rating)
+    assert one.rating / 4 < four.rating < one.rating, "the cores share only a part of the rating"
+    assert plan.plan(recipe.load("face-world")).served_videos()["standard"].rating == 0
     tiled = plan.plan(recipe.load("wan-480p", {"backbone.tile_vae": True}))
     assert tiled.served_videos(4)["fast"].decoding == one.decoding > one.mp4 > 0
 
