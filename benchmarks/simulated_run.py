@@ -30,8 +30,8 @@ from magicid.schema import BASE_CLIP, CANDIDATE_CLIP, EVALUATION_CLIP, STATIC_CL
 from ray_jobs import spreading
 from ray_jobs.clips import layout, stages
 from ray_jobs.clips.stored_prompts import GenerateFromStoredPrompts
-from ray_jobs.idle_gpus import RELEASE_S
-from ray_jobs.training.token_groups import PLACEMENT_S, UNUSED_S
+from ray_jobs.placement import PLACEMENT_S, RELEASE_S
+from ray_jobs.training.token_groups import UNUSED_S
 from ray_jobs.training.turns import slots_with_room
 from ray_jobs.waves import evaluation_limit, next_wave, room, take_turns, wave_size, waves_at_once
 

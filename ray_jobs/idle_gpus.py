@@ -20,13 +20,15 @@ from magicid.recipe import Recipe
 from magicid.runs.directory import Run
 from magicid.schema import Clip
 from ray_jobs import spreading
+from ray_jobs.cluster import WAITING_TRAINERS
 from ray_jobs.monitoring.accounts import Accounts
+from ray_jobs.placement import count_placeable, wait_for_free_gpus
 from ray_jobs.training.token_groups import TokenParallelTrainers, can_place_now, fit_on_nodes
 from ray_jobs.training.trainers import IsWanted, OnEnd, OnProgress
 from ray_jobs.training.turns import Ended, Training, Turn
 
 PAUSE_S = 3600.0  # no token groups are tried for this long after one failed to start
-RELEASE_S, POLL_S = 5.0, 0.25  # the longest wait for the previous stage's processes to release their GPUs
+CLAIM_S = 5.0  # a pass has this long to take the GPUs that it was lent, which look idle until then
 
 
 class IdleGpus:
@@ -35,14 +37,14 @@ class IdleGpus:
     def __init__(self, recipe: Recipe, run: Run, accounts: Accounts, is_wanted: IsWanted) -> None:
         self._recipe, self._run, self._accounts, self._is_wanted = recipe, run, accounts, is_wanted
         self._prepared: dict[int, TokenParallelTrainers] = {}  # by the wave's thread
-        self._paused_until = 0.0
+        self._paused_until = self._lent_until = 0.0
         self._placing = threading.Lock()  # two waves must not count on the same GPUs
 
     def for_clips(self, people: int, clips: int) -> int:
         """Return over how many idle GPUs a wave of `people` should spread its clips; 0 if it should not spread them."""
         if (useful := spreading.max_generators(self._recipe, clips)) < 2:
             return 0
-        return _wait_for_free_gpus(min(useful, self._allowance(people)))
+        return self._lend_to_pass(min(useful, self._allowance(people)))
 
     def prepare(self, stage: str, people: int, clips: Sequence[Clip]) -> None:
         """Let the next stage's token groups load their model during these clips, if idle GPUs suffice for both."""
@@ -51,7 +53,7 @@ class IdleGpus:
         needed = people * options[0] + spreading.kept_for_clips(self._recipe, clips)
         if (
             self._allowance(people) >= needed
-            and _wait_for_free_gpus(needed) == needed
+            and self._count_idle(needed) == needed
             and (groups := self._start(people, options[:1]))
         ):
             self._prepared[threading.get_ident()] = groups
@@ -101,7 +103,7 @@ class IdleGpus:
 
         def beside_groups() -> None:
             if use_spare_gpus and spare > 0:
-                use_spare_gpus(_wait_for_free_gpus(spare))
+                use_spare_gpus(self._lend_to_pass(spare))
 
         with ThreadPoolExecutor(1) as thread:
             beside = thread.submit(beside_groups)
@@ -133,20 +135,30 @@ class IdleGpus:
 
     def _start(self, people: int, options: Sequence[int]) -> TokenParallelTrainers | None:
         with self._placing:
-            free = _wait_for_free_gpus(people * options[0])
+            free = self._count_free(people * options[0])
             for gpus in options:
                 if people * gpus <= free and can_place_now(self._recipe, people, gpus):
                     return TokenParallelTrainers(self._recipe, self._run, people, gpus)
         return None
 
+    def _lend_to_pass(self, wanted: int) -> int:
+        if not wanted:
+            return 0
+        WAITING_TRAINERS.wait_for_earlier()  # they get their GPUs before the pass does
+        with self._placing:
+            if idle := self._count_idle(wanted):
+                self._lent_until = time.monotonic() + CLAIM_S
+        return idle
+
+    def _count_idle(self, wanted: int) -> int:
+        """Return how many of `wanted` GPUs are entirely unused, and have a generator's CPUs beside them."""
+        free = self._count_free(wanted)
+        return count_placeable([{"CPU": self._recipe.resources.generator.cpus, "GPU": 1}], free) if free else 0
+
     def _allowance(self, wave: int) -> int:
         records = list(self._accounts.ledger.records.values())
         return spreading.max_gpus_for_wave(self._recipe, ray.cluster_resources().get("GPU", 0.0), wave, records)
 
-
-def _wait_for_free_gpus(wanted: int) -> int:
-    """Return how many of `wanted` GPUs are free."""
-    deadline = time.monotonic() + RELEASE_S
-    while (free := int(ray.available_resources().get("GPU", 0.0))) < wanted and time.monotonic() < deadline:
-        time.sleep(POLL_S)
-    return min(free, wanted)
+    def _count_free(self, wanted: int) -> int:
+        time.sleep(max(0.0, self._lent_until - time.monotonic()))
+        return wait_for_free_gpus(wanted)

@@ -26,6 +26,7 @@ from ray_jobs.clips.overlap import CLIPS_AT_ONCE, overlaps
 from ray_jobs.clips.pause import PausableGroup, Pause, PausedError, StoppableStageGroup
 from ray_jobs.clips.rows import best, failure, is_measured
 from ray_jobs.cluster import WAITING_TRAINERS
+from ray_jobs.placement import wait_for_free_gpus
 from ray_jobs.ray_data import add_stage, dataset_of, results, until_done
 from ray_jobs.spreading import CLIPS_PER_BLOCK, block_size
 
@@ -137,6 +138,8 @@ def _pass(phase: layout.Phase, run: Run, job: str, clips: Sequence[Clip]) -> Ite
             on_demand=process is not main,  # idle scorers must not take the CPUs that the main pool waits for
         )  # fmt: skip
     yield from results(dataset)
+    if phase.idle_gpus:  # until the actors have exited, the next request would make an autoscaler add a node
+        wait_for_free_gpus(phase.idle_gpus)
 
 
 def key(clip: Clip | Made) -> Key:

@@ -19,6 +19,7 @@ from magicid.recipe import Recipe
 from magicid.runs.directory import Run
 from ray_jobs.cluster import own_device, set_environment
 from ray_jobs.imports import preload
+from ray_jobs.placement import existing_nodes
 from ray_jobs.process_limits import time_limit
 from ray_jobs.training.turns import STOPPED, Training
 
@@ -43,8 +44,8 @@ def per_worker(recipe: Recipe) -> dict[str, float]:
 def fit(recipe: Recipe, run: Run, turns: Any, name: str, workers: int) -> None:
     """Run one Ray Train trainer until the queue `turns` has no more work for it.
 
-    A trainer other than `ALL` that has more workers than a slot is a token group. Its workers are on one node, and it
-    raises Ray Train's error instead of waiting if they cannot be placed.
+    A trainer other than `ALL` that has more workers than a slot is a token group. Its workers are on one existing
+    node, and it raises Ray Train's error instead of waiting if they cannot be placed.
     """
     from ray.train import FailureConfig, RunConfig, ScalingConfig
     from ray.train.torch import TorchConfig, TorchTrainer
@@ -63,9 +64,10 @@ def fit(recipe: Recipe, run: Run, turns: Any, name: str, workers: int) -> None:
             "token_group": token_group,
         },
         torch_config=TorchConfig(backend=_backend(recipe) if distributed else "gloo"),
-        scaling_config=ScalingConfig(
+        scaling_config=ScalingConfig(  # type: ignore[call-arg]  # Type checkers see Ray's older class.
             num_workers=workers, use_gpu=resources.worker_gpus > 0, resources_per_worker=per_worker(recipe),
             placement_strategy="STRICT_PACK" if token_group else "PACK",
+            label_selector=existing_nodes() if token_group else None,
         ),
         run_config=RunConfig(
             name=f"{name}-{time.time_ns()}", storage_path=path, storage_filesystem=arrow,

@@ -11,17 +11,16 @@ from concurrent import futures
 from threading import Timer
 
 import ray
-from ray.util.placement_group import placement_group, remove_placement_group
 
 from magicid.errors import cause
 from magicid.recipe import Recipe
 from magicid.runs.directory import Run
 from ray_jobs.cluster import WAITING_TRAINERS
+from ray_jobs.placement import count_placeable
 from ray_jobs.training.ray_train import PROGRESS_INTERVAL_S, per_worker, remote_fit
 from ray_jobs.training.trainers import LEAVE_S, IsWanted, OnEnd, OnProgress, poller, start_queue
 from ray_jobs.training.turns import Training
 
-PLACEMENT_S = 2.0  # Ray places a group within milliseconds if a node has room
 START_S = 180.0  # the longest wait for the groups' processes
 UNUSED_S = 600.0  # groups that get no training within this time release their GPUs
 
@@ -34,13 +33,8 @@ def fit_on_nodes(recipe: Recipe, groups: int, gpus: int) -> bool:
 
 
 def can_place_now(recipe: Recipe, groups: int, gpus: int) -> bool:
-    """Return whether Ray can place the groups now. It has no public way to list the free GPUs of each node."""
-    trials = [placement_group([per_worker(recipe)] * gpus, strategy="STRICT_PACK") for _ in range(groups)]
-    try:
-        return all(trial.wait(PLACEMENT_S) for trial in trials)
-    finally:
-        for trial in trials:
-            remove_placement_group(trial)
+    """Return whether the existing nodes have room for the groups now."""
+    return count_placeable([per_worker(recipe)] * gpus, groups) == groups
 
 
 class TokenParallelTrainers:

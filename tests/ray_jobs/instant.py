@@ -24,7 +24,7 @@ from magicid.runs.directory import Run, identity_uri, pairs_uri
 from magicid.runs.lease import Lease
 from magicid.runs.ledger import Record
 from magicid.schema import Clip, Identity, Pair, Rejected
-from ray_jobs import customize, short_tasks
+from ray_jobs import customize, idle_gpus, short_tasks
 from ray_jobs.clips import passes
 from ray_jobs.clips.rows import MeasuredClip, keep, metric_row
 from ray_jobs.job import Job
@@ -186,6 +186,7 @@ def start(
                 (customize, "FleetMetrics", NoMetrics), (customize, "summarise", end),
                 (customize, "write_report", lambda accounts, **_: report(accounts)),
                 (customize, "base_sha256", lambda _: "base"),
+                (idle_gpus, "count_placeable", lambda _, groups: groups), (idle_gpus, "CLAIM_S", 0),
                 (customize.ray, "cluster_resources", lambda: {"CPU": 2.0, "GPU": float(gpus)}),
                 (customize.ray, "available_resources", lambda: {"GPU": float(gpus - (serve_gpus or 0))}),
                 (customize.ray.util, "list_named_actors", lambda **_: [{"namespace": namespace}]),

@@ -1,4 +1,4 @@
-"""Token groups do not hold or request GPUs after a failure."""
+"""Token groups do not hold or request GPUs after a failure, and no GPU is lent twice."""
 
 import threading
 from unittest.mock import Mock
@@ -31,3 +31,15 @@ def test_only_a_group_that_never_started_stops_further_groups(monkeypatch, tries
     for stage in ("sft", "hpo"):
         idle.train(stage, [Mock()], Mock(), Mock())
     assert idle._start.call_count == groups_started
+
+
+def test_gpus_that_a_pass_is_about_to_take_are_not_lent_again(monkeypatch):
+    slept = []
+    monkeypatch.setattr(idle_gpus, "time", Mock(sleep=slept.append, monotonic=lambda: sum(slept)))
+    monkeypatch.setattr("ray_jobs.placement.RELEASE_S", 0)
+    monkeypatch.setattr(idle_gpus, "count_placeable", lambda _, groups: groups)
+    # The first pass starts its four generators after two seconds.
+    monkeypatch.setattr(idle_gpus.ray, "available_resources", lambda: {"GPU": 6 if sum(slept) < 2 else 2})
+    idle = IdleGpus(recipe.load("wan-480p"), None, None, None)
+    idle._allowance = lambda _: 4
+    assert [idle.for_clips(people=1, clips=4) for _ in range(2)] == [4, 2]
