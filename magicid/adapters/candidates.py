@@ -174,7 +174,7 @@ def is_worse(new: Candidate, current: Candidate, sft: Candidate | None = None) -
 
     It is worse if its likeness is lower by more than `LIKENESS_NOISE`, or if it keeps less than `MOTION_KEPT` of the
     motion reward or less than `SEMANTICS_KEPT` of the prompt reward. The limit for the prompt reward is lowered by two
-    standard errors, `2 * SEMANTICS_DEVIATION / sqrt(new.clips)`. A prompt reward of None is not compared. It is also
+    standard errors, `2 * SEMANTICS_DEVIATION / sqrt(new.clips)`. A prompt reward of None is not compared. `new` is also
     worse if an extra reward is lower by more than its tolerance.
 
     Args:
@@ -184,8 +184,11 @@ def is_worse(new: Candidate, current: Candidate, sft: Candidate | None = None) -
             such a limit, `new` must not fall further.
     """
     sft = sft or current
-    return not all(_keeps_extra(name, new, current, sft) for name in new.extra) or not (
-        _keeps_likeness(new, current) and _keeps_motion(new, current, sft) and _keeps_semantics(new, current, sft)
+    return not (
+        _keeps_likeness(new, current)
+        and _keeps_motion(new, current, sft)
+        and _keeps_semantics(new, current, sft)
+        and all(_keeps_extra(name, new, current, sft) for name in new.extra)
     )
 
 
