@@ -14,11 +14,12 @@ from tests.runs.declared import check_declared
 
 pytestmark = [pytest.mark.process_timing, pytest.mark.slow, pytest.mark.xdist_group("ray-2")]
 
-# All clips share a prompt, so that many of them are compared.
+# With one prompt and without the prompt reward, these few clips give about ten Pareto pairs.
 SETTINGS = {
     "rewards.extra": ["exposure:Exposure"], "prompts.training": 1, "repository.trained_clips": 8,
     "selection.static_pairs": 0, "sampling.frames": 5, "rewards.semantics_frames": 5, "sampling.steps": 4,
     "sft.steps": 1, "hpo.steps": 1, "hpo.validate_every": 1, "stills.times": 0, "evaluation.clips": 0,
+    "selection.rewards": "id+dy",
 }  # fmt: skip
 
 
