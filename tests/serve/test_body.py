@@ -5,12 +5,14 @@ from __future__ import annotations
 import json
 import socket
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import httpx
 import pytest
+from pydantic import StrictBool, ValidationError, create_model
 
 from serve.api.body import MAX_FIELDS
+from serve.api.models import CreateVideo
 from serve.middleware import body_bounds
 from tests.serve.calls import error_of
 from tests.serve.endpoint import BASE, Endpoint, Server
@@ -86,3 +88,13 @@ def test_slow_body_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
         response = send_raw(server, request_head(endpoint, "Content-Length: 100") + b'{"prompt"')
     assert response.startswith(b"HTTP/1.1 408")
     assert b"request_timeout" in response
+
+
+@pytest.mark.parametrize("annotation", [bool, bool | None, StrictBool | None, Literal["auto", True, False]])
+@pytest.mark.parametrize("value", [True, False])
+def test_a_new_boolean_field_accepts_booleans_and_numbers_still_reject_them(annotation, value):
+    body = create_model("WithFlag", __base__=CreateVideo, loop=(annotation, False))
+    assert body(prompt="a person nods", loop=value).loop is value
+    for name in ("seed", "seconds", "steering", "candidates"):
+        with pytest.raises(ValidationError, match=f"{name} must not be"):
+            body(prompt="a person nods", **{name: value})

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Annotated, Any, get_args
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validator
 from pydantic.json_schema import SkipJsonSchema
@@ -24,6 +24,11 @@ def _not_blank(text: str) -> str:
     if not text.strip():
         raise ValueError("must not be blank")
     return text
+
+
+def _has_boolean(annotation: object) -> bool:
+    """Return whether a type is or contains a boolean, as `bool | None` and `Literal[True]` do."""
+    return annotation is bool or isinstance(annotation, bool) or any(map(_has_boolean, get_args(annotation)))
 
 
 People = Annotated[list[Name], Field(min_length=2, max_length=MAX_PEOPLE), from_json('a list such as ["ada", "bruno"]')]
@@ -170,7 +175,8 @@ class CreateVideo(BaseModel):
         for name, item in value.items():
             if name not in cls.model_fields:
                 raise ValueError(f"unknown field {str(name)[:60]!r}; valid fields are {', '.join(cls.model_fields)}")
-            if isinstance(item, bool) and name != "require_verified":  # pydantic would read true as 1
+            # pydantic would read true as 1
+            if isinstance(item, bool) and not _has_boolean(cls.model_fields[name].annotation):
                 raise ValueError(f"{name} must not be {str(item).lower()}")
         # null is the same as omitting the field
         return {name: item for name, item in value.items() if item is not None}
