@@ -26,6 +26,7 @@ def load_backbone(
     dtype: torch.dtype | None = None,
     expert: int | None = None,
     only_clips: bool = False,
+    compiler: str = "",
 ) -> PipelineBackbone:
     """Load parts of the recipe's video model from its diffusers pipeline folder, without downloading anything.
 
@@ -36,6 +37,7 @@ def load_backbone(
         expert: for a model with several transformers, the index of the only one to load. None loads all of them.
         only_clips: whether the model is used for inference only, in which case the recipe's `backbone.compile` and
             `backbone.cache` apply.
+        compiler: the `torch.compile` backend that `backbone.compile` uses. Empty means `inductor`.
 
     Raises:
         BackboneError: the folder is missing, holds another pipeline class or unreadable weights, or its compression
@@ -49,5 +51,5 @@ def load_backbone(
     from magicid.backbones.pipeline import PipelineBackbone
 
     return PipelineBackbone(
-        recipe, folder, parts=parts, device=device, dtype=dtype, expert=expert, only_clips=only_clips
+        recipe, folder, parts=parts, device=device, dtype=dtype, expert=expert, only_clips=only_clips, compiler=compiler
     )

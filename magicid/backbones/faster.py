@@ -11,6 +11,7 @@ from huggingface_hub import constants
 from torch import Tensor, nn
 
 from magicid import recipe
+from magicid.backbones import attention
 from magicid.errors import BackboneError
 
 ONLY_FORWARD = ("sage", "_flash")  # Prefixes of attention backends that may have no backward pass.
@@ -20,12 +21,12 @@ CACHE_THRESHOLD = 0.05
 _QUERY_AND_KEY_NORMS = (".norm_q", ".norm_k", ".norm_added_q", ".norm_added_k")
 
 
-def apply(transformer: Any, settings: recipe.Backbone, *, only_clips: bool) -> None:
+def apply(transformer: Any, settings: recipe.Backbone, *, only_clips: bool, compiler: str = "") -> None:
     """Apply the recipe's `storage_dtype`, `attention` and `compile` settings to a transformer.
 
     `only_clips` means that the model is used for inference only. Otherwise, compilation and attention backends that may
     lack a backward pass are skipped. Call this before moving the transformer to the GPU, which may be too small for the
-    unquantized weights.
+    unquantized weights. `compiler` replaces the default backend of `torch.compile`.
 
     Raises:
         BackboneError: the attention backend cannot be used here.
@@ -34,7 +35,7 @@ def apply(transformer: Any, settings: recipe.Backbone, *, only_clips: bool) -> N
         transformer.enable_layerwise_casting(storage_dtype=torch.float8_e4m3fn, compute_dtype=transformer.dtype)
     if settings.attention and (only_clips or not settings.attention.startswith(ONLY_FORWARD)):
         try:
-            transformer.set_attention_backend(settings.attention)
+            attention.set_backend(transformer, settings.attention)
         except (RuntimeError, ValueError, ImportError, OSError) as error:  # Its package is missing or too old.
             offline = settings.attention.endswith("_hub") and constants.HF_HUB_OFFLINE
             raise BackboneError(
@@ -44,7 +45,7 @@ def apply(transformer: Any, settings: recipe.Backbone, *, only_clips: bool) -> N
                 else "install the backend's package, or leave backbone.attention empty",
             ) from error
     if settings.compile and only_clips:
-        compile_blocks(transformer)
+        compile_blocks(transformer, compiler)
     if not only_clips:
         _keep_attention_dtype(transformer)
 

@@ -56,9 +56,10 @@ class LoadedPipeline:
         dtype: torch.dtype | None = None,
         expert: int | None = None,
         only_clips: bool = False,
+        compiler: str = "",
     ) -> None:
         self.recipe, self.folder, self.parts, self.only_clips = recipe, folder, parts, only_clips
-        self.device = torch.device(device)
+        self.device, self._compiler = torch.device(device), compiler
         self.dtype = dtype or DTYPES[recipe.backbone.dtype]
         self.base_sha256 = base_sha256(recipe)
         self.boundary = self.model.boundary(video_models.read_index(folder))
@@ -123,7 +124,7 @@ class LoadedPipeline:
         if self.recipe.backbone.tile_vae and pipeline.vae is not None:
             pipeline.vae.enable_tiling()
         for transformer in self._transformers(pipeline):
-            faster.apply(transformer, self.recipe.backbone, only_clips=self.only_clips)
+            faster.apply(transformer, self.recipe.backbone, only_clips=self.only_clips, compiler=self._compiler)
         offload.move_to_device(pipeline, self.recipe, self.device)
 
     def _transformers(self, pipeline: Any) -> list[Any]:
