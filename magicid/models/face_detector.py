@@ -81,7 +81,7 @@ class FaceDetector:
     def _detect(self, image: NDArray[np.uint8]) -> tuple[FloatArray, FloatArray]:
         """Run the detector once, and return the boxes (N, 5) and landmarks (N, 5, 2) of the N faces, largest first."""
         try:
-            boxes, landmarks = self._detector.detect(np.ascontiguousarray(image[..., ::-1]))
+            boxes, landmarks = self._detector.detect(to_bgr(image))
         except Exception as error:
             raise RewardError(f"the face detector failed: {error}", "check the model folder and the clip") from error
         area = (boxes[:, 2] - boxes[:, 0]) * (boxes[:, 3] - boxes[:, 1])
@@ -105,6 +105,13 @@ class FaceDetector:
         boxes, landmarks = self._detect(padded)
         boxes[:, :4] /= scale
         return boxes, landmarks / np.float32(scale)
+
+
+def to_bgr(image_HWC: NDArray[np.uint8]) -> NDArray[np.uint8]:
+    """Return a contiguous copy of an RGB image in insightface's channel order. NumPy reverses channels slowly."""
+    import cv2
+
+    return np.asarray(cv2.cvtColor(image_HWC, cv2.COLOR_RGB2BGR), np.uint8)
 
 
 @contextlib.contextmanager

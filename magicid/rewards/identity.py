@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import functools
 import logging
+import math
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -19,7 +21,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from magicid.errors import RewardError
-from magicid.models.face_detector import FaceDetector, quiet
+from magicid.models.face_detector import FaceDetector, quiet, to_bgr
 from magicid.models.inspection.choice import onnx_folder
 from magicid.rewards.frames import checked_frames
 
@@ -54,9 +56,11 @@ class IdentityReward:
     Args:
         detector: insightface's SCRFD detector, after `prepare`.
         recogniser: insightface's ArcFaceONNX, which also provides its file name and input normalization.
+        parallel_frames: the number of frames that are processed at once, each in its own thread.
     """
 
-    def __init__(self, detector: Any, recogniser: Any) -> None:
+    def __init__(self, detector: Any, recogniser: Any, parallel_frames: int = 1) -> None:
+        self._parallel_frames = parallel_frames
         self._faces = FaceDetector(detector)
         self.recogniser = recogniser
 
@@ -69,6 +73,7 @@ class IdentityReward:
         detection_threshold: float = 0.5,
         device: str = "cpu",
         threads: int = 0,
+        parallel_frames: int = 1,
     ) -> IdentityReward:
         """Load an SCRFD detector and an ArcFace recogniser from a folder of ONNX files, without downloading anything.
 
@@ -80,6 +85,7 @@ class IdentityReward:
             detection_threshold: faces with a lower score are ignored.
             device: `cuda...` selects onnxruntime's CUDA provider. A warning is logged if it is unavailable.
             threads: the number of CPU threads. 0 uses as many as PyTorch, and therefore imports it.
+            parallel_frames: the number of frames that are processed at once. Use it with `threads=1`.
 
         Raises:
             RewardError: the folder does not exist or lacks one of the models.
@@ -113,7 +119,7 @@ class IdentityReward:
             raise RewardError(f"the detector in {folder} gives no landmarks", action)
         if device.startswith("cuda") and _CUDA not in analysis.det_model.session.get_providers():
             _warn_about_cpu_fallback()
-        return cls(analysis.det_model, analysis.models["recognition"])
+        return cls(analysis.det_model, analysis.models["recognition"], parallel_frames)
 
     def detect(self, image_HWC: NDArray[np.uint8]) -> list[Face]:
         """Return all faces in a uint8 RGB image (H, W, 3), largest first.
@@ -130,7 +136,7 @@ class IdentityReward:
             RewardError: the frames have the wrong shape or dtype, or a model fails or returns non-finite values.
         """
         frames = checked_frames(frames)
-        detections = [self._faces.boxes(frame) for frame in frames]
+        detections = self._map(self._faces.boxes, frames)
         faces: list[list[Face]] = [[] for _ in frames]
         for rank in range(max(len(boxes[:limit]) for boxes, _ in detections)):  # A batch has one face per frame.
             numbers = [number for number, (boxes, _) in enumerate(detections) if len(boxes) > rank]
@@ -174,6 +180,12 @@ class IdentityReward:
         """The length D of an embedding."""
         return int(self.recogniser.output_shape[-1])
 
+    def _map(self, function: Callable[[Any], Any], items: Iterable[Any]) -> list[Any]:
+        if self._parallel_frames == 1:
+            return [function(item) for item in items]
+        with ThreadPoolExecutor(self._parallel_frames, thread_name_prefix="faces") as pool:
+            return list(pool.map(function, items))
+
     def _recognise(self, images: list[NDArray[np.uint8]], landmarks: FloatArray) -> FloatArray:
         """Return the unit embeddings (N, D) of one face per image, aligned by its landmarks (N, 5, 2)."""
         from insightface.utils import face_align
@@ -183,13 +195,13 @@ class IdentityReward:
                 warnings.simplefilter("ignore", FutureWarning)  # insightface uses a deprecated scikit-image call.
                 side = self.recogniser.input_size[0]
                 crops = [
-                    face_align.norm_crop(np.ascontiguousarray(image[..., ::-1]), landmark=points, image_size=side)
+                    face_align.norm_crop(to_bgr(image), landmark=points, image_size=side)
                     for image, points in zip(images, landmarks)
                 ]
-                if self.recogniser.input_shape[0] == 1:  # The model was exported with batch size 1.
-                    raw = np.concatenate([self.recogniser.get_feat(crop) for crop in crops])
-                else:
-                    raw = self.recogniser.get_feat(crops)
+            # Some models were exported with batch size 1.
+            size = 1 if self.recogniser.input_shape[0] == 1 else math.ceil(len(crops) / self._parallel_frames)
+            batches = [crops[start : start + size] for start in range(0, len(crops), size)]
+            raw = np.concatenate(self._map(self.recogniser.get_feat, batches))
         except Exception as error:
             raise RewardError(f"the face recogniser failed: {error}", "check the model folder and the clip") from error
         raw = np.asarray(raw, dtype=np.float64).reshape(len(images), -1)

@@ -17,8 +17,12 @@ from magicid.schema import FRAME_DEFINITION
 RATED_FRAMES = 16  # Frames rated per clip, as for the metric face_sim.
 
 
-def evaluation_recogniser(recipe: Recipe) -> IdentityReward:
+def evaluation_recogniser(recipe: Recipe, cores: int = 0) -> IdentityReward:
     """Load the recipe's `evaluation.identity` on the CPU.
+
+    Args:
+        cores: the number of CPU cores, each of which rates its own frames. With 0, PyTorch's number of threads share
+            one frame at a time.
 
     Raises:
         MagicIDError: it is not set, is the training recogniser, or cannot be loaded.
@@ -32,6 +36,8 @@ def evaluation_recogniser(recipe: Recipe) -> IdentityReward:
         resolve(evaluation.identity),
         detection_size=evaluation.detection_size or recipe.rewards.detection_size,
         detection_threshold=recipe.identities.detection_threshold,
+        threads=1 if cores else 0,
+        parallel_frames=cores or 1,
     )
 
 

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import math
+import threading
 
 import numpy as np
 import onnxruntime
 import pytest
 from insightface.utils import face_align
 
+from magicid.clips.mp4 import inflate_photo
 from magicid.errors import RewardError
 from magicid.rewards.identity import IdentityReward, identity_reward
+from tests import real_faces
 from tests.rewards.folders import LANDMARKS, identity_folder
 
 NAN = math.nan
@@ -170,3 +173,17 @@ def test_the_cpu_fallback_is_logged_once(tmp_path, caplog) -> None:
     for _ in range(2):
         IdentityReward.from_pretrained(folder, detection_size=64, device="cuda")
     assert caplog.text.count("faces are scored on the CPU") == 1
+
+
+def test_frames_are_rated_at_the_same_time_with_the_same_results(tmp_path, monkeypatch):
+    folder = real_faces.identity_folder(tmp_path / "sface")
+    one, two = (IdentityReward.from_pretrained(folder, threads=1, parallel_frames=count) for count in (1, 2))
+    frames = np.concatenate([inflate_photo(real_faces.photo(name), 1, 480, 832) for name in ("a1", "b1")])
+    expected, both_running, run = one.embed(frames), threading.Barrier(2), onnxruntime.InferenceSession.run
+
+    def run_together(*arguments):
+        both_running.wait(60)
+        return run(*arguments)
+
+    monkeypatch.setattr(onnxruntime.InferenceSession, "run", run_together)
+    assert np.array_equal(two.embed(frames), expected)
