@@ -12,7 +12,7 @@ import traceback
 from datetime import UTC, datetime
 from typing import Any, TextIO
 
-from magicid.errors import MagicIDError
+from magicid.errors import GpuMemoryError, MagicIDError
 from serve.database import outage_reason
 
 LOGGERS = ("magicid", "serve")
@@ -41,7 +41,8 @@ def describe(error: BaseException) -> dict[str, str]:
     """Return an error's type and traceback, plus its message if it is a MagicIDError or a database outage."""
     stack = "".join(traceback.format_tb(error.__traceback__))
     problem = error.problem if isinstance(error, MagicIDError) else outage_reason(error)
-    return {"type": type(error).__name__, "problem": problem, "place": stack}
+    advice = {"action": error.action} if isinstance(error, GpuMemoryError) else {}  # It names the setting to change.
+    return {"type": type(error).__name__, "problem": problem, **advice, "place": stack}
 
 
 def set_up(level: str, stream: TextIO | None = None) -> None:

@@ -14,6 +14,7 @@ OPEN = (QUEUED, IN_PROGRESS)
 CANCELLED = "cancelled"
 PEOPLE_NOT_FOUND = "people_not_found"
 NOT_VERIFIED = "not_verified"
+GENERATION_FAILED = "generation_failed"
 LIKENESS_UNKNOWN = "likeness_unknown"
 FAST_UNAVAILABLE = "fast_unavailable"
 ATTEMPTS_EXHAUSTED = "attempts_exhausted"
@@ -26,7 +27,7 @@ VIDEO_ERRORS: dict[str, str] = {
     "adapter_unusable": "An adapter version that the video needs was deleted, is damaged or does not fit the model.",
     "not_consented": "A person in the video was deleted, is blocked, has not consented or has withdrawn consent.",
     MODERATION_BLOCKED: "The operator's moderation policy rejected the generated clip, which was not stored.",
-    "generation_failed": "Denoising or decoding failed, for example because the GPU ran out of memory.",
+    GENERATION_FAILED: "Denoising or decoding failed, for example because the GPU ran out of memory.",
     PEOPLE_NOT_FOUND: "The generated clip shows fewer people than the request's `people` lists.",
     NOT_VERIFIED: "The request set `require_verified`, and no candidate passed face verification.",
     LIKENESS_UNKNOWN: "The request set `require_verified` or `input_reference`, but the server cannot verify faces for "

@@ -73,7 +73,12 @@ class ServeSettings(BaseModel):
     api_replicas: int = Field(
         1, ge=1, description="Number of HTTP API processes. With two, one serves requests while the other restarts."
     )
-    replica_cpus: float = Field(0.5, ge=0, description="Number of CPUs that each engine replica reserves in Ray.")
+    replica_cpus: float = Field(
+        0.5,
+        ge=0,
+        description="Number of CPUs that each engine replica reserves in Ray. It rates faces on that many cores, and "
+        "on at least one per GPU.",
+    )
     replica_gpus: float = Field(
         0,
         ge=0,
@@ -83,8 +88,8 @@ class ServeSettings(BaseModel):
     )
     compiler: str = Field(
         "",
-        description="`torch.compile` backend for the transformer, such as `inductor`. If empty, it is not compiled. "
-        "Only `eager` has been tested. Set either this or the recipe's `backbone.compile`.",
+        description="Enables the recipe's `backbone.compile` with this `torch.compile` backend. If empty, the recipe "
+        "decides, and the backend is `inductor`. Only `eager` has been tested.",
     )
     threads: int = Field(1, ge=0, description="Number of PyTorch CPU threads per replica; 0 keeps PyTorch's default.")
     idle_s: float = Field(300, ge=0, description="Seconds without work after which a replica is stopped.")

@@ -141,19 +141,15 @@ class EngineReplica:
             self._ranks.load(recipe, device)
         metrics = EngineMetrics()
         with explained("generation", recipe):
-            backbone = load_backbone(recipe, device=device, only_clips=True)
+            backbone = load_backbone(recipe, device=device, only_clips=True, compiler=self.settings.compiler)
             distillation = _load_distillation(backbone)
         channel = self._ranks.connect(device) if self._ranks else None
-        sampler = BatchSampler(
-            backbone,
-            max_batch=self.settings.max_batch,
-            compiler=self.settings.compiler,
-            distillation=distillation,
-            channel=channel,
-        )
+        sampler = BatchSampler(backbone, max_batch=self.settings.max_batch, distillation=distillation, channel=channel)
         load = functools.partial(load_adapter, base_sha256=backbone.base_sha256, transformer=backbone.transformer)
         run = absolute(self.settings.adapters)
-        judge = OptionalModel("recogniser for likeness", functools.partial(Judge.from_recipe, recipe, run))
+        # The rating uses the replica's cores, of which each rank needs at least one.
+        cores = max(int(self.settings.replica_cpus), self.settings.ranks, torch.get_num_threads())
+        judge = OptionalModel("recogniser for likeness", functools.partial(Judge.from_recipe, recipe, run, cores))
         judge.preload()
         steerer = OptionalModel("recogniser for steering", functools.partial(_load_steerer, backbone))
         if recipe.sampling.steering:  # otherwise most replicas never need it

@@ -1,4 +1,4 @@
-"""Removes the adapters of people who were deleted or withdrew consent from the memory of a replica's GPUs.
+"""Removes the adapters and face embeddings of people who were deleted or withdrew consent from a replica's memory.
 
 Every job checks its adapters' permission by itself, so they cannot be used in the meantime.
 """
@@ -11,14 +11,18 @@ from contextlib import suppress
 from magicid.adapters import refusals
 from magicid.errors import AdapterError, IdentityError, StorageError
 from serve.replica.adapter_cache import AdapterCache
+from serve.replica.likeness import Judge
+from serve.replica.optional_model import ModelUnavailable, OptionalModel
 from serve.replica.ranks.channel import RankFailure
 from serve.replica.sampler import BatchSampler
 
 PERIOD_S = 60.0
 
 
-def keep_evicting(cache: AdapterCache, sampler: BatchSampler, turn: threading.Lock, stop: threading.Event) -> None:
-    """Check the cached adapters every `PERIOD_S` seconds until `stop` is set. Holding `turn` pauses the sampler."""
+def keep_evicting(
+    cache: AdapterCache, sampler: BatchSampler, judge: OptionalModel[Judge], turn: threading.Lock, stop: threading.Event
+) -> None:
+    """Check the caches every `PERIOD_S` seconds until `stop` is set. Holding `turn` pauses the sampler."""
     cleared = 0
     while not stop.wait(PERIOD_S):
         for location in cache.resident():
@@ -28,6 +32,9 @@ def keep_evicting(cache: AdapterCache, sampler: BatchSampler, turn: threading.Lo
                 cache.evict(location)
             except StorageError:  # The next round checks it again.
                 continue
+        with suppress(ModelUnavailable):
+            if loaded := judge.get():
+                loaded.evict_stale()
         # This includes adapters that were evicted to make room, whose permission is no longer checked.
         if (evictions := cache.stats.evictions) > cleared:
             with turn, suppress(RankFailure):  # The channel has reported it.

@@ -33,6 +33,7 @@ from serve.replica.sampler import BatchSampler
 from serve.replica.sources import read_source
 from serve.schema import (
     COMPLETED,
+    GENERATION_FAILED,
     LIKENESS_UNKNOWN,
     MODERATION_BLOCKED,
     NOT_VERIFIED,
@@ -48,7 +49,6 @@ if TYPE_CHECKING:
     from serve.replica.metrics import EngineMetrics
 
 OUT_OF_MEMORY = (GpuMemoryError, torch.OutOfMemoryError)
-_GENERATION_FAILED = "generation_failed"
 _log = logging.getLogger("magicid.serve")
 
 Denoised = tuple[Claim, Tensor]  # a claim and the latents (1, C, F, H, W) of its newest candidate
@@ -93,6 +93,11 @@ class Finisher:
         self._moderation_thread = ThreadPoolExecutor(1, thread_name_prefix="moderate")
         self.gpu_turn = threading.Lock()
 
+    def prepare(self, claim: Claim) -> None:
+        """Start to embed the photos of a video's people, so that this happens while the video is denoised."""
+        with suppress(RuntimeError):  # The finisher has stopped.
+            self._cpu_thread.submit(self._embed_photos, claim)
+
     def submit(self, denoised: Sequence[Denoised]) -> None:
         """Queue fully denoised candidate clips for decoding, scoring and storing."""
         self._thread.submit(self._finish, denoised)
@@ -132,8 +137,13 @@ class Finisher:
             return True
         else:
             made = GenerationResult(claim.job.request.seed, claim.candidates, ()) if claim.candidates else None
-            self._claims.fail(claim, PEOPLE_NOT_FOUND if lacks_people else _GENERATION_FAILED, error, made)
+            self._claims.fail(claim, PEOPLE_NOT_FOUND if lacks_people else GENERATION_FAILED, error, made)
         return False
+
+    def _embed_photos(self, claim: Claim) -> None:
+        with suppress(MagicIDError):  # `_rate` tries again, and handles the error.
+            if self._claims.is_held(claim) and (judge := self._judge.get()):
+                judge.prepare(claim.job)
 
     def _finish(self, denoised: Sequence[Denoised]) -> None:
         decoded = self._decode_all(denoised)
@@ -147,7 +157,7 @@ class Finisher:
             try:
                 self._keep_if_best(claim, frames)
             except Exception as error:
-                self._claims.end_after_error(claim, error, default_code=_GENERATION_FAILED)
+                self._claims.end_after_error(claim, error, default_code=GENERATION_FAILED)
             else:
                 self._continue(claim)
 
@@ -229,7 +239,7 @@ class Finisher:
                 claim.needs_slot = True
                 self._generate_next(claim)
         except Exception as error:
-            self._claims.end_after_error(claim, error, default_code=_GENERATION_FAILED)
+            self._claims.end_after_error(claim, error, default_code=GENERATION_FAILED)
 
     def _deliver(self, claim: Claim) -> None:
         assert claim.best is not None, "a claim without a usable candidate has ended in `_survives`"
@@ -272,7 +282,7 @@ class Finisher:
                 timer.daemon = True
                 timer.start()
         except Exception as error:
-            self._claims.end_after_error(claim, error, default_code=_GENERATION_FAILED)
+            self._claims.end_after_error(claim, error, default_code=GENERATION_FAILED)
 
     def _moderate_again(self, claim: Claim, frames: np.ndarray, made: GenerationResult) -> None:
         with suppress(RuntimeError):  # The finisher has stopped, and the worker returns the job to the queue.

@@ -31,17 +31,27 @@ class GpuTime:
     def __init__(self, jobs: JobStore, gpus: float) -> None:
         self._jobs, self._gpus = jobs, gpus
         self._unsaved: defaultdict[tuple[str, str], float] = defaultdict(float)  # by (job id, tenant)
+        self._running: list[Sequence[Job]] = []
         self._lock, self._saving = threading.Lock(), threading.Lock()
 
     @contextmanager
     def shared_by(self, jobs: Sequence[Job]) -> Iterator[None]:
         """Time the `with` block and charge an equal share to each of these jobs, even if the block raises."""
         started = time.perf_counter()
+        with self._lock:
+            self._running.append(jobs)
         try:
             yield
         finally:
+            with self._lock:
+                self._running.remove(jobs)
             seconds = self._gpus * (time.perf_counter() - started)
             self._add({(job.id, job.tenant): seconds / len(jobs) for job in jobs})
+
+    def running(self) -> set[str]:
+        """Return the ids of the jobs for which the GPU is computing now, even if they were cancelled meanwhile."""
+        with self._lock:
+            return {job.id for jobs in self._running for job in jobs}
 
     def save(self) -> None:
         """Write the accumulated GPU time to the database. If the database is unavailable, the next call writes it."""

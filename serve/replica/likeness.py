@@ -1,8 +1,4 @@
-"""Choose whose faces a video is steered toward, and score how closely the finished clip resembles those people.
-
-A person's photos are read from the run directory for each clip, and nothing derived from them is stored. Deleting a
-person from the run therefore leaves no face data on the replica.
-"""
+"""Choose whose faces a video is steered toward, and score how closely the finished clip resembles those people."""
 
 from __future__ import annotations
 
@@ -16,14 +12,14 @@ from numpy.typing import NDArray
 
 from magicid.errors import MagicIDError, RewardError, StorageError
 from magicid.people.first_frames import first_frame
-from magicid.people.photos import MAX_CHECKED_PIXELS, decode_photo, read_image
+from magicid.people.photos import MAX_CHECKED_PIXELS, decode_photo
 from magicid.recipe import Identities, Recipe
 from magicid.rewards.frames import evenly_spaced
-from magicid.rewards.identity import FloatArray, IdentityReward, references_of
+from magicid.rewards.identity import FloatArray, IdentityReward
 from magicid.rewards.several import likenesses
 from magicid.rewards.verification import RATED_FRAMES, evaluation_recogniser, rate_each
-from magicid.runs.directory import Run, identity_uri
-from magicid.schema import PERSON_DEFINITION, Identity
+from magicid.schema import PERSON_DEFINITION
+from serve.replica.photo_cache import PhotoCache, load_identity
 from serve.replica.run_recipe import stored_recipe
 from serve.schema import Job, Likeness, SteeringStatus, Target
 
@@ -62,15 +58,6 @@ class SteeringTargets:
         return "applied" if moved else "no_face", moved
 
 
-def load_identity(run: str, target: Target) -> Identity | None:
-    """Return the record of an adapter's person from the run directory, including their photos and face embeddings.
-
-    Returns None for an imported adapter and for a deleted person. Raises StorageError.
-    """
-    directory, identity_id = Run(run), str(target.identity_id)
-    return directory.identity(identity_id) if directory.has(identity_uri(identity_id)) else None
-
-
 def steered_toward(run: str, job: Job, recogniser: str) -> SteeringTargets:
     """Choose the people toward whom a video is steered.
 
@@ -87,7 +74,7 @@ def steered_toward(run: str, job: Job, recogniser: str) -> SteeringTargets:
     side_by_side = job.request.people
     embeddings = {}
     for position, adapter in enumerate(job.adapters[: side_by_side or None]):
-        person = load_identity(run, adapter.target) if adapter.scale else None
+        person = load_identity(run, str(adapter.target.identity_id)) if adapter.scale else None
         if person is not None and person.references:
             embeddings[position] = person.references
     if len(embeddings) < (side_by_side or 1):
@@ -127,14 +114,14 @@ class Judge:
     ) -> None:
         self.faces = faces
         self.same_person = same_person
-        self.run = run
+        self._cache = PhotoCache(run, faces)
         self.definition = definition
         self.fps = fps
         self.photo_limits = photo_limits or Identities()
 
     @classmethod
-    def from_recipe(cls, recipe: Recipe, run: str) -> Judge | None:
-        """Create a `Judge` that runs the recipe's `evaluation.identity` face recogniser on the CPU.
+    def from_recipe(cls, recipe: Recipe, run: str, cores: int = 1) -> Judge | None:
+        """Create a `Judge` that runs the recipe's `evaluation.identity` face recogniser on `cores` CPU cores.
 
         If the recogniser is missing or unusable, log the reason and return None.
 
@@ -142,7 +129,7 @@ class Judge:
             StorageError: The recogniser's storage did not respond. A later call may succeed.
         """
         try:
-            faces = evaluation_recogniser(recipe)
+            faces = evaluation_recogniser(recipe, cores)
         except StorageError:
             raise
         except MagicIDError as error:
@@ -188,16 +175,22 @@ class Judge:
             cosines = rate_each(self.faces, sampled, photos, self.definition, duration_s)
         return tuple(None if cosine is None else self._likeness(cosine) for cosine in cosines)
 
+    def prepare(self, job: Job) -> None:
+        """Embed the photos of a job's people before its clip exists. Raises the same errors as `rate`."""
+        for adapter in job.adapters:
+            self._photos(adapter.target)
+
+    def evict_stale(self) -> None:
+        """Drop the cached embeddings of photos that may no longer be used."""
+        self._cache.evict_stale()
+
     def _photos(self, target: Target) -> FloatArray | None:
-        person = load_identity(self.run, target)
-        if person is None:
-            return None
-        return references_of([read_image(Run(self.run).path(uri)) for uri in person.photos], self.faces)
+        return self._cache.embeddings(str(target.identity_id))
 
     def _rate_side_by_side(
         self, frames: NDArray[np.uint8], photos: Sequence[FloatArray], duration_s: float | None
     ) -> list[float]:
-        scores = likenesses([self.faces.detect(frame) for frame in frames], photos, self.definition, duration_s)
+        scores = likenesses(self.faces.detect_all(frames), photos, self.definition, duration_s)
         return [0.0] * len(photos) if scores is None else scores.right.tolist()
 
     def _likeness(self, cosine: float) -> Likeness:

@@ -26,12 +26,13 @@ def serving_recipe(settings: ServeSettings) -> Recipe:
     """Load the endpoint's recipe, with the run's `rewards.definition` and `lora` keys unless the user's file sets them.
 
     A shipped recipe may have changed since the run started, which must not change how its videos are rated and steered.
+    The `compiler` setting enables `backbone.compile`.
 
     Raises:
         RecipeError: The endpoint's recipe cannot be read.
         StorageError: The run's storage did not respond.
     """
-    recipe = recipes.load(settings.recipe)
+    recipe = recipes.load(settings.recipe, {"backbone.compile": True} if settings.compiler else None)
     if (stored := stored_recipe(settings.adapters)) is None:
         return recipe
     of_run = {"rewards.definition": stored.rewards.definition} | {f"lora.{key}": value for key, value in stored.lora}

@@ -58,8 +58,8 @@ class BatchSampler:
 
     Args:
         backbone: A backbone with all components loaded and no adapter. The sampler must be its only user.
-        compiler: The `torch.compile` backend for the transformer; empty disables compilation. Switching adapters
-            does not trigger recompilation. Each new batch size, new shape or new highest LoRA rank triggers it once.
+            With `backbone.compile`, each new batch size, shape or highest LoRA rank compiles the blocks once more.
+            Switching adapters does not.
         distillation: The recipe's distillation LoRA, which is added to fast videos. None disables fast mode.
         channel: The connection to the replica's other ranks, if it has several GPUs. `step` and `decode_all` then raise
             `RankFailure` if a rank fails or runs out of memory.
@@ -70,12 +70,11 @@ class BatchSampler:
         backbone: PipelineBackbone,
         *,
         max_batch: int,
-        compiler: str = "",
         distillation: LoraWeights | None = None,
         channel: Channel | None = None,
     ) -> None:
         self._backbone, self.max_batch, self._distillation = backbone, max_batch, distillation
-        self._model = Leader(backbone, channel, compiler) if channel else LocalModel(backbone, compiler)
+        self._model = Leader(backbone, channel) if channel else LocalModel(backbone)
         self._lora = self._model.lora
         self._rows: dict[str, ClipState] = {}
         self._admitting = threading.Lock()  # Tokenizers are not thread-safe.

@@ -26,9 +26,10 @@ from serve.replica.gpu_time import GpuTime
 from serve.replica.job_adapters import JobAdapters
 from serve.replica.likeness import SteeringTargets, steered_toward
 from serve.replica.optional_model import ModelUnavailable, OptionalModel
+from serve.replica.ranks.channel import RankFailure
 from serve.replica.sampler import BatchSampler
 from serve.replica.sources import read_source
-from serve.schema import Job, Source
+from serve.schema import GENERATION_FAILED, Job, Source
 
 if TYPE_CHECKING:
     from magicid.clips.steering import Steerer
@@ -79,7 +80,7 @@ class Worker:
         self._max_waiting = moderation.max_waiting if moderation else None
         self._judge: OptionalModel[Judge] = OptionalModel.wrap(judge)
         self._steerer: OptionalModel[Steerer] = OptionalModel.wrap(steerer)
-        self._is_split, self._claiming = gpus > 1, threading.Lock()
+        self._is_split, self._claiming, self._failing = gpus > 1, threading.Lock(), threading.Lock()
         self._gpu_time = GpuTime(jobs, gpus)
         self._adapters = JobAdapters(run, cache, metrics, wait_s=lease_s)
         self._claims = Claims(name, jobs, sampler, self._adapters, self._gpu_time, metrics)
@@ -112,10 +113,10 @@ class Worker:
         self._lease_thread = threading.Thread(target=self._keep_leases, daemon=True)
 
     def start(self) -> None:
-        """Start the threads that denoise, renew leases and evict the adapters of deleted people."""
+        """Start the threads that denoise, renew leases and evict the data of deleted people."""
         self._loop_thread.start()
         self._lease_thread.start()
-        evicting = (self.cache, self.sampler, self._finisher.gpu_turn, self._stopping)
+        evicting = (self.cache, self.sampler, self._judge, self._finisher.gpu_turn, self._stopping)
         threading.Thread(target=keep_evicting, args=evicting, daemon=True).start()
 
     def stop(self) -> None:
@@ -130,15 +131,24 @@ class Worker:
         self._gpu_time.save()
 
     def fail(self, error: Exception) -> None:
-        """Set `failure`, stop claiming jobs, and return all held jobs to the queue.
+        """Set `failure`, stop claiming jobs, and return the held jobs to the queue.
 
+        A video that ran out of memory while it was alone fails instead, because it would also end the next replica.
         Any thread may call this. It does not wait for a running step, which may be stuck on a dead rank.
         """
-        if self.failure is None:
-            self.failure = error
-            _log.error("the sampler failed; its jobs return to the queue", exc_info=error)
-        self._stopping.set()
-        self._claims.requeue_all(broken=True)
+        with self._failing:  # Several ranks can fail at once.
+            is_first, self.failure = self.failure is None, self.failure or error
+            self._stopping.set()
+            if is_first:
+                if isinstance(error, RankFailure) and error.memory_error and (claim := self._alone_on_gpu()):
+                    self._claims.fail(claim, GENERATION_FAILED, error.memory_error)
+                _log.error("the sampler failed; its jobs return to the queue", exc_info=error)
+            self._claims.requeue_all(broken=True)
+
+    def _alone_on_gpu(self) -> Claim | None:
+        """Return the claim of the only video that is being denoised or decoded, or None if there is not exactly one."""
+        job_ids = self._gpu_time.running() | self.sampler.progress().keys()
+        return self._claims.held().get(job_ids.pop()) if len(job_ids) == 1 else None
 
     def wait_for_finishing_videos(self) -> None:
         """Block until each video that may need another candidate or moderation is delivered, blocked or given up."""
@@ -204,9 +214,11 @@ class Worker:
         claim.steering_targets = self._steering_targets(job)
         loras = self._adapters.acquire(job, should_give_up=lambda: self._stopping.is_set() or claim.ending.done())
         self._claims.attach_adapters(claim, loras)
+        self._finisher.prepare(claim)  # `acquire` has checked the people's consent.
         self._arrivals.put(claim)
         if self._stopping.is_set():  # the loop will not admit it any more
-            self._claims.requeue_all(broken=self.failure is not None)
+            with self._failing:
+                self._claims.requeue_all(broken=self.failure is not None)
 
     def _required_judge(self) -> Judge:
         if (judge := self._judge.get()) is None:

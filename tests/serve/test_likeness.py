@@ -40,7 +40,7 @@ from serve.tables import outbox, shares
 from tests.serve.calls import as_tenant, error_of, post
 from tests.serve.endpoint import BASE, Endpoint, Server, publish, store_identity
 from tests.serve.job_records import ADA, REQUEST, Clock, claim, make_job
-from tests.serve.worker_bench import Bench, bench, models, until
+from tests.serve.worker_bench import Bench, JudgeWithoutPhotos, bench, models, until
 
 __all__ = ["bench", "models"]
 
@@ -99,6 +99,10 @@ def test_a_clip_is_compared_with_the_photos_of_the_run_until_the_person_is_delet
     assert [item and item.verified for item in alone] == [True, False]
     assert judge.rate(job_of("ada", "ink", side_by_side=True), both) == (None, None)
 
+    on_three_cores = Judge.from_recipe(RECIPE, run, cores=3)
+    assert on_three_cores.rate(job_of("ada"), ada) == (ada_score,)
+    assert on_three_cores.rate(job_of("ada", "bruno", side_by_side=True), both) == score
+
     erase_person(run, "ada")
     assert judge.rate(job_of("ada"), ada) == (None,)
 
@@ -114,7 +118,7 @@ def test_a_missing_recogniser_is_logged_and_is_not_an_error(tmp_path: Path, capl
 # ---- candidates ----------------------------------------------------------------------------------------------------
 
 
-class FakeJudge:
+class FakeJudge(JudgeWithoutPhotos):
     """A fake `Judge` that returns the given likeness scores in turn. None means that the person has no photos."""
 
     def __init__(self, *likenesses: float | None) -> None:

@@ -18,8 +18,10 @@ from magicid.backbones.mixed_lora import LoraWeights
 from magicid.backbones.people import PeopleNotFound
 from magicid.backbones.pipeline import PipelineBackbone
 from magicid.errors import AdapterError, BackboneError, GenerationError
+from serve.replica.run_recipe import serving_recipe
 from serve.replica.sampler import BatchFull, BatchSampler, Sample
 from serve.schema import VideoRequest
+from serve.settings import ServeSettings
 from tests.backbones.test_adapters import trained_lora
 from tests.backbones.test_backbones import PROMPTS, SEEDS, plain_call, plain_pipeline
 from tests.backbones.test_people import RecordingSteering
@@ -182,17 +184,20 @@ def test_several_adapters_on_one_video_match_diffusers(model: Model, tmp_path: P
     assert (results["one"] - results["none"]).abs().max() > 1e-2
 
 
-@pytest.mark.parametrize("blocks", [False, True])
-def test_switching_identities_does_not_recompile(hunyuan: Model, monkeypatch: pytest.MonkeyPatch, blocks: bool) -> None:
+@pytest.mark.parametrize("setting", ["compiler", "backbone.compile"])
+def test_switching_identities_does_not_recompile(hunyuan, monkeypatch, tmp_path, setting):
     """The `eager` backend traces and guards like every other backend, but needs no slow code generation."""
     torch._dynamo.reset()
     sampler = hunyuan.sampler()
-    if blocks:  # the recipe's `backbone.compile`
-        monkeypatch.setattr(faster, "COMPILER", "eager")
-        recipe = tiny_recipe(hunyuan.name, hunyuan.folder, backbone__compile=True)
-        compiled = BatchSampler(load_backbone(recipe, device=DEVICE, only_clips=True), max_batch=8)
-    else:
-        compiled = BatchSampler(load_backbone(hunyuan.recipe, device=DEVICE), max_batch=8, compiler="eager")
+    monkeypatch.setattr(faster, "COMPILER", "unused" if setting == "compiler" else "eager")
+    file = tmp_path / "served.toml"
+    file.write_text(hunyuan.recipe.with_overrides({"backbone.compile": setting != "compiler"}).to_toml())
+    settings = ServeSettings(
+        recipe=str(file), adapters=str(tmp_path), compiler="eager" if setting == "compiler" else ""
+    )
+    backbone = load_backbone(serving_recipe(settings), device=DEVICE, only_clips=True, compiler=settings.compiler)
+    compiled = BatchSampler(backbone, max_batch=8)
+    torch._dynamo.utils.counters.clear()
     traced = []
     for key, lora in (("rank 8", hunyuan.loras[2]), ("rank 4", hunyuan.loras[1]), ("rank 2", hunyuan.loras[0])):
         for variant in (sampler, compiled):

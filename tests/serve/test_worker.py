@@ -7,7 +7,6 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import date
 from pathlib import Path
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -34,6 +33,7 @@ from serve.schema import (
 from tests.serve.worker_bench import (
     LEASE_S,
     Bench,
+    JudgeWithoutPhotos,
     bench,
     models,
     until,
@@ -166,7 +166,7 @@ def test_the_next_video_begins_while_a_clip_is_written(bench: Bench) -> None:
 def test_the_next_video_is_denoised_and_decoded_while_a_candidate_is_rated(bench: Bench, monkeypatch) -> None:
     may_rate, decoded, decode_all = threading.Event(), [], bench.sampler.decode_all
     monkeypatch.setattr(bench.sampler, "decode_all", lambda clips: decoded.extend(clips) or decode_all(clips))
-    bench.restart(judge=SimpleNamespace(rate=lambda *_: may_rate.wait(60) and (Likeness(0.1, False),)))
+    bench.restart(judge=JudgeWithoutPhotos(rate=lambda *_: may_rate.wait(60) and (Likeness(0.1, False),)))
     bench.sampler.max_batch = 1
     jobs = [bench.create_job(1, seed=1, candidates=2)]
     first = bench.take()

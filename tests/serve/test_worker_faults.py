@@ -21,6 +21,7 @@ from magicid.errors import GenerationError, GpuMemoryError, StorageError
 from magicid.models.download import hub
 from magicid.people import permission
 from magicid.people.manifests import ManifestRow
+from magicid.people.photos import read_image
 from serve.records import usage
 from serve.replica import gpu_time, likeness
 from serve.replica.optional_model import OptionalModel
@@ -28,7 +29,7 @@ from serve.replica.sampler import Sample
 from serve.replica.worker import Worker
 from serve.schema import FAILED, QUEUED, Likeness, Target
 from tests.serve.job_records import REQUEST, Clock, migrated_database, open_store
-from tests.serve.worker_bench import FakeClipWriter, FakeMetrics, until
+from tests.serve.worker_bench import FakeClipWriter, FakeMetrics, JudgeWithoutPhotos, until
 
 OUTAGE = StorageError("503 Slow Down", "try again")
 RECIPE = recipe.load("face-world")
@@ -131,7 +132,7 @@ def raising(*errors):
 
 
 def judge_of(before_rating=lambda: None, verified=True):
-    return SimpleNamespace(rate=lambda *_: before_rating() or (Likeness(0.5, verified),))
+    return JudgeWithoutPhotos(rate=lambda *_: before_rating() or (Likeness(0.5, verified),))
 
 
 # ---- GPU time ------------------------------------------------------------------------------------------------------
@@ -200,7 +201,7 @@ def test_a_plain_video_is_delivered_without_its_rating(replica):
 
 def test_a_photo_that_is_gone_is_not_an_outage(replica):
     replica.queue(require_verified=True)
-    judge = judge_of(lambda: likeness.read_image(f"{replica.run}/gone.png"))
+    judge = judge_of(lambda: read_image(f"{replica.run}/gone.png"))
     assert replica.outcomes(judge=judge) == ["likeness_unknown"]
 
 

@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -86,6 +87,16 @@ class FakeClipWriter:
 
     def remove(self, uri: str) -> None:
         self.kept.pop(uri)
+
+
+class JudgeWithoutPhotos(SimpleNamespace):
+    """A fake `Judge` that caches nothing. Pass or define its `rate`."""
+
+    def prepare(self, job: Job) -> None:
+        pass
+
+    def evict_stale(self) -> None:
+        pass
 
 
 class FakeMetrics:

@@ -19,6 +19,7 @@ from serve.records.rejections import Stage
 from serve.schema import (
     FAILED,
     FAST_UNAVAILABLE,
+    GENERATION_FAILED,
     LIKENESS_UNKNOWN,
     MODERATION_BLOCKED,
     NOT_VERIFIED,
@@ -34,7 +35,7 @@ FAILURE_MESSAGES = {
     "another version from GET /v1/models",
     "not_consented": "a person in the video was deleted, is blocked, has not consented or has withdrawn consent",
     MODERATION_BLOCKED: "the generated clip was rejected by this endpoint's moderation policy: change the prompt",
-    "generation_failed": "the video could not be generated: retry with fewer frames, steering 0 or another lora.scale",
+    GENERATION_FAILED: "the video could not be generated: retry with fewer frames, steering 0 or another lora.scale",
     PEOPLE_NOT_FOUND: "the clip did not show as many people as were asked for: mention each of them in the prompt, as "
     "in 'a woman and a man', or try another seed",
     NOT_VERIFIED: "no clip passed face verification: request more candidates, change the prompt, or omit "

@@ -13,7 +13,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 import ray
-from ray.exceptions import RayError
+from ray.exceptions import RayError, RayTaskError
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 from magicid.out_of_memory import explained
@@ -57,7 +57,9 @@ class EngineRank:
             device = f"cuda:{self._rank}"
             torch.cuda.set_device(device)
         with explained("generation", recipe):
-            self._backbone = load_backbone(recipe, parts=("transformer", "vae"), device=device, only_clips=True)
+            self._backbone = load_backbone(
+                recipe, parts=("transformer", "vae"), device=device, only_clips=True, compiler=self._settings.compiler
+            )
 
     def follow(self, store: str) -> None:
         """Connect to rank 0 and run its commands. The call ends only with an error."""
@@ -65,8 +67,7 @@ class EngineRank:
         from serve.replica.ranks.split_model import Follower
 
         channel = Channel(store, self._rank, self._settings.ranks, self._backbone.device)
-        with explained("generation", self._backbone.recipe):
-            Follower(self._backbone, channel, self._settings.compiler).follow()
+        Follower(self._backbone, channel).follow()
 
 
 class RankActors:
@@ -113,6 +114,7 @@ class RankActors:
             try:
                 ray.get(ended)
             except RayError as error:
-                on_failure(RankFailure(f"rank {self._calls.index(ended) + 1} failed: {error}"))
+                cause = error.cause if isinstance(error, RayTaskError) else None
+                on_failure(RankFailure(f"rank {self._calls.index(ended) + 1} failed: {error}", cause))
 
         threading.Thread(target=wait, name="watch-ranks", daemon=True).start()

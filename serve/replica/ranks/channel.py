@@ -15,6 +15,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from magicid.errors import GpuMemoryError
+
 # A rank that stalls this long during a command ends the replica. It allows for one rank compiling while others wait.
 TIMEOUT = timedelta(minutes=3)
 _IDLE_TIMEOUT = timedelta(days=3650)
@@ -24,7 +26,14 @@ class RankFailure(RuntimeError):
     """The ranks are out of step, so the replica must be replaced.
 
     This is not a `MagicIDError`, because those fail one video and let the batch continue.
+
+    Attributes:
+        memory_error: The rank's error with its advice, if the rank ran out of memory.
     """
+
+    def __init__(self, problem: str, error: BaseException | None = None) -> None:
+        super().__init__(problem)
+        self.memory_error = error if isinstance(error, GpuMemoryError) else None
 
 
 class Channel:
@@ -64,7 +73,7 @@ class Channel:
                 yield
             except Exception as error:
                 self._problem = self._problem or f"`{name}` failed on rank 0: {type(error).__name__}: {error}"
-                failure = RankFailure(self._problem).with_traceback(error.__traceback__)
+                failure = RankFailure(self._problem, error).with_traceback(error.__traceback__)
                 self.on_failure(failure)
                 raise failure from None  # With an out-of-memory error as its cause, callers would retry.
 

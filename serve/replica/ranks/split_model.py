@@ -20,6 +20,7 @@ from magicid.backbones.encoding import to_frames
 from magicid.backbones.mixed_lora import LoraWeights
 from magicid.backbones.pipeline import PipelineBackbone
 from magicid.backbones.token_parallel import split_tokens
+from magicid.out_of_memory import explained
 from serve.replica.model import LocalModel
 from serve.replica.ranks.channel import Channel
 
@@ -27,17 +28,20 @@ from serve.replica.ranks.channel import Channel
 class Leader(LocalModel):
     """Rank 0's model. Each method also runs the `Follower` method of the same name, and may raise `RankFailure`."""
 
-    def __init__(self, backbone: PipelineBackbone, channel: Channel, compiler: str = "") -> None:
+    def __init__(self, backbone: PipelineBackbone, channel: Channel) -> None:
         self._channel, self._group = channel, split_tokens(backbone.transformer)
         # The `source` of each adapter that the followers hold. An entry vanishes when rank 0 drops the adapter.
         self._sent: WeakSet[object] = WeakSet()
-        super().__init__(backbone, compiler)
+        super().__init__(backbone)
 
     def forward(self, batch: ForwardPass) -> Tensor:
         """Split one pass by tokens. An adapter's tensors are sent only with the first pass that uses it."""
         new = {lora.source: lora for row in batch.loras for lora in row if lora.source not in self._sent}
         references = [tuple(LoraWeights({}, lora.scale, lora.source) for lora in row) for row in batch.loras]
-        with self._channel.command("forward", replace(batch, loras=references), list(self._sent), new):
+        with (
+            self._channel.command("forward", replace(batch, loras=references), list(self._sent), new),
+            explained("generation", self.backbone.recipe),
+        ):
             self._sent.update(new)
             return super().forward(batch)
 
@@ -45,7 +49,7 @@ class Leader(LocalModel):
     def decode(self, latents_BCFHW: Tensor) -> np.ndarray:
         """Decode in strips if the VAE allows it, and otherwise on rank 0 alone."""
         if strips.can_decode(self.backbone, latents_BCFHW, self._group.size):
-            with self._channel.command("decode", latents_BCFHW):
+            with self._channel.command("decode", latents_BCFHW), explained("decoding", self.backbone.recipe):
                 pixels = strips.decode(self.backbone, latents_BCFHW, self._group)
             if pixels.sum().isfinite():
                 return to_frames(pixels)
@@ -61,17 +65,18 @@ class Leader(LocalModel):
 class Follower:
     """The model of a rank other than 0. Its backbone needs only the transformer and the VAE."""
 
-    def __init__(self, backbone: PipelineBackbone, channel: Channel, compiler: str = "") -> None:
+    def __init__(self, backbone: PipelineBackbone, channel: Channel) -> None:
         self._channel, self._group = channel, split_tokens(backbone.transformer)
-        self._model = LocalModel(backbone, compiler)
+        self._model = LocalModel(backbone)
         self._adapters: dict[object, LoraWeights] = {}
 
     @torch.inference_mode()
     def follow(self) -> NoReturn:
         """Run rank 0's commands until one raises an error, or rank 0 disconnects."""
         while True:
-            name, arguments = self._channel.receive()
-            getattr(self, name)(*arguments)
+            with explained("generation", self._model.backbone.recipe):
+                name, arguments = self._channel.receive()
+                getattr(self, name)(*arguments)
 
     def forward(self, batch: ForwardPass, kept: list[object], new: dict[object, LoraWeights]) -> None:
         """Compute this rank's tokens. The batch's LoRAs have no tensors, and refer to `kept` or `new` by `source`."""
@@ -81,7 +86,8 @@ class Follower:
 
     def decode(self, latents_BCFHW: Tensor) -> None:
         """Compute this rank's strip."""
-        strips.decode(self._model.backbone, latents_BCFHW, self._group)
+        with explained("decoding", self._model.backbone.recipe):
+            strips.decode(self._model.backbone, latents_BCFHW, self._group)
 
     def clear_adapters(self) -> None:
         """Remove all adapters from this rank."""

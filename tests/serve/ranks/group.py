@@ -42,8 +42,8 @@ def _run(store, rank, size, function, arguments):
     function(Channel(store, rank, size, CPU), *arguments)
 
 
-def follow(channel, recipe, compiler=""):
-    ObservedFollower(load_backbone(recipe, parts=("transformer", "vae"), only_clips=True), channel, compiler).follow()
+def follow(channel, recipe):
+    ObservedFollower(load_backbone(recipe, parts=("transformer", "vae"), only_clips=True), channel).follow()
 
 
 def decode_strips(channel, recipe):

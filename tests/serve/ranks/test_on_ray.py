@@ -64,6 +64,14 @@ def test_two_ranks_serve_the_videos_of_one_process_also_after_one_is_killed(narr
         follower.kill()
         check(video_id, seed=2, attempt=2)
 
+        (tmp_path / "no-memory").touch()
+        video_id = served.post("ada", 3, model="wan22-5b:ada")["id"]
+        served.wait(lambda: served.get(video_id)["status"] == "failed")
+        video = served.get(video_id)
+        assert (video["error"]["code"], video["attempt"]) == ("generation_failed", 1)
+        (tmp_path / "no-memory").unlink()
+        check(served.post("ada", 4, model="wan22-5b:ada")["id"], seed=4, attempt=1)
+
         leader = process_of(served, RANK_0)
         process_of(served, RANK_1).kill()  # An idle replica is replaced too, before a video finds it broken.
         served.wait(lambda: not leader.is_running())

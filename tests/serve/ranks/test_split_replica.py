@@ -24,7 +24,7 @@ from serve.replica.adapter_cache import AdapterCache, load_adapter
 from serve.replica.ranks.channel import RankFailure
 from serve.replica.sampler import BatchSampler
 from serve.replica.worker import Worker
-from serve.schema import CANCELLED, COMPLETED, QUEUED, Target, VideoRequest
+from serve.schema import CANCELLED, COMPLETED, FAILED, GENERATION_FAILED, QUEUED, Target, VideoRequest
 from tests.backbones.test_adapters import published_lora
 from tests.backbones.test_token_parallel import random_lora
 from tests.serve.job_records import migrated_database
@@ -94,10 +94,11 @@ def test_a_clip_that_is_not_finite_leaves_the_ranks_in_step(narrow):
 
 def test_all_blocks_and_adapters_share_one_compiled_graph_and_dropped_adapters_leave_the_followers(narrow):
     torch.compiler.reset()
-    backbone, compiler = load_backbone(narrow("wan-480p")), CompileCounter()
+    compiled, compiler = narrow("wan-480p").with_overrides({"backbone.compile": True}), CompileCounter()
+    backbone = load_backbone(compiled, only_clips=True, compiler=compiler)
     fast = random_lora(backbone.transformer, extracted=True)
     with ranks(follow, narrow("wan-480p")) as channel:
-        sampler = BatchSampler(backbone, max_batch=1, compiler=compiler, distillation=fast, channel=channel)
+        sampler = BatchSampler(backbone, max_batch=1, distillation=fast, channel=channel)
         for _ in range(3):
             sampler.admit("video", replace(REQUEST, quality="fast"), random_lora(backbone.transformer))
             finish(sampler)
@@ -170,13 +171,28 @@ def test_a_failing_rank_returns_all_jobs_to_the_queue(replica, rank, fault, part
             pass
     else:
         break_at(replica.backbone, part, fault)
-    replica.sampler.unpaused.clear()
-    taken = [replica.take("short"), replica.take("long", steps=1000)]
-    replica.sampler.unpaused.set()
+    with replica.worker._finisher.gpu_turn:  # Both videos join the batch before its first step.
+        taken = [replica.take("short"), replica.take("long", steps=1000)]
     for job_id, outcome in taken:
         assert (outcome.result(60), replica.jobs.get(job_id, "t").status) == ("lost", QUEUED)
     assert isinstance(replica.worker.failure, RankFailure)
     assert replica.worker.take() is None
+
+
+@pytest.mark.parametrize(("part", "stage"), [("transformer", "generation"), ("decoder", "decoding")])
+def test_a_video_that_runs_out_of_memory_alone_fails_at_once_with_advice(replica, caplog, part, stage):
+    replica.clips.gate.clear()
+    innocent, earlier = replica.take("already decoded")
+    earlier.slot_freed.result(60)
+    break_at(replica.backbone, part, "memory")
+    job_id, outcome = replica.take("too large")
+    assert (outcome.result(60), earlier.result(60)) == (GENERATION_FAILED, "lost")
+    replica.clips.gate.set()
+    job = replica.jobs.get(job_id, "t")
+    assert (job.status, job.attempt, replica.jobs.get(innocent, "t").status) == (FAILED, 1, QUEUED)
+    (logged,) = (record.error for record in caplog.records if getattr(record, "job", "") == job_id)
+    assert f"out of memory during {stage}" in logged["problem"]
+    assert logged["action"].startswith("set --")
 
 
 def test_retried_jobs_do_not_share_a_batch_again(replica):

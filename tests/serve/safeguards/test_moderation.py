@@ -43,7 +43,7 @@ from tests.serve.endpoint import BASE, BASE_SHA256, publish
 from tests.serve.enrolment_bench import FINGERPRINT, HOOK, Bench, ok
 from tests.serve.safeguards.moderation_server import CAT, CHEERFUL, GLOOMY
 from tests.serve.safeguards.policies import classifier_policy, service_policy
-from tests.serve.worker_bench import until
+from tests.serve.worker_bench import JudgeWithoutPhotos, until
 
 pytestmark = pytest.mark.process_timing
 PORTRAIT = (Path(__file__).parents[3] / "examples/identities/ada/01.png").read_bytes()
@@ -66,7 +66,7 @@ class CatSampler(BatchSampler):
         return clips
 
 
-class LaterIsBetter:
+class LaterIsBetter(JudgeWithoutPhotos):
     """A judge that verifies no clip and prefers each clip to the previous one."""
 
     likeness = 0.0

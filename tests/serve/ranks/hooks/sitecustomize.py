@@ -22,3 +22,15 @@ def save_the_frames_before_their_lossy_encoding(clip_writer):
         return write(*args, **kwargs)
 
     wrapt.wrap_function_wrapper(clip_writer, "ClipWriter.write", save)
+
+
+@wrapt.when_imported("serve.replica.ranks.split_model")
+def run_rank_1_out_of_memory_on_request(split_model):
+    import torch
+
+    def run(forward, follower, args, kwargs):
+        if Path(os.environ["MAGICID_TEST_FRAMES"], "no-memory").exists():
+            raise torch.OutOfMemoryError("CUDA out of memory")
+        return forward(*args, **kwargs)
+
+    wrapt.wrap_function_wrapper(split_model, "Follower.forward", run)
