@@ -16,7 +16,7 @@ from filelock import FileLock, Timeout
 
 from magicid import storage
 from magicid.errors import StorageError
-from magicid.models.download import cache
+from magicid.models.cache_directory import cache_directory
 
 MIN_BYTES = 1 << 20  # Hashing a smaller file takes no longer than looking it up.
 
@@ -56,7 +56,7 @@ def _sha256(file: Path, *, blocking: bool) -> str:
 
 def _writable_folder() -> Path | None:
     """Return a folder for the hashes that belongs to this user, because another user could plant wrong ones."""
-    for parent in (cache.root, tempfile.gettempdir):
+    for parent in (cache_directory, tempfile.gettempdir):
         with suppress(OSError, RuntimeError):  # RuntimeError: the user has no home directory.
             folder = Path(parent(), f".magicid-hashes-{os.getuid()}")
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)

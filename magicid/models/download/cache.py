@@ -10,27 +10,21 @@ from pathlib import Path
 
 from magicid import storage
 from magicid.errors import BackboneError
+from magicid.models.cache_directory import FOLDER as FOLDER
+from magicid.models.cache_directory import cache_directory
 from magicid.models.download import hash_record
 from magicid.models.download.filling import fill
 from magicid.models.download.sources import hub_id
 from magicid.models.inspection.files import PREPARED, UPLOADING, Files, broken
 
-FOLDER = "MAGICID_MODEL_CACHE"
-"""The environment variable that sets the cache directory."""
 _TOKENIZER_FILES = ("model_index.json", "tokenizer/", "tokenizer_2/")
-
-
-def root() -> Path:
-    """Return this node's cache directory, whether or not it exists yet."""
-    default = Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache", "magicid", "models")
-    return Path(os.environ.get(FOLDER) or default).expanduser()
 
 
 def folder_of(location: str) -> Path:
     """Return the cache folder for a model location, whether or not it exists yet."""
     location = location.rstrip("/")
     name = re.sub(r"[^\w.-]+", "-", location.rpartition("/")[2])
-    return root() / f"{name}-{hashlib.sha256(location.encode()).hexdigest()[:8]}"
+    return cache_directory() / f"{name}-{hashlib.sha256(location.encode()).hexdigest()[:8]}"
 
 
 def local_copy(location: str) -> Path:

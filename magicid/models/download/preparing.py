@@ -15,7 +15,8 @@ from rich.filesize import decimal
 from magicid import storage, video_models
 from magicid.errors import BackboneError
 from magicid.models import prepared
-from magicid.models.download import cache, hash_record
+from magicid.models.cache_directory import cache_directory
+from magicid.models.download import hash_record
 from magicid.models.inspection.files import Files
 from magicid.recipe import Recipe
 
@@ -72,7 +73,7 @@ class Copy:
 
     def _write_file(self, original: str, copy: str) -> None:
         location, remote = self.files.location, self.files.remote
-        parent = cache.root() if remote else Path(location, self.subfolder)
+        parent = cache_directory() if remote else Path(location, self.subfolder)
         parent.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(prefix=".partial-", dir=parent) as scratch:
             source, target = Path(scratch if remote else location, original), Path(scratch, "copy")
