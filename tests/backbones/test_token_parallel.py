@@ -16,13 +16,15 @@ from magicid.backbones import differences, faster, offload
 from magicid.backbones.experts import Experts
 from magicid.backbones.mixed_lora import LoraWeights, MixedLora
 from magicid.backbones.people import Apart, attending
-from magicid.backbones.token_parallel import split_tokens
+from magicid.backbones.shared_reading import move_together
+from magicid.backbones.token_parallel import TokenGroup, split_tokens
 from magicid.errors import BackboneError
 from magicid.planning.splitting import gpu_counts, why_not_split
 from tests.ranks import on_ranks
 from tests.tiny_models import ROUNDING, tiny_folder, tiny_recipe, wan_transformer
 
 ROWS = 3
+DTYPES = [torch.bfloat16, torch.float32, torch.float8_e4m3fn, torch.bfloat16, torch.float16]
 
 
 def velocity(model, grid=(3, 3, 3), *, timestep=500.0, first_frame=False, text=16):
@@ -134,8 +136,16 @@ def compare(device, cases, heads=2):
     return results
 
 
+def readers(device):
+    """Return each weight's dtype and the rank that read it, counted from 1."""
+    group = TokenGroup.of()
+    model = torch.nn.ParameterList(torch.full((2, 3), group.rank + 1.0).to(dtype) for dtype in DTYPES)
+    move_together(model, device, group)
+    return [(weight.dtype, weight.float().unique().item()) for weight in model]
+
+
 def run_cases(device):
-    results = compare(device, CASES)
+    results = compare(device, CASES) | {"readers": readers(device)}
     model = wan_transformer().to(device)
     model.set_attention_backend("_native_math")
     split_tokens(model)
@@ -173,6 +183,11 @@ def test_four_ranks_with_two_heads_each_compute_the_result_of_one_process(tmp_pa
 
 def test_each_rank_computes_only_its_tokens_with_the_chosen_attention_backend(ranks):
     assert [(each["tokens"], each["backend"]) for each in ranks] == [(14, "_native_math"), (13, "_native_math")]
+
+
+@pytest.mark.two_gpus
+def test_every_weight_is_read_by_one_rank_and_keeps_its_dtype(ranks):
+    assert [each["readers"] for each in ranks] == [list(zip(DTYPES, [1, 1, 1, 2, 2]))] * 2
 
 
 def test_every_rank_rejects_the_step_cache_and_indivisible_heads(ranks):
