@@ -73,7 +73,7 @@ def current_manifest(files: Files, part: str, dtype: str | torch.dtype) -> Manif
 
 def part_class(files: Files, part: str) -> Any:
     """Return the class of a pipeline's part, or None if it is not a class of diffusers or transformers."""
-    library, name = files.json("model_index.json").get(part) or (None, None)
+    library, name = files.json("model_index.json").get(part) or ("", "")
     return getattr(importlib.import_module(library), name, None) if library in ("diffusers", "transformers") else None
 
 

@@ -253,14 +253,18 @@ class ScoreReward(Scorer):
         return rates_still_copies(self.recipe.for_identity(overrides).selection)
 
 
-@functools.cache
 def scorer_of(reward: type[Reward]) -> type[ScoreReward]:
     """Return the stage that computes a reward, such as `ScoreMotion`.
 
     The stage holds only the reward's name, so a worker that lacks its package can unpickle the stage and report that.
     """
-    name = "Score" + reward.name.title().replace("_", "")
-    attributes = {"name": name, "pool": reward.name, "gpu_stage": reward.name, "torch_modules": reward.torch_modules}
+    return _scorer_class(reward.name, tuple(reward.torch_modules))
+
+
+@functools.cache
+def _scorer_class(reward_name: str, torch_modules: tuple[str, ...]) -> type[ScoreReward]:
+    name = "Score" + reward_name.title().replace("_", "")
+    attributes = {"name": name, "pool": reward_name, "gpu_stage": reward_name, "torch_modules": torch_modules}
     return type(name, (ScoreReward,), attributes)
 
 
