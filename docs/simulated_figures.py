@@ -32,8 +32,9 @@ def blocks(recipes: Mapping[str, Recipe]) -> dict[str, str]:
         ),
         "headline-times": "A person [borrows idle GPUs](docs/fleet.md#idle-gpus). In "
         "[a simulation](docs/benchmarks.md#time-to-the-first-adapter), a `wan-480p` adapter takes\n"
-        f"{_minutes(wan, 8, Nodes())} minutes on a running node with eight H100s, and {_minutes(wan, 64, Nodes())} on "
-        "eight such nodes. In [fast mode](docs/fast-mode.md), a compiled replica on four H100s\n"
+        f"{_minutes(wan, 8, Nodes())} minutes on a running [node with eight H100s]"
+        f"(docs/runbook.md#a-node-with-eight-gpus), and {_minutes(wan, 64, Nodes())} on eight such nodes.\n"
+        "In [fast mode](docs/fast-mode.md), a compiled replica on four H100s\n"
         f"needs [an estimated {video_s:.1f} seconds](docs/benchmarks.md#one-fast-video) from a request to a verified "
         "480p video.\n",
     }
