@@ -52,7 +52,7 @@ available_node_types:
       # must start and stop instances, pass the magicid-worker role, pull the image, and read and write the bucket
       IamInstanceProfile: {Name: magicid-head}
       BlockDeviceMappings: &disk
-        # The disk holds the image (12 GB), the weights (139 GB for wan-480p), spilled objects and logs.
+        # The disk holds the image (12 GB), the weights (docs/recipes.md), spilled objects and logs.
         # The time estimates assume that each GPU reads its weights at 256 MiB/s, twice the default throughput.
         - {DeviceName: /dev/sda1, Ebs: {VolumeSize: 400, VolumeType: gp3, Throughput: 256, Encrypted: true}}
       # the container adds one network hop

@@ -66,5 +66,5 @@ def _batches(recipe: Recipe) -> str:
         run = simulate(recipe, people, gpus, 3600 * lost_after_h)
         hours = [f"{value:.1f} h" for value in (run.hours, run.first, run.between)]
         rows.append([str(people), str(gpus), f"{lost_after_h:g} h" if lost_after_h else "–", *hours, f"{run.busy:.0%}"])
-    heads = ["People", "GPUs", "A node is lost after", "Duration", "First adapters", "A wave starts every", "GPUs busy"]
+    heads = ["People", "GPUs", "Mean node lifetime", "Duration", "First adapters", "A wave starts every", "GPUs busy"]
     return markdown.table(heads, rows, 0)

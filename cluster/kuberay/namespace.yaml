@@ -32,6 +32,6 @@ spec:
   storageClassName: efs  # replace with your storage class; the time estimates assume reads of 0.25 GiB/s per GPU
   resources:
     requests:
-      # wan-480p's model takes 121 GB with its 16-bit copy, and the reward models 18 GB; the rest is for a second or a
+      # wan-480p's models take about half of this (docs/recipes.md); the rest is for a second or a
       # larger video model
       storage: 300Gi

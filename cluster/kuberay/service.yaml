@@ -202,7 +202,7 @@ spec:
                       # shutdown_s to finish their videos. The node exits once it is idle, which also ends the sleep.
                       command: [bash, -c, "ray drain-node --reason DRAIN_NODE_REASON_PREEMPTION --reason-message 'the pod is being stopped' --deadline-remaining-seconds 3700 && sleep 3700"]
                 resources:
-                  # A replica cannot span pods, so a replica_gpus above 1 needs the group gpu-eight.
+                  # A replica cannot span pods: use the group gpu-eight, or multiply these by replica_gpus.
                   requests: &gpu-size {cpu: "14", memory: 200Gi, ephemeral-storage: 100Gi, nvidia.com/gpu: "1"}
                   limits: *gpu-size
                 volumeMounts: *mounts
