@@ -14,7 +14,7 @@ import pytest
 from packaging.version import Version
 
 import magicid
-from magicid.models.download import cache
+from magicid.models.cache_directory import cache_directory
 from tests.cluster.manifests import CLUSTER, ROOT, container, document, ray_pods
 from tests.cluster.test_locks import locked
 
@@ -64,7 +64,7 @@ def test_the_model_cache_is_in_the_users_own_writable_home() -> None:
     """A node keeps the hashes of the read-only models there."""
     (home,) = re.findall(r"usermod .*? --home (\S+) --move-home", " ".join(FINAL))
     with mock.patch.dict("os.environ", environment(), clear=True):
-        assert cache.root().is_relative_to(home)
+        assert cache_directory().is_relative_to(home)
     assert not any(container(template)["securityContext"].get("readOnlyRootFilesystem") for _, template in ray_pods())
     assert "--read-only" not in document("aws.yaml")["docker"]["run_options"]
 

@@ -39,7 +39,7 @@ def test_a_folder_on_a_store_is_copied_once(tmp_path: Path, cache: Path) -> None
     assert not list(cache.glob("[!.]*"))
     copy = resolve(f"{STORE}/raft")
     assert copy.parent == cache
-    assert {file.name: file.read_bytes() for file in copy.iterdir()} == {
+    assert {file.name: file.read_bytes() for file in copy.glob("[!.]*")} == {
         file.name: file.read_bytes() for file in (tmp_path / "raft").iterdir()
     }
     storage.remove(f"{STORE}/raft")
