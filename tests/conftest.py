@@ -27,7 +27,7 @@ for name, value in RAY_SETTINGS.items():
     os.environ.setdefault(name, value)
 
 pytest_plugins = ["tests.timing"]
-if os.environ.get("CI"):
+if os.environ.get("STRICT_SKIPS"):
     pytest_plugins.append("tests.strict_skips")
 
 # The simulated GPU needs a C++ compiler and changes torch for the whole process, so it is collected only by name.

@@ -45,6 +45,7 @@ jobs:
       - run: make "$TARGET"
         env:
           TARGET: ${{ matrix.target }}
+          STRICT_SKIPS: "1"
           # Every target runs here, so no fingerprint needs to be current.
           PYTEST: --deselect tests/test_fingerprints.py::test_the_studies_passed_with_the_current_sources
 
