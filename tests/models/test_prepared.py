@@ -115,6 +115,16 @@ def test_a_faulty_copy_is_ignored_and_then_replaced(wan, fault, caplog):
     assert "transformer" in copied
 
 
+def test_a_second_fetch_keeps_a_finished_copy_and_removes_what_a_killed_one_left(wan):
+    late, _ = missing_copies(in_16_bits(wan), wan)
+    prepare(in_16_bits(wan))
+    written = {file: file.stat().st_mtime_ns for file in (wan / COPY).iterdir()}
+    storage.write_bytes(abandoned := wan / "prepared/.converting-killed/copy", b"half a shard")
+    late.write()
+    assert not abandoned.exists()
+    assert {file: file.stat().st_mtime_ns for file in (wan / COPY).iterdir()} == written
+
+
 def test_the_original_is_loaded_if_diffusers_starts_to_keep_more_in_float32(wan, monkeypatch):
     prepare(in_16_bits(wan))
     monkeypatch.setattr(WanTransformer3DModel, "_keep_in_fp32_modules", ["proj_out"])

@@ -10,6 +10,7 @@ import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
+from filelock import FileLock
 from rich.filesize import decimal
 
 from magicid import storage, video_models
@@ -17,8 +18,10 @@ from magicid.errors import BackboneError
 from magicid.models import prepared
 from magicid.models.cache_directory import cache_directory
 from magicid.models.download import hash_record
-from magicid.models.inspection.files import Files
+from magicid.models.inspection.files import PREPARED, Files
 from magicid.recipe import Recipe
+
+_SCRATCH = ".converting-"
 
 
 @dataclass(frozen=True)
@@ -51,31 +54,37 @@ class Copy:
         """
         from safetensors import SafetensorError
 
-        location = self.files.location
-        originals = prepared.model_files(self.files, self.part)
-        copies = [f"{self.subfolder}/{Path(name).name}" for name in originals]
+        workspace = cache_directory() if self.files.remote else Path(self.files.location, PREPARED)
         try:
-            for outdated in prepared.model_files(self.files, self.subfolder):
-                storage.remove(storage.join(location, outdated))
-            if not self.files.remote and (free := shutil.disk_usage(location).free) < self.size:
-                raise OSError(f"it needs {decimal(self.size)}, but only {decimal(free)} are free")
-            sha256 = prepared.hashes(self.files, originals)
-            for original, copy in zip(originals, copies):
-                self._write_file(original, copy)
-            sha256 |= prepared.hashes(self.files, copies)
+            workspace.mkdir(parents=True, exist_ok=True)
+            with FileLock(workspace / ".converting.lock"):
+                for abandoned in workspace.glob(f"{_SCRATCH}*"):
+                    shutil.rmtree(abandoned)
+                files = Files.at(self.files.location)
+                if not prepared.current_manifest(files, self.part, self.dtype):  # Another process may have written it.
+                    self._replace(files, workspace)
         except (OSError, SafetensorError) as error:
             raise BackboneError(
                 f"cannot write {self.files.display_name(self.subfolder)}: {error}",
                 "free some space or correct the folder's permissions, and run the command again",
             ) from error
-        manifest = prepared.Manifest(sha256=sha256, rounded=sorted(self.rounded))
-        storage.write_json(storage.join(location, self.subfolder, prepared.MANIFEST), manifest.model_dump())
 
-    def _write_file(self, original: str, copy: str) -> None:
+    def _replace(self, files: Files, workspace: Path) -> None:
+        for outdated in prepared.model_files(files, self.subfolder):
+            storage.remove(storage.join(files.location, outdated))
+        if not files.remote and (free := shutil.disk_usage(workspace).free) < self.size:
+            raise OSError(f"it needs {decimal(self.size)}, but only {decimal(free)} are free")
+        originals = prepared.model_files(files, self.part)
+        copies = [f"{self.subfolder}/{Path(name).name}" for name in originals]
+        sha256 = prepared.hashes(files, originals)
+        for original, copy in zip(originals, copies):
+            self._write_file(original, copy, workspace)
+        manifest = prepared.Manifest(sha256=sha256 | prepared.hashes(files, copies), rounded=sorted(self.rounded))
+        storage.write_json(storage.join(files.location, self.subfolder, prepared.MANIFEST), manifest.model_dump())
+
+    def _write_file(self, original: str, copy: str, workspace: Path) -> None:
         location, remote = self.files.location, self.files.remote
-        parent = cache_directory() if remote else Path(location, self.subfolder)
-        parent.mkdir(parents=True, exist_ok=True)
-        with tempfile.TemporaryDirectory(prefix=".partial-", dir=parent) as scratch:
+        with tempfile.TemporaryDirectory(prefix=_SCRATCH, dir=workspace) as scratch:
             source, target = Path(scratch if remote else location, original), Path(scratch, "copy")
             if remote:
                 storage.download(storage.join(location, original), source)
@@ -86,6 +95,7 @@ class Copy:
                 hash_record.add(location, copy, storage.sha256_file(target))
             else:
                 shutil.copymode(source, target)  # The workers may run as another user.
+                Path(location, self.subfolder).mkdir(parents=True, exist_ok=True)
                 target.replace(Path(location, copy))
 
     def _convert(self, source: Path, target: Path) -> None:
