@@ -27,7 +27,7 @@ import typer
 from rich.console import Console
 from rich.text import Text
 
-from magicid import adapters, recipe, storage, video_models
+from magicid import external, adapters, recipe, storage, video_models
 from magicid.backbones import base_sha256
 from magicid.backbones.prompt_length import prompt_length
 from magicid.clips import distillation, prompts
@@ -77,7 +77,9 @@ def train(identities: str | None, out: str, recipe_name: str, overrides: dict[st
     else:
         settings, explicit = run.recipe().with_overrides(overrides), set(overrides)
         if settings.rewards.extra or not video_models.is_available(settings.backbone.kind):
-            recipe.load(recipe_name)  # only the operator's recipe can allow an import
+            # Only the operator's recipe and options can allow an import.
+            keys = {external.REWARDS.key, external.VIDEO_MODELS.key} & overrides.keys()
+            recipe.load(recipe_name, {key: overrides[key] for key in keys})
     connect(settings)
     try:
         return customize(settings, people, out, explicit=explicit)

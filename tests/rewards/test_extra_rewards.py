@@ -22,7 +22,7 @@ from magicid.rewards.built_in import BUILT_IN
 from magicid.rewards.selection import select_pairs, with_stills
 from magicid.runs.directory import Run, candidates_uri, identity_uri
 from magicid.schema import REWARD_NAMES, Candidate, Identity, ScoredClip
-from ray_jobs import short_tasks
+from ray_jobs import customize, short_tasks
 from ray_jobs.clips import layout, passes, rows, stages
 from serve.enrolment import schedule
 from tests.rewards.outside import Brightness
@@ -80,6 +80,13 @@ def test_only_the_operator_allows_the_import(run, settings, allowed, monkeypatch
     allowed.clear()
     monkeypatch.setenv("MAGICID_REWARDS", BRIGHTNESS)
     assert registry.extra(run.recipe_for("face-world", {})) == [Brightness]
+
+
+def test_the_same_option_allows_the_import_when_a_run_of_enrolled_people_resumes(run, allowed, monkeypatch):
+    allowed.clear()
+    monkeypatch.setattr(customize, "connect", lambda _: None)
+    monkeypatch.setattr(customize, "customize", lambda settings, *_, **__: registry.extra(settings))
+    assert customize.train(None, run.location, "face-world", {"rewards.extra": BRIGHTNESS}) == [Brightness]
 
 
 def test_a_started_run_keeps_its_rewards_but_may_change_their_resources(run, settings):
