@@ -53,7 +53,7 @@ class IdleGpus:
         needed = people * options[0] + spreading.kept_for_clips(self._recipe, clips)
         if (
             self._allowance(people) >= needed
-            and self._count_idle(needed) == needed
+            and self._count_whole_gpus(needed) == needed
             and (groups := self._start(people, options[:1]))
         ):
             self._prepared[threading.get_ident()] = groups
@@ -113,7 +113,7 @@ class IdleGpus:
                 say(f"{stage} continues on one GPU for each person: the training queue actor died", "yellow")
             groups.join()
         if error := beside.exception():
-            say(f"the work beside {stage} failed, and is repeated later: {cause(error)}", "yellow")
+            say(f"generating clips during {stage} failed, and is repeated later: {cause(error)}", "yellow")
 
     def _groups(self, stage: str, people: int) -> TokenParallelTrainers | None:
         """Return the prepared groups, or new ones if those have ended or now exceed the share of the wave."""
@@ -135,7 +135,7 @@ class IdleGpus:
 
     def _start(self, people: int, options: Sequence[int]) -> TokenParallelTrainers | None:
         with self._placing:
-            free = self._count_free(people * options[0])
+            free = self._count_total_free(people * options[0])
             for gpus in options:
                 if people * gpus <= free and can_place_now(self._recipe, people, gpus):
                     return TokenParallelTrainers(self._recipe, self._run, people, gpus)
@@ -146,19 +146,19 @@ class IdleGpus:
             return 0
         WAITING_TRAINERS.wait_for_earlier()  # they get their GPUs before the pass does
         with self._placing:
-            if idle := self._count_idle(wanted):
+            if idle := self._count_whole_gpus(wanted):
                 self._lent_until = time.monotonic() + CLAIM_S
         return idle
 
-    def _count_idle(self, wanted: int) -> int:
+    def _count_whole_gpus(self, wanted: int) -> int:
         """Return how many of `wanted` GPUs are entirely unused, and have a generator's CPUs beside them."""
-        free = self._count_free(wanted)
+        free = self._count_total_free(wanted)
         return count_placeable([{"CPU": self._recipe.resources.generator.cpus, "GPU": 1}], free) if free else 0
 
     def _allowance(self, wave: int) -> int:
         records = list(self._accounts.ledger.records.values())
         return spreading.max_gpus_for_wave(self._recipe, ray.cluster_resources().get("GPU", 0.0), wave, records)
 
-    def _count_free(self, wanted: int) -> int:
+    def _count_total_free(self, wanted: int) -> int:
         time.sleep(max(0.0, self._lent_until - time.monotonic()))
         return wait_for_free_gpus(wanted)

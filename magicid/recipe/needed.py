@@ -24,5 +24,5 @@ def needs_still(settings: Selection) -> bool:
 
 
 def rates_still_copies(settings: Selection) -> bool:
-    """Return whether still copies get the prompt and extra rewards, which they need only to compete."""
+    """Return whether still copies get the prompt and extra rewards, which they need only in the Pareto fronts."""
     return settings.still_copies == "compete"

@@ -93,7 +93,7 @@ class Reward:
     @property
     def folder(self) -> Path:
         """The model's local folder. A remote model is downloaded on first use."""
-        from magicid.models.locations import resolve  # Its old names in `magicid.moved` import this module.
+        from magicid.models.locations import resolve  # Importing it here avoids a cycle.
 
         return resolve(self.location(self.recipe)[1])
 

@@ -110,7 +110,8 @@ def select_pairs(
         settings: the recipe's `selection` section.
         shorter_side: the shorter side of the clips' frames, in pixels. In large frames, a clip must move more to beat
             its still copy. With 0, that limit is not scaled.
-        extra: the names of further rewards that count in the fronts. A clip that lacks one is in no dynamic pair.
+        extra: the names of further rewards that count in the fronts. If dynamic pairs are selected, a sampled clip
+            that lacks one of them is in no pair.
 
     Returns:
         The selection. If no pair can be formed, `pairs` is empty and `dropped` gives the reasons.
