@@ -27,7 +27,7 @@ import typer
 from rich.console import Console
 from rich.text import Text
 
-from magicid import external, adapters, recipe, storage, video_models
+from magicid import adapters, external, recipe, storage, video_models
 from magicid.backbones import base_sha256
 from magicid.backbones.prompt_length import prompt_length
 from magicid.clips import distillation, prompts
