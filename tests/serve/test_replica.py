@@ -1,4 +1,4 @@
-"""A replica computes on the device that Ray assigned to it."""
+"""A replica computes on the device that Ray assigned to it, and compiles its model if a setting asks for that."""
 
 from __future__ import annotations
 
@@ -7,8 +7,20 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from magicid import recipe
 from magicid.errors import MagicIDError
 from serve.replica import deployment
+from serve.replica.run_recipe import serving_recipe
+from serve.settings import ServeSettings
+
+
+@pytest.mark.parametrize("compiler", ["", "inductor"])
+@pytest.mark.parametrize("in_recipe", [False, True])
+def test_either_setting_enables_compilation(tmp_path, compiler, in_recipe):
+    file = tmp_path / "served.toml"
+    file.write_text(recipe.load("demo", {"backbone.compile": in_recipe}).to_toml())
+    settings = ServeSettings(recipe=str(file), adapters=str(tmp_path), compiler=compiler)
+    assert serving_recipe(settings).backbone.compile == (in_recipe or bool(compiler))
 
 
 @pytest.mark.parametrize(

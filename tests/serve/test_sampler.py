@@ -18,10 +18,8 @@ from magicid.backbones.mixed_lora import LoraWeights
 from magicid.backbones.people import PeopleNotFound
 from magicid.backbones.pipeline import PipelineBackbone
 from magicid.errors import AdapterError, BackboneError, GenerationError
-from serve.replica.run_recipe import serving_recipe
 from serve.replica.sampler import BatchFull, BatchSampler, Sample
 from serve.schema import VideoRequest
-from serve.settings import ServeSettings
 from tests.backbones.test_adapters import trained_lora
 from tests.backbones.test_backbones import PROMPTS, SEEDS, plain_call, plain_pipeline
 from tests.backbones.test_people import RecordingSteering
@@ -184,18 +182,14 @@ def test_several_adapters_on_one_video_match_diffusers(model: Model, tmp_path: P
     assert (results["one"] - results["none"]).abs().max() > 1e-2
 
 
-@pytest.mark.parametrize("setting", ["compiler", "backbone.compile"])
-def test_switching_identities_does_not_recompile(hunyuan, monkeypatch, tmp_path, setting):
+@pytest.mark.parametrize(("compiler", "default"), [("eager", "unused"), ("", "eager")])
+def test_switching_identities_does_not_recompile(hunyuan, monkeypatch, compiler, default):
     """The `eager` backend traces and guards like every other backend, but needs no slow code generation."""
     torch._dynamo.reset()
     sampler = hunyuan.sampler()
-    monkeypatch.setattr(faster, "COMPILER", "unused" if setting == "compiler" else "eager")
-    file = tmp_path / "served.toml"
-    file.write_text(hunyuan.recipe.with_overrides({"backbone.compile": setting != "compiler"}).to_toml())
-    settings = ServeSettings(
-        recipe=str(file), adapters=str(tmp_path), compiler="eager" if setting == "compiler" else ""
-    )
-    backbone = load_backbone(serving_recipe(settings), device=DEVICE, only_clips=True, compiler=settings.compiler)
+    monkeypatch.setattr(faster, "COMPILER", default)
+    recipe = hunyuan.recipe.with_overrides({"backbone.compile": True})
+    backbone = load_backbone(recipe, device=DEVICE, only_clips=True, compiler=compiler)
     compiled = BatchSampler(backbone, max_batch=8)
     torch._dynamo.utils.counters.clear()
     traced = []
