@@ -224,7 +224,8 @@ def test_a_model_in_a_bucket_has_the_hash_of_its_folder(
     location = f"{stores[kind]}/models/hashed"
     storage.write_bytes(tmp_path / "model" / "a.safetensors", b"weights")
     upload(tmp_path / "model", location)
-    assert list(storage.read_json(f"{location}/{HASHES}").values()) == [storage.sha256_bytes(b"weights")]
+    recorded = storage.read_json(f"{location}/{HASHES}")
+    assert list(recorded.values()) == [storage.sha256_bytes(b"weights")] * 2, "for the object and for a synced copy"
     with monkeypatch.context() as patch:
         patch.delattr(storage, "sha256_stream")
         assert locations.hashes_of_files(location, ["a.safetensors"]) == [storage.sha256_bytes(b"weights")]
