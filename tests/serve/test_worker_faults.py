@@ -104,6 +104,7 @@ class Replica:
         return [ending.result(30) for ending in self.start(take, **models)]
 
     def lapse_leases(self):
+        self.worker._claims.renew_leases()  # This waits for a running renewal, which would read the advanced clock.
         self.clock.now += 60
         return [job.status for job in self.jobs.reclaim()]
 
