@@ -105,5 +105,5 @@ def _manifest_for_loading(folder: Path, part: str, dtype: torch.dtype) -> Manife
 
 
 def _warn(copy: Path, problem: str) -> None:
-    action = "remove it and run `magicid models fetch`; in a node's model cache, remove the whole model"
-    _log.warning("%s %s, so the larger original is loaded: %s", copy, problem, action)
+    action = "remove the copy and run `magicid models fetch`; in a node's model cache, remove the whole cached model"
+    _log.warning("the 16-bit copy %s %s, so the larger original is loaded: %s", copy, problem, action)

@@ -110,7 +110,7 @@ class Rewards(ImportingSection):
         "Pareto fronts, whatever `selection.rewards` is.",
     )
     extra_models: Annotated[dict[str, str], StoredIfUsed()] = Field(
-        {}, description="Model locations that replace those of the extra rewards' classes, by reward name."
+        {}, description="Maps an extra reward's `name` to a model location, which overrides the class's `model`."
     )
 
     def _allowed_imports(self) -> list[str]:

@@ -65,7 +65,7 @@ class Resources(Section):
     motion: Pool = Pool()
     semantics: Pool = Pool()
     extra: Annotated[dict[str, ExtraPool], StoredIfUsed()] = Field(
-        {}, description="`cpus` and `gpus` that replace those of the extra rewards' classes, by reward name."
+        {}, description="Maps an extra reward's `name` to `cpus` and `gpus`, which override the class's values."
     )
 
     def pool_cpus(self, rewards: Iterable[str] = REWARD_NAMES) -> float:

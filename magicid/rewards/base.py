@@ -29,9 +29,10 @@ class Reward:
         cpus, gpus: The CPUs and the fraction of a GPU that a scoring process requests.
         parameters, parameter_bytes: The model's parameter count, and the bytes of each on a GPU. If the count is
             given, planning raises a non-zero `gpus` to the fraction that the weights and `activation_bytes` need.
-        kinds: The kinds of clip that are scored. The Pareto fronts need `BASE_CLIP` and `TRAINED_CLIP`, and
-            validation needs `CANDIDATE_CLIP`.
+        kinds: The kinds of clip that are scored, from `magicid.schema`. The Pareto fronts need `BASE_CLIP` and
+            `TRAINED_CLIP`, and validation needs `CANDIDATE_CLIP`.
         tolerance: How far HPO may lower the mean score before a checkpoint counts as worse, in the score's unit.
+            By default, there is no limit.
         torch_modules: The modules that `setup` imports and that need torch. Workers import these faster.
 
     Args:

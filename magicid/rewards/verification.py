@@ -21,8 +21,8 @@ def evaluation_recogniser(recipe: Recipe, cores: int = 0) -> IdentityReward:
     """Load the recipe's `evaluation.identity` on the CPU.
 
     Args:
-        cores: the number of CPU cores, each of which rates its own frames. With 0, PyTorch's number of threads share
-            one frame at a time.
+        cores: the number of CPU cores, each of which rates its own frames. With 0, frames are rated one at a
+            time, with as many threads as PyTorch uses.
 
     Raises:
         MagicIDError: it is not set, is the training recogniser, or cannot be loaded.
