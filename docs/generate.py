@@ -396,12 +396,12 @@ def waiting_times() -> str:
     for recipe in _gpu_recipes():
         planned = plan.plan(recipe)
         hours = [planned.hours_to_first_adapter(preview=preview) for preview in (True, False)]
-        videos = [
-            f"{recipe.passes(quality)} passes, {seconds.total:.3g} s"
-            for quality, seconds in planned.served_videos().items()
-        ]
-        rows.append([f"`{recipe.name}`", *(f"{plan.format_hours(value)} h" for value in hours), *[*videos, "–"][:2]])
-    return table(["Recipe", "Preview", "Final adapter", "Standard video", "Fast video"], rows, left=1)
+        videos = [f"{seconds.total:.3g} s" for seconds in planned.served_videos().values()]
+        passes = [recipe.passes(quality) for quality in planned.served_videos()]
+        cells = [*(f"{plan.format_hours(value)} h" for value in hours), *[*videos, "–"][:2], *[*passes, "–"][:2]]
+        rows.append([f"`{recipe.name}`", *cells])
+    heads = ["Recipe", "Preview", "Final adapter", "Standard video", "Fast video"]
+    return table([*heads, "Transformer passes, standard", "Transformer passes, fast"], rows, left=1)
 
 
 def fast_video() -> str:

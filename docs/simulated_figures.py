@@ -30,7 +30,7 @@ def blocks(recipes: Mapping[str, Recipe]) -> dict[str, str]:
             [[process, f"{ratio:.2f}"] for process, ratio in ratios.items()],
             1,
         ),
-        "headline-times": "A person [borrows idle GPUs](docs/fleet.md#idle-gpus). In "
+        "headline-times": "The job spreads one person's training over [idle GPUs](docs/fleet.md#idle-gpus).\nIn "
         "[a simulation](docs/benchmarks.md#time-to-the-first-adapter), a `wan-480p` adapter takes\n"
         f"{_minutes(wan, 8, Nodes())} minutes on a running [node with eight H100s]"
         f"(docs/runbook.md#a-node-with-eight-gpus), and {_minutes(wan, 64, Nodes())} on eight such nodes.\n"
@@ -48,9 +48,10 @@ def _one_person(recipe: Recipe) -> str:
     cluster_sizes = (1, 2, 4, 8, 16, 64)
     cases = {
         "Nodes with up to eight GPUs": (recipe, Nodes()),
-        "The same, if each node must first hash the model": (recipe, Nodes(has_hashes=False)),
-        "The same, without the 16-bit copy": (recipe, Nodes(has_copy=False)),
-        "The same, with `fleet.spread = false`": (recipe.with_overrides({"fleet.spread": False}), Nodes()),
+        "Each node must first hash the model": (recipe, Nodes(has_hashes=False)),
+        "Without the 16-bit copy": (recipe, Nodes(has_copy=False)),
+        "With `fleet.sft_gpus = 1`": (recipe.with_overrides({"fleet.sft_gpus": 1}), Nodes()),
+        "With `fleet.spread = false`": (recipe.with_overrides({"fleet.spread": False}), Nodes()),
         "Nodes with one GPU, the default in `cluster/`": (recipe, Nodes(gpus=1)),
     }
     rows = [
