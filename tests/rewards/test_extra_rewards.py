@@ -3,6 +3,7 @@
 import math
 import pickle
 from dataclasses import replace
+from itertools import pairwise
 
 import numpy as np
 import pytest
@@ -27,6 +28,7 @@ from ray_jobs.clips import layout, passes, rows, stages
 from serve.enrolment import schedule
 from tests.rewards.outside import Brightness
 from tests.rewards.test_selection import clip, names, rules
+from tests.serve.browser import launch_browser
 
 NAME = Brightness.name
 BRIGHTNESS, AESTHETICS = "tests.rewards.outside:Brightness", "tests.rewards.outside:Aesthetics"
@@ -192,12 +194,27 @@ def test_validation_rejects_a_checkpoint_that_loses_more_than_the_tolerance(sett
     assert (f"{NAME} fell from 0.50 to 0.30" in choice.sft_fallback) == (step == 0)
 
 
-def test_the_report_shows_the_reward_without_importing_it(run, settings, allowed):
+@pytest.fixture
+def report_without_import(run, settings, allowed):
     rows.keep(run, [rated("a", 0.9, 7.77), rated("b", 0.5, 3.33)])
     short_tasks.choose_pairs(run.location, settings, "ann", ["a", "b"])
     start = Candidate(0, 0.5, 1.0, extra={NAME: 1.11})
     run.write(candidates_uri("ann", 2), [start, replace(start, step=5, chosen=True, extra={NAME: 2.22})], Candidate)
     allowed.clear()
-    page = build_report(run)
+    return build_report(run)
+
+
+def test_the_report_shows_the_reward_without_importing_it(report_without_import):
     for text in (f"{NAME} 7.77\n", f">{NAME}</span>", ">3.33</span>", "1.11 → 2.22"):
-        assert text in page
+        assert text in report_without_import
+
+
+@pytest.mark.process_timing
+def test_each_reward_of_a_pair_has_its_own_row_in_a_browser(report_without_import):
+    with launch_browser() as chromium:
+        tab = chromium.new_page(reduced_motion="reduce")
+        tab.set_content(report_without_import)
+        labels = tab.locator(".preference-list article").first.locator(".reward")
+        assert labels.all_inner_texts() == ["likeness", "motion", "prompt", NAME]
+        boxes = [label.bounding_box() for label in labels.all()]
+    assert all(upper["y"] + upper["height"] <= lower["y"] for upper, lower in pairwise(boxes))
