@@ -50,6 +50,8 @@ class Identity:
         photos: URIs of normalised PNG copies in the run directory.
         captions: one per photo, empty if the manifest gives none.
         originals: SHA-256 of each file that the manifest row names, in its order; empty for a file that was not read.
+        masks: for each photo, the URI of its mask for SFT, or "" if SFT trains on the whole photo. The list is empty
+            without `sft.masked`.
     """
 
     identity_id: str
@@ -67,6 +69,7 @@ class Identity:
     row_sha256: str = ""  # hash of the manifest row without its photos
     # Earlier versions overlooked repeated names in a zip archive, and caption tables without the column `file_name`.
     row_may_be_partial: bool = field(default=False, metadata={"if_missing": True})
+    masks: list[str] = field(default_factory=list)
 
 
 @dataclass(frozen=True)

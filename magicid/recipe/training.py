@@ -74,6 +74,23 @@ class Sft(Section):
         description="Shift of the training timesteps in the steps on single frames. With 1, half of those steps are "
         "below noise level 0.5, where facial detail is learned. 0 uses `trainer.shift`.",
     )
+    masked: Annotated[bool, AddedLater()] = Field(
+        False,
+        description="Learn only the person from each photo. Outside the person's mask, the target is the base model's "
+        "prediction. Masks are untested on real video weights.",
+    )
+    segmenter: Annotated[str, AddedLater(), NotHashed(Hash.CHECKPOINT)] = Field(
+        "",
+        description="Location of the SAM 2 model that finds the person in each photo for `masked`. If empty, the mask "
+        "is an ellipse around the head, which suits only the face world.",
+    )
+    body_weight: Annotated[float, AddedLater(), NotHashed(Hash.CHECKPOINT)] = Field(
+        0.5,
+        ge=0,
+        le=1,
+        description="Value of the segmenter's mask on the body. The head has 1. With lower values, the adapter learns "
+        "less of the person's clothes and build.",
+    )
     min_likeness: Annotated[float, NotHashed(Hash.RECIPE | Hash.ROW)] = Field(
         0.0,
         ge=0,
