@@ -27,6 +27,7 @@ SENT_LIST, SENT_PHOTOS = "sent.jsonl", "sent"
 PERSONAL_CLIPS = "personal"
 STILL_SUFFIX = "-still.safetensors"
 CAPTION_SUFFIX = "-text.safetensors"
+MASK_SUFFIX = "-masklabel.png"  # as in OneTrainer
 CLIP_SUFFIXES = (".mp4", ".safetensors", STILL_SUFFIX)
 _HPO_FOLDER = re.compile(r"hpo(?:-(\d+))?")
 _MAX_LISTED_CHANGES = 5  # the most differing recipe keys that an error lists
@@ -193,6 +194,11 @@ class Run:
 def photo_uri(identity_id: str, number: int) -> str:
     """Return the path of the normalised copy of a person's photo. `number` counts from 1."""
     return f"identities/{identity_id}/photo-{number}.png"
+
+
+def mask_uri(photo_uri: str) -> str:
+    """Return the run-relative path of a stored photo's mask for SFT."""
+    return photo_uri.removesuffix(".png") + MASK_SUFFIX
 
 
 def identity_uri(identity_id: str) -> str:
