@@ -31,8 +31,8 @@ from trainers.trainer import Stage, Start, Trainer
 from magicid import recipe
 from magicid.planning import costs
 from magicid.planning.random_weights import RandomBackbone
-from magicid.training.hpo import PairBatch
 from magicid.training.lora import LoraState
+from magicid.training.losses.preference import PairBatch
 from magicid.training.pairs import draw, generator
 
 SIMPLE_TUNER = Path(__file__).resolve().parents[2] / "SimpleTuner"

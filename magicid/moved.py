@@ -162,8 +162,15 @@ ALIASES = {
     "magicid.storage": {"T": "magicid.storage.connection:T", "told": "wrap_storage_errors"},
     "magicid.terminal": {"told_plainly": "exits_on_error"},
     "magicid.training": {"FACE_PIXELS": "magicid.rewards:FACE_PIXELS"},
+    "magicid.training.hold": {"guided_target": "magicid.training.losses.reference:guided_target"},
+    "magicid.training.hpo": {
+        name: f"magicid.training.losses.preference:{name}"
+        for name in ("LOGGED", "PairBatch", "load_batch", "pair_gradients", "reference_errors")
+    },
     "magicid.training.likeness": {
-        name: f"magicid.rewards.likeness:{name}" for name in ("FaceNetwork", "Look", "look", "person_of")
+        **{name: f"magicid.rewards.likeness:{name}" for name in ("FaceNetwork", "Look", "look", "person_of")},
+        **{name: f"magicid.training.own_clips:{name}" for name in ("OwnClips", "landmarks_of")},
+        "MOST_NOISE": "MAX_NOISE",
     },
     "magicid.training.pairs": {"FRAMES_PER_LATENT": "VideoModel.frame_step"},
     "magicid.training.sft": {"FRAMES_PER_LATENT": "magicid.training.pairs:FRAMES_PER_LATENT"},

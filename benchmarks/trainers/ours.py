@@ -9,9 +9,9 @@ from magicid.backbones.base import add_noise, velocity_target
 from magicid.planning.random_weights import RandomBackbone
 from magicid.training.checkpoint import ReferenceErrors
 from magicid.training.engines import create_engine
-from magicid.training.hpo import PairBatch, pair_gradients, reference_errors
 from magicid.training.lora import LoraState, initial_state
 from magicid.training.loss import velocity_error
+from magicid.training.losses.preference import PairBatch, pair_gradients, reference_errors
 from magicid.training.pairs import generator
 
 

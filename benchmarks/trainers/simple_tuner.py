@@ -17,7 +17,7 @@ from simpletuner.helpers.models.wan.transformer import WanTransformer3DModel
 from torch import Tensor
 from trainers.trainer import BETA, Stage, Start, Trainer, add_lora
 
-from magicid.training.hpo import PairBatch
+from magicid.training.losses.preference import PairBatch
 
 
 class SimpleTuner(Trainer):

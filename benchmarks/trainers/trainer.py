@@ -11,8 +11,8 @@ from peft import LoraConfig
 from torch import Tensor, nn
 
 from magicid.training import lora
-from magicid.training.hpo import PairBatch
 from magicid.training.lora import LoraState
+from magicid.training.losses.preference import PairBatch
 
 Stage = Literal["sft", "hpo"]
 

@@ -17,9 +17,9 @@ from magicid.rewards.likeness import Likeness, person_of
 from magicid.rewards.recogniser import Recogniser
 from magicid.rewards.selection import with_identity_reward
 from magicid.schema import Candidate, Identity, ScoredClip
-from magicid.training.hold import Hold
-from magicid.training.likeness import Followed, OwnClips
 from magicid.training.lora import LoraState
+from magicid.training.objective import RoundData
+from magicid.training.own_clips import OwnClips
 from magicid.training.pairs import PairStore
 
 
@@ -116,16 +116,17 @@ class Rounds:
         if not data.selection.pairs:
             self.trainer.say(f"{self.name}: skipped, because no preference pairs were selected")
             return {}
-        folder = self.repositories.run.location
-        store = PairStore(data.selection.pairs, folder)
-        pairs = {pair_id: store[pair_id] for pair_id in store.kinds}
-        hpo, own_clips, face, hold = self.settings.hpo, OwnClips(data.faces, folder), None, None
-        if own_clips and hpo.likeness:
-            face = Followed(self._likeness, own_clips, person_of(self.person.references))
-        if own_clips and hpo.motion_guidance:
+        folder, hpo = self.repositories.run.location, self.settings.hpo
+        if data.faces and hpo.motion_guidance:
             self.trainer.say(f"{self.name}: motion {describe(data.retention, hpo)}")
-            hold = Hold(own_clips, self.repositories.backbone.model.frame_step, guidance_weight(data.retention, hpo))
-        return self.trainer.hpo(self.name, adapter, pairs, face, hpo, at, hold)
+        round_data = RoundData(
+            pairs=PairStore(data.selection.pairs, folder),
+            clips=OwnClips(data.faces, folder),
+            frame_step=self.repositories.backbone.model.frame_step,
+            load_face=lambda: (self._likeness, person_of(self.person.references)),
+            motion_weight=guidance_weight(data.retention, hpo),
+        )
+        return self.trainer.hpo_round(self.name, adapter, round_data, hpo, at)
 
     @cached_property
     def _likeness(self) -> Likeness:

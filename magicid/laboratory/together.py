@@ -51,7 +51,8 @@ from magicid.rewards.identity import IdentityReward
 from magicid.rewards.likeness import Likeness, person_of
 from magicid.rewards.recogniser import Recogniser
 from magicid.rewards.several import likenesses
-from magicid.training.likeness import Followed, OwnClip
+from magicid.training.likeness import Followed
+from magicid.training.own_clips import OwnClip
 from magicid.world import SAME_PERSON
 
 WAYS = {

@@ -18,10 +18,13 @@ from magicid.storage import sha256_json
 from magicid.training.engine import Engine
 from magicid.training.engines import create_engine
 from magicid.training.hold import Hold
-from magicid.training.hpo import rate_factor, train_hpo
-from magicid.training.likeness import MOST_NOISE, Followed, likeness_gradients
+from magicid.training.hpo import optimize, rate_factor, train_hpo
+from magicid.training.likeness import Followed, likeness_gradients
 from magicid.training.loop import TrainingResult
 from magicid.training.lora import LoraState
+from magicid.training.losses.base import TrainingContext
+from magicid.training.losses.face_identity import MAX_NOISE
+from magicid.training.objective import RoundData, build_objective
 from magicid.training.pairs import PairTensors, visits_of_step
 from magicid.training.sft import train_sft
 
@@ -132,6 +135,16 @@ class Trainer:
             name, at, partial(train_sft, self.engine, self.backbone, *data, sft, self.settings.trainer)
         )
 
+    def hpo_round(
+        self, name: str, reference: LoraState, data: RoundData, hpo: recipe.Hpo, at: Sequence[int]
+    ) -> dict[int, LoraState]:
+        """Train one HPO round from the adapter `reference`, and return a snapshot after each step in `at`."""
+        hpo = hpo.model_copy(update={"steps": max(at)})
+        guidance_scale = self.settings.sampling.guidance_scale
+        context = TrainingContext(self.engine, self.backbone, hpo, self.settings.trainer, guidance_scale)
+        train = partial(optimize, context, build_objective(context, data), reference)
+        return self._train_with_snapshots(name, at, train)
+
     def hpo(
         self,
         name: str,
@@ -142,7 +155,7 @@ class Trainer:
         at: Sequence[int],
         hold: Hold | None = None,
     ) -> dict[int, LoraState]:
-        """Run preference training, starting from the SFT adapter `reference`.
+        """Train as `hpo_round` does, with the released arguments of `train_hpo`.
 
         `followed` and `hold` are the inputs of the face-identity loss and of the motion guidance, or None without them.
 
@@ -185,7 +198,7 @@ class Trainer:
         for step in range(hpo.steps):
             visits = visits_of_step(list(followed.clips), hpo.batch_size, hpo.seed, step)
             sums = likeness_gradients(
-                engine, self.backbone, followed, [(visit, 1.0) for visit in visits], hpo, (0.0, MOST_NOISE),
+                engine, self.backbone, followed, [(visit, 1.0) for visit in visits], hpo, (0.0, MAX_NOISE),
                 self.settings.trainer.shift, self.settings.sampling.guidance_scale,
             )  # fmt: skip
             engine.step(rate_factor(hpo, step))

@@ -26,12 +26,14 @@ from magicid.planning.rehearsal_rows import Row
 from magicid.planning.sizes import sizes
 from magicid.recipe import Recipe
 from magicid.recipe.training import FACE_LOSS_FRAMES
+from magicid.rewards.likeness import Likeness
 from magicid.training import lora
 from magicid.training.engine import Engine
 from magicid.training.engines import create_engine
-from magicid.training.hold import Hold
-from magicid.training.hpo import train_hpo
-from magicid.training.likeness import Followed, Likeness, OwnClip
+from magicid.training.hpo import optimize
+from magicid.training.losses.base import TrainingContext
+from magicid.training.objective import RoundData, build_objective
+from magicid.training.own_clips import OwnClip
 from magicid.training.pairs import PairTensors, first_frames
 from magicid.training.sft import train_sft
 
@@ -238,15 +240,17 @@ class _RandomRecogniser:
         return crops_NCHW.flatten(1)
 
 
-def _face_loss_inputs(costs: Costs, device: torch.device, latents: torch.Size) -> Followed | None:
-    """Return inputs for the face-identity loss: a random clip with a face of 224 px in its ninth frame."""
-    if not costs.recipe.hpo.likeness:
-        return None
-    autoencoder = RandomBackbone(costs.recipe, costs.sizes, parts=("vae",), device=device)
+def _round_data(costs: Costs, device: torch.device, shape: tuple[int, ...]) -> RoundData:
+    """Return random pairs, and a random clip with a face of 224 px in its ninth frame."""
+
+    def load_face() -> tuple[Likeness, Tensor]:
+        autoencoder = RandomBackbone(costs.recipe, costs.sizes, parts=("vae",), device=device)
+        return Likeness(autoencoder, _RandomRecogniser()), torch.ones(3 * 16 * 16)
+
     landmarks = np.full((min(FACE_LOSS_FRAMES, costs.recipe.sampling.frames), 5, 2), np.nan, np.float32)
     landmarks[-1] = [[16, 16], [240, 16], [128, 128], [16, 240], [240, 240]]
-    clip = OwnClip("clip", torch.randn(latents), _text(costs, torch.device("cpu")), landmarks)
-    return Followed(Likeness(autoencoder, _RandomRecogniser()), {"clip": clip}, torch.ones(3 * 16 * 16))
+    clip = OwnClip("clip", torch.randn(shape), _text(costs, torch.device("cpu")), landmarks)
+    return RoundData(_RandomPairs(costs, shape), {"clip": clip}, costs.sizes.temporal, load_face, motion_weight=1.0)
 
 
 def _hpo(costs: Costs, device: torch.device) -> tuple[Call, int]:
@@ -256,15 +260,9 @@ def _hpo(costs: Costs, device: torch.device) -> tuple[Call, int]:
     settings = recipe.hpo.model_copy(update={"steps": 1, "validate_every": 0})
 
     def call(frames: int) -> tuple[float, float]:
-        pairs = _RandomPairs(costs, _shape(backbone, frames))
-        reference = lora.initial_state(engine.shapes, 0)
-        guidance = recipe.sampling.guidance_scale
-        followed = _face_loss_inputs(costs, device, torch.Size(pairs.shape))
-        clip = OwnClip("clip", torch.randn(pairs.shape), _text(costs, torch.device("cpu")), np.empty(0, np.float32))
-        hold = Hold({"clip": clip}, backbone.model.frame_step, 1.0) if settings.motion_guidance else None
-        done = train_hpo(
-            engine, backbone, pairs, reference, settings, recipe.trainer, guidance, followed=followed, hold=hold
-        )
+        context = TrainingContext(engine, backbone, settings, recipe.trainer, recipe.sampling.guidance_scale)
+        objective = build_objective(context, _round_data(costs, device, _shape(backbone, frames)))
+        done = optimize(context, objective, lora.initial_state(engine.shapes, 0))
         return 1 / done.history[-1]["steps_per_second"], _part_flops("hpo", costs)
 
     return call, backbone.latent_shape()[1]

@@ -30,12 +30,13 @@ from magicid.runs.directory import Run, faces_uri, pairs_uri, training_uri
 from magicid.schema import FaceClip, Pair
 from magicid.training.checkpoint import CheckpointStore
 from magicid.training.engines import create_engine
-from magicid.training.hold import Hold
-from magicid.training.hpo import train_hpo
-from magicid.training.likeness import Followed, OwnClips
+from magicid.training.hpo import optimize
 from magicid.training.loggers import Curves, remove_abandoned_folders, uses_server
 from magicid.training.loop import LogRow, TrainingResult
 from magicid.training.lora import LoraState
+from magicid.training.losses.base import TrainingContext
+from magicid.training.objective import RoundData, build_objective
+from magicid.training.own_clips import OwnClips
 from magicid.training.pairs import PairStore
 from magicid.training.sft import read_examples, train_sft
 from ray_jobs import process_limits
@@ -183,32 +184,28 @@ class TrainingWorker:
         stills.after_expert()
         return result
 
-    def _own_clip_inputs(self, task: Training, recipe: Recipe) -> tuple[Followed | None, Hold | None]:
-        """Return the inputs of the face-identity loss and of the motion guidance.
-
-        Each is None if it is off or no clip shows a face.
-        """
-        name, face, hold = faces_uri(task.identity_id, task.hpo_round), None, None
-        if not self.run.has(name):
-            return None, None
-        clips = OwnClips(self.run.read(name, FaceClip), self.run.location)
-        if recipe.hpo.likeness:
-            face = Followed(self._likeness, clips, person_of(self.run.identity(task.identity_id).references))
-        if recipe.hpo.motion_guidance:
-            weight = guidance_weight(self.run.retention(task.identity_id, task.hpo_round), recipe.hpo)
-            hold = Hold(clips, self.backbone.model.frame_step, weight)
-        return face, hold
+    def _round_data(self, task: Training, recipe: Recipe) -> RoundData:
+        """Return the pairs and clips of the task's HPO round, which load their tensors on first use."""
+        run, key = self.run, (task.identity_id, task.hpo_round)
+        faces = run.read(faces_uri(*key), FaceClip) if run.has(faces_uri(*key)) else []
+        return RoundData(
+            pairs=PairStore(run.read(pairs_uri(*key), Pair), run.location),
+            clips=OwnClips(faces, run.location),
+            frame_step=self.backbone.model.frame_step,
+            load_face=lambda: (self._likeness, person_of(run.identity(task.identity_id).references)),
+            motion_weight=guidance_weight(run.retention(*key), recipe.hpo),
+        )
 
     def _hpo(
         self, task: Training, recipe: Recipe, checkpoints: CheckpointStore, monitor: _StepMonitor
     ) -> TrainingResult:
-        pairs = PairStore(self.run.read(pairs_uri(task.identity_id, task.hpo_round), Pair), self.run.location)
+        context = TrainingContext(
+            self.engine, self.backbone, recipe.hpo, recipe.trainer, recipe.sampling.guidance_scale
+        )
+        objective = build_objective(context, self._round_data(task, recipe))
         reference = self._reference(task, monitor.expert_position[0])
-        face, hold = self._own_clip_inputs(task, recipe)
-        return train_hpo(
-            self.engine, self.backbone, pairs, reference, recipe.hpo, recipe.trainer,
-            recipe.sampling.guidance_scale, checkpoints, followed=face, hold=hold,
-            on_log=monitor.log, on_step=monitor.step,
+        return optimize(
+            context, objective, reference, checkpoints, on_log=monitor.log, on_step=monitor.step,
             validate=self._snapshot_callback(task, recipe, recipe.hpo.validate_every),
         )  # fmt: skip
 

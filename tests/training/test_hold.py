@@ -10,7 +10,8 @@ from tiny_training import Killed, equal, kill_at, make_engine, reference_of
 from magicid.errors import TrainingError
 from magicid.training import hpo, loss
 from magicid.training.checkpoint import CheckpointStore
-from magicid.training.hold import guided_target
+from magicid.training.losses import preference
+from magicid.training.losses.reference import guided_target
 
 HIGH_NOISE = (0.875, 1.0)
 
@@ -32,7 +33,7 @@ def test_a_changed_loss_is_trained_with_and_without_gradient_checkpointing(monke
         return train({"steps": 1}, {"gradient_checkpointing": checkpointing})[0].history[0]["gradient_norm"]
 
     before = norm(True)
-    monkeypatch.setattr(hpo, "hpo_loss_from_errors", with_term)
+    monkeypatch.setattr(preference, "hpo_loss_from_errors", with_term)
     assert norm(True) == pytest.approx(norm(False), rel=1e-4)
     assert norm(True) > 2 * before
 

@@ -28,8 +28,9 @@ from magicid.storage import sha256_json
 from magicid.training import lora
 from magicid.training.checkpoint import CheckpointStore
 from magicid.training.engines import create_engine
-from magicid.training.hpo import LOGGED, load_batch, rate_factor, reference_errors, train_hpo
+from magicid.training.hpo import rate_factor, train_hpo
 from magicid.training.loop import Progress
+from magicid.training.losses.preference import LOGGED, load_batch, reference_errors
 from magicid.training.pairs import Visit, draw
 from magicid.training.sft import shown_in_step, train_sft
 

@@ -9,12 +9,12 @@ import wrapt
 PHOTO = Path(__file__).parents[4] / "examples" / "identities" / "ada" / "01.png"
 
 
-@wrapt.when_imported("magicid.training.hpo")
-def kill_rank_one_in_its_second_step(hpo):
+@wrapt.when_imported("magicid.training.losses.preference")
+def kill_rank_one_in_its_second_step(preference):
     """Rank 0 is then waiting for its tokens. The file $MAGICID_TEST_KILLED records the group's size and backend."""
     import torch.distributed as dist
 
-    mark, plain, steps = Path(os.environ["MAGICID_TEST_KILLED"]), hpo.pair_gradients, []
+    mark, plain, steps = Path(os.environ["MAGICID_TEST_KILLED"]), preference.pair_gradients, []
 
     def pair_gradients(engine, *args, **kwargs):
         if steps and engine.rank == 1 and not mark.exists():
@@ -23,7 +23,7 @@ def kill_rank_one_in_its_second_step(hpo):
         steps.append(None)
         return plain(engine, *args, **kwargs)
 
-    hpo.pair_gradients = pair_gradients
+    preference.pair_gradients = pair_gradients
 
 
 @wrapt.when_imported("magicid.backbones.pipeline")

@@ -1,0 +1,165 @@
+"""The base class of losses on single clips, and the forward passes that these losses share."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+
+import torch
+from torch import Tensor
+
+from magicid.backbones.base import add_noise, stack_text
+from magicid.training.loop import LogRow, Progress, to_device
+from magicid.training.lora import AdapterName
+from magicid.training.losses.base import TrainingContext
+from magicid.training.own_clips import OwnClip
+from magicid.training.pairs import Visit, draws, first_frames, visits_of_step
+
+NoiseRange = tuple[float, float]
+
+
+@dataclass(frozen=True)
+class ClipBatch:
+    """B clips of one shape, cut to their first `hpo.face_frames` frames and noised.
+
+    Attributes:
+        visits: each clip's id and how often training has used it, from which a loss can seed its random numbers.
+        noisy: the noised latents (B, C, F, H, W).
+        sigma: the noise levels (B,).
+    """
+
+    clips: Sequence[OwnClip]
+    visits: Sequence[Visit]
+    noisy: Tensor
+    sigma: Tensor
+
+
+@dataclass(frozen=True)
+class Prediction:
+    """The models' outputs for a `ClipBatch`, all of shape (B, C, F, H, W).
+
+    Attributes:
+        velocity: the trained adapter's velocity, with a gradient.
+        clean: the clean latents that follow from it, with a gradient.
+        frozen: the velocity of each model that a loss names in `frozen_models`.
+    """
+
+    velocity: Tensor
+    clean: Tensor
+    frozen: Mapping[AdapterName, Tensor]
+
+
+class ClipLoss(ABC):
+    """A loss on the trained adapter's prediction for single clips.
+
+    Attributes:
+        weight: the multiplier of the loss.
+        frozen_models: the frozen models whose velocities the loss reads, among "reference" and "base".
+        is_velocity_error: whether the loss is a squared velocity error. Its weight then follows `hpo.error_level`, and
+            its gradient may be zero.
+        needs_other_loss: whether the loss only restrains other clip losses, and is skipped without them.
+    """
+
+    weight: float
+    frozen_models: tuple[AdapterName, ...] = ()
+    is_velocity_error = False
+    needs_other_loss = False
+
+    @abstractmethod
+    def __call__(self, batch: ClipBatch, prediction: Prediction) -> tuple[Tensor, dict[str, Tensor]]:
+        """Return each clip's unweighted loss (B,), and its metrics (B,) by log column."""
+
+    def usable_noise(self, noise_range: NoiseRange) -> NoiseRange | None:
+        """Return the part of the noise levels at which the loss applies, or None if there is none."""
+        return noise_range
+
+    def usable_clips(self, clips: Mapping[str, OwnClip]) -> Mapping[str, OwnClip]:
+        """Return the clips to which the loss applies."""
+        return clips
+
+
+@dataclass(frozen=True)
+class ClipLosses:
+    """The loss term that runs each model once on a batch of clips, and sums several losses on the predictions.
+
+    Attributes:
+        clips: the reference adapter's clips by id.
+        frame_step: the video frames per latent frame.
+    """
+
+    losses: Sequence[ClipLoss]
+    clips: Mapping[str, OwnClip]
+    frame_step: int
+    noise_range: NoiseRange
+
+    every = 1
+    norm_column = "face_gradient_norm"
+
+    def applicable(self) -> ClipLosses | None:
+        """Load the clips, drop the losses that cannot apply, and keep the clips and noise levels that suit the others.
+
+        Returns:
+            None if nothing remains to be trained.
+
+        Raises:
+            StorageError: a clip cannot be read.
+        """
+        kept = replace(self, losses=[])
+        for loss in self.losses:
+            if (noise_range := loss.usable_noise(kept.noise_range)) and (clips := loss.usable_clips(kept.clips)):
+                kept = replace(kept, losses=[*kept.losses, loss], clips=clips, noise_range=noise_range)
+        return None if all(loss.needs_other_loss for loss in kept.losses) else replace(kept, clips=dict(kept.clips))
+
+    def accumulate(self, context: TrainingContext, progress: Progress, number: int) -> LogRow:
+        """Add the gradient of batch `number` to the engine, and return this worker's sums of the losses' metrics."""
+        visits = visits_of_step(list(self.clips), context.settings.batch_size, context.settings.seed, number)
+        sums: LogRow = defaultdict(float)
+        for micro_batch in progress.shares(visits, lambda visit: self.clips[visit.pair_id].latents.shape):
+            for name, value in self.backward(context, micro_batch).items():
+                sums[name] += value
+        return sums
+
+    def backward(self, context: TrainingContext, micro_batch: Sequence[tuple[Visit, float]]) -> LogRow:
+        """Add the gradient of weighted clips of one shape to the engine, and return the metrics' weighted sums."""
+        engine = context.engine
+        batch, prediction = self.predict(context, [visit for visit, _ in micro_batch])
+        weights = torch.tensor([weight for _, weight in micro_batch], device=engine.device)
+        total = torch.zeros_like(weights)
+        metrics: dict[str, Tensor] = {}
+        for loss in self.losses:
+            value, own_metrics = loss(batch, prediction)
+            total = total + loss.weight * (context.error_scale if loss.is_velocity_error else 1.0) * value
+            metrics |= own_metrics
+        engine.backward((total * weights).sum(), engine.world_size / context.settings.batch_size)
+        sums = (torch.stack(list(metrics.values())).detach().double() * weights.double()).sum(1)
+        return dict(zip(metrics, sums.tolist()))
+
+    def predict(self, context: TrainingContext, visits: Sequence[Visit]) -> tuple[ClipBatch, Prediction]:
+        """Noise clips of one shape, and run the trained adapter and the losses' frozen models on them."""
+        engine, settings, device = context.engine, context.settings, context.engine.device
+        clips = [self.clips[visit.pair_id] for visit in visits]
+        clean = torch.stack([first_frames(clip.latents, settings.face_frames, self.frame_step) for clip in clips])
+        keys = [(visit.pair_id, visit.number) for visit in visits]
+        drawn = draws(settings.seed, keys, clean.shape[1:], context.trainer.shift, self.noise_range)
+        sigma = drawn.sigma.to(device)
+        noisy = add_noise(clean.to(device), drawn.noise.to(device), sigma)
+        inputs = (noisy, sigma, to_device(stack_text([clip.text for clip in clips]), device), context.guidance_scale)
+        frozen = {}
+        with engine.autocast():
+            # The frozen models run first, while the trained adapter's activations take no memory.
+            for name in dict.fromkeys(name for loss in self.losses for name in loss.frozen_models):
+                with engine.frozen(name):
+                    frozen[name] = context.backbone.predict_velocity(*inputs)
+            velocity = context.backbone.predict_velocity(*inputs)
+        prediction = Prediction(velocity, noisy - sigma.view(-1, 1, 1, 1, 1) * velocity, frozen)
+        return ClipBatch(clips, visits, noisy, sigma), prediction
+
+    def derived_metrics(self, means: LogRow) -> LogRow:
+        """Return no further log columns."""
+        return {}
+
+    def may_be_flat(self, means: LogRow) -> bool:
+        """Return whether all losses are velocity errors, which vanish while the prediction rounds to its target."""
+        return all(loss.is_velocity_error for loss in self.losses)

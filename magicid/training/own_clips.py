@@ -1,0 +1,62 @@
+"""Loads the clips that a person's adapter generated, on which HPO's clip losses train."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+
+import numpy as np
+from numpy.typing import NDArray
+from torch import Tensor
+
+from magicid.backbones.base import TextEmbeddings
+from magicid.schema import FaceClip
+from magicid.training.pairs import read_latents, read_text
+
+
+@dataclass(frozen=True)
+class OwnClip:
+    """A clip sampled with the person's SFT adapter, loaded for training.
+
+    `latents` is float32 (channels, latent frames, height, width). `text` holds the prompt's embeddings, with batch size
+    1. `landmarks` (F, 5, 2) holds five face landmarks (x, y), in pixels, for each of the first F video frames, with NaN
+    where no face was found.
+    """
+
+    clip_id: str
+    latents: Tensor
+    text: TextEmbeddings
+    landmarks: NDArray[np.float32]
+
+
+@dataclass
+class OwnClips(Mapping[str, OwnClip]):
+    """One person's clips, keyed by clip id and loaded lazily from a run directory."""
+
+    clips: Sequence[FaceClip]
+    run: str
+    _loaded: dict[str, OwnClip] = field(default_factory=dict)
+
+    def __iter__(self) -> Iterator[str]:
+        return (clip.clip_id for clip in self.clips)
+
+    def __len__(self) -> int:
+        return len(self.clips)
+
+    def __getitem__(self, clip_id: str) -> OwnClip:
+        """Return the clip with this id. Raises StorageError if it cannot be read."""
+        if clip_id not in self._loaded:
+            clip = next(clip for clip in self.clips if clip.clip_id == clip_id)
+            self._loaded[clip_id] = OwnClip(
+                clip_id,
+                read_latents(self.run, clip.latents_uri),
+                read_text(self.run, clip.text_uri),
+                landmarks_of(clip),
+            )
+        return self._loaded[clip_id]
+
+
+def landmarks_of(clip: FaceClip) -> NDArray[np.float32]:
+    """Return the five face landmarks (x, y) of each frame in pixels, as (frames, 5, 2), with NaN for no face."""
+    return np.array([face or [math.nan] * 10 for face in clip.landmarks], np.float32).reshape(-1, 5, 2)
