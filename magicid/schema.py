@@ -152,6 +152,7 @@ class ScoredClip(Clip):
     extra_rewards: dict[str, float] = field(default_factory=dict)  # the recipe's `rewards.extra`, by name
     extra_errors: dict[str, str] = field(default_factory=dict)
     still_extra_rewards: dict[str, float] = field(default_factory=dict)  # those of its first frame held still
+    moving_area: float | None = None  # the fraction of the frame that earns the motion reward; null in older rows
 
     def reward(self, name: str) -> float | None:
         """Return a built-in or extra reward, or None if the clip lacks it."""
@@ -258,6 +259,8 @@ class Retention:
 
     motion: float | None = None
     prompt: float | None = None
+    motion_uncertainty: float | None = None  # the standard error of log(motion); null in older rows
+    is_fast: bool = False  # whether the clips were generated in fast mode
 
 
 @dataclass(frozen=True)
@@ -318,6 +321,7 @@ class MetricRow:
     siglip_i: float | None = None
     model_revision: int = 0  # `VideoModel.revision` of the code that sampled the clip
     definition: str = FRAME_DEFINITION  # which face the face metrics measure
+    traits: float | None = None  # 1 if hair, skin, beard and glasses are all the person's, else 0; face world only
 
 
 T = TypeVar("T")

@@ -56,10 +56,11 @@ def comparison_clips(job: Job, person: WaveMember) -> list[Clip]:
 
 
 def publish(job: Job, person: WaveMember) -> None:
-    """Publish the person's finished adapter, and flag it if it lacks HPO, is held back, or lacks likeness or motion."""
+    """Publish the person's finished adapter, and flag it if it lacks HPO, is held back, or has a low reward."""
     manifest = _manifest(job, person, adapters.HELD if _is_worse(job, person) else adapters.FINAL)
     manifest = replace(manifest, retention=_retention(job, person))
     rounds = range(person.revision.first_round, person.last_accepted_round + 1)
+    start = job.run.retention(person.id, rounds[-1]) if rounds else None
     revision = job.call(short_tasks.publish, person.id, person.adapter, manifest, rounds)
     job.accounts.published(
         person.id, revision.published, revision.number, promoted=revision.promoted, sft_fallback=person.sft_fallback
@@ -83,7 +84,9 @@ def publish(job: Job, person: WaveMember) -> None:
         job.accounts.reject("adapter", person.id, MagicIDError(problem, action))
     elif was_validated and (warning := candidates.not_learnt(person.scores, least)):
         job.accounts.reject("adapter", person.id, warning)
-    if warning := retention.lost_motion(person.scores, person.recipe.hpo):
+    if warning := retention.lost_motion(person.scores, person.recipe.hpo, start):
+        job.accounts.reject("adapter", person.id, warning)
+    if warning := retention.lost_prompt(person.scores):
         job.accounts.reject("adapter", person.id, warning)
 
 

@@ -1,7 +1,7 @@
 """Measures how much of the base model's motion and prompt reward an adapter keeps, and how strongly HPO corrects that.
 
-An adapter's clips are matched with the base model's clips of the same prompt and seed, which all people with one class
-word share. The functions are pure, and this module does not import torch.
+An adapter's clips are compared with the base model's clips of the same prompts (`shares.py`), which all people with
+one class word share. The functions are pure, and this module does not import torch.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from dataclasses import replace
 
 import numpy as np
 
+from magicid.adapters.shares import has_reward, motion_share, prompt_share
 from magicid.errors import MagicIDError
 from magicid.recipe import Hpo
 from magicid.schema import BASE_CLIP, TRAINED_CLIP, Candidate, Retention, ScoredClip
@@ -19,29 +20,19 @@ from magicid.schema import BASE_CLIP, TRAINED_CLIP, Candidate, Retention, Scored
 INTACT_MOTION = 0.9  # From this share on, the motion counts as intact: another face alone changes a clip's motion.
 FULLY_GUIDED_MOTION = 0.5  # Below this share, the weight rises no further, because that would cost much likeness.
 LOW_MOTION = 0.7  # A published adapter that keeps less gets a warning.
-MIN_CLIPS = 4  # Fewer matched clips decide nothing.
-_MAX_RATIO = 10.0  # Limits a clip's ratio in both directions, so that one frozen or broken clip cannot decide the mean.
-_STILL_FRACTION = 0.02  # Motion below this fraction of the base model's median clip is noise.
+LOW_PROMPT = 0.8  # The same for the prompt reward. In the face world, a third of the clips then show a wrong place.
+MIN_CLIPS = 4  # Fewer matched clips of the base model decide nothing.
+# In standard errors. A loss below the first value gets no guidance, and one above the second gets its full weight.
+_EVIDENCE_RANGE = (1.2, 1.8)
 
 
 def measure(base: Sequence[ScoredClip], clips: Sequence[ScoredClip]) -> Retention:
-    """Compare an adapter's clips with the base model's clips of the same prompts and seeds.
+    """Compare an adapter's clips with the base model's clips of the same prompts.
 
-    The motion of real clips differs a hundredfold, so its share is the geometric mean of the clips' ratios. Random
-    gains and losses then cancel, and a lively clip hides no frozen one. Clips with a cut, and clips in which the base
-    model stands still, are left out. The prompt reward's share is the ratio of the two means. A share is None if fewer
-    than `MIN_CLIPS` clips count.
+    A share is None if fewer than `MIN_CLIPS` of the base model's clips count.
     """
-    by_request = {(clip.prompt, clip.seed): clip for clip in base}
-    matched = [(other, clip) for clip in clips if (other := by_request.get((clip.prompt, clip.seed)))]
-    motion = _finite([(a.motion_reward, b.motion_reward) for a, b in matched if not (a.has_cut or b.has_cut)])
-    still = _STILL_FRACTION * np.median(motion[:, 0]) if len(motion) else 0.0
-    ratios = np.clip([own / before for before, own in motion if before > still], 1 / _MAX_RATIO, _MAX_RATIO)
-    prompt = _finite([(a.semantics_reward, b.semantics_reward) for a, b in matched])
-    return Retention(
-        motion=math.exp(np.log(ratios).mean()) if len(ratios) >= MIN_CLIPS else None,
-        prompt=float(prompt[:, 1].mean() / prompt[:, 0].mean()) if len(prompt) >= MIN_CLIPS else None,
-    )
+    motion, uncertainty = motion_share(base, clips, MIN_CLIPS) or (None, None)
+    return Retention(motion, prompt_share(base, clips, MIN_CLIPS), uncertainty)
 
 
 def at_start(round_clips: Sequence[ScoredClip]) -> Retention:
@@ -55,17 +46,18 @@ def with_retention(
     """Return a round's candidates with their shares of the base model's rewards.
 
     A checkpoint has clips for only some of the base model's prompts. Its shares are therefore those of the starting
-    adapter on all prompts, plus its change from that adapter on its own prompts.
+    adapter on all prompts, plus its change from that adapter on the clips that both have.
 
     Args:
         validation: The scored clips of each checkpoint, by HPO step.
     """
     start = at_start(round_clips)
     base = [clip for clip in round_clips if clip.kind == BASE_CLIP]
+    own = {(clip.prompt, clip.seed): clip for clip in round_clips if clip.kind == TRAINED_CLIP}
     shares = {0: start}
     for step, clips in validation.items():
-        seeds = {clip.seed for clip in clips if clip.error is None}
-        before, after = at_start([clip for clip in round_clips if clip.seed in seeds]), measure(base, clips)
+        pairs = [_comparable(own[key], clip) for clip in clips if (key := (clip.prompt, clip.seed)) in own]
+        before, after = (measure(base, [pair[side] for pair in pairs]) for side in (0, 1))
         shares[step] = Retention(
             _changed(start.motion, before.motion, after.motion), _changed(start.prompt, before.prompt, after.prompt)
         )
@@ -73,10 +65,14 @@ def with_retention(
 
 
 def guidance_weight(start: Retention, hpo: Hpo) -> float:
-    """Return the weight of a round's motion guidance. It is 0 if the motion is intact or could not be measured."""
+    """Return the weight of a round's motion guidance.
+
+    It is 0 if the motion is intact or could not be measured, and shrinks to 0 if noise can explain the loss.
+    """
     if start.motion is None or not hpo.hold:  # The guidance acts through the hold loss.
         return 0.0
-    return float(np.interp(start.motion, [FULLY_GUIDED_MOTION, INTACT_MOTION], [hpo.motion_guidance, 0.0]))
+    weight = float(np.interp(start.motion, [FULLY_GUIDED_MOTION, INTACT_MOTION], [hpo.motion_guidance, 0.0]))
+    return weight * _confidence(start)
 
 
 def describe(start: Retention, hpo: Hpo) -> str:
@@ -86,9 +82,17 @@ def describe(start: Retention, hpo: Hpo) -> str:
             f"not corrected, because fewer than {MIN_CLIPS} clips could be compared with a moving clip of the base "
             "model; raise repository.base_clips and repository.trained_clips in a new run"
         )
-    return (
+    text = (
         f"{start.motion:.0%} of the base model's remains, so the guidance weight is {guidance_weight(start, hpo):.2f}"
     )
+    if _is_uncertain(start):
+        text += "; it is reduced, because the clips vary too much to be sure of the loss"
+    if start.is_fast:
+        text += (
+            "; this was measured in fast mode, but HPO guides the standard model, so check standard videos or set "
+            "repository.quality=standard in a new run"
+        )
+    return text
 
 
 def for_manifest(sft: Retention, checkpoint: Candidate | None) -> dict[str, float]:
@@ -99,21 +103,67 @@ def for_manifest(sft: Retention, checkpoint: Candidate | None) -> dict[str, floa
     return {name: share for name, share in shares.items() if share is not None}
 
 
-def lost_motion(published: Candidate | None, hpo: Hpo) -> MagicIDError | None:
-    """Return a warning if the published adapter keeps less than `LOW_MOTION` of the base model's motion."""
+def lost_motion(published: Candidate | None, hpo: Hpo, start: Retention | None = None) -> MagicIDError | None:
+    """Return a warning if the published adapter keeps less than `LOW_MOTION` of the base model's motion.
+
+    Args:
+        start: The shares from which the adapter's round started, which decide whether more guidance would help.
+    """
     if published is None or published.motion_kept is None or published.motion_kept >= LOW_MOTION:
         return None
+    if start and start.motion is not None and start.motion >= INTACT_MOTION:
+        remedy = "HPO lost the motion, so use the person's overrides to lower hpo.learning_rate or hpo.steps"
+    else:
+        remedy = "caption the photos, or use the person's overrides to lower sft.steps"
+        if start and _is_uncertain(start):
+            remedy += " or to raise repository.trained_clips, because the loss was too uncertain for full guidance"
+        else:
+            remedy += f" or to raise hpo.motion_guidance (now {hpo.motion_guidance:g})"
+            remedy += "" if hpo.hold else " and hpo.hold (now 0)"
     return MagicIDError(
         f"published, but the adapter keeps only {published.motion_kept:.0%} of the base model's motion reward",
-        "compare its clips in report.html; caption the photos, or use the person's overrides to lower sft.steps or to "
-        f"raise hpo.motion_guidance (now {hpo.motion_guidance:g}), and run `magicid retrain`",
+        f"compare its clips in report.html; {remedy}, and run `magicid retrain`",
     )
 
 
-def _finite(pairs: Sequence[tuple[float | None, float | None]]) -> np.ndarray:
-    """Return the pairs (N, 2) in which both rewards are finite numbers."""
-    values = np.array(pairs, dtype=np.float64).reshape(-1, 2)
-    return np.asarray(values[np.isfinite(values).all(axis=1)])
+def lost_prompt(published: Candidate | None) -> MagicIDError | None:
+    """Return a warning if the published adapter keeps less than `LOW_PROMPT` of the base model's prompt reward."""
+    if published is None or published.prompt_kept is None or published.prompt_kept >= LOW_PROMPT:
+        return None
+    return MagicIDError(
+        f"published, but the adapter keeps only {published.prompt_kept:.0%} of the base model's prompt reward",
+        "look for the photos' background in its clips in report.html; caption the photos, add photos from other "
+        "places or lower sft.steps in the person's overrides, and run `magicid retrain`",
+    )
+
+
+def _confidence(start: Retention) -> float:
+    """Return how clearly the lost motion exceeds its noise, from 0 to 1.
+
+    It is 1 for a round stored without an uncertainty, because its checkpoints resume only with the same weight.
+    """
+    if not (start.motion and start.motion_uncertainty):
+        return 1.0
+    return float(np.interp(-math.log(start.motion) / start.motion_uncertainty, _EVIDENCE_RANGE, (0, 1)))
+
+
+def _is_uncertain(start: Retention) -> bool:
+    return start.motion is not None and start.motion < INTACT_MOTION and _confidence(start) < 1
+
+
+def _comparable(before: ScoredClip, after: ScoredClip) -> tuple[ScoredClip, ScoredClip]:
+    """Return the starting adapter's and a checkpoint's clip of one request, so that a reward counts in both or neither.
+
+    With a cut in either clip, the motion counts as unchanged, so that cuts can neither raise a share nor hide it.
+    """
+    if before.has_cut or after.has_cut:
+        uncut = after if before.has_cut else before
+        before, after = (replace(uncut, semantics_reward=clip.semantics_reward) for clip in (before, after))
+    if not (has_reward(before, "motion") and has_reward(after, "motion")):
+        before, after = (replace(clip, motion_reward=None) for clip in (before, after))
+    if not (has_reward(before, "semantics") and has_reward(after, "semantics")):
+        before, after = (replace(clip, semantics_reward=None) for clip in (before, after))
+    return before, after
 
 
 def _changed(share: float | None, before: float | None, after: float | None) -> float | None:

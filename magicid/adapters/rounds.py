@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from magicid.adapters import candidates, retention
-from magicid.recipe import Hpo, Recipe
+from magicid.recipe import FAST, Hpo, Recipe
 from magicid.rewards import registry
 from magicid.rewards.selection import Selection, select_pairs, with_faces, with_identity_reward, with_stills
 from magicid.schema import TRAINED_CLIP, Candidate, FaceClip, Identity, Retention, ScoredClip
@@ -90,7 +90,8 @@ def training_data(recipe: Recipe, identity: Identity, clips: Sequence[ScoredClip
     extra = [reward.name for reward in registry.extra(recipe)]
     selection = select_pairs(identity.identity_id, scored, recipe.selection, shorter_side=shorter_side, extra=extra)
     faces = with_faces(scored) if recipe.hpo.trains_on_own_clips else []
-    return TrainingData(scored, selection, faces, retention.at_start(scored))
+    start = replace(retention.at_start(scored), is_fast=recipe.repository.quality == FAST)
+    return TrainingData(scored, selection, faces, start)
 
 
 def checkpoint_steps(steps: int, every: int) -> range:

@@ -15,7 +15,7 @@ from __future__ import annotations
 import functools
 import itertools
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
@@ -49,6 +49,7 @@ class Motion:
 
     reward: float
     has_cut: bool | None
+    area: float | None = field(default=None, compare=False)  # the fraction of the frame that moves; None if still
 
 
 class MotionReward:
@@ -138,7 +139,7 @@ class MotionReward:
                 cuts |= find_jumps(flow.numpy(), side)
                 flow = torch.from_numpy(continuous_flow(flow.numpy() * ~cuts[:, None, None, None], side))
             has_cut = bool(cuts.any())
-        return Motion(float(mean_length(flow[None], self.window)[0]), has_cut)
+        return Motion(float(mean_length(flow[None], self.window)[0]), has_cut, _moving_area(flow))
 
     def score(self, frames: NDArray[np.uint8]) -> float:
         """Return only the reward of `measure`, in pixels per frame."""
@@ -223,6 +224,17 @@ def mean_length(flow: Tensor, window: int) -> Tensor:
     if window > 1:  # a window of 1 would copy a gigabyte of a large clip's flow for nothing
         averaged = averaged.unfold(1, window, 1).mean(-1)  # (N, T - window + 1, 2, H, W)
     return torch.linalg.norm(averaged, dim=2).flatten(1).mean(1)
+
+
+def _moving_area(flow: Tensor) -> float | None:
+    """Return the fraction of the frame that moves, given flow (pairs, 2, H, W), or None if there is no flow.
+
+    This is the participation ratio of the pixels' path lengths, which needs no threshold and ignores the speed.
+    """
+    lengths = np.zeros(flow.shape[2:])
+    for x, y in flow.numpy():
+        lengths += np.hypot(x, y)
+    return float(lengths.mean() ** 2 / np.square(lengths).mean()) if lengths.any() else None
 
 
 def _resized(height: int, width: int) -> tuple[int, int]:

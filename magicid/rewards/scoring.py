@@ -58,7 +58,7 @@ def with_motion(clip: ScoredClip, frames: NDArray[np.uint8], model: MotionReward
     if clip.kind == STATIC_CLIP and model.definition != FRAME_DEFINITION:
         return replace(clip, motion_reward=0.0, has_cut=False)
     motion = model.measure(frames)
-    return replace(clip, motion_reward=motion.reward, has_cut=motion.has_cut)
+    return replace(clip, motion_reward=motion.reward, has_cut=motion.has_cut, moving_area=motion.area)
 
 
 def with_semantics(

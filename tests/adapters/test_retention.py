@@ -3,11 +3,13 @@
 import math
 from dataclasses import replace
 
+import numpy as np
 import pytest
 
+from magicid import recipe
 from magicid.adapters import retention, rounds
 from magicid.recipe import Hpo
-from magicid.schema import BASE_CLIP, CANDIDATE_CLIP, TRAINED_CLIP, Candidate, Retention, ScoredClip
+from magicid.schema import BASE_CLIP, CANDIDATE_CLIP, TRAINED_CLIP, Candidate, Identity, Retention, ScoredClip, from_row
 
 MOTIONS = [0.04, 0.1, 0.3, 0.5, 1.0, 8.0]  # from a smile to a dance, in pixels per frame
 GUIDED = Hpo(motion_guidance=2)
@@ -34,7 +36,7 @@ BASE = clips(BASE_CLIP, [1] * 6)
         pytest.param([2, 0.5, 3, 1 / 3, 4, 0.25], 1.0, 0.0, id="other clips with as much motion"),
         pytest.param([1.5] * 6, 1.5, 0.0, id="more motion"),
         pytest.param([0.25] * 3 + [1] * 3, 0.5, 2.0, id="the dance hides no frozen smile"),
-        pytest.param([0] * 6, 0.1, 2.0, id="frozen"),
+        pytest.param([0] * 6, (0.2 * 0.1**5) ** (1 / 6), 2.0, id="frozen"),
     ],
 )
 def test_the_correction_follows_the_lost_motion(factors, share, weight):
@@ -45,7 +47,7 @@ def test_the_correction_follows_the_lost_motion(factors, share, weight):
 
 
 @pytest.mark.parametrize(
-    "flaw", [{"has_cut": True}, {"motion_reward": None}, {"motion_reward": math.nan}, {"seed": 99}, {"prompt": "other"}]
+    "flaw", [{"has_cut": True}, {"motion_reward": None}, {"motion_reward": math.nan}, {"prompt": "other"}]
 )
 def test_a_flawed_or_unmatched_clip_does_not_count(flaw):
     first, *others = clips(TRAINED_CLIP, [9] + [0.5] * 5)
@@ -84,3 +86,86 @@ def test_the_choice_compares_with_the_base_model_only_in_recipes_that_ask_for_it
 
 def test_a_manifest_omits_what_was_not_measured():
     assert retention.for_manifest(Retention(), Candidate(60, 0.6, 1.0)) == {}
+
+
+def takes(kind, motions):
+    """Return clips that cycle through ten prompts."""
+    return [
+        replace(BASE[0], clip_id=f"{kind}{seed}", kind=kind, prompt=str(seed % 10), seed=seed, motion_reward=motion)
+        for seed, motion in enumerate(motions)
+    ]
+
+
+def test_clips_without_a_base_clip_of_their_seed_count_too():
+    start = retention.measure(takes(BASE_CLIP, [1] * 10), takes(TRAINED_CLIP, [1] * 10 + [0.25] * 10))
+    assert start.motion == pytest.approx(0.5)
+
+
+def test_other_seeds_add_little_noise_if_the_seed_decides_the_movement():
+    start = retention.measure(takes(BASE_CLIP, [1] * 10), takes(TRAINED_CLIP, [0.8] * 10 + [0.2, 3] * 5))
+    assert retention.guidance_weight(start, GUIDED) == pytest.approx(0.5, abs=0.01)
+
+
+def test_gains_and_losses_of_subtle_clips_cancel():
+    base, own = [0.04, 2, 0, 3, 0.05, 5, 0, 2.5, 0.8, 0], [0, 2, 0.04, 3, 0, 5, 0.05, 2.5, 0, 0.8]
+    assert retention.measure(takes(BASE_CLIP, base), takes(TRAINED_CLIP, own)).motion == pytest.approx(1)
+
+
+@pytest.mark.parametrize(
+    ("share", "spread", "least", "most"), [(1, 0.8, 0, 0.12), (0.3, 0.8, 0.95, 1), (0.65, 0.2, 0.95, 1)]
+)
+def test_noise_rarely_earns_strong_guidance_but_a_clear_loss_does(share, spread, least, most):
+    random = np.random.default_rng(1)
+
+    def weight():
+        motions = random.lognormal(0, spread, 30)
+        start = retention.measure(takes(BASE_CLIP, motions[:10]), takes(TRAINED_CLIP, share * motions[10:]))
+        return retention.guidance_weight(start, GUIDED)
+
+    assert least <= np.mean([weight() > 0.5 for _ in range(200)]) <= most
+
+
+def test_a_round_stored_without_an_uncertainty_keeps_its_exact_weight():
+    stored = from_row(Retention, {"motion": 0.83, "prompt": 0.9})
+    assert retention.guidance_weight(stored, GUIDED) == np.interp(0.83, [0.5, 0.9], [2, 0])
+    assert "0.00; it is reduced" in retention.describe(replace(stored, motion_uncertainty=0.3), GUIDED)
+
+
+@pytest.mark.parametrize("kind", [TRAINED_CLIP, CANDIDATE_CLIP])
+@pytest.mark.parametrize(
+    ("flaw", "seeds"), [({"has_cut": True}, (0, 2)), ({"has_cut": True}, (0, 1, 2)), ({"motion_reward": None}, (0, 2))]
+)
+def test_flawed_clips_do_not_change_an_unchanged_checkpoints_share(kind, flaw, seeds):
+    motions = [0.15, 0.8, 0.15, 0.8, 0.8, 0.8, 0.5, 0.5, 0.5, 0.5]
+    made = takes(BASE_CLIP, [1] * 10) + takes(TRAINED_CLIP, motions) + takes(CANDIDATE_CLIP, motions[:6])
+    made = [replace(clip, **flaw) if clip.kind == kind and clip.seed in seeds else clip for clip in made]
+    sft, checkpoint = rounds.judge(made[:20], {60: made[20:]})
+    assert checkpoint.motion_kept == pytest.approx(sft.motion_kept)
+    assert retention.lost_motion(checkpoint, GUIDED)
+
+
+@pytest.mark.parametrize(
+    ("start", "key"),
+    [
+        (Retention(0.6), "hpo.motion_guidance"),
+        (Retention(0.95), "hpo.learning_rate"),
+        (Retention(0.7, motion_uncertainty=0.4), "repository.trained_clips"),
+    ],
+)
+def test_the_warning_recommends_more_guidance_only_if_that_has_an_effect(start, key):
+    action = retention.lost_motion(Candidate(60, 0.6, 1.0, motion_kept=0.6), GUIDED, start).action
+    assert key in action
+    assert ("hpo.motion_guidance" in action) == (key == "hpo.motion_guidance")
+
+
+@pytest.mark.parametrize(("share", "warns"), [(None, False), (0.9, False), (0.5, True)])
+def test_a_low_prompt_share_gets_a_warning(share, warns):
+    assert bool(retention.lost_prompt(Candidate(60, 0.6, 1.0, prompt_kept=share))) == warns
+
+
+@pytest.mark.parametrize("quality", ["standard", "fast"])
+def test_a_share_from_the_distilled_model_is_reported_as_such(quality):
+    settings = recipe.load("wan-480p", {"repository.quality": quality, "fast.lora": "models/fast.safetensors"})
+    person = Identity("ada", "team", [], references=[[1.0, 0.0]])
+    start = rounds.training_data(settings, person, BASE + clips(TRAINED_CLIP, [0.5] * 6)).retention
+    assert ("fast mode" in retention.describe(start, GUIDED)) == (quality == "fast")
