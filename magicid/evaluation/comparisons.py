@@ -16,7 +16,7 @@ from magicid.markdown import table
 from magicid.schema import MetricRow
 
 _COMPARISON_FIELDS = ("method", "setting", "step", "curve")
-DIFFERENCES = ("face_sim", "dynamic_magnitude", "head_motion", "warp_error", "action", "prompt_score")
+DIFFERENCES = ("face_sim", "traits", "dynamic_magnitude", "head_motion", "warp_error", "action", "prompt_score")
 
 _CURVE_NOTE = (
     "Self-reconstruction is training on the photos alone. Its checkpoints, starting from the base model, form a curve "

@@ -50,6 +50,7 @@ MEASURES = {
     "face_sim_missing0": Measure("face similarity (no face = 0)", 3),
     "face_detect_rate": Measure("face detection rate", 3),
     "face_consistency": Measure("face consistency", 3),
+    "traits": Measure("all traits right", 2),
     "dynamic_degree": Measure("dynamic degree", 2),
     "dynamic_degree_vbench": Measure("dynamic degree (VBench package)", 2),
     "dynamic_magnitude": Measure("motion", 2, "px per frame at 256 px"),

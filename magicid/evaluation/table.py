@@ -68,11 +68,17 @@ def render(rows: Sequence[MetricRow]) -> rich.table.Table:
     table.add_column("method")
     for header in ("N", *(MEASURES[metric].name for metric in SHOWN)):
         table.add_column(header, justify="right")
+    has_traits = any(row.traits is not None for row in rows)
+    if has_traits:
+        table.add_column("traits", justify="right")
     previous = None
     for (identity_id, method), method_rows in by_method(rows).items():
         if previous not in (None, identity_id):
             table.add_row()
         means = [cell(results.estimate(method_rows, metric), 2, len(method_rows)) for metric in SHOWN]
+        if has_traits:  # A fourth interval would not fit.
+            traits = results.estimate(method_rows, "traits")
+            means.append(f"{traits.mean:.0%}" if traits else "–")
         label = identity_id if identity_id != previous else ""
         table.add_row(*map(Text, (label, method_name(method), str(len(method_rows)), *means)))
         previous = identity_id

@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from magicid.recipe import recognisers
-from magicid.recipe.hashing import AddedLater, Hash, NotHashed
+from magicid.recipe.hashing import AddedLater, Hash, NotHashed, StoredIfUsed
 from magicid.recipe.section import Section
 
 SAME_PERSON = recognisers.SAME_PERSON
@@ -71,6 +71,9 @@ class Evaluation(Section):
     )
     classifier: str = Field(
         "", description="`world:classifier` to recognise the face world's actions and places, or empty."
+    )
+    traits: Annotated[str, StoredIfUsed()] = Field(
+        "", description="`world:traits` to check a face-world person's hair, skin tone, beard and glasses, or empty."
     )
     every: int = Field(
         0, ge=0, description="Also evaluate the adapter at this interval of training steps, for curves. 0 disables it."

@@ -66,6 +66,7 @@ PARTS = (
     Part("identity_metric", "magicid.world.training.identity", "identity_metric", "recognizer.onnx", "train_metric"),
     Part("classifier", "magicid.world.training.classifier", "classifier", "model.safetensors"),
     Part("pose", "magicid.world.training.pose", "pose", "model.safetensors"),
+    Part("traits", "magicid.world.training.traits", "traits", "model.safetensors"),
     Part("motion", "magicid.world.training.motion", "motion", "model.safetensors"),
     Part("prompt", "magicid.world.training.prompt", "prompt", "model.safetensors"),
     Part("video", "magicid.world.training.video", "video", "model_index.json"),

@@ -283,7 +283,7 @@ class MeasureClips(Scorer):
         wanted, resources = recipe.evaluation, recipe.resources
         in_torch = (
             wanted.motion not in ("", "dis") or wanted.pose not in ("", "landmarks")
-            or wanted.vbench or wanted.clip or wanted.video or wanted.classifier
+            or wanted.vbench or wanted.clip or wanted.video or wanted.classifier or wanted.traits
         )  # fmt: skip
         return max(resources.identity.gpus, resources.motion.gpus if in_torch else 0.0)
 

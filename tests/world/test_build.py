@@ -101,7 +101,7 @@ def test_each_shipped_network_has_exactly_one_part() -> None:
 def test_shipped_weights_match_their_checksums_and_stay_small() -> None:
     assert (world_build.WEIGHTS / "SHA256SUMS").read_text() == checksums()
     total = sum(f.stat().st_size for f in world_build.WEIGHTS.rglob("*") if f.is_file())
-    assert total <= 44e6
+    assert total <= 45e6
 
 
 def test_quality_table_has_one_row_per_metric() -> None:

@@ -6,6 +6,7 @@
 | `face_sim_missing0`    | faces.py   | Mean similarity over all frames; a frame without a face counts as 0         |
 | `face_detect_rate`     | faces.py   | Fraction of the sampled frames in which a face was detected                 |
 | `face_consistency`     | faces.py   | Mean cosine similarity between the faces in two frames of the clip          |
+| `traits`               | traits.py  | 1 if hair, skin, beard and glasses are all the person's, else 0             |
 | `dynamic_degree`       | motion.py  | As in VBench: 1 if enough frame pairs have large optical flow, else 0       |
 | `..._vbench`           | vbench.py  | `dynamic_degree` computed by the VBench package, if it is installed         |
 | `dynamic_magnitude`    | motion.py  | Mean of the top 5% of flow magnitudes, scaled to a shorter side of 256 px   |

@@ -26,6 +26,7 @@ class Sample:
             None, `face_sim` is skipped.
         photos: The person's reference photos, each uint8 RGB (H, W, 3). If empty, `clip_i` is skipped.
         further: The face embeddings of each additional person in the clip, in the same form as `references`.
+        look: The renderer's parameters of a face-world person. If None, `traits` compares the clip with the photos.
     """
 
     frames: NDArray[np.uint8]
@@ -34,6 +35,7 @@ class Sample:
     references: NDArray[np.floating[Any]] | None = None
     photos: Sequence[NDArray[np.uint8]] = field(default=())
     further: Sequence[NDArray[np.floating[Any]]] = field(default=())
+    look: NDArray[np.floating[Any]] | None = None
 
 
 class Metric(Protocol):

@@ -18,6 +18,7 @@ from magicid.evaluation.metrics.flicker import FlickerMetrics
 from magicid.evaluation.metrics.motion import MotionMetrics, raft_flow
 from magicid.evaluation.metrics.pose import LandmarkPose, PoseMetrics
 from magicid.evaluation.metrics.sample import Columns, Metric, Sample
+from magicid.evaluation.metrics.traits import TraitMetrics
 from magicid.evaluation.metrics.vbench import VBenchMetrics
 from magicid.evaluation.metrics.video import ClassifierVideoEmbedder, I3DEmbedder, VideoMetrics
 from magicid.evaluation.names import MEASURES
@@ -91,12 +92,16 @@ class Metrics:
             from magicid.world.pose import HeadPose
 
             parts.append(PoseMetrics(_load_world_network("pose regressor", HeadPose, settings.pose, device)))
+        if settings.traits:
+            from magicid.world.traits import TraitReader
+
+            parts.append(TraitMetrics(_load_world_network("trait reader", TraitReader, settings.traits, device)))
         return cls([*parts, *_load_embedding_metrics(settings, device)], faces, recipe)
 
     @property
     def looks_at_photos(self) -> bool:
         """Whether any configured metric needs the reference photos themselves, and not only their face embeddings."""
-        return any(isinstance(part, EmbeddingMetrics) for part in self.parts)
+        return any(isinstance(part, EmbeddingMetrics | TraitMetrics) for part in self.parts)
 
     def measure(
         self,

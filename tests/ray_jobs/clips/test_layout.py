@@ -64,7 +64,7 @@ def test_no_shipped_recipe_reserves_a_gpu_for_onnxruntime(name):
     assert ScoreIdentity.gpu_share(recipe.load(name)) == MeasureClips.gpu_share(recipe.load(name)) == 0
 
 
-@pytest.mark.parametrize("key", ["motion", "clip", "video", "vbench", "pose", "classifier"])
+@pytest.mark.parametrize("key", ["motion", "clip", "video", "vbench", "pose", "classifier", "traits"])
 def test_an_evaluation_network_in_torch_gets_the_motion_share(key):
     settings = recipe.load("wan22-480p", {f"evaluation.{key}": "models/other"})
     assert laid_out(settings, (GenerateClips, MeasureClips)) == [[("GenerateClips", 1)], [("MeasureClips", 0.2)]]

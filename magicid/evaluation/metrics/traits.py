@@ -1,0 +1,35 @@
+"""Checks a face-world person's hair, skin, beard and glasses, which can be wrong in a clip that passes verification."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from magicid.evaluation.metrics.sample import Columns, Sample
+
+if TYPE_CHECKING:
+    from magicid.world.traits import TraitReader
+
+
+class TraitMetrics:
+    """Computes the column `traits`, which is 1 if a clip shows all of the person's visible traits, and 0 otherwise.
+
+    The expected traits come from `Sample.look`, or else from the photos. The column is null without either, and for a
+    clip of several people, because the network reads the whole frame.
+    """
+
+    columns = ("traits",)
+
+    def __init__(self, reader: TraitReader) -> None:
+        self.reader = reader
+
+    def measure(self, samples: Sequence[Sample]) -> list[Columns]:
+        return [self._columns(sample) for sample in samples]
+
+    def _columns(self, sample: Sample) -> Columns:
+        from magicid.world.traits import true_traits, wrong_traits
+
+        if sample.further or (sample.look is None and not len(sample.photos)):
+            return {}
+        expected = self.reader.read(sample.photos) if sample.look is None else true_traits(sample.look)[0]
+        return {"traits": float(not wrong_traits(self.reader.read(sample.frames), expected))}
