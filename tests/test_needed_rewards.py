@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from magicid import recipe
-from magicid.planning.needed_models import model_locations
+from magicid.planning.needed_models import model_locations, optional_locations
 from magicid.rewards.registry import rewarded
 from magicid.schema import CANDIDATE_CLIP
 
@@ -36,3 +36,14 @@ def test_shipped_recipes_choose_pairs_by_three_rewards(name: str) -> None:
 def test_validation_clips_get_every_reward_that_chooses_a_checkpoint() -> None:
     kinds = rewarded(recipe.load("face-world"))
     assert [name for name in kinds if CANDIDATE_CLIP in kinds[name]] == ["identity", "motion", "semantics"]
+
+
+def test_the_segmenter_is_needed_only_for_masks_of_real_photos() -> None:
+    without = {name for name in recipe.shipped() if "sft.segmenter" not in model_locations(recipe.load(name))}
+    assert without == {"demo", "face-world", "hunyuan-paper"}
+    assert "sft.segmenter" not in model_locations(recipe.load("wan-480p", {"sft.masked": False}))
+
+
+def test_a_model_that_only_captions_is_optional() -> None:
+    assert "rewards.semantics" in optional_locations(recipe.load("wan-480p", {"hpo.steps": 0}))
+    assert "rewards.semantics" not in optional_locations(recipe.load("wan-480p"))

@@ -135,7 +135,8 @@ def tiny_folder(name: str, path: Path) -> Path:
 def tiny_recipe(name: str, folder: Path, **changes: Any) -> recipe.Recipe:
     """Load a bundled GPU recipe, such as `wan-480p`, and shrink it to fit a tiny folder.
 
-    Only the folder, dtype, sizes and step counts change. `changes` are dotted keys with `__` in place of the dot.
+    Only the folder, dtype, sizes and step counts change, and masks are ellipses. `changes` are dotted keys with `__` in
+    place of the dot.
     """
     tiny = {
         "backbone.path": str(folder),
@@ -147,6 +148,7 @@ def tiny_recipe(name: str, folder: Path, **changes: Any) -> recipe.Recipe:
         "sampling.width": 64 if name == "wan22-5b" else 48,
         "sampling.steps": 3,
         "repository.sampling_steps": 0,
+        "sft.segmenter": "",
         "stills.times": 0,
         "lora.rank": 4,
         "lora.alpha": 8,

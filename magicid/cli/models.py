@@ -32,11 +32,12 @@ def models(context: typer.Context, recipe_name: str = RECIPE) -> None:
     settings = load_recipe(recipe_name, context)
     from magicid.errors import BackboneError
     from magicid.models.locations import is_remote, resolve
-    from magicid.planning.needed_models import model_folders, optional_locations
+    from magicid.planning.needed_models import OPTIONAL_FEATURES, model_folders, optional_locations
     from magicid.storage import public_name
 
     rows, missing, required = [], 0, model_folders(settings)
-    for location in dict.fromkeys([*required, *optional_locations(settings).values()]):
+    features = {location: OPTIONAL_FEATURES[key] for key, location in optional_locations(settings).items()}
+    for location in dict.fromkeys([*required, *features]):
         if is_remote(location):
             rows.append([public_name(location), "each node fetches a copy"])
             continue
@@ -44,7 +45,7 @@ def models(context: typer.Context, recipe_name: str = RECIPE) -> None:
             rows.append([str(resolve(location).absolute()), "ok"])
         except BackboneError:
             missing += location in required
-            state = "missing" if location in required else "optional: fast mode needs it"
+            state = "missing" if location in required else f"optional: {features[location]} needs it"
             rows.append([os.path.abspath(os.path.expanduser(location)), state])
     show(["model folder", "state"], rows, styles={"missing": "red"})
     if missing:
@@ -81,7 +82,7 @@ def fetch(
     settings = load_recipe(recipe_name, context)
     from magicid.errors import BackboneError, MagicIDError
     from magicid.planning import downloads
-    from magicid.planning.needed_models import model_folders
+    from magicid.planning.needed_models import OPTIONAL_FEATURES, model_folders
 
     recipe_models = downloads.wanted(settings, to)
     classifiers = _classifiers(moderation, to) if moderation else []
@@ -141,7 +142,8 @@ def fetch(
         typer.echo(f"{len(needed)} still missing", err=True)
         raise typer.Exit(1)
     for model in failed:
-        typer.echo(f"warning {model.shown} is missing, so fast mode is unavailable. Runs work without it.", err=True)
+        feature = OPTIONAL_FEATURES[model.keys[0]]
+        typer.echo(f"warning {model.shown} is missing, so {feature} is unavailable. Runs work without it.", err=True)
     typer.echo(f"next: magicid check --recipe {recipe_name}")
 
 

@@ -24,7 +24,7 @@ from magicid.models.inspection.loaders import check_model, check_raft_file
 from magicid.models.locations import is_remote, require, resolve
 from magicid.planning import fitting, memory
 from magicid.planning.detection import check_generation, local_gpus
-from magicid.planning.needed_models import model_locations, optional_locations
+from magicid.planning.needed_models import OPTIONAL_FEATURES, model_locations, optional_locations
 from magicid.planning.sizes import Sizes, sizes
 from magicid.recipe import Recipe, shipped
 from magicid.rewards import registry
@@ -114,7 +114,7 @@ def licences(recipe: Recipe) -> Iterator[Finding]:
 def _weights(recipe: Recipe) -> Iterator[Finding]:
     """Check each model for missing, damaged, incomplete or wrong files that would make its loader fail.
 
-    A problem with a model that only fast videos need is a warning.
+    A problem with a model that only fast videos or captions need is a warning.
     """
     recipe_name, optional = recipe.name if recipe.name in shipped() else "RECIPE", optional_locations(recipe)
     for key, location in (model_locations(recipe) | optional).items():
@@ -124,7 +124,7 @@ def _weights(recipe: Recipe) -> Iterator[Finding]:
         except (BackboneError, StorageError) as error:
             action = error.action.replace("RECIPE", recipe_name)
             if key in optional:
-                yield Finding("warning", subject, f"fast mode is unavailable: {error.problem}", action)
+                yield Finding("warning", subject, f"{OPTIONAL_FEATURES[key]} is unavailable: {error.problem}", action)
             else:
                 yield Finding("error", subject, error.problem, action)
 

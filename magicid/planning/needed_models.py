@@ -6,12 +6,15 @@ from magicid.recipe import Recipe
 from magicid.rewards import registry
 
 NO_FOLDER = ("", "dis", "landmarks")  # Recipe values that are not model locations.
+OPTIONAL_FEATURES = {"fast.lora": "fast mode", "rewards.semantics": "captioning"}  # by the key of their model
 
 
 def model_locations(recipe: Recipe) -> dict[str, str]:
     """Return a dict that maps recipe keys to model locations, for every model that a run of the recipe needs."""
     locations = {"backbone.path": recipe.backbone.path}
     locations |= dict(reward.location(recipe) for reward in registry.needed(recipe))
+    if recipe.uses_segmenter:
+        locations["sft.segmenter"] = recipe.sft.segmenter
     if recipe.evaluation.clips:
         keys = ("identity", "motion", "pose", "clip", "video", "classifier")
         locations |= {f"evaluation.{key}": getattr(recipe.evaluation, key) for key in keys}
@@ -23,8 +26,12 @@ def model_locations(recipe: Recipe) -> dict[str, str]:
 
 
 def optional_locations(recipe: Recipe) -> dict[str, str]:
-    """Return the locations, by recipe key, of the models that only fast videos need. A run works without them."""
-    return {"fast.lora": recipe.fast.lora} if recipe.fast.lora and not recipe.makes_fast_clips else {}
+    """Return the locations, by key, of the models that only `OPTIONAL_FEATURES` need. A run starts without them."""
+    locations = {"fast.lora": recipe.fast.lora}
+    if recipe.sft.auto_caption and recipe.sft.captions:
+        locations["rewards.semantics"] = recipe.rewards.semantics
+    required = model_locations(recipe)
+    return {key: location for key, location in locations.items() if location and key not in required}
 
 
 def model_folders(recipe: Recipe) -> list[str]:

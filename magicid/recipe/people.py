@@ -34,8 +34,8 @@ class Identities(Section):
     )
     caption_question: str = Field(
         "Describe this picture in one short sentence.",
-        description="Question that `magicid identities caption` asks the vision-language model about each photo. "
-        "Keep it short: asked for more, a small model only names the person.",
+        description="Question that `sft.auto_caption` and `magicid identities caption` ask the vision-language model "
+        "about each photo. Keep it short: asked for more, a small model only names the person.",
     )
 
     @pydantic.model_validator(mode="after")

@@ -161,6 +161,11 @@ class Recipe(Section):
         """Whether a run generates some of its own clips in fast mode, and therefore needs `fast.lora`."""
         return self.repository.quality == FAST or bool(self.evaluation.clips and self.evaluation.quality != STANDARD)
 
+    @property
+    def uses_segmenter(self) -> bool:
+        """Whether the photo check loads the model of `sft.segmenter`."""
+        return self.sft.masked and bool(self.sft.segmenter)
+
     def sampling_for(self, quality: Quality) -> Sampling:
         """Return the sampling settings of a mode. Raises RecipeError for fast mode if the recipe has no LoRA for it."""
         if quality == STANDARD:
@@ -218,7 +223,7 @@ class Recipe(Section):
         """Return a copy of the recipe with one person's overrides from the manifest applied.
 
         `overrides` maps dotted keys to values in TOML syntax. A key outside the sections `sft`, `hpo` and `selection`
-        raises RecipeError.
+        raises RecipeError, and so does `sft.segmenter`.
         """
         parsed = {}
         for key, text in overrides.items():
@@ -228,7 +233,12 @@ class Recipe(Section):
                     f"only {', '.join(IDENTITY_SECTIONS)} differ between identities; change the run's recipe",
                 )
             parsed[key] = parse_value(text)
-        return self.with_overrides(parsed)
+        own = self.with_overrides(parsed)
+        if own.sft.segmenter != self.sft.segmenter:
+            raise RecipeError(
+                "an identity cannot override 'sft.segmenter'", "change the run's recipe, which names all models"
+            )
+        return own
 
 
 # The sections that change no result.

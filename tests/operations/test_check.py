@@ -15,6 +15,7 @@ from magicid import recipe
 from magicid.operations.check import Finding, check, licences
 from magicid.planning import costs, memory
 from tests.fake_gpus import fake_gpus  # noqa: F401
+from tests.real_segmenter import stand_in_folder
 from tests.rewards.folders import identity_folder, motion_folder, semantics_folder
 from tests.tiny_models import tiny_hunyuan_folder, tiny_recipe, tiny_wan_folder
 
@@ -40,6 +41,7 @@ def folders(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
         "faces": identity_folder(root / "faces"),
         "other-faces": identity_folder(root / "other-faces"),
         "raft": motion_folder(root / "raft"),
+        "sam": stand_in_folder(root / "sam"),
         "vlm": semantics_folder(root / "vlm"),
     }
 
@@ -51,6 +53,7 @@ def complete(folders: dict[str, Path], name: str, **changes: Any) -> recipe.Reci
         "rewards__motion": str(folders["raft"]),
         "rewards__semantics": str(folders["vlm"]),
         "rewards__semantics_frames": 5,
+        "sft__segmenter": str(folders["sam"]),
         "evaluation__identity": str(folders["other-faces"]),
     }
     return tiny_recipe(name, folders[name], **models, **changes)
@@ -62,7 +65,7 @@ def test_each_missing_model_is_reported(name: str, tmp_path: Path, monkeypatch: 
     findings = check(recipe.load(name))
     errors = {finding.subject: finding.problem for finding in findings if finding.level == "error"}
     keys = {"backbone.path", "rewards.identity", "rewards.motion", "rewards.semantics", "evaluation.identity"}
-    assert set(errors) == keys
+    assert set(errors) == (keys if name == "hunyuan-paper" else {*keys, "sft.segmenter"})
     assert recipe.load(name).rewards.identity in errors["rewards.identity"]
     assert all(finding.action for finding in findings if finding.level != "ok")
 

@@ -49,6 +49,7 @@ ON_GPUS = {
     "rewards.semantics": "world:prompt", "rewards.detection_size": 128, "rewards.motion_range": [0.0, 1.0],
     "repository.base_clips": 4, "repository.trained_clips": 4, "selection.motion_tolerance": 2.0, "sft.steps": 4,
     "trainer.precision": "float32", "evaluation.identity": "world:identity_metric", "evaluation.clips": 1,
+    "sft.segmenter": "",
 }  # fmt: skip
 
 

@@ -347,7 +347,7 @@ def test_working_dir_rejects_relative_model_folders() -> None:
     check_models(recipe.load("face-world", {"backbone.path": "/models/HunyuanVideo"}))
     with pytest.raises(BackboneError, match=r"models/HunyuanVideo is relative.*--working-dir"):
         check_models(recipe.load("hunyuan-480p"))
-    keys = ("rewards.identity", "rewards.motion", "rewards.semantics", "evaluation.identity")
+    keys = ("rewards.identity", "rewards.motion", "rewards.semantics", "sft.segmenter", "evaluation.identity")
     remote = {key: f"s3://bucket/models/{number}" for number, key in enumerate(keys)}
     check_models(recipe.load("hunyuan-480p", {"backbone.path": "hunyuanvideo-community/HunyuanVideo", **remote}))
 

@@ -86,6 +86,7 @@ OTHERS = (
         file="raft_large_C_T_SKHT_V2-ff5fadd5.pth",
     ),
     Source("Qwen2.5-VL-7B-Instruct", "rewards.semantics", "Apache-2.0", "Qwen/Qwen2.5-VL-7B-Instruct"),
+    Source("sam2.1-hiera-tiny", "sft.segmenter", "Apache-2.0", "facebook/sam2.1-hiera-tiny"),
     Source("clip-vit-base-patch32", "evaluation.clip", "MIT", "openai/clip-vit-base-patch32"),
     Source("siglip-base-patch16-224", "evaluation.clip", "Apache-2.0", "google/siglip-base-patch16-224"),
 )

@@ -281,6 +281,11 @@ def _check_clip(files: Files) -> None:
     _check_processor(files)
 
 
+def _check_segmenter(files: Files) -> None:
+    weights(files, "model")
+    files.json("preprocessor_config.json")
+
+
 def _check_i3d(files: Files) -> None:
     scripts = [name for name in files.sizes if name.endswith(".pt") and "/" not in name]
     if len(scripts) != 1 or not files.pickled(scripts[0])[0]:
@@ -323,6 +328,7 @@ _CONFIG_CHECKS: dict[str, tuple[Callable[[Mapping[str, Any]], bool], str]] = {
         ),
         "a model that is not a generative vision-language model",
     ),
+    "segmenter": (lambda config: config.get("model_type") in ("sam2", "sam2_video"), "a model that is not SAM 2"),
     "pose": (lambda config: config.get("architecture") == "head_pose", "a network that is not a head pose regressor"),
     "clip": (lambda config: config.get("model_type") in CLIP_NETWORKS, "a model that is neither CLIP nor SigLIP"),
     "classifier": (
@@ -346,6 +352,7 @@ _FILE_CHECKS: dict[str, Callable[[Files], None]] = {
     "identity": _check_face_models,
     "motion": _check_raft_folder,
     "semantics": _check_vision_language_model,
+    "segmenter": _check_segmenter,
     "pose": _check_world_network,
     "clip": _check_clip,
     "video": _check_i3d,

@@ -11,7 +11,7 @@ from pathlib import Path
 import torch
 from torchvision.models import optical_flow
 
-from tests import real_faces
+from tests import real_faces, real_segmenter
 from tests.published_world import into_shards
 from tests.rewards.folders import identity_folder, semantics_folder
 from tests.tiny_models import tiny_folder, tiny_hunyuan_folder
@@ -32,6 +32,7 @@ def publish(root: Path) -> str:
     for recipe, name in WAN.items():
         tiny_folder(recipe, root / "Wan-AI" / name)
     rating_model(root / "Qwen" / "Qwen2.5-VL-7B-Instruct")
+    real_segmenter.stand_in_folder(root / real_segmenter.MODEL)
     packs = root / "packs"
     packs.mkdir()
     faces = identity_folder(root / "faces")

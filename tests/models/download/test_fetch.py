@@ -91,7 +91,8 @@ def test_fetched_models_are_ready(hub: HubServer, tmp_path: Path, monkeypatch: p
 
     models = tmp_path / "models"
     assert sorted(folder.name for folder in models.iterdir() if not folder.name.startswith(".")) == [
-        "HunyuanVideo", "Qwen2.5-VL-7B-Instruct", "Wan2.1-T2V-14B-Diffusers", "antelopev2", "auraface", "raft", "sface",
+        "HunyuanVideo", "Qwen2.5-VL-7B-Instruct", "Wan2.1-T2V-14B-Diffusers", "antelopev2", "auraface", "raft",
+        "sam2.1-hiera-tiny", "sface",
     ]  # fmt: skip
     assert not list(models.glob(".*.partial"))
     record = json.loads((models / "HunyuanVideo" / RECORD).read_text())
