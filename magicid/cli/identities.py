@@ -92,9 +92,11 @@ def check(
     location: str = _PEOPLE,
     recipe_name: str = RECIPE,
     out: str = typer.Option("people.html", "--out", help="The HTML page to write, as a path or an fsspec URL."),
-    workers: int = typer.Option(0, min=0, help="The number of worker processes. 0 uses one per core."),
+    workers: int = typer.Option(
+        0, min=0, help="The number of worker processes. 0 uses one per core, and at most four with a segmenter."
+    ),
 ) -> None:
-    """Apply a run's photo checks to a manifest, and write an HTML page of the photos that training would use.
+    """Apply a run's photo checks to a manifest, and write an HTML page of the photos and masks for training.
 
     The exit code is 1 if an identity would be rejected. Override any recipe key with --section.key=value.
     """
@@ -102,22 +104,20 @@ def check(
     from rich.progress import track
 
     from magicid.people import contact_sheet
-    from magicid.people.photo_choice import is_about_collection
     from magicid.schema import Rejected
     from magicid.storage import write_bytes
 
     settings = load_recipe(recipe_name, context)
     rows, rejected = _read_and_validate(location, settings)
-    workers = min(workers or os.cpu_count() or 1, len(rows) or 1)
+    workers = min(workers or contact_sheet.default_workers(settings), len(rows) or 1)
     checked = contact_sheet.look(rows, settings, workers)
     people = list(track(checked, "photos", len(rows), console=Console(stderr=True), transient=True))
     write_bytes(out, contact_sheet.page(people, rejected, settings.name).encode())
     rejected += [Rejected("identity", person.id, person.problem, person.action) for person in people if person.problem]
     _show_rejections(rejected, slice(_ROWS))
     _warn_of_shared_photos({person.id: person.originals for person in people})
-    for person in people:
-        for warning in filter(is_about_collection, person.warnings):
-            typer.echo(escape_controls(f"warning {person.id}: {warning}"))
+    for warning in contact_sheet.main_warnings(people):
+        typer.echo(escape_controls(f"warning {warning}"))
     usable = sum(not person.problem for person in people)
     typer.echo(f"{usable} of {usable + len(rejected)} identities can be trained; see their photos in {out}")
     if rejected:

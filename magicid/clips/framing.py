@@ -34,12 +34,20 @@ class Framed:
         left_out: the fraction of the photo's area that was cropped away, 0..1.
         head_is_whole: whether the crop contains all of the head that the photo shows.
         scale: the clip's height divided by the crop's height in the original photo.
+        box: the crop's x1, y1, x2, y2 in the original photo, in pixels.
     """
 
     pixels: NDArray[np.uint8]
     left_out: float
     head_is_whole: bool
     scale: float
+    box: tuple[int, int, int, int] = (0, 0, 0, 0)
+
+    def from_photo(self, points_N2: NDArray[np.float32]) -> NDArray[np.float32]:
+        """Convert points (x, y) in the original photo to their positions in `pixels`."""
+        x1, y1, x2, y2 = self.box
+        height, width = self.pixels.shape[:2]
+        return np.asarray((points_N2 - (x1, y1)) * (width / (x2 - x1), height / (y2 - y1)), np.float32)
 
 
 def clip_size(photo_height: int, photo_width: int, height: int, width: int, step: int = 16) -> tuple[int, int]:
@@ -84,16 +92,24 @@ def frame(
     """
     photo_height, photo_width = pixels_HWC.shape[:2]
     clip_height, clip_width = clip_size(photo_height, photo_width, height, width, step)
-    kept, head_is_whole = crop_around_head(pixels_HWC, face_box, clip_height, clip_width)
+    rows, columns, head_is_whole = _crop_slices(pixels_HWC, face_box, clip_height, clip_width)
+    kept, box = pixels_HWC[rows, columns], (columns.start, rows.start, columns.stop, rows.stop)
     left_out = 1 - kept.shape[0] * kept.shape[1] / (photo_height * photo_width)
     scale = clip_height / kept.shape[0]
-    return Framed(_downscaled(kept, clip_height, clip_width), left_out, head_is_whole, scale)
+    return Framed(_downscaled(kept, clip_height, clip_width), left_out, head_is_whole, scale, box)
 
 
 def crop_around_head(
     pixels_HWC: NDArray[np.uint8], face_box: NDArray[np.float32], height: int, width: int
 ) -> tuple[NDArray[np.uint8], bool]:
     """Return the largest crop with the aspect ratio of `height` and `width`, and whether it has the whole head."""
+    rows, columns, head_is_whole = _crop_slices(pixels_HWC, face_box, height, width)
+    return pixels_HWC[rows, columns], head_is_whole
+
+
+def _crop_slices(
+    pixels_HWC: NDArray[np.uint8], face_box: NDArray[np.float32], height: int, width: int
+) -> tuple[slice, slice, bool]:
     photo_height, photo_width = pixels_HWC.shape[:2]
     x1, y1, x2, y2 = (float(side) for side in face_box)
     face_height, face_width = y2 - y1, x2 - x1
@@ -103,7 +119,7 @@ def crop_around_head(
     columns, fits_columns = _crop_axis(
         photo_width, photo_height * width / height, x1 - _BESIDE * face_width, x2 + _BESIDE * face_width
     )
-    return pixels_HWC[rows, columns], fits_rows and fits_columns
+    return rows, columns, fits_rows and fits_columns
 
 
 def _crop_axis(length: int, wanted: float, head_from: float, head_to: float) -> tuple[slice, bool]:

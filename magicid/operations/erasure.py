@@ -234,7 +234,7 @@ def sweep(location: str, identity_id: str) -> None:
 
 
 def remove_training_data(location: str, identity_id: str) -> None:
-    """Remove the clips, scores, pairs and checkpoints that were made from a person's earlier photos.
+    """Remove the masks, clips, scores, pairs and checkpoints that were made from a person's earlier photos.
 
     The person stays in the run, with their checked photos, published adapters and the plan of their next training.
 
@@ -247,7 +247,8 @@ def remove_training_data(location: str, identity_id: str) -> None:
     entries = own_entries(run, identity_id, _DERIVED_FOLDERS)
     entries += [f"{folder}/{name}" for name in storage.list_names(run.path(folder))]
     photos = {f"identities/{identity_id}/{name}" for name in storage.list_names(run.path("identities", identity_id))}
-    entries += [name for name in photos - {*run.identity(identity_id).photos} if name.endswith(".png")]
+    person = run.identity(identity_id)
+    entries += [name for name in photos - {*person.photos, *person.masks} if name.endswith(".png")]
     _remove(run, [name for name in entries if name != revision_uri(identity_id)])
 
 

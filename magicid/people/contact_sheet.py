@@ -9,6 +9,7 @@ import base64
 import functools
 import io
 import multiprocessing
+import os
 import tempfile
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
@@ -24,6 +25,9 @@ from magicid.errors import IdentityError, MagicIDError
 from magicid.models.locations import resolve
 from magicid.people.identities import check_identity
 from magicid.people.manifests import ManifestRow
+from magicid.people.masking import is_about_masks
+from magicid.people.masks import read_mask
+from magicid.people.photo_choice import is_about_collection
 from magicid.people.photos import read_image
 from magicid.recipe import Recipe
 from magicid.rewards.identity import IdentityReward
@@ -32,6 +36,13 @@ from magicid.storage import join, public_text
 
 SHOWN = 1000  # The maximum number of people on the page; browsers cannot handle more.
 _THUMBNAIL_HEIGHT = 144  # pixels
+_MASKED_COLOUR = (40, 90, 200)  # covers the parts of a photo that SFT does not learn
+_MASKED_OPACITY = 0.85
+_MAX_SEGMENTERS = 4  # Each takes about 1.8 GiB of memory, and can use several cores.
+_UNCAPTIONED = (
+    "photos without captions can put their background into the videos; "
+    "set sft.auto_caption=true, or run `magicid identities caption`"
+)
 
 
 @dataclass(frozen=True)
@@ -46,6 +57,26 @@ class Looked:
     problem: str = ""
     action: str = ""
     originals: list[str] = field(default_factory=list)  # SHA-256 of the photos' files
+    masks: list[bytes] = field(default_factory=list)  # JPEG thumbnails; empty for a photo without a mask
+
+
+def default_workers(recipe: Recipe) -> int:
+    """Return the number of processes that check photos on this machine, unless the user chooses one."""
+    cores = os.cpu_count() or 1
+    return min(cores, _MAX_SEGMENTERS) if recipe.uses_segmenter else cores
+
+
+def main_warnings(people: Sequence[Looked]) -> list[str]:
+    """Return the warnings that a user should see without opening the page. Equal warnings are merged."""
+    ids: dict[str, list[str]] = {}
+    for person in people:
+        for warning in person.warnings:
+            if is_about_collection(warning) or is_about_masks(warning) or warning == _UNCAPTIONED:
+                ids.setdefault(warning, []).append(person.id)
+    return [
+        f"{first} and {len(others)} more: {warning}" if others else f"{first}: {warning}"
+        for warning, (first, *others) in ids.items()
+    ]
 
 
 def look(rows: Sequence[ManifestRow], recipe: Recipe, workers: int) -> Iterator[Looked]:
@@ -56,7 +87,7 @@ def look(rows: Sequence[ManifestRow], recipe: Recipe, workers: int) -> Iterator[
         IdentityError: A worker process died, because of a photo or because memory ran out.
     """
     context = multiprocessing.get_context("spawn")  # a fork would inherit the threads of the libraries
-    with ProcessPoolExecutor(workers, context) as pool:
+    with ProcessPoolExecutor(workers, context, _share_cores, (workers,)) as pool:
         try:
             yield from pool.map(_check_row, rows, [recipe] * len(rows))
         except BrokenProcessPool as error:
@@ -83,6 +114,11 @@ def page(people: Sequence[Looked], rejected: Sequence[Rejected], recipe: str) ->
     )  # fmt: skip
 
 
+def _share_cores(workers: int) -> None:
+    """Limit the segmenter's threads to this worker's share of the cores. torch reads the variable on import."""
+    os.environ.setdefault("OMP_NUM_THREADS", str(max(1, (os.cpu_count() or 1) // workers)))
+
+
 def _check_row(row: ManifestRow, recipe: Recipe) -> Looked:
     faces = load_face_reader(recipe)
     with tempfile.TemporaryDirectory() as run:
@@ -91,8 +127,15 @@ def _check_row(row: ManifestRow, recipe: Recipe) -> Looked:
         except MagicIDError as error:
             return Looked(row.id, row.owner, problem=public_text(error.problem), action=error.action)
         photos = [_thumbnail(join(run, photo)) for photo in person.photos]
+        masks = [
+            _thumbnail(join(run, photo), join(run, mask)) if mask else b""
+            for photo, mask in zip(person.photos, person.masks)
+        ]
     captions = [for_class(caption, person.class_word) for caption in person.captions]
-    return Looked(row.id, row.owner, photos, captions, person.warnings, originals=person.originals)
+    sft, warnings = recipe.for_identity(row.overrides).sft, list(person.warnings)
+    if sft.captions and not sft.auto_caption and not all(captions):
+        warnings.append(_UNCAPTIONED)
+    return Looked(row.id, row.owner, photos, captions, warnings, originals=person.originals, masks=masks)
 
 
 def load_face_reader(recipe: Recipe) -> IdentityReward:
@@ -107,8 +150,11 @@ def _load_face_reader(model: str, size: int, threshold: float) -> IdentityReward
     return IdentityReward.from_pretrained(resolve(model), detection_size=size, detection_threshold=threshold)
 
 
-def _thumbnail(location: str) -> bytes:
+def _thumbnail(location: str, mask_location: str = "") -> bytes:
     photo = Image.fromarray(read_image(location))
+    if mask_location:
+        covered = Image.blend(photo, Image.new("RGB", photo.size, _MASKED_COLOUR), _MASKED_OPACITY)
+        photo = Image.composite(photo, covered, Image.fromarray(read_mask(mask_location)))
     photo.thumbnail((4 * _THUMBNAIL_HEIGHT, _THUMBNAIL_HEIGHT))
     data = io.BytesIO()
     photo.save(data, "JPEG", quality=80)

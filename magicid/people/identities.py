@@ -27,7 +27,8 @@ from magicid.errors import (
 from magicid.people.faces import Face, FaceReader
 from magicid.people.lists.zipped_photos import expand_archives
 from magicid.people.manifests import ManifestRow, read_manifest
-from magicid.people.originals import settings_sha256
+from magicid.people.masking import store_masks
+from magicid.people.originals import row_sha256
 from magicid.people.permission import check_consent
 from magicid.people.photo_choice import ChosenPhoto, choose_photos
 from magicid.recipe import Recipe
@@ -52,7 +53,7 @@ def check_identity(
     """Check one person's photos and write normalised PNG copies to `<run>/identities/<id>/photo-<n>.png`.
 
     Each copy is upright RGB without metadata. It keeps the photo's aspect ratio and has the size of the training clips
-    that are made from it (see framing.py).
+    that are made from it (see framing.py). With `sft.masked`, its mask is written beside it (see masking.py).
 
     Args:
         faces: The face recogniser of the identity reward. Its embeddings of the photos are stored as the person's
@@ -103,6 +104,9 @@ def check_identity(
         if photo.framed.left_out > _CROP_WARNING_FRACTION:
             warnings.append(_crop_warning(photo))
         write_bytes(join(run, uri), _encode_png(photo.framed.pixels))
+    # The mask files are hashed before their use, so that a file that is replaced meanwhile counts as a change.
+    checked_sha256 = row_sha256(row, choice.originals, masked=identity_recipe.sft.masked)
+    masks, mask_warnings = store_masks(usable, uris, identity_recipe, run)
     return Identity(
         identity_id=row.id,
         owner=row.owner,
@@ -113,10 +117,11 @@ def check_identity(
         overrides=dict(row.overrides),
         references=[[float(x) for x in photo.face.embedding] for photo in usable],
         metric_references=metric_references,
-        warnings=warnings,
+        warnings=warnings + mask_warnings,
         captions=[photo.caption for photo in usable],
         originals=choice.originals,
-        row_sha256=settings_sha256(row),
+        row_sha256=checked_sha256,
+        masks=masks,
     )
 
 

@@ -20,6 +20,7 @@ from magicid.errors import ManifestError, StorageError
 from magicid.people.lists import folders
 from magicid.people.lists.columns import COLUMNS, CONSENT_COLUMNS, HELP, OVERRIDE_PREFIX, STROKE, STRUCK_ROW, UNSEEN
 from magicid.people.lists.consent import WITHDRAWN
+from magicid.people.lists.mask_files import is_mask, warn_of_unused_masks
 from magicid.people.lists.photo_paths import short
 from magicid.people.lists.rows import ManifestRow, read_refusal, read_row
 from magicid.people.lists.sidecars import is_metadata
@@ -120,7 +121,7 @@ class _RowCollector:
         withdrawals = {key: entry for key, entry in self._struck.items() if key not in self.rows}
         accepted = {id(rejection) for _, rejection in withdrawals.values()}
         self.rejected = [rejection for rejection in self.rejected if id(rejection) not in accepted]
-        return [*self.rows.values(), *(row for row, _ in withdrawals.values())]
+        return [*map(_without_masks, self.rows.values()), *(row for row, _ in withdrawals.values())]
 
     def add_records(
         self, records: Iterable[tuple[int, dict[str, Any] | Rejected]], display_name: str, base: str | None
@@ -236,6 +237,15 @@ def _expand_photo_folder(row: ManifestRow) -> ManifestRow:
             f"{public_name(location)} has no photo in a supported format", "put the person's photos there"
         )
     return replace(row, photos=photos, captions=captions)
+
+
+def _without_masks(row: ManifestRow) -> ManifestRow:
+    """Remove the masks that a row lists among its photos, with their captions. They are found beside their photos."""
+    if not any(map(is_mask, row.photos)) or all(map(is_mask, row.photos)):  # The photo check rejects the latter row.
+        return row
+    warn_of_unused_masks(row.photos)
+    captions = [caption for photo, caption in zip(row.photos, row.captions) if not is_mask(photo)]
+    return replace(row, photos=[photo for photo in row.photos if not is_mask(photo)], captions=captions)
 
 
 def _warn_of_similar_class_words(class_words: set[str], display_name: str) -> None:

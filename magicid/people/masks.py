@@ -8,15 +8,25 @@ from __future__ import annotations
 
 import io
 
+import cv2
 import numpy as np
 from numpy.typing import NDArray
 from PIL import Image
 
 from magicid import storage
-from magicid.runs.directory import mask_uri
+from magicid.errors import PhotoError
+from magicid.runs.directory import MASK_SUFFIX, mask_uri
 
 HEAD_SCALE = 1.2  # enlarges the face world's ellipse, so that it includes the hair
 _HEAD_RADII = (2.0, 2.5)  # horizontal and vertical, in eye-to-mouth distances
+
+OWN_MASK_ACTION = f"put your own mask beside the photo, as NAME{MASK_SUFFIX}"
+# Within a silhouette, the head is a circle around a point above the eyes. Both lengths are in eye-to-mouth distances.
+_HEAD_RADIUS, _HEAD_ABOVE_EYES = 3.0, 0.5
+_MARGIN_PX = 8  # around a silhouette, for loose hair
+_MIN_FACE_COVERAGE = 0.5
+_MIN_AREA_IN_FACES = 1.2  # A smaller silhouette lacks the hair.
+_MAX_PHOTO_COVERAGE = 0.97
 
 
 def head_ellipse(landmarks_52: NDArray[np.float32], height: int, width: int) -> NDArray[np.uint8]:
@@ -28,6 +38,37 @@ def head_ellipse(landmarks_52: NDArray[np.float32], height: int, width: int) -> 
     eyes, mouth = _eyes_and_mouth(landmarks_52)
     radii = np.linalg.norm(mouth - eyes) * np.array(_HEAD_RADII) * HEAD_SCALE
     return np.where(_ellipse(eyes, radii, height, width), 255, 0).astype(np.uint8)
+
+
+def person_mask(
+    silhouette_HW: NDArray[np.bool_],
+    face_box: NDArray[np.float32],
+    landmarks_52: NDArray[np.float32],
+    body_weight: float,
+) -> NDArray[np.uint8]:
+    """Return a mask (H, W) with the weight 1 on the head, `body_weight` on the rest of a silhouette, and 0 elsewhere.
+
+    Raises:
+        PhotoError: The silhouette is implausible for the person whose face is at `face_box` (x1, y1, x2, y2).
+    """
+    height, width = silhouette_HW.shape
+    face = _face_oval(face_box, height, width)
+    if not covers_face(silhouette_HW, face_box) or silhouette_HW.sum() < _MIN_AREA_IN_FACES * face.sum():
+        raise PhotoError("the segmenter did not find the whole head", OWN_MASK_ACTION)
+    if silhouette_HW.mean() > _MAX_PHOTO_COVERAGE:
+        raise PhotoError("the segmenter found no background", OWN_MASK_ACTION)
+    disc = cv2.getStructuringElement(cv2.MORPH_ELLIPSE, (2 * _MARGIN_PX + 1, 2 * _MARGIN_PX + 1))
+    person = cv2.dilate((silhouette_HW | face).astype(np.uint8), disc)
+    eyes, mouth = _eyes_and_mouth(landmarks_52)
+    radii = np.full(2, _HEAD_RADIUS * np.linalg.norm(mouth - eyes))
+    head = _ellipse(eyes + _HEAD_ABOVE_EYES * (eyes - mouth), radii, height, width)
+    return np.asarray(person * np.where(head, 255, round(255 * body_weight)), np.uint8)
+
+
+def covers_face(region_HW: NDArray[np.bool_], face_box: NDArray[np.float32]) -> bool:
+    """Return whether a region includes most of the face at (x1, y1, x2, y2)."""
+    face = _face_oval(face_box, *region_HW.shape)
+    return bool(region_HW[face].sum() > _MIN_FACE_COVERAGE * face.sum())
 
 
 def store_head_mask(run: str, photo_uri: str, landmarks_52: NDArray[np.float32], height: int, width: int) -> str:
@@ -51,6 +92,10 @@ def read_mask(location: str) -> NDArray[np.uint8]:
 
 def _eyes_and_mouth(landmarks_52: NDArray[np.float32]) -> tuple[NDArray[np.float32], NDArray[np.float32]]:
     return landmarks_52[:2].mean(axis=0), landmarks_52[3:].mean(axis=0)
+
+
+def _face_oval(box: NDArray[np.float32], height: int, width: int) -> NDArray[np.bool_]:
+    return _ellipse((box[:2] + box[2:]) / 2, (box[2:] - box[:2]) / 2, height, width)
 
 
 def _ellipse(centre: NDArray[np.floating], radii: NDArray[np.floating], height: int, width: int) -> NDArray[np.bool_]:

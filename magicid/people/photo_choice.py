@@ -34,10 +34,11 @@ _TWO_PEOPLE = "two people appear often"
 
 @dataclass(frozen=True)
 class ChosenPhoto(UsablePhoto):
-    """A photo to train on, with its name in messages and its caption."""
+    """A photo to train on, with its name in messages, its caption and the location of its file."""
 
     name: str
     caption: str
+    location: str = ""
 
 
 @dataclass(frozen=True)
@@ -163,9 +164,8 @@ class _Collection:
         chosen = []
         for index in indices:
             photo = self._decoded.get(index) or self._decode_again(index)
-            chosen.append(
-                ChosenPhoto(photo.pixels, photo.face, photo.framed, self.names[index], captions.get(index, ""))
-            )
+            name, location = self.names[index], self._row.photos[index]
+            chosen.append(ChosenPhoto(photo.pixels, photo.face, photo.framed, name, captions.get(index, ""), location))
         return chosen
 
     def _decode_again(self, index: int) -> UsablePhoto:

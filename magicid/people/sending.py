@@ -1,7 +1,7 @@
 """Upload a local manifest and its photos into a run directory, where a cluster can read them.
 
     sent.jsonl                   the manifest; a running job picks up changes to it
-    sent/<id>/<hash>-<name>      photos, named by their content, so that none is sent twice
+    sent/<id>/<hash>-<name>      photos, named by their content, so that none is sent twice, each beside its mask
 
 Photos of people who have not consented, have withdrawn or were deleted from the run are not sent.
 A zip archive is not sent either, only the photos in it.
@@ -23,6 +23,7 @@ from magicid.errors import ManifestError, RecipeError, StorageError
 from magicid.people import permission
 from magicid.people.lists import photo_files
 from magicid.people.lists.consent import GRANTED
+from magicid.people.lists.mask_files import mask_location
 from magicid.people.lists.rows import ManifestRow, record
 from magicid.people.manifests import read_manifest
 from magicid.recipe import Identities
@@ -114,7 +115,8 @@ def send(people: str, run: str, limits: Identities) -> Sent:
         photos = [photo for line in lines.values() for photo in line["photos"]]
         kept = {photo.partition("/")[2] for photo in photos if photo.startswith(f"{SENT_PHOTOS}/")}
         kept_ids = {photo.split("/")[0] for photo in kept}
-        replaced = {photo for photo in uploaded_sizes.keys() - kept if photo.split("/")[0] in kept_ids}
+        unlisted = uploaded_sizes.keys() - kept - set(map(mask_location, kept))
+        replaced = {photo for photo in unlisted if photo.split("/")[0] in kept_ids}
         folders = set(storage.list_folder(storage.join(run, SENT_PHOTOS))[1])
         # Also remove the whole folder of anyone who withdrew, was deleted or left the manifest.
         for name in replaced | (folders - kept_ids):
@@ -195,4 +197,21 @@ def _upload_photos(row: ManifestRow, run: str, uploaded_sizes: dict[str, int], h
         if uploaded_sizes.get(f"{row.id}/{name}") != len(data):
             storage.write_bytes(storage.join(run, SENT_PHOTOS, row.id, name), data)
         names.append(f"{SENT_PHOTOS}/{row.id}/{name}")
+        _upload_mask(mask_location(photo), run, mask_location(f"{row.id}/{name}"), uploaded_sizes)
     return names
+
+
+def _upload_mask(mask: str, run: str, name: str, uploaded_sizes: dict[str, int]) -> None:
+    """Make the uploaded mask `<id>/<file name>` equal to the local one, or remove it if there is no local one."""
+    target = storage.join(run, SENT_PHOTOS, name)
+    if not photo_files.exists(mask):
+        if name in uploaded_sizes:
+            storage.remove(target)
+        return
+    try:
+        data = photo_files.read_bytes(mask)
+    except StorageError as error:
+        _log.warning("a mask is not sent: %s", error)
+        return
+    if uploaded_sizes.get(name) != len(data) or storage.read_bytes(target) != data:
+        storage.write_bytes(target, data)

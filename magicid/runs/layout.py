@@ -146,7 +146,7 @@ RUN_FILES = (
     StoredFile("driver/wanted.json", Deletion.KEEP),
     StoredFile("lock/*.json", Deletion.KEEP),
     StoredFile("ray_train/**", Deletion.KEEP),  # Ray Train's own state. Checkpoints are under `training/`.
-    # The manifest and the photos that `magicid submit` sent, and the checked copies of the photos.
+    # The manifest and the photos that `magicid submit` sent, and the checked copies of the photos, with masks.
     StoredFile("sent.jsonl", Deletion.ROWS, people=(Column("id"),)),
     StoredFile("sent/{person}/**", Deletion.FILE),
     StoredFile("identities/{person}/**", Deletion.FILE),

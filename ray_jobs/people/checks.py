@@ -1,16 +1,18 @@
-"""Checks people's photos in Ray Data actors, each of which loads the face recognisers once for many people."""
+"""Checks people's photos in Ray Data actors, each of which loads its models once for many people."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 
 import pyarrow as pa
 
 from magicid import storage
-from magicid.errors import IdentityError, MagicIDError, described
+from magicid.errors import IdentityError, MagicIDError, RecipeError, described
 from magicid.models.locations import resolve
 from magicid.people import identities, permission
 from magicid.people.manifests import ManifestRow
+from magicid.people.segmenter import load_segmenter
 from magicid.recipe import Recipe
 from magicid.rewards.identity import IdentityReward
 from magicid.runs.attempts import Attempts
@@ -18,10 +20,12 @@ from magicid.runs.directory import Run, identity_uri
 from magicid.schema import Identity
 from ray_jobs import process_limits
 from ray_jobs.cluster import own_device
+from ray_jobs.imports import preload
 from ray_jobs.people import captioning
 from ray_jobs.ray_data import packed, through, unpacked
 
 Problem = MagicIDError | None
+_MASK_LIMIT_S = 60  # added to the time limit per photo; SAM 2.1 tiny needs about 8 s on one slow core
 
 
 def face_reader(recipe: Recipe, folder: str, detection_size: int) -> IdentityReward:
@@ -38,7 +42,7 @@ def face_reader(recipe: Recipe, folder: str, detection_size: int) -> IdentityRew
 def check(recipe: Recipe, run: Run, job: str, rows: Sequence[ManifestRow]) -> Iterator[tuple[str, Problem]]:
     """Check these people's photos and store the results. Yield each id with its error, or with None if it passed.
 
-    The checks request no GPU: a CPU checks a few photos in seconds, and generators and trainers may hold every GPU.
+    The checks request no GPU: a CPU needs only seconds per photo, and generators and trainers may hold every GPU.
     Captioning, for the people who need it, follows in another process. A stored `Identity` marks the check as done, so
     it is stored only when it has its captions.
 
@@ -70,6 +74,20 @@ def _remove_if_deleted(run: Run, identity_id: str) -> None:
         storage.remove(run.path("identities", identity_id))
 
 
+def _load_segmenter(recipe: Recipe) -> None:
+    """Load the segmenter if the recipe uses one. Raises MagicIDError, where `check_identity` would only warn."""
+    if recipe.uses_segmenter:
+        preload("torch", "transformers.models.sam2.modeling_sam2")
+        process_limits.limit_threads(recipe.resources.threads)
+        load_segmenter(recipe.sft.segmenter)
+
+
+def _time_limit_s(recipe: Recipe) -> float:
+    """Return the seconds that one person's check may take, or 0 for no limit."""
+    limit = recipe.fleet.clip_limit_s
+    return limit + _MASK_LIMIT_S * recipe.identities.max_photos if limit and recipe.sft.segmenter else limit
+
+
 class PhotoChecker:
     """A Ray Data actor that checks photos.
 
@@ -82,6 +100,7 @@ class PhotoChecker:
         self.faces = face_reader(recipe, rewards.identity, rewards.detection_size)
         size = metric.detection_size or rewards.detection_size
         self.metric_faces = face_reader(recipe, metric.identity, size) if metric.identity else None
+        _load_segmenter(recipe)
         process_limits.limit_memory(recipe.fleet.memory_limit_gib)
 
     def __call__(self, batch: pa.Table) -> pa.Table:
@@ -99,7 +118,9 @@ class PhotoChecker:
         Raises:
             MagicIDError: the person cannot be used; the message lists all reasons.
         """
-        limit = process_limits.time_limit(self.recipe.fleet.clip_limit_s)
+        with suppress(RecipeError):  # `check_identity` reports invalid overrides.
+            _load_segmenter(self.recipe.for_identity(row.overrides))
+        limit = process_limits.time_limit(_time_limit_s(self.recipe))
         # The stored identity stays valid until the new one replaces it, which may never happen if captioning fails.
         in_use = self.run.identity(row.id).photos if self.run.has(identity_uri(row.id)) else []
         with self.attempts.trying(f"PhotoChecker-{row.id}-photos"), limit:

@@ -15,7 +15,7 @@ from magicid.people.manifests import ManifestRow
 from magicid.people.photo_choice import SAMPLE_PHOTOS
 from magicid.people.photos import check_size
 from magicid.runs import lifecycle
-from magicid.runs.directory import Run
+from magicid.runs.directory import MASK_SUFFIX, Run
 from magicid.runs.ledger import Ledger
 from magicid.schema import Identity
 
@@ -38,7 +38,7 @@ def another_row(row: ManifestRow, since: str) -> IdentityError:
 
 
 def is_as_begun(row: ManifestRow, run: Run, ledger: Ledger) -> bool:
-    """Return whether a manifest row has the same settings and photos as when work on its identity started.
+    """Return whether a manifest row has the same settings, photos and masks as when work on its identity started.
 
     Photos that were only moved count as unchanged. Their new location is recorded in the ledger, so that a resumed run
     need not read and compare them again.
@@ -57,6 +57,7 @@ def is_as_begun(row: ManifestRow, run: Run, ledger: Ledger) -> bool:
             unchanged = photos == record.photos
             same = originals.is_same(row, person, unchanged=unchanged)
             same = same and (unchanged or not _has_replaced_photo(row, person, run))
+            same = same or _lacks_only_masks(row, person)
         if same:
             ledger.apply(row.id, lifecycle.PhotosChecked(row_sha256, photos))
     return same
@@ -83,6 +84,20 @@ def may_ignore_additions(row: ManifestRow, run: Run, ledger: Ledger) -> bool:
             "to use them, run `magicid retrain RUN %s`", row.id, row.id,
         )  # fmt: skip
     return only_adds
+
+
+@photo_files.reusing_archives()
+def _lacks_only_masks(row: ManifestRow, person: Identity) -> bool:
+    """Return whether a row is unchanged, except that an earlier version listed its masks as photos and skipped them."""
+    masks = 0 if person.masks else sum(f"{MASK_SUFFIX} " in warning for warning in person.warnings)
+    unread = person.originals.count("")  # Each of these files may have been a photo or a mask.
+    if not masks or not masks <= len(person.originals) - len(row.photos) <= masks + unread:
+        return False
+    had_captions = originals.settings_sha256(replace(row, captions=[])) != person.row_sha256
+    if bool(row.captions) != had_captions or not _keeps_settings(row, person):
+        return False
+    digests = {storage.sha256_bytes(photo_files.read_bytes(photo)) for photo in filter(photo_files.exists, row.photos)}
+    return len(digests - set(person.originals)) <= unread
 
 
 def _keeps_settings(row: ManifestRow, person: Identity) -> bool:

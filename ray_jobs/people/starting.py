@@ -80,9 +80,10 @@ def _may_keep_sft(recipe: Recipe, run: Run, ledger: Ledger, row: ManifestRow) ->
 
 def _restart_after_sft(recipe: Recipe, run: Run, ledger: Ledger, row: ManifestRow, revision: Revision) -> Revision:
     """Replace the person's overrides and remove the results of the old ones. Return the plan of the training."""
+    stored = run.identity(row.id)
     person = replace(
-        run.identity(row.id), overrides=dict(row.overrides), consent=row.consent, priority=row.priority,
-        row_sha256=originals.settings_sha256(expand_archives(row)),
+        stored, overrides=dict(row.overrides), consent=row.consent, priority=row.priority,
+        row_sha256=originals.row_sha256(expand_archives(row), stored.originals, masked=bool(stored.masks)),
     )  # fmt: skip
     sft_reuse.remove_hpo_results(run, row.id)
     sft_reuse.remove_incomplete_scores(run, recipe.for_identity(row.overrides), row.id)

@@ -91,7 +91,8 @@ def test_a_photo_that_lost_its_exif_is_reported_as_rotated(tmp_path: Path, faces
     for number, pixels in enumerate([*upright, np.rot90(other), np.rot90(other, 2), np.rot90(other, 3)]):
         Image.fromarray(np.ascontiguousarray(pixels)).save(tmp_path / f"{number}.png")
     row = ManifestRow("ada", [str(tmp_path / f"{number}.png") for number in range(6)], consent="form-1")
-    person = check_identity(row, recipes.load("hunyuan-480p"), faces, None, str(tmp_path / "run"))
+    settings = recipes.load("hunyuan-480p", {"sft.masked": False})
+    person = check_identity(row, settings, faces, None, str(tmp_path / "run"))
     assert [warning.split("its face is upright after ")[-1] for warning in person.warnings] == [
         "a quarter turn to the right", "half a turn", "a quarter turn to the left"
     ]  # fmt: skip

@@ -28,7 +28,7 @@ PROCESSES = {
         from ray_jobs.clips import stages
         from ray_jobs.people import checks
         stages.own_device = checks.own_device = lambda: "cpu"  # as in a Ray worker without a GPU
-        arguments = {"recipe": recipe.load("face-world", {"resources.threads": 0}), "run": Run("unused"), "job": "job"}
+        arguments = {"recipe": recipe.load("demo", {"resources.threads": 0}), "run": Run("unused"), "job": "job"}
         checks.PhotoChecker(**arguments)
         assert stages.StageGroup(of=[stages.ScoreIdentity], **arguments)._stages
         """,

@@ -1,7 +1,7 @@
 """A user's first run on one 24 GB GPU: fetch the models of `wan22-5b`, submit the job, and serve its adapter.
 
-The photographs and the face models are real. The other models have narrow layers and random weights, in their
-published layout, and the GPU is one of Ray's logical GPUs. small_gpu/ holds the stand-ins that this requires.
+The photographs, the face models and the segmenter are real. The other models have narrow layers and random weights, in
+their published layout, and the GPU is one of Ray's logical GPUs. small_gpu/ holds the stand-ins that this requires.
 """
 
 from __future__ import annotations
@@ -17,10 +17,12 @@ import pytest
 
 from magicid import adapters, recipe, storage
 from magicid.clips.mp4 import decode_mp4
+from magicid.people.masks import read_mask
 from magicid.planning.needed_models import model_locations
 from magicid.runs import stills
 from magicid.runs.directory import Run, candidates_uri, pairs_uri, training_uri
 from magicid.schema import CANDIDATE_CLIP, STILL_CLIP, TRAINED_CLIP, Candidate, MetricRow, Pair, ScoredClip
+from tests import real_segmenter
 from tests.distillation import write_stand_in
 from tests.hub_server import hub_server
 from tests.models.download.layouts import publish
@@ -50,6 +52,7 @@ def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return the user's working directory, with the recipe's models fetched into `models/`."""
     folder, publishers = tmp_path_factory.mktemp("home"), tmp_path_factory.mktemp("publishers")
     raft = publish(publishers)
+    shutil.copytree(real_segmenter.segmenter_folder(), publishers / real_segmenter.MODEL, dirs_exist_ok=True)
     with hub_server(publishers) as server:
         fetched = magicid(server, raft, folder, "models", "fetch", "--recipe", "wan22-5b", "--yes")
     assert fetched.returncode == 0, fetched
@@ -117,6 +120,15 @@ def test_the_run_stores_only_the_choice_that_changes_results(home: Path) -> None
     stored = tomllib.loads((home / "run" / "recipe.toml").read_text())
     assert stored["backbone"]["tile_vae"] is True
     assert not {"offload_text_encoder", "offload_activations"} & stored.get("memory", {}).keys()
+
+
+@pytest.mark.usefixtures("job_output")
+def test_the_photos_were_masked_and_captioned(home: Path) -> None:
+    run = Run(str(home / "run"))
+    alex = run.identity("alex")
+    assert list(map(bool, alex.masks)) == [True, True], alex.warnings
+    assert all(set(read_mask(run.path(uri)).flat) == {0, 128, 255} for uri in alex.masks), "background, body and head"
+    assert all("{class_word}" in caption for caption in alex.captions)
 
 
 @pytest.mark.usefixtures("job_output")

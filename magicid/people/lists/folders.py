@@ -14,6 +14,7 @@ from fsspec.implementations.local import LocalFileSystem
 
 from magicid import storage
 from magicid.errors import ManifestError
+from magicid.people.lists.mask_files import is_mask, warn_of_unused_masks
 from magicid.people.lists.sidecars import captions, is_metadata, metadata
 from magicid.people.photo_formats import PHOTO_ENDINGS, RAW, RAW_ENDINGS, VIDEO, VIDEO_ENDINGS, has_ending
 from magicid.schema import Rejected
@@ -132,13 +133,14 @@ def is_system_file(path: str) -> bool:
 
 
 def select_photos(files: list[str]) -> list[str]:
-    """Return the files with a photo extension or, if there are none, the files without any extension."""
-    named = [file for file in files if has_ending(file, PHOTO_ENDINGS)]
+    """Return the files with a photo extension or, if there are none, those without any extension. Skip masks."""
+    named = [file for file in files if has_ending(file, PHOTO_ENDINGS) and not is_mask(file)]
     return named or [file for file in files if not posixpath.splitext(file)[1] and not file.endswith("/")]
 
 
 def warn_of_unused_files(folder: str, files: list[str]) -> None:
-    """Warn that the videos and iCloud placeholders in a person's folder are not used for training."""
+    """Warn that the videos, iCloud placeholders and stray masks in a person's folder are not used for training."""
+    warn_of_unused_masks(files)
     if placeholders := _describe_placeholders(files):
         _log.warning("%s: %s and are not used; %s", folder, placeholders, _DOWNLOAD_ACTION)
     if videos := [posixpath.basename(file) for file in files if has_ending(file, VIDEO_ENDINGS)]:

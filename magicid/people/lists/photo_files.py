@@ -47,6 +47,17 @@ def split_query(location: str) -> tuple[str, str]:
     return (name, mark + query) if location.lower().startswith(("http://", "https://")) else (location, "")
 
 
+def exists(location: str) -> bool:
+    """Return whether a file can be found. Raises StorageError if the storage is unavailable for now."""
+    try:
+        file_size(location)
+    except StorageError as error:  # A bucket that may not be listed denies access to a missing file.
+        if storage_errors.transient(error):
+            raise
+        return False
+    return True
+
+
 def file_size(location: str) -> int:
     """Return a photo's unpacked size in bytes. Raises StorageError."""
     if not (member := _locate(location)):
