@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any
 
 from benchmarks.simulated_cluster import Clock, Gpus, Pool
-from benchmarks.simulated_times import SPREAD, STAGE_S, STORED_S, Nodes, Times
+from benchmarks.simulated_times import CAPTION_S, SPREAD, STAGE_S, STORED_S, Nodes, Times
 from magicid.people.manifests import ManifestRow
 from magicid.planning import plan
 from magicid.planning.scaling import group_sizes
@@ -30,6 +30,7 @@ from magicid.schema import BASE_CLIP, CANDIDATE_CLIP, EVALUATION_CLIP, STATIC_CL
 from ray_jobs import spreading
 from ray_jobs.clips import layout, stages
 from ray_jobs.clips.stored_prompts import GenerateFromStoredPrompts
+from ray_jobs.people import captioning
 from ray_jobs.placement import PLACEMENT_S, RELEASE_S
 from ray_jobs.training.token_groups import UNUSED_S
 from ray_jobs.training.turns import slots_with_room
@@ -155,6 +156,7 @@ class Simulation:
         people = len(rows)
         settings = self.recipe
         base = clips(BASE_CLIP, settings.repository.base_clips * needs_base_clips(settings) * first)  # one class word
+        await self._check_photos(people)
         await self._make_and_train(clips(STATIC_CLIP, people * plan.PHOTOS), "sft", people, base)
         await self._make_and_train(
             clips(TRAINED_CLIP, people * settings.repository.trained_clips) + base, "hpo", people, []
@@ -166,6 +168,17 @@ class Simulation:
             measures_sft = len(self.published) <= (settings.evaluation.sft_identities or math.inf)
             self.unmeasured[row.id] = (1 + measures_sft) * settings.evaluation.clips
         self._update([row.id for row in rows], stage="evaluation")
+
+    async def _check_photos(self, people: int) -> None:
+        """Simulate the masks and captions of `ray_jobs/people/checks.py`, for photos that have neither."""
+        if masks_s := self.times.masks(people):
+            await asyncio.sleep(masks_s + STAGE_S)
+        if self.recipe.sft.auto_caption and self.recipe.sft.captions:
+            for placed in list(self.waiting_trainers):
+                await placed.wait()
+            share, work = captioning.gpu_share(self.recipe), deque([plan.PHOTOS * CAPTION_S] * people)
+            await self.cluster.run(Pool(share, self.times.load_captioner(), 1, work, self._work))
+            await asyncio.sleep(STAGE_S)
 
     async def _make_and_train(self, wanted: list[Clip], stage: str, people: int, ahead: list[Clip]) -> None:
         """Generate clips and train on them. If spare GPUs generate `ahead` meanwhile, that list is emptied."""

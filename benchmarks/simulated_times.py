@@ -27,7 +27,9 @@ SCORED_S = {"ScoreMotion": 4.0, "ScoreSemantics": 4.0, "ScoreIdentity": 12.0, "M
 SCORER_GIB = {"ScoreSemantics": 16.0}  # weights; those of the other scorers are negligible
 STAGE_S = 40.0  # overhead of a training stage or of a phase of a pass
 SPREAD = 0.1  # each piece of work takes up to this fraction more or less
+CAPTION_S = SCORED_S["ScoreSemantics"]  # for one photo, by that scorer's model
 
+MASK_S, SEGMENTER_GIB = 7.5, 0.15  # SAM 2.1 tiny: the measured CPU time for one photo, and its weights
 SHARD_GIB = 4.6  # the size of Wan's published weight files
 FLOAT32_PARTS = {"wan": ("transformer", "text"), "wan2.2": ("transformer",), "wan2.2-5b": ("transformer",)}
 """The parts that are published in float32 but run in 16 bits, by `backbone.kind`."""
@@ -101,6 +103,17 @@ class Times:
         """Return the seconds to start a process of a pass."""
         gib = self.read_gib(getattr(process.stages[0], "parts", ()))
         return START_S + (gib + sum(SCORER_GIB.get(stage.name, 0.0) for stage in process.stages)) / READ_GIB_S
+
+    def masks(self, people: int) -> float:
+        """Return the seconds in which photo checkers start and mask a wave's photos. Each takes a person at a time."""
+        if not (self.recipe.sft.masked and self.recipe.sft.segmenter):
+            return 0.0
+        turns = math.ceil(people / (self.recipe.resources.identity.max_size or people))
+        return START_S + SEGMENTER_GIB / READ_GIB_S + turns * plan.PHOTOS * MASK_S
+
+    def load_captioner(self) -> float:
+        """Return the seconds to start the process that captions photos."""
+        return START_S + SCORER_GIB["ScoreSemantics"] / READ_GIB_S
 
     def clip(self, process: layout.Process, clip: Clip) -> float:
         """Return how long the stages of a process work on a clip."""

@@ -88,15 +88,21 @@ class Costs:
 
     def sft_step(self) -> float:
         """Return the mean FLOPs of one SFT step over its whole batch."""
-        sft, checkpointing = self.recipe.sft, self.recipe.trainer.gradient_checkpointing
-        clip, picture = (training_flops(self.forward(n), checkpointing=checkpointing) for n in (sft.frames, 1))
-        return sft.batch_size * ((1 - sft.pictures) * clip + sft.pictures * picture)
+        sft = self.recipe.sft
+        return (1 - sft.pictures) * self._sft_batch(sft.trained_frames) + sft.pictures * self._sft_batch(1)
 
     def sft_clip_share(self) -> float:
-        """Return the fraction of SFT's FLOPs that its steps on whole clips take."""
-        sft, checkpointing = self.recipe.sft, self.recipe.trainer.gradient_checkpointing
-        clip = training_flops(self.forward(sft.frames), checkpointing=checkpointing)
-        return sft.batch_size * (1 - sft.pictures) * clip / self.sft_step()
+        """Return the fraction of SFT's FLOPs that its steps on more than one frame take."""
+        sft = self.recipe.sft
+        if sft.trained_frames == 1:
+            return 0.0
+        return (1 - sft.pictures) * self._sft_batch(sft.trained_frames) / self.sft_step()
+
+    def _sft_batch(self, frames: int) -> float:
+        """Return the FLOPs of an SFT batch. Masks add a forward pass of the base model, without gradients."""
+        sft, forward = self.recipe.sft, self.forward(frames)
+        training = training_flops(forward, checkpointing=self.recipe.trainer.gradient_checkpointing)
+        return sft.batch_size * (training + (forward.total if sft.masked else 0.0))
 
     def hpo_step(self) -> float:
         """Return the FLOPs of an HPO step with pairs over the whole batch, if the reference's errors are cached."""

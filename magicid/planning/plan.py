@@ -1,8 +1,8 @@
 """Estimates a run's cost before it starts: GPU-hours for each stage and person, and memory for each process.
 
 time = FLOPs / (utilisation * the GPU's peak speed). costs.py counts the FLOPs. The utilisation is an assumption, and
-`magicid rehearse` can measure the real speed. The times include the clips' VAE and MP4 work. They exclude model loading
-and the reward models.
+`magicid rehearse` can measure the real speed. The times include the clips' VAE and MP4 work. They exclude model
+loading, the reward models, and making the photos' masks and captions.
 """
 
 from __future__ import annotations

@@ -20,6 +20,7 @@ from magicid import recipe, video_models
 from magicid.cli import app
 from magicid.errors import BackboneError
 from magicid.planning import cards, costs, plan
+from magicid.planning.sizes import sizes
 from magicid.video_models.base import Flops
 
 cli = CliRunner()
@@ -145,7 +146,9 @@ def test_the_command_estimates_the_largest_replica_that_the_model_allows() -> No
 
 
 def test_sft_on_mostly_pictures_costs_no_more_than_700_steps_with_a_quarter_on_clips() -> None:
-    shipped, fewer = (recipe.load("wan-480p", keys) for keys in ({}, {"sft.steps": 700, "sft.pictures": 0.75}))
+    shipped, fewer = (
+        recipe.load("wan-480p", keys) for keys in ({}, {"sft.steps": 700, "sft.pictures": 0.75, "sft.masked": False})
+    )
     assert plan.plan(shipped).stages[0].flops <= plan.plan(fewer).stages[0].flops
 
 
@@ -266,7 +269,7 @@ def test_the_command_says_whether_five_second_videos_fit(gpu: str, outcome: str)
 
 def test_a_wan_adapter_stays_within_its_budget_alone_and_in_a_batch() -> None:
     planned = plan.plan(recipe.load("wan-480p"))
-    assert planned.hours_to_first_adapter() <= 2.2
+    assert planned.hours_to_first_adapter() <= 2.0
     assert planned.total(100) / 100 <= 3.2
 
 
@@ -278,3 +281,11 @@ def test_only_people_beyond_the_sample_save_the_evaluation_of_sft(quality: str) 
     )
     assert sampled.total(10) == pytest.approx(everyone.total(10), rel=1e-3)
     assert everyone.total(100) - sampled.total(100) == pytest.approx(90 * everyone.hours(plan.EVALUATION) / 2, rel=1e-3)
+
+
+def test_a_masked_step_adds_one_forward_pass_and_single_frames_are_not_split() -> None:
+    wan = recipe.load("wan-480p")
+    unmasked = wan.with_overrides({"sft.masked": False, "sft.frames": 1})
+    masked, plain = (costs.Costs(each, sizes(wan)) for each in (wan, unmasked))
+    assert masked.sft_step() - plain.sft_step() == pytest.approx(wan.sft.batch_size * masked.forward(1).total)
+    assert masked.sft_clip_share() == 0

@@ -35,3 +35,10 @@ def test_an_evaluation_clip_has_50_steps_instead_of_20():
     times, generator = Times(WAN, Nodes()), Process((GenerateClips,), 1, 1)
     evaluated, paired = (times.clip(generator, *clips(kind, 1)) - DECODED_S for kind in (EVALUATION_CLIP, TRAINED_CLIP))
     assert evaluated / paired == pytest.approx(50 / 20)
+
+
+@pytest.mark.parametrize(("without", "seconds"), [({"sft.segmenter": ""}, 145.6), ({"sft.auto_caption": False}, 174)])
+def test_masks_and_captions_delay_the_adapter(monkeypatch, without, seconds):
+    monkeypatch.setattr("benchmarks.simulated_run.SPREAD", 0)
+    shipped, quicker = (simulate_arrivals(WAN.with_overrides(keys), [0.0], 1).first for keys in ({}, without))
+    assert 3600 * (shipped - quicker) == pytest.approx(seconds)

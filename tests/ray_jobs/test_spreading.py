@@ -39,7 +39,7 @@ def test_smaller_blocks_fill_idle_gpus_but_ask_an_autoscaler_for_no_more(clips, 
 @pytest.mark.parametrize(
     ("keys", "sft", "hpo"),
     [
-        ({}, [4, 2], [8, 5, 4, 2]), ({"sft.frames": 1, "fleet.hpo_gpus": 3}, [], [2]),
+        ({"sft.masked": False}, [4, 2], [8, 5, 4, 2]), ({"fleet.hpo_gpus": 3}, [], [2]),
         ({"fleet.spread": False}, [], []), ({"resources.workers_per_slot": 2}, [], []),
         ({"resources.worker_gpus": 0.5}, [], []),
     ],
@@ -56,7 +56,7 @@ def groups(monkeypatch):
         return mock.Mock(gpus=gpus, train=lambda *arguments: created.train(run_recipe, run, *arguments))
 
     created = mock.Mock(side_effect=create, train=lambda *arguments: trainers.train(*arguments))
-    wan = recipe.load("wan-480p")
+    wan = recipe.load("wan-480p", {"sft.masked": False})
     monkeypatch.setattr(idle_gpus, "TokenParallelTrainers", created)
     monkeypatch.setattr(idle_gpus, "group_sizes", lambda _, stage, most: group_sizes(wan, stage, most))
     monkeypatch.setattr(idle_gpus, "fit_on_nodes", lambda _, count, gpus: gpus <= 4)
