@@ -177,7 +177,8 @@ class Simulation:
             for placed in list(self.waiting_trainers):
                 await placed.wait()
             share, work = captioning.gpu_share(self.recipe), deque([plan.PHOTOS * CAPTION_S] * people)
-            await self.cluster.run(Pool(share, self.times.load_captioner(), 1, work, self._work))
+            size = captioning.pool_size(self.recipe, people * plan.PHOTOS)
+            await self.cluster.run(Pool(share, self.times.load_captioner(), size, work, self._work))
             await asyncio.sleep(STAGE_S)
 
     async def _make_and_train(self, wanted: list[Clip], stage: str, people: int, ahead: list[Clip]) -> None:
@@ -185,7 +186,7 @@ class Simulation:
         prepared = await self._prepare(stage, people, wanted)
         await self._spread_pass(wanted, people)
         if unfinished := await self._train_in_groups(stage, people, prepared, ahead):
-            await self._train(stage, unfinished)
+            await asyncio.gather(self._train(stage, unfinished), self._make_ahead(ahead, len(unfinished), 1))
 
     async def _evaluate(self, names: list[str], limit: int | None) -> None:
         """Simulate `evaluate` of `ray_jobs/method.py`. After a pause, the missing clips remain in `unmeasured`."""
@@ -254,13 +255,16 @@ class Simulation:
             groups = None
         if groups := groups or await self._start_groups(stage, people, options):
             groups.send(trainings)
-            spare = self._allowance(people) - people * groups.pool.gpus
-            if ahead and (gpus := spreading.generators_ahead(self.recipe, len(ahead), await self._free(spare))):
-                await self._pass(ahead, gpus, idle_gpus=gpus)
-                ahead.clear()
+            await self._make_ahead(ahead, people, groups.pool.gpus)
             await groups.pool.finished.wait()
             await asyncio.sleep(STAGE_S)
         return [steps for steps in trainings if steps[0]]
+
+    async def _make_ahead(self, ahead: list[Clip], people: int, gpus_each: int) -> None:
+        spare = self._allowance(people) - people * gpus_each
+        if ahead and (gpus := spreading.generators_ahead(self.recipe, len(ahead), await self._free(spare))):
+            await self._pass(ahead, gpus, idle_gpus=gpus)
+            ahead.clear()
 
     async def _pass(
         self, wanted: list[Clip], limit: int | None = None, pause: asyncio.Event | None = None, idle_gpus: int = 0

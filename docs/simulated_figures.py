@@ -50,7 +50,7 @@ def _one_person(recipe: Recipe) -> str:
         "Nodes with up to eight GPUs": (recipe, Nodes()),
         "Each node must first hash the model": (recipe, Nodes(has_hashes=False)),
         "Without the 16-bit copy": (recipe, Nodes(has_copy=False)),
-        "With `fleet.sft_gpus = 1`": (recipe.with_overrides({"fleet.sft_gpus": 1}), Nodes()),
+        "The photos already have captions": (recipe.with_overrides({"sft.auto_caption": False}), Nodes()),
         "With `fleet.spread = false`": (recipe.with_overrides({"fleet.spread": False}), Nodes()),
         "Nodes with one GPU, the default in `cluster/`": (recipe, Nodes(gpus=1)),
     }

@@ -5,6 +5,7 @@ Only GPUs that exist and are free are lent, so spreading does not make an autosc
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -99,21 +100,42 @@ class IdleGpus:
 
         for training in trainings:
             say(f"{stage} of {training.identity_id} runs on {gpus} GPUs")
-        spare = self._allowance(len(trainings)) - gpus * len(trainings)
-
-        def beside_groups() -> None:
-            if use_spare_gpus and spare > 0:
-                use_spare_gpus(self._lend_to_pass(spare))
-
-        with ThreadPoolExecutor(1) as thread:
-            beside = thread.submit(beside_groups)
+        with self.beside(stage, len(trainings), gpus, use_spare_gpus, are_placed=True):
             try:
                 groups.train(trainings, progressed, ended, self._is_wanted)
             except ray.exceptions.RayActorError:
                 say(f"{stage} continues on one GPU for each person: the training queue actor died", "yellow")
             groups.join()
-        if error := beside.exception():
-            say(f"generating clips during {stage} failed, and is repeated later: {cause(error)}", "yellow")
+
+    @contextmanager
+    def beside(
+        self,
+        stage: str,
+        people: int,
+        gpus_each: float,
+        use_spare_gpus: Callable[[int], None] | None,
+        *,
+        are_placed: bool,
+    ) -> Iterator[None]:
+        """Return a context in which a thread uses the idle GPUs that the trainings leave of their wave's share.
+
+        The thread's failure is only logged, because a later stage repeats its work.
+
+        Args:
+            are_placed: whether the trainers already hold their GPUs. Otherwise, as many idle GPUs are left for them.
+        """
+        unplaced = 0 if are_placed else math.ceil(gpus_each * people)
+
+        def use() -> None:
+            if use_spare_gpus and people and (spare := int(self._allowance(people) - gpus_each * people)) > 0:
+                use_spare_gpus(max(0, self._lend_to_pass(spare + unplaced) - unplaced))
+
+        with ThreadPoolExecutor(1) as thread:
+            work = thread.submit(use)
+            yield
+        if error := work.exception():
+            message = f"generating clips during {stage} failed, and is repeated later: {cause(error)}"
+            self._accounts.display.say(message, "yellow")
 
     def _groups(self, stage: str, people: int) -> TokenParallelTrainers | None:
         """Return the prepared groups, or new ones if those have ended or now exceed the share of the wave."""

@@ -192,11 +192,13 @@ class Job:
             self.accounts.progress(training.identity_id, stage, 0, training.steps)
         use_spare_gpus = partial(self._make_ahead, people, clips_ahead) if clips_ahead else None
         self.idle_gpus.train(stage, trainings, on_progress, on_end, use_spare_gpus)
-        until_done(
-            lambda: [training for training in trainings if training.identity_id not in ended],
-            lambda missing: self.trainers.train(missing, on_progress, on_end),
-            "training cannot continue",
-        )
+        slot_gpus = self.recipe.resources.worker_gpus * self.recipe.resources.workers_per_slot
+        with self.idle_gpus.beside(stage, len(trainings) - len(ended), slot_gpus, use_spare_gpus, are_placed=False):
+            until_done(
+                lambda: [training for training in trainings if training.identity_id not in ended],
+                lambda missing: self.trainers.train(missing, on_progress, on_end),
+                "training cannot continue",
+            )
 
         def attach_adapter(person: WaveMember) -> WaveMember:
             if task := tasks.get(person.id):

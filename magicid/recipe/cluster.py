@@ -104,7 +104,7 @@ class Fleet(Section):
         4,
         ge=1,
         description="Maximum number of idle GPUs of one node that share a person's SFT. Only the steps on whole clips "
-        "get faster, but all of these GPUs are charged throughout.",
+        "get faster, but all of these GPUs are charged throughout. Masked SFT has no such steps, and takes one GPU.",
     )
     hpo_gpus: Annotated[int, NotHashed()] = Field(
         8, ge=1, description="Maximum number of idle GPUs of one node that share a person's HPO."

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from magicid.rewards.semantics import SemanticsReward
 
 Outcome = Identity | MagicIDError
+_PHOTOS_PER_PROCESS = 25  # Captioning this many takes about as long as loading the model, by estimate.
 
 
 def is_needed(person: Identity, recipe: Recipe) -> bool:
@@ -40,6 +41,12 @@ def gpu_share(recipe: Recipe) -> float:
     return (resources.semantics.gpus if "semantics" in rewarded(recipe) else 0.0) or resources.generator.gpus
 
 
+def pool_size(recipe: Recipe, photos: int) -> int:
+    """Return how many processes caption this many photos. On CPUs, one process holds the large model."""
+    wanted = max(1, photos // _PHOTOS_PER_PROCESS) if gpu_share(recipe) else 1
+    return min(wanted, recipe.resources.semantics.max_size or wanted)
+
+
 def caption(recipe: Recipe, run: Run, job: str, people: Sequence[Identity]) -> Iterator[tuple[str, Outcome]]:
     """Caption these people's photos. Yield each id with the completed `Identity`, which is not stored, or its error.
 
@@ -48,8 +55,8 @@ def caption(recipe: Recipe, run: Run, job: str, people: Sequence[Identity]) -> I
     """
     if gpus := gpu_share(recipe):
         WAITING_TRAINERS.wait_for_earlier()
-    # Loading the model takes longer than captioning many photos, so one process does all of them.
-    pool = recipe.resources.semantics.model_copy(update={"max_size": 1})
+    photos = sum(not caption for person in people for caption in person.captions)
+    pool = recipe.resources.semantics.model_copy(update={"max_size": pool_size(recipe, photos)})
     arguments = {"recipe": recipe, "run": run, "job": job}
     for outcomes in through(PhotoCaptioner, arguments, [[person] for person in people], pool, gpus=gpus):
         yield from outcomes
