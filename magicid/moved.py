@@ -170,7 +170,7 @@ ALIASES = {
     "magicid.training.likeness": {
         **{name: f"magicid.rewards.likeness:{name}" for name in ("FaceNetwork", "Look", "look", "person_of")},
         **{name: f"magicid.training.own_clips:{name}" for name in ("OwnClips", "landmarks_of")},
-        "MOST_NOISE": "MAX_NOISE",
+        "MOST_NOISE": "FACE_MAX_NOISE",
     },
     "magicid.training.pairs": {"FRAMES_PER_LATENT": "VideoModel.frame_step"},
     "magicid.training.sft": {"FRAMES_PER_LATENT": "magicid.training.pairs:FRAMES_PER_LATENT"},

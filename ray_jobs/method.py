@@ -9,6 +9,7 @@ and the others continue. `magicid.clips.wanted` lists the clips, and `magicid.ad
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 from magicid.adapters import candidates, retention, rounds
@@ -30,7 +31,7 @@ def customize(job: Job, rows: Sequence[ManifestRow], on_published: Callable[[Wav
     """Run all stages for one group of people, from checking photos to publishing. People who fail drop out."""
     people = job.check(rows)
     people = job.make("photo clips", people, photo_clips, next_training="sft")
-    people = job.train("sft", people, photo_examples, clips_ahead=base_clips)
+    people = job.train("sft", people, partial(photo_examples, job), clips_ahead=base_clips)
     people = job.each("sft", people, stop_if_not_learned)
     people = job.each("trained clips", people, publishing.publish_preview)
 
@@ -58,10 +59,14 @@ def photo_clips(job: Job, person: WaveMember) -> list[Clip]:
     return wanted.static_clips(person.recipe, job.base_sha256, person.identity)
 
 
-def photo_examples(person: WaveMember) -> list[dict[str, Any]]:
-    """Return the id and the tensor locations of each of a person's photo clips, for a training worker."""
+def photo_examples(job: Job, person: WaveMember) -> list[dict[str, Any]]:
+    """Return the id and the locations of the tensors and the mask of each photo clip, for a training worker."""
     columns = ("clip_id", "latents_uri", "text_uri")
-    return [{name: getattr(clip, name) for name in columns} for clip in person.made["photo clips"]]
+    masks = wanted.photo_masks(person.recipe, job.base_sha256, person.identity)
+    return [
+        {name: getattr(clip, name) for name in columns} | {"mask_uri": masks.get(clip.clip_id)}
+        for clip in person.made["photo clips"]
+    ]
 
 
 def base_clips(job: Job, person: WaveMember) -> list[Clip]:

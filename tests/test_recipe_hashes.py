@@ -26,7 +26,7 @@ def hashes(recipe):
     return {
         "run": recipe.content_sha256,
         "clip": sha256_json(wanted._settings(recipe, TRAINED_CLIP, "sft", 0)),
-        "sft": sft._settings_sha256(recipe.sft, recipe.trainer, {}, {}),
+        "sft": sft._settings_sha256(recipe.sft, recipe.trainer, {}, {}, {}),
         "hpo": hpo._settings_sha256(recipe.hpo, recipe.trainer, 1.0, SimpleNamespace(sha256="pairs"), {}),
         "study": study.settings_sha256(recipe, "base", steered=False),
     }

@@ -11,6 +11,7 @@ GPU_RECIPES = sorted(set(recipe.shipped()) - {"demo", "face-world", "hunyuan-pap
 NOT_LEARNING = {
     "rewards.identity", "rewards.motion", "rewards.semantics", "rewards.motion_range", "trainer.zero_stage",
     "trainer.precision", "trainer.gradient_checkpointing", "trainer.checkpoint_every", "trainer.log_every",
+    "sft.segmenter",
 }  # fmt: skip
 
 REASONS = {
@@ -23,7 +24,9 @@ REASONS = {
     "sft.steps": "A model of billions of parameters needs the steps that public trainers take for a person.",
     "sft.learning_rate": "Such a model needs the step size that public trainers use for it.",
     "sft.batch_size": "One real clip fills a GPU, and public trainers also use 1.",
-    "sft.pictures": "A step on one frame costs a thirtieth of a step on a real clip, but a quarter in the face world.",
+    "sft.frames": "With 1, all of the demo's steps have `sft.picture_shift`. Masked SFT takes single frames anyway.",
+    "sft.pictures": "Real models keep a share of their steps at the high noise levels of their video shift.",
+    "hpo.face_max_noise": "The demo's model decides the face at high noise, which is not reported for real models.",
     "sft.picture_shift": "Real models learn facial detail at low noise levels, which their video shift rarely reaches.",
     "hpo.learning_rate": "After a long SFT, it is a tenth to a third of SFT's rate, as the test below checks.",
     "hpo.batch_size": "A second pair per step would add 20 minutes per person to `wan-480p`.",

@@ -69,7 +69,7 @@ def guidance_weight(start: Retention, hpo: Hpo) -> float:
 
     It is 0 if the motion is intact or could not be measured, and shrinks to 0 if noise can explain the loss.
     """
-    if start.motion is None or not hpo.hold:  # The guidance acts through the hold loss.
+    if start.motion is None or not hpo.hold:  # The guidance acts through the reference loss.
         return 0.0
     weight = float(np.interp(start.motion, [FULLY_GUIDED_MOTION, INTACT_MOTION], [hpo.motion_guidance, 0.0]))
     return weight * _confidence(start)

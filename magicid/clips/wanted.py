@@ -138,6 +138,12 @@ def static_clips(recipe: Recipe, base_sha256: str, identity: Identity) -> list[C
     return clips
 
 
+def photo_masks(recipe: Recipe, base_sha256: str, identity: Identity) -> dict[str, str]:
+    """Return the URI of each photo's mask by the id of its static clip, or nothing without `sft.masked`."""
+    masks = identity.masks if recipe.sft.masked else []
+    return {clip.clip_id: uri for clip, uri in zip(static_clips(recipe, base_sha256, identity), masks) if uri}
+
+
 def candidate_clips(
     recipe: Recipe, base_sha256: str, prompts: Sequence[Prompt], identity: Identity, adapter: AdapterFile, step: int
 ) -> list[Clip]:

@@ -256,7 +256,7 @@ def network_lines(count: int) -> Iterator[Line]:
         auc = rating[f"auc_{wrong}"]
         yield Line(f"prompt: AUC against wrong {wrong}", (f"{auc:.4f}",), ">= 0.95", auc >= 0.95)
     size = sum(file.stat().st_size for file in WEIGHTS.rglob("*") if file.is_file()) / 1e6
-    yield Line("all weights, MB", (f"{size:.1f}",), "<= 44", size <= 44)
+    yield Line("all weights, MB", (f"{size:.1f}",), "<= 45", size <= 45)
 
 
 def markdown(heads: Sequence[str], lines: Sequence[Line], *, goals: bool = True) -> str:

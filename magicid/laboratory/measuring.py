@@ -44,6 +44,10 @@ class Measuring:
         """
         return list(self._pool.map(_embed_photos, photos))
 
+    def landmarks(self, photos: Frames) -> NDArray[np.float32]:
+        """Return the landmarks (P, 5, 2) of each photo's largest face in pixels, with NaN where there is none."""
+        return self._pool.submit(_find_landmarks, photos).result()
+
     def rewards(
         self, clips: Sequence[ScoredClip], videos: Sequence[Video], kinds: Kinds, rates_still_copies: bool = True
     ) -> Iterator[ScoredClip]:
@@ -98,6 +102,12 @@ def _embed_photos(photos: Frames) -> tuple[NDArray[np.float32], NDArray[np.float
     if for_reward is None or for_metric is None:
         raise RewardError("no face was found in a person's photos", "use a recipe with the face world's recognisers")
     return for_reward, for_metric
+
+
+def _find_landmarks(photos: Frames) -> NDArray[np.float32]:
+    identity = _rewards[FaceSimilarity.name]
+    assert isinstance(identity, FaceSimilarity)
+    return identity.network.largest(photos)[1]
 
 
 def _score_rewards(

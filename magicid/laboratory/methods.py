@@ -78,6 +78,7 @@ class Plan:
         lengths: Additional clip lengths to evaluate, in frames. They reproduce figure 2a of the MagicID paper.
         overrides: Recipe overrides, by dotted key, that apply to the whole plan.
         paper_sft: Whether `sft_steps` also applies to the paper's SFT, in which all photos share one caption.
+        one_room: Whether each person's photos all show one room and have no captions.
     """
 
     variants: tuple[Variant, ...]
@@ -94,6 +95,7 @@ class Plan:
     lengths: tuple[int, ...] = ()
     overrides: Mapping[str, Any] = field(default_factory=dict)
     paper_sft: bool = True
+    one_room: bool = False
 
 
 WHOLE_FRAMES: Mapping[str, Any] = {
@@ -111,6 +113,11 @@ ONE_ROUND: Mapping[str, Any] = {
     "hpo.steps": 60, "hpo.validate_every": 30,
 }  # fmt: skip
 """Overrides for one HPO round of 60 steps and 20 base model clips, which the ablations call the short schedule."""
+
+UNMASKED: Mapping[str, Any] = {
+    "sft.masked": False, "sft.steps": 40, "sft.frames": 0, "sft.picture_shift": 0.0, "hpo.face_max_noise": 0.9,
+}  # fmt: skip
+"""Overrides for the settings that `demo` has in version 0.3.0, with SFT on whole photos."""
 
 PREFERENCES: Mapping[str, Any] = {
     **ONE_ROUND,
@@ -272,6 +279,7 @@ DEV_LOSSES = Plan(
     sft_steps=(180,),
     paper_sft=False,
     overrides={
+        **UNMASKED,
         "prompts.training": 20, "repository.trained_clips": 36, "repository.base_clips": 4, "sft.steps": 60,
         "hpo.steps": 120, "hpo.validate_every": 60, "hpo.learning_rate": 1e-3, "hpo.pair_every": 1,
         "hpo.motion_guidance": 0.0,
@@ -288,21 +296,32 @@ DEV_PARTS = Plan(
         Variant("no_face_loss", {"hpo.likeness": 0.0}, named=False),
     ),
     hpo_steps=(180,),
+    overrides=UNMASKED,
 )
 
 # SFT as in the GPU recipes, with nearly all steps on single frames.
 DEV_SINGLE_FRAMES = Plan(
     variants=(Variant("hpo"),),
     hpo_steps=(180,),
-    overrides={"sft.steps": 200, "sft.pictures": 0.96, "sft.picture_shift": 1.0},
+    overrides={**UNMASKED, "sft.steps": 200, "sft.pictures": 0.96, "sft.picture_shift": 1.0},
 )
 
 # Sampling as with Wan, whose classifier-free guidance has a negative prompt that describes a still picture.
 DEV_TRUE_CFG = Plan(
     variants=(Variant("hpo"), NO_GUIDANCE),
     hpo_steps=(180,),
-    overrides={"sampling.guidance_scale": 1.0, "sampling.true_cfg_scale": 3.0, "sampling.negative_prompt": "a person"},
+    overrides={
+        **UNMASKED,
+        "sampling.guidance_scale": 1.0,
+        "sampling.true_cfg_scale": 3.0,
+        "sampling.negative_prompt": "a person",
+    },
 )
+
+# Masked SFT, and the same on uncaptioned photos of one room, with and without masks.
+DEV_MASKS = Plan(variants=(Variant("hpo"),), hpo_steps=(180,))
+DEV_ONE_ROOM = dataclasses.replace(DEV_MASKS, one_room=True)
+DEV_ONE_ROOM_UNMASKED = dataclasses.replace(DEV_ONE_ROOM, overrides={"sft.masked": False})
 
 # The main result: the recipe as a run trains it, with checkpoint selection and further rounds.
 RECIPE = Plan(
@@ -416,6 +435,9 @@ PLANS = {
     "dev-parts": DEV_PARTS,
     "dev-single-frames": DEV_SINGLE_FRAMES,
     "dev-true-cfg": DEV_TRUE_CFG,
+    "dev-masks": DEV_MASKS,
+    "dev-one-room": DEV_ONE_ROOM,
+    "dev-one-room-unmasked": DEV_ONE_ROOM_UNMASKED,
     "recipe": RECIPE,
     "cheaper": CHEAPER,
     "likeness": LIKENESS,

@@ -6,7 +6,7 @@ None of the shipped networks was trained on these people.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 from numpy.typing import NDArray
@@ -51,6 +51,14 @@ def people(group: str, count: int, photos: int = 6) -> list[StudySubject]:
         captions = tuple(language.caption(None, place, class_word=CLASS_WORD) for place in photo_places(photos, seed))
         subjects.append(StudySubject(f"{group}-{i}", render_photos(look, photos, seed), captions, look))
     return subjects
+
+
+def in_one_room(person: StudySubject) -> StudySubject:
+    """Return the person with as many other photos, which all show the kitchen and whose captions name no place."""
+    count, (_, kitchen) = len(person.photos), language.parse("a person in the kitchen")
+    drawn = count * len(language.PLACES)  # Consecutive photos cycle through the places.
+    photos = render_photos(person.look, drawn, SEED)[photo_places(drawn, SEED) == kitchen]
+    return replace(person, photos=photos, captions=(f"a {CLASS_WORD}",) * len(photos))
 
 
 def acting(person: StudySubject, prompts: Sequence[str], seeds: Sequence[int]) -> NDArray[np.uint8]:

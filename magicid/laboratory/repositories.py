@@ -10,7 +10,9 @@ import io
 from collections.abc import Sequence
 from typing import NamedTuple
 
+import numpy as np
 from PIL import Image
+from torch import Tensor
 
 from magicid import adapters, storage
 from magicid.backbones.pipeline import PipelineBackbone
@@ -22,6 +24,7 @@ from magicid.errors import GenerationError
 from magicid.laboratory.measuring import Measuring
 from magicid.laboratory.people import CLASS_WORD, StudySubject
 from magicid.laboratory.training import Say
+from magicid.people.masks import store_head_mask
 from magicid.recipe import STANDARD, Recipe
 from magicid.recipe.needed import rates_still_copies
 from magicid.rewards.built_in import OpticalFlow
@@ -30,6 +33,7 @@ from magicid.rewards.scoring import with_motion
 from magicid.runs.directory import Run, photo_uri
 from magicid.schema import Clip, Identity, ScoredClip
 from magicid.training.lora import LoraState
+from magicid.training.sft import read_masks
 
 _STANDARD_MODE = {"repository.quality": STANDARD, "evaluation.quality": STANDARD}  # A study never uses fast mode.
 
@@ -72,7 +76,21 @@ class Repositories:
             png = io.BytesIO()
             Image.fromarray(photo).save(png, "PNG")
             storage.write_bytes(self.run.path(uri), png.getvalue())
-        return Identity(person.name, "", uris, CLASS_WORD, references=references, captions=list(person.captions))
+        masks = self._store_masks(person, uris) if self.backbone.recipe.sft.masked else []
+        return Identity(
+            person.name, "", uris, CLASS_WORD, references=references, captions=list(person.captions), masks=masks
+        )
+
+    def _store_masks(self, person: StudySubject, photo_uris: Sequence[str]) -> list[str]:
+        return [
+            "" if np.isnan(landmarks).any() else store_head_mask(self.run.location, uri, landmarks, *photo.shape[:2])
+            for uri, photo, landmarks in zip(photo_uris, person.photos, self._measuring.landmarks(person.photos))
+        ]
+
+    def photo_masks(self, settings: Recipe, identity: Identity) -> dict[str, Tensor]:
+        """Return the masks of the person's photo clips by clip id, for `train_sft`."""
+        uris = wanted.photo_masks(settings, self.backbone.base_sha256, identity)
+        return read_masks(self.run.location, [{"clip_id": name, "mask_uri": uri} for name, uri in uris.items()])
 
     def photo_clips(self, settings: Recipe, identity: Identity) -> list[Clip]:
         """Return the static clips of the person's photos, without rewards."""

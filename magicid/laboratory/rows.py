@@ -71,7 +71,14 @@ class Rows:
         if file.exists():
             return
         samples = [
-            Sample(clip.frames, self._fps, clip.prompt, self._references[clip.person.name], list(clip.person.photos))
+            Sample(
+                clip.frames,
+                self._fps,
+                clip.prompt,
+                self._references[clip.person.name],
+                list(clip.person.photos),
+                look=clip.person.look,
+            )
             for clip in clips
         ]
         rows = [

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 
 import numpy as np
@@ -27,7 +27,7 @@ from magicid.errors import RecipeError
 from magicid.laboratory.clips import Sampler
 from magicid.laboratory.measuring import Measuring
 from magicid.laboratory.methods import TOKENS_COUNT, TOKENS_RATE, Plan, Variant
-from magicid.laboratory.people import CLASS_WORD, StudySubject, acting, heldout_prompts, people
+from magicid.laboratory.people import CLASS_WORD, StudySubject, acting, heldout_prompts, in_one_room, people
 from magicid.laboratory.repositories import Repositories, captions_of
 from magicid.laboratory.rounds import Rounds
 from magicid.laboratory.rows import Asked, Rows
@@ -83,6 +83,8 @@ class Study:
         self.prompts = heldout[: plan.prompts]
         self.seeds = [recipe.evaluation.seed + i for i in range(plan.prompts)]
         self.people = people(plan.group, plan.people)
+        if plan.one_room:
+            self.people = [in_one_room(person) for person in self.people]
         embeddings = measuring.references([person.photos for person in self.people])
         self.references = {person.name: pair for person, pair in zip(self.people, embeddings)}
         self.rows = Rows(
@@ -183,19 +185,22 @@ class Study:
         for start in starts:
             by_data.setdefault((start.moving, start.captions, start.pictures, start.picture_shift), []).append(start)
         for (moving, captions, pictures, picture_shift), sharing in sorted(by_data.items()):
+            masks: dict[str, Tensor] = {}
             if moving:
                 examples = [self._moving_examples(person, captions, moving) for person in self.people]
             else:
-                examples = [self._photo_examples(repositories, identity, captions) for identity in identities]
+                settings = self.recipe.with_overrides({"sft.captions": captions})
+                examples = [self._photo_examples(repositories, identity, settings) for identity in identities]
+                for identity in identities:
+                    masks |= repositories.photo_masks(settings, identity)
             method = Start(captions, 0, moving=moving).method
             steps = [start.steps for start in sharing]
-            trained = self._train_sft(method, examples, self.plan.sft_steps, steps, pictures, picture_shift)
+            trained = self._train_sft(method, examples, self.plan.sft_steps, steps, pictures, picture_shift, masks)
             adapters |= {start: trained[start.steps] for start in sharing}
         return adapters
 
-    def _photo_examples(self, repositories: Repositories, identity: Identity, captions: bool) -> Examples:
+    def _photo_examples(self, repositories: Repositories, identity: Identity, settings: Recipe) -> Examples:
         """Return the SFT data that a run makes from a person's photos."""
-        settings = self.recipe.with_overrides({"sft.captions": captions})
         photo_clips = repositories.photo_clips(settings, identity)
         clips, texts = read_examples(repositories.run.location, map(vars, photo_clips), settings.sft)
         return Examples(torch.stack(list(clips.values())), list(texts.values()), list(clips))
@@ -246,6 +251,7 @@ class Study:
         starts: Sequence[int] = (),
         pictures: float = 0.0,
         picture_shift: float = 0.0,
+        masks: Mapping[str, Tensor] | None = None,
     ) -> dict[int, list[LoraState]]:
         """Train and evaluate an SFT adapter for each person, or load the saved adapters if the results already exist.
 
@@ -255,6 +261,7 @@ class Study:
             at: The steps after which the adapters are evaluated.
             starts: The steps from which preference training will continue. They are evaluated too.
             pictures, picture_shift: The values of the recipe keys with these names in the section `sft`.
+            masks: The masks of all people's photos, by clip id. Without them, the training is unmasked.
 
         Returns:
             For each step in `starts`, one adapter per person. Other evaluated steps may be included.
@@ -272,8 +279,8 @@ class Study:
                 return {
                     s: [{key: stack[key][k] for key in stack} for k in person_indices] for s, stack in saved.items()
                 }
-        settings = self.recipe.sft.model_copy(update=changes)
-        train = self._train_tokens if method == "magicme" else self._trainer.sft
+        settings = self.recipe.sft.model_copy(update={**changes, "masked": bool(masks)})
+        train = self._train_tokens if method == "magicme" else partial(self._trainer.sft, masks=masks)
         trained = [
             train(f"{method} of {person.name}", clips, texts, settings, at, ids)
             for person, (clips, texts, ids) in zip(self.people, examples)

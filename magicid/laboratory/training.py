@@ -23,7 +23,6 @@ from magicid.training.likeness import Followed, likeness_gradients
 from magicid.training.loop import TrainingResult
 from magicid.training.lora import LoraState
 from magicid.training.losses.base import TrainingContext
-from magicid.training.losses.face_identity import MAX_NOISE
 from magicid.training.objective import RoundData, build_objective
 from magicid.training.pairs import PairTensors, visits_of_step
 from magicid.training.sft import train_sft
@@ -120,10 +119,11 @@ class Trainer:
         sft: recipe.Sft,
         at: Sequence[int],
         ids: Sequence[str] = (),
+        masks: Mapping[str, Tensor] | None = None,
     ) -> dict[int, LoraState]:
         """Run SFT on the latents (N, C, F, H, W) of N clips, with one text embedding per clip.
 
-        The clips' `ids` decide their training noise. By default, they are made from `name`.
+        The clips' `ids` decide their training noise. By default, they are made from `name`. `masks` are keyed by them.
 
         Returns:
             A snapshot of the adapter after each step in `at`, keyed by step.
@@ -132,7 +132,7 @@ class Trainer:
         sft = sft.model_copy(update={"steps": max(at)})
         data = dict(zip(ids, clips)), dict(zip(ids, texts))
         return self._train_with_snapshots(
-            name, at, partial(train_sft, self.engine, self.backbone, *data, sft, self.settings.trainer)
+            name, at, partial(train_sft, self.engine, self.backbone, *data, sft, self.settings.trainer, masks=masks)
         )
 
     def hpo_round(
@@ -198,7 +198,7 @@ class Trainer:
         for step in range(hpo.steps):
             visits = visits_of_step(list(followed.clips), hpo.batch_size, hpo.seed, step)
             sums = likeness_gradients(
-                engine, self.backbone, followed, [(visit, 1.0) for visit in visits], hpo, (0.0, MAX_NOISE),
+                engine, self.backbone, followed, [(visit, 1.0) for visit in visits], hpo, (0.0, hpo.face_max_noise),
                 self.settings.trainer.shift, self.settings.sampling.guidance_scale,
             )  # fmt: skip
             engine.step(rate_factor(hpo, step))

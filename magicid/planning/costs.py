@@ -124,7 +124,7 @@ class Costs:
         return self.recipe.hpo.batch_size * 2 * clip
 
     def _own_clip_loss(self) -> float:
-        """Return the FLOPs of a batch of the face-identity and hold losses, which use `hpo.face_frames` frames.
+        """Return the FLOPs of a batch of the face-identity and reference losses, which use `hpo.face_frames` frames.
 
         A clip takes one training pass and one forward pass of the reference. The motion guidance adds a forward pass of
         the base model, which is counted for every person.

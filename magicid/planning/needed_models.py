@@ -16,7 +16,7 @@ def model_locations(recipe: Recipe) -> dict[str, str]:
     if recipe.uses_segmenter:
         locations["sft.segmenter"] = recipe.sft.segmenter
     if recipe.evaluation.clips:
-        keys = ("identity", "motion", "pose", "clip", "video", "classifier")
+        keys = ("identity", "motion", "pose", "clip", "video", "classifier", "traits")
         locations |= {f"evaluation.{key}": getattr(recipe.evaluation, key) for key in keys}
     if recipe.makes_fast_clips:
         locations["fast.lora"] = recipe.fast.lora

@@ -186,7 +186,8 @@ def _sft(costs: Costs, device: torch.device) -> tuple[Call, int]:
 
     def call(frames: int) -> tuple[float, float]:
         clip = first_frames(torch.randn(_shape(backbone, frames)), settings.frames, backbone.model.frame_step)
-        done = train_sft(engine, backbone, {"photo": clip}, {"photo": text}, settings, recipe.trainer)
+        masks = {"photo": torch.rand(clip.shape[-2:])} if settings.masked else None
+        done = train_sft(engine, backbone, {"photo": clip}, {"photo": text}, settings, recipe.trainer, masks=masks)
         return 1 / done.history[-1]["steps_per_second"], _part_flops("sft", costs)
 
     return call, backbone.latent_shape()[1]

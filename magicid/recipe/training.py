@@ -13,6 +13,7 @@ from magicid.recipe.section import Section
 # The number of leading frames that the face-identity loss decodes. Later frames cost more, because decoding a frame
 # requires all earlier ones.
 FACE_LOSS_FRAMES = 9
+FACE_MAX_NOISE = 0.9  # Above this noise level, the predicted clip is usually too blurred to recognise a face.
 
 
 class Lora(Section):
@@ -77,7 +78,8 @@ class Sft(Section):
     masked: Annotated[bool, AddedLater()] = Field(
         False,
         description="Learn only the person from each photo. Outside the person's mask, the target is the base model's "
-        "prediction. Masks are untested on real video weights.",
+        "prediction. All steps then train on single frames, and `pictures` decides only their noise levels. "
+        "Masks are untested on real video weights.",
     )
     segmenter: Annotated[str, AddedLater(), NotHashed(Hash.CHECKPOINT)] = Field(
         "",
@@ -112,6 +114,11 @@ class Sft(Section):
         "has a finished version gets no preview.",
     )
 
+    @property
+    def trained_frames(self) -> int:
+        """The frames per photo outside the steps of `pictures`: 1 with masks, and otherwise `frames`."""
+        return 1 if self.masked else self.frames
+
 
 SFT_KEYS_WITHOUT_EFFECT = tuple(sorted(Sft.never_hashed(Hash.RECIPE)))  # a released name
 
@@ -145,14 +152,16 @@ class Hpo(Section):
     hold: Annotated[float, NotHashed(Hash.CHECKPOINT, when=lambda hpo: not hpo.trains_on_own_clips)] = Field(
         1.0,
         ge=0,
-        description="Weight of the loss that keeps the prediction for those clips close to the reference adapter's.",
+        description="Weight of the reference loss, which keeps the prediction for those clips close to the reference "
+        "adapter's.",
     )
     motion_guidance: Annotated[float, AddedLater()] = Field(
         0.0,
         ge=0,
-        description="Maximum weight of the motion guidance, which changes the target of the loss `hold`. The weight is "
+        description="Maximum weight of the motion guidance, which changes the reference loss's target. The weight is "
         "0 if a round's starting adapter keeps at least 90% of the base model's motion, and rises linearly to this "
-        "value at 50%. Above 0, checkpoint selection also compares with the base model. The paper uses 0.",
+        "value at 50%. It shrinks if noise could explain the lost motion. "
+        "Above 0, checkpoint selection also compares with the base model. The paper uses 0.",
     )
     pair_every: Annotated[int, AddedLater()] = Field(
         1,
@@ -164,7 +173,13 @@ class Hpo(Section):
         0,
         ge=0,
         description="Number of leading frames of a clip that the transformer processes for the face-identity and "
-        "hold losses. The face-identity loss decodes only the first nine. 0 uses the whole clip.",
+        "reference losses. The face-identity loss decodes only the first nine. 0 uses the whole clip.",
+    )
+    face_max_noise: Annotated[float, AddedLater()] = Field(
+        FACE_MAX_NOISE,
+        gt=0.1,
+        le=1,
+        description="Highest noise level at which the face-identity loss trains, together with the reference loss.",
     )
     error_level: Annotated[float, AddedLater()] = Field(
         0.0,

@@ -73,7 +73,7 @@ _HPO = (
     Group(
         "Gradient norm of each loss term",
         ("pair_gradient_norm", "face_gradient_norm"),
-        "The face norm includes the hold loss. The pair norm is averaged over the steps that train on pairs.",
+        "The face norm includes the reference loss. The pair norm is averaged over the steps that train on pairs.",
         None,
         (0, 0),
     ),

@@ -168,7 +168,9 @@ def train_hpo(
     inputs: dict[str, object] = {"hold": [list(hold.clips), hold.motion_weight]} if hold else {}
     clips, frame_step = (hold.own_clips, hold.frame_step) if hold else ({}, 1)
     if followed:
-        face = FaceIdentityLoss(settings.likeness, followed.likeness, followed.person, settings.seed)
+        face = FaceIdentityLoss(
+            settings.likeness, followed.likeness, followed.person, settings.seed, settings.face_max_noise
+        )
         inputs["followed"] = list(followed.clips)
         if face.usable_noise(trainer.noise_range):
             losses, clips, frame_step = [face, *losses], followed.clips, followed.likeness.temporal

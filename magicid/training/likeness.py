@@ -10,11 +10,12 @@ from torch import Tensor
 
 from magicid import recipe
 from magicid.backbones.base import VideoBackbone
+from magicid.recipe.training import FACE_MAX_NOISE
 from magicid.rewards.likeness import Likeness
 from magicid.training.engine import Engine
 from magicid.training.losses.base import TrainingContext
 from magicid.training.losses.clip_loss import ClipLosses
-from magicid.training.losses.face_identity import MAX_NOISE, FaceIdentityLoss, noise_with_faces
+from magicid.training.losses.face_identity import FaceIdentityLoss, noise_with_faces
 from magicid.training.losses.reference import ReferenceLoss
 from magicid.training.own_clips import OwnClip
 from magicid.training.pairs import Visit
@@ -44,7 +45,7 @@ def levels_with_faces(trainer: recipe.Trainer) -> tuple[float, float] | None:
 
     Noise levels above `MOST_NOISE` are cut off. The result is None if the remaining range is at most 0.1 wide.
     """
-    return noise_with_faces(trainer.noise_range, MAX_NOISE)
+    return noise_with_faces(trainer.noise_range, FACE_MAX_NOISE)
 
 
 def likeness_gradients(

@@ -56,7 +56,7 @@ def build_objective(context: TrainingContext, data: RoundData) -> Objective:
     losses: list[ClipLoss] = []
     hashed_inputs: dict[str, object] = {}  # Stored checkpoints fix its keys.
     if data.clips and hpo.likeness:
-        losses.append(FaceIdentityLoss(hpo.likeness, *data.load_face(), hpo.seed))
+        losses.append(FaceIdentityLoss(hpo.likeness, *data.load_face(), hpo.seed, hpo.face_max_noise))
         hashed_inputs["followed"] = list(data.clips)
     is_guided = bool(data.clips and hpo.hold and hpo.motion_guidance)
     losses.append(ReferenceLoss(hpo.hold, data.motion_weight if is_guided else None))

@@ -1,24 +1,29 @@
 """Supervised fine-tuning (SFT), which trains a LoRA to reconstruct the reference photos as static clips.
 
-The paper trains for 1000 steps.
+The paper trains on whole photos for 1000 steps. With masks, the photo is the target only on the person, and the base
+model's prediction is the target elsewhere, so that the adapter does not learn the photos' background.
 """
 
 from __future__ import annotations
 
+import io
 import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import nullcontext
 from typing import Any, TypeVar
 
+import numpy as np
 import torch
+from PIL import Image
 from torch import Tensor
+from torch.nn import functional as F
 
 from magicid import recipe
 from magicid.backbones.base import TextEmbeddings, VideoBackbone, stack_text
 from magicid.backbones.token_parallel import unsplit
 from magicid.errors import TrainingError
 from magicid.recipe.hashing import Hash
-from magicid.storage import sha256_bytes, sha256_json
+from magicid.storage import join, read_bytes, sha256_bytes, sha256_json
 from magicid.training.checkpoint import CheckpointStore
 from magicid.training.engine import Engine
 from magicid.training.loop import (
@@ -30,6 +35,7 @@ from magicid.training.loop import (
     to_device,
     velocity_errors,
 )
+from magicid.training.losses.masked_reconstruction import masked_errors
 from magicid.training.pairs import Visit, draws, first_frames, read_latents, read_text, visits_of_step
 from magicid.video_models.base import VideoModel
 
@@ -45,6 +51,7 @@ def train_sft(
     trainer: recipe.Trainer,
     checkpoints: CheckpointStore | None = None,
     *,
+    masks: Mapping[str, Tensor] | None = None,
     on_log: Callable[[LogRow], None] = lambda row: None,
     on_step: Callable[[int], None] = lambda step: None,
     on_start: Callable[[], None] = lambda: None,
@@ -57,6 +64,8 @@ def train_sft(
     Args:
         clips: the latents (C, F, H, W) of each photo, keyed by clip id. H and W may differ between photos.
         texts: the caption embeddings, keyed by clip id, with batch dimension 1.
+        masks: the photos' weights (height, width) from 0 to 1, keyed by clip id, at any resolution. A photo without a
+            mask is learned whole.
         on_log: called on rank 0 with a log row every `trainer.log_every` steps.
         on_step: called on every worker after each step, with the number of steps done.
         on_start: called on every worker while the LoRA is untrained, and therefore not if the training resumes.
@@ -67,9 +76,9 @@ def train_sft(
     """
     if not clips:
         raise TrainingError("there are no photo clips to train on", "check the identity's photos")
-    progress = Progress(
-        engine, checkpoints, trainer, settings.seed, settings_sha256=_settings_sha256(settings, trainer, clips, texts)
-    )
+    masks = {name: _latent_mask(masks.get(name), latents) for name, latents in clips.items()} if masks else {}
+    settings_sha256 = _settings_sha256(settings, trainer, clips, texts, masks)
+    progress = Progress(engine, checkpoints, trainer, settings.seed, settings_sha256)
     start = progress.begin(
         None, learning_rate=settings.learning_rate, weight_decay=settings.weight_decay, max_grad_norm=1.0
     )
@@ -83,15 +92,19 @@ def train_sft(
         shift = (settings.picture_shift or trainer.shift) if is_picture_step(settings, step) else trainer.shift
         sums = torch.zeros(1, dtype=torch.float64)
         # A single frame has too few tokens to gain from splitting them, so the workers divide the batch instead.
-        with unsplit(engine.transformer) if is_picture_step(settings, step) else nullcontext():
-            for part in progress.shares(batch, lambda visit: clips[visit.pair_id].shape):
-                clean = torch.stack([step_latents[visit.pair_id].float() for visit, _ in part]).to(device)
-                keys = [(visit.pair_id, visit.number) for visit, _ in part]
+        with unsplit(engine.transformer) if _has_single_frames(settings, step) else nullcontext():
+            for micro_batch in progress.shares(batch, lambda visit: clips[visit.pair_id].shape):
+                clean = torch.stack([step_latents[visit.pair_id].float() for visit, _ in micro_batch]).to(device)
+                keys = [(visit.pair_id, visit.number) for visit, _ in micro_batch]
                 drawn = draws(settings.seed, keys, clean.shape[1:], shift, trainer.noise_range)
                 noise, sigma = drawn.noise.to(device), drawn.sigma.to(device)
-                captions = to_device(stack_text([texts[visit.pair_id] for visit, _ in part]), device)
-                loss = velocity_errors(engine, backbone, clean, noise, sigma, captions, settings.guidance_scale)
-                weights = torch.tensor([weight for _, weight in part], device=device)
+                captions = to_device(stack_text([texts[visit.pair_id] for visit, _ in micro_batch]), device)
+                inputs = (engine, backbone, clean, noise, sigma, captions, settings.guidance_scale)
+                if masks:  # also for a whole photo, because ZeRO-3 needs the same passes on all workers
+                    loss = masked_errors(*inputs, torch.stack([masks[name] for name, _ in keys]).to(device))
+                else:
+                    loss = velocity_errors(*inputs)
+                weights = torch.tensor([weight for _, weight in micro_batch], device=device)
                 engine.backward((loss * weights).sum(), engine.world_size / settings.batch_size)
                 sums[0] += float((loss.detach() * weights).sum())
             (mean,) = progress.agree(sums / settings.batch_size, step).tolist()
@@ -124,8 +137,28 @@ def read_examples(
     return clips, texts
 
 
+def read_masks(run: str, examples: Iterable[Mapping[str, Any]]) -> dict[str, Tensor]:
+    """Return the `masks` for `train_sft`, from the examples that have a `mask_uri`. Raises StorageError."""
+    masks = {}
+    for example in examples:
+        if uri := example.get("mask_uri"):
+            with Image.open(io.BytesIO(read_bytes(join(run, uri)))) as image:
+                masks[example["clip_id"]] = torch.from_numpy(np.array(image)) / 255
+    return masks
+
+
+def _latent_mask(mask_HW: Tensor | None, latents_CFHW: Tensor) -> Tensor:
+    """Average a mask down to the latents' size (1, 1, H, W), which depends on the VAE. None gives all ones."""
+    height, width = latents_CFHW.shape[-2:]
+    return F.adaptive_avg_pool2d(torch.ones(1, 1, 1, 1) if mask_HW is None else mask_HW[None, None], (height, width))
+
+
+def _has_single_frames(settings: recipe.Sft, step: int) -> bool:
+    return settings.trained_frames == 1 or is_picture_step(settings, step)
+
+
 def is_picture_step(settings: recipe.Sft, step: int) -> bool:
-    """Return whether a step (counted from 0) trains on single frames.
+    """Return whether a step (counted from 0) trains on single frames, with the noise of `picture_shift`.
 
     `settings.pictures` is the fraction of such steps, which are spread evenly over the training. With
     `settings.frames = 1`, all steps do.
@@ -134,8 +167,8 @@ def is_picture_step(settings: recipe.Sft, step: int) -> bool:
 
 
 def shown_in_step(clips: Mapping[K, Tensor], settings: recipe.Sft, step: int) -> Mapping[K, Tensor]:
-    """Return the latents that a step trains on: whole clips, or the first latent frame of each in a picture step."""
-    if is_picture_step(settings, step):
+    """Return the latents that a step trains on: whole clips, or the first latent frame of each."""
+    if _has_single_frames(settings, step):
         return {name: latents[..., :1, :, :] for name, latents in clips.items()}
     return clips
 
@@ -150,8 +183,9 @@ def _settings_sha256(
     trainer: recipe.Trainer,
     clips: Mapping[str, Tensor],
     texts: Mapping[str, TextEmbeddings],
+    masks: Mapping[str, Tensor],
 ) -> str:
-    content = dict(clips)
+    content = dict(clips) | {f"{clip_id}/photo mask": mask for clip_id, mask in masks.items()}
     for clip_id in clips:
         content |= {f"{clip_id}/{name}": tensor for name, tensor in texts[clip_id].items()}
     return sha256_json(

@@ -38,7 +38,7 @@ from magicid.training.losses.base import TrainingContext
 from magicid.training.objective import RoundData, build_objective
 from magicid.training.own_clips import OwnClips
 from magicid.training.pairs import PairStore
-from magicid.training.sft import read_examples, train_sft
+from magicid.training.sft import read_examples, read_masks, train_sft
 from ray_jobs import process_limits
 from ray_jobs.training.stills import StillMaker
 from ray_jobs.training.turns import Training
@@ -178,7 +178,7 @@ class TrainingWorker:
         clips, texts = read_examples(self.run.location, task.examples, recipe.sft, self.backbone.model.frame_step)
         result = train_sft(
             self.engine, self.backbone, clips, texts, recipe.sft, recipe.trainer, checkpoints,
-            on_log=monitor.log, on_step=on_step, on_start=on_start,
+            masks=read_masks(self.run.location, task.examples), on_log=monitor.log, on_step=on_step, on_start=on_start,
         )  # fmt: skip
         monitor.between_steps()
         stills.after_expert()

@@ -25,6 +25,7 @@ from magicid.clips.wanted import (
     static_clips,
     trained_clips,
 )
+from magicid.people.masks import store_mask
 from magicid.recipe import Recipe
 from magicid.runs.directory import Run, retention_uri, training_uri
 from magicid.schema import Clip, FaceClip, Identity, Pair, Retention, ScoredClip
@@ -87,7 +88,8 @@ def test_a_production_recipe_runs_on_a_tiny_folder(name: str, tmp_path: Path) ->
 
     worker = TrainingWorker(recipe, run, engine="torch")
     steps: list[int] = []
-    sft_on = [vars(still)]
+    mask = store_mask(run.location, ada.photos[0], 255 * np.tri(96, dtype=np.uint8)) if recipe.sft.masked else ""
+    sft_on = [{**vars(still), "mask_uri": mask}]
     worker.train(Training("ada", "sft", 2, examples=sft_on), lambda step, metrics: steps.append(step))
     sft_uri = training_uri("ada", "sft", WEIGHTS_FILE)
     sft = AdapterFile(sft_uri, storage.sha256_bytes(storage.read_bytes(run.path(sft_uri))))

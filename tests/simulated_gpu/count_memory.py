@@ -30,9 +30,10 @@ from magicid.rewards import FACE_PIXELS
 from magicid.rewards.likeness import MARGIN, Likeness
 from magicid.training import lora
 from magicid.training.engines import create_engine
-from magicid.training.hold import Hold
-from magicid.training.hpo import train_hpo
-from magicid.training.likeness import Followed, OwnClip
+from magicid.training.hpo import optimize
+from magicid.training.losses.base import TrainingContext
+from magicid.training.objective import RoundData, build_objective
+from magicid.training.own_clips import OwnClip
 from magicid.training.pairs import PairTensors
 from serve.replica.sampler import BatchSampler
 from serve.schema import VideoRequest
@@ -135,17 +136,16 @@ def trainer(recipe: Recipe, face_frames: int) -> Peaks:
         tokens = recipe.backbone.max_sequence_length
         text = backbone.model.random_text(backbone.transformer.config, tokens, torch.device("cpu"))
         hpo, reference = recipe.hpo.model_copy(update={"steps": 1}), lora.initial_state(engine.shapes, 0)
-        pairs, face = Pairs(pair=PairTensors("pair", "P_dy", clip, clip, text)), None
+        pairs, clips = Pairs(pair=PairTensors("pair", "P_dy", clip, clip, text)), {}
         if hpo.likeness:
             likeness = Likeness(_backbone(recipe, "vae"), full_size.FullSizeRecogniser())
             landmarks = _largest_face(likeness, recipe, face_frames)
             landmarks[:-4] = np.nan  # The loss then has to use the last latent frame.
-            face = Followed(likeness, {"clip": OwnClip("clip", clip, text, landmarks)}, PERSON)
-        hold = Hold(face.clips, backbone.model.frame_step, 1.0) if hpo.motion_guidance and face else None
-        peaks.count(
-            "HPO",
-            lambda: train_hpo(engine, backbone, pairs, reference, hpo, recipe.trainer, 6.0, followed=face, hold=hold),
-        )
+            clips = {"clip": OwnClip("clip", clip, text, landmarks)}
+        context = TrainingContext(engine, backbone, hpo, recipe.trainer, 6.0)
+        data = RoundData(pairs, clips, backbone.model.frame_step, lambda: (likeness, PERSON), 1.0)
+        objective = build_objective(context, data)
+        peaks.count("HPO", lambda: optimize(context, objective, reference))
     return peaks
 
 

@@ -6,9 +6,10 @@ import torch
 
 from magicid.backbones import load_backbone
 from magicid.training.checkpoint import CheckpointStore
-from magicid.training.hold import Hold
-from magicid.training.hpo import train_hpo
-from magicid.training.likeness import Followed, OwnClip
+from magicid.training.hpo import optimize
+from magicid.training.losses.base import TrainingContext
+from magicid.training.objective import RoundData, build_objective
+from magicid.training.own_clips import OwnClip
 from magicid.training.pairs import PairTensors
 from magicid.training.sft import train_sft
 from ray_jobs.training.worker import TrainingWorker
@@ -33,27 +34,25 @@ def test_training_changes_every_tensor_and_resumes_exactly(folders, tmp_path, na
     engine, backbone = worker.engine, worker.backbone
     backbone.hold(len(backbone.model.experts) - 1)
     winner, loser = torch.randn(2, *backbone.latent_shape())
-    after_sft = train_sft(engine, backbone, {"photo": winner}, {"photo": text}, recipe.sft, recipe.trainer).lora_state
+    after_sft = train_sft(
+        engine,
+        backbone,
+        {"photo": winner},
+        {"photo": text},
+        recipe.sft,
+        recipe.trainer,
+        masks={"photo": torch.rand(32, 32)},
+    ).lora_state
 
     face_clips = {"clip": OwnClip("clip", winner, text, np.stack([LANDMARKS] * 5))}
-    face_loss = Followed(worker._likeness, face_clips, TARGET_EMBEDDING)
-    hold = Hold(face_clips, backbone.model.frame_step, 2.0)
     pairs = Pairs(pair=PairTensors("pair", "P_dy", winner, loser, text))
     checkpoints = CheckpointStore(str(tmp_path), "hpo")
+    context = TrainingContext(engine, backbone, recipe.hpo, recipe.trainer, 6.0)
+    face = worker._likeness, TARGET_EMBEDDING
+    data = RoundData(pairs, face_clips, backbone.model.frame_step, lambda: face, 2.0)
 
     def run_hpo():
-        return train_hpo(
-            engine,
-            backbone,
-            pairs,
-            after_sft,
-            recipe.hpo,
-            recipe.trainer,
-            6.0,
-            checkpoints,
-            followed=face_loss,
-            hold=hold,
-        ).lora_state
+        return optimize(context, build_objective(context, data), after_sft, checkpoints).lora_state
 
     uninterrupted = run_hpo()
     (tmp_path / "hpo-00000002.safetensors").unlink()  # The second run resumes after step 1.

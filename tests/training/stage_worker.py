@@ -88,11 +88,13 @@ def train(kind: str, stage: int, checkpointing: bool) -> dict[str, Tensor]:
 def photos_of_other_shapes(
     engine: Engine, backbone: TinyBackbone, reference: lora.LoraState, trainer: recipe.Trainer
 ) -> dict[str, Tensor]:
-    """Run one SFT step on photos of three shapes, and one HPO step on pairs whose winners have those shapes."""
+    """Run SFT on photos of three shapes, without masks and with one, and HPO on winners of those shapes."""
     clips = {f"photo{n}": torch.randn(s, generator=torch.Generator().manual_seed(n)) for n, s in enumerate(PHOTOS)}
     texts = {name: tiny_text("a") for name in clips}
     sft = recipe.Sft(steps=1, learning_rate=1e-2, batch_size=3)
     tensors = {f"sft/{n}": t for n, t in train_sft(engine, backbone, clips, texts, sft, trainer).lora_state.items()}
+    masked = train_sft(engine, backbone, clips, texts, sft, trainer, masks={"photo1": torch.ones(8, 8).tril()})
+    tensors |= {f"masked/{n}": t for n, t in masked.lora_state.items()}
     pairs, one_step = MemoryPairs(3, 2, photos=PHOTOS), settings().model_copy(update={"steps": 1, "batch_size": 5})
     result = train_hpo(engine, backbone, pairs, reference, one_step, trainer, 6.0)
     return tensors | {f"hpo/{n}": t for n, t in result.lora_state.items()}

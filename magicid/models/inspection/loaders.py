@@ -330,6 +330,7 @@ _CONFIG_CHECKS: dict[str, tuple[Callable[[Mapping[str, Any]], bool], str]] = {
     ),
     "segmenter": (lambda config: config.get("model_type") in ("sam2", "sam2_video"), "a model that is not SAM 2"),
     "pose": (lambda config: config.get("architecture") == "head_pose", "a network that is not a head pose regressor"),
+    "traits": (lambda config: config.get("architecture") == "visible_traits", "a network that reads no visible traits"),
     "clip": (lambda config: config.get("model_type") in CLIP_NETWORKS, "a model that is neither CLIP nor SigLIP"),
     "classifier": (
         lambda config: config.get("architecture") == "action_place_3d",
@@ -354,6 +355,7 @@ _FILE_CHECKS: dict[str, Callable[[Files], None]] = {
     "semantics": _check_vision_language_model,
     "segmenter": _check_segmenter,
     "pose": _check_world_network,
+    "traits": _check_world_network,
     "clip": _check_clip,
     "video": _check_i3d,
     "classifier": _check_world_network,

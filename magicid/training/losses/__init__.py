@@ -1,1 +1,1 @@
-"""The loss terms of HPO, one per module. `magicid.training.objective` lists those that a recipe uses."""
+"""The training losses, one per module. `magicid.training.objective` lists those that HPO uses."""

@@ -20,11 +20,11 @@ from dataclasses import dataclass
 from torch import Tensor
 
 from magicid.errors import TrainingError
+from magicid.recipe.training import FACE_MAX_NOISE
 from magicid.rewards.likeness import Likeness
 from magicid.training.losses.clip_loss import ClipBatch, ClipLoss, NoiseRange, Prediction
 from magicid.training.own_clips import OwnClip
 
-MAX_NOISE = 0.9  # Above this noise level, the predicted clip is too blurred to recognise a face.
 _log = logging.getLogger(__name__)
 
 
@@ -44,7 +44,7 @@ class FaceIdentityLoss(ClipLoss):
     scorer: Likeness
     embedding: Tensor
     seed: int = 0
-    max_noise: float = MAX_NOISE
+    max_noise: float = FACE_MAX_NOISE
 
     def __call__(self, batch: ClipBatch, prediction: Prediction) -> tuple[Tensor, dict[str, Tensor]]:
         """Return each clip's loss and cosine similarity (B,). Raises TrainingError for a clip that is not usable."""

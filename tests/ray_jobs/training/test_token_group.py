@@ -6,13 +6,15 @@ import shutil
 from contextlib import suppress
 from dataclasses import replace
 
+import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
 
 from magicid import adapters, storage
+from magicid.people.masks import store_mask
 from magicid.runs import stills
-from magicid.runs.directory import Run, faces_uri, pairs_uri, retention_uri
+from magicid.runs.directory import Run, faces_uri, pairs_uri, photo_uri, retention_uri
 from magicid.schema import FaceClip, Pair, Retention
 from magicid.training.checkpoint import CheckpointStore
 from magicid.training.loop import SPEED_COLUMN
@@ -34,7 +36,8 @@ SETTINGS = {
     "hpo.validate_every": 2, "trainer.precision": "float32", "trainer.log_every": 1, "trainer.checkpoint_every": 1,
 }  # fmt: skip
 MODELS = {
-    "wan-480p": {"hpo.pair_every": 1},  # Its resumed training needs a pair on each number of workers.
+    # Its resumed training needs a pair on each number of workers. Only unmasked SFT has clips to split.
+    "wan-480p": {"hpo.pair_every": 1, "sft.masked": False},
     "wan22-480p": {"trainer.zero_stage": 0, "trainer.gradient_checkpointing": False, "hpo.batch_size": 2},
     "wan22-5b": {"trainer.zero_stage": 3, "sampling.height": 32, "sampling.width": 96},
 }
@@ -54,7 +57,8 @@ def write_inputs(recipe, run):
         )
         run.write(faces_uri("ada", number), [FaceClip("winner", "winner", photo["text_uri"], [face])], FaceClip)
         run.write(retention_uri("ada", number), [Retention(motion=0.5)], Retention)
-    return replace(SFT, examples=[photo])
+    mask = store_mask(run.location, photo_uri("ada", 1), 255 * np.tri(48, dtype=np.uint8)) if recipe.sft.masked else ""
+    return replace(SFT, examples=[{**photo, "mask_uri": mask}])
 
 
 def train(worker, training, until=None):

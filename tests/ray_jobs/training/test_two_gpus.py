@@ -73,6 +73,7 @@ def test_a_whole_job_trains_on_both_gpus_survives_a_killed_rank_and_equals_one_p
         "backbone.max_sequence_length": 32, "repository.base_clips": 1, "repository.trained_clips": 2,
         "repository.sampling_steps": 0, "selection.min_identity_gap": -2, "hpo.validation_clips": 1,
         "evaluation.clips": 0, "resources.generator.max_size": 1,
+        "sft.masked": False,  # Masked SFT has no clips to split.
     }  # fmt: skip
     people, model = job.write_people(tmp_path, "ada"), tiny_folder("wan-480p", tmp_path / "video")
     arguments = job.on_gpus("wan-480p", people, Path(split.location), model, **settings)
