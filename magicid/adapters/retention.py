@@ -86,7 +86,7 @@ def describe(start: Retention, hpo: Hpo) -> str:
         f"{start.motion:.0%} of the base model's remains, so the guidance weight is {guidance_weight(start, hpo):.2f}"
     )
     if _is_uncertain(start):
-        text += "; it is reduced, because the clips vary too much to be sure of the loss"
+        text += "; it is reduced, because the clips vary too much to confirm that motion was lost"
     if start.is_fast:
         text += (
             "; this was measured in fast mode, but HPO guides the standard model, so check standard videos or set "
@@ -114,9 +114,9 @@ def lost_motion(published: Candidate | None, hpo: Hpo, start: Retention | None =
     if start and start.motion is not None and start.motion >= INTACT_MOTION:
         remedy = "HPO lost the motion, so use the person's overrides to lower hpo.learning_rate or hpo.steps"
     else:
-        remedy = "caption the photos, or use the person's overrides to lower sft.steps"
+        remedy = "review the captions, or use the person's overrides to lower sft.steps"
         if start and _is_uncertain(start):
-            remedy += " or to raise repository.trained_clips, because the loss was too uncertain for full guidance"
+            remedy += " (full guidance needs a surer measurement: raise repository.trained_clips in a new run)"
         else:
             remedy += f" or to raise hpo.motion_guidance (now {hpo.motion_guidance:g})"
             remedy += "" if hpo.hold else " and hpo.hold (now 0)"
@@ -132,8 +132,8 @@ def lost_prompt(published: Candidate | None) -> MagicIDError | None:
         return None
     return MagicIDError(
         f"published, but the adapter keeps only {published.prompt_kept:.0%} of the base model's prompt reward",
-        "look for the photos' background in its clips in report.html; caption the photos, add photos from other "
-        "places or lower sft.steps in the person's overrides, and run `magicid retrain`",
+        "look for the photos' background in its clips in report.html; review the captions and masks, add photos "
+        "from other places or lower sft.steps in the person's overrides, and run `magicid retrain`",
     )
 
 

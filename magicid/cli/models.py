@@ -143,7 +143,10 @@ def fetch(
         raise typer.Exit(1)
     for model in failed:
         feature = OPTIONAL_FEATURES[model.keys[0]]
-        typer.echo(f"warning {model.shown} is missing, so {feature} is unavailable. Runs work without it.", err=True)
+        condition = ", if every photo has a caption" if "rewards.semantics" in model.keys else ""
+        typer.echo(
+            f"warning {model.shown} is missing, so {feature} is unavailable. Runs work without it{condition}.", err=True
+        )
     typer.echo(f"next: magicid check --recipe {recipe_name}")
 
 

@@ -299,7 +299,7 @@ DEV_PARTS = Plan(
     overrides=UNMASKED,
 )
 
-# SFT as in the GPU recipes, with nearly all steps on single frames.
+# Unmasked SFT with the GPU recipes' noise levels, with nearly all steps on single frames.
 DEV_SINGLE_FRAMES = Plan(
     variants=(Variant("hpo"),),
     hpo_steps=(180,),

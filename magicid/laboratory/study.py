@@ -190,6 +190,8 @@ class Study:
                 examples = [self._moving_examples(person, captions, moving) for person in self.people]
             else:
                 settings = self.recipe.with_overrides({"sft.captions": captions})
+                if not sharing:  # the paper's SFT
+                    settings = settings.model_copy(update={"sft": _without_masks(settings.sft)})
                 examples = [self._photo_examples(repositories, identity, settings) for identity in identities]
                 for identity in identities:
                     masks |= repositories.photo_masks(settings, identity)
@@ -279,7 +281,7 @@ class Study:
                 return {
                     s: [{key: stack[key][k] for key in stack} for k in person_indices] for s, stack in saved.items()
                 }
-        settings = self.recipe.sft.model_copy(update={**changes, "masked": bool(masks)})
+        settings = (self.recipe.sft if masks else _without_masks(self.recipe.sft)).model_copy(update=changes)
         train = self._train_tokens if method == "magicme" else partial(self._trainer.sft, masks=masks)
         trained = [
             train(f"{method} of {person.name}", clips, texts, settings, at, ids)
@@ -415,6 +417,11 @@ class Study:
         if method.startswith("sft"):
             return max(self.plan.sft_steps, default=None)
         return self.recipe.sft.steps + max(self.plan.hpo_steps, default=0) if method == "hpo" else None
+
+
+def _without_masks(sft: Sft) -> Sft:
+    """Return the settings of a baseline, which trains on whole clips even if the recipe's SFT is masked."""
+    return sft.model_copy(update={"masked": False, "frames": 0}) if sft.masked else sft
 
 
 def settings_sha256(recipe: Recipe, base_sha256: str, *, steered: bool) -> str:

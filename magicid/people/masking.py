@@ -13,7 +13,7 @@ from magicid.people.user_masks import decode_user_mask, read_user_mask
 from magicid.recipe import Recipe
 from magicid.storage import public_text
 
-_WHOLE_PHOTO = "is trained on without a mask"
+_WHOLE_PHOTO = "has no mask, so SFT uses the whole photo"
 _NO_SEGMENTER = "masks are missing, because the segmenter is unavailable"
 
 

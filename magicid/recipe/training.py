@@ -61,18 +61,20 @@ class Sft(Section):
         0,
         ge=0,
         description="Number of frames to which each photo is repeated. 1 trains on single frames, as DreamBooth "
-        "does; 0 uses `sampling.frames`.",
+        "does; 0 uses `sampling.frames`. Masked SFT always trains on single frames.",
     )
     pictures: Annotated[float, AddedLater(Hash.CHECKPOINT)] = Field(
         0.0,
         ge=0,
         lt=1,
-        description="Fraction of the steps that train on single frames, which are much cheaper. The paper uses 0.",
+        description="Fraction of the steps that use `picture_shift`. They train on single frames, which are much "
+        "cheaper, even without `masked`. The paper uses 0.",
     )
     picture_shift: Annotated[float, AddedLater()] = Field(
         0.0,
         ge=0,
-        description="Shift of the training timesteps in the steps on single frames. With 1, half of those steps are "
+        description="Shift of the training timesteps in the steps of `pictures`, or in all steps if `frames` is 1. "
+        "With a shift of 1, half of those steps are "
         "below noise level 0.5, where facial detail is learned. 0 uses `trainer.shift`.",
     )
     masked: Annotated[bool, AddedLater()] = Field(

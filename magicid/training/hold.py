@@ -33,7 +33,7 @@ class PromptedClip(Protocol):
 
 @dataclass(frozen=True)
 class Hold:
-    """The inputs of the hold loss.
+    """The inputs of the reference loss.
 
     Attributes:
         clips: the reference adapter's clips by id.
@@ -61,7 +61,7 @@ def predict(
         levels, shift: the range and the shift of the noise levels.
 
     Returns:
-        The predicted clean latents (B, C, F, H, W) and the unweighted hold loss (B,). Both carry a gradient.
+        The predicted clean latents (B, C, F, H, W) and the unweighted reference loss (B,). Both carry a gradient.
     """
     loss = ReferenceLoss(settings.hold, hold.motion_weight)
     context = TrainingContext(engine, backbone, settings, recipe.Trainer(shift=shift), guidance_scale)
@@ -73,7 +73,7 @@ def hold_gradients(
     engine: Engine, backbone: VideoBackbone, hold: Hold, part: Sequence[tuple[Visit, float]], settings: recipe.Hpo,
     trainer: recipe.Trainer, guidance_scale: float,
 ) -> Tensor:  # fmt: skip
-    """Accumulate the gradient of the hold loss alone, for a micro-batch to which no face-identity loss applies.
+    """Accumulate the gradient of the reference loss alone, for a micro-batch to which no face-identity loss applies.
 
     `part` lists the clips with their loss weights. Returns the loss's weighted sum, as a float64 CPU tensor (1,).
     """

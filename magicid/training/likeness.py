@@ -65,10 +65,10 @@ def likeness_gradients(
         followed: the face scorer, the person's clips and the person's face embedding.
         part: the clips of the micro-batch, each with its loss weight. All clips must have the same shape.
         levels, shift: the range and the shift of the noise levels.
-        motion_weight: the weight of the motion guidance in the hold loss.
+        motion_weight: the weight of the motion guidance in the reference loss.
 
     Returns:
-        Two weighted sums over the clips, as a float64 CPU tensor: the face similarity (cosine), and the hold loss.
+        Two weighted sums over the clips, as a float64 CPU tensor: the face similarity (cosine), and the reference loss.
 
     Raises:
         TrainingError: a clip has no face that can be decoded within the memory limit. Filter the clips with

@@ -91,7 +91,7 @@ def spoil(manifest: Path) -> None:
     (manifest.parent / "empty.png").write_bytes(b"")
     rows = [
         {**ada, "photos": [*ada["photos"], "99.png"], "captions": [*ada["captions"], ""]},
-        {**bruno, "overrides": {"hpo.steps": 0, "sft.frames": 1}},
+        {**bruno, "overrides": {"hpo.steps": 0, "sft.masked": False}},
         {"id": "empty", "owner": "t", "photos": ["empty.png"]},
         {"id": "ada", "owner": "t", "photos": ada["photos"][:1]},
         {"id": "../escape", "owner": "t", "photos": ada["photos"][:1]},

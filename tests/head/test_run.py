@@ -25,6 +25,7 @@ pytestmark = [pytest.mark.process_timing, pytest.mark.slow, pytest.mark.xdist_gr
 def test_usable_people_are_published_and_bad_inputs_are_reported(finished: Path) -> None:
     run = Run(str(finished))
     assert run.identity_ids() == adapters.list_identities(str(finished)) == ["ada", "bruno"]
+    assert [sum(map(bool, run.identity(name).masks)) for name in ("ada", "bruno")] == [5, 0], "bruno turns masks off"
     reasons = {(r.kind, r.name): r.problem for r in run.read("rejected.parquet", Rejected)}
     assert ("identity", "empty") in reasons
     assert any(name == "../escape" for _, name in reasons)

@@ -120,12 +120,12 @@ def test_further_rounds_train_on_fresh_clips_with_the_current_adapter_as_referen
     plan = Plan(variants=(Variant("hpo", validated=True),), hpo_steps=(), people=1, prompts=1, steered=True)
     with (
         measuring(settings, 1) as pool,
-        mock.patch.object(Trainer, "hpo", autospec=True, side_effect=Trainer.hpo) as hpo,
+        mock.patch.object(Trainer, "hpo_round", autospec=True, side_effect=Trainer.hpo_round) as hpo,
     ):
         rows = Study(plan, 0, settings, pool, tmp_path).run()
     assert {(row.method, row.step) for row in rows} >= {("hpo", 6), ("hpo_steered", 6)}
-    (first_reference, first_pairs), (second_reference, second_pairs) = (call.args[2:4] for call in hpo.call_args_list)
+    (first_reference, first_data), (second_reference, second_data) = (call.args[2:4] for call in hpo.call_args_list)
     assert state_sha256(first_reference) != state_sha256(second_reference)
-    assert not first_pairs.keys() & second_pairs.keys()
+    assert not first_data.pairs.kinds.keys() & second_data.pairs.kinds.keys()
     outcomes = json.loads((tmp_path / "hpo-0006-seed0.json").read_text())["dev-0"]
     assert [[candidate["step"] for candidate in outcome["candidates"]] for outcome in outcomes] == [[0, 1, 2]] * 2

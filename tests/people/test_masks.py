@@ -140,7 +140,7 @@ def test_an_unusable_mask_file_leaves_the_whole_photo(ada, mask, reason):
     person = check(ada)
     assert list(map(bool, person.masks)) == [False, True, True]
     (warning,) = person.warnings
-    assert warning.startswith("ada/01.png is trained on without a mask")
+    assert warning.startswith("ada/01.png has no mask, so SFT uses the whole photo")
     assert reason in warning
 
 
