@@ -67,6 +67,7 @@ def folder(tmp_path_factory):
 def recipe(folder):
     return tiny_recipe(
         "hunyuan-480p", folder, backbone__kind="tests.external_model.hunyuan15:MODEL", repository__base_clips=2,
+        sft__masked=False,  # Whole clips exercise the model's own frame step.
         sft__steps=2, sft__learning_rate=1e-2, hpo__steps=2, hpo__learning_rate=1e-2, hpo__likeness=0.0,
         trainer__precision="float32", lora__alpha=4,
     )  # fmt: skip

@@ -36,7 +36,7 @@ def test_each_group_gets_one_warning() -> None:
 @pytest.mark.process_timing
 def test_shared_photos_are_found_by_path_and_by_content(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     # A worker process takes seconds to start. tests/cli/test_identities.py starts a real one.
-    monkeypatch.setattr(contact_sheet, "ProcessPoolExecutor", lambda workers, context: ThreadPoolExecutor(workers))
+    monkeypatch.setattr(contact_sheet, "ProcessPoolExecutor", lambda workers, *_: ThreadPoolExecutor(workers))
     people = tmp_path / "people.csv"
     people.write_text("id,photos\nada,1.png;2.png;3.png\nbob,1.png;2.png;3.png\n")
     output = cli.invoke(app, ["identities", str(people)], env={"COLUMNS": "200"}).output

@@ -24,7 +24,7 @@ def test_only_a_failed_pass_releases_the_prepared_groups():
 
 @pytest.mark.parametrize(("tries", "groups_started"), [(0, 1), (1, 2)])
 def test_only_a_group_that_never_started_stops_further_groups(monkeypatch, tries, groups_started):
-    idle = IdleGpus(recipe.load("wan-480p"), None, Mock(), lambda _: True)
+    idle = IdleGpus(recipe.load("wan-480p", {"sft.masked": False}), None, Mock(), lambda _: True)
     groups = Mock(gpus=2, train=lambda _, __, on_end, ___: on_end("ada", Ended("failed", tries, 0.0)))
     idle._start, idle._allowance = Mock(return_value=groups), lambda _: 2
     monkeypatch.setattr(idle_gpus, "fit_on_nodes", lambda *_: True)

@@ -75,7 +75,8 @@ def test_real_photos_are_trained_on_without_cropping_the_head(name: str, togethe
         assert (shown > np.minimum(there, [0.3, 0.6, 0.3, 0.3]) - 0.05).all(), "hair, ears and chin"
 
     worker = TrainingWorker(recipe, run, engine="torch")
-    sft_on = [vars(clip) for clip in sorted(photos, key=lambda clip: clip.clip_id)]
+    masks = wanted.photo_masks(recipe, base, ann)
+    sft_on = [{**vars(clip), "mask_uri": masks[clip.clip_id]} for clip in sorted(photos, key=lambda clip: clip.clip_id)]
     worker.train(Training("ann", "sft", 3, examples=sft_on), lambda step, metrics: None)
     run.write("pairs/ann.parquet", [pair_of(photos[0], moving), pair_of(photos[1], moving)], Pair)
     worker.train(Training("ann", "hpo", 1), lambda step, metrics: None)
