@@ -439,6 +439,7 @@ PLANS = {
     "dev-one-room": DEV_ONE_ROOM,
     "dev-one-room-unmasked": DEV_ONE_ROOM_UNMASKED,
     "recipe": RECIPE,
+    "recipe-unmasked": dataclasses.replace(RECIPE, overrides=UNMASKED),
     "cheaper": CHEAPER,
     "likeness": LIKENESS,
     "pairs": PAIRS,
