@@ -18,6 +18,8 @@ from magicid.training.losses.reference import ReferenceLoss
 from magicid.training.own_clips import OwnClip
 from magicid.training.pairs import Visit
 
+__all__ = ["Hold", "PromptedClip", "hold_gradients", "predict"]
+
 
 class PromptedClip(Protocol):
     """A clip of the reference adapter, such as an `OwnClip`."""

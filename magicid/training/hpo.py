@@ -32,6 +32,8 @@ from magicid.training.losses.reference import ReferenceLoss
 from magicid.training.objective import Objective
 from magicid.training.pairs import PairOrder
 
+__all__ = ["FOLLOWED", "Pairs", "optimize", "rate_factor", "train_hpo"]
+
 FOLLOWED = ("likeness", "held")  # a released name for the log columns of the face-identity and reference losses
 
 

@@ -20,6 +20,8 @@ from magicid.training.losses.reference import ReferenceLoss
 from magicid.training.own_clips import OwnClip
 from magicid.training.pairs import Visit
 
+__all__ = ["Followed", "Likeness", "OwnClip", "levels_with_faces", "likeness_gradients", "with_decodable_faces"]
+
 
 @dataclass(frozen=True)
 class Followed:
