@@ -153,6 +153,8 @@ class ScoredClip(Clip):
     extra_errors: dict[str, str] = field(default_factory=dict)
     still_extra_rewards: dict[str, float] = field(default_factory=dict)  # those of its first frame held still
     moving_area: float | None = None  # the fraction of the frame that earns the motion reward; null in older rows
+    extra_features: dict[str, list[float]] = field(default_factory=dict)  # of each `PersonReward`, by name
+    still_extra_features: dict[str, list[float]] = field(default_factory=dict)
 
     def reward(self, name: str) -> float | None:
         """Return a built-in or extra reward, or None if the clip lacks it."""
@@ -222,7 +224,7 @@ class Pair:
 
     pair_id: str
     identity_id: str
-    kind: str  # P_id, P_dy or P_still
+    kind: str  # P_id, P_dy, P_still or P_reward:NAME
     rank: int  # 0 is the pair with the largest identity gap of its kind; of P_still, the clip that moves most
     prompt: str  # the prompt both sides are trained under
     text_uri: str
@@ -322,6 +324,7 @@ class MetricRow:
     model_revision: int = 0  # `VideoModel.revision` of the code that sampled the clip
     definition: str = FRAME_DEFINITION  # which face the face metrics measure
     traits: float | None = None  # 1 if hair, skin, beard and glasses are all the person's, else 0; face world only
+    rewards: dict[str, float] = field(default_factory=dict, hash=False)  # the extra rewards, which training did use
 
 
 T = TypeVar("T")

@@ -59,6 +59,9 @@ def add_metrics(job: Job, person: WaveMember) -> None:
     """Add the evaluation's results to the published adapter's manifest, and mark the person as done."""
     if clip_ids := [clip.clip_id for clip in person.made["evaluation"] if clip.kind == EVALUATION_CLIP]:
         job.call(short_tasks.add_metrics, person.id, person.adapter, "hpo" if person.reference else "sft", clip_ids)
+        if job.recipe.rewards.extra:
+            for change in job.call(short_tasks.reward_changes, person.id, clip_ids):
+                job.accounts.display.say(f"held-out clips of {person.id}: {change}")
     job.accounts.done(person.id)
 
 

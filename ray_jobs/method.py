@@ -17,13 +17,13 @@ from magicid.clips import wanted
 from magicid.errors import SelectionError
 from magicid.people.manifests import ManifestRow
 from magicid.recipe.needed import needs_base_clips
-from magicid.rewards import registry
-from magicid.runs.directory import faces_uri, hpo_folder
-from magicid.schema import Clip
+from magicid.rewards.pair_kinds import describe_pairs
+from magicid.rewards.ranking import REWARD_WARNING
+from magicid.runs.directory import dropped_uri, faces_uri, hpo_folder
+from magicid.schema import Clip, Rejected
 from ray_jobs import measuring, publishing, short_tasks
 from ray_jobs.job import Job
 from ray_jobs.learned_face import stop_if_not_learned
-from ray_jobs.monitoring.progress import describe_pairs
 from ray_jobs.wave_member import WaveMember
 
 
@@ -87,7 +87,7 @@ def clips_for_pairs(job: Job, person: WaveMember) -> list[Clip]:
 
 
 def choose_pairs(job: Job, person: WaveMember) -> None:
-    """Select the round's preference pairs by Pareto dominance, and log their kinds and the lost motion."""
+    """Select the round's preference pairs, and log their kinds, any ineffective reward and the lost motion."""
     if not person.in_hpo:
         return
     clip_ids = [clip.clip_id for clip in [*person.made["photo clips"], *person.made["trained clips"]]]
@@ -100,6 +100,10 @@ def choose_pairs(job: Job, person: WaveMember) -> None:
         return
     listed = describe_pairs(counts)
     job.accounts.display.say(f"pairs of {person.id}{person.round_label}: {listed}")
+    if person.recipe.rewards.extra:
+        for row in job.run.read(dropped_uri(person.id, person.hpo_round), Rejected):
+            if row.kind == REWARD_WARNING:
+                job.accounts.display.say(f"{person.id}{person.round_label}: {row.problem} — {row.action}", "yellow")
     if person.recipe.hpo.motion_guidance:
         outcome = "not corrected, because no clip shows a face in its first frames"
         if job.run.has(faces_uri(person.id, person.hpo_round)):
@@ -136,7 +140,7 @@ def choose_adapter(job: Job, person: WaveMember) -> None:
     follows_sft = person.hpo_round == 1
     sft_competes = follows_sft and rounds.may_fall_back(person.recipe)
     against_base = bool(person.recipe.hpo.motion_guidance)
-    rules = sft_competes, against_base, registry.tolerances(person.recipe)
+    rules = sft_competes, against_base, person.recipe
     choice = job.call(short_tasks.choose_adapter, person.id, round_clips, clip_ids, person.hpo_round, *rules)
     continues_served = bool(person.revision.continues)
     if accepted := rounds.accept(choice, person.recipe.hpo, person.rounds_started, continues_served=continues_served):

@@ -17,7 +17,6 @@ from magicid.adapters.versions import VERSION_LENGTH
 from magicid.clips import wanted
 from magicid.errors import MagicIDError
 from magicid.operations import revisions
-from magicid.rewards import registry
 from magicid.schema import Clip, Retention
 from ray_jobs import short_tasks
 from ray_jobs.job import Job
@@ -98,7 +97,7 @@ def _is_worse(job: Job, person: WaveMember) -> bool:
     if any(generated.isdisjoint(clip_ids) for clip_ids in person.comparison):
         problem = "the new version cannot be compared with the served one, because the clips of one of them failed"
         raise MagicIDError(problem, "see the clips' errors, and run again")
-    return job.call(short_tasks.is_worse, person.id, *person.comparison, registry.tolerances(person.recipe))
+    return job.call(short_tasks.is_worse, person.id, *person.comparison, person.recipe)
 
 
 def _retention(job: Job, person: WaveMember) -> dict[str, float]:

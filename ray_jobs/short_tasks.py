@@ -17,12 +17,15 @@ from magicid.adapters.rounds import Choice, choose, judge, training_data
 from magicid.adapters.versions import VERSION_LENGTH, folder_of
 from magicid.clips.wanted import AdapterFile
 from magicid.errors import AdapterError, SelectionError
-from magicid.evaluation import table
+from magicid.evaluation import extra_rewards, table
 from magicid.operations import revisions
 from magicid.operations.revisions import Revision
 from magicid.recipe import Recipe
+from magicid.rewards import registry
+from magicid.rewards.pair_kinds import count_pairs
+from magicid.rewards.person import with_person_rewards
 from magicid.rewards.scale import reward_rows
-from magicid.rewards.selection import DYNAMIC_PAIR, STATIC_PAIR, with_identity_reward
+from magicid.rewards.selection import with_identity_reward
 from magicid.runs.directory import (
     Run,
     candidates_uri,
@@ -71,9 +74,7 @@ def choose_pairs(run: str, recipe: Recipe, identity_id: str, clip_ids: list[str]
             raise SelectionError(f"no preference pair could be made; {errors[0]}", "then run again")
     if not pairs:
         raise SelectionError("no preference pair could be made", f"see {dropped_uri(identity_id, hpo_round)}")
-    counts = Counter({STATIC_PAIR: 0, DYNAMIC_PAIR: 0})  # always report the paper's two kinds, even if 0
-    counts.update(pair.kind for pair in pairs)
-    return counts
+    return count_pairs(pairs, [reward.name for reward in registry.extra(recipe) if recipe.selection.reward_pairs])
 
 
 def choose_adapter(
@@ -84,7 +85,7 @@ def choose_adapter(
     hpo_round: int = 1,
     starts_from_sft: bool = False,
     against_base: bool = False,
-    tolerances: Mapping[str, float] | None = None,
+    recipe: Recipe | None = None,
 ) -> Choice | None:
     """Choose a round's best candidate by the rewards of its validation clips, and store the scores of all candidates.
 
@@ -94,7 +95,7 @@ def choose_adapter(
         round_clips: the ids of the clips of the base model and of the adapter from which the round started.
         kept: the ids of each checkpoint's validation clips, by HPO step. Their scores must already be stored.
         starts_from_sft, against_base: see `rounds.choose`.
-        tolerances: see `rounds.judge`.
+        recipe: the person's recipe. Without it, no extra reward counts.
 
     Raises:
         StorageError: rows cannot be read or written.
@@ -107,7 +108,7 @@ def choose_adapter(
 
     judged = stored(hpo_round)
     if kept and not judged:
-        scored = _clip_reader(directory, identity_id)
+        scored, tolerances = _clip_reader(directory, identity_id, recipe), _tolerances(recipe)
         judged = judge(scored(round_clips), {step: scored(names) for step, names in kept.items()}, tolerances)
     choice = choose(judged, stored(1), starts_from_sft=starts_from_sft, against_base=against_base)
     if choice and not any(candidate.chosen for candidate in judged):
@@ -115,16 +116,14 @@ def choose_adapter(
     return choice
 
 
-def is_worse(
-    run: str, identity_id: str, served: list[str], new: list[str], tolerances: Mapping[str, float] | None = None
-) -> bool:
+def is_worse(run: str, identity_id: str, served: list[str], new: list[str], recipe: Recipe | None = None) -> bool:
     """Return whether a new adapter validates worse than the served one, given the ids of their scored clips.
 
     Both are compared with the person's current photos. An adapter of which too many clips failed counts as worse.
     Raises StorageError.
     """
-    served_clips, new_clips = map(_clip_reader(Run(run), identity_id), (served, new))
-    if judged := candidates.judge_round(served_clips, {1: new_clips}, tolerances):
+    served_clips, new_clips = map(_clip_reader(Run(run), identity_id, recipe), (served, new))
+    if judged := candidates.judge_round(served_clips, {1: new_clips}, _tolerances(recipe)):
         return len(judged) == 1 or candidates.is_worse(judged[1], judged[0])
     had_faces, has_faces = (any(c.identity_reward is not None for c in clips) for clips in (served_clips, new_clips))
     return had_faces and not has_faces
@@ -135,10 +134,19 @@ def _scored_rows(run: Run, identity_id: str) -> dict[str, ScoredClip]:
     return best(row for part in ("_shared", identity_id) for row in run.read_parts(f"scored/{part}", ScoredClip))
 
 
-def _clip_reader(run: Run, identity_id: str) -> Callable[[list[str]], list[ScoredClip]]:
-    """Return a function that looks up a person's scored clips by id, and adds their identity reward."""
+def _tolerances(recipe: Recipe | None) -> dict[str, float]:
+    return registry.tolerances(recipe) if recipe else {}
+
+
+def _clip_reader(run: Run, identity_id: str, recipe: Recipe | None) -> Callable[[list[str]], list[ScoredClip]]:
+    """Return a function that looks up a person's scored clips by id, and compares them with the photos."""
     rows, references = _scored_rows(run, identity_id), run.identity(identity_id).references
-    return lambda clip_ids: with_identity_reward([rows[name] for name in clip_ids if name in rows], references)
+
+    def read(clip_ids: list[str]) -> list[ScoredClip]:
+        clips = with_identity_reward([rows[name] for name in clip_ids if name in rows], references)
+        return with_person_rewards(registry.extra(recipe) if recipe else (), clips, rows.values())
+
+    return read
 
 
 def served_adapter(run: str, identity_id: str) -> AdapterFile | None:
@@ -206,11 +214,20 @@ def add_metrics(run: str, identity_id: str, adapter: AdapterFile, method: str, c
     Args:
         method: "sft" or "hpo", which selects the adapter's clips among `clip_ids`.
     """
-    rows = best(Run(run).read_parts(f"evaluation/{identity_id}", MetricRow, without=("video_features",)))
-    metrics = table.summary([rows[clip_id] for clip_id in clip_ids if clip_id in rows], identity_id, method)
+    metrics = table.summary(_metric_rows(run, identity_id, clip_ids), identity_id, method)
     for published in adapters.list_versions(run, identity_id):
         if published.sha256 == adapter.sha256:
             adapters.add_metrics(published, metrics)
+
+
+def reward_changes(run: str, identity_id: str, clip_ids: list[str]) -> list[str]:
+    """Describe each extra reward before and after HPO on these evaluation clips. Raises StorageError."""
+    return extra_rewards.describe_changes(_metric_rows(run, identity_id, clip_ids))
+
+
+def _metric_rows(run: str, identity_id: str, clip_ids: list[str]) -> list[MetricRow]:
+    rows = best(Run(run).read_parts(f"evaluation/{identity_id}", MetricRow, without=("video_features",)))
+    return [rows[clip_id] for clip_id in clip_ids if clip_id in rows]
 
 
 def adapter_file(run: str, uri: str) -> AdapterFile:

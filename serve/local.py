@@ -25,7 +25,7 @@ from magicid.errors import MagicIDError, StorageError
 from magicid.planning.detection import local_gpus
 from magicid.recipe import load as load_recipe
 from ray_jobs import ray_start
-from serve.enrolment.training_job import lacks_gpus
+from serve.enrolment.training_job import import_error, lacks_gpus
 from serve.local_access import set_up_access
 from serve.middleware import proxy
 from serve.moderation.checks import startup_warning
@@ -99,8 +99,8 @@ def with_run_defaults(values: dict[str, str]) -> dict[str, str]:
 def with_local_defaults(values: dict[str, str]) -> dict[str, str]:
     """Fill in the `enrolment` and `min_replicas` settings for a server on this machine.
 
-    Enrolment is enabled if the run is writable and Ray is started here. One replica is kept running, unless it would
-    hold the GPUs that training needs.
+    Enrolment is enabled if the run is writable, its rewards can be imported and Ray is started here. One replica is
+    kept running, unless it would hold the GPUs that training needs.
     """
     settings = load(values)
     enrolment = settings.enrolment
@@ -110,6 +110,9 @@ def with_local_defaults(values: dict[str, str]) -> dict[str, str]:
             enrolment = True
         except StorageError as error:
             report_progress(f"enrolment is disabled, because the run is not writable: {error.problem}")
+    if enrolment and not settings.ray_jobs_address and (problem := import_error(settings)):
+        enrolment = settings.enrolment  # An operator who asked for it may train the queue with another job.
+        report_progress(f"{'enrolled people cannot be trained' if enrolment else 'enrolment is disabled'}: {problem}")
     min_replicas = int(values.get("min_replicas", 1))
     if enrolment and min_replicas and settings.replica_gpus and not settings.ray_jobs_address:
         resources, gpus = load_recipe(settings.recipe).resources, len(local_gpus())

@@ -97,7 +97,7 @@ def judge(
         if clip_by_clip and seeds:
             kept_motion = _kept_motion(start, clips, seeds)
         semantics, compared = _estimate("semantics", start, clips, seeds)
-        extra = {name: _estimate(name, start, clips, seeds)[0] for name in tolerances or {}}
+        extra = {name: _estimate_extra(name, start, clips, seeds) for name in tolerances or {}}
         candidates.append(
             Candidate(
                 step=step,
@@ -175,7 +175,7 @@ def is_worse(new: Candidate, current: Candidate, sft: Candidate | None = None) -
     It is worse if its likeness is lower by more than `LIKENESS_NOISE`, or if it keeps less than `MOTION_KEPT` of the
     motion reward or less than `SEMANTICS_KEPT` of the prompt reward. The limit for the prompt reward is lowered by two
     standard errors, `2 * SEMANTICS_DEVIATION / sqrt(new.clips)`. A prompt reward of None is not compared. `new` is also
-    worse if an extra reward is lower by more than its tolerance.
+    worse if an extra reward is lower by more than its tolerance, or has a tolerance and fails on most of its clips.
 
     Args:
         new, current: Two candidates from the same call of `judge`.
@@ -188,7 +188,7 @@ def is_worse(new: Candidate, current: Candidate, sft: Candidate | None = None) -
         _keeps_likeness(new, current)
         and _keeps_motion(new, current, sft)
         and _keeps_semantics(new, current, sft)
-        and all(_keeps_extra(name, new, current, sft) for name in new.extra)
+        and all(_keeps_extra(name, new, current, sft) for name in new.tolerances)
     )
 
 
@@ -210,11 +210,15 @@ def describe_loss(new: Candidate, current: Candidate) -> str:
         ("motion", current.motion, new.motion, _keeps_motion(new, current, current)),
         ("prompt reward", current.semantics, new.semantics, _keeps_semantics(new, current, current)),
         *(
-            (name, current.extra.get(name), now, _keeps_extra(name, new, current, current))
-            for name, now in new.extra.items()
+            (name, current.extra.get(name), new.extra.get(name), _keeps_extra(name, new, current, current))
+            for name in new.tolerances
         ),
     )
-    return ", ".join(f"{name} fell from {old:.2f} to {now:.2f}" for name, old, now, is_kept in rewards if not is_kept)
+    return ", ".join(
+        f"{name} failed on most clips" if now is None else f"{name} fell from {old:.2f} to {now:.2f}"
+        for name, old, now, is_kept in rewards
+        if not is_kept
+    )
 
 
 def needs_another_round(chosen: Candidate | None, rounds_done: int, rounds: int, target_likeness: float) -> bool:
@@ -311,13 +315,22 @@ def _estimate(
     return float(np.mean(list(before.values())) + np.mean(changes)), len(changes)
 
 
+def _estimate_extra(
+    name: str, start: Mapping[int, ScoredClip], clips: Mapping[int, ScoredClip], seeds: Sequence[int]
+) -> float | None:
+    """Estimate an extra reward, or return None if it fails on most of the seeds on which it worked at the start."""
+    value, compared = _estimate(name, start, clips, seeds)
+    return value if 2 * compared >= _estimate(name, start, start, seeds)[1] else None
+
+
 def _keeps_likeness(new: Candidate, current: Candidate) -> bool:
     return new.likeness >= current.likeness - LIKENESS_NOISE
 
 
 def _keeps_extra(name: str, new: Candidate, current: Candidate, sft: Candidate) -> bool:
     before = current.extra.get(name, -math.inf)
-    return new.extra[name] >= min(before, max(before, sft.extra.get(name, before)) - new.tolerances[name])
+    now = new.extra.get(name, -math.inf)  # Without a score, only an unlimited tolerance is kept.
+    return now >= min(before, max(before, sft.extra.get(name, before)) - new.tolerances[name])
 
 
 def _keeps_motion(new: Candidate, current: Candidate, sft: Candidate) -> bool:

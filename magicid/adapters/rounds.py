@@ -14,6 +14,7 @@ from dataclasses import dataclass, field, replace
 from magicid.adapters import candidates, retention
 from magicid.recipe import FAST, Hpo, Recipe
 from magicid.rewards import registry
+from magicid.rewards.person import with_person_rewards
 from magicid.rewards.selection import Selection, select_pairs, with_faces, with_identity_reward, with_stills
 from magicid.schema import TRAINED_CLIP, Candidate, FaceClip, Identity, Retention, ScoredClip
 
@@ -85,10 +86,18 @@ def training_data(recipe: Recipe, identity: Identity, clips: Sequence[ScoredClip
         recipe: The recipe with the person's overrides.
         clips: The person's photo clips and the clips of `wanted.round_clips`, with their raw rewards.
     """
-    scored = with_identity_reward(with_stills(clips), identity.references)
+    rewards = registry.extra(recipe)
+    scored = with_person_rewards(rewards, with_identity_reward(with_stills(clips), identity.references), clips)
     shorter_side = min(recipe.sampling.height, recipe.sampling.width)
-    extra = [reward.name for reward in registry.extra(recipe)]
-    selection = select_pairs(identity.identity_id, scored, recipe.selection, shorter_side=shorter_side, extra=extra)
+    noise = {reward.name: reward.min_difference for reward in rewards}
+    selection = select_pairs(
+        identity.identity_id,
+        scored,
+        recipe.selection,
+        shorter_side=shorter_side,
+        extra=list(noise),
+        min_differences=noise,
+    )
     faces = with_faces(scored) if recipe.hpo.trains_on_own_clips else []
     start = replace(retention.at_start(scored), is_fast=recipe.repository.quality == FAST)
     return TrainingData(scored, selection, faces, start)

@@ -7,13 +7,14 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 
 from magicid.adapters.retention import describe, guidance_weight
-from magicid.adapters.rounds import accept, checkpoint_steps, choose, judge, may_fall_back, training_data
+from magicid.adapters.rounds import TrainingData, accept, checkpoint_steps, choose, judge, may_fall_back, training_data
 from magicid.laboratory.repositories import Repositories
 from magicid.laboratory.training import Trainer
 from magicid.models import locations
 from magicid.recipe import Recipe
 from magicid.rewards import registry
 from magicid.rewards.likeness import Likeness, person_of
+from magicid.rewards.person import with_person_rewards
 from magicid.rewards.recogniser import Recogniser
 from magicid.rewards.selection import with_identity_reward
 from magicid.schema import Candidate, Identity, ScoredClip
@@ -98,8 +99,9 @@ class Rounds:
     def _judge(self, adapter: LoraState, checkpoints: dict[int, LoraState]) -> list[Candidate]:
         """Compare the checkpoints' validation clips with the clips of `adapter`, from which the round started."""
 
-        def with_likeness(clips: Sequence[ScoredClip]) -> list[ScoredClip]:
-            return with_identity_reward(clips, self.person.references)
+        def with_likeness(rows: Sequence[ScoredClip]) -> list[ScoredClip]:
+            rows = with_person_rewards(registry.extra(self.settings), rows, clips)
+            return with_identity_reward(rows, self.person.references)
 
         clips = self.repositories.round_clips(self.settings, self.person, adapter)
         validation = {
@@ -110,9 +112,11 @@ class Rounds:
         return [replace(candidate, video_uri=None) for candidate in judged]  # A study does not keep its clips.
 
     def _train(self, adapter: LoraState, at: Sequence[int]) -> dict[int, LoraState]:
-        """Train one round from `adapter`, and return it after each step in `at`, or nothing if there are no pairs."""
         clips = self.repositories.round_clips(self.settings, self.person, adapter)
-        data = training_data(self.settings, self.person, clips)
+        return self.train(adapter, training_data(self.settings, self.person, clips), at)
+
+    def train(self, adapter: LoraState, data: TrainingData, at: Sequence[int]) -> dict[int, LoraState]:
+        """Train one round from `adapter`, and return it after each step in `at`, or nothing if there are no pairs."""
         if not data.selection.pairs:
             self.trainer.say(f"{self.name}: skipped, because no preference pairs were selected")
             return {}

@@ -432,6 +432,8 @@ def settings_sha256(recipe: Recipe, base_sha256: str, *, steered: bool) -> str:
     sections = recipe.hashed(Hash.STUDY)
     if not steered:  # This depends on the plan, which a mark on the field cannot see.
         del sections["sampling"]["steering"]
+    if not recipe.rewards.extra:
+        sections["selection"].pop("reward_pairs", None)
     return storage.sha256_json({**sections, "base_sha256": base_sha256})
 
 

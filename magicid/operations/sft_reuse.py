@@ -63,4 +63,5 @@ def remove_incomplete_scores(run: Run, recipe: Recipe, identity_id: str) -> None
 
 def _has_rated_copy(row: ScoredClip) -> bool:
     has_semantics = row.semantics_reward is None or bool(row.still_semantics)
-    return has_semantics and row.extra_rewards.keys() <= row.still_extra_rewards.keys()
+    has_features = row.extra_features.keys() <= row.still_extra_features.keys()
+    return has_semantics and has_features and row.extra_rewards.keys() <= row.still_extra_rewards.keys()

@@ -116,7 +116,15 @@ class Costs:
             return steps * self._pair_loss() + new_draws(self.recipe, steps) * self.reference_errors()
 
         both = hpo.steps * self._own_clip_loss() + pairs(math.ceil(hpo.steps / hpo.pair_every))
-        return with_clips * both + (self._experts() - with_clips) * pairs(hpo.steps)
+        return with_clips * both + (self._experts() - with_clips) * pairs(hpo.steps) + self._reward_pairs()
+
+    def _reward_pairs(self) -> float:
+        """Return the FLOPs of a round's batches of reward pairs, whose reference errors are never reused."""
+        if not (self.recipe.rewards.extra and self.recipe.selection.reward_pairs):
+            return 0.0
+        hpo = self.recipe.hpo
+        batch = self._pair_loss() + hpo.batch_size * self.reference_errors()
+        return self._experts() * math.ceil(hpo.steps / hpo.reward_every) * batch
 
     def _pair_loss(self) -> float:
         """Return the FLOPs of a batch of pairs: one training pass for each winner and one for each loser."""

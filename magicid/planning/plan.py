@@ -266,6 +266,12 @@ def plan(
     return Plan(recipe, model_sizes.source, stages(recipe, costs), card, share, needs, job, endpoint, videos)
 
 
+def without_imports(recipe: Recipe) -> Plan:
+    """Plan without the extra rewards' packages. The times include the training on their pairs. Raises like `plan`."""
+    plain = recipe.without_extra_rewards()
+    return replace(plan(plain), stages=stages(plain, Costs(recipe, sizes(plain))))
+
+
 def qualities(recipe: Recipe) -> list[Quality]:
     """Return the qualities in which the recipe can serve videos."""
     return ["standard", "fast"] if recipe.fast.lora else ["standard"]
@@ -279,7 +285,7 @@ def of_run(recipe: Recipe) -> Plan | None:
     if not recipe.resources.worker_gpus:
         return None
     try:
-        return plan(recipe.without_extra_rewards())  # The times exclude rewards, whose packages may be absent.
+        return without_imports(recipe)
     except MagicIDError:
         return None
 

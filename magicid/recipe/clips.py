@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import pydantic
 from pydantic import Field
@@ -35,6 +35,17 @@ class Prompts(Section):
     model: str = Field(
         "", description="Model name for the source `openai`, or model folder for the source `transformers`."
     )
+    file: Annotated[str, StoredIfUsed()] = Field(
+        "",
+        description="Path or URL of a text, CSV or JSONL file with your own prompts, which replace the shipped set. "
+        "The run stores them.",
+    )
+
+    @pydantic.model_validator(mode="after")
+    def _check_one_source(self) -> Prompts:
+        if self.file and self.source != "shipped":
+            raise ValueError(f"prompts.file and prompts.source = {self.source} exclude each other")
+        return self
 
 
 class Repository(Section):
@@ -106,11 +117,14 @@ class Rewards(ImportingSection):
     )
     extra: Annotated[tuple[str, ...], StoredIfUsed()] = Field(
         (),
-        description="Rewards from other packages, each as `package.module:Class`. Each is a further axis of the "
-        "Pareto fronts, whatever `selection.rewards` is.",
+        description="Rewards from other packages, each as `package.module:Class`. `selection.reward_pairs` "
+        "decides how they reach the training.",
     )
     extra_models: Annotated[dict[str, str], StoredIfUsed()] = Field(
         {}, description="Maps an extra reward's `name` to a model location, which overrides the class's `model`."
+    )
+    extra_options: Annotated[dict[str, dict[str, Any]], StoredIfUsed()] = Field(
+        {}, description="Maps an extra reward's `name` to a table of keyword arguments for its `setup` method."
     )
 
     def _allowed_imports(self) -> list[str]:
@@ -146,6 +160,12 @@ class Selection(Section):
         ge=0,
         description="Maximum number of dynamic pairs (P_dy in the paper), which are chosen by Pareto dominance. "
         "The pairs of a clip and its own still copy count too, and each kind is entitled to half.",
+    )
+    reward_pairs: Annotated[int, StoredIfUsed()] = Field(
+        0,
+        ge=0,
+        description="Maximum number of pairs that each extra reward ranks by itself. With 0, an extra reward is a "
+        "further axis of the Pareto fronts instead, which needs many clips per prompt.",
     )
     motion_tolerance: float = Field(
         ge=0,

@@ -171,6 +171,18 @@ class Hpo(Section):
         description="Train on preference pairs, which cost most of HPO's time, only every N steps. If the pairs "
         "are the only loss, every step trains on them.",
     )
+    reward_every: Annotated[int, AddedLater()] = Field(
+        2,
+        ge=1,
+        description="Train on a further batch of pairs, which the extra rewards ranked, every N steps. A higher value "
+        "saves time and weakens those rewards.",
+    )
+    reward_beta_factor: Annotated[float, AddedLater()] = Field(
+        0.5,
+        gt=0,
+        description="Multiplier of `beta` for those pairs. With a lower value, their gradient is smaller, but fades "
+        "only at a greater distance from the reference.",
+    )
     face_frames: Annotated[int, AddedLater()] = Field(
         0,
         ge=0,

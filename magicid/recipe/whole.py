@@ -191,7 +191,8 @@ class Recipe(Section):
 
     def without_extra_rewards(self) -> Recipe:
         """Return a copy of the recipe that has only the built-in rewards, and so needs no other reward's package."""
-        return self.with_overrides({"rewards.extra": (), "rewards.extra_models": {}, "resources.extra": {}})
+        tables = ("rewards.extra_models", "rewards.extra_options", "resources.extra")
+        return self.with_overrides({"rewards.extra": (), **{key: {} for key in tables}})
 
     def width_for(self, people: int) -> int:
         """Return the width in pixels of a clip that shows `people` people."""

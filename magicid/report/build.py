@@ -10,7 +10,7 @@ from typing import Any
 
 import jinja2
 
-from magicid.evaluation import retention
+from magicid.evaluation import extra_rewards, retention
 from magicid.evaluation.cells import number
 from magicid.evaluation.names import MEASURES, method_name, order
 from magicid.report import comparison, curves, pareto, plane
@@ -18,6 +18,8 @@ from magicid.report.media import Media, Video
 from magicid.report.reading import STAGES, Contents, IdentityData, read
 from magicid.report.scale import Scale, ends
 from magicid.rewards.frames import evenly_spaced
+from magicid.rewards.pair_kinds import count_pairs, describe_pairs
+from magicid.rewards.ranking import REWARD_WARNING
 from magicid.runs.directory import Run
 from magicid.runs.stills import Still, StillSet
 from magicid.schema import BASE_CLIP, STATIC_CLIP, STILL_CLIP, TRAINED_CLIP, MetricRow, Pair, Rejected
@@ -42,6 +44,7 @@ TEMPLATES = jinja2.Environment(
 TEMPLATES.globals |= {
     "measures": MEASURES, "method_name": method_name, "number": number, "sign": comparison.sign,
     "difference": comparison.difference, "sides": SIDES, "baseline_names": comparison.BASELINE_NAMES,
+    "describe_pairs": describe_pairs, "reward_changes": extra_rewards.describe_changes,
 }  # fmt: skip
 
 
@@ -110,6 +113,7 @@ class PersonView:
     reasons_hidden: int
     pair_counts: dict[str, int]
     stills: list[tuple[StillSet, list[tuple[Still, str | None]]]] = field(default_factory=list)  # With their images.
+    reward_warnings: list[Rejected] = field(default_factory=list)
 
 
 def build_report(run: Run, limit: int = 50) -> str:
@@ -168,7 +172,7 @@ def _person_view(person: IdentityData, index: int, contents: Contents, media: Me
     identity = person.identity
     methods = sorted({row.method for row in person.evaluation}, key=order)
     takes = _comparison_rows(person.evaluation, methods, media, rows_shown)
-    reasons = _reasons(person.dropped)
+    reasons = _reasons([row for row in person.dropped if row.kind != REWARD_WARNING])
     pairs = person.pairs or []
     validation = [person.validation[k] for k in evenly_spaced(len(person.validation), CANDIDATES_SHOWN)]
     return PersonView(
@@ -201,7 +205,8 @@ def _person_view(person: IdentityData, index: int, contents: Contents, media: Me
         manifest=_manifest_rows(person.manifests[-1]) if person.manifests else [],
         reasons=reasons[:REASONS_SHOWN],
         reasons_hidden=sum(max(1, reason.count) for reason in reasons[REASONS_SHOWN:]),
-        pair_counts={kind: sum(pair.kind == kind for pair in pairs) for kind in ("P_id", "P_dy", "P_still")},
+        pair_counts=count_pairs(pairs),
+        reward_warnings=[row for row in person.dropped if row.kind == REWARD_WARNING],
         stills=[
             (still_set, [(still, media.photo(still.uri)) for still in still_set.stills[:rows_shown]])
             for still_set in person.stills

@@ -14,6 +14,7 @@ import numpy as np
 
 from magicid.report.scale import Scale
 from magicid.rewards.built_in import BUILT_IN
+from magicid.rewards.pair_kinds import REWARD_PAIR
 from magicid.schema import REWARD_NAMES, MetricRow, Pair, RewardRow
 
 LEFT, RIGHT, TOP, BOTTOM = 40.0, 432.0, 20.0, 300.0  # The plot area of both charts, in pixels.
@@ -159,11 +160,12 @@ def lessons(clips: Sequence[RewardRow], pairs: Sequence[Pair]) -> dict[str, int]
 
     The result maps each pair id to an index into `labels`. Rewards have different units, so each lead is divided by
     that reward's standard deviation over `clips`. Missing rewards are ignored, and a pair is omitted if its two clips
-    have no reward in common.
+    have no reward in common. A reward pair gets the reward that ranked it.
     """
     columns = [[getattr(clip, name) for clip in clips] for name in REWARD_NAMES]
     columns += [[clip.extra.get(name) for clip in clips] for name in extra_names(clips)]
     spread = [float(np.std([value for value in column if value is not None] or [0.0])) or 1.0 for column in columns]
+    own_reward = {REWARD_PAIR + name: k for k, name in enumerate(extra_names(clips), len(REWARD_NAMES))}
     largest_lead = {}
     for pair in pairs:
         rewards = zip(pair.winner_rewards, pair.loser_rewards, spread)
@@ -173,7 +175,7 @@ def lessons(clips: Sequence[RewardRow], pairs: Sequence[Pair]) -> dict[str, int]
             if won is not None and lost is not None
         }
         if leads:
-            largest_lead[pair.pair_id] = max(leads, key=leads.__getitem__)
+            largest_lead[pair.pair_id] = own_reward.get(pair.kind, max(leads, key=leads.__getitem__))
     return largest_lead
 
 

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
+from copy import deepcopy
 from dataclasses import replace
+from functools import cached_property
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 
 from magicid.errors import MagicIDError, RewardError, StorageError, cause
 from magicid.recipe import Pool, Recipe
@@ -15,11 +19,14 @@ from magicid.recipe.clips import EXTRA_MODELS
 from magicid.rewards.still_copies import still_frames
 from magicid.schema import BASE_CLIP, CANDIDATE_CLIP, TRAINED_CLIP, ScoredClip
 
+if TYPE_CHECKING:
+    from magicid.rewards.identity import Face, IdentityReward
+
 Frames = NDArray[np.uint8]
 
 
 class Reward:
-    """One axis of the Pareto fronts. A subclass needs a `name` and `score`; examples/exposure.py is a complete one.
+    """A score that ranks clips. A subclass needs a `name` and `score`; examples/exposure.py is a complete one.
 
     The driver reads the class, and each scoring process creates one instance. Import model libraries in `setup`.
 
@@ -30,9 +37,10 @@ class Reward:
         parameters, parameter_bytes: The model's parameter count, and the bytes of each on a GPU. If the count is
             given, planning raises a non-zero `gpus` to the fraction that the weights and `activation_bytes` need.
         kinds: The kinds of clip that are scored, from `magicid.schema`. The Pareto fronts need `BASE_CLIP` and
-            `TRAINED_CLIP`, and validation needs `CANDIDATE_CLIP`.
+            `TRAINED_CLIP`, and validation needs `CANDIDATE_CLIP`. An extra reward also scores the held-out clips.
         tolerance: How far HPO may lower the mean score before a checkpoint counts as worse, in the score's unit.
             By default, there is no limit.
+        min_difference: The score's noise. Two clips that differ by no more than this form no reward pair.
         torch_modules: The modules that `setup` imports and that need torch. Workers import these faster.
 
     Args:
@@ -51,12 +59,13 @@ class Reward:
     parameter_bytes = 4
     kinds: tuple[str, ...] = (BASE_CLIP, TRAINED_CLIP, CANDIDATE_CLIP)
     tolerance = math.inf
+    min_difference = 0.0
     torch_modules: tuple[str, ...] = ()
 
     def __init__(self, recipe: Recipe, device: str = "cpu", threads: int = 0) -> None:
         self.recipe, self.device, self.threads = recipe, device, threads
         try:
-            self.setup()
+            self.setup(**deepcopy(recipe.rewards.extra_options.get(self.name, {})))
         except MagicIDError:
             raise
         except Exception as error:
@@ -64,11 +73,23 @@ class Reward:
             raise RewardError(problem, "check its model and its `setup` method") from error
 
     def setup(self) -> None:
-        """Load the model from `self.folder` onto `self.device`."""
+        """Load the model from `self.folder` onto `self.device`. Keyword arguments come from `rewards.extra_options`."""
 
     def score(self, frames: Frames, prompt: str, fps: int) -> float:
         """Rate a clip's uint8 RGB frames (F, H, W, 3). Higher is better. An exception or a NaN fails only this clip."""
         raise NotImplementedError("it has no `score` method")
+
+    def detect_faces(self, frame: NDArray[np.uint8]) -> list[Face]:
+        """Return the faces that the identity reward's models find in one uint8 RGB frame (H, W, 3), largest first.
+
+        Each has a `box` (left, top, right, bottom) and five `landmarks` (5, 2) in pixels, and a unit `embedding`.
+        The models run on the CPU, so they need none of the reward's GPU memory.
+        """
+        return self._face_models.detect(frame)
+
+    @cached_property
+    def _face_models(self) -> IdentityReward:
+        return load_face_models(self.recipe, "cpu", self.threads)
 
     @classmethod
     def activation_bytes(cls, recipe: Recipe) -> float:
@@ -78,7 +99,7 @@ class Reward:
     @classmethod
     def is_needed(cls, recipe: Recipe) -> bool:
         """Return whether the reward decides anything in a recipe. If not, its model is neither fetched nor loaded."""
-        return bool(recipe.hpo.steps and recipe.selection.dynamic_pairs)
+        return bool(recipe.hpo.steps and (recipe.selection.dynamic_pairs or recipe.selection.reward_pairs))
 
     @classmethod
     def location(cls, recipe: Recipe) -> tuple[str, str]:
@@ -108,13 +129,32 @@ class Reward:
         return replace(clip, still_extra_rewards={**clip.still_extra_rewards, self.name: score})
 
     def _finite_score(self, frames: Frames, prompt: str, fps: int) -> float:
-        action = "check its `score` method"
+        return float(self._finite_result("score", lambda: float(self.score(frames, prompt, fps))))
+
+    @classmethod
+    def _finite_result(cls, method: str, call: Callable[[], ArrayLike]) -> NDArray[np.float64]:
+        """Call one of the subclass's methods. Raises RewardError if it fails or returns a number that is not finite."""
+        action = f"check its `{method}` method"
         try:
-            score = float(self.score(frames, prompt, fps))
+            values = np.asarray(call(), np.float64)
         except StorageError:
             raise  # An outage is not the clip's fault.
         except Exception as error:
-            raise RewardError(f"the reward {self.name} failed: {cause(error)}", action) from error
-        if not math.isfinite(score):
-            raise RewardError(f"the reward {self.name} returned {score} instead of a finite number", action)
-        return score
+            raise RewardError(f"the reward {cls.name} failed: {cause(error)}", action) from error
+        if (wrong := values[~np.isfinite(values)]).size:
+            raise RewardError(f"the reward {cls.name} returned {wrong[0]} instead of a finite number", action)
+        return values
+
+
+def load_face_models(recipe: Recipe, device: str, threads: int) -> IdentityReward:
+    """Load the face detector and the recogniser of `rewards.identity`. Raises MagicIDError if they are unusable."""
+    from magicid.models.locations import resolve
+    from magicid.rewards.identity import IdentityReward
+
+    return IdentityReward.from_pretrained(
+        resolve(recipe.rewards.identity),
+        detection_size=recipe.rewards.detection_size,
+        detection_threshold=recipe.identities.detection_threshold,
+        device=device,
+        threads=threads,
+    )

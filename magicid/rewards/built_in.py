@@ -5,7 +5,7 @@ from __future__ import annotations
 from magicid.recipe import Pool, Recipe
 from magicid.recipe.clips import USED
 from magicid.rewards import flow_batch, scoring
-from magicid.rewards.base import Frames, Reward
+from magicid.rewards.base import Frames, Reward, load_face_models
 from magicid.schema import CANDIDATE_CLIP, FRAME_DEFINITION, REWARDED, ScoredClip
 
 
@@ -34,15 +34,7 @@ class FaceSimilarity(BuiltInReward):
         return True  # Its recogniser also checks the photos.
 
     def setup(self) -> None:
-        from magicid.rewards.identity import IdentityReward
-
-        self.network = IdentityReward.from_pretrained(
-            self.folder,
-            detection_size=self.recipe.rewards.detection_size,
-            detection_threshold=self.recipe.identities.detection_threshold,
-            device=self.device,
-            threads=self.threads,
-        )
+        self.network = load_face_models(self.recipe, self.device, self.threads)
 
     def apply(self, clip: ScoredClip, frames: Frames, fps: int, rates_still_copy: bool = False) -> ScoredClip:
         return scoring.with_embeddings(clip, frames, self.network, fps)
@@ -95,7 +87,7 @@ class PromptFollowing(BuiltInReward):
 
     @classmethod
     def is_needed(cls, recipe: Recipe) -> bool:
-        return super().is_needed(recipe) and cls.name in USED[recipe.selection.rewards]
+        return bool(recipe.hpo.steps and recipe.selection.dynamic_pairs) and cls.name in USED[recipe.selection.rewards]
 
     @classmethod
     def activation_bytes(cls, recipe: Recipe) -> float:

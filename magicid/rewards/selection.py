@@ -17,8 +17,8 @@ adapter then also gets a still copy, which repeats its first frame. With `select
 moves wins against its own copy, so that winner and loser differ in nothing but motion. With "compete", the copies
 compete in the Pareto fronts like any other clip.
 
-A clip that has a cut or loses the person never wins a pair. Each of the recipe's `rewards.extra` is a further axis of
-the fronts.
+A clip that has a cut or loses the person never wins a pair. Each of the recipe's `rewards.extra` ranks its own pairs
+(`magicid.rewards.ranking`). With `selection.reward_pairs = 0`, it is a further axis of the fronts instead.
 
 Stored tables and messages use these symbols:
 
@@ -27,11 +27,12 @@ Stored tables and messages use these symbols:
     V_still              still copies of the SFT adapter's clips
     P_id, P_dy           static and dynamic pairs
     P_still              the pairs of `selection.still_pairs`, which only older recipes use
+    P_reward:NAME        the pairs that the extra reward NAME ranked
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 import numpy as np
@@ -40,7 +41,9 @@ from numpy.typing import NDArray
 from magicid import recipe
 from magicid.errors import SelectionError
 from magicid.recipe.clips import USED
+from magicid.rewards import ranking
 from magicid.rewards.fronts import dominance, dominates, lower_front, upper_front
+from magicid.rewards.pair_kinds import DYNAMIC_PAIR, REWARD_PAIR, STATIC_PAIR, STILL_PAIR
 from magicid.rewards.still_copies import least_motion, with_stills
 from magicid.rewards.stored_faces import with_faces, with_identity_reward
 from magicid.schema import BASE_CLIP, REWARD_NAMES, STATIC_CLIP, STILL_CLIP, TRAINED_CLIP, Pair, Rejected, ScoredClip
@@ -51,7 +54,6 @@ __all__ = [
     "select_pairs", "upper_front", "with_faces", "with_identity_reward", "with_stills",
 ]  # fmt: skip
 
-STATIC_PAIR, DYNAMIC_PAIR, STILL_PAIR = "P_id", "P_dy", "P_still"
 MIN_PRESENCE = 0.8  # A clip with a lower `presence` has lost the person, and wins no pair.
 
 
@@ -61,8 +63,8 @@ class Selection:
 
     Attributes:
         pairs: the static pairs and then the dynamic pairs, each sorted by descending difference in identity reward.
-            The pairs of a clip and its own still copy come last, sorted by descending motion.
-        dropped: the excluded clips and pairs, with the reasons.
+            The pairs of a clip and its own still copy follow, sorted by descending motion, and then the reward pairs.
+        dropped: the excluded clips and pairs, with the reasons, and the warnings about extra rewards.
         upper: the ids of the clips that no other clip beats in every reward (the upper Pareto front).
         lower: the ids of the clips that beat no other clip in every reward (the lower Pareto front).
         extra: the names of the extra rewards, in their order in each pair.
@@ -82,6 +84,7 @@ def select_pairs(
     *,
     shorter_side: int = 0,
     extra: Sequence[str] = (),
+    min_differences: Mapping[str, float] | None = None,
 ) -> Selection:
     """Select the preference pairs of one identity.
 
@@ -110,8 +113,9 @@ def select_pairs(
         settings: the recipe's `selection` section.
         shorter_side: the shorter side of the clips' frames, in pixels. In large frames, a clip must move more to beat
             its still copy. With 0, that limit is not scaled.
-        extra: the names of further rewards that count in the fronts. If dynamic pairs are selected, a sampled clip
-            that lacks one of them is in no pair.
+        extra: the names of further rewards. With `reward_pairs`, each adds its own pairs and changes no others.
+            Otherwise they count in the fronts, and a sampled clip that lacks one of them is in no pair.
+        min_differences: the `Reward.min_difference` of those rewards, by name.
 
     Returns:
         The selection. If no pair can be formed, `pairs` is empty and `dropped` gives the reasons.
@@ -120,7 +124,7 @@ def select_pairs(
         SelectionError: the clips were scored by different reward definitions.
     """
     pairing = _Pairing(identity_id, settings, tuple(extra))
-    names, static_names = (*USED[settings.rewards], *extra), USED[settings.rewards][:2]
+    names, static_names = (*USED[settings.rewards], *pairing.extra_axes), USED[settings.rewards][:2]
     clips = pairing.usable(scored)
 
     def complete(names: Sequence[str], *kinds: str) -> list[ScoredClip]:
@@ -139,6 +143,8 @@ def select_pairs(
         own_copy_pairs = pairing.own_copy_pairs(trained, stills, shorter_side)
     dynamic, upper, lower = pairing.dynamic_pairs(compared, names, own_copy_pairs)
     pairs += dynamic + pairing.still_pairs([clip for clip in sampled if clip.kind == TRAINED_CLIP], stills)
+    for name in extra:
+        pairs += pairing.reward_pairs(name, clips, dynamic, (min_differences or {}).get(name, 0.0))
     return Selection(pairs, pairing.dropped, upper, lower, pairing.extra)
 
 
@@ -150,6 +156,11 @@ class _Pairing:
     settings: recipe.Selection
     extra: tuple[str, ...]
     dropped: list[Rejected] = field(default_factory=list)
+
+    @property
+    def extra_axes(self) -> tuple[str, ...]:
+        """The extra rewards that count in the Pareto fronts."""
+        return () if self.settings.reward_pairs else self.extra
 
     def usable(self, scored: Iterable[ScoredClip]) -> list[ScoredClip]:
         """Return the identity's clips and the base clips that have latents, deduplicated and sorted by id."""
@@ -270,7 +281,7 @@ class _Pairing:
         least = self.settings.min_motion_factor * least_motion(trained, shorter_side)
         pairs: list[Pair] = []
         for clip, still in _with_own_copies(trained, stills):
-            if clip.motion_reward is None or None in map(clip.reward, ("identity", *self.extra)):
+            if clip.motion_reward is None or None in map(clip.reward, ("identity", *self.extra_axes)):
                 continue  # `complete` has recorded the reason.
             if clip.motion_reward >= least:
                 pairs.append(self._pair(DYNAMIC_PAIR, len(pairs), clip, still, clip))
@@ -290,6 +301,23 @@ class _Pairing:
         if not chosen:
             self._record_no_pairs(STILL_PAIR, f"{len(trained)} complete V_t and {len(stills)} V_still clips")
         return [self._pair(STILL_PAIR, rank, clip, still, clip) for rank, (clip, still) in enumerate(chosen)]
+
+    def reward_pairs(
+        self, name: str, clips: Sequence[ScoredClip], dynamic: Sequence[Pair], min_difference: float
+    ) -> list[Pair]:
+        """Return the pairs that one extra reward ranks by itself, and record a warning if it decides almost nothing."""
+        trained = [clip for clip in clips if clip.kind == TRAINED_CLIP]
+        may_win = {clip.clip_id for clip in trained if not _flaw(clip)}
+        pareto = {(pair.winner_id, pair.loser_id) for pair in dynamic if pair.loser_kind != STILL_CLIP}
+        ranked = ranking.rank(name, trained, may_win, pareto, min_difference)
+        kind, chosen, is_axis = REWARD_PAIR + name, ranked.pairs[: self.settings.reward_pairs], name in self.extra_axes
+        if warning := ranked.warning(len(pareto if is_axis else chosen), is_axis=is_axis):
+            self.dropped.append(warning)
+        if not is_axis:
+            for (cause, _), count in ranked.obstacles.items():
+                self._record_excluded(kind, count, cause)
+            self._record_excluded(kind, len(ranked.pairs) - len(chosen), "beyond selection.reward_pairs")
+        return [self._pair(kind, rank, winner, loser, winner) for rank, (winner, loser) in enumerate(chosen)]
 
     def _pair(self, kind: str, rank: int, winner: ScoredClip, loser: ScoredClip, prompted: ScoredClip) -> Pair:
         """Build a pair that trains with the prompt of the clip `prompted`. Its id is a hash of its content."""

@@ -49,6 +49,7 @@ def _still(clip: ScoredClip) -> ScoredClip:
         semantics_reward=clip.still_semantics,
         semantics_error=clip.semantics_error,
         extra_rewards=clip.still_extra_rewards,
+        extra_features=clip.still_extra_features,
         extra_errors=clip.extra_errors,
     )
 

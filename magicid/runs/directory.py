@@ -10,16 +10,17 @@ import dataclasses
 import json
 import re
 import uuid
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, TypeVar
 
 from magicid import __version__, schema, storage
 from magicid import recipe as recipes
 from magicid.errors import MagicIDError, RecipeError, StorageError
+from magicid.models.fingerprint import is_same_model
 from magicid.models.locations import resolve_tokenizers
 from magicid.models.tokenizers import class_reads_otherwise
 from magicid.recipe import NO_CONTENT, Recipe
-from magicid.runs import layout
+from magicid.runs import layout, reward_models
 from magicid.schema import Clip, Identity, Retention
 from magicid.version import commit
 
@@ -45,13 +46,17 @@ class Run:
         """Return the full location of a path that is relative to the run."""
         return storage.join(self.location, *parts)
 
-    def open(self, recipe: Recipe, base_sha256: str) -> None:
+    def open(self, recipe: Recipe, base_sha256: str, rewards: Mapping[str, str] | None = None) -> None:
         """Create the run, or check that it can be resumed with this recipe and base model.
 
         If several processes create the run at once, the first write wins and the others are checked against it.
 
+        Args:
+            rewards: the locations of the reward models whose files must stay the same, from `registry.models`. The
+                default is `rewards.extra_models`, which is known without importing a reward.
+
         Raises:
-            StorageError: the run cannot be written, was started with another recipe or base model, or was started by a
+            StorageError: the run cannot be written, was started with another recipe or model, or was started by a
                 version of magicid that tokenized prompts incorrectly.
         """
         storage.check_deletable(self.location)
@@ -64,7 +69,7 @@ class Run:
             storage.create_bytes(marker, (json.dumps(content, indent=2, sort_keys=True) + "\n").encode())
         self.check_recipe(recipe)
         stored = storage.read_json(marker)
-        if stored["base_sha256"] != base_sha256:
+        if not is_same_model(stored["base_sha256"], base_sha256):
             raise StorageError(
                 f"{self.location} was started with base model {stored['base_sha256'][:12]}, now {base_sha256[:12]}",
                 "give another --out, or the base model of that run",
@@ -75,6 +80,14 @@ class Run:
                 "tokenizer.json specifies, so its clips follow garbled text",
                 "give another --out; the status, report and adapters of this run stay readable",
             )
+        reward_models.pin(self.location, recipe.rewards.extra_models if rewards is None else rewards)
+
+    def stored_base_sha256(self) -> str:
+        """Return the base model's hash from which the run's file names derive, or "" if the run has not been opened.
+
+        It differs from the model's current hash if an earlier release counted stray files.
+        """
+        return str(storage.read_json(self.path("run.json")).get("base_sha256", "")) if self.has("run.json") else ""
 
     def check_recipe(self, recipe: Recipe) -> None:
         """Check that the run, if it exists, was started with this recipe.

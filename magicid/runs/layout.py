@@ -139,7 +139,10 @@ RUN_FILES = (
     # The run itself.
     StoredFile("recipe.toml", Deletion.KEEP),
     StoredFile("run.json", Deletion.KEEP),
+    StoredFile("memory.json", Deletion.KEEP),
+    StoredFile("reward_models.json", Deletion.KEEP),
     StoredFile("prompts.parquet", Deletion.KEEP),
+    StoredFile("sent_prompts/*", Deletion.KEEP),  # A prompt file from `magicid submit`, until its job has read it.
     StoredFile(".magicid-write-probe-*", Deletion.KEEP),
     StoredFile("driver/lease-*.json", Deletion.KEEP),
     StoredFile("driver/beat-*.json", Deletion.KEEP),
@@ -200,6 +203,7 @@ RUN_FILES = (
     StoredFile("consent/first-grants/*.jsonl", Deletion.CONSENT, people=_IDENTITY_ID),
     StoredFile("consent/*.jsonl", Deletion.CONSENT, people=_IDENTITY_ID),  # Written by earlier versions.
     StoredFile("erased/*.json", Deletion.KEEP),
+    StoredFile("taken-down/*/*", Deletion.KEEP),  # Records of deleted photos and videos, which hold only hashes.
     StoredFile("deleting/*.json", Deletion.REQUEST),
 )
 """Every kind of file that jobs and commands write into a run. The first matching pattern applies."""

@@ -17,6 +17,7 @@ import torch
 from magicid import recipe
 from magicid.backbones.base import VideoBackbone
 from magicid.recipe.hashing import Hash
+from magicid.rewards.pair_kinds import REWARD_PAIR
 from magicid.storage import sha256_json
 from magicid.training.checkpoint import CheckpointStore
 from magicid.training.engine import Engine
@@ -29,6 +30,7 @@ from magicid.training.losses.clip_loss import ClipLoss, ClipLosses
 from magicid.training.losses.face_identity import FaceIdentityLoss
 from magicid.training.losses.preference import Pairs, PreferenceLoss
 from magicid.training.losses.reference import ReferenceLoss
+from magicid.training.losses.reward_preference import RewardPreferenceLoss
 from magicid.training.objective import Objective
 from magicid.training.pairs import PairOrder
 
@@ -68,7 +70,7 @@ def optimize(
         Exception: any error from loading a pair, `validate` or `on_log` on one worker is raised on all workers.
     """
     engine, settings = context.engine, context.settings
-    order = PairOrder(objective.pairs.kinds, settings.batch_size, settings.static_share, settings.seed)
+    order, reward_order = _pair_orders(objective.pairs.kinds, settings)
     settings_sha256 = _settings_sha256(
         settings, context.trainer, context.guidance_scale, objective.pairs, objective.hashed_inputs
     )
@@ -83,6 +85,8 @@ def optimize(
     clip_losses = progress.together(objective.clip_losses.applicable)
     preference = PreferenceLoss(objective.pairs, order, every=settings.pair_every if clip_losses else 1)
     terms: list[LossTerm] = [preference, clip_losses] if clip_losses else [preference]
+    if reward_order:
+        terms.append(RewardPreferenceLoss(objective.pairs, reward_order, settings.reward_every))
     rate = settings.pairs_only_rate_factor if settings.likeness and not clip_losses else 1.0
     if settings.error_level:
         context = replace(context, error_scale=settings.error_level / preference.error_level(context, progress))
@@ -97,6 +101,14 @@ def optimize(
         progress.after_step(step + 1, settings.steps, row, on_log)
         on_step(step + 1)
     return progress.result(settings.steps)
+
+
+def _pair_orders(kinds: dict[str, str], settings: recipe.Hpo) -> tuple[PairOrder, PairOrder | None]:
+    """Return the orders of the built-in pairs and of the reward pairs. If either is missing, one order has all."""
+    order = PairOrder(kinds, settings.batch_size, settings.static_share, settings.seed)
+    rewarded = {pair_id: kind for pair_id, kind in kinds.items() if kind.startswith(REWARD_PAIR)}
+    built_in = {pair_id: kind for pair_id, kind in kinds.items() if pair_id not in rewarded}
+    return (replace(order, kinds=built_in), replace(order, kinds=rewarded)) if built_in and rewarded else (order, None)
 
 
 def _take_step(

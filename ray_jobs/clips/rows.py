@@ -8,7 +8,7 @@ block that is processed twice after a node failure still produces only one file.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
 from magicid import schema
@@ -82,7 +82,8 @@ def _summary(clip: ScoredClip) -> Made:
 
 def _metrics(clip: ScoredClip) -> MetricRow:
     metrics = clip.metrics if isinstance(clip, MeasuredClip) else None
-    return metrics or metric_row(clip, {"error": clip.error or "it was not measured"})
+    metrics = metrics or metric_row(clip, {"error": clip.error or "it was not measured"})
+    return replace(metrics, rewards=clip.extra_rewards)
 
 
 def metric_row(clip: Clip, values: dict[str, Any]) -> MetricRow:

@@ -43,12 +43,13 @@ from magicid.recipe.needed import rates_still_copies
 from magicid.rewards import registry
 from magicid.rewards.base import Reward
 from magicid.rewards.built_in import BUILT_IN
+from magicid.rewards.person import PersonReward
 from magicid.runs.attempts import Attempts, clip_key
 from magicid.runs.directory import Run, identity_uri
-from magicid.schema import STATIC_CLIP, Clip, ScoredClip
+from magicid.schema import EVALUATION_CLIP, REWARD_NAMES, STATIC_CLIP, Clip, ScoredClip
 from ray_jobs import process_limits
 from ray_jobs.clips.overlap import Overlap, overlaps, own_stream
-from ray_jobs.clips.rows import MeasuredClip, is_measured, keep, metric_row
+from ray_jobs.clips.rows import MeasuredClip, best, is_measured, keep, metric_row
 from ray_jobs.cluster import own_device
 from ray_jobs.imports import preload
 from ray_jobs.ray_data import packed, unpacked
@@ -234,17 +235,27 @@ class ScoreReward(Scorer):
 
     @classmethod
     def concerns(cls, recipe: Recipe, clip: Clip) -> bool:
+        if clip.kind == EVALUATION_CLIP and cls.pool not in REWARD_NAMES:  # No metric shows an extra reward's effect.
+            return is_measured(clip)
         return clip.kind in registry.rewarded(recipe).get(cls.pool, ())
 
     def setup(self) -> None:
         threads = process_limits.thread_count(self.recipe.resources.threads)
         self.reward = registry.declared(self.recipe)[self.pool](self.recipe, self.device, threads)
+        self.photo_clips = functools.lru_cache(maxsize=16)(self._photo_clips)
 
     def score(self, clip: ScoredClip, frames: np.ndarray, fps: int) -> ScoredClip:
-        return self.reward.apply(clip, frames, fps, bool(clip.still_uri) and self._rates_still_copy(clip))
+        clip = self.reward.apply(clip, frames, fps, bool(clip.still_uri) and self._rates_still_copy(clip))
+        if isinstance(self.reward, PersonReward) and is_measured(clip):  # A row of metrics stores no features.
+            return self.reward.with_score(clip, self.photo_clips(str(clip.identity_id)))
+        return clip
 
     def failed(self, clip: ScoredClip, reason: str) -> ScoredClip:
         return clip.with_reward_error(self.pool, reason)
+
+    def _photo_clips(self, identity_id: str) -> list[ScoredClip]:
+        rows = self.run.read_parts(f"scored/{identity_id}", ScoredClip, without=("embeddings", "other_embeddings"))
+        return [row for row in best(rows).values() if row.kind == STATIC_CLIP]
 
     def _rates_still_copy(self, clip: Clip) -> bool:
         """Return whether the clip's still copy must be scored too, which a person's overrides may change."""

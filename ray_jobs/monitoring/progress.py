@@ -20,22 +20,15 @@ from rich.progress import (
 from rich.text import Text
 
 from magicid.operations.status import duration
-from magicid.rewards.selection import DYNAMIC_PAIR, STATIC_PAIR, STILL_PAIR
 
 LINE_EVERY_S = 10.0
 # The other training metrics need the report's explanations, so only the report and the training loggers show them.
 _METRIC_FORMATS = {"loss": "loss {:.3g}", "accuracy": "{:.0%} of pairs ranked correctly", "likeness": "likeness {:.2f}"}
-_PAIR_NAMES = {STATIC_PAIR: "static", DYNAMIC_PAIR: "dynamic", STILL_PAIR: "still-copy"}
 
 
 def describe_metrics(metrics: Mapping[str, float]) -> str:
     """Format a training step's metrics for a progress line, such as "loss 0.16, likeness 0.52"."""
     return ", ".join(text.format(metrics[name]) for name, text in _METRIC_FORMATS.items() if name in metrics)
-
-
-def describe_pairs(counts: Mapping[str, int]) -> str:
-    """Format the number of preference pairs of each kind, such as "4 static, 31 dynamic"."""
-    return ", ".join(f"{count} {_PAIR_NAMES[kind]}" for kind, count in counts.items())
 
 
 class Display:

@@ -80,7 +80,7 @@ class Schedule:
 
 def of_recipe(recipe: Recipe) -> Schedule:
     """Plan one person's training. Raises BackboneError if the model's sizes cannot be read."""
-    planned = plan.plan(recipe.without_extra_rewards())  # The endpoint may lack their packages.
+    planned = plan.without_imports(recipe)  # The endpoint may lack the rewards' packages.
     speed = planned.speed if recipe.resources.worker_gpus else _CPU_FLOPS_PER_S
     seconds = dict.fromkeys(_STAGES, _START_S)
     for work in planned.stages:

@@ -12,7 +12,10 @@ from typing import Protocol
 import ray
 from ray.job_submission import JobSubmissionClient
 
-from magicid.recipe import Resources, shipped
+from magicid.errors import MagicIDError
+from magicid.recipe import Resources, load, shipped
+from magicid.rewards import registry
+from magicid.runs.directory import Run
 from magicid.runs.handover import ENROLMENT_SUFFIX
 from ray_jobs import submit
 from serve.catalog.models import absolute
@@ -62,6 +65,17 @@ class RayTrainingJob:
     def submit(self) -> None:
         """Submit the job, unless it is pending or running. Ray accepts only one of two simultaneous submissions."""
         submit.submit(self._client, self._first_id, self.command(), None, _log.info)
+
+
+def import_error(settings: ServeSettings) -> MagicIDError | None:
+    """Return the reason why a job on this machine could not import the run's rewards, or None if it could."""
+    run = Run(settings.adapters)
+    try:
+        own = load(settings.recipe)  # As in the job, only the operator's recipe allows an import.
+        registry.declared(run.recipe() if run.has("recipe.toml") else own)
+    except MagicIDError as error:
+        return error
+    return None
 
 
 def lacks_gpus(resources: Resources, cluster_gpus: float, serving_gpus: float) -> bool:

@@ -25,6 +25,7 @@ from magicid.runs.directory import Run, candidates_uri, identity_uri
 from magicid.schema import REWARD_NAMES, Candidate, Identity, ScoredClip
 from ray_jobs import customize, short_tasks
 from ray_jobs.clips import layout, passes, rows, stages
+from serve import local
 from serve.enrolment import schedule
 from tests.rewards.outside import Brightness
 from tests.rewards.test_selection import clip, names, rules
@@ -108,6 +109,7 @@ def test_a_started_run_keeps_its_rewards_but_may_change_their_resources(run, set
         ({}, {"name": "motion"}, "is taken"),
         ({}, {"name": "../x"}, "needs a `name`"),
         ({}, {"kinds": ("V_t",)}, "needs BASE_CLIP"),
+        ({}, {"setup": lambda self: __import__("absent_library")}, "absent_library"),
     ],
 )
 def test_the_check_reports_an_unusable_reward(overrides, attributes, problem, monkeypatch):
@@ -129,7 +131,9 @@ def test_downloads_planning_and_pools_read_the_declaration(allowed):
     assert registry.extra(settings.with_overrides({"hpo.steps": 0})) == []
     allowed.clear()
     assert plan.of_run(settings), "the status needs no import"
-    assert schedule.of_recipe(settings) == schedule.of_recipe(recipe.load("wan22-5b"))
+    rewarded, plain = (schedule.of_recipe(each).seconds for each in (settings, recipe.load("wan22-5b")))
+    assert rewarded["hpo"] > plain["hpo"]
+    assert {**rewarded, "hpo": 0} == {**plain, "hpo": 0}
     assert fitting.require_fit(settings, published_sizes(settings), 80, replica=fitting.Replica()).warnings() == []
 
 
@@ -185,13 +189,48 @@ def test_a_reward_that_fails_on_every_clip_stops_the_person_with_its_error(run, 
         short_tasks.choose_pairs(run.location, settings, "ann", ["a", "b"])
 
 
-@pytest.mark.parametrize(("scores", "step"), [((0.5, 0.45), 2), ((0.5, 0.3), 1), ((0.3, 0.3), 0), ((0.5, None), 2)])
+@pytest.mark.parametrize(("scores", "step"), [((0.5, 0.45), 2), ((0.5, 0.3), 1), ((0.3, 0.3), 0), ((0.5, None), 1)])
 def test_validation_rejects_a_checkpoint_that_loses_more_than_the_tolerance(settings, scores, step):
     validation = {number: [rated("c", 0.5, score, "candidate")] for number, score in enumerate(scores, 1)}
     judged = rounds.judge([rated("a", 0.5, 0.5)], validation, registry.tolerances(settings))
     choice = rounds.choose(judged, [], starts_from_sft=True)
     assert choice.best.step == step
     assert (f"{NAME} fell from 0.50 to 0.30" in choice.sft_fallback) == (step == 0)
+
+
+@pytest.mark.parametrize(("failures", "tolerance", "step"), [(3, 0.1, 1), (4, 0.1, 0), (6, 0.1, 0), (6, math.inf, 1)])
+def test_a_guarding_reward_must_score_half_of_a_checkpoints_clips(failures, tolerance, step):
+    start = [rated("a", 0.5, 0.5, seed=seed) for seed in range(6)]
+    checked = [rated("c", 0.5, None if seed < failures else 0.5, "candidate", seed=seed) for seed in range(6)]
+    choice = rounds.choose(rounds.judge(start, {1: checked}, {NAME: tolerance}), [], starts_from_sft=True)
+    assert choice.best.step == step
+    assert (f"{NAME} failed on most clips" in choice.sft_fallback) == (step == 0)
+
+
+@pytest.mark.parametrize("reward", [NAME, "motion"])
+def test_a_run_does_not_resume_with_other_reward_weights(reward, settings, tmp_path, monkeypatch):
+    run, folder = Run(str(tmp_path / "run")), tmp_path / "model"
+    if reward == NAME:
+        monkeypatch.setattr(Brightness, "model", str(folder))
+    else:
+        settings = settings.with_overrides({"rewards.motion": str(folder)})
+    for name in ("head.pth", "README.md", ".cache/note"):
+        storage.write_bytes(folder / name, b"first")
+        run.open(settings, "b" * 64, registry.models(settings))
+    storage.write_bytes(folder / "head.pth", b"second")
+    with pytest.raises(StorageError, match=f"reward {reward} .* have changed"):
+        run.open(settings, "b" * 64, registry.models(settings))
+
+
+def test_the_endpoint_offers_enrolment_only_if_its_job_may_import_the_reward(run, allowed, monkeypatch, capsys):
+    allowed.clear()
+    monkeypatch.delenv("RAY_ADDRESS", raising=False)
+    values = local.with_run_defaults({"adapters": run.location})
+    for given, enrolment in (({}, "False"), ({"enrolment": "true"}, "True")):
+        assert local.with_local_defaults(values | given)["enrolment"] == enrolment
+        assert f"MAGICID_REWARDS={BRIGHTNESS}" in capsys.readouterr().err
+    monkeypatch.setenv("MAGICID_REWARDS", BRIGHTNESS)
+    assert local.with_local_defaults(values)["enrolment"] == "True"
 
 
 @pytest.fixture

@@ -6,7 +6,8 @@ import io
 
 from rich.console import Console
 
-from ray_jobs.monitoring.progress import Display, describe_metrics, describe_pairs
+from magicid.rewards.pair_kinds import describe_pairs
+from ray_jobs.monitoring.progress import Display, describe_metrics
 
 
 def test_markup_in_names_and_reasons_is_only_text() -> None:
@@ -34,4 +35,4 @@ def test_progress_is_described_in_words() -> None:
     metrics = {"loss": 0.6931, "accuracy": 0.75, "gradient_factor": 0.001, "likeness": 0.518}
     assert describe_metrics(metrics) == "loss 0.693, 75% of pairs ranked correctly, likeness 0.52"
     assert describe_metrics({}) == ""
-    assert describe_pairs({"P_id": 4, "P_dy": 31, "P_still": 2}) == "4 static, 31 dynamic, 2 still-copy"
+    assert describe_pairs({"P_id": 4, "P_dy": 31, "P_still": 2}) == "4 static, 31 Pareto, 2 still-copy"

@@ -1,0 +1,48 @@
+"""The loss term on the pairs that extra rewards ranked, and the loss of docs/extending.md."""
+
+import re
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from test_objective import GUIDED, prepared
+from tiny_backbone import MemoryPairs
+from tiny_training import Killed, equal, kill_at
+
+from magicid.training.checkpoint import CheckpointStore
+from magicid.training.hpo import optimize
+
+
+class WithRewardPair(MemoryPairs):
+    @property
+    def kinds(self):
+        return super().kinds | {"own": "P_reward:hands"}
+
+
+def test_reward_pairs_are_learned_in_their_own_batches_and_resume_exactly(tmp_path):
+    context, plain, reference = prepared(steps=7, pair_every=5, **GUIDED)
+    objective, checkpoints = replace(plain, pairs=WithRewardPair()), CheckpointStore(str(tmp_path), "hpo")
+    without, whole = (optimize(context, each, reference) for each in (plain, objective))
+    losses = {row["step"]: row["reward_loss"] for row in whole.history if "reward_loss" in row}
+    assert list(losses) == [1, 3, 5, 7]
+    assert losses[7] < losses[1]
+    for before, after in zip(without.history, whole.history, strict=True):
+        assert before.get("reference_winner") == after.get("reference_winner"), "the other batches are the same"
+    with pytest.raises(Killed):
+        optimize(context, objective, reference, checkpoints, on_step=kill_at(4))
+    assert equal(optimize(context, objective, reference, checkpoints).lora_state, whole.lora_state)
+
+
+def test_reward_pairs_alone_are_enough_to_train():
+    context, objective, reference = prepared(steps=2)
+    trained = optimize(context, replace(objective, pairs=WithRewardPair(static=0, dynamic=0)), reference)
+    assert not equal(trained.lora_state, reference)
+
+
+def test_the_guides_loss_is_trained_and_logged():
+    guide = (Path(__file__).parents[2] / "docs/extending.md").read_text()
+    exec(re.search(r"## A loss term.*?```python\n(.*?)```", guide, re.S)[1], values := {})
+    context, objective, reference = prepared(steps=1)
+    losses = replace(objective.clip_losses, losses=[values["BaseDistance"](1.0)])
+    (row,) = optimize(context, replace(objective, clip_losses=losses), reference).history
+    assert min(row["base_distance"], row["face_gradient_norm"]) > 0
