@@ -5,7 +5,8 @@
 The cluster is found as Ray's own commands find it: through RAY_ADDRESS, with the token in RAY_AUTH_TOKEN or
 ~/.ray/auth_token. Set RAY_AUTH_MODE=disabled for a cluster without tokens. The nodes must have magicid installed, and a
 job's working directory is the folder in which Ray was started on the cluster. A relative manifest path refers to this
-machine, so the manifest and its photos are uploaded into the run directory (magicid/people/sending.py).
+machine, so the manifest and its photos are uploaded into the run directory (magicid/people/sending.py). A relative
+`--prompts.file` is uploaded too.
 
 The submission id is derived from the run's location. If the run already has a pending or running job, the command
 follows that job's log. Otherwise it submits a new job with the next number appended to the id, and that job resumes the
@@ -43,6 +44,7 @@ from magicid.outcomes import Submission
 from magicid.people import sending
 from magicid.planning.needed_models import model_folders
 from magicid.recipe import Identities, Recipe
+from magicid.runs import prompt_file
 from magicid.runs.directory import Run
 from magicid.version import COMMIT_VARIABLE, checkout_commit
 
@@ -232,12 +234,16 @@ def connect(address: str | None) -> JobSubmissionClient:
         ) from error
 
 
+def _is_relative(path: str) -> bool:
+    return "://" not in path and not os.path.isabs(path)
+
+
 def location(given: str) -> str:
     """Return the run directory without a trailing slash.
 
     Raises StorageError for a relative path, because it would refer to a different folder on the cluster.
     """
-    if "://" not in given and not os.path.isabs(given):
+    if _is_relative(given):
         raise StorageError(
             f"--out {given} is relative, and a job does not run in this folder",
             f"give {os.path.abspath(given)} if all nodes share it, or a URL such as s3://bucket/{given.strip('./')}",
@@ -316,7 +322,9 @@ def submit_run(
     if not wait or "://" not in run:  # A caller who waits sees the error in the job's log, even without bucket access.
         check_recipe(run, recipe_name, overrides)
     client = connect(address)
-    if "://" not in identities and not os.path.isabs(identities):
+    if (file := str(overrides.get("prompts.file", ""))) and _is_relative(file):
+        prompt_file.upload(Run(run), file, settings if recipe_name in recipe.shipped() else None)
+    if _is_relative(identities):
         identities = _upload(identities, run, settings.identities, report)
     options = [*(["--strict"] if strict else []), *recipe.format_overrides(overrides)]
     job_id = submit(client, submission_id(run), entrypoint(recipe_name, identities, run, options), working_dir, report)

@@ -1,4 +1,4 @@
-"""Loads action prompts from a bundled set or samples them from a language model.
+"""Loads action prompts from a bundled set or a file, or samples them from a language model.
 
 The paper uses 20 prompts for training and 40 others for evaluation. A stored prompt contains the placeholder
 `{class_word}`, which `for_class` fills in. All people with the same class word therefore share the same base model
@@ -46,15 +46,24 @@ def load_prompts(settings: recipe.Prompts) -> list[Prompt]:
     """Return the training prompts followed by the held-out prompts, all with distinct texts.
 
     Raises:
-        RecipeError: the set does not exist or is too small, or the language model is unreachable or returns too few
-            usable prompts.
+        RecipeError: the set or file does not exist, is too small or is invalid, or the language model is unreachable or
+            returns too few usable prompts.
     """
+    if settings.file:
+        from magicid.clips import prompt_files  # It imports this module.
+
+        return prompt_files.parse_prompts(prompt_files.read_file(settings.file), settings)
     if settings.source == "shipped":
         texts = _shipped(settings)
     else:
         make = prompt_models.openai_model if settings.source == "openai" else prompt_models.transformers_model
         count = settings.training + settings.heldout
         texts = sample_texts(make(settings), count, f"prompts.model {settings.model or settings.url}")
+    return with_splits(texts, settings)
+
+
+def with_splits(texts: Sequence[str], settings: recipe.Prompts) -> list[Prompt]:
+    """Return the first `settings.training` texts as training prompts, and the following ones as held-out prompts."""
     splits = ["training"] * settings.training + ["heldout"] * settings.heldout
     return [Prompt(sha256_json(text)[:12], text, split) for text, split in zip(texts, splits)]
 
@@ -112,7 +121,7 @@ def _shipped(settings: recipe.Prompts) -> list[str]:
         if count > len(sets[split]):
             raise RecipeError(
                 f"prompts.{split} = {count}, but the set {settings.name} has {len(sets[split])}",
-                f"lower prompts.{split}, or set prompts.source to openai or transformers",
+                f"lower prompts.{split}, set prompts.file, or set prompts.source to openai or transformers",
             )
         texts += sets[split][:count]
     return texts

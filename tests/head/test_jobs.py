@@ -58,15 +58,19 @@ def test_a_second_submit_follows_the_running_job_or_resumes_an_ended_one(head: d
     assert "driver_exit_code=2" in listed, "nothing to do is an error"
 
 
-def test_a_local_manifest_is_uploaded_with_its_photos(head: dict[str, str], tmp_path: Path) -> None:
+def test_a_local_manifest_its_photos_and_a_prompt_file_are_uploaded(head: dict[str, str], tmp_path: Path) -> None:
     (tmp_path / "people.jsonl").write_text(json.dumps({"id": "x", "photos": ["1.png"]}) + "\n")
     (tmp_path / "1.png").write_text("this is no picture")
     out = tmp_path / "run"
     command = ["magicid", "submit", "--identities", "people.jsonl", "--out", str(out)]
+    (tmp_path / "prompts.txt").write_text("a man jumps\na woman nods\n")
+    command += ["--prompts.file=prompts.txt", "--prompts.training=1", "--prompts.heldout=1"]
     ended = subprocess.run(command, cwd=tmp_path, env=head, capture_output=True, text=True, timeout=900)
     assert ended.returncode == 1, ended.stdout + ended.stderr
     assert f"no identity of {out}/sent.jsonl can be used" in " ".join(ended.stdout.split())
     assert "x has 0 usable photos" in " ".join(ended.stdout.split()), "the photo arrived but is not an image"
+    stored = storage.read_table(str(out / "prompts.parquet"))
+    assert [row["text"] for row in stored] == ["a {class_word} jumps", "a {class_word} nods"]
 
 
 def test_a_run_directory_inside_the_uploaded_code_is_rejected(head: dict[str, str], tmp_path: Path) -> None:

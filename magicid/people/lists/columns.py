@@ -52,6 +52,7 @@ class Columns:
     names: tuple[str, ...] = COLUMNS
     needed: tuple[str, ...] = NEEDED
     help = HELP
+    row_noun = "person"  # what a row describes, for messages
 
     def __init__(self, shown: str) -> None:
         self.shown = shown

@@ -1,4 +1,4 @@
-"""Read CSV, JSON, Parquet and workbook files as a stream of records, for manifests and caption tables.
+"""Read CSV, JSON, Parquet and workbook files as a stream of records, for manifests, captions and prompts.
 
 Titles above the header, blank rows, index columns and repeated headers are skipped. Binary formats are detected from
 the file's content. For a text file, the extension decides between JSON and CSV.
@@ -214,10 +214,12 @@ def _read_csv(data: bytes, columns: Columns) -> Iterator[Record]:
 def _detect_delimiter(head: str, columns: Columns) -> str:
     """Return the CSV delimiter that splits `head` into a valid header, or else into the most known column names."""
 
-    def score(delimiter: str) -> tuple[bool, int]:
+    def score(delimiter: str) -> tuple[bool, int, int]:
         rows = itertools.islice(csv.reader(io.StringIO(head, newline=""), delimiter=delimiter), HEADER_WITHIN)
         counts = [(columns.is_header(cells), sum(columns.known(cell) is not None for cell in cells)) for cells in rows]
-        return max(counts, default=(False, 0))
+        has_header, known = max(counts, default=(False, 0))
+        # Every delimiter finds a header of one column. Commas below it are then part of the text.
+        return has_header, known, -head.count(delimiter) if has_header else 0
 
     return max(_DELIMITERS, key=score)
 
@@ -252,7 +254,8 @@ def _read_json(data: bytes, columns: Columns) -> Iterator[Record]:
         raise ManifestError(problem, "write one complete JSON object per line")
     for number, record in enumerate(itertools.chain.from_iterable(_json_values(text, columns)), start=1):
         if not isinstance(record, dict):
-            raise ManifestError(f"{columns.shown} row {number} is not a JSON object", "write one for each person")
+            problem = f"{columns.shown} row {number} is not a JSON object"
+            raise ManifestError(problem, f"write one for each {columns.row_noun}")
         yield number, columns.record(record.items())
 
 

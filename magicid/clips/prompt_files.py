@@ -1,0 +1,159 @@
+"""Reads a team's own training and held-out prompts from a text file or a table, with the manifest's readers."""
+
+from __future__ import annotations
+
+import logging
+import re
+import unicodedata
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+
+from magicid import storage
+from magicid.backbones.prompt_length import prompt_length
+from magicid.clips.prompts import PEOPLE, TOKEN, for_class, with_splits
+from magicid.errors import BackboneError, ManifestError, RecipeError, StorageError
+from magicid.people.lists.columns import UNSEEN, Columns, plain_name
+from magicid.people.lists.tables import is_table, parse_table
+from magicid.people.lists.text import open_text
+from magicid.recipe import Prompts, Recipe
+from magicid.schema import Prompt
+
+MAX_BYTES = 10 * 10**6
+_MAX_LISTED_FAULTS = 10
+_QUOTED_CHARS = 40
+_SPLITS = {
+    **dict.fromkeys(["training", "train"], "training"),
+    **dict.fromkeys(["heldout", "held_out", "test", "eval", "evaluation", "val", "validation"], "heldout"),
+}
+_PERSON_WORD = re.compile(rf"(?<![\w-])({'|'.join(PEOPLE)})(?![\w-])", re.IGNORECASE)  # not "first-person"
+_LIST_MARKER = re.compile(r"^([-*•]|\d+[.)]) ")
+_log = logging.getLogger(__name__)
+
+
+class _PromptColumns(Columns):
+    """The columns of a table of prompts."""
+
+    names, needed, row_noun = (), ("prompt",), "prompt"
+    help = "a table of prompts needs the column `prompt`, and may have the column `split`"
+
+    def known(self, given: str) -> str | None:
+        return {"prompt": "prompt", "prompts": "prompt", "split": "split"}.get(plain_name(given))
+
+
+@dataclass(frozen=True)
+class _Entry:
+    """A prompt with its position for messages, such as "line 3", and its split as written, which may be empty."""
+
+    position: str
+    text: str
+    split: str = ""
+
+
+def read_file(location: str) -> bytes:
+    """Return the content of a prompt file. Raises RecipeError if it is unreadable or exceeds `MAX_BYTES`."""
+    try:
+        if storage.file_size(location) > MAX_BYTES:
+            problem = f"{storage.public_name(location)} has more than {MAX_BYTES / 1e6:g} MB"
+            raise RecipeError(problem, "keep only the prompts that the run should use")
+        return storage.read_bytes(location)
+    except StorageError as error:
+        raise RecipeError(f"cannot read prompts.file: {error.problem}", error.action) from error
+
+
+def parse_prompts(content: bytes, settings: Prompts, recipe: Recipe | None = None) -> list[Prompt]:
+    """Return the training prompts, followed by the held-out prompts, from the content of `settings.file`.
+
+    Args:
+        recipe: the recipe whose video model limits a prompt's length. The length is not checked without it, or if this
+            machine lacks the model's tokenizer.
+
+    Raises:
+        RecipeError: the file is malformed or has too few prompts, or a prompt lacks the person, is repeated or is too
+            long. The message lists the faulty lines.
+    """
+    name = storage.public_name(settings.file)
+    try:
+        entries = list(_read_entries(content, name))
+    except ManifestError as error:
+        raise RecipeError(error.problem, error.action) from error
+    _reject(name, list(_faults(entries)), f"correct or remove them; write {TOKEN} for the person, once per prompt")
+    chosen = _choose(entries, settings, name)
+    if recipe is not None:
+        with suppress(BackboneError):
+            lengths = [(entry, prompt_length(recipe, for_class(entry.text, "person"))) for entry in chosen]
+            _reject(name, [(entry, str(length)) for entry, length in lengths if length.too_long], "shorten them")
+    if len(chosen) < len(entries):
+        advice = "raise prompts.training or prompts.heldout to use more"
+        _log.warning("%s: the recipe uses %d of its %d prompts; %s", name, len(chosen), len(entries), advice)
+    return with_splits([entry.text for entry in chosen], settings)
+
+
+def _read_entries(content: bytes, name: str) -> Iterator[_Entry]:
+    """Yield the prompts of a table, or of a text file with one prompt per line."""
+    columns = _PromptColumns(name)
+    if name.lower().endswith(".txt") or not is_table(name):
+        with open_text(content, name) as file:
+            lines = [(number, line.strip()) for number, line in enumerate(file, start=1) if _normalized(line)]
+        if not (lines and columns.is_header(lines[0][1].split("\t"))):  # Excel also saves tables as `.txt`.
+            yield from (_Entry(f"line {number}", _normalized(line)) for number, line in lines if line[0] != "#")
+            return
+    for number, record in parse_table(content, columns):
+        text = record.get("prompt") or ""
+        if not isinstance(text, str):
+            raise ManifestError(f"{name} row {number}: the prompt is not a text", "write one prompt per row")
+        if UNSEEN not in record:  # A spreadsheet's hidden rows are left out, as in a manifest.
+            yield _Entry(f"row {number}", _normalized(text), plain_name(str(record.get("split") or "")))
+
+
+def _normalized(text: str) -> str:
+    """Remove what editors add to a prompt, and replace its only word for a person with the placeholder."""
+    text = " ".join(re.sub("[\ufeff\u200b\x1a]", "", unicodedata.normalize("NFC", text)).split())
+    text = _LIST_MARKER.sub("", text)
+    if quoted := re.fullmatch(r'"((?:[^"]|"")*)"', text):
+        text = quoted[1].replace('""', '"')
+    return _PERSON_WORD.sub(TOKEN, text) if TOKEN not in text and len(_PERSON_WORD.findall(text)) == 1 else text
+
+
+def _faults(entries: list[_Entry]) -> Iterator[tuple[_Entry, str]]:
+    first_uses: dict[str, _Entry] = {}
+    for entry in entries:
+        first = first_uses.setdefault(entry.text.casefold().rstrip("."), entry)
+        if entry.text.count(TOKEN) != 1:
+            names_several = TOKEN in entry.text or _PERSON_WORD.search(entry.text)
+            yield entry, "names a person more than once" if names_several else "lacks the person"
+        elif first is not entry:
+            yield entry, f"repeats {first.position}"
+        elif entry.split and entry.split not in _SPLITS:
+            yield entry, f"has the split {entry.split[:_QUOTED_CHARS]!r} instead of `training` or `heldout`"
+
+
+def _reject(name: str, faults: list[tuple[_Entry, str]], action: str) -> None:
+    """Raise one RecipeError for all faults, if there are any."""
+    if not faults:
+        return
+    listed = [f"{entry.position} ({_quote(entry.text)}) {fault}" for entry, fault in faults[:_MAX_LISTED_FAULTS]]
+    more = f"; and {len(faults) - len(listed)} more" if len(faults) > len(listed) else ""
+    raise RecipeError(f"{name} has unusable prompts: {'; '.join(listed)}{more}", action)
+
+
+def _quote(text: str) -> str:
+    return repr(text if len(text) <= _QUOTED_CHARS else f"{text[:_QUOTED_CHARS]}...")
+
+
+def _choose(entries: list[_Entry], settings: Prompts, name: str) -> list[_Entry]:
+    """Return the first prompts of each split. Prompts without a split fill what is missing, for training first."""
+    unassigned = [entry for entry in entries if not entry.split]
+    chosen: list[_Entry] = []
+    for split, count in (("training", settings.training), ("heldout", settings.heldout)):
+        assigned = [entry for entry in entries if _SPLITS.get(entry.split) == split][:count]
+        missing = count - len(assigned)
+        if missing > len(unassigned):
+            raise RecipeError(
+                f"{name} has too few prompts: prompts.{split} = {count}, but only "
+                f"{len(assigned) + len(unassigned)} of its {len(entries)} prompts are available for that",
+                f"add prompts, or lower prompts.training ({settings.training}) or prompts.heldout ({settings.heldout})",
+            )
+        chosen += assigned + unassigned[:missing]
+        del unassigned[:missing]
+    return chosen
