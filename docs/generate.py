@@ -16,18 +16,19 @@ import typer
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 
-from docs import simulated_figures
+from docs import first_run_needs, simulated_figures
 from magicid import markdown
 from magicid import recipe as recipes
-from magicid.planning import fitting, plan
+from magicid.planning import cards, fitting, plan
 from magicid.planning.memory import Replica
 from magicid.planning.sizes import published_sizes
 from magicid.recipe import recognisers
 
 ROOT = Path(__file__).parent.parent
 NOTICE = "<!-- Generated from the code by `make docs`. Do not edit. -->"
-GPU_SIZES = {22: "24 GB", 44: "48 GB", 79: "80 GB"}  # usable GiB -> the size that GPUs are sold as
-PAGES_WITH_TABLES = ("README.md", "docs/gpus.md", "docs/benchmarks.md", "docs/method.md")
+# The usable GiB of the smallest common GPU of each size -> the size that it is sold as
+GPU_SIZES = {cards.get(name).gib: size for name, size in {"l4": "24 GB", "l40s": "48 GB", "h100": "80 GB"}.items()}
+PAGES_WITH_TABLES = ("README.md", "docs/gpus.md", "docs/benchmarks.md", "docs/method.md", "docs/first-gpu-run.md")
 _GENERATED_TABLE = re.compile(r"(<!-- generated: ([\w-]+) -->\n).*?(<!-- end -->)", re.S)
 
 
@@ -344,9 +345,7 @@ def gpu_summary() -> str:
         job, endpoint = _smallest_fit(recipe)
         peak, host = max(job.peak_gib, endpoint.peak_gib), math.ceil(max(job.host_gib, endpoint.host_gib))
         hours = plan.plan(recipe).hours_on(1, 20)
-        rows.append(
-            [f"`{recipe.name}`", GPU_SIZES[int(job.gpu_gib)], f"{peak:.1f} GiB", f"{host} GiB", f"{hours:,.0f}"]
-        )
+        rows.append([f"`{recipe.name}`", GPU_SIZES[job.gpu_gib], f"{peak:.1f} GiB", f"{host} GiB", f"{hours:,.0f}"])
     return table(["Recipe", "One GPU with", "Peak GPU memory", "Host memory", "H100-hours for 20 people"], rows, left=2)
 
 
@@ -355,10 +354,12 @@ def gpu_details() -> str:
     for recipe in _gpu_recipes():
         job, endpoint = _smallest_fit(recipe)
         peaks = [f"{need.total:.1f}" for need in (*job.needs.values(), *endpoint.needs.values())]
+        headroom = f"{job.headroom_gib:.1f} / {endpoint.headroom_gib:.1f}"
         settings = [_choices(key.rpartition(".")[2] for key in fit.chosen) or "none" for fit in (job, endpoint)]
-        rows.append([f"`{recipe.name}`", f"{job.gpu_gib:g} GiB", *settings, *peaks])
+        rows.append([f"`{recipe.name}`", f"{job.gpu_gib:g} GiB", *settings, *peaks, headroom])
     heads = ["Recipe", "Usable", "Enabled for the job", "Enabled for the endpoint"]
-    return table([*heads, "Trainer", "Generator", "Motion scorer", "Prompt scorer", "Replica"], rows, left=4)
+    heads += ["Trainer", "Generator", "Motion scorer", "Prompt scorer", "Replica", "Headroom: job / endpoint"]
+    return table(heads, rows, left=4)
 
 
 def full_length() -> str:
@@ -425,6 +426,8 @@ def generated_files() -> dict[str, str]:
     """Return the up-to-date text of every file that is wholly or partly generated, by its path."""
     tables = {"gpu-summary": gpu_summary(), "gpu-details": gpu_details(), "hours": hours(), "fast-video": fast_video()}
     tables |= {"waiting-times": waiting_times(), "full-length": full_length(), "thresholds": thresholds()}
+    (trial,) = (recipe for recipe in _gpu_recipes() if recipe.name == "wan-trial")
+    tables["first-run-needs"] = first_run_needs.table(trial)
     tables |= simulated_figures.blocks({recipe.name: recipe for recipe in _gpu_recipes()})
     files = {
         name: _GENERATED_TABLE.sub(lambda match: f"{match[1]}{tables[match[2]]}\n{match[3]}", (ROOT / name).read_text())

@@ -83,7 +83,13 @@ class GenerationError(MagicIDError):
 
 
 class GpuMemoryError(MagicIDError):
-    """A GPU is too small for the recipe, or it ran out of memory."""
+    """A GPU is too small for the recipe, or it ran out of memory.
+
+    Attributes:
+        stage: the work that ran out of memory, such as "decoding" or a reward's name. It is empty for an estimate.
+    """
+
+    stage = ""
 
 
 class RewardError(MagicIDError):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import glob
 import json
 import math
 import os
@@ -13,13 +12,12 @@ from typing import Any
 
 import ray
 
-from magicid.devices import device_name
+from magicid.devices import cuda_error, device_name
 from magicid.errors import MagicIDError, ManifestError, StorageError
 from magicid.recipe import Recipe
 from ray_jobs.ray_start import start_ray
 
 KEPT_BYTES, MAPPED_BYTES = 1 << 28, 1 << 25  # glibc's malloc trim and mmap thresholds
-GPU_DEVICE_FILES = "/dev/nvidia[0-9]*"
 
 
 class WaitingTrainers:
@@ -120,13 +118,11 @@ def own_device() -> str:
     if not ray.get_gpu_ids():
         hide_gpus()
         return "cpu"
-    device = device_name()
-    if device == "cpu" and (files := sorted(glob.glob(GPU_DEVICE_FILES))):
+    if error := cuda_error():
         raise MagicIDError(
-            f"CUDA does not work on node {ray.util.get_node_ip_address()}, which has {', '.join(files)}",
-            "run `nvidia-smi` there, and repair or remove the node",
+            f"CUDA does not work on node {ray.util.get_node_ip_address()}: {error.problem}", error.action
         )
-    return device
+    return device_name()
 
 
 def submission() -> str:

@@ -39,7 +39,8 @@ from magicid.people import enrolment_queue
 from magicid.planning import plan
 from magicid.planning.needed_models import model_locations
 from magicid.recipe import Recipe
-from magicid.runs import handover, ledger
+from magicid.rewards import registry
+from magicid.runs import handover, ledger, prompt_file
 from magicid.runs.attempts import Attempts
 from magicid.runs.directory import Run
 from magicid.runs.lease import Lease
@@ -106,7 +107,13 @@ def customize(
     settings = distillation.pinned(settings)
     with Display(console) as display:
         stored, settings = fit_to_cluster(settings, run, explicit, display.say)
-        run.open(stored, base_sha256(settings))
+        file_prompts = prompt_file.new_prompts(run, settings)  # before the run stores the recipe, which may be wrong
+        run.open(stored, base_sha256(settings), registry.models(settings))
+        if file_prompts:
+            run.write("prompts.parquet", file_prompts, Prompt)
+        elif "prompts.file" in explicit:
+            prompt_file.warn_if_changed(run, settings, lambda warning: display.say(warning, "yellow"))
+        prompt_file.remove_upload(run, settings)
         for key in settings.without_effect():
             display.say(f"{key} no longer has any effect: remove it", "yellow")
         if planned := plan.of_run(settings):
@@ -115,7 +122,7 @@ def customize(
             handover.wait_for_enrolments(run, display.say)
         lease = Lease.take(run, settings.fleet.lease_s, display.say, submission())
         try:
-            return _drive(with_shared_gpus(settings), run, people, display, lease)
+            return _drive(with_shared_gpus(settings), run, people, display, lease, explicit)
         finally:
             lease.release()
 
@@ -134,7 +141,9 @@ def _load_prompts(settings: Recipe) -> list[Prompt]:
         raise (error.cause or error) from None
 
 
-def _drive(settings: Recipe, run: Run, people: str, display: Display, lease: Lease) -> TrainResult:
+def _drive(
+    settings: Recipe, run: Run, people: str, display: Display, lease: Lease, explicit: Collection[str] = ()
+) -> TrainResult:
     """Process all identities, then write the report and print the summary. The caller must hold the run's lease."""
     start_id = uuid.uuid4().hex[:12]
     with rewriting(run):  # a deletion may be removing a row from the ledger's files
@@ -147,7 +156,8 @@ def _drive(settings: Recipe, run: Run, people: str, display: Display, lease: Lea
         all_prompts = run.read("prompts.parquet", Prompt)
         report_long_prompts(all_prompts, accounts)
         arrivals = Arrivals(accounts, people, start_id)
-        job = Job(settings, run, base_sha256(settings), all_prompts, lease, accounts, arrivals, start_id)
+        base = run.stored_base_sha256() or base_sha256(settings)
+        job = Job(settings, run, base, all_prompts, lease, accounts, arrivals, start_id, explicit)
         arrivals.begin()
         with job.trainers:
             WaveLoop(job).run()

@@ -2,20 +2,35 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Collection
+from dataclasses import replace
 from typing import Any
 
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from magicid.planning import fitting
-from magicid.planning.detection import Gpu, local_gpus, usable_gib
+from magicid.devices import CPU_ADVICE, cuda_error
+from magicid.errors import MagicIDError
+from magicid.machine import Gpu, local_gpus
+from magicid.planning import fitting, requirements
+from magicid.planning.detection import other_programs, usable_gib
 from magicid.planning.sizes import sizes
 from magicid.recipe import Memory, Recipe
 from magicid.runs.directory import Run
+from ray_jobs.ray_start import is_own_instance
 
 _PROBE_S = 60.0  # a node that does not answer within this time is left out
-_probe: Any = ray.remote(num_cpus=0, max_calls=1)(local_gpus)
+
+
+def _node_gpus() -> list[Gpu]:
+    """Return a cluster node's GPUs as if they were empty, because Ray's other processes will release their memory."""
+    if os.environ.get("CUDA_VISIBLE_DEVICES") == "":  # Ray can be set to hide them from a task that requests none.
+        del os.environ["CUDA_VISIBLE_DEVICES"]
+    return [replace(gpu, used_gib=0.0) for gpu in local_gpus()]
+
+
+_probe: Any = ray.remote(num_cpus=0, max_calls=1)(_node_gpus)
 
 
 def fit_to_cluster(
@@ -33,16 +48,19 @@ def fit_to_cluster(
             endpoint, or a resumed run on another GPU, can then choose the other settings for itself.
 
     Raises:
-        MagicIDError: a GPU is too old or too small.
+        MagicIDError: a GPU is too old or too small, or the job has only this machine and cannot finish on it.
     """
-    if run.has("recipe.toml"):
+    if resumes := run.has("recipe.toml"):
         stored = run.recipe().backbone
         kept = {key: getattr(stored, key.removeprefix("backbone.")) for key in fitting.LOSSY if key not in explicit}
         recipe = recipe.with_overrides({key: value for key, value in kept.items() if value})
         explicit = {*explicit, *fitting.LOSSY}
-    requests_gpus = bool(recipe.resources.worker_gpus or recipe.resources.generator.gpus)
+    requests_gpus = requirements.requests_gpus(recipe)
     nodes = [node["NodeID"] for node in ray.nodes() if node["Alive"] and node["Resources"].get("GPU")]
-    if nodes:
+    if is_local := is_own_instance():
+        _require_local_resources(recipe)
+        gpus = local_gpus()
+    elif nodes:
         gpus = _gpus_of(nodes)
     elif requests_gpus and not recipe.memory.gpu_gib and not recipe.backbone.path.startswith("world:"):
         report("Waiting for a GPU node, to fit the recipe to its memory. Set --memory.gpu_gib to start without it.")
@@ -55,10 +73,31 @@ def fit_to_cluster(
     if not gpu_gib:
         report("The GPU's memory is unknown, so no memory-saving setting was chosen. Set --memory.gpu_gib to give it.")
         return recipe, recipe
+    if held := other_programs(recipe, gpus):
+        report(held)
     fit = fitting.require_fit(recipe, sizes(recipe), gpu_gib, explicit=explicit)
     for line in (fit.summary(), *fit.warnings()):
         report(line)
+    if is_local and gpus and (host := requirements.compare_host_memory(fit, len(gpus))).level != "ok":
+        if not resumes:  # A started run may be past the stage that needs the most.
+            requirements.enforce([host])
+        report(host.line())
     return recipe.with_overrides(fit.lossy).model_copy(update={"memory": Memory()}), fit.recipe
+
+
+def _require_local_resources(recipe: Recipe) -> None:
+    """Raise MagicIDError if this machine's driver does not work, or if the job would wait forever for a resource."""
+    available, needs_gpu = ray.cluster_resources(), requirements.requests_gpus(recipe)
+    if (needs_gpu or available.get("GPU")) and (error := cuda_error()):
+        raise error if needs_gpu else MagicIDError(error.problem, f"{error.action}; {CPU_ADVICE}")
+    needed = max(recipe.resources.worker_gpus * recipe.resources.workers_per_slot, recipe.resources.generator.gpus)
+    if needed > available.get("GPU", 0):
+        raise MagicIDError(
+            f"recipe {recipe.name} needs {needed:g} of this machine's {available.get('GPU', 0):g} GPUs",
+            "check `nvidia-smi` and CUDA_VISIBLE_DEVICES, send the job to a cluster with `magicid submit`, or use the "
+            "recipe demo",
+        )
+    requirements.enforce(requirements.compare_cpus(recipe, available.get("CPU", 0), owner="this machine's "))
 
 
 def _gpus_of(nodes: list[str]) -> list[Gpu]:

@@ -35,7 +35,15 @@ CLAIM_S = 5.0  # a pass has this long to take the GPUs that it was lent, which l
 class IdleGpus:
     """Spreads the clips and trainings of one job. Each wave must call it from its own thread."""
 
-    def __init__(self, recipe: Recipe, run: Run, accounts: Accounts, is_wanted: IsWanted) -> None:
+    def __init__(
+        self,
+        recipe: Recipe,
+        run: Run,
+        accounts: Accounts,
+        is_wanted: IsWanted,
+        adjust: Callable[[Recipe], Recipe] = lambda recipe: recipe,
+    ) -> None:
+        self._adjust = adjust  # adds the job's current memory settings to a new group's recipe
         self._recipe, self._run, self._accounts, self._is_wanted = recipe, run, accounts, is_wanted
         self._prepared: dict[int, TokenParallelTrainers] = {}  # by the wave's thread
         self._paused_until = self._lent_until = 0.0
@@ -91,7 +99,7 @@ class IdleGpus:
         def ended(name: str, outcome: Ended) -> None:
             outcome = replace(outcome, seconds=gpus * outcome.seconds)
             if outcome.error and self._is_wanted(name):
-                if not outcome.tries:
+                if not (outcome.tries or outcome.out_of_memory):
                     self._paused_until = time.monotonic() + PAUSE_S
                 self._accounts.add_training(name, stage, outcome.tries, outcome.seconds)
                 say(f"{stage} of {name} continues on one GPU: {outcome.error}", "yellow")
@@ -160,7 +168,7 @@ class IdleGpus:
             free = self._count_total_free(people * options[0])
             for gpus in options:
                 if people * gpus <= free and can_place_now(self._recipe, people, gpus):
-                    return TokenParallelTrainers(self._recipe, self._run, people, gpus)
+                    return TokenParallelTrainers(self._adjust(self._recipe), self._run, people, gpus)
         return None
 
     def _lend_to_pass(self, wanted: int) -> int:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from functools import partial
@@ -25,6 +25,7 @@ from ray_jobs import short_tasks, spreading
 from ray_jobs.arrivals import Arrivals
 from ray_jobs.clips import passes
 from ray_jobs.idle_gpus import IdleGpus
+from ray_jobs.memory_fallback import MemoryFallback
 from ray_jobs.monitoring.accounts import Accounts
 from ray_jobs.people import checks, starting
 from ray_jobs.ray_data import until_done
@@ -46,6 +47,7 @@ class Job:
         prompts: all prompts. They are split into the attributes `prompts` (training) and `heldout` (evaluation).
         lease: the driver's exclusive lease on the run, which is checked before every stage.
         name: the id of this driver process, under which attempts are counted.
+        explicit: dotted recipe keys that the user set, which are not changed when a GPU runs out of memory.
 
     Attributes:
         dropped: receives the id of each person who drops out between two stages, when no worker has work for them.
@@ -53,14 +55,15 @@ class Job:
 
     def __init__(
         self, recipe: Recipe, run: Run, base_sha256: str, prompts: Sequence[Prompt], lease: Lease,
-        accounts: Accounts, arrivals: Arrivals, name: str,
+        accounts: Accounts, arrivals: Arrivals, name: str, explicit: Collection[str] = (),
     ) -> None:  # fmt: skip
         self.recipe, self.run, self.base_sha256, self.name = recipe, run, base_sha256, name
         self.prompts = [prompt for prompt in prompts if prompt.split == "training"]
         self.heldout = [prompt for prompt in prompts if prompt.split == "heldout"]
         self.lease, self.accounts, self.arrivals = lease, accounts, arrivals
-        self.trainers = JobTrainers(recipe, run, arrivals.is_wanted)
-        self.idle_gpus = IdleGpus(recipe, run, accounts, arrivals.is_wanted)
+        self.fallback = MemoryFallback(run, lambda line: accounts.display.say(line, "yellow"), explicit)
+        self.trainers = JobTrainers(recipe, run, arrivals.is_wanted, self.fallback.apply)
+        self.idle_gpus = IdleGpus(recipe, run, accounts, arrivals.is_wanted, self.fallback.apply)
         self.dropped: SimpleQueue[str] = SimpleQueue()
         self._shared_clips_locks = {stage: Lock() for stage in ledger.STAGES}
 
@@ -74,11 +77,19 @@ class Job:
             starts[row.id] = starting.before_check(self.recipe, self.run, self.accounts.ledger, row)
             return row
 
+        attempted = self.recipe
+
+        def check_photos(missing: Sequence[ManifestRow]) -> None:
+            nonlocal attempted
+            attempted = self.fallback.apply(self.recipe)
+            problems.update(checks.check(attempted, self.run, self.name, missing))
+
         rows = self._map_isolating_failures(self._still_active(rows), prepare)
         until_done(
             lambda: [row for row in rows if starts[row.id].stamp_to_check and row.id not in problems],
-            lambda missing: problems.update(checks.check(self.recipe, self.run, self.name, missing)),
+            check_photos,
             "photos cannot be checked",
+            lambda stage: self.fallback.recover(attempted, stage),  # captioning uses a GPU
         )
 
         def to_member(row: ManifestRow) -> WaveMember:
@@ -144,6 +155,7 @@ class Job:
                 made |= passes.make(
                     self.recipe, self.run, self.name, missing, self.accounts.add_clips, generated, max_processes,
                     self.arrivals.is_wanted, self.idle_gpus.for_clips(len(people), len(missing)) if is_awaited else 0,
+                    self.fallback,
                 )  # fmt: skip
         self.accounts.reject_clips(clip for clip in made.values() if clip.again is not None)
         for person in people:
@@ -163,6 +175,7 @@ class Job:
 
         Training is skipped for a person whose adapter for this stage already exists, or who does not need it.
         It stops after the current step if the person is cancelled or deleted, and the time until then is charged.
+        After running out of GPU memory, it resumes from its checkpoint with the next lossless setting, if there is one.
 
         Args:
             examples: returns a person's SFT examples. HPO reads its pairs from the run directory instead.
@@ -188,6 +201,19 @@ class Job:
             if not outcome.error:  # show completion now, because the rest of the wave may take long
                 self.accounts.progress(name, stage, tasks[name].steps, tasks[name].steps)
 
+        def train_missing(missing: Sequence[Training]) -> None:
+            attempted = self.fallback.apply(self.recipe)
+
+            def end_or_retry(name: str, outcome: Ended) -> None:
+                if outcome.out_of_memory and not outcome.tries:
+                    return  # It was handed back before it started.
+                if outcome.out_of_memory and self.fallback.recover(attempted, "training"):
+                    self.accounts.add_training(name, stage, outcome.tries, outcome.seconds)
+                else:
+                    on_end(name, outcome)
+
+            self.trainers.train(missing, on_progress, end_or_retry)
+
         for training in trainings:
             self.accounts.progress(training.identity_id, stage, 0, training.steps)
         use_spare_gpus = partial(self._make_ahead, people, clips_ahead) if clips_ahead else None
@@ -196,7 +222,7 @@ class Job:
         with self.idle_gpus.beside(stage, len(trainings) - len(ended), slot_gpus, use_spare_gpus, are_placed=False):
             until_done(
                 lambda: [training for training in trainings if training.identity_id not in ended],
-                lambda missing: self.trainers.train(missing, on_progress, on_end),
+                train_missing,
                 "training cannot continue",
             )
 
@@ -224,7 +250,16 @@ class Job:
             missing = [clip for key, clip in clips.items() if key not in made]
             if gpus := spreading.generators_ahead(self.recipe, len(missing), spare_gpus):
                 finished = self.accounts.add_clips
-                passes.make(self.recipe, self.run, self.name, missing, finished, max_processes=gpus, idle_gpus=gpus)
+                passes.make(
+                    self.recipe,
+                    self.run,
+                    self.name,
+                    missing,
+                    finished,
+                    max_processes=gpus,
+                    idle_gpus=gpus,
+                    fallback=self.fallback,
+                )
         finally:
             lock.release()
 

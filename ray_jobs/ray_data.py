@@ -13,7 +13,7 @@ import pyarrow as pa
 import ray
 from ray.data import ActorPoolStrategy, DataContext, Dataset
 
-from magicid.errors import MagicIDError, cause
+from magicid.errors import GpuMemoryError, MagicIDError, cause
 from magicid.recipe import Pool
 
 T = TypeVar("T")
@@ -24,8 +24,17 @@ PAUSE_S = 5  # after the first broken pass, and longer after each further one, s
 BROKEN_PASSES = 3  # consecutive passes that fail without a result before the run stops
 
 
-def until_done(missing: Callable[[], Sequence[T]], work: Callable[[Sequence[T]], object], problem: str) -> None:
+def until_done(
+    missing: Callable[[], Sequence[T]],
+    work: Callable[[Sequence[T]], object],
+    problem: str,
+    recover: Callable[[str], bool] = lambda _: False,
+) -> None:
     """Call `work(missing())` repeatedly until `missing()` returns no items. If `work` raises an error, retry it.
+
+    Args:
+        recover: called with the stage that ran out of GPU memory. If it returns True, the next call will need less
+            memory, so the failure is not counted.
 
     Raises:
         MagicIDError: several consecutive calls failed without finishing an item. The message starts with `problem`.
@@ -36,19 +45,31 @@ def until_done(missing: Callable[[], Sequence[T]], work: Callable[[Sequence[T]],
             work(todo)
             continue
         except Exception as error:
-            failure = _explained(problem, error)
+            failure, exhausted_stage = _explained(problem, error), _out_of_memory_stage(error)
         # Ray Data ends an actor when its last handle is gone, and the error's traceback holds handles in reference
         # cycles. Until they are collected, the actors keep the GPUs that the next pass needs.
         gc.collect()
+        if exhausted_stage and recover(exhausted_stage):
+            broken = 0
+            continue
         broken = broken + 1 if len(missing()) == len(todo) else 1
         if broken == BROKEN_PASSES:
             raise failure
         time.sleep(PAUSE_S * broken)
 
 
+def _original(error: Exception) -> BaseException:
+    return error.cause if isinstance(error, ray.exceptions.RayTaskError) else error
+
+
+def _out_of_memory_stage(error: Exception) -> str:
+    raised = _original(error)
+    return raised.stage if isinstance(raised, GpuMemoryError) else ""
+
+
 def _explained(problem: str, error: Exception) -> MagicIDError:
     """Build the error for a failed pipeline. If a worker raised a MagicIDError, reuse that error's advice."""
-    raised = error.cause if isinstance(error, ray.exceptions.RayTaskError) else error
+    raised = _original(error)
     action = raised.action if isinstance(raised, MagicIDError) else "see the worker's log and `magicid check`"
     return MagicIDError(f"{problem}: {cause(raised)}", f"{action}; then run the same command again")
 

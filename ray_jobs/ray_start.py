@@ -15,13 +15,17 @@ from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from importlib import import_module
+from typing import Any
 
 import psutil
 import ray
 
+from magicid import machine
 from magicid.errors import MagicIDError
 
 TRIES = 4
+_STARTED_BY = "magicid-started-by"  # a node label that holds a process id
+_OBJECT_STORE_SHARE, _OBJECT_STORE_BYTES = 0.3, 4 << 30  # Ray's default share, and a cap: rows hold no pixels
 _WARM_UP_TIMEOUT_S = 300
 _TOKEN_ERROR = re.compile(r"Failed to create /|authentication token|home directory")  # they have no own type
 _DEFAULT_PORT_WARNING = (
@@ -80,7 +84,14 @@ def _start_local_instance(jobs_api: bool) -> None:
         others = psutil.Process().children()
         try:
             with _any_agent_port() if jobs_api else nullcontext():
-                ray.init(address="local", log_to_driver=False, logging_level=logging.ERROR, include_dashboard=jobs_api)
+                ray.init(
+                    address="local",
+                    log_to_driver=False,
+                    logging_level=logging.ERROR,
+                    include_dashboard=jobs_api,
+                    labels={_STARTED_BY: str(os.getpid())},
+                    **_local_resources(),
+                )
             return
         except Exception as error:  # Ray raises a plain Exception when its node starts too slowly
             _end_children(others)
@@ -94,6 +105,20 @@ def _start_local_instance(jobs_api: bool) -> None:
         f"Ray did not start in {TRIES} tries: {reason}",
         f"stop other programs and run the same command again; logs: {_temp_folder()}/ray/session_latest/logs",
     )
+
+
+def _local_resources() -> dict[str, Any]:
+    """Return the resources for `ray.init`, which itself sees neither the CPU affinity nor a Slurm job's limits."""
+    resources = {} if os.environ.get("RAY_USE_MULTIPROCESSING_CPU_COUNT") else {"num_cpus": machine.cpus()}
+    if machine.is_memory_limited():
+        store = min(int(_OBJECT_STORE_SHARE * machine.memory_bytes()), _OBJECT_STORE_BYTES)
+        resources |= {"object_store_memory": store, "_memory": machine.memory_bytes() - store}
+    return resources
+
+
+def is_own_instance() -> bool:
+    """Return whether this process started the connected Ray instance, to which no autoscaler will add a node."""
+    return [node.get("Labels", {}).get(_STARTED_BY) for node in ray.nodes()] == [str(os.getpid())]
 
 
 def cluster_address() -> str:

@@ -7,9 +7,13 @@ import pytest
 
 @pytest.fixture
 def fake_gpus(tmp_path, monkeypatch):
-    """Return a function that makes nvidia-smi print its arguments, each as `name, MiB, compute capability`."""
+    """Return a function that makes nvidia-smi print its arguments, each as `name, MiB, compute capability`.
+
+    A line may continue with `, used MiB, driver`.
+    """
     folder = tmp_path / "fake-bin"
     folder.mkdir()
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
     monkeypatch.setenv("PATH", f"{folder}{os.pathsep}{os.environ['PATH']}")
 
     def install(*lines: str):

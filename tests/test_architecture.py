@@ -15,14 +15,14 @@ ROOT = Path(__file__).parent.parent
 
 ORDER = {
     "magicid": """
-        version _build moved extras ids outcomes storage_errors errors storage schema markdown terminal devices
-        external video_models recipe recipes out_of_memory models moderation runs backbones lora_formats rewards clips
-        training world people adapters evaluation planning operations study report laboratory
+        version _build moved extras ids outcomes storage_errors errors storage schema markdown terminal machine
+        devices external video_models recipe recipes out_of_memory models moderation runs backbones lora_formats rewards
+        clips training world people adapters evaluation planning operations study report laboratory
     """,
     "ray_jobs": """
-        imports ray_data process_limits ray_start cluster placement gpus people waves spreading clips short_tasks
-        monitoring training idle_gpus wave_member arrivals job learned_face publishing measuring method wave_loop
-        customize evaluate submit
+        imports ray_data process_limits ray_start cluster placement gpus memory_fallback people waves spreading clips
+        short_tasks monitoring training idle_gpus wave_member arrivals job learned_face publishing measuring method
+        wave_loop customize evaluate submit
     """,
     "serve": """
         tables foreign_tables database schema logs records middleware settings tracing admin catalog enrolment backup

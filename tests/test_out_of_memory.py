@@ -60,3 +60,10 @@ def test_a_wrapped_error_is_explained_and_its_tensors_are_freed():
 def test_other_errors_pass_unchanged():
     with pytest.raises(RuntimeError, match="shape"), explained("training", recipe.load("wan22-5b")):
         raise RuntimeError("wrong shape")
+
+
+@pytest.mark.parametrize("message", ["CUDA error: out of memory\nmore", "CUDA error: CUBLAS_STATUS_ALLOC_FAILED"])
+def test_an_allocation_of_a_cuda_library_counts_too(message):
+    with pytest.raises(GpuMemoryError) as caught, explained("decoding", recipe.load("wan22-5b")):
+        raise RuntimeError(message)
+    assert caught.value.stage == "decoding"

@@ -20,6 +20,7 @@ from magicid.backbones.experts import Experts
 from magicid.backbones.regions import Grid
 from magicid.errors import BackboneError
 from magicid.models import prepared
+from magicid.models.contents import LocalContents
 from magicid.models.locations import base_sha256
 from magicid.models.tokenizers import as_written
 from magicid.recipe import STANDARD, Quality, Recipe
@@ -82,6 +83,10 @@ class LoadedPipeline:
         """The denoising transformer. If several experts are loaded, this is an `Experts` module that wraps them."""
         return self._require(self._transformer_name) if self._experts is None else self._experts
 
+    @property
+    def _contents(self) -> LocalContents:
+        return LocalContents(self.folder, self.recipe.backbone.path)
+
     def _load(self) -> Any:
         """Load the pipeline. Parts that were not requested are set to None and are not read from disk."""
         absent: dict[str, None] = {"vae": None} if "vae" not in self.parts else {}
@@ -97,9 +102,9 @@ class LoadedPipeline:
         try:
             copies = {
                 name: module
-                for name in (*self.model.experts, *self.model.text_parts)
+                for name in (*self.model.experts, "vae", *self.model.text_parts)
                 if name not in absent
-                and (module := prepared.load_part(self.folder, name, dtypes.get(name, self.dtype))) is not None
+                and (module := prepared.load_part(self._contents, name, dtypes.get(name, self.dtype))) is not None
             }
             pipeline = self.model.load_pipeline(
                 self.folder, dtype=dtypes, use_safetensors=True, local_files_only=True, **absent, **copies
@@ -158,15 +163,18 @@ class LoadedPipeline:
             for name, parameter in self.transformer.named_parameters()
             if ".lora_" not in name
         }
-        folder = prepared.weights_folder(self.folder, self.model.experts[expert], self.dtype, weights)
+        part = self.model.experts[expert]
         missing = set(weights)
-        for file in sorted(folder.glob("*.safetensors")):
+        for file in prepared.weight_files(self._contents, part, self.dtype, weights):
             with safetensors.safe_open(file, framework="pt") as tensors:
                 for name in tensors.keys():  # noqa: SIM118 -- the file handle is not iterable
-                    weights[name].data.copy_(tensors.get_tensor(name))
+                    tensor = tensors.get_tensor(name)
+                    if weights[name].element_size() == 1:  # `_load` also rounds twice on the way to float8.
+                        tensor = tensor.to(self.dtype)
+                    weights[name].data.copy_(tensor)
                     missing.discard(name)
         if missing:
-            raise BackboneError(f"{folder} lacks {min(missing)}", "download the model again")
+            raise BackboneError(f"{self.folder / part} lacks {min(missing)}", "download the model again")
         self.expert = expert
 
     @property

@@ -35,11 +35,12 @@ def evaluate(
     Override any recipe key with --section.key=value.
     """
     from magicid import recipe
+    from magicid.devices import device_name
     from magicid.evaluation import folder
     from magicid.evaluation.metrics import Metrics
 
     settings = recipe.load(recipe_name, recipe.parse_overrides(context.args))
-    metrics = Metrics.from_recipe(settings, device, threads)
+    metrics = Metrics.from_recipe(settings, device_name(device), threads)
     pending, people = prepare(settings, metrics, clips, identities, out)
     typer.echo(f"{len(pending)} clips to measure, {len(people) if people else 'no'} people")
     for part in parts(pending):

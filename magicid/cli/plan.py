@@ -48,15 +48,20 @@ def plan(
     """Estimate a run's GPU-hours per stage and its memory per process.
 
     The estimate is based on FLOP counts and needs no weights, GPU or cluster. If the model folder exists, the model's
-    sizes are read from it. Override any recipe key with --section.key=value.
+    sizes are read from it. On a machine with a GPU, the command also says whether the job fits there. Override any
+    recipe key with --section.key=value.
     """
+    from magicid import machine
     from magicid.planning import cards
     from magicid.planning import plan as planning
+    from magicid.planning.detection import planned_gib
     from magicid.planning.scaling import speedup
 
     settings = load_recipe(recipe_name, context)
     card, explicit = cards.get(gpu), explicit_keys(recipe_name, context)
-    card = replace(card, gib=settings.memory.gpu_gib or card.gib)
+    local_gpus = machine.local_gpus()
+    of_this_model = [local for local in local_gpus if cards.called(local.name) == card]
+    card = replace(card, gib=planned_gib(settings, of_this_model) or card.gib)
     planned = planning.plan(settings, card, share or planning.SHARE, explicit)
     if as_json:
         typer.echo(json.dumps(planning.to_json(planned, people, gpus), indent=2))
@@ -88,6 +93,17 @@ def plan(
     typer.echo('"with cache" means --backbone.cache=first-block. It assumes that clips are')
     typer.echo(f"generated {planning.CACHE_FACTOR} times as fast, as published for HunyuanVideo.\n")
     _show_memory(planned, explicit)
+    if local_gpus:
+        typer.echo(f"\nOn this machine ({', '.join(dict.fromkeys(local.name for local in local_gpus))}):")
+        _show_machine(planned, explicit)
+
+
+def _show_machine(planned: Plan, explicit: set[str]) -> None:
+    from magicid.planning import requirements
+
+    for finding in requirements.findings(planned.recipe, explicit):
+        if finding.level != "ok" or finding.subject == requirements.JOB or not finding.subject.startswith("memory"):
+            typer.echo(f"{finding.level:<8}{finding.line()}")
 
 
 def _show_memory(planned: Plan, explicit: set[str]) -> None:
@@ -142,6 +158,9 @@ def rehearse(
     attention kernels it used. The command needs no model files, Ray or network access. It combines all results in the
     --out file into estimates of the hours per person and the seconds per served video.
 
+    On a GPU, a part runs with the memory-saving settings that the job would choose, and also holds the memory of the
+    other models in the job's process.
+
     Without a GPU, only one model block of each kind is run, on a short clip, and the full cost is extrapolated.
 
     The exit code is 1 if a part ran out of memory. Override any recipe key with --section.key=value.
@@ -158,6 +177,9 @@ def rehearse(
     if not set(parts) <= set(rehearsal.runnable_parts()):
         raise MagicIDError("the part 'mp4' needs PyAV and OpenCV", "install them, or leave that part out")
     rehearsal.prepare(file)
+    if fit := rehearsal.fit_to_local_gpu(settings, explicit_keys(recipe_name, context)):
+        settings = fit.recipe
+        typer.echo(fit.summary())
     failed = False
     for part in parts or rehearsal.runnable_parts():
         row = rehearsal.rehearse(part, settings)

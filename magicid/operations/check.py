@@ -1,6 +1,7 @@
-"""Checks a run's prerequisites before it starts: weights, licences, memory, CPUs, storage and prompts.
+"""Checks a run's prerequisites before it starts: weights, licences, the machine, storage and prompts.
 
 The checks are fast and need no GPU. They read only the headers of weight files and write only a small probe file.
+The exception is a reward from another package, which is loaded, because only its own code knows what it needs.
 """
 
 from __future__ import annotations
@@ -9,43 +10,29 @@ import importlib.util
 import os
 import shutil
 from collections.abc import Collection, Iterator
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal
 
 from huggingface_hub import constants
 
-from magicid import extras
+from magicid import extras, machine
 from magicid.clips.prompts import load_prompts
-from magicid.errors import BackboneError, MagicIDError, RecipeError, RewardError, StorageError
+from magicid.errors import BackboneError, RecipeError, RewardError, StorageError
 from magicid.evaluation.paper import empty_columns
 from magicid.models.download import cache, sources
 from magicid.models.inspection.loaders import check_model, check_raft_file
 from magicid.models.locations import is_remote, require, resolve
-from magicid.planning import fitting, memory
-from magicid.planning.detection import check_generation, local_gpus
+from magicid.planning import memory, requirements
+from magicid.planning.findings import Finding, Level
 from magicid.planning.needed_models import OPTIONAL_FEATURES, model_locations, optional_locations
-from magicid.planning.sizes import Sizes, sizes
 from magicid.recipe import Recipe, shipped
 from magicid.rewards import registry
+from magicid.runs import prompt_file
+from magicid.runs.directory import Run
 from magicid.storage import check_creates_once, check_deletable, public_name
 
-Level = Literal["ok", "warning", "error"]
+__all__ = ["Finding", "Level", "check", "licences", "machine_gib", "smallest_gpu_gib"]
 
 _LOW_DISK_GIB = 1
-
-
-@dataclass(frozen=True)
-class Finding:
-    """The result of one check.
-
-    The level is `error` if the run would fail, `warning` if the user should review it, and `ok` for information.
-    """
-
-    level: Level
-    subject: str
-    problem: str
-    action: str
 
 
 def check(
@@ -66,15 +53,18 @@ def check(
     """
     findings = []
     try:
-        findings += [Finding("ok", "rewards.extra", f"imported {reward.name}", "") for reward in registry.extra(recipe)]
+        for reward in registry.extra(recipe):
+            if failure := registry.load_error(reward, recipe):
+                findings.append(Finding("error", "rewards.extra", failure.problem, failure.action))
+            else:
+                findings.append(Finding("ok", "rewards.extra", f"loaded {reward.name}", ""))
     except RewardError as error:
         findings.append(Finding("error", "rewards.extra", error.problem, error.action))
         recipe = recipe.without_extra_rewards()
     findings += [*licences(recipe), *_weights(recipe), *_evaluation(recipe)]
     findings += _speedups(recipe)
-    findings += _memory(recipe, gpu_gib, explicit)
-    findings += _cpus(recipe, cpus)
-    findings += _prompts(recipe)
+    findings += requirements.findings(recipe, explicit, cluster_cpus=cpus, cluster_gpu_gib=gpu_gib)
+    findings += _prompts(recipe, out)
     if out is not None:
         findings += _storage(out)
     return findings
@@ -198,119 +188,36 @@ def _speedups(recipe: Recipe) -> Iterator[Finding]:
         )
 
 
-# ---- memory and CPUs ---------------------------------------------------------------------------------------------
-
-
-def _memory(recipe: Recipe, gpu_gib: float | None, explicit: Collection[str]) -> Iterator[Finding]:
-    """Check that each process's estimated memory fits on one GPU, or in this machine's RAM for a CPU-only recipe."""
-    try:
-        if recipe.backbone.path.startswith("world:"):
-            resolve(recipe.backbone.path)  # a missing face-world model has no published sizes
-        size = sizes(recipe)
-    except MagicIDError:  # `_weights` reports what is wrong with the folder
-        return
-    resources = recipe.resources
-    if resources.worker_gpus or resources.generator.gpus:
-        yield from _gpu_memory(recipe, size, gpu_gib or recipe.memory.gpu_gib, explicit)
-        return
-    workers = max(1, resources.slots) * resources.workers_per_slot
-    action = "lower resources.slots, or sampling.frames, height or width"
-    yield _compare("memory of the trainers", memory.training_memory(recipe, size), machine_gib() / workers, action)
-    yield _compare("memory of a generator", memory.sampling_memory(recipe, size), machine_gib(), action)
-
-
-def _gpu_memory(recipe: Recipe, size: Sizes, gpu_gib: float, explicit: Collection[str]) -> Iterator[Finding]:
-    gpus = [] if gpu_gib else local_gpus()
-    for gpu in dict.fromkeys(gpus):
-        try:
-            check_generation(recipe, gpu)
-        except MagicIDError as error:
-            yield Finding("error", "GPU", error.problem, error.action)
-    gpu_gib = gpu_gib or min((gpu.gib for gpu in gpus), default=0.0)
-    if not gpu_gib:
-        minimum_gib = fitting.fit(recipe, size, 0.0, explicit=explicit).peak_gib
-        needed = f"the job needs one with at least {minimum_gib:.1f} GiB"
-        if unknown := next((gpu for gpu in gpus if not gpu.gib), None):
-            problem = f"nvidia-smi does not report the memory of the GPU {unknown.name}; {needed}"
-            yield Finding(
-                "warning", "memory of the job", problem, "give its size with --memory.gpu_gib, also for the run"
-            )
-        else:
-            problem = f"this machine has no GPU to compare with; {needed}"
-            yield Finding("ok", "memory of the job", problem, "give the cluster's GPU size with --gpu-gib")
-        return
-    job, endpoint = fitting.fit_job_and_endpoint(recipe, size, gpu_gib, explicit)
-    for subject, fit in (("memory of the job", job), ("memory of the endpoint", endpoint)):
-        if not fit.fits:
-            rejection = fitting.rejection(fit, size)
-            yield Finding("error" if fit is job else "warning", subject, rejection.problem, rejection.action)
-            continue
-        yield Finding("ok", subject, fit.summary(), "")
-        yield from (Finding("warning", subject, warning, "") for warning in fit.warnings())
-    for name, need in job.needs.items():
-        subject = f"memory of {name.removesuffix(' of clips')}"
-        yield _compare(subject, need, gpu_gib, "see the memory of the job")
-
-
-def _compare(subject: str, need: memory.MemoryNeed, available_gib: float, action: str) -> Finding:
-    parts = f"weights {need.weights:.1f}, adapters {need.adapters:.1f}, activations {need.activations:.1f}"
-    parts += f", CUDA {need.overhead:.1f}" if need.overhead else ""
-    problem = f"about {need.total:.1f} of {available_gib:.1f} GiB ({parts})"
-    return (
-        Finding("ok", subject, problem, "")
-        if need.total <= available_gib
-        else Finding("error", subject, problem, action)
-    )
+# ---- the machine -------------------------------------------------------------------------------------------------
 
 
 def machine_gib() -> float:
-    """Return this machine's physical memory in GiB."""
-    return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / memory.GIB
+    """Return the host memory that this process may use, in GiB."""
+    return machine.memory_bytes() / memory.GIB
 
 
 def smallest_gpu_gib() -> float | None:
     """Return the usable memory of this machine's smallest NVIDIA GPU, or None if that is unknown."""
-    return min((gpu.gib for gpu in local_gpus()), default=0.0) or None
-
-
-def _cpus(recipe: Recipe, cpus: float | None) -> Iterator[Finding]:
-    """Check that there are enough CPUs to start one actor of each Ray Data pool, and to train one person.
-
-    This minimum is sufficient, because any further work waits until CPUs are free.
-    """
-    resources, is_local = recipe.resources, cpus is None
-    available = float(cpus if cpus is not None else os.cpu_count() or 1)
-    # A GPU job is often checked on the submitting machine, so a shortage there is only a warning.
-    wants_gpus = bool(resources.worker_gpus or resources.generator.gpus)
-    supply = f"this machine's {available:g}" if is_local else f"{available:g}"
-    scorers = registry.needed(recipe) if resources.generator.gpus else []
-    pools = resources.generator.cpus + sum(reward.pool(recipe).cpus for reward in scorers)
-    for subject, needed, keys in (
-        ("CPUs for Ray Data", pools, "resources.*.cpus"),
-        ("CPUs for training", resources.workers_per_slot * resources.worker_cpus, "resources.worker_cpus"),
-    ):
-        problem = f"needs {needed:g} of {supply} CPUs"
-        if needed <= available:
-            yield Finding("ok", subject, problem, "")
-        else:
-            level: Level = "warning" if is_local and wants_gpus else "error"
-            yield Finding(level, subject, f"{problem}, so it would never start", f"lower {keys}, or use more CPUs")
+    return min((gpu.gib for gpu in machine.local_gpus()), default=0.0) or None
 
 
 # ---- prompts and storage -----------------------------------------------------------------------------------------
 
 
-def _prompts(recipe: Recipe) -> Iterator[Finding]:
+def _prompts(recipe: Recipe, out: str | None) -> Iterator[Finding]:
     """Check that the prompts can be obtained.
 
-    Yields an error if the built-in prompt set is missing or too small, if the language model that should write the
+    Yields an error if the prompt set or file is missing or unusable, if the language model that should write the
     prompts is not configured, or if the evaluation has no held-out prompts.
     """
     settings = recipe.prompts
     if settings.source == "shipped":
         try:
-            load_prompts(settings)
-        except RecipeError as error:
+            if settings.file:
+                prompt_file.new_prompts(Run(out) if out else None, recipe)
+            else:
+                load_prompts(settings)
+        except (RecipeError, StorageError) as error:
             yield Finding("error", "prompts", error.problem, error.action)
     elif settings.source == "openai" and not (settings.url and settings.model):
         yield Finding("error", "prompts", "prompts.source = openai needs prompts.url and prompts.model", "set both")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import posixpath
 import tempfile
+from collections.abc import Collection
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
@@ -16,11 +17,12 @@ from magicid.clips import distillation
 from magicid.clips.delivery import encode_for_delivery
 from magicid.devices import device_name
 from magicid.errors import MagicIDError
+from magicid.machine import local_gpus
 from magicid.operations.prompt_hints import unknown_words, vocabulary_warning
 from magicid.operations.video_start import FirstFrameLoader, VideoStart
 from magicid.out_of_memory import explained
 from magicid.planning import fitting
-from magicid.planning.detection import local_gpus, usable_gib
+from magicid.planning.detection import other_programs, usable_gib
 from magicid.planning.memory import Replica
 from magicid.planning.sizes import sizes
 from magicid.recipe import FAST, STANDARD, Quality, Recipe
@@ -68,10 +70,8 @@ def generate_video(
     else:
         recipe = recipe.without_fast_mode()  # so that no GPU memory is planned for it
     manifest = adapters.verify(adapter.location, base_sha256(recipe))
-    if device.startswith("cuda") and (gpu_gib := usable_gib(recipe, local_gpus(), trains=False)):
-        fit = fitting.require_fit(recipe, sizes(recipe), gpu_gib, explicit=overrides, replica=Replica(cache_bytes=0))
-        recipe = fit.recipe
-        _log.warning("%s", fit.summary())
+    if device.startswith("cuda"):
+        recipe = _fit_to_gpu(recipe, int(device.partition(":")[2] or 0), overrides)
 
     with explained("generation", recipe):
         backbone = load_backbone(recipe, device=device, only_clips=True)
@@ -86,6 +86,19 @@ def generate_video(
     refusals.check(adapter.location)  # the person may have withdrawn during the minutes of sampling
     video = encode_for_delivery(frames, recipe.sampling.fps, after=start.video if start else b"")
     storage.write_bytes(out, _signed(video, recipe, adapter.version, start))
+
+
+def _fit_to_gpu(recipe: Recipe, index: int, explicit: Collection[str]) -> Recipe:
+    """Return the recipe with the memory-saving settings for one of this machine's GPUs. Raises MagicIDError."""
+    # CUDA and nvidia-smi may number different GPU models differently, so the other GPUs' sizes count too.
+    gpus = [gpu if number == index else replace(gpu, used_gib=0.0) for number, gpu in enumerate(local_gpus())]
+    if not (gpu_gib := usable_gib(recipe, gpus, trains=False)):
+        return recipe
+    if held := other_programs(recipe, gpus):
+        _log.warning("%s", held)
+    fit = fitting.require_fit(recipe, sizes(recipe), gpu_gib, explicit=explicit, replica=Replica(cache_bytes=0))
+    _log.warning("%s", fit.summary())
+    return fit.recipe
 
 
 def _start(

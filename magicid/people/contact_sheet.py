@@ -20,6 +20,7 @@ from pathlib import Path
 import jinja2
 from PIL import Image
 
+from magicid import machine
 from magicid.clips.prompts import for_class
 from magicid.errors import IdentityError, MagicIDError
 from magicid.models.locations import resolve
@@ -62,7 +63,7 @@ class Looked:
 
 def default_workers(recipe: Recipe) -> int:
     """Return the number of processes that check photos on this machine, unless the user chooses one."""
-    cores = os.cpu_count() or 1
+    cores = machine.cpus()
     return min(cores, _MAX_SEGMENTERS) if recipe.uses_segmenter else cores
 
 
@@ -116,7 +117,7 @@ def page(people: Sequence[Looked], rejected: Sequence[Rejected], recipe: str) ->
 
 def _share_cores(workers: int) -> None:
     """Limit the segmenter's threads to this worker's share of the cores. torch reads the variable on import."""
-    os.environ.setdefault("OMP_NUM_THREADS", str(max(1, (os.cpu_count() or 1) // workers)))
+    os.environ.setdefault("OMP_NUM_THREADS", str(max(1, machine.cpus() // workers)))
 
 
 def _check_row(row: ManifestRow, recipe: Recipe) -> Looked:

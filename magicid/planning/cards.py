@@ -6,6 +6,7 @@ import re
 from dataclasses import dataclass
 
 from magicid.errors import MagicIDError
+from magicid.machine import gib_for_processes
 
 
 @dataclass(frozen=True)
@@ -23,16 +24,16 @@ class Card:
 
 
 # The speeds are from NVIDIA's data sheets (SXM boards of the H100, H200 and A100). Where a sheet gives only the peak
-# with sparsity, the dense peak is half of it.
+# with sparsity, the dense peak is half of it. The sizes are the MiB that nvidia-smi reports.
 CARDS = {
-    "h100": Card("H100", 989.4, 79),
-    "h200": Card("H200", 989.4, 139),
-    "a100": Card("A100", 312, 79),
-    "l40s": Card("L40S", 362, 44),
-    "a6000": Card("A6000", 154.8, 44),
-    "rtx4090": Card("RTX 4090", 165.2, 22),
-    "l4": Card("L4", 121, 22),
-    "a10g": Card("A10G", 70, 22),
+    "h100": Card("H100", 989.4, gib_for_processes(81559)),
+    "h200": Card("H200", 989.4, gib_for_processes(143771)),
+    "a100": Card("A100", 312, gib_for_processes(81920)),
+    "l40s": Card("L40S", 362, gib_for_processes(46068)),
+    "a6000": Card("A6000", 154.8, gib_for_processes(49140)),
+    "rtx4090": Card("RTX 4090", 165.2, gib_for_processes(24564)),
+    "l4": Card("L4", 121, gib_for_processes(23034)),
+    "a10g": Card("A10G", 70, gib_for_processes(23028)),
 }
 
 

@@ -1,65 +1,43 @@
-"""Finds this machine's GPUs with `nvidia-smi`, which needs neither torch nor a CUDA context."""
+"""Derives the memory to plan for from a machine's GPUs, and rejects GPUs that are too old."""
 
 from __future__ import annotations
 
-import csv
-import os
-import subprocess
 from collections.abc import Sequence
-from dataclasses import dataclass
 
 from magicid.errors import MagicIDError
+from magicid.machine import Gpu, local_gpus
 from magicid.recipe import Recipe
 
-_DRIVER_GIB = 0.5  # nvidia-smi's total includes what the driver reserves for itself
+__all__ = ["Gpu", "check_generation", "local_gpus", "other_programs", "planned_gib", "usable_gib"]
+
 _BFLOAT16_CAPABILITY = 8.0  # Ampere. On older GPUs torch emulates bfloat16 slowly, or has no kernels at all.
 
 
-@dataclass(frozen=True)
-class Gpu:
-    """One physical GPU.
-
-    Attributes:
-        gib: memory that processes can use, in GiB. It is 0 if nvidia-smi cannot report it, as for a MIG slice in a
-            container or for the GB10.
-        capability: CUDA compute capability, such as 8.9.
-    """
-
-    name: str
-    gib: float
-    capability: float
+def planned_gib(recipe: Recipe, gpus: Sequence[Gpu]) -> float:
+    """Return `memory.gpu_gib` if it is set, and otherwise the least free GiB of the GPUs; 0 if neither is known."""
+    return recipe.memory.gpu_gib or min((gpu.free_gib for gpu in gpus), default=0.0)
 
 
-def local_gpus() -> list[Gpu]:
-    """Return this machine's NVIDIA GPUs, limited to CUDA_VISIBLE_DEVICES if it is set.
-
-    Return [] if nvidia-smi fails.
-    """
-    command = ["nvidia-smi", "--query-gpu=name,memory.total,compute_cap", "--format=csv,noheader,nounits"]
-    if visible := os.environ.get("CUDA_VISIBLE_DEVICES"):
-        command.append(f"--id={visible}")
-    try:
-        output = subprocess.run(command, capture_output=True, text=True, timeout=20, check=True).stdout
-        return [
-            Gpu(name, round(float(mib) / 1024 - _DRIVER_GIB, 1) if mib[:1].isdigit() else 0.0, float(capability))
-            for name, mib, capability in csv.reader(output.splitlines(), skipinitialspace=True)
-        ]
-    except (OSError, ValueError, subprocess.SubprocessError):
-        return []
+def other_programs(recipe: Recipe, gpus: Sequence[Gpu]) -> str:
+    """Return a sentence on the memory that `planned_gib` leaves to other programs, or "" if it leaves none."""
+    fullest = min(gpus, key=lambda gpu: gpu.free_gib, default=None)
+    if recipe.memory.gpu_gib or not (fullest and fullest.used_gib):
+        return ""
+    return (
+        f"Other programs hold {fullest.used_gib:g} of the {fullest.gib:g} GiB of the {fullest.name}. "
+        "To plan with more, close them or choose another GPU with CUDA_VISIBLE_DEVICES."
+    )
 
 
 def usable_gib(recipe: Recipe, gpus: Sequence[Gpu], *, trains: bool = True) -> float:
-    """Return the GPU memory to plan for, in GiB.
-
-    This is the recipe's `memory.gpu_gib` if it is set, and otherwise the memory of the smallest GPU. It is 0 if neither
-    is known.
+    """Return `planned_gib` after checking that every GPU can run the recipe.
 
     Raises:
         MagicIDError: the recipe computes in bfloat16 and one of the GPUs does not support it.
     """
     for gpu in gpus:
         check_generation(recipe, gpu, trains=trains)
-    return recipe.memory.gpu_gib or min((gpu.gib for gpu in gpus), default=0.0)
+    return planned_gib(recipe, gpus)
 
 
 def check_generation(recipe: Recipe, gpu: Gpu, *, trains: bool = True) -> None:

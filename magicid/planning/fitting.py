@@ -28,6 +28,7 @@ from magicid.rewards.built_in import OpticalFlow
 TRAINER, GENERATOR = "a training worker", "a generator of clips"  # keys of `magicid plan --json`
 MOTION, SEMANTICS, REPLICA = "the motion scorer", "the semantics scorer", "a serving replica"
 CACHE_BYTES = "cache_bytes"  # a setting of the endpoint, not of the recipe
+HEADROOM_GIB = 3.0  # No estimate has been compared with a real GPU, so some will be too low.
 
 _FLOAT8 = "backbone.storage_dtype"
 LOSSLESS: Mapping[str, Any] = {"memory.offload_text_encoder": True, "memory.offload_activations": True}
@@ -59,6 +60,11 @@ class Fit:
     def peak_gib(self) -> float:
         """GPU memory of the largest process."""
         return max(need.total for need in self.needs.values())
+
+    @property
+    def headroom_gib(self) -> float:
+        """GPU memory that the largest process leaves free."""
+        return self.gpu_gib - self.peak_gib
 
     @property
     def host_gib(self) -> float:
@@ -110,9 +116,9 @@ def fit(
 ) -> Fit:
     """Choose the memory-saving settings with which every process fits on one GPU. This is a pure function.
 
-    Settings that leave results unchanged are preferred. A setting is enabled only if no combination of less harmful
-    settings is enough. For a job, the fraction of a GPU that each process requests is then raised to match its memory,
-    so that Ray never places too many processes on one GPU.
+    A setting that changes results is enabled only if the recipe fits with no combination of less harmful settings. The
+    other settings are enabled until `HEADROOM_GIB` stay free. For a job, the fraction of a GPU that each process
+    requests is then raised to match its memory, so that Ray never places too many processes on one GPU.
 
     Args:
         gpu_gib: usable memory of one GPU.
@@ -129,11 +135,15 @@ def fit(
     techniques |= {key: value for key, value in LOSSY.items() if not _value(recipe, key)}
     techniques = {key: value for key, value in techniques.items() if key not in explicit}
 
-    tried = []
-    for candidate in _candidates(recipe, sizes, gpu_gib, techniques, replica):
-        if candidate.fits:
-            return candidate if replica else _with_shares(candidate, explicit)
-        tried.append(candidate)
+    tried: list[Fit] = []
+    candidates = _candidates(recipe, sizes, gpu_gib, techniques, replica)
+    for _, with_same_results in itertools.groupby(candidates, key=lambda candidate: candidate.lossy):
+        for candidate in with_same_results:  # The last one has all lossless settings.
+            tried.append(candidate)
+            if candidate.headroom_gib >= HEADROOM_GIB:
+                break
+        if tried[-1].fits:
+            return tried[-1] if replica else _with_shares(tried[-1], explicit)
     return min(tried, key=lambda candidate: candidate.peak_gib)
 
 
@@ -290,7 +300,7 @@ def _advice(found: Fit, sizes: Sizes) -> str:
     if is_job and not found.recipe.trainer.gradient_checkpointing:
         options.append("set trainer.gradient_checkpointing=true")
     alternatives = [
-        other.name
+        f"{other.name} (which only checks a set-up)" if other.name == "wan-trial" else other.name
         for other in map(recipes.load, recipes.shipped())
         if other.resources.worker_gpus
         and other.name != found.recipe.name

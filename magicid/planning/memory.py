@@ -41,6 +41,8 @@ class MemoryNeed:
     Attributes:
         overhead: the allowance for CUDA itself.
         host: host memory, which is not part of `total`. It includes the weights while they are loaded.
+        offloaded: the part of `host` that a job's offloaded tensors occupy. Unlike weights that are only being loaded,
+            they cannot stay in memory-mapped files.
     """
 
     weights: float
@@ -48,6 +50,7 @@ class MemoryNeed:
     activations: float
     overhead: float = 0.0
     host: float = 0.0
+    offloaded: float = 0.0
 
     @property
     def total(self) -> float:
@@ -80,7 +83,7 @@ def training_memory(recipe: Recipe, size: Sizes) -> MemoryNeed:
     region of the maximum size. SFT's stills are decoded between steps, so their activations add to neither.
     """
     trainer, profile = recipe.trainer, size.model.memory_profile(size.transformer)
-    weights = loaded = _transformer_bytes(recipe, size)
+    weights = loaded = transformer_bytes(recipe, size)
     if trainer.zero_stage == 3:
         gathered = _ZERO_3_LIVE_PARAMETERS * _BYTES[recipe.backbone.dtype]
         weights = min(weights, weights / recipe.resources.workers_per_slot + gathered)
@@ -96,7 +99,7 @@ def training_memory(recipe: Recipe, size: Sizes) -> MemoryNeed:
         working += size.parameters.transformer / size.blocks * _BYTES[recipe.backbone.dtype]
     face = _face_bytes(recipe, size) if recipe.hpo.likeness else 0.0
     if face or recipe.stills.times:
-        weights += _vae_bytes(recipe, size)
+        weights += vae_bytes(recipe, size)
     if face:
         weights += _RECOGNISER_BYTES
     if recipe.memory.offload_activations:
@@ -107,7 +110,7 @@ def training_memory(recipe: Recipe, size: Sizes) -> MemoryNeed:
         activations = max(activations, _still_bytes(recipe, size))
     adapters = _adapter_parameters(recipe, size) * _TRAINED_ADAPTER_BYTES
     host = max(loaded + _float8_source_bytes(recipe, size), offloaded)
-    return _need(weights, adapters, activations, host, on_gpu=recipe.resources.worker_gpus > 0)
+    return _need(weights, adapters, activations, host, offloaded, on_gpu=recipe.resources.worker_gpus > 0)
 
 
 def sampling_memory(recipe: Recipe, size: Sizes) -> MemoryNeed:
@@ -119,7 +122,8 @@ def sampling_memory(recipe: Recipe, size: Sizes) -> MemoryNeed:
     activations = max(text_encoding, _forward_bytes(recipe, size), _decoding_bytes(recipe, size))
     # `MixedLora` holds a copy of the distillation LoRA.
     adapters = adapter_bytes(recipe, size) + 2 * recipe.makes_fast_clips * distillation_bytes(recipe, size)
-    return _need(weights, adapters, activations, host, on_gpu=recipe.resources.generator.gpus > 0)
+    offloaded = text_encoding / _LARGEST_TEXT_LAYER
+    return _need(weights, adapters, activations, host, offloaded, on_gpu=recipe.resources.generator.gpus > 0)
 
 
 def replica_memory(recipe: Recipe, size: Sizes, replica: Replica) -> MemoryNeed:
@@ -175,10 +179,14 @@ def distillation_bytes(recipe: Recipe, size: Sizes) -> int:
     return int(parameters * _BYTES[recipe.backbone.dtype])
 
 
-def _need(weights: float, adapters: float, activations: float, host: float, *, on_gpu: bool) -> MemoryNeed:
+def _need(
+    weights: float, adapters: float, activations: float, host: float, offloaded: float = 0.0, *, on_gpu: bool
+) -> MemoryNeed:
     """Convert bytes to a MemoryNeed."""
     weights, adapters, activations, host = (part * _MARGIN / GIB for part in (weights, adapters, activations, host))
-    return MemoryNeed(weights, adapters, activations, CUDA_OVERHEAD_GIB * on_gpu, host + PROCESS_HOST_GIB)
+    return MemoryNeed(
+        weights, adapters, activations, CUDA_OVERHEAD_GIB * on_gpu, host + PROCESS_HOST_GIB, offloaded / GIB
+    )
 
 
 def _adapter_parameters(recipe: Recipe, size: Sizes) -> float:
@@ -186,20 +194,21 @@ def _adapter_parameters(recipe: Recipe, size: Sizes) -> float:
     return attention * (_FEED_FORWARD_ADAPTERS if recipe.lora.layers == "all" else 1)
 
 
-def _transformer_bytes(recipe: Recipe, size: Sizes) -> float:
+def transformer_bytes(recipe: Recipe, size: Sizes) -> float:
+    """Return the bytes of one transformer's weights on the GPU."""
     in_8_bits = size.model.in_8_bits if recipe.backbone.storage_dtype else 0.0
     return size.parameters.transformer * (in_8_bits + (1 - in_8_bits) * _BYTES[recipe.backbone.dtype])
 
 
 def _float8_source_bytes(recipe: Recipe, size: Sizes) -> float:
     """Return how much larger one transformer is in host memory before it is converted to float8."""
-    return size.parameters.transformer * _BYTES[recipe.backbone.dtype] - _transformer_bytes(recipe, size)
+    return size.parameters.transformer * _BYTES[recipe.backbone.dtype] - transformer_bytes(recipe, size)
 
 
 def _pipeline_bytes(recipe: Recipe, size: Sizes) -> tuple[float, float, float]:
     """Return a sampling pipeline's memory in bytes: (GPU weights, extra GPU memory to encode a prompt, host memory)."""
     experts, text = len(size.model.experts), size.parameters.text * _BYTES[recipe.backbone.dtype]
-    video = experts * _transformer_bytes(recipe, size) + _vae_bytes(recipe, size)
+    video = experts * transformer_bytes(recipe, size) + vae_bytes(recipe, size)
     host = video + text + experts * _float8_source_bytes(recipe, size)
     if recipe.memory.offload_text_encoder:
         return video, _LARGEST_TEXT_LAYER * text, host
@@ -223,7 +232,8 @@ def _vae_item_bytes(dtype: str, size: Sizes) -> int:
     return _BYTES[dtypes.get("vae", dtypes["default"])]
 
 
-def _vae_bytes(recipe: Recipe, size: Sizes) -> float:
+def vae_bytes(recipe: Recipe, size: Sizes) -> float:
+    """Return the bytes of the VAE's weights."""
     return size.parameters.vae * _vae_item_bytes(recipe.backbone.dtype, size)
 
 

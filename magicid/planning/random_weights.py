@@ -45,12 +45,15 @@ class RandomBackbone(PipelineBackbone):
             self.pipeline.vae.enable_tiling()
         if "transformer" in parts:
             faster.apply(self.pipeline.transformer, recipe.backbone, only_clips=only_clips)
+            nn.Module.to(self.pipeline.transformer, device)
 
     def _create(self, part: str, name: str, configuration: Mapping[str, Any], dtype: torch.dtype) -> nn.Module:
         cls, default_dtype = getattr(diffusers, name), torch.get_default_dtype()
+        # A GPU that needs float8 may be too small for the weights before their conversion.
+        device = "cpu" if part == "transformer" and self.recipe.backbone.storage_dtype else self.device
         torch.set_default_dtype(dtype)
         try:
-            with torch.device(self.device if part in self.parts else "meta"):
+            with torch.device(device if part in self.parts else "meta"):
                 module: nn.Module = cls.from_config(dict(configuration))
         finally:
             torch.set_default_dtype(default_dtype)

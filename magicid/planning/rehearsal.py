@@ -16,13 +16,16 @@ from __future__ import annotations
 
 import multiprocessing
 import os
+from collections.abc import Collection
 from concurrent.futures import ProcessPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
 from dataclasses import replace
 from importlib.util import find_spec
 
-from magicid.planning import plan
+from magicid.machine import local_gpus
+from magicid.planning import fitting, plan
 from magicid.planning.costs import Costs
+from magicid.planning.detection import planned_gib
 from magicid.planning.rehearsal_rows import Row, keep, prepare, read
 from magicid.planning.sizes import sizes
 from magicid.planning.video_time import TEXT_S, VideoTime, rating_seconds
@@ -31,6 +34,7 @@ from magicid.recipe import Quality, Recipe
 __all__ = [
     "PARTS",
     "Row",
+    "fit_to_local_gpu",
     "hours_of_a_person",
     "keep",
     "prepare",
@@ -47,6 +51,15 @@ _BUSY = {"transformer": plan.CLIPS, "sft": plan.SFT, "hpo": plan.HPO}  # part ->
 def runnable_parts() -> tuple[str, ...]:
     """Return the `PARTS` whose packages are installed."""
     return tuple(part for part in PARTS if part != "mp4" or (find_spec("av") and find_spec("cv2")))
+
+
+def fit_to_local_gpu(recipe: Recipe, explicit: Collection[str] = ()) -> fitting.Fit | None:
+    """Return the memory-saving settings that a job would choose here, or None if the GPU's memory is unknown.
+
+    A recipe that does not fit gets those that need the least memory.
+    """
+    gpu_gib = planned_gib(recipe, local_gpus())
+    return fitting.fit(recipe, sizes(recipe), gpu_gib, explicit=explicit) if gpu_gib else None
 
 
 def rehearse(part: str, recipe: Recipe) -> Row:

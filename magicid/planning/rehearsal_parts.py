@@ -19,6 +19,8 @@ from torch.profiler import ProfilerActivity, profile
 from torch.utils.flop_counter import FlopCounterMode, conv_flop_count
 
 from magicid import video_models
+from magicid.devices import device_name
+from magicid.planning import memory
 from magicid.planning.costs import Costs
 from magicid.planning.memory import GIB
 from magicid.planning.random_weights import RandomBackbone
@@ -26,6 +28,7 @@ from magicid.planning.rehearsal_rows import Row
 from magicid.planning.sizes import sizes
 from magicid.recipe import Recipe
 from magicid.recipe.training import FACE_LOSS_FRAMES
+from magicid.rewards import registry
 from magicid.rewards.likeness import Likeness
 from magicid.training import lora
 from magicid.training.engine import Engine
@@ -49,11 +52,14 @@ def measure(part: str, recipe: Recipe) -> Row:
     """Benchmark one of `rehearsal.PARTS` in this process, and return its measurements.
 
     Running out of memory raises no error; it is reported in the result's `problem` field.
+
+    Raises:
+        MagicIDError: the machine has a GPU that torch cannot use.
     """
     if part == "mp4":
         return _mp4(recipe)
-    on_gpu = torch.cuda.is_available()
-    device = torch.device("cuda" if on_gpu else "cpu")
+    device = torch.device(device_name())
+    on_gpu = device.type != "cpu"
     sft = recipe.sft.model_copy(update={"pictures": 0.0})  # the more expensive kind of step is measured
     full_costs = Costs(recipe.model_copy(update={"sft": sft}), sizes(recipe))
     reduced_costs = full_costs if on_gpu else _for_cpu(part, full_costs)
@@ -61,6 +67,7 @@ def measure(part: str, recipe: Recipe) -> Row:
     try:
         call, frames = _PARTS[part](reduced_costs, device)
         if on_gpu:
+            _other_models = torch.empty(other_models_bytes(part, full_costs), dtype=torch.uint8, device=device)
             call(2)  # libraries load their kernels at the first call
             torch.cuda.reset_peak_memory_stats()
         with profile(activities=[ProfilerActivity.CPU]) as profiler:
@@ -78,6 +85,27 @@ def measure(part: str, recipe: Recipe) -> Row:
         peak_gib=_peak_gib(on_gpu),
         attention=tuple(sorted(name.removeprefix(_SDPA) for name in names if "backward" not in name)),
     )
+
+
+def other_models_bytes(part: str, costs: Costs) -> int:
+    """Return the GPU memory of the models that the job's process holds, but that this part does not run.
+
+    These are the VAE or the transformer, a second expert, the text encoders unless they are offloaded, the face
+    recogniser, and the scorers that share the generator's GPU. They are idle, so one tensor can stand in for them.
+    """
+    recipe, size = costs.recipe, costs.sizes
+    transformer, vae = memory.transformer_bytes(recipe, size), memory.vae_bytes(recipe, size)
+    if part in ("sft", "hpo"):
+        held_gib = memory.training_memory(recipe, size).weights
+        built = transformer + (vae if part == "hpo" and recipe.hpo.likeness else 0)
+    else:
+        generator, share = memory.sampling_memory(recipe, size), recipe.resources.generator.gpus
+        held_gib, built = generator.weights + generator.adapters, vae if part == "vae" else transformer
+        for reward in registry.needed(recipe):
+            share += reward.pool(recipe).gpus
+            if reward.pool(recipe).gpus and round(share, 4) <= 1:
+                held_gib += memory.reward_memory(reward, recipe, size).weights
+    return max(0, int(held_gib * GIB - built))
 
 
 def _part_flops(part: str, costs: Costs) -> float:

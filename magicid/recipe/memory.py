@@ -10,14 +10,14 @@ from magicid.recipe.section import Section
 class Memory(Section):
     """GPU memory. `magicid.planning.fitting` chooses every setting that is not given."""
 
-    gpu_gib: float = Field(0, ge=0, description="Usable memory of one GPU in GiB. 0 detects the smallest GPU.")
+    gpu_gib: float = Field(0, ge=0, description="Usable memory of one GPU in GiB. 0 detects it.")
     offload_text_encoder: bool | None = Field(
         None,
         description="Keep the text encoders in host memory and copy one layer at a time to the GPU. If not given, "
-        "it is enabled when the GPU requires it.",
+        "it is enabled when GPU memory is short.",
     )
     offload_activations: bool | None = Field(
         None,
         description="Keep the activations that the backward pass of training or steering needs in host memory. If not "
-        "given, it is enabled when the GPU requires it.",
+        "given, it is enabled when GPU memory is short.",
     )

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from magicid.recipe import Recipe
 from magicid.rewards import registry
@@ -58,9 +58,14 @@ class Phase:
         wanted = blocks if generates else math.ceil(blocks / BLOCKS_PER_SCORER)
         return max(1, min(wanted, self.recipe.resources.generator.max_size or wanted, self.max_processes or wanted))
 
+    def regrouped(self, recipe: Recipe) -> list[Phase]:
+        """Return the phases that do this phase's work under a recipe with other memory settings and GPU shares."""
+        parts = phases(recipe, [stage for process in self.processes for stage in process.stages])
+        return [replace(self, recipe=recipe, processes=part.processes, last=self.last and part.last) for part in parts]
+
 
 def phases(recipe: Recipe, stages: Sequence[type[ClipStage]]) -> list[Phase]:
-    """Group `stages` into consecutive phases that each fit on one GPU. The first stage must be the clip generator."""
+    """Group `stages` into consecutive phases that each fit on one GPU. The first stage must generate or use a GPU."""
     resources = recipe.resources
     if not any(reward.pool(recipe).gpus for reward in registry.declared(recipe).values()):
         # Small models: starting a process for each of them would take longer than the clips do.
@@ -70,8 +75,8 @@ def phases(recipe: Recipe, stages: Sequence[type[ClipStage]]) -> list[Phase]:
         cpus = max(stage.resources(recipe).cpus for stage in group)
         return Process(tuple(group), cpus, round(sum(stage.gpu_share(recipe) for stage in group), 4))
 
-    generator, *scorers = stages
-    groups = [[generator]]
+    first, *scorers = stages
+    groups = [[first]]
     for scorer in (scorer for scorer in scorers if scorer.gpu_share(recipe)):
         if process(groups[-1]).gpus and process([*groups[-1], scorer]).gpus <= 1:
             groups[-1].append(scorer)

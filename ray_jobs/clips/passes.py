@@ -26,6 +26,7 @@ from ray_jobs.clips.overlap import CLIPS_AT_ONCE, overlaps
 from ray_jobs.clips.pause import PausableGroup, Pause, PausedError, StoppableStageGroup
 from ray_jobs.clips.rows import best, failure, is_measured
 from ray_jobs.cluster import WAITING_TRAINERS
+from ray_jobs.memory_fallback import MemoryFallback
 from ray_jobs.placement import wait_for_free_gpus
 from ray_jobs.ray_data import add_stage, dataset_of, results, until_done
 from ray_jobs.spreading import CLIPS_PER_BLOCK, block_size
@@ -45,6 +46,7 @@ def make(
     max_processes: int | None = None,
     is_wanted: Callable[[str], bool] = lambda _: True,
     idle_gpus: int = 0,
+    fallback: MemoryFallback | None = None,
 ) -> dict[Key, Made]:
     """Generate and score the clips in `wanted`, and return a summary of each by (identity id, clip id).
 
@@ -58,6 +60,7 @@ def make(
         is_wanted: whether a person's clips are still needed. It must stay False for the `StoppedPeople`, whose skipped
             clips are absent from the result.
         idle_gpus: the number of idle GPUs over which to spread the clips.
+        fallback: supplies further memory settings, with which a phase continues after it ran out of GPU memory.
 
     Raises:
         MagicIDError: a phase failed repeatedly without finishing a clip.
@@ -75,12 +78,23 @@ def make(
     def is_needed(clip: Clip) -> bool:
         return clip.identity_id is None or is_wanted(clip.identity_id)
 
+    def current_recipe() -> Recipe:
+        return fallback.apply(recipe) if fallback else recipe
+
+    def complete_all(consecutive: Sequence[layout.Phase], rows: Sequence[Any]) -> dict[Key, Any]:
+        for phase in consecutive:
+            rows = complete(phase, rows)
+        return {key(row): row for row in rows}
+
     def complete(phase: layout.Phase, clips: Sequence[Clip]) -> list[Any]:
         done: dict[Key, Any] = {}
+        generates = phase.processes[0].stages[0] is needed[0]
 
         def missing() -> list[Clip]:
+            if phase.recipe != current_recipe():  # the regrouped phases take over
+                return []
             todo = [clip for clip in clips if key(clip) not in done]
-            if phase is not phases[0]:  # a clip that has been generated is always scored
+            if not generates:  # a clip that has been generated is always scored
                 return todo
             is_paused = _is_evaluation(clips) and Pause(run, job).is_requested()
             return [] if is_paused else list(filter(is_needed, todo))
@@ -88,18 +102,20 @@ def make(
         def work(todo: Sequence[Clip]) -> None:
             for block in filter(None, _pass(phase, run, job, todo)):  # skipped clips leave blocks empty
                 done.update({key(clip): clip for clip in block})
-                if phase is phases[0]:
+                if generates:
                     generated(block)
                 if phase.last:
                     finished(block)
 
-        until_done(missing, work, "the pools cannot work")
+        def recover(stage: str) -> bool:
+            return fallback is not None and fallback.recover(phase.recipe, stage)
+
+        until_done(missing, work, "the pools cannot work", recover)
+        if phase.recipe != (changed := current_recipe()):
+            done.update(complete_all(phase.regrouped(changed), [clip for clip in clips if key(clip) not in done]))
         return [done[key(clip)] for clip in clips if key(clip) in done]
 
-    rows: list[Any] = list(wanted)
-    for phase in phases:
-        rows = complete(phase, rows)
-    made = {key(row): row for row in rows}
+    made: dict[Key, Made] = complete_all(phases, wanted)
     if any(is_needed(clip) for clip in wanted if key(clip) not in made):
         raise PausedError
     return made

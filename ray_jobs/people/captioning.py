@@ -72,10 +72,12 @@ class PhotoCaptioner:
         self.recipe, self.run, self.attempts = recipe, run, Attempts(run, job, recipe.repository.attempts)
         device = own_device()
         process_limits.limit_threads(recipe.resources.threads)
-        self.model: SemanticsReward | RewardError
+        self.model: SemanticsReward | RewardError | GpuMemoryError
         try:
             with out_of_memory.explained("semantics", recipe):
                 self.model = captions.load_model(recipe, device)
+        except GpuMemoryError as error:  # Ray reports a constructor's error only as text.
+            self.model = error
         except (BackboneError, RewardError) as error:
             self.model = RewardError(f"photos cannot be captioned: {error.problem}", error.action)
         process_limits.limit_memory(recipe.fleet.memory_limit_gib)
@@ -85,6 +87,8 @@ class PhotoCaptioner:
         return packed([(person.identity_id, self._caption(person))])
 
     def _caption(self, person: Identity) -> Outcome:
+        if isinstance(self.model, GpuMemoryError):
+            raise self.model
         if isinstance(self.model, RewardError):
             return self.model
         try:

@@ -14,7 +14,7 @@ from fsspec.implementations.local import LocalFileSystem
 from pyarrow.fs import FSSpecHandler, PyFileSystem
 
 from magicid import storage, storage_errors
-from magicid.errors import MagicIDError, StorageError, described
+from magicid.errors import GpuMemoryError, MagicIDError, StorageError, described
 from magicid.recipe import Recipe
 from magicid.runs.directory import Run
 from ray_jobs.cluster import own_device, set_environment
@@ -162,12 +162,10 @@ def take_turns(config: dict[str, Any]) -> None:
                 ray.get(turns.end.remote(name, training.identity_id, STOPPED))
         except Exception as error:
             outage = isinstance(error, StorageError) and storage_errors.outage(error)
-            again = outage or not isinstance(error, MagicIDError)  # otherwise the identity fails
-            ray.get(
-                (turns.report_retryable_error if again else turns.end).remote(
-                    name, training.identity_id, described(error)
-                )
-            )
+            again = outage or not isinstance(error, MagicIDError)  # otherwise the training ends
+            end = turns.end_out_of_memory if isinstance(error, GpuMemoryError) else turns.end
+            report = turns.report_retryable_error if again else end
+            ray.get(report.remote(name, training.identity_id, described(error)))
             if distributed:  # the other ranks may be in the middle of a step
                 raise
         else:

@@ -7,7 +7,7 @@ generation needs the same resources between the training stages.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from threading import Lock
 from types import TracebackType
 from typing import Self
@@ -37,11 +37,19 @@ def can_stay(recipe: Recipe, workers: int) -> bool:
 class JobTrainers:
     """Runs the training stages of one job, on a resident trainer if `can_stay` allows it, and otherwise on new ones.
 
-    Leaving the context ends the resident trainer. `trainers.train` documents `is_wanted`.
+    Leaving the context ends the resident trainer. `trainers.train` documents `is_wanted`. `adjust` adds the job's
+    current memory settings to a new trainer's recipe.
     """
 
-    def __init__(self, recipe: Recipe, run: Run, is_wanted: IsWanted = lambda _: True) -> None:
+    def __init__(
+        self,
+        recipe: Recipe,
+        run: Run,
+        is_wanted: IsWanted = lambda _: True,
+        adjust: Callable[[Recipe], Recipe] = lambda recipe: recipe,
+    ) -> None:
         self._recipe = recipe
+        self._adjust = adjust
         self._run = run
         self._is_wanted = is_wanted
         self._resident: SingleTrainer | None = None
@@ -60,7 +68,7 @@ class JobTrainers:
             if resident := self._trainer_for(len(trainings)):
                 resident.train(trainings, on_progress, on_end, self._is_wanted)
                 return
-        trainers.train(self._recipe, self._run, trainings, on_progress, on_end, self._is_wanted)
+        trainers.train(self._adjust(self._recipe), self._run, trainings, on_progress, on_end, self._is_wanted)
 
     def _trainer_for(self, people: int) -> SingleTrainer | None:
         """Return a resident trainer with enough workers for these people, or None if it could not stay."""
@@ -70,7 +78,7 @@ class JobTrainers:
             self._resident.join()
             self._resident = None
         if not self._resident and not self._is_closed and can_stay(self._recipe, workers):
-            self._resident = SingleTrainer(self._recipe, self._run, workers)
+            self._resident = SingleTrainer(self._adjust(self._recipe), self._run, workers)
         return self._resident
 
     def __enter__(self) -> Self:

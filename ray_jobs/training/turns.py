@@ -8,7 +8,7 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from magicid.adapters import WEIGHTS_NAME
@@ -66,11 +66,17 @@ class Turn:
 
 @dataclass(frozen=True)
 class Ended:
-    """The outcome of a training. `error` is empty if the training produced an adapter."""
+    """The outcome of a training. `error` is empty if the training produced an adapter.
+
+    Attributes:
+        out_of_memory: whether it ended because a GPU ran out of memory. If `tries` is 0, that happened to another
+            training, and this one has not started.
+    """
 
     error: str
     tries: int
     seconds: float
+    out_of_memory: bool = False
 
 
 @dataclass(frozen=True)
@@ -169,7 +175,7 @@ class Turns:
         turn.metrics = metrics
         return turn.must_stop
 
-    # Every rank may call the next two methods. A late call about an earlier identity is ignored.
+    # Every rank may call the next three methods. A late call about an earlier identity is ignored.
 
     def report_retryable_error(self, worker: str, identity_id: str, problem: str) -> None:
         """Record a possibly transient error in the worker's current training.
@@ -184,6 +190,18 @@ class Turns:
         if (turn := self._held.get(worker)) and turn.training.identity_id == identity_id:
             self._ended[identity_id] = Ended(error, turn.tries, time.time() - turn.since)
             del self._held[worker]
+
+    def end_out_of_memory(self, worker: str, identity_id: str, error: str) -> None:
+        """End the worker's training, hand the waiting ones back to the driver, and close the queue.
+
+        An engine that was interrupted within a step cannot be trusted, so the driver continues in new processes.
+        """
+        if (turn := self._held.get(worker)) and turn.training.identity_id == identity_id:
+            ending = [identity_id, *(training.identity_id for training in self._waiting)]
+            self.end(worker, identity_id, error)
+            self.fail_waiting(error)
+            self._ended |= {name: replace(self._ended[name], out_of_memory=True) for name in ending}
+            self.close()
 
     def abandon(self, worker: str, error: str) -> None:
         """End the training of a worker that will not return, if it has one."""

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import ray
 
+from magicid.devices import cuda_error, device_name
 from magicid.errors import AdapterError, BackboneError, GpuMemoryError, MagicIDError, StorageError
 from magicid.out_of_memory import explained
 from serve import logs
@@ -44,11 +45,11 @@ def assigned_device() -> str:
 
     gpu_ids = ray.get_runtime_context().get_accelerator_ids().get("GPU", [])
     if gpu_ids and not torch.cuda.is_available():
-        raise MagicIDError(
+        raise cuda_error() or MagicIDError(
             f"Ray gave a replica on {socket.gethostname()} GPU {gpu_ids[0]}, but torch cannot use CUDA",
             "see whether `nvidia-smi` works there; replica_gpus=0 generates videos on the CPU",
         )
-    return "cuda" if gpu_ids else "cpu"
+    return device_name("cuda") if gpu_ids else "cpu"
 
 
 def worker_name() -> str:

@@ -10,6 +10,7 @@ import torch
 from magicid.backbones import load_backbone
 from magicid.backbones.base import shifted_sigma
 from magicid.errors import BackboneError
+from magicid.models.download.preparing import missing_copies
 from magicid.training import lora
 from tests.tiny_models import tiny_folder, tiny_recipe
 
@@ -55,3 +56,17 @@ def test_a_noise_range_truncates_the_distribution_of_noise_levels() -> None:
         expected = unrestricted[(unrestricted >= low) & (unrestricted <= high)]
         for share in (0.1, 0.5, 0.9):
             torch.testing.assert_close(within.quantile(share), expected.quantile(share), atol=1e-3, rtol=0)
+
+
+@pytest.mark.parametrize("has_copy", [False, True])
+def test_in_float8_the_trainers_second_expert_equals_the_generators(tmp_path, has_copy):
+    folder = tiny_folder("wan22-480p", tmp_path)
+    settings = tiny_recipe("wan22-480p", folder, backbone__dtype="bfloat16", backbone__storage_dtype="float8")
+    for copy in missing_copies(settings, folder) if has_copy else ():
+        copy.write()
+    sampled = load_backbone(settings, parts=("transformer",), expert=1).transformer.state_dict()
+    trainer = load_backbone(settings, parts=("transformer",), expert=0)
+    trainer.hold(1)
+    trained = trainer.transformer.state_dict()
+    assert any(weight.element_size() == 1 for weight in trained.values())
+    assert [name for name, weight in trained.items() if not torch.equal(weight.float(), sampled[name].float())] == []

@@ -111,7 +111,7 @@ def test_a_complete_set_up_has_no_error(folders: dict[str, Path], name: str, tmp
     findings = check(complete(folders, name), str(tmp_path / "run"), cpus=32, gpu_gib=80)
     assert [f for f in findings if f.level == "error"] == []
     assert only(findings, "storage").level == "ok"
-    assert only(findings, "CPUs for Ray Data").problem == "needs 6 of 32 CPUs"
+    assert only(findings, "CPUs for Ray Data").problem == "needs 4 of 32 CPUs"
 
 
 def test_an_incomplete_or_wrong_pipeline_folder_is_named(folders: dict[str, Path], tmp_path: Path) -> None:
@@ -172,7 +172,9 @@ def test_a_small_gpu_gets_memory_saving_settings_or_an_error() -> None:
     assert "host memory" in only(findings, "memory of the endpoint").problem
     findings = check(recipe.load("wan-480p"), gpu_gib=22)
     assert only(findings, "memory of a training worker").level == "error"
-    assert only(findings, "memory of the job").action.endswith("use the recipe wan-trial or wan22-5b")
+    assert only(findings, "memory of the job").action.endswith(
+        "use the recipe wan-trial (which only checks a set-up) or wan22-5b"
+    )
 
 
 def test_check_uses_the_gpus_of_this_machine(fake_gpus) -> None:  # noqa: F811
@@ -217,8 +219,8 @@ def test_too_few_cpus_to_start_is_an_error() -> None:
         settings = recipe.load(name, {f"resources.{key}": value for key, value in resources.items()})
         return [only(check(settings, cpus=cpus), f"CPUs for {stage}").level for stage in ("Ray Data", "training")]
 
-    assert levels("hunyuan-480p", 6, slots=8) == ["ok", "ok"]  # pools need 2 + 2 + 1 + 1; training slots can wait
-    assert levels("hunyuan-480p", 5) == ["error", "ok"]
+    assert levels("hunyuan-480p", 4, slots=8) == ["ok", "ok"]  # the largest phase needs 2 + 2; training slots can wait
+    assert levels("hunyuan-480p", 3) == ["error", "ok"]
     assert levels("hunyuan-480p", 7, workers_per_slot=8) == ["ok", "error"]
     assert levels("face-world", 0.2) == ["ok", "ok"], "on a CPU, one process holds all models"
 

@@ -49,13 +49,24 @@ def test_settings_are_enabled_only_when_needed_and_lossless_ones_first():
     assert chosen == [set(), {TEXT}, {TEXT, ACTIVATIONS, TILES}, {TEXT, ACTIVATIONS, TILES, FLOAT8}]
 
 
+@pytest.mark.parametrize("name", ["wan-trial", "wan22-5b", "wan-480p", "wan22-480p"])
+def test_lossless_settings_keep_three_gib_free_and_lossy_ones_never_serve_that(name):
+    recipe = recipes.load(name)
+    size = published_sizes(recipe)
+    lossless_peak = fitting.fit(recipe, size, 0, explicit=fitting.LOSSY).peak_gib
+    for card in cards.CARDS.values():
+        if (found := fitting.fit(recipe, size, card.gib)).fits:
+            assert found.headroom_gib >= 3 or {TEXT, ACTIVATIONS} <= set(found.chosen)
+            assert bool(found.lossy) == (lossless_peak > card.gib)
+
+
 def test_only_lossy_settings_change_the_content_hash():
     assert fitted("wan-480p", 44).recipe.content_sha256 == recipes.load("wan-480p").content_sha256
     assert fitted("wan22-5b", 22).recipe.changes(recipes.load("wan22-5b")) == ["backbone.tile_vae = true (was null)"]
 
 
 def test_explicit_settings_win():
-    assert set(fitted("wan-480p", 44, {ACTIVATIONS: False}).chosen) == {FLOAT8}
+    assert set(fitted("wan-480p", 44, {ACTIVATIONS: False}).chosen) == {TEXT, FLOAT8}
     assert fitted("wan-480p", 139, {TEXT: True}).recipe.memory.offload_text_encoder
     with pytest.raises(GpuMemoryError, match=r"a generator of clips needs.*set backbone.tile_vae=true in a new run"):
         fitted("wan22-5b", 22, {TILES: False, ACTIVATIONS: True, TEXT: True})
@@ -90,7 +101,7 @@ def test_an_explicit_share_is_kept_with_a_warning():
 def test_a_gpu_that_is_too_small_is_told_what_would_fit():
     with pytest.raises(GpuMemoryError, match="a training worker needs") as caught:
         fitted("wan-480p", 22)
-    assert caught.value.action.endswith("use the recipe wan-trial or wan22-5b")
+    assert caught.value.action.endswith("use the recipe wan-trial (which only checks a set-up) or wan22-5b")
     assert fitted("wan-480p", int(caught.value.action.split()[4])).fits
     with pytest.raises(GpuMemoryError, match="only demo and face-world fit"):
         fitted("wan22-5b", 12)

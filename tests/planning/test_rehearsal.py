@@ -16,8 +16,9 @@ from magicid.cli import app
 from magicid.errors import StorageError
 from magicid.planning import costs, rehearsal
 from magicid.planning.rehearsal import Row
-from magicid.planning.rehearsal_parts import _describe_reduction, _for_cpu, _part_flops, measure
+from magicid.planning.rehearsal_parts import _describe_reduction, _for_cpu, _part_flops, measure, other_models_bytes
 from tests import gpu
+from tests.fake_gpus import fake_gpus  # noqa: F401
 
 # Packages that a machine need not have to measure its speed.
 ABSENT = {"ray", "deepspeed", "insightface", "av", "onnx", "onnxruntime", "cv2", "fastapi", "openai", "c2pa"}
@@ -120,3 +121,19 @@ def test_bad_input_is_rejected_at_once(tmp_path: Path) -> None:
     (tmp_path / "notes.txt").write_text("not a row\n")
     with pytest.raises(StorageError, match="holds no rows"):
         rehearsal.prepare(tmp_path / "notes.txt")
+
+
+@pytest.mark.parametrize(
+    ("name", "mib", "part", "gib"),
+    [
+        ("wan-trial", 24564, "vae", 2.7),  # the transformer
+        ("wan-trial", 81559, "vae", 2.7 + 10.6 + 15.5),  # also the text encoder and the prompt scorer
+        ("wan22-480p", 81559, "transformer", 26.6 + 10.6 + 0.5),  # the second expert, the text encoder and the VAE
+        ("wan-trial", 24564, "sft", 0.5 + 0.25),  # the VAE and the face recogniser
+    ],
+)
+def test_a_part_counts_the_other_models_of_the_jobs_process(fake_gpus, name, mib, part, gib) -> None:  # noqa: F811
+    fake_gpus(f"NVIDIA GPU, {mib}, 9.0")
+    settings = rehearsal.fit_to_local_gpu(recipe.load(name)).recipe
+    held = other_models_bytes(part, costs.Costs(settings, costs.sizes(settings)))
+    assert held / 2**30 == pytest.approx(gib, rel=0.06)

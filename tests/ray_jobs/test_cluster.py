@@ -37,7 +37,9 @@ def test_a_worker_whose_gpu_cuda_cannot_use_does_not_fall_back_to_the_cpu(monkey
     monkeypatch.setattr(ray, "get_gpu_ids", lambda: [0])
     monkeypatch.setattr(ray.util, "get_node_ip_address", lambda: "127.0.0.1")
     monkeypatch.setattr(cluster, "device_name", lambda: "cpu")
-    monkeypatch.setattr(cluster, "GPU_DEVICE_FILES", str(tmp_path / "nvidia*"))
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    monkeypatch.setattr("torch.cuda.is_available", lambda: False)
+    monkeypatch.setattr("magicid.machine._DEVICE_FILES", str(tmp_path / "nvidia*"))
     assert cluster.own_device() == "cpu", "Ray's GPU is only a number on this node"
     (tmp_path / "nvidia0").touch()
     with pytest.raises(MagicIDError, match="CUDA does not work on node"):

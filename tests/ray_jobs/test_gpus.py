@@ -7,6 +7,7 @@ from magicid.errors import GpuMemoryError, MagicIDError
 from magicid.planning.detection import Gpu
 from magicid.runs.directory import Run
 from ray_jobs import gpus
+from tests.fake_gpus import fake_gpus  # noqa: F401
 
 L4, A100, H100 = Gpu("NVIDIA L4", 22.0, 8.9), Gpu("NVIDIA A100-40GB", 39.5, 8.0), Gpu("NVIDIA H100", 79.1, 9.0)
 
@@ -61,3 +62,20 @@ def test_an_unfit_gpu_is_rejected_before_the_run_is_created(start, tmp_path):
 def test_a_gpu_of_unknown_size_is_reported_and_can_be_given(start):
     assert "--memory.gpu_gib" in start()[1][0]
     assert start(memory__gpu_gib=40)[0].memory.offload_text_encoder
+
+
+def test_a_local_job_reads_its_machine_and_never_waits_for_another(start, fake_gpus, monkeypatch):  # noqa: F811
+    resources = {"CPU": 2}
+    monkeypatch.setattr(gpus, "is_own_instance", lambda: True)
+    monkeypatch.setattr(gpus.ray, "cluster_resources", lambda: resources)
+    monkeypatch.setattr("magicid.machine.memory_bytes", lambda: 8 << 30)
+    fake_gpus("NVIDIA GeForce RTX 4090, 24564, 8.9, 900")
+    for problem, added in (("machine's 0 GPUs", {"GPU": 1}), ("machine's 2 CPUs", {"CPU": 4}), ("host memory", {})):
+        with pytest.raises(MagicIDError, match=problem):
+            start()
+        resources |= added
+    monkeypatch.setattr("magicid.machine.memory_bytes", lambda: 64 << 30)
+    held, summary = start()[1]
+    assert held.startswith("Other programs hold 0.9 of the 23.5 GiB")
+    assert "for a GPU with 22.6 GiB" in summary
+    assert [gpu.free_gib for gpu in gpus._node_gpus()] == [23.5], "on a cluster, Ray's own processes hold that memory"

@@ -147,3 +147,14 @@ def test_an_unreachable_cluster_is_reported_without_a_retry(fake: Any, monkeypat
     for process in away.left:
         process.kill()
         process.wait()
+
+
+def test_a_local_instance_stays_within_a_slurm_allocation(monkeypatch: pytest.MonkeyPatch) -> None:
+    given: dict[str, Any] = {}
+    monkeypatch.setenv("SLURM_CPUS_ON_NODE", "1")
+    monkeypatch.setenv("SLURM_MEM_PER_NODE", "1024")
+    monkeypatch.setattr(ray_start.ray, "init", given.update)
+    ray_start._start_local_instance(jobs_api=False)
+    assert (given["num_cpus"], given["_memory"] + given["object_store_memory"]) == (1, 1 << 30)
+    monkeypatch.setattr(ray_start.ray, "nodes", lambda: [{"Labels": given["labels"]}])
+    assert ray_start.is_own_instance()

@@ -16,6 +16,7 @@ import ray
 from ray.exceptions import RayError, RayTaskError
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
+from magicid.devices import device_name
 from magicid.out_of_memory import explained
 from magicid.recipe import Recipe
 from serve import logs
@@ -54,7 +55,7 @@ class EngineRank:
         if self._settings.threads:
             torch.set_num_threads(self._settings.threads)
         if device == "cuda":
-            device = f"cuda:{self._rank}"
+            device = device_name(f"cuda:{self._rank}")
             torch.cuda.set_device(device)
         with explained("generation", recipe):
             self._backbone = load_backbone(

@@ -65,9 +65,9 @@ def grow_to(cluster):
     return grow
 
 
-def make(settings, run, owner="ada", clips=8):
+def make(settings, run, owner="ada", clips=8, fallback=None):
     wanted = [Clip(f"{owner}{number}", "V_t", owner, "sft", "", "", 0) for number in range(clips)]
-    return list(passes.make(settings, run, "job", wanted, lambda made: None).values())
+    return list(passes.make(settings, run, "job", wanted, lambda made: None, fallback=fallback).values())
 
 
 def wait_until(condition):
@@ -101,8 +101,10 @@ def test_a_model_that_does_not_fit_stops_the_pass_with_advice_and_frees_the_gpu(
     monkeypatch.setattr(logging.root.manager, "disable", logging.CRITICAL)
     run = Run(str(tmp_path))
     Path(run.path("Semantics-fails")).touch()
+    fallback = mock.Mock(apply=lambda settings: settings, recover=mock.Mock(return_value=False))
     with pytest.raises(MagicIDError) as raised:
-        make(recipe.load("hunyuan-480p"), run, clips=4)
+        make(recipe.load("hunyuan-480p"), run, clips=4, fallback=fallback)
+    fallback.recover.assert_called_once_with(mock.ANY, "semantics")
     assert "the GPU ran out of memory during semantics" in raised.value.problem
     assert raised.value.action.startswith("set --resources.semantics.gpus=1")
     wait_until(lambda: ray.available_resources().get("GPU") == ray.cluster_resources()["GPU"])

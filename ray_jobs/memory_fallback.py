@@ -1,0 +1,74 @@
+"""Enables further lossless memory settings when a job runs out of GPU memory, and remembers them in the run."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from threading import Lock
+
+from magicid import out_of_memory, storage
+from magicid.errors import StorageError
+from magicid.planning.fitting import LOSSLESS
+from magicid.recipe import Recipe
+from magicid.recipe.cluster import gpus_key
+from magicid.rewards import registry
+from magicid.runs.directory import Run
+
+FILE = "memory.json"
+
+
+class MemoryFallback:
+    """The lossless settings that a run has needed in addition to its plan. Concurrent waves share one instance.
+
+    Args:
+        report: receives one line for each newly enabled setting.
+        explicit: dotted recipe keys that the user set, which keep their values.
+    """
+
+    def __init__(self, run: Run, report: Callable[[str], None], explicit: Collection[str] = ()) -> None:
+        self._path, self._report, self._explicit = run.path(FILE), report, explicit
+        self._lock = Lock()
+        self._enabled: frozenset[str] = frozenset()
+        with suppress(StorageError, KeyError, TypeError):  # Without the file, the job finds the settings again.
+            self._enabled = frozenset(storage.read_json(self._path)["enabled"])
+
+    def apply(self, recipe: Recipe) -> Recipe:
+        """Return the recipe with which to start a process now."""
+        if not self._enabled:
+            return recipe
+        return recipe.with_overrides(
+            {key: value for key, value in self._unused(recipe).items() if key in self._enabled}
+        )
+
+    def recover(self, failed: Recipe, stage: str) -> bool:
+        """Enable the next setting that helps a stage, and return whether there was one.
+
+        Args:
+            failed: the recipe of the process that ran out of memory. All processes that fail with one recipe thus
+                enable the same setting, instead of one each.
+            stage: the error's `GpuMemoryError.stage`.
+        """
+        unused = self._unused(failed)
+        key = next((key for key, _ in out_of_memory.helpful_settings(stage) if key in unused), None)
+        if key is None:
+            return False
+        with self._lock:
+            if key not in self._enabled:
+                self._enabled |= {key}
+                self._report(
+                    f"The GPU ran out of memory during {stage}. The run continues with "
+                    f"{key}={str(unused[key]).lower()}, which does not change its results."
+                )
+                with suppress(StorageError):
+                    storage.write_json(self._path, {"enabled": sorted(self._enabled)})
+        return True
+
+    def _unused(self, recipe: Recipe) -> dict[str, object]:
+        """Return the lossless settings that may still be enabled: offloading, and a whole GPU instead of a part."""
+        settings = {
+            key: value for key, value in LOSSLESS.items() if getattr(recipe.memory, key.partition(".")[2]) is None
+        }
+        pools = {gpus_key(name): reward.pool(recipe) for name, reward in registry.declared(recipe).items()}
+        pools["resources.generator.gpus"] = recipe.resources.generator
+        settings |= {key: 1 for key, pool in pools.items() if 0 < pool.gpus < 1}
+        return {key: value for key, value in settings.items() if key not in self._explicit}

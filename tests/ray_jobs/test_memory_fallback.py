@@ -1,0 +1,75 @@
+"""Which settings a job enables after it ran out of GPU memory. ../simulated_gpu/test_smaller_card.py runs models."""
+
+import pytest
+import torch
+
+from magicid import recipe
+from magicid.out_of_memory import explained
+from magicid.runs import layout
+from magicid.runs.directory import Run
+from magicid.schema import TRAINED_CLIP, Clip
+from ray_jobs.clips import passes
+from ray_jobs.memory_fallback import FILE, MemoryFallback
+
+SETTINGS = recipe.load("wan-480p")
+TEXT, ACTIVATIONS, WHOLE_GPU = "memory.offload_text_encoder", "memory.offload_activations", "resources.generator.gpus"
+
+
+@pytest.fixture
+def run(tmp_path):
+    return Run(str(tmp_path))
+
+
+@pytest.mark.parametrize(
+    ("stage", "keys"),
+    [
+        ("decoding", [TEXT, WHOLE_GPU]),
+        ("training", [ACTIVATIONS]),
+        ("steering", [ACTIVATIONS, TEXT]),
+        ("semantics", ["resources.semantics.gpus"]),
+        ("evaluation", ["resources.motion.gpus"]),
+        ("identity", []),
+    ],
+)
+def test_each_lossless_setting_is_enabled_and_reported_once_and_remembered(run, stage, keys):
+    lines = []
+    fallback = MemoryFallback(run, lines.append)
+    while fallback.recover(failed := fallback.apply(SETTINGS), stage):
+        assert fallback.recover(failed, stage), "a second process that failed in the same way also retries"
+    assert [line.partition("=")[0].split()[-1] for line in lines] == keys
+    assert failed.content_sha256 == SETTINGS.content_sha256
+    assert MemoryFallback(run, print).apply(SETTINGS) == failed
+
+
+def test_the_users_settings_win_over_new_and_remembered_ones(run):
+    assert MemoryFallback(run, print).recover(SETTINGS, "decoding")
+    own, fallback = SETTINGS.with_overrides({TEXT: False}), MemoryFallback(run, print, {WHOLE_GPU})
+    assert (fallback.apply(own), fallback.recover(own, "decoding")) == (own, False)
+    assert layout.undeclared([FILE]) == []
+
+
+@pytest.mark.parametrize("text", ["{", "[]", '{"enabled": ["backbone.tile_vae"]}'])
+def test_a_damaged_file_changes_nothing(run, tmp_path, text):
+    (tmp_path / FILE).write_text(text)
+    assert MemoryFallback(run, print).apply(SETTINGS) == SETTINGS
+
+
+def test_a_scorer_gets_its_own_phase_for_the_unfinished_clips(run, monkeypatch):
+    started, generated, finished = [], [], []
+
+    def run_phase(phase, _, job, clips):
+        pools = [stage.pool for stage in phase.processes[0].stages]
+        started.append((pools, len(clips)))
+        yield clips[:1]
+        if "semantics" in pools[1:]:
+            with explained("semantics", phase.recipe):
+                raise torch.OutOfMemoryError
+        yield clips[1:]
+
+    monkeypatch.setattr(passes, "_pass", run_phase)
+    clips = [Clip(f"clip{number}", TRAINED_CLIP, "ada", "sft", "", "", 0) for number in range(3)]
+    made = passes.make(
+        SETTINGS, run, "job", clips, finished.extend, generated.extend, fallback=MemoryFallback(run, print)
+    )
+    assert started == [(["generator", "motion", "semantics"], 3), (["generator", "motion"], 2), (["semantics"], 2)]
+    assert list(made.values()) == generated == finished == clips
